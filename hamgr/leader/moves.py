@@ -143,13 +143,14 @@ class Moves:
 
 def _unreleased(draft: Draft, moves: dict[GroupName, NodeName]) -> dict[GroupName, NodeName]:
     """Return where groups go whose holders are to leave them, and cannot by themselves: these and
-    their heirs do not hear each other."""
-    found = {}
+    their heirs do not hear each other. One that must be with another never moves alone."""
+    known, found = draft.knowledge.spec, {}
     for said in (draft.own, *draft.knowledge.liveness.heard(draft.now)):
         for word in said.groups:
-            group = draft.plan.groups.get(word.group, UNPLANNED)
+            spec, group = known.group(word.group), draft.plan.groups.get(word.group, UNPLANNED)
             if word.epoch and not word.fit and word.group not in moves and (
-                    group.heir is not None and group.maintenance is Maintenance.OFF
+                    spec is not None and not known.follows(spec) and group.heir is not None
+                    and group.maintenance is Maintenance.OFF
                     and is_cut_off(group.heir.node, said.sender, draft.knowledge, draft.says)):
                 found[word.group] = group.heir.node
     return found
