@@ -264,7 +264,9 @@ def test_one_that_hangs_is_killed_at_its_timeout(tmp_path: Path, action: str) ->
         thing.start(action, 300 * MILLISECOND)
         pid = int(await written(tmp_path / "pid"))
         told = await thing.answer()
-        assert (told.ok, told.found, told.why) == (False, Found.UNKNOWN, "no answer in 0.3 s")
+        assert (told.ok, told.found) == (False, Found.UNKNOWN)
+        # What the driver has taken to write its notes counts against the timeout.
+        assert 0 < float(told.why.removeprefix("no answer in ").removesuffix(" s")) <= 0.3
         await dies(pid)
     serve(tmp_path, THING, then, write_agent(tmp_path, HANGS.format(tmp_path)))
 

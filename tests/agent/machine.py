@@ -101,9 +101,9 @@ class Machine:
             ["ip", "netns", "exec", self.lan.namespace("n1"), sys.executable, "-m", "hamgr", *argv],
             capture_output=True, text=True, check=False, env={**os.environ, **environment})
 
-    def apply(self) -> subprocess.CompletedProcess[str]:
+    def apply(self, *options: str) -> subprocess.CompletedProcess[str]:
         """Apply the file as it is now."""
-        return self.hamgr("config", "apply", str(self.config), "--yes",
+        return self.hamgr("config", "apply", str(self.config), "--yes", *options,
                           "--run-dir", str(self.run_dir))
 
     def until_applied(self, revision: int) -> None:

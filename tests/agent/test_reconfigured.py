@@ -54,8 +54,9 @@ def test_a_crash_while_a_service_is_taken_out_leaves_nothing_behind(machine: Mac
     machine.demote_does("sleep 60")
     text = machine.config.read_text()
     machine.config.write_text(text[:text.index("[[group.crm.service]]")])
-    done = machine.apply()
+    done = machine.apply("--timeout", "4")
     assert done.returncode == 0, done.stdout + done.stderr
+    assert "still stops what has gone" in done.stdout
     eventually(lambda: machine.hooks()[-1:] == ["demote"])
     machine.kill_all()
     machine.demote_does(f"echo stopped >> {machine.folder}/hooks")
