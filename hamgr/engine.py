@@ -39,8 +39,7 @@ class Engine:
                  in_place: Mapping[str, Epoch] | None = None, config_digest: str = "",
                  version: str = "", fresh_cluster_id: str = "") -> None:
         assert incarnation > 0
-        self.node = node
-        self.incarnation = incarnation
+        self.node, self.incarnation = node, incarnation
         self.knowledge = Knowledge(spec, node, incarnation, now, known_cluster, known_revision,
                                    config_digest)
         self._numbers = 0
@@ -145,13 +144,14 @@ class Engine:
                 self.activity.fencing.answered(event)
             case ev.DeadlineSet(serial=serial):
                 self.seat.deadline_set(serial)
-            case ev.AttributeChanged():
-                self.activity.attribute_changed(event)
+            case ev.AttributeChanged(name=name, value=value):
+                self.voice.gates.change(name, value)
             case ev.StopAsked(why=why):
                 self._stop(why or "told to stop", now)
             case ev.ConfigurationApplied(spec=spec, digest=digest, refused=refused):
                 self.knowledge.configure(spec, digest, refused, now)
                 self.activity.configure(now)
+                self.voice.gates.weigh()
                 effects += [] if refused else [self._report(Reason.CONFIGURED, digest=digest)]
             case _:
                 effects += self.activity.take_in(event, now)

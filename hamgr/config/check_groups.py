@@ -7,13 +7,13 @@ from hamgr.config.faults import Findings, Path, dotted, nearest
 from hamgr.config.schema import Document, Group, Vip
 from hamgr.config.specs import group_spec
 from hamgr.config.values import Address, Interface
-from hamgr.core.attributes import COMPARE, number
 from hamgr.core.heartbeat import WHY_MAX
 from hamgr.core.parts import VOTERS_MAX
 from hamgr.core.records import GroupPlan, Plan, Right, Voters
 from hamgr.core.timing import Timing
 from hamgr.leader import policy_check
 from hamgr.leader.situation import policy_of
+from hamgr.speech.attributes import COMPARE, number
 
 PLAN_BYTES_MAX = 1_000_000
 """ZooKeeper refuses requests of more than 1,048,575 bytes (jute.maxbuffer), and drops whoever sends

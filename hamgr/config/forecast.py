@@ -10,13 +10,13 @@ from hamgr.config.against_plan import voters
 from hamgr.config.change import services_gone
 from hamgr.config.schema import COMMANDS, Document, Group, Service
 from hamgr.config.specs import group_spec
-from hamgr.core.attributes import lacking
 from hamgr.core.records import GroupPlan, Plan
 from hamgr.core.timing import Timing
 from hamgr.core.types import MILLISECOND, NEVER, GroupName, NodeName
 from hamgr.leader.place import place
 from hamgr.leader.policy import Bar, GroupState, NodeState, Situation
 from hamgr.leader.situation import policy_of
+from hamgr.speech.attributes import lacking
 
 LATER = {
     ("cluster", "zookeeper"): "cluster.zookeeper",
@@ -205,7 +205,7 @@ def _services(name: GroupName, old: Group, new: Group, here: str) -> Iterator[Co
             yield from _service(f"{name}: {service.name}", before, service)
     staying = [service.name for service in new.service if service.name in known]
     if staying != [name for name in known if name in staying]:
-        yield _say("services", f"{name}: services have another order from its next start on")
+        yield _say("services", f"{name}: none is restarted for the new order of services")
 
 
 def _service(who: str, old: Service, new: Service) -> Iterator[Consequence]:

@@ -7,7 +7,6 @@ from msgspec.structs import replace
 
 from hamgr.core import chances, maintenance
 from hamgr.core import events as ev
-from hamgr.core.attributes import health, illness, lacking
 from hamgr.core.doubts import NOT_FENCED, Doubts
 from hamgr.core.effects import Effect, Report
 from hamgr.core.fencers import Wants, want_as_voter, want_stuck
@@ -53,8 +52,6 @@ class Activity:
         self._news = False
         self._dependents: dict[GroupName, list[GroupName]] = {}
         """Which groups require each one."""
-        self._attributes: dict[str, str | None] = {}
-        """What was set while this engine runs; None: what the file says counts no more."""
         self._cleared: deque[str] = deque(maxlen=100)
         """Requests to forget failures that were done here: more than stay in ZooKeeper."""
         self.configure(0)
@@ -128,25 +125,10 @@ class Activity:
                 rights.local.released_unfit = ""
             rights.local.configure(spec, now)
             rights.height = self._height(name)
-        self._gate()
         self._news = self.is_current = True
 
     def _height(self, name: GroupName) -> int:
         return max((1 + self._height(one) for one in self._dependents.get(name, ())), default=0)
-
-    def attribute_changed(self, event: ev.AttributeChanged) -> None:
-        """Take in another value of one of this node's attributes."""
-        self._attributes[event.name] = event.value
-        self._gate()
-
-    def _gate(self) -> None:
-        """Look anew at what this node's attributes keep from it."""
-        node = self._knowledge.spec.node(self._knowledge.node)
-        merged = {**(node.attributes if node is not None else {}), **self._attributes}
-        known = {name: value for name, value in merged.items() if value is not None}
-        for rights in self.groups.values():
-            rights.gate_why = illness(known) or lacking(rights.local.spec.needs, known)
-            rights.health = health(known)
 
     def take_in(self, event: GroupEvent, now: Instant) -> list[Effect]:
         """Take in what happened to one group: past the lease it goes no further up (rule 4)."""

@@ -115,7 +115,7 @@ class GroupSpec(Struct, frozen=True, kw_only=True):
     fencing_required: bool = False
     """Rule 13: a fence device must confirm before another node takes over."""
     needs: dict[str, str] = {}
-    """What a node's attributes must be, such as {"pingd": ">= 100"}: see core.attributes."""
+    """What a node's attributes must be, such as {"pingd": ">= 100"}: see speech.attributes."""
     prefer: dict[NodeName, int] = {}
     """Scores of nodes; 0 for those that are not named. FORBIDDEN and less: never there."""
     stickiness: int = 0

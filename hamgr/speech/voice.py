@@ -10,6 +10,7 @@ from hamgr.core.liveness import Liveness, Peer
 from hamgr.core.rights import GroupRights, own_rights
 from hamgr.core.seat import HOLDING, SeatKeeper
 from hamgr.core.types import Duration, Epoch, GroupName, Instant, NodeName
+from hamgr.speech.attributes import Gates
 from hamgr.speech.trouble import (
     clears,
     comes,
@@ -22,13 +23,14 @@ from hamgr.speech.wording import Speech
 
 
 class Voice:
-    """Composes heartbeats; remembers only their numbers."""
+    """Composes heartbeats; remembers only their numbers, and the attributes of this node."""
 
     def __init__(self, knowledge: Knowledge, seat: SeatKeeper,
                  activity: Activity, version: str) -> None:
         self._knowledge = knowledge
         self._seat = seat
         self._groups, self._fencing = activity.groups, activity.fencing
+        self.gates = Gates(knowledge, activity.groups)
         self._version = version
         self._sequences: dict[NodeName, int] = {}
         self.leaving = False

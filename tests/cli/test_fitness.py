@@ -8,7 +8,6 @@ from msgspec.structs import replace
 from hamgr.agent.facts import AgentStatus
 from hamgr.cli import from_agent
 from hamgr.cli.survey import EXIT, Answer, Wire
-from hamgr.core.attributes import lacking
 from hamgr.core.group import LocalGroup
 from hamgr.core.heartbeat import GroupWord
 from hamgr.core.records import GroupPlan, Right
@@ -16,6 +15,7 @@ from hamgr.core.rights import GroupRights
 from hamgr.core.spec import MANDATORY, GroupSpec, ServiceSpec, Tie
 from hamgr.core.types import SECOND, Maintenance, Role
 from hamgr.snapshot import GroupView, PeerView, ServiceView
+from hamgr.speech.attributes import lacking
 from tests.cli import cluster
 from tests.cli.cluster import group, peer, plan, snapshot
 

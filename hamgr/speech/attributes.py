@@ -6,12 +6,37 @@ Explained, "Tracking Node Health"): red keeps all groups away, a number is added
 
 from collections.abc import Callable, Mapping
 
+from hamgr.core.knowledge import Knowledge
 from hamgr.core.spec import FORBIDDEN, MANDATORY
+from hamgr.core.waits import Groups
 
 HEALTH, RED = "#health", "red"
 COMPARE: dict[str, Callable[[float, float], bool]] = {
     ">=": lambda is_, wants: is_ >= wants, "<=": lambda is_, wants: is_ <= wants,
     ">": lambda is_, wants: is_ > wants, "<": lambda is_, wants: is_ < wants}
+
+
+class Gates:
+    """The attributes of this node: those of the file, and what was set since."""
+
+    def __init__(self, knowledge: Knowledge, groups: Groups) -> None:
+        self._knowledge, self._groups = knowledge, groups
+        self._changed: dict[str, str | None] = {}
+        self.weigh()
+
+    def change(self, name: str, value: str | None) -> None:
+        """Take in another value; None: what the file says counts no more."""
+        self._changed[name] = value
+        self.weigh()
+
+    def weigh(self) -> None:
+        """Note anew for each group what keeps it from this node, and what adds to its score."""
+        node = self._knowledge.spec.node(self._knowledge.node)
+        merged = {**(node.attributes if node is not None else {}), **self._changed}
+        known = {name: value for name, value in merged.items() if value is not None}
+        for rights in self._groups.values():
+            rights.gate_why = illness(known) or lacking(rights.local.spec.needs, known)
+            rights.health = health(known)
 
 
 def lacking(needs: Mapping[str, str], attributes: Mapping[str, str]) -> str:
