@@ -20,7 +20,7 @@ from hamgr.core.events import AddressesClaimed, AddressesWithdrawn, ServiceAnswe
 from hamgr.core.monitors import Monitors
 from hamgr.core.phase import CLAIM_RETRY, RESTART_PAUSE, STOP_RETRY, Occasion, Phase
 from hamgr.core.reasons import Reason
-from hamgr.core.service import LocalService, services_of
+from hamgr.core.service import LocalService, next_step, services_of
 from hamgr.core.spec import GroupSpec
 from hamgr.core.types import NEVER, Epoch, Found, Instant, OnFailure, Role
 
@@ -103,7 +103,8 @@ class LocalGroup:
     def configure(self, spec: GroupSpec, now: Instant) -> None:
         """Go by another configuration from now on, without touching what stays. What has gone is
         ours to stop until that is verified, what is new is started beside the rest."""
-        self.spec, self.services = spec, services_of(spec, self.services)
+        self.spec = spec
+        self.services = services_of(spec, self.services, self.phase is Phase.ACTIVE)
         if self.is_active:
             self._retry_at = now
         self.stuck *= self._is_stuck()
@@ -145,13 +146,11 @@ class LocalGroup:
         wants, has = self.spec.has_addresses, self.addresses == "present"
         if has and not wants:
             return self._withdraw()
-        gone = [service for service in self.services if service.gone]
-        for service, to in (*((one, Role.STOPPED) for one in reversed(gone)),
-                            *((one, one.top) for one in self.services if not one.gone)):
-            if not self._is_left(service, to) and (action := service.step(to)):
-                if now >= service.retry_at or not service.is_extra:
-                    return [self._act(service, action)]
-                self._retry_at = min(self._retry_at, service.retry_at)
+        if step := next_step(self.services, lambda one: Role.STOPPED if one.gone else one.top,
+                             lambda one, _: now >= one.retry_at or not one.is_extra):
+            return [self._act(*step)]
+        later = [one.retry_at for one in self.services if one.retry_at > now]
+        self._retry_at = min([self._retry_at, *later])
         self.services = [service for service in self.services if not service.is_over]
         if wants and not has:
             self.addresses = "claiming"
@@ -161,12 +160,6 @@ class LocalGroup:
         self.phase = Phase.ACTIVE
         self._become_active(now)
         return [self._report(Reason.ACTIVE, epoch=self.epoch)]
-
-    def _is_left(self, service: LocalService, to: Role) -> bool:
-        """Tell whether a service is not touched now. A new one waits for those that have gone to be
-        stopped: it may be the same thing by another name."""
-        return service.is_left(to) or (service.is_extra and not service.gone and any(
-            one.gone and not one.is_over for one in self.services))
 
     def _become_active(self, now: Instant) -> None:
         self.active_since, self.released_unfit = now, ""
@@ -230,7 +223,7 @@ class LocalGroup:
     def service_answered(self, event: ServiceAnswered, now: Instant) -> list[fx.Effect]:
         """Go on after an action of a service."""
         if (seen := self._monitors.ended(event.run)) is not None:
-            ignored = self.phase not in _STEADY or seen.gone or seen.acting
+            ignored = self.phase not in _STEADY or seen.gone or seen.acting or not seen.role
             effects = [] if ignored or seen.is_known(event.ok) else self._failed(seen, event, now)
             self._monitors.watch(seen, now)
             return effects
@@ -251,7 +244,8 @@ class LocalGroup:
         report = self._report(Reason.START_FAILED, what=service.spec.name, why=event.why)
         if self.phase is Phase.ACTIVE or service.is_extra:  # the rest works without it
             self._retry_at = service.retry_at = now + RESTART_PAUSE
-            return [report, *(self._go_on(now) if service.is_extra else [])]
+            service.is_extra = True
+            return [report, *self._go_on(now)]
         return [report, *self._failed(service, event, now)]
 
     def _stop_failed(self, service: LocalService, action: str, why: str,
@@ -280,7 +274,7 @@ class LocalGroup:
         if not runs and service.sure and service.role is not Role.STOPPED and (
                 self.phase is not Phase.STOPPING or stays):
             return self._failed(service, event, now)
-        if runs and not self.is_active and self._rests_in(service) is Role.STOPPED:
+        if runs and not self.is_active and not service.rests_in(self.hosting, self.spec.everywhere):
             service.take_over(Role.PROMOTED if event.found is Found.PROMOTED else Role.STARTED)
             return [self._report(Reason.INTRUDER, what=service.spec.name, why=event.why),
                     *self._rest(now)]
@@ -308,6 +302,7 @@ class LocalGroup:
             return [report, self._report(Reason.BLOCKED, what=spec.name), *self._go_on(now)]
         if self.phase is Phase.INACTIVE:
             service.start_at = service.aged_at()
+            self._monitors.drop(service)
             return [report, *self._rest(now)]
         if service.is_over_limit:
             self.released_unfit = f"{spec.name} failed {count} time{'s'[count == 1:]}: {why}"
@@ -347,21 +342,21 @@ class LocalGroup:
         self.held = held
 
     def _rests_in(self, service: LocalService) -> Role:
-        return service.rests_in(self.hosting, self.spec.everywhere)
+        """Of a group that runs everywhere, what has failed goes down with all after it."""
+        falls = self.spec.everywhere and any([
+            one.is_to_mend for one in self.services[:self.services.index(service) + 1]])
+        return service.rests_in(self.hosting and not falls, self.spec.everywhere)
 
     def _rest(self, now: Instant) -> list[fx.Effect]:
         """Bring what rests here to where it shall be, each service in its turn."""
         self.services = [one for one in self.services if not one.is_over]
-        goes = not self.hosting or any(one.gone for one in self.services)
-        for service in reversed(self.services) if goes else self.services:
-            if self._run is not None or (self.held and not self.spec.everywhere):
-                break
-            to, stays = self._rests_in(service), self.held and service.known
-            if stays or self._is_left(service, to) or not (action := service.step(to)):
-                continue
-            if service.is_due(action, now) or not service.gone:
-                return [self._act(service, action)] if service.is_due(action, now) else []
-        return []
+        free = [one for one in self.services
+                if not self.held or (self.spec.everywhere and not one.known)]
+        if self._run is not None or not (
+                step := next_step(free, self._rests_in, lambda one, act: one.is_due(act, now))):
+            return []
+        self._monitors.drop(step[0])
+        return [self._act(*step)]
 
     def tick(self, now: Instant) -> list[fx.Effect]:
         """Do what has become due: retries, monitors, and what rests."""

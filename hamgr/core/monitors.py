@@ -64,6 +64,11 @@ class Monitors:
         """Return the service at which this run looked, if it is one of ours."""
         return self._running.pop(run, None)
 
+    def drop(self, service: LocalService) -> None:
+        """What a look at this one will find is not news any more: it has failed, or is acted on."""
+        self._due.pop(service.spec.name, None)
+        self._running = {run: one for run, one in self._running.items() if one is not service}
+
     def forget(self) -> None:
         """What the looks under way will find is not news any more; begin anew."""
         self._due.clear()

@@ -107,6 +107,8 @@ class GroupRights:
         for one in self.local.services if not self.local.is_active else ():
             if self.local.held and one.spec.promotable and one.spec.tells and one.known:
                 return f"{one.spec.name} is not looked at in maintenance"
+            if one.does_not_stop and (self.local.spec.everywhere or one.spec.promotable):
+                return f"{one.spec.name} does not stop: {one.why}"
             if one.has_failed or one.blocked if self.local.spec.everywhere else (
                     one.spec.promotable and not one.is_ready):
                 if one.is_in(Role.STARTED) and not one.has_failed:

@@ -8,7 +8,7 @@ has succeeded: only then does a step up follow. A step for which the driver has 
 at once.
 """
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 
 from hamgr.core.spec import GroupSpec, ServiceSpec
 from hamgr.core.types import NEVER, Found, Instant, OnFailure, Role
@@ -141,9 +141,10 @@ class LocalService:
         self.retry_at = 0
         self.has_worked |= works and not self.spec.monitor_interval
         self._absent *= not works
-        self.is_extra &= not works
-        if works and self.start_at:
-            self.failed_at, self.start_at = [], 0  # it does again, where it had been given up
+        self.is_extra &= self.gone or not works
+        # It does again, where it had been given up; or was only watched, and will be anew.
+        if self.start_at and (works or (role is Role.STOPPED and not self._first_up)):
+            self.failed_at, self.start_at = [], 0
 
     def take_over(self, role: Role) -> None:
         """It was found, or left, in this role."""
@@ -179,8 +180,20 @@ class LocalService:
 
     @property
     def has_failed(self) -> bool:
-        """Tell whether it is down for more failures than are mended here."""
-        return self.known and self.is_over_limit and not self.blocked and not self.is_in(self.top)
+        """Tell whether it is down for more failures than are mended here, or for a failed stop."""
+        given_up = self.is_over_limit and self.spec.on_failure is not OnFailure.IGNORE
+        return self.does_not_stop or (
+            self.known and given_up and not self.blocked and not self.is_in(self.top))
+
+    @property
+    def does_not_stop(self) -> bool:
+        """Tell whether a stop has failed for which others wait, where its group is not active."""
+        return self.retry_at > 0 and not self.is_extra
+
+    @property
+    def is_to_mend(self) -> bool:
+        """Tell whether it is in doubt, and has to go down for what comes after it to go on."""
+        return self.known and not (self.sure or self.is_extra or self.is_left(self.top))
 
     def is_left_alone(self, active: bool) -> bool:
         """Tell whether it is touched no more, as it failed beyond its limit; remember it."""
@@ -246,11 +259,34 @@ class LocalService:
         return self.retry_at or (self.start_at if self._first_up else 0) or NEVER
 
 
-def services_of(spec: GroupSpec, known: Iterable[LocalService] = ()) -> list[LocalService]:
+def next_step(services: list[LocalService], goal: Callable[[LocalService], Role],
+              is_due: Callable[[LocalService, str], bool]) -> tuple[LocalService, str] | None:
+    """Return whose turn it is, and its action: what stops, in reverse, then the rest in order.
+
+    One that is not due holds up those behind it. One that is new or gone holds up only its like: so
+    new ones wait until the old have stopped, which may be the same thing by another name.
+    """
+    down = [one for one in reversed(services) if goal(one) is Role.STOPPED]
+    extras_wait = False
+    for line in (down, services):
+        for one in line:
+            if one.is_left(to := goal(one)) or (extras_wait and one.is_extra) or (
+                    to is Role.STOPPED and line is not down) or not (action := one.step(to)):
+                continue
+            if is_due(one, action):
+                return one, action
+            if not one.is_extra:
+                break
+            extras_wait = True
+    return None
+
+
+def services_of(spec: GroupSpec, known: Iterable[LocalService] = (),
+                is_up: bool = False) -> list[LocalService]:
     """Return the services of a group, of which some are known; last come those that it has no more,
     as long as they are not stopped."""
     before, found = {one.spec.name: one for one in known}, []
-    changes = any([one.acting or one.role is not Role.STOPPED for one in before.values()])
+    changes = is_up or any([one.acting or one.role is not Role.STOPPED for one in before.values()])
     for service in spec.services:
         one = before.pop(service.name, None)
         if one is None or one.gone:  # new, or back: as it was, or on its way down

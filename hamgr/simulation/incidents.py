@@ -299,8 +299,8 @@ INCIDENTS: dict[str, Incident] = {
         CAST, Step(5, "service_dies", OWNER, "", 0, 1.0), Step(3000, "switchover")),
         groups=("units",)),
     "rests-through-a-lapse": Incident((
-        CAST, Step(5, "isolate", HEIR, "", 1500), Step(4000, "restart_agent", OWNER)),
-        groups=("replicas", "everywhere")),
+        CAST, Step(5, "isolate", HEIR, "", 1500), Step(4000, "restart_agent", OWNER),
+        Step(4500, "service_dies", HEIR)), groups=("replicas", "everywhere")),
     # Who is heir of two groups that must be apart, and inherits both.
     "one-heir-for-two-apart": Incident((
         Step(0, "crash", "n1", "", 4000), Step(20, "crash", "n2", "", 4000)),

@@ -145,6 +145,8 @@ COSTS: dict[str, Mistake] = {
                      ("services-end",), breaks=("order",)),
     "reverse": Mistake("services stop in the order of their start", services.stopped_in_order,
                        ("services-end",), breaks=("order",)),
+    "alone": Mistake("what runs everywhere is mended out of order", services.mended_alone,
+                     ("rests-through-a-lapse",), breaks=("order",)),
     "replica": Mistake("a node whose replica is broken is heir", services.broken_replica_inherits,
                        ("replica-breaks",), breaks=("misplaced",)),
     "rests": Mistake("a lapse stops what runs everywhere", services.lapse_stops_what_rests,

@@ -33,6 +33,11 @@ def _reversed(stack: ExitStack, name: str) -> None:
     put(stack, group.LocalGroup, name, wrong)
 
 
+def mended_alone(stack: ExitStack) -> None:
+    """What fails of a group that runs everywhere is stopped under those that come after it."""
+    put(stack, LocalService, "is_to_mend", False)
+
+
 def broken_replica_inherits(stack: ExitStack) -> None:
     """Nobody asks whether a node's replica works before it is named heir."""
     def weakness(self: Any) -> str:

@@ -116,8 +116,8 @@ def group_of_kind(name: str, kind: str, nodes: tuple[str, ...]) -> GroupSpec:
     if kind == "address":
         return GroupSpec(name=name, nodes=nodes)
     if kind == "everywhere":
-        return GroupSpec(name=name, nodes=nodes, services=(_unit("lb"),), everywhere=True,
-                         has_addresses=False)
+        return GroupSpec(name=name, nodes=nodes, services=(_unit("cache"), _unit("lb")),
+                         everywhere=True, has_addresses=False)
     if kind == "blocking":
         return GroupSpec(name=name, nodes=nodes, stop_within=150 * MILLISECOND, services=(
             _unit("db"), replace(_unit("app"), on_failure=OnFailure.BLOCK, restarts=1),

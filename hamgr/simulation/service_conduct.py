@@ -20,8 +20,9 @@ from hamgr.core.types import (
     NodeName,
     OnFailure,
     Role,
+    ServiceName,
 )
-from hamgr.simulation.services import UPWARD
+from hamgr.simulation.services import REACHES, UPWARD
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -68,8 +69,11 @@ class ServiceConduct:
         at = names.index(effect.service)
         if effect.epoch:
             self._in_order(host, effect, group, at)
+        elif group.everywhere:
+            self._rests_in_order(host, effect, names[:at], names[at + 1:])
         if effect.action == "stop" and group.everywhere and self._works(host, effect) and (
-                not self._may_empty(host) and host.agent is not None
+                not any((group.name, name) in host.services.doubted for name in names[:at])
+                and not self._may_empty(host) and host.agent is not None
                 and not self._is_kept_away(group, host.name, host.agent.engine.knowledge.plan)):
             self._violate("needless", f"{host.name} stops {effect.service}, which works there")
         if effect.action == "start" and group.services[at].tells and self._runs(host, effect):
@@ -87,6 +91,15 @@ class ServiceConduct:
                 if told.get((group.name, one.name)) in _above_rest(one):
                     self._violate("order", f"{host.name} tells {effect.service} to "
                                            f"{effect.action} before {one.name} is down")
+
+    def _rests_in_order(self, host: "Host", effect: RunService, before: list[ServiceName],
+                        after: list[ServiceName]) -> None:
+        """What runs everywhere may have been found by a probe, of which `told` knows nothing."""
+        for name in {"start": before, "stop": after}.get(effect.action, ()):
+            told = host.services.told.get((effect.group, name), effect.action)
+            if told != effect.action and host.services.is_in(effect.group, name, REACHES[told]):
+                self._violate("order", f"{host.name} tells {effect.service} to {effect.action} "
+                                       f"before {name} has done so")
 
     def _works(self, host: "Host", effect: RunService) -> bool:
         """Tell whether a service certainly runs, and nothing was ever said against that."""

@@ -16,7 +16,7 @@ from hamgr.simulation.world import World
 CHEAP = ("b", "c", "e", "h", "r", "s", "t", "u", "v", "x", "y", "z-lead", "z-scars",
          "stop", "within", "fence", "fences", "race", "shootout", "duel", "file",
          "standby", "paused", "kept", "epoch", "order", "reverse", "replica", "rests",
-         "probe", "down", "requires", "apart")
+         "probe", "down", "requires", "apart", "alone")
 """Found within some ten schedules; `python -m hamgr.simulation mistakes` hunts for all."""
 
 
