@@ -12,7 +12,7 @@ from hamgr.core.records import UNPLANNED, GroupPlan, Right
 from hamgr.core.types import SECOND, GroupName, Instant, Maintenance, NodeName
 from hamgr.engine import Engine
 from hamgr.leader.account import explain, headline, why_not
-from hamgr.leader.placement import Says, ailment, is_last_resort, outlives, own_unfitness
+from hamgr.leader.placement import NOT_HEARD, Says, ailment, is_last_resort, outlives, own_unfitness
 from hamgr.leader.policy import Account
 from hamgr.leader.settling import REPLICAS_MAX, starting
 from hamgr.leader.situation import FitSince, Places, as_it_goes
@@ -76,12 +76,16 @@ def explained(engine: Engine, group: GroupName, node: NodeName, now: Instant) ->
         return Explanation(lines=(because, *(one for one in doubts if one not in because),
                                   *_by_node(troubles)), account=account, **more)
     now_so = (*doubts, *_now(group, planned, says), *_by_node(troubles))
-    lines = (_headline(account, planned, bool(halts and moves)), *explain(account)[1:])
+    lines = (_headline(account, planned, bool(halts and moves)), *explain(account)[1:],
+             *_no_heir(account, knowledge, places))
     return Explanation(lines=(*now_so, *lines), account=account, now=now_so, **more)
 
 
 def _headline(account: Account, planned: GroupPlan, halts: bool) -> str:
     """Say what becomes of a group, whatever its place says if nobody moves it, or somebody does."""
+    if account.everywhere and not account.spot.nodes and any(
+            one.bar is not None and one.bar.why == NOT_HEARD for one in account.candidates):
+        return f"{account.group} runs on no node that is heard"
     if halts:
         stays = f"stays on {account.holder}" if account.up else "runs nowhere"
         return f"{account.group} {stays} until then"
@@ -102,6 +106,17 @@ def _heirs(account: Account, heir: NodeName, moves: bool, halts: str, knowledge:
     if not (first or halts or alone):
         return ranked
     return (*first, *(() if halts else (one for one in ranked if one != heir)))
+
+
+def _no_heir(account: Account, knowledge: Knowledge, places: Places) -> Iterator[str]:
+    """Yield what the table does not show: who keeps a node that is not barred from being heir."""
+    spot = account.spot
+    if account.everywhere or not spot.node or spot.heirs:
+        return
+    able = [one.node for one in account.candidates if one.bar is None and one.node != spot.node]
+    for foe in knowledge.spec.foes.get(account.group, ()):
+        yield from (f"{node} could not take over at once: {foe}, which must be apart, has it"
+                    for node in able if node in places.spot(foe).nodes)
 
 
 def _would_take_over(group: GroupName, said: Heartbeat) -> bool:

@@ -52,7 +52,8 @@ _ALARMING = frozenset({
     Reason.WAITS_FOR_FENCE, Reason.WAITS_STOP_WITHIN, Reason.SCARRED,
 })
 _FAILED = frozenset({
-    Reason.STOP_FAILED, Reason.START_FAILED, Reason.FENCE_FAILED, Reason.FENCE_CAPPED,
+    Reason.STOP_REPEATED, Reason.STOP_FAILED,
+    Reason.START_FAILED, Reason.FENCE_FAILED, Reason.FENCE_CAPPED,
     Reason.WAITS_FOR_WORD, Reason.NOT_SWITCHED_ON, Reason.PLANNING_FAILED,
 })
 

@@ -230,7 +230,8 @@ class Activity:
     def _host(self, rights: GroupRights, plan: GroupPlan | None, leaves: bool) -> None:
         """Say what may rest here: nothing in standby, and in maintenance all stays as it is."""
         rights.local.hold(not rights.local.is_active and (
-            plan is None or plan.maintenance in (Maintenance.ON, Maintenance.ENDING)))
+            plan is None or plan.maintenance in (Maintenance.ON, Maintenance.ENDING)),
+            maintenance.is_to_end(rights, plan, self._knowledge))
         rights.local.hosting = not (leaves or rights.declined)
 
     def _clear_failures(self, now: Instant) -> list[Effect]:

@@ -45,9 +45,9 @@ class LocalGroup:
         self.released_unfit = self.stuck = ""
         """Why the group shall leave this node: a failure beyond the limit (rule 12). Why this node
         cannot get rid of it, and is to be fenced (rule 13)."""
-        self.hosting = self.held = False
+        self.hosting = self.held = self.searched = False
         """What rests may run here: no standby, no end of the agent. Nothing of it is touched:
-        maintenance, or no plan was read yet."""
+        maintenance, or no plan was read yet. It is probed all the same: maintenance is to end."""
         self.services = services_of(spec)
         self._run: tuple[int, LocalService] | None = None  # the action under way
         self._monitors, self._retry_at, self._probe = Monitors(), NEVER, "before"
@@ -262,7 +262,8 @@ class LocalGroup:
     def _note_stuck(self, stuck: str, what: str, why: str) -> list[fx.Effect]:
         """Say it once. What the file has no more may take its time: nobody waits for that."""
         told, self.stuck = self.stuck, stuck if self.phase is Phase.STOPPING else self.stuck
-        return [self._report(Reason.STOP_FAILED, what=what, why=why)] if stuck != told else []
+        reason = Reason.STOP_FAILED if self.phase is Phase.STOPPING else Reason.STOP_REPEATED
+        return [self._report(reason, what=what, why=why)] if stuck != told else []
 
     def service_changed(self, event: ServiceChanged, now: Instant) -> list[fx.Effect]:
         """Go by what a driver noticed without being asked."""
@@ -333,13 +334,14 @@ class LocalGroup:
             one.blocked and one.spec.on_failure is OnFailure.FENCE and not one.gone
             for one in self.services)
 
-    def hold(self, held: bool) -> None:
+    def hold(self, held: bool, searched: bool) -> None:
         """Touch nothing that rests here from now on, or go on: by what is found then."""
         if held and not self.held:
             self._monitors.make_due()
-        for one in self.services if self.held and not held and not self.is_active else ():
+        anew = (self.held and not held) or (searched and not self.searched)
+        for one in self.services if anew and not self.is_active else ():
             one.known &= not one.spec.tells
-        self.held = held
+        self.held, self.searched = held, searched
 
     def _rests_in(self, service: LocalService) -> Role:
         """Of a group that runs everywhere, what has failed goes down with all after it."""
@@ -350,8 +352,8 @@ class LocalGroup:
     def _rest(self, now: Instant) -> list[fx.Effect]:
         """Bring what rests here to where it shall be, each service in its turn."""
         self.services = [one for one in self.services if not one.is_over]
-        free = [one for one in self.services
-                if not self.held or (self.spec.everywhere and not one.known)]
+        free = [one for one in self.services if not self.held or (
+            not one.known and (self.spec.everywhere or (self.searched and one.spec.tells)))]
         if self._run is not None or not (
                 step := next_step(free, self._rests_in, lambda one, act: one.is_due(act, now))):
             return []

@@ -10,6 +10,8 @@ from hamgr.core.types import NEVER, NO_LIFE, GroupName, Life, NodeName
 Number = Annotated[int, Meta(ge=0, lt=NEVER)]
 """Whatever counts or measures: decoding looks at its range."""
 Score = Annotated[int, Meta(gt=-NEVER, lt=NEVER)]
+STRAY = "without a right: "
+"""How a word begins on what was found running where its group is not active."""
 WHY_MAX = 80
 
 
@@ -44,7 +46,8 @@ class GroupWord(NamedTuple):
     why: Annotated[str, Meta(max_length=WHY_MAX)] = ""
     """Why it is not fit, or what does not go on there, in words; cut off at WHY_MAX bytes."""
     waits: bool = False
-    """It has the right to start it, now or as heir, and another group keeps it from that."""
+    """It has the right to start it, now or as heir, and another group keeps it from that. In
+    maintenance: it has yet to find that nothing of it runs there."""
     stuck: bool = False
     """The node cannot get rid of it: a stop has failed, or it asks to be fenced."""
     comes: bool = False

@@ -1,4 +1,4 @@
-"""Maintenance of a group, on the node that owns it (rule 22).
+"""Maintenance of a group, above all on the node that owns it (rule 22).
 
 On:  kept on disk first, then the switch disarmed and lifetimes made unlimited.
 Off: lifetimes and switch first, then forgotten on disk; only then does the heartbeat say `armed`,
@@ -40,6 +40,14 @@ def follow(rights: GroupRights, plan: GroupPlan | None, knowledge: Knowledge, se
     if ends and local.spec.has_addresses:
         return [*local.arm(), TightenAddresses(group=rights.name, epoch=local.epoch)]
     return [*local.arm(), KeepMaintenance(group=rights.name, epoch=local.epoch, on=False)]
+
+
+def is_to_end(rights: GroupRights, plan: GroupPlan | None, knowledge: Knowledge) -> bool:
+    """Tell whether somebody asks for its end: who is not the owner looks what runs there first."""
+    return plan is not None and plan.maintenance is Maintenance.ON and (
+        not rights.local.spec.everywhere and any([
+            one.kind == "maintenance-off" and one.state == "open" and one.group in ("", rights.name)
+            for one, _ in knowledge.requests.values()]))
 
 
 def armed_again(rights: GroupRights, event: AddressesClaimed) -> list[Effect] | None:

@@ -30,6 +30,7 @@ class Reason(str, Enum):
     STOPPING = "stops epoch {epoch}: {why}"
     STOPPED = "stopped epoch {epoch}, verified"
     STOP_FAILED = "could not stop {what}: {why}; not started elsewhere"
+    STOP_REPEATED = "could not stop {what}: {why}; that is tried again"
     START_FAILED = "could not start {what}: {why}"
     SERVICE_FAILED = "{what} failed: {why} (failure {count}; {limit} are mended here)"
     BLOCKED = "{what} is left as it is: it failed beyond its limit, and `hamgr clear` ends that"

@@ -2,6 +2,7 @@
 
 from msgspec.structs import replace
 
+from hamgr.core.heartbeat import STRAY
 from hamgr.core.records import UNPLANNED, GroupPlan, Request
 from hamgr.core.types import GroupName, Maintenance, NodeName
 from hamgr.leader.draft import Draft
@@ -88,6 +89,8 @@ def leave_half_way(draft: Draft, wishes: Wishes) -> None:
 def maintenance_off(draft: Draft, request: Request, wishes: Wishes) -> None:
     """Rule 22, exit: the owner guards it again, or is certainly down."""
     names = groups_of(draft, request)
+    if not _is_searched(draft, request, wishes, names):
+        return
     waits = []
     for name in names:
         group = draft.plan.groups.get(name, UNPLANNED)
@@ -103,6 +106,24 @@ def maintenance_off(draft: Draft, request: Request, wishes: Wishes) -> None:
             else:
                 waits.append(f"{name}: {_takes_back(draft, group)}")
     wait_or_answer(draft, request, wishes, waits, f"out of maintenance: {', '.join(names)}")
+
+
+def _is_searched(draft: Draft, request: Request, wishes: Wishes, names: list[GroupName]) -> bool:
+    """Tell whether all who can read the request have found that nothing was started there by hand.
+    Refuse it if one has: the owner would start a second copy, and nobody knows which has the data.
+    """
+    kept = {name for name in names
+            if draft.plan.groups.get(name, UNPLANNED).maintenance is Maintenance.ON}
+    late = [(said.sender, word) for said in (draft.own, *draft.knowledge.liveness.heard(draft.now))
+            for word in said.groups if said.sound and word.waits and word.group in kept]
+    for node, word in late:
+        wishes.waits[request.id] = f"{word.group}: {node} to look whether it runs there"
+        if word.why.startswith(STRAY):
+            draft.answer(request, "refused", (
+                f"{word.group}: {word.why.removeprefix(STRAY)} on {node}, which has no right to "
+                "that; stop or demote it there, then say `hamgr maintenance off` again"))
+            break
+    return not late
 
 
 def _takes_back(draft: Draft, group: GroupPlan) -> str:

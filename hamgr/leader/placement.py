@@ -9,7 +9,7 @@ from hamgr.core.types import Instant, NodeName, SeatState
 
 FAILED_LATELY = "a service of the group failed there beyond its limit"
 """Why a node gets the group only if no other can have it."""
-IN_STANDBY, BETWEEN_ROUNDS = "in standby", "is between two rounds"
+IN_STANDBY, NOT_HEARD, BETWEEN_ROUNDS = "in standby", "not heard", "is between two rounds"
 CUT_OFF = "it is being cut off, or a stop has failed there"
 Says = Callable[[NodeName], Heartbeat | None]
 """A node's newest word on itself, if it is heard; our own for ourselves."""
@@ -44,7 +44,7 @@ def node_unfitness(node: NodeName, knowledge: Knowledge, says: Says,
         return "its agent was stopped"
     heartbeat = says(node)
     if heartbeat is None:
-        return "not heard"
+        return NOT_HEARD
     if heartbeat.lapsed:
         return "its lease has lapsed"
     if heartbeat.leaving:

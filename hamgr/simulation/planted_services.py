@@ -65,8 +65,8 @@ def nothing_is_probed(stack: ExitStack) -> None:
             service.known = True
         return found
 
-    def hold(self: Any, held: bool) -> None:
-        self.held = held
+    def hold(self: Any, held: bool, searched: bool) -> None:
+        self.held, self.searched = held, searched
     put(stack, group, "services_of", all_known)
     put(stack, group.LocalGroup, "hold", hold)
 

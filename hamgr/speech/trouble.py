@@ -1,6 +1,7 @@
 """What a node says of a group that does not go on by itself there, or takes its time."""
 
 from hamgr.core.group import LocalGroup
+from hamgr.core.heartbeat import STRAY
 from hamgr.core.phase import Phase
 from hamgr.core.rights import GroupRights
 from hamgr.core.service import LocalService
@@ -24,6 +25,24 @@ def clears(groups: Groups) -> bool:
     return any((rights.declined and rights.local.is_active) or any(
         one.gone or (rights.declined and not one.is_in(Role.STOPPED))
         for one in rights.local.services) for rights in groups.values())
+
+
+def stray(local: LocalGroup) -> str:
+    """Say what does here what only the active node may do, and is not being taken down: it was
+    found as maintenance is to end (rule 22), or does not stop."""
+    for one in local.services if not (local.is_active or local.spec.everywhere) else ():
+        if one.known and one.role > one.rests_in(hosting=True, everywhere=False) and not one.gone:
+            if local.searched and one.sure:
+                return f"{STRAY}{one.spec.name} is {one.state}"
+            if one.retry_at and not local.held:
+                return f"{STRAY}{one.spec.name} does not stop: {one.why}"
+    return ""
+
+
+def is_unsearched(local: LocalGroup) -> bool:
+    """Tell whether something may have been started here in maintenance, as far as drivers tell."""
+    return local.held and not local.spec.everywhere and (bool(stray(local)) or any([
+        one.spec.tells and not (local.searched and one.known) for one in local.services]))
 
 
 def note_progress(rights: GroupRights, now: Instant) -> None:

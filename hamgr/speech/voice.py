@@ -9,13 +9,15 @@ from hamgr.core.knowledge import Knowledge
 from hamgr.core.liveness import Liveness, Peer
 from hamgr.core.rights import GroupRights, own_rights
 from hamgr.core.seat import HOLDING, SeatKeeper
-from hamgr.core.types import Duration, Epoch, GroupName, Instant, NodeName
+from hamgr.core.types import Duration, Epoch, GroupName, Instant, Maintenance, NodeName
 from hamgr.speech.attributes import Gates
 from hamgr.speech.trouble import (
     clears,
     comes,
     failed_lately,
+    is_unsearched,
     note_progress,
+    stray,
     trouble,
     would_wait,
 )
@@ -117,8 +119,11 @@ class Voice:
         local, why = rights.local, rights.unfitness(now)
         plan = self._knowledge.plan
         group = plan.groups.get(rights.name) if plan is not None else None
+        found = stray(local)
+        unsearched = group is not None and group.maintenance is Maintenance.ON and (
+            is_unsearched(local))
         speaks = (local.is_active or rights.done or why or rights.score
-                  or local.spec.everywhere)
+                  or local.spec.everywhere or found or unsearched)
         if not speaks and (group is None or not own_rights(self._knowledge, group)):
             return None
         heir = group.heir if group is not None and not local.is_active else None
@@ -127,8 +132,8 @@ class Voice:
         return GroupWord(
             rights.name, local.epoch, rights.done, not why, local.armed and not rights.keeping,
             rights.is_up(), failed_lately(rights, now), rights.score,
-            _in_words(rights, why, now).encode()[:WHY_MAX].decode(errors="ignore"),
-            bool(waits), bool(local.stuck), comes(rights))
+            (found or _in_words(rights, why, now)).encode()[:WHY_MAX].decode(errors="ignore"),
+            bool(waits) or unsearched, bool(local.stuck), comes(rights))
 
     def _epochs(self) -> tuple[tuple[GroupName, Epoch], ...]:
         """Epochs in use, by a voter for one that has just started: it has forgotten them (rule 2).
