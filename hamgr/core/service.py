@@ -125,6 +125,7 @@ class LocalService:
             self.known, self.sure = True, ok and found in _FOUND
             self.role = _FOUND[found] if self.sure else self.top
             self._was_seen = self.sure
+            self.retry_at *= not self.sure
             self._absent *= self.role is Role.STOPPED
         elif ok:
             self._reached(_REACHES[action], works=action in _UP.values())
@@ -141,7 +142,7 @@ class LocalService:
         self.retry_at = 0
         self.has_worked |= works and not self.spec.monitor_interval
         self._absent *= not works
-        self.is_extra &= self.gone or not works
+        self.is_extra &= self.gone or not (works and (role is self.top or self.spec.promotable))
         # It does again, where it had been given up; or was only watched, and will be anew.
         if self.start_at and (works or (role is Role.STOPPED and not self._first_up)):
             self.failed_at, self.start_at = [], 0
@@ -193,7 +194,8 @@ class LocalService:
     @property
     def is_to_mend(self) -> bool:
         """Tell whether it is in doubt, and has to go down for what comes after it to go on."""
-        return self.known and not (self.sure or self.is_extra or self.is_left(self.top))
+        return bool(self.known and not (self.sure or self.is_extra or self.blocked)
+                    and self._first_up)
 
     def is_left_alone(self, active: bool) -> bool:
         """Tell whether it is touched no more, as it failed beyond its limit; remember it."""

@@ -4,10 +4,13 @@ from msgspec.structs import replace
 
 from hamgr.core.heartbeat import STRAY
 from hamgr.core.records import UNPLANNED, GroupPlan, Request
-from hamgr.core.types import GroupName, Maintenance, NodeName
+from hamgr.core.types import SECOND, Duration, GroupName, Maintenance, NodeName
 from hamgr.leader.draft import Draft
 from hamgr.leader.planner import seen_active
 from hamgr.leader.wishes import Wishes, groups_of, wait_or_answer, who_may_hear, word_of
+
+SEARCH_MAX: Duration = 20 * SECOND
+"""Probes that hang keep nobody in maintenance for longer: well within the patience for requests."""
 
 
 def maintenance_on(draft: Draft, request: Request, wishes: Wishes) -> None:
@@ -117,13 +120,12 @@ def _is_searched(draft: Draft, request: Request, wishes: Wishes, names: list[Gro
     late = [(said.sender, word) for said in (draft.own, *draft.knowledge.liveness.heard(draft.now))
             for word in said.groups if said.sound and word.waits and word.group in kept]
     for node, word in late:
-        wishes.waits[request.id] = f"{word.group}: {node} to look whether it runs there"
         if word.why.startswith(STRAY):
             draft.answer(request, "refused", (
                 f"{word.group}: {word.why.removeprefix(STRAY)} on {node}, which has no right to "
                 "that; stop or demote it there, then say `hamgr maintenance off` again"))
-            break
-    return not late
+            return False
+    return not late or draft.now >= wishes.since.get(request.id, draft.now) + SEARCH_MAX
 
 
 def _takes_back(draft: Draft, group: GroupPlan) -> str:

@@ -32,7 +32,7 @@ def gather(draft: Draft, since: dict[str, Instant]) -> Wishes:
 
     `since`: when this leader first saw each request, for its patience.
     """
-    wishes, settles = Wishes(), draft.knowledge.timing.detection
+    wishes, settles = Wishes(since), draft.knowledge.timing.detection
     opened = sorted((since.get(name, draft.now), name, request) for name, (request, _)
                     in draft.knowledge.requests.items() if request.state == "open")
     for at, (seen, _, request) in enumerate(opened, 1):

@@ -3,14 +3,15 @@
 from msgspec import Struct, field
 
 from hamgr.core.records import Request
-from hamgr.core.types import GroupName, NodeName
+from hamgr.core.types import GroupName, Instant, NodeName
 from hamgr.leader.draft import LIVING, Draft
 
 
 class Wishes(Struct):
     """What the open requests and standby nodes ask of each group."""
 
-
+    since: dict[str, Instant] = field(default_factory=dict)
+    """When this leader first saw each request."""
     moves: dict[GroupName, NodeName] = field(default_factory=dict)
     """Where a group shall go."""
     waits: dict[str, str] = field(default_factory=dict)
