@@ -64,7 +64,9 @@ def left_over(world: "World", dead: list[NodeName]) -> Iterator[str]:
         for group in world.watch.groups():
             if world.spec.group(group) is None and host.active(group):
                 yield f"{host.name} still runs {group}, which no file has any more"
-        for name, service in host.services.there() if host.name not in dead else ():
+        # Whom the file does not name goes by the last one that did, until somebody stops its agent.
+        follows = host.name not in dead and world.spec.node(host.name) is not None
+        for name, service in host.services.there() if follows else ():
             spec = world.spec.group(name)
             if spec is None or service not in [one.name for one in spec.services]:
                 yield f"{host.name} still runs {service} of {name}, which no file has any more"

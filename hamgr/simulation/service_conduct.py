@@ -148,8 +148,9 @@ class ServiceConduct:
             return False
         here = {name for name, one in plan.groups.items() if one.holder is not None
                 and one.holder.node == node and not self._is_given_up(name, one.holder)}
-        if any(one.name not in here for one in self._world.spec.targets(group)
-               if not one.everywhere):
+        services = self._world.hosts[node].services
+        if any(not services.at_top(one) if one.everywhere else one.name not in here
+               for one in self._world.spec.targets(group)):
             return True
         return any(foe in here or self._world.hosts[node].serving(foe)
                    for foe in self._world.spec.foes.get(group.name, ()))
