@@ -237,6 +237,12 @@ def test_a_notify_that_hangs_leaves_half_of_the_time_to_the_action(tmp_path: Pat
         [ $1 = promote ] && echo promoted; exit 0"""))
 
 
+def test_the_timeout_that_is_named_is_that_of_the_file(tmp_path: Path) -> None:
+    async def then(thing: Service) -> None:
+        assert (await thing.run("promote", SECOND)).why == "no answer in 1 s"
+    serve(tmp_path, PROMOTABLE, then, write_agent(tmp_path, "exec sleep 1000"))
+
+
 def test_one_that_is_cancelled_while_it_is_told_is_never_started(tmp_path: Path) -> None:
     async def then(thing: Service) -> None:
         run = thing.start("promote")
@@ -264,9 +270,7 @@ def test_one_that_hangs_is_killed_at_its_timeout(tmp_path: Path, action: str) ->
         thing.start(action, 300 * MILLISECOND)
         pid = int(await written(tmp_path / "pid"))
         told = await thing.answer()
-        assert (told.ok, told.found) == (False, Found.UNKNOWN)
-        # What the driver has taken to write its notes counts against the timeout.
-        assert 0 < float(told.why.removeprefix("no answer in ").removesuffix(" s")) <= 0.3
+        assert (told.ok, told.found, told.why) == (False, Found.UNKNOWN, "no answer in 0.3 s")
         await dies(pid)
     serve(tmp_path, THING, then, write_agent(tmp_path, HANGS.format(tmp_path)))
 

@@ -14,6 +14,7 @@ count on having heard both.
 
 import asyncio
 import logging
+import re
 from collections.abc import Callable, Mapping
 from functools import partial
 from pathlib import Path
@@ -240,9 +241,12 @@ class OcfAgents:
         self._numbers[effect.run], ended = self._start(
             effect, call, deadline, peers, peers.of(effect.group, effect.service))
         try:
-            return await ended
+            how = await ended
         finally:
             del self._numbers[effect.run]
+        # The runner knows only what was left of the timeout: people look for the one of the file.
+        return how._replace(ending=re.sub(
+            r"(?<=^no answer in )\S+", f"{call.timeout / SECOND:g}", how.ending))
 
     def _start(self, effect: RunService, call: Call, deadline: float, peers: Peers,
                replicas: Replicas) -> "tuple[int, asyncio.Future[Ended]]":
