@@ -145,6 +145,22 @@ def test_postgresql_on_three_nodes(cluster: Cluster) -> None:
     switches_over(cluster)
 
 
+def test_maintenance_ends_beside_replicas_and_not_beside_a_second_primary(
+        cluster: Cluster) -> None:
+    """Rule 22."""
+    lab = cluster.lab
+    owner, heir, third = cluster.in_step()
+    for switch in ("on", "off"):
+        assert lab.hamgr(owner, "maintenance", switch, "--yes").returncode == 0
+    assert cluster.parts.settled("100") == (owner, heir, third)
+    assert lab.hamgr(owner, "maintenance", "on", "--yes").returncode == 0
+    lab.output(third, [*POSTGRES, PG_BIN / "pg_ctl", "promote", "-D",
+                       cluster.base / third / "data"])
+    assert f"db is promoted on {third}, which has no right to that" in said(
+        lab, owner, "maintenance", "off", "--yes")
+    assert answer(cluster, heir) == "42"
+
+
 def test_without_zookeeper_no_replica_is_promoted_that_the_primary_has_lost(
         cluster: Cluster) -> None:
     """Nobody else could be named instead, and what was committed since would be gone."""
