@@ -6,7 +6,7 @@ Those of version 2 alone ("Control Group v2" of the kernel's documentation), whe
 
 import socket
 import struct
-from pathlib import Path
+from pathlib import Path, PurePosixPath
 
 _CREDENTIALS = struct.Struct("3i")
 """Process, user and group of SO_PEERCRED (unix(7))."""
@@ -38,10 +38,10 @@ def of_units(systemd: Path) -> str:
         asked.setblocking(False)
         asked.connect(str(systemd / "private"))
         there = asked.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _CREDENTIALS.size)
-    above, scope, _ = _of(str(_CREDENTIALS.unpack(there)[0])).rpartition("/init.scope")
-    if not scope:
-        raise OSError("systemd is not in its own init.scope")
-    return above
+    manager = PurePosixPath(_of(str(_CREDENTIALS.unpack(there)[0])))
+    if manager.name != "init.scope":
+        raise OSError(f"systemd runs in the control group /{manager}, not in an init.scope")
+    return "/".join(manager.parent.parts)
 
 
 def _of(process: str) -> str:

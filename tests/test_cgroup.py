@@ -3,6 +3,7 @@
 import os
 import subprocess
 import sys
+from pathlib import Path
 from uuid import uuid4
 
 import pytest
@@ -29,3 +30,37 @@ def test_an_agents_control_group_is_the_same_after_its_end(below: str) -> None:
     finally:
         for path in dict.fromkeys((group, unit)):
             path.rmdir()
+
+
+FAKE_SYSTEMD = """
+import socket, sys
+from pathlib import Path
+from hamgr import cgroup
+directory, scope = map(Path, sys.argv[1:])
+(scope / "cgroup.procs").write_text("0")
+with socket.socket(socket.AF_UNIX) as private:
+    private.bind(str(directory / "private"))
+    private.listen()
+    print(cgroup.of_units(directory))
+"""
+
+
+@pytest.mark.parametrize("same_namespace", [True, False], ids=["ordinary host", "container"])
+def test_unit_control_groups_are_found_next_to_init_scope(
+        tmp_path: Path, same_namespace: bool) -> None:
+    """On an ordinary host, systemd runs in /init.scope, directly below the root control group."""
+    mount = cgroup.mount()
+    assert mount is not None
+    root = mount / f"hamgr-test-{uuid4().hex[:8]}"
+    scope = root / "init.scope"
+    scope.mkdir(parents=True)
+    try:
+        result = subprocess.run(
+            ["sh", "-c", 'echo $$ >"$0/cgroup.procs"; exec "$@"', str(root),
+             *(["unshare", "--cgroup"] if same_namespace else []),
+             sys.executable, "-c", FAKE_SYSTEMD, str(tmp_path), str(scope)],
+            capture_output=True, text=True, check=True)
+        assert result.stdout.strip() == ("" if same_namespace else root.name)
+    finally:
+        scope.rmdir()
+        root.rmdir()
