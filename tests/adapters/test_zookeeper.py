@@ -165,6 +165,27 @@ async def test_only_news_is_told_unless_it_is_asked_for(server: Server) -> None:
         assert len(n1.reads("leader")) == told + 2
 
 
+@pytest.mark.parametrize("path", ["requests/x", "plan", "config", "seats/n2"])
+def test_znode_without_data_is_reported_and_skipped(
+        server: Server, path: str, caplog: pytest.LogCaptureFixture) -> None:
+    """ZooKeeper's shell creates such a znode with `create PATH`; kazoo reads its data as None."""
+    async def run() -> None:
+        async with nodes([server]) as (n1,):
+            await n1.read("plan")
+            await n1.write(create("leader", Leader(term=1)))
+            submit, znode = n1.zk._current().submit, n1.zk.tree.at(path)
+            await submit(lambda zk: zk.create_async(znode, None, makepath=True))
+            async with asyncio.timeout(TIMEOUT_S):
+                while not any(repr(path) in record.getMessage() for record in caplog.records
+                              if record.name.startswith("hamgr.")):
+                    await asyncio.sleep(0.01)
+            assert all(read.record is None for read in n1.reads(path))
+            await n1.write(lead(2, 0))
+            assert (await n1.read("leader", version=1)).record == Leader(term=2)
+
+    asyncio.run(run())
+
+
 @story
 async def test_what_cannot_be_read_is_logged_once_and_counts_as_unread(server: Server) -> None:
     cluster = uuid.uuid4().hex

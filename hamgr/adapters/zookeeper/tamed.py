@@ -27,6 +27,7 @@ from typing import Any
 
 from kazoo.client import KazooClient
 from kazoo.handlers.threading import SequentialThreadingHandler
+from kazoo.protocol.serialization import GetData
 from kazoo.protocol.states import KeeperState
 
 from hamgr.adapters.zookeeper.access import OPEN, Access, HandshakeError
@@ -115,6 +116,16 @@ def _encrypted(sock: socket.socket, context: ssl.SSLContext, hostname: str) -> s
         raise HandshakeError(str(error)) from error
 
 
+class _GetBytes(GetData):  # type: ignore[misc]  # kazoo has no types
+    """A read request that returns b"" for a znode without data, where kazoo returns None."""
+
+    @classmethod
+    def deserialize(cls, buffer: bytes, offset: int) -> tuple[bytes, Any]:
+        """Return the data and the stat structure of the znode."""
+        data, stat = super().deserialize(buffer, offset)
+        return data or b"", stat
+
+
 class TamedClient(KazooClient):  # type: ignore[misc]  # kazoo has no types
     """A KazooClient that refuses requests while it has no connection, or is not let in yet."""
 
@@ -140,6 +151,8 @@ class TamedClient(KazooClient):  # type: ignore[misc]  # kazoo has no types
         self._session_callback(KeeperState.CONNECTED)
 
     def _call(self, request: Any, result: Any) -> Any:
+        if isinstance(request, GetData):
+            request = _GetBytes(*request)
         with self._gate:
             if self._state != KeeperState.CONNECTED:
                 result.set_exception(NotSent("no connection to ZooKeeper"))
