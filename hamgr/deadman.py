@@ -104,7 +104,7 @@ def each_message(data: bytes) -> list[tuple[int, int, int, bytes]]:
         length, kind, flags, sequence, _ = HEADER.unpack_from(data, at)
         if length < HEADER.size:
             break
-        found.append((kind, flags, sequence, data[at:at + length]))
+        found.append((kind, flags, sequence, data[at : at + length]))
         at += (length + 3) & ~3
     return found
 
@@ -120,7 +120,7 @@ def address_of(message: bytes) -> bytes:
         length, kind = struct.unpack_from("=HH", message, at)
         if length < 4:
             break
-        found[kind] = message[at + 4:at + length]
+        found[kind] = message[at + 4 : at + length]
         at += (length + 3) & ~3
     return found.get(IFA_LOCAL) or found.get(IFA_ADDRESS, b"")
 
@@ -132,7 +132,7 @@ def as_deletion(message: bytes) -> bytes:
     """
     length = HEADER.unpack_from(message)[0]
     head = HEADER.pack(length, RTM_DELADDR, NLM_F_REQUEST, 0, 0)
-    return head + message[HEADER.size:length] + bytes(-length % 4)
+    return head + message[HEADER.size : length] + bytes(-length % 4)
 
 
 class Kernel:
@@ -165,8 +165,10 @@ class Kernel:
         """Return the kernel's messages about those of the addresses that it has now."""
         self._sequence += 1
         size = HEADER.size + BODY.size
-        self._socket.send(HEADER.pack(size, RTM_GETADDR, NLM_F_REQUEST | NLM_F_DUMP,
-                                      self._sequence, 0) + BODY.pack(socket.AF_UNSPEC, 0, 0, 0, 0))
+        self._socket.send(
+            HEADER.pack(size, RTM_GETADDR, NLM_F_REQUEST | NLM_F_DUMP, self._sequence, 0)
+            + BODY.pack(socket.AF_UNSPEC, 0, 0, 0, 0)
+        )
         found: list[bytes] = []
         while True:
             for kind, flags, sequence, message in each_message(self._socket.recv(LARGEST)):
@@ -193,8 +195,9 @@ def kill(mount: int, path: str) -> str:
 class Switch:
     """Holds the deadline; withdraws every armed group's addresses when it passes."""
 
-    def __init__(self, link: socket.socket, words: "memoryview[int]", kernel: Kernel,
-                 mount: int) -> None:
+    def __init__(
+        self, link: socket.socket, words: "memoryview[int]", kernel: Kernel, mount: int
+    ) -> None:
         self._link = link
         self._words = words
         self._kernel = kernel
@@ -266,11 +269,16 @@ class Switch:
 
     def _load(self, message: bytes) -> None:
         _, slot, after, length = LOAD_HEAD.unpack_from(message)
-        body = message[LOAD_HEAD.size:]
+        body = message[LOAD_HEAD.size :]
         name, *paths = body[:length].decode().split("\0")
         messages = [whole for _, _, _, whole in each_message(body[length:])]
-        self._groups[slot] = (name, b"".join(map(as_deletion, messages)),
-                              {address_of(whole) for whole in messages} - {b""}, after, paths)
+        self._groups[slot] = (
+            name,
+            b"".join(map(as_deletion, messages)),
+            {address_of(whole) for whole in messages} - {b""},
+            after,
+            paths,
+        )
 
     def _act(self) -> tuple[str, float]:
         """Withdraw every armed group; return in words what is left, "" if nothing, and `_kill`."""
@@ -288,11 +296,20 @@ class Switch:
             self._words[ACTING] = 0
         if slots and self._said != (deadline, left):
             self._said = (deadline, left)
-            why = ("told to" if self._ordered else
-                   "deadline" if self._agent_lives else "deadline, agent gone")
-            self.tell("acted", ",".join(self._groups[slot][0] for slot in slots), why,
-                      f"{(done - deadline) / 1e6:+.2f} ms" if deadline else "long past",
-                      left or "verified")
+            why = (
+                "told to"
+                if self._ordered
+                else "deadline"
+                if self._agent_lives
+                else "deadline, agent gone"
+            )
+            self.tell(
+                "acted",
+                ",".join(self._groups[slot][0] for slot in slots),
+                why,
+                f"{(done - deadline) / 1e6:+.2f} ms" if deadline else "long past",
+                left or "verified",
+            )
         return left, to_kill_s
 
     def _kill(self, slots: list[int], now: int) -> float:
@@ -303,8 +320,11 @@ class Switch:
             at_once = self._ordered == signal.SIGTERM and not self._agent_lives
             if now < lapsed + after and paths and not at_once:
                 ahead.append((lapsed + after - now) / 1e9)
-            elif self._killed.get(slot) != lapsed and self._ordered != signal.SIGUSR1 and (
-                    ended := list(filter(None, [kill(self._mount, path) for path in paths]))):
+            elif (
+                self._killed.get(slot) != lapsed
+                and self._ordered != signal.SIGUSR1
+                and (ended := list(filter(None, [kill(self._mount, path) for path in paths])))
+            ):
                 self._killed[slot] = lapsed  # once: what runs there later has no part in it
                 self.tell("killed", name, f"{(now - lapsed) / 1e9:.2f} s", ", ".join(ended))
         return min(ahead, default=0.0)
@@ -312,8 +332,10 @@ class Switch:
     def _withdraw(self, slots: list[int]) -> str:
         groups = [self._groups[slot] for slot in slots]
         try:
-            left = self._kernel.withdraw(b"".join(group[1] for group in groups),
-                                         {address for group in groups for address in group[2]})
+            left = self._kernel.withdraw(
+                b"".join(group[1] for group in groups),
+                {address for group in groups for address in group[2]},
+            )
         except OSError as error:
             return f"not verified: {error}"
         return "still there: " + ", ".join(map(_text, sorted(left))) if left else ""

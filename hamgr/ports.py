@@ -10,10 +10,10 @@ from typing import Protocol
 
 from msgspec import Struct
 
-from hamgr.core.effects import RunDevice, RunService, TellReplicas, Write
-from hamgr.core.events import Event
-from hamgr.core.heartbeat import Heartbeat
-from hamgr.core.types import DeviceName, Epoch, GroupName, Instant, NodeName
+from hamgr.model.effects import RunDevice, RunService, TellReplicas, Write
+from hamgr.model.events import Event
+from hamgr.model.heartbeat import Heartbeat
+from hamgr.model.types import DeviceName, Epoch, GroupName, Instant, NodeName
 
 Post = Callable[[Event], None]
 """Hands an event to the engine, in the loop's thread."""

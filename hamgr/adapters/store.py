@@ -14,7 +14,7 @@ from typing import TypeVar
 import msgspec
 from msgspec import Struct
 
-from hamgr.core.types import Epoch, GroupName
+from hamgr.model.types import Epoch, GroupName
 
 T = TypeVar("T")
 
@@ -78,9 +78,13 @@ def kept_configuration(state_dir: Path) -> Configuration:
 class DirectoryStore:
     """The state directory of one agent."""
 
-    def __init__(self, state_dir: Path,
-                 vips: Mapping[GroupName, tuple[str, ...]] | None = None, *,
-                 boot: str = "") -> None:
+    def __init__(
+        self,
+        state_dir: Path,
+        vips: Mapping[GroupName, tuple[str, ...]] | None = None,
+        *,
+        boot: str = "",
+    ) -> None:
         """Make the directory (0700) if it is missing, and read what is there.
 
         vips: the addresses of each group, to be kept with its maintenance.
@@ -93,9 +97,11 @@ class DirectoryStore:
             state_dir.mkdir(mode=0o700, parents=True, exist_ok=True)
             state_dir.chmod(0o700)
         except OSError as error:
-            raise StoreError(f"cannot have the state directory {state_dir}: {error.strerror}; "
-                             f"mount its disk, make it the agent's own, or name another with "
-                             f"--state-dir") from error
+            raise StoreError(
+                f"cannot have the state directory {state_dir}: {error.strerror}; "
+                f"mount its disk, make it the agent's own, or name another with "
+                f"--state-dir"
+            ) from error
         self._facts = _read(self._dir / "facts.json", Facts, Facts("", 0))
         self._maintenance = _read(self._dir / "maintenance.json", InMaintenance, InMaintenance({}))
         _read(self._dir / "incarnation.json", Incarnation, Incarnation(0))
@@ -167,8 +173,10 @@ class DirectoryStore:
         try:
             self._write(path, msgspec.json.encode(value) + b"\n")
         except OSError as error:
-            raise StoreError(f"cannot write {path}: {error.strerror}; free its disk or give it "
-                             f"to the agent's user") from error
+            raise StoreError(
+                f"cannot write {path}: {error.strerror}; free its disk or give it "
+                f"to the agent's user"
+            ) from error
 
     @staticmethod
     def _write(path: Path, content: bytes) -> None:
@@ -196,4 +204,5 @@ def _read(path: Path, kind: type[T], missing: T) -> T:
         raise StoreError(
             f"{path} is not what it should be ({error}); nothing is guessed: restore it from "
             f"a backup, or make sure that nothing of this cluster runs on this node and "
-            f"remove it") from error
+            f"remove it"
+        ) from error

@@ -15,7 +15,7 @@ import sys
 from collections.abc import Mapping
 from typing import Any, TextIO
 
-from hamgr.core.types import MICROSECOND, Duration
+from hamgr.model.types import MICROSECOND, Duration
 
 JOURNAL = "/run/systemd/journal/socket"
 LONGEST = 32 * 1024
@@ -82,8 +82,9 @@ class JournalHandler(logging.Handler):
     def emit(self, record: logging.LogRecord) -> None:
         """Send one entry, or count it as lost."""
         try:
-            entry = b"".join(journal_field(name, value)
-                             for name, value in self._fields(record).items())
+            entry = b"".join(
+                journal_field(name, value) for name, value in self._fields(record).items()
+            )
             self._socket.sendto(entry, self._path)
         except OSError:
             self.lost += 1
@@ -95,10 +96,15 @@ class JournalHandler(logging.Handler):
 
     def _fields(self, record: logging.LogRecord) -> dict[str, str]:
         priority = next((syslog for level, syslog in _SYSLOG if record.levelno >= level), 7)
-        fields = {"MESSAGE": self.format(record), "PRIORITY": str(priority),
-                  "SYSLOG_IDENTIFIER": self._identifier, "LOGGER": record.name,
-                  "CODE_FILE": record.pathname, "CODE_LINE": str(record.lineno),
-                  "CODE_FUNC": record.funcName or ""}
+        fields = {
+            "MESSAGE": self.format(record),
+            "PRIORITY": str(priority),
+            "SYSLOG_IDENTIFIER": self._identifier,
+            "LOGGER": record.name,
+            "CODE_FILE": record.pathname,
+            "CODE_LINE": str(record.lineno),
+            "CODE_FUNC": record.funcName or "",
+        }
         return fields | hamgr_fields(record.__dict__)
 
 
@@ -118,7 +124,7 @@ class StreamHandler(logging.Handler):
         line = self.format(record).encode(errors="replace")
         try:
             if any(flags & select.POLLOUT for _, flags in self._poll.poll(0)):
-                os.write(self._stream.fileno(), line[:PIPE_BUF - 1] + b"\n")
+                os.write(self._stream.fileno(), line[: PIPE_BUF - 1] + b"\n")
                 return
         except OSError:
             pass

@@ -18,11 +18,11 @@ import time
 from collections import Counter, deque
 from collections.abc import Callable, Mapping
 
-from hamgr.core.events import HeartbeatReceived
-from hamgr.core.heartbeat import Heartbeat
-from hamgr.core.types import SECOND, NodeName
+from hamgr.model.codec import DATAGRAM_MAX, KEYS, Drop, Wire, fingerprints
+from hamgr.model.events import HeartbeatReceived
+from hamgr.model.heartbeat import Heartbeat
+from hamgr.model.types import SECOND, NodeName
 from hamgr.ports import Post
-from hamgr.wire import DATAGRAM_MAX, KEYS, Drop, Wire, fingerprints
 
 log = logging.getLogger(__name__)
 
@@ -44,8 +44,14 @@ not, and works again. At 20 % loss as many are never missing in a row by chance.
 class UdpTransport:
     """Implements the port Transport for one node."""
 
-    def __init__(self, node: NodeName, addresses: Mapping[NodeName, tuple[str, ...]], port: int,
-                 wire: Wire, post: Post) -> None:
+    def __init__(
+        self,
+        node: NodeName,
+        addresses: Mapping[NodeName, tuple[str, ...]],
+        port: int,
+        wire: Wire,
+        post: Post,
+    ) -> None:
         """`addresses` are those of every node, this one included, in the order of the rings.
 
         Raises KeyError if this node has none, ValueError if one is not a numeric address.
@@ -70,10 +76,14 @@ class UdpTransport:
     def _route(self, addresses: Mapping[NodeName, tuple[str, ...]]) -> None:
         own = addresses[self._node]
         self._own = [_endpoint(address, self._port) for address in own]
-        self._peers = {name: [_endpoint(address, self._port) for address in theirs[:len(own)]]
-                       for name, theirs in addresses.items() if name != self._node}
-        self._sources = {end[0].partition("%")[0]: name
-                         for name, ends in self._peers.items() for _, end in ends}
+        self._peers = {
+            name: [_endpoint(address, self._port) for address in theirs[: len(own)]]
+            for name, theirs in addresses.items()
+            if name != self._node
+        }
+        self._sources = {
+            end[0].partition("%")[0]: name for name, ends in self._peers.items() for _, end in ends
+        }
 
     def configure(self, addresses: Mapping[NodeName, tuple[str, ...]]) -> None:
         """Send to and hear these nodes from now on, over these rings.
@@ -90,7 +100,7 @@ class UdpTransport:
             if sock is not None and sock not in kept:
                 asyncio.get_running_loop().remove_reader(sock.fileno())
                 sock.close()
-        self._sockets = [sock if sock in kept else None for _, sock in before][:len(self._own)]
+        self._sockets = [sock if sock in kept else None for _, sock in before][: len(self._own)]
         self._sockets += [None] * (len(self._own) - len(self._sockets))
         for ring, sock in enumerate(self._sockets):
             if sock is None and not self._reopened(ring):
@@ -143,8 +153,10 @@ class UdpTransport:
 
         Of a peer it is what its last authentic heartbeat said; one that was never heard is missing.
         """
-        return {self._node: self._wire.keys,
-                **{peer: fingerprints(ids) for peer, ids in self._keys.items()}}
+        return {
+            self._node: self._wire.keys,
+            **{peer: fingerprints(ids) for peer, ids in self._keys.items()},
+        }
 
     def counters(self) -> Mapping[str, int]:
         """Return what was sent, unsent by peer, ring and error, received, and dropped by reason.
@@ -272,8 +284,12 @@ class _Lately:
 def _endpoint(address: str, port: int) -> tuple[socket.AddressFamily, tuple[str, int]]:
     """Return family and socket address. Raises ValueError if the address is not numeric."""
     try:
-        found = socket.getaddrinfo(address, port, type=socket.SOCK_DGRAM,
-                                   flags=socket.AI_NUMERICHOST | socket.AI_NUMERICSERV)
+        found = socket.getaddrinfo(
+            address,
+            port,
+            type=socket.SOCK_DGRAM,
+            flags=socket.AI_NUMERICHOST | socket.AI_NUMERICSERV,
+        )
     except socket.gaierror as error:
         raise ValueError(f"{address!r} is not a numeric address: {error.strerror}") from error
     family, _, _, _, end = found[0]

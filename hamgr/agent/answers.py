@@ -6,7 +6,7 @@ They are numbered downward from -1, so that their answers are never taken for an
 import asyncio
 from itertools import count
 
-from hamgr.core.events import DeviceAnswered, Event, ServiceAnswered, WriteAnswered
+from hamgr.model.events import DeviceAnswered, Event, ServiceAnswered, WriteAnswered
 
 Answer = WriteAnswered | ServiceAnswered | DeviceAnswered
 

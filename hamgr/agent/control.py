@@ -15,7 +15,7 @@ from typing import Any, assert_never
 
 import msgspec
 
-from hamgr.agent.facts import (
+from hamgr.control import (
     AgentStatus,
     Ask,
     AskApply,
@@ -33,9 +33,9 @@ from hamgr.agent.facts import (
     Attribute,
     FenceTested,
 )
-from hamgr.core.records import Config, Request
-from hamgr.core.types import GroupName, NodeName
-from hamgr.explain import Explanation
+from hamgr.engine.inspect import Explanation
+from hamgr.model.records import Config, Request
+from hamgr.model.types import GroupName, NodeName
 
 SOCKET = "control.sock"
 LINE_BYTES_MAX = 256 << 10
@@ -81,7 +81,8 @@ class Control:
         before = os.umask(0o177)
         try:
             self._server = await asyncio.start_unix_server(
-                self._accept, self._path, limit=LINE_BYTES_MAX)
+                self._accept, self._path, limit=LINE_BYTES_MAX
+            )
         finally:
             os.umask(before)
 
@@ -155,8 +156,9 @@ class Control:
             case _:
                 assert_never(ask)
 
-    def _carry_out(self, ask: AskRequest | AskApply | AskRebuild | AskFenceTest,
-                   say: Callable[[str], None]) -> Awaitable[Any]:
+    def _carry_out(
+        self, ask: AskRequest | AskApply | AskRebuild | AskFenceTest, say: Callable[[str], None]
+    ) -> Awaitable[Any]:
         """Begin what takes its time, and says what happens meanwhile."""
         match ask:
             case AskRequest():
@@ -186,8 +188,9 @@ class Control:
             except TimeoutError:
                 continue
 
-    async def _follow(self, asked: Callable[[Callable[[str], None]], Awaitable[Any]],
-                      client: "_Client") -> None:
+    async def _follow(
+        self, asked: Callable[[Callable[[str], None]], Awaitable[Any]], client: "_Client"
+    ) -> None:
         """Tell the client what happens, then the answer, or why there is none."""
         said: asyncio.Queue[str | None] = asyncio.Queue()
 

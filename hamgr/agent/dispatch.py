@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from typing import assert_never
 
 from hamgr.agent.disk import Disk
-from hamgr.core.effects import (
+from hamgr.model.effects import (
     ArmSwitch,
     BeginNewLife,
     CancelDevice,
@@ -29,8 +29,8 @@ from hamgr.core.effects import (
     WithdrawAddresses,
     Write,
 )
-from hamgr.core.events import DeadlineSet, Event, MaintenanceKept, ServiceAnswered, WriteAnswered
-from hamgr.core.reasons import Reason
+from hamgr.model.events import DeadlineSet, Event, MaintenanceKept, ServiceAnswered, WriteAnswered
+from hamgr.model.reasons import Reason
 from hamgr.ports import (
     Addresses,
     Coordinator,
@@ -45,17 +45,36 @@ from hamgr.ports import (
 
 logger = logging.getLogger("hamgr.engine")
 
-_ALARMING = frozenset({
-    Reason.LAPSED, Reason.NEW_LIFE, Reason.ACCUSED, Reason.LOOP_LATE,
-    Reason.ZOOKEEPER_DOWN, Reason.FOREIGN_DATA, Reason.SERVICE_FAILED,
-    Reason.RIVAL, Reason.ADDRESS_RESTORED, Reason.CONDITION_LOST, Reason.RELEASED,
-    Reason.WAITS_FOR_FENCE, Reason.WAITS_STOP_WITHIN, Reason.SCARRED,
-})
-_FAILED = frozenset({
-    Reason.STOP_REPEATED, Reason.STOP_FAILED,
-    Reason.START_FAILED, Reason.FENCE_FAILED, Reason.FENCE_CAPPED,
-    Reason.WAITS_FOR_WORD, Reason.NOT_SWITCHED_ON, Reason.PLANNING_FAILED,
-})
+_ALARMING = frozenset(
+    {
+        Reason.LAPSED,
+        Reason.NEW_LIFE,
+        Reason.ACCUSED,
+        Reason.LOOP_LATE,
+        Reason.ZOOKEEPER_DOWN,
+        Reason.FOREIGN_DATA,
+        Reason.SERVICE_FAILED,
+        Reason.RIVAL,
+        Reason.ADDRESS_RESTORED,
+        Reason.CONDITION_LOST,
+        Reason.RELEASED,
+        Reason.WAITS_FOR_FENCE,
+        Reason.WAITS_STOP_WITHIN,
+        Reason.SCARRED,
+    }
+)
+_FAILED = frozenset(
+    {
+        Reason.STOP_REPEATED,
+        Reason.STOP_FAILED,
+        Reason.START_FAILED,
+        Reason.FENCE_FAILED,
+        Reason.FENCE_CAPPED,
+        Reason.WAITS_FOR_WORD,
+        Reason.NOT_SWITCHED_ON,
+        Reason.PLANNING_FAILED,
+    }
+)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -199,20 +218,36 @@ class Dispatch:
         store = self._ports.store
         match effect:
             case KeepFacts(cluster_id=cluster_id, revision=revision):
-                self._disk.submit("keep the plan's revision",
-                                  lambda: store.keep_facts(cluster_id, revision))
+                self._disk.submit(
+                    "keep the plan's revision", lambda: store.keep_facts(cluster_id, revision)
+                )
             case KeepMaintenance(group=group, epoch=epoch, on=on):
-                self._disk.submit(f"keep the maintenance of {group}",
-                                  lambda: store.keep_maintenance(group, epoch, on),
-                                  lambda: self._post(MaintenanceKept(group=group, on=on)))
+                self._disk.submit(
+                    f"keep the maintenance of {group}",
+                    lambda: store.keep_maintenance(group, epoch, on),
+                    lambda: self._post(MaintenanceKept(group=group, on=on)),
+                )
 
 
 def report(effect: Report) -> None:
     """Log one line, with its facts as fields for a structured journal."""
-    level = (logging.ERROR if effect.reason in _FAILED
-             else logging.WARNING if effect.reason in _ALARMING else logging.INFO)
+    level = (
+        logging.ERROR
+        if effect.reason in _FAILED
+        else logging.WARNING
+        if effect.reason in _ALARMING
+        else logging.INFO
+    )
     subject = ": ".join(name for name in (effect.group, effect.node) if name)
     sentence = effect.reason.sentence(effect.facts)
-    logger.log(level, "%s", f"{subject}: {sentence}" if subject else sentence,
-               extra={"reason": effect.reason.name, "group": effect.group, "node": effect.node,
-                      "facts": effect.facts})
+    logger.log(
+        level,
+        "%s",
+        f"{subject}: {sentence}" if subject else sentence,
+        extra={
+            "reason": effect.reason.name,
+            "group": effect.group,
+            "node": effect.node,
+            "facts": effect.facts,
+        },
+    )

@@ -11,7 +11,7 @@ from collections.abc import Callable
 
 from hamgr.agent.disk import Disk
 from hamgr.agent.recorder import Recorder
-from hamgr.core.effects import (
+from hamgr.model.effects import (
     Effect,
     KeepFacts,
     Read,
@@ -20,8 +20,8 @@ from hamgr.core.effects import (
     SetDeadline,
     Write,
 )
-from hamgr.core.events import Event, StopAsked
-from hamgr.core.types import MICROSECOND, MILLISECOND, NEVER, SECOND, Duration, Instant
+from hamgr.model.events import Event, StopAsked
+from hamgr.model.types import MICROSECOND, MILLISECOND, NEVER, SECOND, Duration, Instant
 
 ROOM: Duration = 20 * MILLISECOND
 """Until the next deadline there must be so much: a full collection takes 2 to 5 ms here."""
@@ -127,8 +127,12 @@ class Housekeeping:
         taken = self._recorder.take(now)
         if taken:
             self._flushing = True
-            self._disk.submit("write the flight recorder", lambda: self._recorder.write(taken),
-                              self._flushed_it, retry=False)
+            self._disk.submit(
+                "write the flight recorder",
+                lambda: self._recorder.write(taken),
+                self._flushed_it,
+                retry=False,
+            )
 
     def _flushed_it(self) -> None:
         self._flushing = False

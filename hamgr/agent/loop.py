@@ -14,8 +14,8 @@ from collections import deque
 from collections.abc import Callable
 from typing import Protocol
 
-from hamgr.core.effects import Effect
-from hamgr.core.events import (
+from hamgr.model.effects import Effect
+from hamgr.model.events import (
     ConditionChanged,
     Event,
     HeartbeatReceived,
@@ -24,8 +24,8 @@ from hamgr.core.events import (
     Tick,
     ZooKeeperChanged,
 )
-from hamgr.core.records import REQUESTS
-from hamgr.core.types import MILLISECOND, NEVER, Duration, GroupName, Instant
+from hamgr.model.records import REQUESTS
+from hamgr.model.types import MILLISECOND, NEVER, Duration, GroupName, Instant
 
 LATE: Duration = 5 * MILLISECOND
 """A wake-up this late is told to the engine: the margins of the protocol begin at 10 ms."""
@@ -34,7 +34,7 @@ SOON: Duration = MILLISECOND
 
 
 class Engine(Protocol):
-    """What the loop needs of hamgr.engine.Engine."""
+    """What the loop needs of hamgr.engine.engine.Engine."""
 
     def handle(self, event: Event, now: Instant) -> list[Effect]:
         """Take what happened and return what is wanted, in the order of execution."""

@@ -5,11 +5,11 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Protocol
 
-from hamgr.agent.facts import AskAttributes, Attribute, KernelAddress
 from hamgr.agent.loop import Timer
-from hamgr.core.records import Config, Plan
-from hamgr.core.spec import ClusterSpec
-from hamgr.core.types import Duration, Instant, NodeName
+from hamgr.control import AskAttributes, Attribute, KernelAddress
+from hamgr.model.records import Config, Plan
+from hamgr.model.spec import ClusterSpec
+from hamgr.model.types import Duration, Instant, NodeName
 from hamgr.ports import FenceTest
 
 

@@ -25,9 +25,9 @@ from typing import Any
 import msgspec
 from msgspec import Struct
 
-from hamgr.core.effects import Effect
-from hamgr.core.events import Event
-from hamgr.core.types import SECOND, Duration, Instant
+from hamgr.model.effects import Effect
+from hamgr.model.events import Event
+from hamgr.model.types import SECOND, Duration, Instant
 
 SEGMENT_BYTES = 8 << 20
 BUFFER_BYTES_MAX = 1 << 20
@@ -125,18 +125,29 @@ class Recorder:
     def tail(self, count: int) -> list[dict[str, Any]]:
         """Return the newest entries, written or not, oldest first."""
         newest = islice(self._tail, max(0, len(self._tail) - count), None)
-        return [{"at": now, "event": type(event).__name__, "fields": msgspec.to_builtins(event),
-                 "effects": [[type(effect).__name__, msgspec.to_builtins(effect)]
-                             for effect in effects]}
-                for now, event, effects in newest]
+        return [
+            {
+                "at": now,
+                "event": type(event).__name__,
+                "fields": msgspec.to_builtins(event),
+                "effects": [
+                    [type(effect).__name__, msgspec.to_builtins(effect)] for effect in effects
+                ],
+            }
+            for now, event, effects in newest
+        ]
 
     def _compare_clocks(self, offset: Duration) -> None:
         """Say it when the wall clock was set: what rests on it, and what does not."""
         before, self._offset = self._offset, offset
         if before is not None and abs(offset - before) > STEP:
             way = "back" if offset < before else "forward"
-            logger.warning("the wall clock was set %s by %.1f s: no lease rests on it; times of "
-                           "day in logs and history jump", way, abs(offset - before) / SECOND)
+            logger.warning(
+                "the wall clock was set %s by %.1f s: no lease rests on it; times of "
+                "day in logs and history jump",
+                way,
+                abs(offset - before) / SECOND,
+            )
 
     def _paths(self) -> tuple[Path, Path]:
         return segments(self._directory)
@@ -177,7 +188,7 @@ def _blocks(data: bytes) -> Iterator[tuple[bytes, int]]:
         if magic != MAGIC or start + length > len(data):
             return
         try:
-            body = zlib.decompress(data[start:start + length])
+            body = zlib.decompress(data[start : start + length])
         except zlib.error:
             return
         start += length
@@ -192,8 +203,9 @@ def _age(path: Path) -> tuple[int, int]:
     try:
         with path.open("rb") as file:
             magic, length = _HEADER.unpack(file.read(_HEADER.size))
-            body = next((body for body, _ in _blocks(_HEADER.pack(magic, length)
-                                                     + file.read(length))), b"")
+            body = next(
+                (body for body, _ in _blocks(_HEADER.pack(magic, length) + file.read(length))), b""
+            )
         return _number(body) if body else 0, path.stat().st_mtime_ns
     except (FileNotFoundError, struct.error):
         return 0, 0
@@ -208,5 +220,10 @@ def _entries(body: bytes) -> Iterator[Entry]:
     clock, *values = msgspec.msgpack.decode(body)
     offset = clock[1] - clock[0]
     for at, event, fields, effects in values:
-        yield Entry(at=at, wall_ns=at + offset, event=event, fields=fields,
-                    effects=tuple((name, wanted) for name, wanted in effects))
+        yield Entry(
+            at=at,
+            wall_ns=at + offset,
+            event=event,
+            fields=fields,
+            effects=tuple((name, wanted) for name, wanted in effects),
+        )

@@ -4,19 +4,10 @@ import asyncio
 from collections.abc import Callable
 
 from hamgr.agent.answers import Answers
-from hamgr.asking import about
-from hamgr.core.effects import Op, Write
-from hamgr.core.events import Event, RecordRead, WriteAnswered
-from hamgr.core.records import (
-    PLAN,
-    REQUESTS,
-    SEATS,
-    Plan,
-    Record,
-    Request,
-    seat_path,
-)
-from hamgr.core.types import Outcome
+from hamgr.model.effects import Op, Write
+from hamgr.model.events import Event, RecordRead, WriteAnswered
+from hamgr.model.records import PLAN, REQUESTS, SEATS, Plan, Record, Request, about, seat_path
+from hamgr.model.types import Outcome
 from hamgr.ports import Coordinator
 
 _NOT_TAKEN = {
@@ -80,13 +71,17 @@ class Requests:
             outcome = await self._create(request)
         if outcome in _NOT_TAKEN and not is_lost:
             refused = self._coordinator.trouble if outcome is Outcome.REFUSED else ""
-            raise ConnectionError("ZooKeeper did not take the request: "
-                                  f"{refused or _NOT_TAKEN[outcome]}")
+            raise ConnectionError(
+                f"ZooKeeper did not take the request: {refused or _NOT_TAKEN[outcome]}"
+            )
 
     async def _create(self, request: Request) -> Outcome:
         number, answer = self._answers.expect()
-        op = Op(kind="create", path=f"{REQUESTS}/{request.id}",
-                record=about(request, self._seats.get(seat_path(request.node))))
+        op = Op(
+            kind="create",
+            path=f"{REQUESTS}/{request.id}",
+            record=about(request, self._seats.get(seat_path(request.node))),
+        )
         self._coordinator.write(Write(write=number, ops=(op,)))
         event = await answer
         assert isinstance(event, WriteAnswered), "a write was answered as a run"
@@ -100,7 +95,12 @@ def _follower(
         record = event.record
         if event.path == PLAN and isinstance(record, Plan):
             progress(f"plan {record.revision}: {record.why}")
-        if (isinstance(record, Request) and record.id == wanted and record.state != "open"
-                and not answered.done()):
+        if (
+            isinstance(record, Request)
+            and record.id == wanted
+            and record.state != "open"
+            and not answered.done()
+        ):
             answered.set_result(record)
+
     return follow

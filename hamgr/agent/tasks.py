@@ -16,4 +16,5 @@ def _surface(task: asyncio.Task[None]) -> None:
     error = None if task.cancelled() else task.exception()
     if error is not None:
         task.get_loop().call_exception_handler(
-            {"message": "a background task failed", "exception": error, "task": task})
+            {"message": "a background task failed", "exception": error, "task": task}
+        )

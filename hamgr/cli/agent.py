@@ -5,38 +5,51 @@ from pathlib import Path
 
 import click
 
-from hamgr.adapters.runlock import AgentRunsError
-from hamgr.config.document import DEFAULT_FILE
-from hamgr.config.faults import ConfigError
-from hamgr.config.identity import (
+from hamgr.adapters.runtime.lock import AgentRunsError
+from hamgr.config.load import (
+    DEFAULT_FILE,
     IdentityError,
     NoNodeFitsError,
     addresses_here,
     find_self,
     host_names,
 )
-from hamgr.config.private import KeyFileError
-from hamgr.daemon import cleanup, run
-from hamgr.place import find
+from hamgr.daemon.daemon import cleanup, run
+from hamgr.daemon.startup import find
+from hamgr.options.issues import ConfigError
+from hamgr.options.secrets import KeyFileError
 
 EX_CONFIG = 78
 """Exit status for a configuration that cannot be used (sysexits.h): no restart would help."""
 
 
 @click.command()
-@click.option("--config", type=click.Path(path_type=Path), default=Path(DEFAULT_FILE),
-              show_default=True)
-@click.option("--node", envvar="HAMGR_NODE", show_envvar=True, metavar="NAME",
-              help="Which node this is; default: found by host name or address.")
-@click.option("--run-dir", type=click.Path(path_type=Path), default=Path("/run/hamgr"),
-              show_default=True)
-@click.option("--state-dir", type=click.Path(path_type=Path), default=Path("/var/lib/hamgr"),
-              show_default=True)
-@click.option("--cleanup", "only_clean", is_flag=True,
-              help="Remove what an agent that is gone has left here, and exit.")
-def agent(
-    config: Path, node: str | None, run_dir: Path, state_dir: Path, only_clean: bool
-) -> None:
+@click.option(
+    "--config", type=click.Path(path_type=Path), default=Path(DEFAULT_FILE), show_default=True
+)
+@click.option(
+    "--node",
+    envvar="HAMGR_NODE",
+    show_envvar=True,
+    metavar="NAME",
+    help="Which node this is; default: found by host name or address.",
+)
+@click.option(
+    "--run-dir", type=click.Path(path_type=Path), default=Path("/run/hamgr"), show_default=True
+)
+@click.option(
+    "--state-dir",
+    type=click.Path(path_type=Path),
+    default=Path("/var/lib/hamgr"),
+    show_default=True,
+)
+@click.option(
+    "--cleanup",
+    "only_clean",
+    is_flag=True,
+    help="Remove what an agent that is gone has left here, and exit.",
+)
+def agent(config: Path, node: str | None, run_dir: Path, state_dir: Path, only_clean: bool) -> None:
     """Run the agent on this node, in the foreground. Several can run on one machine, each in a
     network namespace of its own, with its own run and state directory.
 
@@ -52,9 +65,13 @@ def agent(
     CREDENTIALS_DIRECTORY, as systemd sets them.
     """
     try:
-        place = find(config, lambda document: find_self(
-            document, node, host_names(), addresses_here(document)), run_dir, state_dir,
-                     files=not only_clean)
+        place = find(
+            config,
+            lambda document: find_self(document, node, host_names(), addresses_here(document)),
+            run_dir,
+            state_dir,
+            files=not only_clean,
+        )
         if only_clean:
             cleanup(place)
             click.echo(f"nothing of cluster {place.document.cluster.name} is left on {place.node}")
@@ -62,8 +79,11 @@ def agent(
             sys.exit(run(place))
     except NoNodeFitsError as error:
         # Early in a boot a node may have no address yet: status 78 would keep it out for good.
-        later = ("an agent that starts here cleans up first" if only_clean
-                 else "hamgr.service tries again each second")
+        later = (
+            "an agent that starts here cleans up first"
+            if only_clean
+            else "hamgr.service tries again each second"
+        )
         click.echo(f"hamgr agent: {error}; {later}", err=True)
         sys.exit(1)
     except (ConfigError, IdentityError, KeyFileError) as error:

@@ -8,8 +8,6 @@ from typing import Any, NoReturn
 import click
 from msgspec.structs import replace
 
-from hamgr.cli.applied import Applied, CannotTell, Say, Through
-from hamgr.cli.client import AgentRefused
 from hamgr.cli.config import file_argument
 from hamgr.cli.difference import (
     UNKNOWN,
@@ -25,10 +23,12 @@ from hamgr.cli.lacking import lacking
 from hamgr.cli.layout import printable
 from hamgr.cli.operate import NOBODY_TO_ASK, new_id, operator
 from hamgr.cli.options import config_option, run_dir_option
-from hamgr.config.against_plan import voters
-from hamgr.config.document import digest, read
+from hamgr.client.agent import AgentRefused
+from hamgr.client.configuration import Applied, CannotTell, Say, Through
+from hamgr.config.diff import voters
+from hamgr.config.load import digest, read
 from hamgr.config.schema import Document
-from hamgr.core.records import Config, Request
+from hamgr.model.records import Config, Request
 
 DONE, REFUSED = 0, 1
 POLL_S = 0.1
@@ -66,12 +66,18 @@ def diff(file: Path, run_dir: Path, config: Path, in_json: bool) -> None:
 @file_argument
 @run_dir_option
 @config_option("Names ZooKeeper's servers; used when no agent answers.")
-@click.option("--timeout", type=click.FloatRange(1, 3600), default=60, show_default=True,
-              help="Seconds to wait for each step.")
+@click.option(
+    "--timeout",
+    type=click.FloatRange(1, 3600),
+    default=60,
+    show_default=True,
+    help="Seconds to wait for each step.",
+)
 @_as_json
 @click.option("--yes", is_flag=True, help="Do not ask.")
-def apply(file: Path, run_dir: Path, config: Path, timeout: float, in_json: bool,
-          yes: bool) -> None:
+def apply(
+    file: Path, run_dir: Path, config: Path, timeout: float, in_json: bool, yes: bool
+) -> None:
     """Apply FILE to the running cluster.
 
     Shows what would happen, asks, does it, and waits for the end. What stays the same is not
@@ -106,8 +112,9 @@ def apply(file: Path, run_dir: Path, config: Path, timeout: float, in_json: bool
 class _Steps:
     """What is done, one step after the other; each looks first whether it is still to be done."""
 
-    def __init__(self, through: Through, finding: Finding, document: Document, within_s: float,
-                 say: Say) -> None:
+    def __init__(
+        self, through: Through, finding: Finding, document: Document, within_s: float, say: Say
+    ) -> None:
         self._through, self._finding, self._document = through, finding, document
         self._within_s, self._say = within_s, say
         self._removes = any(one.what in ("stops", "services") for one in finding.consequences)
@@ -127,17 +134,32 @@ class _Steps:
         if applied.plan.times != self._document.timing:
             self._ask("times", times=self._document.timing)
         if applied.source == "zookeeper":
-            return ("written to ZooKeeper, which does not tell which agents go by it: see hamgr "
-                    "status on a node whose agent runs")
+            return (
+                "written to ZooKeeper, which does not tell which agents go by it: see hamgr "
+                "status on a node whose agent runs"
+            )
         silent = [name for name in self._document.node if name not in applied.digests]
-        return "; ".join((
-            *([f"{', '.join(silent)} will when its agent runs"] if silent else ()),
-            *([f"{', '.join(applied.clearing)} still stops what has gone: hamgr status says when "
-               "that is over"] if applied.clearing else ())))
+        return "; ".join(
+            (
+                *([f"{', '.join(silent)} will when its agent runs"] if silent else ()),
+                *(
+                    [
+                        f"{', '.join(applied.clearing)} still stops what has gone: hamgr status says when "
+                        "that is over"
+                    ]
+                    if applied.clearing
+                    else ()
+                ),
+            )
+        )
 
     def _put(self) -> None:
-        wanted = Config(revision=self._finding.revision + 1, document=self._finding.text,
-                        digest=digest(self._document), applied_by=operator())
+        wanted = Config(
+            revision=self._finding.revision + 1,
+            document=self._finding.text,
+            digest=digest(self._document),
+            applied_by=operator(),
+        )
         why = self._through.apply(wanted, self._say)
         if why:
             raise Refused(why)
@@ -158,9 +180,11 @@ class _Steps:
                 self._say(f"{', '.join(clears)} stops what has gone")
                 told = True
             if time.monotonic() > deadline:
-                raise CannotTell(f"it is applied, but after {self._within_s:g} s "
-                                 f"{', '.join(late)} still went by another document: hamgr status "
-                                 "there says why")
+                raise CannotTell(
+                    f"it is applied, but after {self._within_s:g} s "
+                    f"{', '.join(late)} still went by another document: hamgr status "
+                    "there says why"
+                )
             time.sleep(POLL_S)
 
     def _ask(self, kind: str, **what: Any) -> None:
@@ -168,11 +192,14 @@ class _Steps:
         self._say(f"the {kind} change")
         answer = self._through.request(request, self._say, self._within_s)
         if answer is None:
-            raise CannotTell(f"the {kind} have not changed within {self._within_s:g} s; they may "
-                             "yet: see hamgr config diff")
+            raise CannotTell(
+                f"the {kind} have not changed within {self._within_s:g} s; they may "
+                "yet: see hamgr config diff"
+            )
         if answer.state != "done":
-            raise Refused(f"the {kind} cannot change: {answer.why}; once that is mended, apply "
-                          "again")
+            raise Refused(
+                f"the {kind} cannot change: {answer.why}; once that is mended, apply again"
+            )
 
 
 def _say(text: str) -> None:
@@ -191,23 +218,40 @@ def _compared(file: Path, through: Through, in_json: bool) -> tuple[Finding, App
         needs = any(group.needs for group in groups.values())
         known = through.attributes([*applied.digests]) if needs else {}
         found, old = compare(file, reading, applied, known), applied.reading.document
-        if reading.document is not None and old is not None and found.verdict != "unusable" and (
-                why := _strays(old, reading.document, applied.config.revision)):
+        if (
+            reading.document is not None
+            and old is not None
+            and found.verdict != "unusable"
+            and (why := _strays(old, reading.document, applied.config.revision))
+        ):
             found = replace(found, verdict="unusable", refusals=(f"cluster.zookeeper: {why}",))
         if applied.source == "agent" and reading.document is not None and old is not None:
             here = next(iter(applied.digests))  # its own comes first
-            found = replace(found, warnings=(
-                *found.warnings, *lacking(old, reading.document, here)))
+            found = replace(
+                found, warnings=(*found.warnings, *lacking(old, reading.document, here))
+            )
         return found, applied
     except (CannotTell, AgentRefused) as error:
         faults = "\n".join(fault.located(str(file)) for fault in reading.faults)
         if in_json:
             import json
-            click.echo(json.dumps({"schema": 1, "file": str(file), "verdict": "unknown",
-                                   "why": str(error), "refusals": faults.splitlines()}))
+
+            click.echo(
+                json.dumps(
+                    {
+                        "schema": 1,
+                        "file": str(file),
+                        "verdict": "unknown",
+                        "why": str(error),
+                        "refusals": faults.splitlines(),
+                    }
+                )
+            )
         else:
-            click.echo("\n".join(filter(None, (
-                faults, f"it cannot be told what is applied: {error}"))), err=True)
+            click.echo(
+                "\n".join(filter(None, (faults, f"it cannot be told what is applied: {error}"))),
+                err=True,
+            )
         sys.exit(UNUSABLE if faults else UNKNOWN)
 
 
@@ -215,14 +259,17 @@ def _strays(old: Document, new: Document, revision: int) -> str:
     """Say why no agent would find this cluster's data again at its next start, or nothing."""
     if (old.cluster.zookeeper, old.zookeeper) == (new.cluster.zookeeper, new.zookeeper):
         return ""
-    from hamgr.cli import direct
+    from hamgr.client import zookeeper
 
     try:
-        there, _, _ = direct.applied(new)
-    except direct.ZooKeeperDown as error:
+        there, _, _ = zookeeper.applied(new)
+    except zookeeper.ZooKeeperDown as error:
         return f"agents that start would not find ZooKeeper any more: {error}"
-    return "" if there is not None and there.revision >= revision else (
-        "these servers do not have this cluster's data: let them join its ensemble first")
+    return (
+        ""
+        if there is not None and there.revision >= revision
+        else ("these servers do not have this cluster's data: let them join its ensemble first")
+    )
 
 
 def _not_confirmed(in_json: bool) -> str:
@@ -231,13 +278,15 @@ def _not_confirmed(in_json: bool) -> str:
     return "" if click.confirm("Apply this?", err=in_json) else "said no"
 
 
-def _finish(finding: Finding, state: str, why: str, status: int, started: float,
-            in_json: bool) -> NoReturn:
+def _finish(
+    finding: Finding, state: str, why: str, status: int, started: float, in_json: bool
+) -> NoReturn:
     seconds = round(time.monotonic() - started, 3)
     if in_json:
         click.echo(as_json(finding, state=state, why=why, seconds=seconds))
     elif finding.verdict == "differs":
         word = "cannot tell" if state == "unknown" else state
-        click.echo(printable(
-            f"apply {finding.file}: {word}{f': {why}' if why else ''} ({seconds:.1f} s)"))
+        click.echo(
+            printable(f"apply {finding.file}: {word}{f': {why}' if why else ''} ({seconds:.1f} s)")
+        )
     sys.exit(status)

@@ -11,18 +11,18 @@ import tomli_w
 from msgspec import to_builtins
 from msgspec.structs import replace
 
-from hamgr.config.document import DEFAULT_FILE, Reading, digest, read
-from hamgr.config.faults import ConfigError, Fault
-from hamgr.config.key import new_key, read_keys
-from hamgr.config.plain import plain
-from hamgr.config.private import KeyFileError
+from hamgr.config.keys import new_key, read_keys
+from hamgr.config.load import DEFAULT_FILE, Reading, digest, plain, read
 from hamgr.config.schema import Document
+from hamgr.options.issues import ConfigError, Fault
+from hamgr.options.secrets import KeyFileError
 
 SCHEMA = 1
 """Of what --json prints; raised when a field changes its meaning or goes away."""
 
-file_argument = click.argument("file", type=click.Path(path_type=Path), default=DEFAULT_FILE,
-                               envvar="HAMGR_CONFIG")
+file_argument = click.argument(
+    "file", type=click.Path(path_type=Path), default=DEFAULT_FILE, envvar="HAMGR_CONFIG"
+)
 """Of every command here: what is checked is what would be applied."""
 _as_json = click.option("--json", "as_json", is_flag=True, help="Print JSON.")
 
@@ -49,8 +49,11 @@ def config() -> None:
 @config.command("check")
 @file_argument
 @_as_json
-@click.option("--no-files", is_flag=True,
-              help="Leave out the files that it names for ZooKeeper: this machine is no node.")
+@click.option(
+    "--no-files",
+    is_flag=True,
+    help="Leave out the files that it names for ZooKeeper: this machine is no node.",
+)
 def check_file(file: Path, as_json: bool, no_files: bool) -> None:
     """Find everything that is wrong with FILE, at once.
 
@@ -60,8 +63,12 @@ def check_file(file: Path, as_json: bool, no_files: bool) -> None:
     if not no_files:
         reading = replace(reading, warnings=(*reading.warnings, *_key_faults(reading.document)))
     if as_json:
-        _print_json(file=str(file), ok=not reading.faults, faults=to_builtins(reading.faults),
-                    warnings=to_builtins(reading.warnings))
+        _print_json(
+            file=str(file),
+            ok=not reading.faults,
+            faults=to_builtins(reading.faults),
+            warnings=to_builtins(reading.warnings),
+        )
     else:
         _print_findings(file, reading)
     sys.exit(1 if reading.faults else 0)
@@ -126,9 +133,11 @@ def _summary(reading: Reading) -> str:
     document = reading.document
     assert document is not None, "without faults there is a document"
     vips = sum(len(group.vips) for group in document.group.values())
-    return (f": cluster {document.cluster.name}, {_count(len(document.node), 'node')}, "
-            f"{_count(len(document.group), 'group')}, {_count(vips, 'VIP')}, "
-            f"digest {digest(document)}")
+    return (
+        f": cluster {document.cluster.name}, {_count(len(document.node), 'node')}, "
+        f"{_count(len(document.group), 'group')}, {_count(vips, 'VIP')}, "
+        f"digest {digest(document)}"
+    )
 
 
 def _count(number: int, what: str) -> str:

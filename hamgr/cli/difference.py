@@ -8,21 +8,23 @@ import msgspec
 import tomli_w
 from msgspec import Struct
 
-from hamgr.cli.applied import Applied
 from hamgr.cli.layout import printable
-from hamgr.config.against_plan import in_maintenance, refused_by, voters
-from hamgr.config.change import (
+from hamgr.client.configuration import Applied
+from hamgr.config.diff import (
     Difference,
     cannot_change,
     differences,
+    in_maintenance,
     moved_services,
     not_in_maintenance,
+    refused_by,
     services_added,
+    voters,
 )
-from hamgr.config.document import Reading, digest
-from hamgr.config.faults import Fault
 from hamgr.config.forecast import Attributes, Consequence, forecast
+from hamgr.config.load import Reading, digest
 from hamgr.config.schema import Document
+from hamgr.options.issues import Fault
 
 SCHEMA = 1
 """Of the JSON; fields are added, never renamed, removed or given another meaning without it."""
@@ -67,31 +69,51 @@ def compare(file: Path, reading: Reading, applied: Applied, attributes: Attribut
         used = applied.own or old
         found = differences(old, new)
         coming = forecast(old, new, applied.plan, [*applied.digests], attributes)
-        refusals += [str(fault) for fault in (
-            *cannot_change(used, new), *moved_services(used, new),
-            *not_in_maintenance(used, new, in_maintenance(applied.plan)))]
+        refusals += [
+            str(fault)
+            for fault in (
+                *cannot_change(used, new),
+                *moved_services(used, new),
+                *not_in_maintenance(used, new, in_maintenance(applied.plan)),
+            )
+        ]
         refusals += refused_by(applied.plan, new)
         added = services_added(old, new)
         if applied.clearing and added:
-            refusals.append(f"{', '.join(applied.clearing)} still stops what was taken out of the "
-                            f"configuration: add {', '.join(added)} once `hamgr status` says that "
-                            "it has, as it may be the same thing")
+            refusals.append(
+                f"{', '.join(applied.clearing)} still stops what was taken out of the "
+                f"configuration: add {', '.join(added)} once `hamgr status` says that "
+                "it has, as it may be the same thing"
+            )
         if len(reading.text.encode()) > DOCUMENT_BYTES_MAX:
             refusals.append(f"{file} is longer than {DOCUMENT_BYTES_MAX >> 10} KiB; shorten it")
     pending = new is not None and (found or coming or is_pending(new, applied))
     return Finding(
-        file=file, document=new, text=reading.text, asked=applied.asked, source=applied.source,
+        file=file,
+        document=new,
+        text=reading.text,
+        asked=applied.asked,
+        source=applied.source,
         verdict="unusable" if refusals else "differs" if pending else "same",
-        revision=applied.config.revision, applied_by=applied.config.applied_by,
-        differences=found, consequences=coming, refusals=tuple(refusals),
-        warnings=reading.warnings, refused=applied.refused)
+        revision=applied.config.revision,
+        applied_by=applied.config.applied_by,
+        differences=found,
+        consequences=coming,
+        refusals=tuple(refusals),
+        warnings=reading.warnings,
+        refused=applied.refused,
+    )
 
 
 def is_pending(new: Document, applied: Applied) -> bool:
     """Tell whether a document is not what is applied, or not wholly so yet."""
-    return (bool(applied.refused) or not is_applied(new, applied) or bool(behind(new, applied))
-            or {*voters(new)} != {*applied.plan.voters.names}
-            or new.timing != applied.plan.times)
+    return (
+        bool(applied.refused)
+        or not is_applied(new, applied)
+        or bool(behind(new, applied))
+        or {*voters(new)} != {*applied.plan.voters.names}
+        or new.timing != applied.plan.times
+    )
 
 
 def is_applied(new: Document, applied: Applied) -> bool:
@@ -103,8 +125,11 @@ def is_applied(new: Document, applied: Applied) -> bool:
 def behind(new: Document, applied: Applied) -> list[str]:
     """Return the nodes whose agents live, and go by another document as far as is known."""
     wanted = digest(new)
-    return [node for node, one in applied.digests.items()
-            if node in new.node and one not in ("", wanted)]
+    return [
+        node
+        for node, one in applied.digests.items()
+        if node in new.node and one not in ("", wanted)
+    ]
 
 
 def shown(finding: Finding) -> str:
@@ -113,8 +138,7 @@ def shown(finding: Finding) -> str:
     lines = [f"{finding.file} against revision {finding.revision}{by} (asked {finding.asked})"]
     if finding.refused:
         lines.append(f"  what is applied cannot be taken over here: {finding.refused}")
-    lines += [f"  {one.key}: {_value(one.old)} -> {_value(one.new)}"
-              for one in finding.differences]
+    lines += [f"  {one.key}: {_value(one.old)} -> {_value(one.new)}" for one in finding.differences]
     if finding.consequences:
         lines += ["what would happen:", *(f"  {one.text}" for one in finding.consequences)]
     lines += [f"{warning.located(str(finding.file))} (warning)" for warning in finding.warnings]
@@ -129,15 +153,23 @@ def shown(finding: Finding) -> str:
 
 def as_json(finding: Finding, **more: Any) -> str:
     """Return a finding as one line of JSON."""
-    return json.dumps({
-        "schema": SCHEMA, "file": str(finding.file), "verdict": finding.verdict,
-        "source": finding.source, "revision": finding.revision,
-        "applied_by": finding.applied_by,
-        "digest": digest(finding.document) if finding.document is not None else "",
-        "differences": msgspec.to_builtins(finding.differences),
-        "consequences": msgspec.to_builtins(finding.consequences),
-        "refusals": finding.refusals, "warnings": msgspec.to_builtins(finding.warnings),
-        "refused": finding.refused, **more})
+    return json.dumps(
+        {
+            "schema": SCHEMA,
+            "file": str(finding.file),
+            "verdict": finding.verdict,
+            "source": finding.source,
+            "revision": finding.revision,
+            "applied_by": finding.applied_by,
+            "digest": digest(finding.document) if finding.document is not None else "",
+            "differences": msgspec.to_builtins(finding.differences),
+            "consequences": msgspec.to_builtins(finding.consequences),
+            "refusals": finding.refusals,
+            "warnings": msgspec.to_builtins(finding.warnings),
+            "refused": finding.refused,
+            **more,
+        }
+    )
 
 
 def _value(value: Any) -> str:

@@ -8,17 +8,23 @@ from pathlib import Path
 import click
 import msgspec
 
-from hamgr.agent.facts import AgentStatus
-from hamgr.cli import client, screen
-from hamgr.cli.client import AgentDown, AgentRefused
+from hamgr.cli import screen
 from hamgr.cli.layout import fold, printable
 from hamgr.cli.options import config_option, run_dir_option
+from hamgr.client import agent as client
+from hamgr.client.agent import AgentDown, AgentRefused
+from hamgr.control import AgentStatus
 from hamgr.doctor.facts import Facts, Missing
 from hamgr.doctor.finding import Finding, Severity
 
 SCHEMA = 1
-EXIT = {Severity.OK: 0, Severity.NOTE: 0, Severity.WARNING: 1, Severity.FAULT: 2,
-        Severity.UNKNOWN: 3}
+EXIT = {
+    Severity.OK: 0,
+    Severity.NOTE: 0,
+    Severity.WARNING: 1,
+    Severity.FAULT: 2,
+    Severity.UNKNOWN: 3,
+}
 """Exit status of `hamgr doctor` by verdict."""
 WORDS = {Severity.UNKNOWN: "not checked", Severity.OK: "ok"}
 """Those that are not counted by their own name."""
@@ -39,7 +45,7 @@ def doctor(everything: bool, as_json: bool, config: Path, run_dir: Path) -> None
     Exit status: 0 nothing but notes; 1 warnings; 2 faults; 3 no fault was found, but not
     everything could be checked.
     """
-    from hamgr.doctor.look.around import around
+    from hamgr.doctor.collect.gather import around
     from hamgr.doctor.registry import examine
 
     agent = _ask(run_dir)
@@ -51,8 +57,9 @@ def doctor(everything: bool, as_json: bool, config: Path, run_dir: Path) -> None
     sys.exit(EXIT[_verdict(findings)])
 
 
-def text(facts: Facts, findings: Sequence[Finding], everything: bool,
-         width: int | None = None) -> str:
+def text(
+    facts: Facts, findings: Sequence[Finding], everything: bool, width: int | None = None
+) -> str:
     """Return findings as people read them: the worst first, each with its remedy."""
     width = width or screen.width()
     order = list(Severity)
@@ -60,15 +67,16 @@ def text(facts: Facts, findings: Sequence[Finding], everything: bool,
     shown.sort(key=lambda one: -order.index(one.severity))
     lines = [_head(facts), ""]
     for one, checks in _merged(shown).items():
-        lines.append(fold(f"{one.severity.upper()}  {checks}: {one.where}: {one.what}", width,
-                          "    "))
+        lines.append(
+            fold(f"{one.severity.upper()}  {checks}: {one.where}: {one.what}", width, "    ")
+        )
         if one.remedy:
             lines.append(fold(f"    remedy: {one.remedy}", width, "    "))
     counted = Counter(one.severity for one in findings)
-    told = ", ".join(_count(severity, counted[severity]) for severity in reversed(order)
-                     if counted[severity])
-    return printable(
-        "\n".join([*lines, *([""] if shown else []), f"{_verdict(findings)}: {told}"]))
+    told = ", ".join(
+        _count(severity, counted[severity]) for severity in reversed(order) if counted[severity]
+    )
+    return printable("\n".join([*lines, *([""] if shown else []), f"{_verdict(findings)}: {told}"]))
 
 
 def _count(severity: Severity, number: int) -> str:
@@ -96,10 +104,16 @@ def _json(facts: Facts, findings: Sequence[Finding]) -> str:
     agent, here = facts.agent, facts.here
     node = here.node if not isinstance(here, Missing) else ""
     cluster = here.document.cluster.name if not isinstance(here, Missing) else ""
-    return msgspec.json.encode({
-        "schema": SCHEMA, "node": node, "cluster": cluster,
-        "agent": not isinstance(agent, Missing), "findings": findings,
-        "verdict": _verdict(findings)}).decode()
+    return msgspec.json.encode(
+        {
+            "schema": SCHEMA,
+            "node": node,
+            "cluster": cluster,
+            "agent": not isinstance(agent, Missing),
+            "findings": findings,
+            "verdict": _verdict(findings),
+        }
+    ).decode()
 
 
 def _verdict(findings: Sequence[Finding]) -> Severity:

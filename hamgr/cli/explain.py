@@ -6,10 +6,10 @@ from pathlib import Path
 import click
 import msgspec
 
-from hamgr.cli.client import AgentDown, AgentRefused, first, told
 from hamgr.cli.layout import printable
 from hamgr.cli.options import run_dir_option
-from hamgr.explain import Explanation
+from hamgr.client.agent import AgentDown, AgentRefused, first, told
+from hamgr.engine.inspect import Explanation
 
 SCHEMA = 1
 EXPLAINED, UNKNOWN_GROUP, CANNOT_TELL = 0, 1, 3
@@ -57,9 +57,18 @@ def _say(group: str, node: str, as_json: bool, run_dir: Path) -> None:
         click.echo(f"cannot tell: {error}", err=True)
         sys.exit(CANNOT_TELL)
     if as_json:
-        click.echo(msgspec.json.encode({
-            "schema": SCHEMA, "group": group, "asked_for": node, "lines": said.lines,
-            "now": said.now, "account": said.account}).decode())
+        click.echo(
+            msgspec.json.encode(
+                {
+                    "schema": SCHEMA,
+                    "group": group,
+                    "asked_for": node,
+                    "lines": said.lines,
+                    "now": said.now,
+                    "account": said.account,
+                }
+            ).decode()
+        )
     else:
         for line in said.lines:
             click.echo(printable(line))

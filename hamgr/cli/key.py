@@ -13,22 +13,25 @@ from typing import Any, NamedTuple, NoReturn
 import click
 import msgspec
 
-from hamgr.agent.facts import AgentStatus
-from hamgr.cli import client, keyring
-from hamgr.cli.client import AgentDown, AgentRefused, first
 from hamgr.cli.operate import NOBODY_TO_ASK
 from hamgr.cli.options import config_option, run_dir_option
-from hamgr.config.document import load
-from hamgr.config.faults import ConfigError
-from hamgr.config.key import add_key, drop_other_key, read_keys, use_other_key
-from hamgr.config.private import KeyFileError
-from hamgr.wire import fingerprint
+from hamgr.client import agent as client
+from hamgr.client.agent import AgentDown, AgentRefused, first
+from hamgr.config.keys import add_key, drop_other_key, read_keys, use_other_key
+from hamgr.config.load import load
+from hamgr.control import AgentStatus
+from hamgr.model.codec import fingerprint
+from hamgr.options.issues import ConfigError
+from hamgr.options.secrets import KeyFileError
+from hamgr.status import problems
 
 SCHEMA = 1
 DONE, REFUSED, UNKNOWN = 0, 1, 3
 TAKEN_WITHIN_S = 5.0
-EXIT_STATUS = ("Exit status: 0 done, or done before; 1 refused (the reason is printed), or at the "
-               "question; 3 it cannot be told whether the agent here uses it.")
+EXIT_STATUS = (
+    "Exit status: 0 done, or done before; 1 refused (the reason is printed), or at the "
+    "question; 3 it cannot be told whether the agent here uses it."
+)
 
 
 class Here(NamedTuple):
@@ -85,8 +88,11 @@ def show(as_json: bool, config: Path, run_dir: Path) -> None:
     here = _here(config, run_dir)
     in_use = {} if here.agent is None else here.agent.keys
     if as_json:
-        click.echo(msgspec.json.encode({"schema": SCHEMA, "file": str(here.file),
-                                        "in_file": here.keys, "in_use": in_use}).decode())
+        click.echo(
+            msgspec.json.encode(
+                {"schema": SCHEMA, "file": str(here.file), "in_file": here.keys, "in_use": in_use}
+            ).decode()
+        )
         return
     click.echo(f"{here.file}: {_said(here.keys)}")
     if here.agent is None:
@@ -108,11 +114,13 @@ def add(file: Path, config: Path, run_dir: Path) -> None:
         _refuse(f"{file} has two keys: give a file with the new one alone")
     if name not in here.keys:
         if len(here.keys) > 1:
-            _refuse(f"{here.file} has two keys already, {' and '.join(here.keys)}: finish that "
-                    "with `hamgr key use` and `hamgr key drop` first")
+            _refuse(
+                f"{here.file} has two keys already, {' and '.join(here.keys)}: finish that "
+                "with `hamgr key use` and `hamgr key drop` first"
+            )
         _change(lambda: add_key(here.file, new))
     agent = _taken_over(here, f"accepts key {name}", lambda keys: name in keys)
-    _progress(keyring.accepting(agent, name), f"has key {name}", f"hamgr key use {name}")
+    _progress(problems.accepting(agent, name), f"has key {name}", f"hamgr key use {name}")
 
 
 @key.command()
@@ -126,15 +134,18 @@ def use(name: str, yes: bool, config: Path, run_dir: Path) -> None:
         _refuse(f"{here.file} has no key {name} ({_said(here.keys)}): `hamgr key add` comes first")
     if name != here.keys[0]:
         if here.agent is not None:
-            others = keyring.accepting(here.agent, name)
-            _no_one_behind(others, f"has key {name}, and would not hear this node any more: run "
-                           "`hamgr key add` there first")
+            others = problems.accepting(here.agent, name)
+            _no_one_behind(
+                others,
+                f"has key {name}, and would not hear this node any more: run "
+                "`hamgr key add` there first",
+            )
         _sure(here, name, yes)
         _change(lambda: use_other_key(here.file))
     agent = _taken_over(here, f"signs with key {name}", lambda keys: keys[0] == name)
     old = next((one for one in here.keys if one != name), "")
     if old:
-        _progress(keyring.done_with(agent, old), f"signs with key {name}", f"hamgr key drop {old}")
+        _progress(problems.done_with(agent, old), f"signs with key {name}", f"hamgr key drop {old}")
 
 
 @key.command()
@@ -148,9 +159,12 @@ def drop(name: str, yes: bool, config: Path, run_dir: Path) -> None:
         _refuse(f"this node signs with key {name}: `hamgr key use` of the other one comes first")
     if name in here.keys:
         if here.agent is not None:
-            others = keyring.done_with(here.agent, name)
-            _no_one_behind(others, f"has stopped to sign with key {name}, and would not be heard "
-                           "here any more: run `hamgr key use` there first")
+            others = problems.done_with(here.agent, name)
+            _no_one_behind(
+                others,
+                f"has stopped to sign with key {name}, and would not be heard "
+                "here any more: run `hamgr key use` there first",
+            )
         _sure(here, name, yes)
         _change(lambda: drop_other_key(here.file))
     _taken_over(here, f"has no key {name} any more", lambda keys: name not in keys)
@@ -185,7 +199,7 @@ def _change(edit: Callable[[], None]) -> None:
         _refuse(str(error))
 
 
-def _no_one_behind(others: keyring.Others, lacks: str) -> None:
+def _no_one_behind(others: problems.Others, lacks: str) -> None:
     if others.behind:
         _refuse(f"not yet every node ({', '.join(others.behind)}) {lacks}")
 
@@ -194,9 +208,11 @@ def _sure(here: Here, name: str, yes: bool) -> None:
     """Ask about what cannot be told; ends the command if it is not to be done."""
     doubt = f"Whether the other nodes are ready cannot be told: {here.why}."
     if here.agent is not None:
-        unheard = ", ".join(keyring.accepting(here.agent, name).unheard)
-        doubt = unheard and (f"Not heard now: {unheard}. Do the same there before the agent "
-                             "starts, or it is cut off.")
+        unheard = ", ".join(problems.accepting(here.agent, name).unheard)
+        doubt = unheard and (
+            f"Not heard now: {unheard}. Do the same there before the agent "
+            "starts, or it is cut off."
+        )
     if yes or not doubt:
         return
     click.echo(doubt)
@@ -217,8 +233,9 @@ def _taken_over(here: Here, what: str, wanted: Callable[[tuple[str, ...]], bool]
         words = first(here.run_dir, {"do": "reload"}).get("reloaded", ())
         while not wanted((agent := client.status(here.run_dir)).keys[node]):
             if time.monotonic() > until:
-                _unknown(here, f"the agent goes on with {_said(agent.keys[node])}: "
-                               f"{'; '.join(words)}")
+                _unknown(
+                    here, f"the agent goes on with {_said(agent.keys[node])}: {'; '.join(words)}"
+                )
             time.sleep(0.05)
     except (AgentDown, AgentRefused) as error:
         _unknown(here, str(error))
@@ -226,13 +243,19 @@ def _taken_over(here: Here, what: str, wanted: Callable[[tuple[str, ...]], bool]
     return agent
 
 
-def _progress(others: keyring.Others, what: str, then: str) -> None:
+def _progress(others: problems.Others, what: str, then: str) -> None:
     """Say who is not so far yet, and what comes when everybody is."""
     missing = (*others.behind, *others.unheard)
     if others.ready:
         click.echo(f"so far also: {', '.join(others.ready)}")
-    click.echo((f"not yet, or not heard: {', '.join(missing)}; when every node {what}" if missing
-                else f"every node {what}; now") + f": `{then}` on each of them")
+    click.echo(
+        (
+            f"not yet, or not heard: {', '.join(missing)}; when every node {what}"
+            if missing
+            else f"every node {what}; now"
+        )
+        + f": `{then}` on each of them"
+    )
 
 
 def _said(keys: tuple[str, ...]) -> str:
@@ -245,6 +268,7 @@ def _refuse(why: str) -> NoReturn:
 
 
 def _unknown(here: Here, why: Any) -> NoReturn:
-    click.echo(f"{here.file} is changed, but {why}; `systemctl reload hamgr` has it read again",
-               err=True)
+    click.echo(
+        f"{here.file} is changed, but {why}; `systemctl reload hamgr` has it read again", err=True
+    )
     sys.exit(UNKNOWN)

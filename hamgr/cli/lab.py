@@ -9,11 +9,11 @@ from typing import Any, TextIO
 import click
 import msgspec
 
-from hamgr.config.values import Span
-from hamgr.lab import hook, sweep
+from hamgr.lab import cleanup, hook
 from hamgr.lab.lab import Lab
 from hamgr.lab.report import faults_in_words, report, rows
 from hamgr.lab.spec import GROUP, Faults, LabError, LabSpec, directory, load
+from hamgr.options.values import Span
 
 SCHEMA = 1
 """Of what --json prints; raised when a field changes its meaning or goes away."""
@@ -28,8 +28,7 @@ class Duration(click.ParamType[Span]):
 
     name = "duration"
 
-    def convert(self, value: Any, param: click.Parameter | None,
-                ctx: click.Context | None) -> Span:
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Span:
         """Read it, or fail with the remedy."""
         try:
             return value if isinstance(value, Span) else Span.parse(value)
@@ -67,38 +66,73 @@ def lab() -> None:
 
 @lab.command()
 @_name
-@click.option("--nodes", default=3, show_default=True,
-              help="ZooKeeper runs on the first three; seven vote at most.")
-@click.option("--witnesses", default=0, show_default=True,
-              help="The last ones: they vote, and run no group.")
+@click.option(
+    "--nodes",
+    default=3,
+    show_default=True,
+    help="ZooKeeper runs on the first three; seven vote at most.",
+)
+@click.option(
+    "--witnesses", default=0, show_default=True, help="The last ones: they vote, and run no group."
+)
 @click.option("--rings", default=2, show_default=True, help="Networks that join the nodes.")
-@click.option("--interval", type=Duration(), default="100ms", show_default=True,
-              help="Between two heartbeats.")
-@click.option("--agents/--no-agents", default=True, show_default=True,
-              help="Without: nodes and ZooKeeper, to run an agent by hand.")
-@click.option("--groups", default=1, show_default=True,
-              help="Each with a VIP of its own, on another node.")
-@click.option("--hooks", is_flag=True,
-              help="Give group app a service; its hooks record themselves in the lab's directory.")
-@click.option("--groups-from", "own", type=click.File(), metavar="FILE",
-              help="Groups of your own, and fence devices, TOML: {hook} is a command that records "
-                   "itself, {here} a directory that each node has for itself.")
-@click.option("--systemd", is_flag=True,
-              help="Each node boots a systemd of its own, whose units can be services.")
-@click.option("--units", "unit_files", metavar="DIR",
-              type=click.Path(exists=True, file_okay=False, path_type=Path),
-              help="Unit files of your own for --systemd, which this implies; {here} as above.")
-@click.option("--secure", is_flag=True,
-              help="ZooKeeper with TLS, SASL and access lists.")
-def up(interval: Span, own: TextIO | None, unit_files: Path | None, systemd: bool,
-       **how: Any) -> None:
+@click.option(
+    "--interval",
+    type=Duration(),
+    default="100ms",
+    show_default=True,
+    help="Between two heartbeats.",
+)
+@click.option(
+    "--agents/--no-agents",
+    default=True,
+    show_default=True,
+    help="Without: nodes and ZooKeeper, to run an agent by hand.",
+)
+@click.option(
+    "--groups", default=1, show_default=True, help="Each with a VIP of its own, on another node."
+)
+@click.option(
+    "--hooks",
+    is_flag=True,
+    help="Give group app a service; its hooks record themselves in the lab's directory.",
+)
+@click.option(
+    "--groups-from",
+    "own",
+    type=click.File(),
+    metavar="FILE",
+    help="Groups of your own, and fence devices, TOML: {hook} is a command that records "
+    "itself, {here} a directory that each node has for itself.",
+)
+@click.option(
+    "--systemd",
+    is_flag=True,
+    help="Each node boots a systemd of its own, whose units can be services.",
+)
+@click.option(
+    "--units",
+    "unit_files",
+    metavar="DIR",
+    type=click.Path(exists=True, file_okay=False, path_type=Path),
+    help="Unit files of your own for --systemd, which this implies; {here} as above.",
+)
+@click.option("--secure", is_flag=True, help="ZooKeeper with TLS, SASL and access lists.")
+def up(
+    interval: Span, own: TextIO | None, unit_files: Path | None, systemd: bool, **how: Any
+) -> None:
     """Raise a lab; what earlier labs left behind is removed first."""
-    spec = LabSpec(interval=int(interval), own=own.read() if own is not None else "",
-                   systemd=systemd or unit_files is not None,
-                   units={} if unit_files is None else _texts(unit_files), **how)
+    spec = LabSpec(
+        interval=int(interval),
+        own=own.read() if own is not None else "",
+        systemd=systemd or unit_files is not None,
+        units={} if unit_files is None else _texts(unit_files),
+        **how,
+    )
     raised = Lab.up(spec, say=click.echo)
-    click.echo(f"lab {spec.name} is up in {raised.directory}: "
-               f"try hamgr lab status --name {spec.name}")
+    click.echo(
+        f"lab {spec.name} is up in {raised.directory}: try hamgr lab status --name {spec.name}"
+    )
 
 
 def _texts(directory: Path) -> dict[str, str]:
@@ -117,15 +151,15 @@ def down(name: str, everything: bool) -> None:
 
     No namespace, process, control group or file of it is left.
     """
-    with sweep.registry():
-        found = sweep.names()
+    with cleanup.registry():
+        found = cleanup.names()
         if not everything and name not in found:
             raise LabError(f"there is no lab {name}")
         for one in found if everything else [name]:
             state = load(directory(one))
             busy = state is not None and state.owner is not None and state.owner.alive
             if not busy or not everything:
-                sweep.remove(one)
+                cleanup.remove(one)
                 click.echo(f"lab {one} is down")
 
 
@@ -147,8 +181,11 @@ def status(name: str, as_json: bool) -> None:
         click.echo(f"fault: {fault}")
 
 
-@lab.command("exec", context_settings={"ignore_unknown_options": True},
-             epilog="Exit status: that of COMMAND, 128 + N if signal N ended it.")
+@lab.command(
+    "exec",
+    context_settings={"ignore_unknown_options": True},
+    epilog="Exit status: that of COMMAND, 128 + N if signal N ended it.",
+)
 @_name
 @_node
 @click.argument("command", nargs=-1, required=True, type=click.UNPROCESSED)
@@ -190,10 +227,18 @@ def probe(name: str, seconds: float, group: str, as_json: bool) -> None:
             click.echo(sentence, err=as_json)
         seen = client.finish()
     if as_json:
-        click.echo(json.dumps({
-            "schema": SCHEMA, "sent": seen.sent, "acknowledged": len(seen.writes),
-            "nodes": seen.nodes,
-            "outages": [{**gap._asdict(), "ms": gap.ms} for gap in seen.gaps()]}, indent=2))
+        click.echo(
+            json.dumps(
+                {
+                    "schema": SCHEMA,
+                    "sent": seen.sent,
+                    "acknowledged": len(seen.writes),
+                    "nodes": seen.nodes,
+                    "outages": [{**gap._asdict(), "ms": gap.ms} for gap in seen.gaps()],
+                },
+                indent=2,
+            )
+        )
         return
     for gap in seen.gaps():
         click.echo(f"outage {gap.ms:.1f} ms: {gap.before}, then {gap.after}")
@@ -208,6 +253,7 @@ def demo(file: Path | None) -> None:
     A crash, a switchover, and a crash without ZooKeeper.
     """
     from hamgr.lab import demo as story
+
     if file is not None:
         file.unlink(missing_ok=True)  # the figures of an earlier run are not those of this one
     try:
@@ -231,6 +277,7 @@ def fault() -> None:
 
 def _of_one_node(name: str, effect: Callable[[Lab, str], object], text: str, said: str) -> None:
     """Add the command for a fault that befalls one node, and what it says when it is done."""
+
     @fault.command(name, help=text)
     @_name
     @_node
@@ -241,18 +288,31 @@ def _of_one_node(name: str, effect: Callable[[Lab, str], object], text: str, sai
 
 _of_one_node("crash", Lab.crash, "Cut a node's power.", "{} has no power")
 _of_one_node("boot", Lab.boot, "Give a node its power back.", "{} has power again")
-_of_one_node("stop", Lab.stop_agent, "Stop the agent in order: it hands over first.",
-             "the agent of {} has stopped")
+_of_one_node(
+    "stop",
+    Lab.stop_agent,
+    "Stop the agent in order: it hands over first.",
+    "the agent of {} has stopped",
+)
 _of_one_node("start", Lab.start_agent, "Start the agent again.", "the agent of {} runs")
 _of_one_node("kill", Lab.kill_agent, "SIGKILL the agent alone.", "the agent of {} is killed")
-_of_one_node("kill-switch", Lab.kill_switch, "SIGKILL the dead-man's switch alone.",
-             "the dead-man's switch of {} is killed")
+_of_one_node(
+    "kill-switch",
+    Lab.kill_switch,
+    "SIGKILL the dead-man's switch alone.",
+    "the dead-man's switch of {} is killed",
+)
 _of_one_node("freeze", Lab.freeze, "SIGSTOP the agent alone.", "the agent of {} stands still")
-_of_one_node("freeze-all", Lab.freeze_all, "Freeze the agent and its switch.",
-             "the agent of {} and its switch stand still")
+_of_one_node(
+    "freeze-all",
+    Lab.freeze_all,
+    "Freeze the agent and its switch.",
+    "the agent of {} and its switch stand still",
+)
 _of_one_node("thaw", Lab.thaw, "Let a frozen agent go on.", "the agent of {} goes on")
-_of_one_node("isolate", Lab.isolate, "Cut a node off on all rings; its links keep carrier.",
-             "{} is isolated")
+_of_one_node(
+    "isolate", Lab.isolate, "Cut a node off on all rings; its links keep carrier.", "{} is isolated"
+)
 _of_one_node("deaf", Lab.deafen, "Have a node receive nothing.", "{} is deaf")
 _of_one_node("mute", Lab.mute, "Have nothing arrive that a node sends.", "{} is mute")
 

@@ -2,32 +2,41 @@
 
 from collections.abc import Iterator
 
-from hamgr import drivers
-from hamgr.config.faults import Fault
 from hamgr.config.schema import Document
-from hamgr.core.types import NodeName
+from hamgr.drivers import registry
+from hamgr.model.types import NodeName
+from hamgr.options.issues import Fault
 
 
 def lacking(old: Document, new: Document, node: NodeName) -> Iterator[Fault]:
     """Yield what keeps services that are new, or changed, from starting on this node: ours."""
-    from hamgr.doctor.look.agents import resource_agents
-    from hamgr.doctor.look.commands import hook_commands
+    from hamgr.doctor.collect.agents import resource_agents
+    from hamgr.doctor.collect.commands import hook_commands
 
-    before = drivers.services(old)
-    changed = {key: service for key, service in drivers.services(new).items()
-               if node in new.group[key[0]].nodes and before.get(key) != service}
+    before = registry.services(old)
+    changed = {
+        key: service
+        for key, service in registry.services(new).items()
+        if node in new.group[key[0]].nodes and before.get(key) != service
+    }
     for own in hook_commands(changed).services:
         for key, why in own.faults.items():
             does = "counts as failed" if key == "monitor.command" else "cannot be started"
             yield _fault(own.group, own.service, f"{does} on {node}: {key}: {why}")
-    agents = {key: agent for key, agent in drivers.agents(new).items() if key in changed}
+    agents = {key: agent for key, agent in registry.agents(new).items() if key in changed}
     for one in resource_agents(changed, agents).services:
         for misfit in one.misfits:
             if misfit.severe:
-                yield _fault(one.group, one.service,
-                             f"cannot be started on {node}: {misfit.key}: {misfit.text}")
+                yield _fault(
+                    one.group,
+                    one.service,
+                    f"cannot be started on {node}: {misfit.key}: {misfit.text}",
+                )
 
 
 def _fault(group: str, service: str, what: str) -> Fault:
-    return Fault(line=None, key=f"group.{group}",
-                 text=f"{service} {what}; `hamgr doctor` says so of each node once it is applied")
+    return Fault(
+        line=None,
+        key=f"group.{group}",
+        text=f"{service} {what}; `hamgr doctor` says so of each node once it is applied",
+    )

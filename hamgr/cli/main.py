@@ -83,8 +83,13 @@ class LazyGroup(click.Group):
             ctx.fail(f"no command {args[0]!r}; did you mean {close[0]!r}?")
         return super().resolve_command(ctx, args)
 
-    def make_context(self, info_name: str | None, args: list[str],
-                     parent: click.Context | None = None, **extra: Any) -> click.Context:
+    def make_context(
+        self,
+        info_name: str | None,
+        args: list[str],
+        parent: click.Context | None = None,
+        **extra: Any,
+    ) -> click.Context:
         """Parse what comes before the command, as click does, with our exit status."""
         with _exit_status():
             return super().make_context(info_name, args, parent, **extra)
@@ -118,7 +123,11 @@ def _exit_status() -> Iterator[None]:
         raise click.exceptions.Exit(EX_SOFTWARE) from error
 
 
-main = click.version_option(__version__, prog_name="hamgr")(LazyGroup(
-    COMMANDS, help="Keep services and their addresses on one healthy node.\n\n"
-    "Exit status: as each command says in its --help; and of all of them: 64 the command line "
-    "cannot be understood, 70 a bug of hamgr."))
+main = click.version_option(__version__, prog_name="hamgr")(
+    LazyGroup(
+        COMMANDS,
+        help="Keep services and their addresses on one healthy node.\n\n"
+        "Exit status: as each command says in its --help; and of all of them: 64 the command line "
+        "cannot be understood, 70 a bug of hamgr.",
+    )
+)

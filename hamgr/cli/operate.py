@@ -13,20 +13,27 @@ from typing import Any, NoReturn
 import click
 import msgspec
 
-from hamgr.cli.client import AgentDown, AgentRefused, ask
 from hamgr.cli.layout import printable, span
 from hamgr.cli.options import config_option, run_dir_option
-from hamgr.core.records import Request
+from hamgr.client.agent import AgentDown, AgentRefused, ask
+from hamgr.model.records import Request
 
 SCHEMA = 1
 DONE, REFUSED, UNKNOWN, STAYING = 0, 1, 3, 4
-EXIT_STATUS = ("Exit status: 0 done; 1 refused, by the cluster (the reason is printed) or at the "
-               "question; 3 it cannot be told: no answer in time, or nobody to ask.")
-ENVIRONMENT = ("Environment, beside the options': SUDO_UID, if it is a number: the user in whose "
-               "name it is asked for, in the record of the request; CREDENTIALS_DIRECTORY, as "
-               "systemd sets it, where no agent answers.")
-_SPELT = {"maintenance-on": "maintenance on", "maintenance-off": "maintenance off",
-          "down": "fence --confirm"}
+EXIT_STATUS = (
+    "Exit status: 0 done; 1 refused, by the cluster (the reason is printed) or at the "
+    "question; 3 it cannot be told: no answer in time, or nobody to ask."
+)
+ENVIRONMENT = (
+    "Environment, beside the options': SUDO_UID, if it is a number: the user in whose "
+    "name it is asked for, in the record of the request; CREDENTIALS_DIRECTORY, as "
+    "systemd sets it, where no agent answers."
+)
+_SPELT = {
+    "maintenance-on": "maintenance on",
+    "maintenance-off": "maintenance off",
+    "down": "fence --confirm",
+}
 NOBODY_TO_ASK = "nobody can be asked here; give --yes"
 
 
@@ -34,8 +41,13 @@ def _options(command: Callable[..., None]) -> Callable[..., None]:
     for option in (
         run_dir_option,
         config_option(),
-        click.option("--timeout", type=click.FloatRange(1, 3600), default=60, show_default=True,
-                     help="Seconds to wait for the end."),
+        click.option(
+            "--timeout",
+            type=click.FloatRange(1, 3600),
+            default=60,
+            show_default=True,
+            help="Seconds to wait for the end.",
+        ),
         click.option("--json", "as_json", is_flag=True, help="Print JSON (schema 1), one line."),
         click.option("--yes", is_flag=True, help="Do not ask."),
     ):
@@ -53,9 +65,12 @@ def switchover(group: str, target: str, **how: Any) -> None:
     """Move GROUP to another node, in order: stopped here, then started there."""
     asks = somebody_sits_here() and not how["yes"]
     beware = _warnings(group, target, how["run_dir"]) if asks else ""
-    _operate(Request(id=new_id(), kind="switchover", group=group, node=target),
-             f"{group} is stopped where it runs and started "
-             f"{f'on {target}' if target else 'on its heir'}.{beware}", **how)
+    _operate(
+        Request(id=new_id(), kind="switchover", group=group, node=target),
+        f"{group} is stopped where it runs and started "
+        f"{f'on {target}' if target else 'on its heir'}.{beware}",
+        **how,
+    )
 
 
 def _warnings(group: str, target: str, run_dir: Path) -> str:
@@ -67,10 +82,17 @@ def _warnings(group: str, target: str, run_dir: Path) -> str:
         said = ask_why(group, target, run_dir)
     except (AgentDown, AgentRefused):
         return ""
-    ails = (f" It may stay down then, as this is not mended: {printable(said.ails)}."
-            if said.ails else "")
-    back = (f" It goes back to {said.goes_back} {span(said.failback_s)} after that, by failback, "
-            f"unless {said.goes_back} is in standby by then." if said.goes_back else "")
+    ails = (
+        f" It may stay down then, as this is not mended: {printable(said.ails)}."
+        if said.ails
+        else ""
+    )
+    back = (
+        f" It goes back to {said.goes_back} {span(said.failback_s)} after that, by failback, "
+        f"unless {said.goes_back} is in standby by then."
+        if said.goes_back
+        else ""
+    )
     return ails + back
 
 
@@ -83,9 +105,11 @@ def standby(node: str, **how: Any) -> None:
     Exit status 4: NODE is in standby, but groups that no other node can take, or that are in
     maintenance, still run there: do not switch it off.
     """
-    _operate(Request(id=new_id(), kind="standby", node=node),
-             f"Every group that runs on {node} is moved to another node, if one can have it.",
-             **how)
+    _operate(
+        Request(id=new_id(), kind="standby", node=node),
+        f"Every group that runs on {node} is moved to another node, if one can have it.",
+        **how,
+    )
 
 
 @click.command()
@@ -98,12 +122,13 @@ def resume(node: str, **how: Any) -> None:
 
 @click.command()
 @click.argument("node")
-@click.option("--confirm", is_flag=True,
-              help="Your word that NODE is switched off: nothing is fenced.")
-@click.option("--test", is_flag=True,
-              help="Ask the devices from this node, and switch nothing.")
-@click.option("--cycle", is_flag=True,
-              help="--test: then cut NODE off really, and measure the outage.")
+@click.option(
+    "--confirm", is_flag=True, help="Your word that NODE is switched off: nothing is fenced."
+)
+@click.option("--test", is_flag=True, help="Ask the devices from this node, and switch nothing.")
+@click.option(
+    "--cycle", is_flag=True, help="--test: then cut NODE off really, and measure the outage."
+)
 @_options
 def fence(node: str, confirm: bool, test: bool, cycle: bool, **how: Any) -> None:
     """Cut NODE off by its fence devices, and have its groups start elsewhere.
@@ -120,13 +145,17 @@ def fence(node: str, confirm: bool, test: bool, cycle: bool, **how: Any) -> None
         from hamgr.cli import fence_test
 
         fence_test.run(node, cycle, **how)
-    _operate(Request(id=new_id(), kind="down" if confirm else "fence", node=node),
-             f"If anything of {node} still runs, in spite of your word, its groups will run twice, "
-             "and their data may be lost. Look at its power, not at its network."
-             if confirm else
-             f"{node} is switched off at once, without stopping anything first, and on again if "
-             "its device does that. If `hamgr status` says that 0 more nodes may be lost, every "
-             "group stops until it is back.", again=node if confirm else "", **how)
+    _operate(
+        Request(id=new_id(), kind="down" if confirm else "fence", node=node),
+        f"If anything of {node} still runs, in spite of your word, its groups will run twice, "
+        "and their data may be lost. Look at its power, not at its network."
+        if confirm
+        else f"{node} is switched off at once, without stopping anything first, and on again if "
+        "its device does that. If `hamgr status` says that 0 more nodes may be lost, every "
+        "group stops until it is back.",
+        again=node if confirm else "",
+        **how,
+    )
 
 
 @click.command()
@@ -145,8 +174,11 @@ def clear(group: str, node: str, **how: Any) -> None:
 @click.command()
 @click.argument("switch", type=click.Choice(["on", "off"]), metavar="on|off")
 @click.option("--group", default="", help="One group only; default: all.")
-@click.option("--owner-is-down", is_flag=True,
-              help="off: your word that an owner that cannot be heard is powered off.")
+@click.option(
+    "--owner-is-down",
+    is_flag=True,
+    help="off: your word that an owner that cannot be heard is powered off.",
+)
 @_options
 def maintenance(switch: str, group: str, owner_is_down: bool, **how: Any) -> None:
     """Leave groups alone (on), or guard them again (off).
@@ -155,13 +187,20 @@ def maintenance(switch: str, group: str, owner_is_down: bool, **how: Any) -> Non
     """
     if owner_is_down and switch == "on":
         raise click.UsageError("--owner-is-down goes with `maintenance off` alone: leave it out")
-    warning = (f"Until `hamgr maintenance off`, {f'{group} is not' if group else 'no group is'} "
-               "taken over when its node dies." if switch == "on" else
-               f"If a node that you say is down runs {group or 'a group'} all the same, two will "
-               "be active."
-               if owner_is_down else "")
-    _operate(Request(id=new_id(), kind=f"maintenance-{switch}", group=group,
-                     confirmed=owner_is_down), warning, **how)
+    warning = (
+        f"Until `hamgr maintenance off`, {f'{group} is not' if group else 'no group is'} "
+        "taken over when its node dies."
+        if switch == "on"
+        else f"If a node that you say is down runs {group or 'a group'} all the same, two will "
+        "be active."
+        if owner_is_down
+        else ""
+    )
+    _operate(
+        Request(id=new_id(), kind=f"maintenance-{switch}", group=group, confirmed=owner_is_down),
+        warning,
+        **how,
+    )
 
 
 def _operate(
@@ -195,8 +234,14 @@ def _operate(
         say(f"{error}; asking ZooKeeper")
         answer, source = _through_zookeeper(request, say, config, timeout, started, as_json)
     if answer is None:
-        _finish(request, "unknown", f"no answer within {timeout:g} s; it may be done yet: see "
-                "`hamgr status`", source, started, as_json)
+        _finish(
+            request,
+            "unknown",
+            f"no answer within {timeout:g} s; it may be done yet: see `hamgr status`",
+            source,
+            started,
+            as_json,
+        )
     _finish(request, answer.state, answer.why, source, started, as_json, answer.staying)
 
 
@@ -239,32 +284,53 @@ def _through_zookeeper(
     started: float,
     as_json: bool,
 ) -> tuple[Request | None, str]:
-    from hamgr.cli import direct
-    from hamgr.config.document import load
-    from hamgr.config.faults import ConfigError
+    from hamgr.client import zookeeper
+    from hamgr.config.load import load
+    from hamgr.options.issues import ConfigError
 
     try:
-        answer = direct.ask(load(config), request, lambda text: say(f"  {text}"), timeout)
-    except (ConfigError, direct.ZooKeeperDown) as error:
+        answer = zookeeper.ask(load(config), request, lambda text: say(f"  {text}"), timeout)
+    except (ConfigError, zookeeper.ZooKeeperDown) as error:
         _finish(request, "unknown", str(error), "nothing", started, as_json)
     return answer, "zookeeper"
 
 
 def _finish(
-    request: Request, state: str, why: str, source: str, started: float, as_json: bool,
+    request: Request,
+    state: str,
+    why: str,
+    source: str,
+    started: float,
+    as_json: bool,
     staying: tuple[str, ...] = (),
 ) -> NoReturn:
     seconds = round(time.monotonic() - started, 3)
     if as_json:
-        click.echo(msgspec.json.encode({
-            "schema": SCHEMA, "id": request.id, "kind": request.kind, "group": request.group,
-            "node": request.node, "state": state, "why": why, "source": source,
-            "seconds": seconds, "staying": staying}).decode())
+        click.echo(
+            msgspec.json.encode(
+                {
+                    "schema": SCHEMA,
+                    "id": request.id,
+                    "kind": request.kind,
+                    "group": request.group,
+                    "node": request.node,
+                    "state": state,
+                    "why": why,
+                    "source": source,
+                    "seconds": seconds,
+                    "staying": staying,
+                }
+            ).decode()
+        )
     else:
         what = _SPELT.get(request.kind, request.kind)
         what = " ".join(word for word in (what, request.group, request.node) if word)
-        click.echo(printable(f"{what}: {'cannot tell' if state == 'unknown' else state}"
-                             f"{f': {why}' if why else ''} ({seconds:.1f} s)"))
+        click.echo(
+            printable(
+                f"{what}: {'cannot tell' if state == 'unknown' else state}"
+                f"{f': {why}' if why else ''} ({seconds:.1f} s)"
+            )
+        )
     sys.exit(STAYING if staying else {"done": DONE, "refused": REFUSED}.get(state, UNKNOWN))
 
 

@@ -8,10 +8,10 @@ from typing import NoReturn
 import click
 import msgspec
 
-from hamgr.cli.client import AgentDown, AgentRefused, ask
 from hamgr.cli.layout import printable
 from hamgr.cli.operate import DONE, REFUSED, SCHEMA, UNKNOWN, not_confirmed
 from hamgr.cli.options import run_dir_option
+from hamgr.client.agent import AgentDown, AgentRefused, ask
 
 ANSWER_S = 15.0
 WARNING = """\
@@ -21,8 +21,12 @@ name with --down must be powered off, or two may be active."""
 
 
 @click.command()
-@click.option("--down", multiple=True, metavar="NODE",
-              help="Your word that NODE is powered off; needed for each that is not heard.")
+@click.option(
+    "--down",
+    multiple=True,
+    metavar="NODE",
+    help="Your word that NODE is powered off; needed for each that is not heard.",
+)
 @run_dir_option
 @click.option("--json", "as_json", is_flag=True, help="Print JSON (schema 1), one line.")
 @click.option("--yes", is_flag=True, help="Do not ask.")
@@ -55,8 +59,17 @@ def rebuild(down: tuple[str, ...], run_dir: Path, as_json: bool, yes: bool) -> N
 def _finish(state: str, why: str, status: int, started: float, as_json: bool) -> NoReturn:
     seconds = round(time.monotonic() - started, 3)
     if as_json:
-        click.echo(msgspec.json.encode({"schema": SCHEMA, "kind": "rebuild", "state": state,
-                                        "why": why, "seconds": seconds}).decode())
+        click.echo(
+            msgspec.json.encode(
+                {
+                    "schema": SCHEMA,
+                    "kind": "rebuild",
+                    "state": state,
+                    "why": why,
+                    "seconds": seconds,
+                }
+            ).decode()
+        )
     else:
         word = "cannot tell" if state == "unknown" else state
         click.echo(printable(f"rebuild: {word}: {why} ({seconds:.1f} s)"))

@@ -1,7 +1,7 @@
 """A survey as text: pure functions. A width is columns of a terminal, None for no limit."""
 
 from hamgr.cli.layout import fold, printable, span, table
-from hamgr.cli.survey import GroupRow, LastWord, NodeRow, Survey, VipRow
+from hamgr.status.model import GroupRow, LastWord, NodeRow, Survey, VipRow
 
 NODE_HEAD = ("NODE", "STATE", "HEARD", "ROUND", "KEY", "ACTIVE FOR", "NOTE")
 TEST_HEAD = "FENCE TEST"
@@ -15,19 +15,23 @@ def text(survey: Survey, width: int | None = None) -> str:
     if survey.nodes:
         parts.append(_nodes(survey, width))
     if survey.groups:
-        parts.append(table(GROUP_HEAD,
-                           [row for group in survey.groups for row in _group(survey, group)],
-                           width))
-        parts.append("\n".join(fold(f"{group.name}: {_why(group)}", width)
-                               for group in survey.groups))
+        parts.append(
+            table(
+                GROUP_HEAD, [row for group in survey.groups for row in _group(survey, group)], width
+            )
+        )
+        parts.append(
+            "\n".join(fold(f"{group.name}: {_why(group)}", width) for group in survey.groups)
+        )
     if survey.requests:
         parts.append(fold("asked for and not done yet: " + "; ".join(survey.requests), width))
     if survey.notes:
         parts.append("\n".join(fold(note, width) for note in survey.notes))
     if survey.last_words:
         first, *rest = [_last_word(word) for word in survey.last_words]
-        parts.append("last words of the agent here, from the journal:\n"
-                     + table(first, rest, width))
+        parts.append(
+            "last words of the agent here, from the journal:\n" + table(first, rest, width)
+        )
     parts.append(_verdict(survey, width))
     return printable("\n\n".join(parts) + "\n")
 
@@ -40,11 +44,20 @@ def _header(survey: Survey, width: int | None) -> str:
     words = [f"cluster {survey.cluster}", leader, f"zookeeper {survey.zookeeper}"]
     if survey.source == "agent":
         more = f"{survey.survives} more node{'' if survey.survives == 1 else 's'}"
-        slow = survey.survives == 0 and survey.voters == survey.voters_heard == 2 and (
-            survey.zookeeper == "connected")
-        words += [f"heartbeats {survey.voters_heard}/{survey.voters} voters",
-                  "survives now: " + ("1 more node, by ZooKeeper alone (slow; a third voter makes "
-                                      "it fast)" if slow else more)]
+        slow = (
+            survey.survives == 0
+            and survey.voters == survey.voters_heard == 2
+            and (survey.zookeeper == "connected")
+        )
+        words += [
+            f"heartbeats {survey.voters_heard}/{survey.voters} voters",
+            "survives now: "
+            + (
+                "1 more node, by ZooKeeper alone (slow; a third voter makes it fast)"
+                if slow
+                else more
+            ),
+        ]
     # Folded between the facts, never within one.
     facts = fold("   ".join(word.replace(" ", "\xa0") for word in words), width)
     return facts.replace("\xa0", " ") + f"\n{asked}"
@@ -54,9 +67,11 @@ def _nodes(survey: Survey, width: int | None) -> str:
     rows = [_node(survey, node) for node in survey.nodes]
     if not any(node.fence_devices for node in survey.nodes):
         return table(NODE_HEAD, rows, width)
-    return table((*NODE_HEAD[:-1], TEST_HEAD, NODE_HEAD[-1]),
-                 [(*row[:-1], _tested(node), row[-1])
-                  for row, node in zip(rows, survey.nodes, strict=True)], width)
+    return table(
+        (*NODE_HEAD[:-1], TEST_HEAD, NODE_HEAD[-1]),
+        [(*row[:-1], _tested(node), row[-1]) for row, node in zip(rows, survey.nodes, strict=True)],
+        width,
+    )
 
 
 def _tested(node: NodeRow) -> str:
@@ -73,8 +88,15 @@ def _node(survey: Survey, node: NodeRow) -> tuple[str, ...]:
     active = [group.name for group in survey.groups if node.name in group.active]
     heard = None if node.heard_ms is None else node.heard_ms / 1000
     note = ", ".join(part for part in ("leads" if node.leads else "", node.note) if part)
-    return (node.name, node.state, span(heard), str(node.round or "-"),
-            " +".join(node.keys) or "-", ", ".join(active) or "-", note)
+    return (
+        node.name,
+        node.state,
+        span(heard),
+        str(node.round or "-"),
+        " +".join(node.keys) or "-",
+        ", ".join(active) or "-",
+        note,
+    )
 
 
 def _group(survey: Survey, group: GroupRow) -> list[tuple[str, ...]]:
@@ -84,8 +106,7 @@ def _group(survey: Survey, group: GroupRow) -> list[tuple[str, ...]]:
         nobody = "?"
     # Of the others, two are too many.
     active = (", " if group.everywhere else " and ").join(group.active)
-    first = (group.name, plan, active or nobody,
-             group.heir or "-", str(group.epoch or "-"))
+    first = (group.name, plan, active or nobody, group.heir or "-", str(group.epoch or "-"))
     guard = ", ".join(group.guarded_by) or "-"
     if not group.vips:
         return [(*first, "-", "-", "-", guard)]
@@ -117,9 +138,15 @@ def _why(group: GroupRow) -> str:
         here = "taken to be active here, and not looked at"
     if here and why.endswith(" released"):
         here, why = f"{here}, since {why} it", ""
-    state = ("in maintenance" if group.maintenance == "on" else
-             f"maintenance {group.maintenance}" if group.maintenance != "off" else
-             "being handed over" if group.handover else "")
+    state = (
+        "in maintenance"
+        if group.maintenance == "on"
+        else f"maintenance {group.maintenance}"
+        if group.maintenance != "off"
+        else "being handed over"
+        if group.handover
+        else ""
+    )
     if "maintenance" in group.why:
         state = ""  # the plan says it already
     return "; ".join(part for part in (state, here, why) if part)
@@ -134,5 +161,9 @@ def _last_word(word: LastWord) -> tuple[str, ...]:
 def _verdict(survey: Survey, width: int | None) -> str:
     if not survey.problems:
         return survey.verdict
-    return "\n".join([f"{survey.verdict}:", *(
-        fold(f"  {problem.text}", width, "    ") for problem in survey.problems)])
+    return "\n".join(
+        [
+            f"{survey.verdict}:",
+            *(fold(f"  {problem.text}", width, "    ") for problem in survey.problems),
+        ]
+    )

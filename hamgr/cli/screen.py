@@ -36,8 +36,12 @@ class Screen:
         self._write(_ENTER)
         return self
 
-    def __exit__(self, kind: type[BaseException] | None, error: BaseException | None,
-                 trace: TracebackType | None) -> None:
+    def __exit__(
+        self,
+        kind: type[BaseException] | None,
+        error: BaseException | None,
+        trace: TracebackType | None,
+    ) -> None:
         self._write(_LEAVE + self._last)
 
     def show(self, title: str, text: str) -> None:
@@ -61,8 +65,8 @@ def fitted(lines: Sequence[str], columns: int, rows: int) -> list[str]:
     verdict, is left whole if it takes no more than half of the rows."""
     if len(lines) > rows:
         last = len(lines) - 1 - [*reversed(lines)].index("") if "" in lines else len(lines)
-        end = lines[last + 1:][:max(rows // 2, 1)]
+        end = lines[last + 1 :][: max(rows // 2, 1)]
         kept = max(rows - len(end) - 1, 0)
         note = f"... {len(lines) - kept - len(end)} more lines: the window is too small"
         lines = [*lines[:kept], note, *end][:rows]
-    return [line if len(line) <= columns else line[:max(columns - 3, 0)] + "..." for line in lines]
+    return [line if len(line) <= columns else line[: max(columns - 3, 0)] + "..." for line in lines]

@@ -7,17 +7,17 @@ from typing import Any, TypeVar
 
 import click
 
-from hamgr.cli import foretold, screen
+from hamgr.cli import prediction, screen
 from hamgr.cli.layout import printable
 from hamgr.cli.options import config_option, run_dir_option
-from hamgr.cli.present import CannotTell, load_saved, save, take
-from hamgr.simulation.foresight import Happening, foresee
-from hamgr.simulation.present import Present
+from hamgr.client.initial_state import CannotTell, load_saved, save, take
+from hamgr.simulation.initial_state import Present
+from hamgr.simulation.prediction import Happening, foresee
 
 Command = TypeVar("Command", bound=Callable[..., Any])
 
 THEN = "then"
-CANNOT_TELL = foretold.EXIT["unknown"]
+CANNOT_TELL = prediction.EXIT["unknown"]
 
 
 class InOrder(click.Command):
@@ -28,8 +28,11 @@ class InOrder(click.Command):
         if not ctx.resilient_parsing:
             values, _, order = self.make_parser(ctx).parse_args(args=list(args))
             left = {name: iter(value) for name, value in values.items() if isinstance(value, list)}
-            ctx.meta[__name__] = [(str(param.name), next(left[param.name], ""))
-                                  for param in order if param.name in left]
+            ctx.meta[__name__] = [
+                (str(param.name), next(left[param.name], ""))
+                for param in order
+                if param.name in left
+            ]
         return super().parse_args(ctx, args)
 
 
@@ -44,16 +47,32 @@ def _happens(name: str, help: str, **more: Any) -> Callable[[Command], Command]:
 @_happens("standby", "An operator puts NODE into standby.", metavar="NODE")
 @_happens("zookeeper-down", "All servers of ZooKeeper stop.", is_flag=True)
 @_happens(THEN, "What follows happens when the cluster has come to rest.", is_flag=True)
-@click.option("--from", "source", type=click.Path(path_type=Path), metavar="FILE",
-              help="Begin with the state that was saved in FILE.")
-@click.option("--save", "target", type=click.Path(path_type=Path), metavar="FILE",
-              help="Keep the state that it begins with in FILE.")
+@click.option(
+    "--from",
+    "source",
+    type=click.Path(path_type=Path),
+    metavar="FILE",
+    help="Begin with the state that was saved in FILE.",
+)
+@click.option(
+    "--save",
+    "target",
+    type=click.Path(path_type=Path),
+    metavar="FILE",
+    help="Keep the state that it begins with in FILE.",
+)
 @click.option("--json", "as_json", is_flag=True, help="Print JSON (schema 1), one line.")
 @config_option()
 @run_dir_option
 @click.pass_context
-def simulate(ctx: click.Context, source: Path | None, target: Path | None, as_json: bool,
-             config: Path, run_dir: Path) -> None:
+def simulate(
+    ctx: click.Context,
+    source: Path | None,
+    target: Path | None,
+    as_json: bool,
+    config: Path,
+    run_dir: Path,
+) -> None:
     """Show what would happen if something broke now: step by step, with times, and why.
 
     Nothing is touched. The agent on this node is asked for the present state, or ZooKeeper when
@@ -78,9 +97,12 @@ def simulate(ctx: click.Context, source: Path | None, target: Path | None, as_js
         click.echo(printable(f"the state by {present.asked} is in {target}"), err=as_json)
         return
     foresight = foresee(present, rounds)
-    click.echo(foretold.as_json(present, foresight) if as_json
-               else foretold.shown(present, foresight, screen.width()).rstrip("\n"))
-    sys.exit(foretold.EXIT[foresight.verdict])
+    click.echo(
+        prediction.as_json(present, foresight)
+        if as_json
+        else prediction.shown(present, foresight, screen.width()).rstrip("\n")
+    )
+    sys.exit(prediction.EXIT[foresight.verdict])
 
 
 def _rounds(given: list[tuple[str, Any]]) -> list[list[Happening]]:
@@ -101,5 +123,6 @@ def _check(rounds: list[list[Happening]], present: Present) -> None:
     for happenings in rounds:
         for one in happenings:
             if one.node and one.node not in nodes:
-                raise click.UsageError(f"--{one.kind}: there is no node {one.node}; the nodes are "
-                                       f"{', '.join(nodes)}")
+                raise click.UsageError(
+                    f"--{one.kind}: there is no node {one.node}; the nodes are {', '.join(nodes)}"
+                )

@@ -12,9 +12,10 @@ from typing import TYPE_CHECKING
 import click
 import msgspec
 
-from hamgr.agent.facts import Process
-from hamgr.cli import from_agent, from_records, render, screen
-from hamgr.cli.client import (
+from hamgr.cli import render, screen
+from hamgr.cli.options import config_option, run_dir_option
+from hamgr.client.addresses import wire_truth
+from hamgr.client.agent import (
     RUN_DIR,
     AgentDown,
     AgentOutOfReach,
@@ -23,14 +24,15 @@ from hamgr.cli.client import (
     first,
     status_in,
 )
-from hamgr.cli.options import config_option, run_dir_option
-from hamgr.cli.probing import wire_truth
-from hamgr.cli.survey import EXIT, Survey
 from hamgr.config.schema import Document
-from hamgr.core.types import SECOND, GroupName
+from hamgr.control import Process
+from hamgr.model.types import SECOND, GroupName
+from hamgr.status import build
+from hamgr.status import build as from_records
+from hamgr.status.model import EXIT, Survey
 
 if TYPE_CHECKING:
-    from hamgr.cli import direct
+    from hamgr.client import zookeeper
 
 
 @click.command()
@@ -94,20 +96,21 @@ def _draw(watched: Iterable[Survey | str]) -> None:
 
 def _surveyed(answer: dict[str, object]) -> Survey:
     status = status_in(answer)
-    survey = from_agent.survey(status, wire_truth(status))
+    survey = build.status_from_agent(status, wire_truth(status))
     return msgspec.structs.replace(survey, notes=(*survey.notes, *file_notes(status.process)))
 
 
 def file_notes(agent: Process) -> Iterator[str]:
     """Say whether this node's file is another than what its agent goes by."""
-    from hamgr.config.document import digest, read
+    from hamgr.config.load import digest, read
 
     if not agent.config:
         return
     document = read(agent.config).document
     if document is None:
-        yield (f"{agent.config} cannot be used (hamgr config check says why); what is applied goes "
-               "on")
+        yield (
+            f"{agent.config} cannot be used (hamgr config check says why); what is applied goes on"
+        )
     elif digest(document) != agent.config_digest:
         yield f"{agent.config} differs from what is applied: hamgr config diff shows how"
 
@@ -143,49 +146,67 @@ def _instead(error: AgentDown | AgentRefused, run_dir: Path, config: Path) -> Su
     survey = _without_agent(str(error), config, deserted=known)
     if isinstance(error, AgentRefused) or run_dir != RUN_DIR:
         return survey
-    from hamgr.cli.last_words import last_words
+    from hamgr.client.journal import last_words
 
     return msgspec.structs.replace(survey, last_words=last_words())
 
 
 def _without_agent(why: str, config: Path, *, deserted: bool) -> Survey:
-    from hamgr.config.document import cluster_spec, load, parse
-    from hamgr.config.faults import ConfigError
+    from hamgr.config.load import cluster_spec, load, parse
+    from hamgr.options.issues import ConfigError
 
     try:
         document = load(config)
     except ConfigError as error:
         return from_records.nothing("", [why, f"ZooKeeper cannot be asked: {error}"])
-    from hamgr.cli import alone, direct
+    from hamgr.client import addresses, zookeeper
 
     try:
-        records = direct.records(document)
-    except direct.ZooKeeperDown as error:
-        return from_records.nothing(document.cluster.name, [why, str(error)], _vips(document),
-                                    alone.look(document, deserted=deserted))
+        records = zookeeper.records(document)
+    except zookeeper.ZooKeeperDown as error:
+        return from_records.nothing(
+            document.cluster.name,
+            [why, str(error)],
+            _vips(document),
+            addresses.look(document, deserted=deserted),
+        )
     applied = parse(records.config.document).document if records.config is not None else None
     document = applied or document
-    here = alone.look(document, deserted=deserted)
-    return from_records.survey(
-        cluster_spec(document), _vips(document), root=records.root, leader=records.leader,
-        plan=records.plan, seats=records.seats, requests=records.requests,
-        sessions=tuple(records.sessions), why=why,
-        unreadable=records.unreadable, tests=_tests(document, records),
-        here=here.told(direct.owners(records.sessions)))
+    here = addresses.look(document, deserted=deserted)
+    return from_records.status_from_records(
+        cluster_spec(document),
+        _vips(document),
+        root=records.root,
+        leader=records.leader,
+        plan=records.plan,
+        seats=records.seats,
+        requests=records.requests,
+        sessions=tuple(records.sessions),
+        why=why,
+        unreadable=records.unreadable,
+        tests=_tests(document, records),
+        here=here.told(zookeeper.owners(records.sessions)),
+    )
 
 
-def _tests(document: Document, records: "direct.Records") -> from_records.Tests:
+def _tests(document: Document, records: "zookeeper.Records") -> from_records.Tests:
     """A record that there is and that cannot be read says nothing; none says never."""
-    from hamgr.devices import wiring
+    from hamgr.config.wiring import wiring
 
     found, devices = records.fence_tests, wiring(document)
     return from_records.Tests(
-        last={name: (test := found.get(name)) and test.of(devices.get(name, ""))
-              for name in document.node if name not in found or found[name] is not None},
+        last={
+            name: (test := found.get(name)) and test.of(devices.get(name, ""))
+            for name in document.node
+            if name not in found or found[name] is not None
+        },
         every_s=int(document.fencing.test_every) / SECOND,
-        now=datetime.now(UTC).isoformat(timespec="seconds"))
+        now=datetime.now(UTC).isoformat(timespec="seconds"),
+    )
 
 
 def _vips(document: Document) -> dict[GroupName, tuple[str, ...]]:
-    return {name: tuple(str(vip.address) for vip in group.vips)
-            for name, group in document.group.items()}
+    return {
+        name: tuple(str(vip.address) for vip in group.vips)
+        for name, group in document.group.items()
+    }

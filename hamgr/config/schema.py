@@ -7,11 +7,10 @@ from typing import Annotated
 
 from msgspec import Meta, Struct, field
 
-from hamgr.config.values import Address, Command, Interface, LongSpan, Plugs, Server, Span
-from hamgr.core.spec import MANDATORY
-from hamgr.core.timing import Timing
-from hamgr.core.types import MILLISECOND, SECOND, DeviceName, GroupName, NodeName
-from hamgr.times import times_for
+from hamgr.model.spec import MANDATORY
+from hamgr.model.timing import Timing, times_for
+from hamgr.model.types import MILLISECOND, SECOND, DeviceName, GroupName, NodeName
+from hamgr.options.values import Address, Command, Interface, LongSpan, Plugs, Server, Span
 
 COMMANDS = ("start", "promote", "demote", "stop")
 """What a service may be told, in the order of its life."""

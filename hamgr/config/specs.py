@@ -1,9 +1,9 @@
 """Groups, services and fence devices as decisions need them: in the core's own units."""
 
 from hamgr.config.schema import Document, Fence, Group, Monitor, Service
-from hamgr.config.values import Span
-from hamgr.core.spec import DeviceSpec, GroupSpec, ServiceSpec, Tie
-from hamgr.core.types import SECOND, DeviceName, GroupName, NodeName, OnFailure
+from hamgr.model.spec import DeviceSpec, GroupSpec, ServiceSpec, Tie
+from hamgr.model.types import SECOND, DeviceName, GroupName, NodeName, OnFailure
+from hamgr.options.values import Span
 
 OCF_MONITOR = Monitor(interval=Span(10 * SECOND), timeout=Span(20 * SECOND))
 """What most agents advise, and Pacemaker's tools write: nothing else notices that one has ended."""
@@ -12,8 +12,9 @@ OCF_MONITOR = Monitor(interval=Span(10 * SECOND), timeout=Span(20 * SECOND))
 def server_nodes(document: Document) -> tuple[NodeName, ...]:
     """Return the node on which each server of ZooKeeper runs, by its address or name; empty for one
     that is elsewhere."""
-    owners = {str(address): name for name, node in document.node.items()
-              for address in node.addresses} | {name: name for name in document.node}
+    owners = {
+        str(address): name for name, node in document.node.items() for address in node.addresses
+    } | {name: name for name in document.node}
     return tuple(owners.get(server.host, "") for server in document.cluster.zookeeper)
 
 

@@ -2,9 +2,9 @@
 
 from msgspec import Struct, field
 
-from hamgr.agent.facts import AgentStatus
 from hamgr.config.schema import Document
-from hamgr.core.types import GroupName, NodeName, ServiceName
+from hamgr.control import AgentStatus
+from hamgr.model.types import GroupName, NodeName, ServiceName
 
 
 class Missing(Struct, frozen=True):
@@ -77,8 +77,15 @@ class Network(Struct, frozen=True, kw_only=True):
 
     def link_of(self, address: str) -> Link | None:
         """Return the interface that has an address, given without its prefix length."""
-        return next((link for link in self.links for one in link.addresses
-                     if one.partition("/")[0] == address), None)
+        return next(
+            (
+                link
+                for link in self.links
+                for one in link.addresses
+                if one.partition("/")[0] == address
+            ),
+            None,
+        )
 
 
 class Server(Struct, frozen=True, kw_only=True):

@@ -2,10 +2,10 @@
 
 from collections.abc import Iterator
 
-from hamgr.agent.facts import AgentStatus
-from hamgr.core.types import SECOND, Duration, NodeName
+from hamgr.control import AgentStatus
 from hamgr.doctor.finding import Finding, fault, note, ok, warning
-from hamgr.snapshot import PeerView
+from hamgr.engine.inspect import PeerView
+from hamgr.model.types import SECOND, Duration, NodeName
 
 RINGS = "rings_last_minute"
 LOSS_NOTE, LOSS_WARNING, LOSS_FAULT = 0.001, 0.01, 0.05
@@ -33,15 +33,21 @@ def rings(agent: AgentStatus) -> Iterator[Finding]:
             continue
         silent = _silent(agent, node)
         for ring, ago in silent.items():
-            yield fault(f"{node}, ring {ring + 1}", f"{_since(ago)} on this ring, and heard on "
-                        "another one", f"look at the interfaces, cables and switch between "
-                        f"{agent.rings[agent.node][ring]} and {agent.rings[node][ring]}, and at "
-                        "firewalls: UDP, both ways, on the heartbeats' port")
+            yield fault(
+                f"{node}, ring {ring + 1}",
+                f"{_since(ago)} on this ring, and heard on another one",
+                f"look at the interfaces, cables and switch between "
+                f"{agent.rings[agent.node][ring]} and {agent.rings[node][ring]}, and at "
+                "firewalls: UDP, both ways, on the heartbeats' port",
+            )
         if not silent:
             yield ok(node, f"heard on {'every ring' if count > 1 else 'the ring'}")
     if count == 1:
-        yield note("cluster", "there is one ring: a switch or cable that fails cuts nodes off",
-                   "give every node a second address, on a network and a switch of its own")
+        yield note(
+            "cluster",
+            "there is one ring: a switch or cable that fails cuts nodes off",
+            "give every node a second address, on a network and a switch of its own",
+        )
 
 
 def loss(agent: AgentStatus) -> Iterator[Finding]:
@@ -60,8 +66,10 @@ def loss(agent: AgentStatus) -> Iterator[Finding]:
 def _lost(where: str, lost: int, sent: int) -> Finding:
     share = lost / sent
     told = f"{lost} of {sent} heartbeats from there were lost in the last minute ({share:.1%})"
-    remedy = ("look for errors, drops and a full queue on both interfaces (`ip -s link`) and at "
-              "the switch, for a duplex mismatch, and for a firewall that limits rates")
+    remedy = (
+        "look for errors, drops and a full queue on both interfaces (`ip -s link`) and at "
+        "the switch, for a duplex mismatch, and for a firewall that limits rates"
+    )
     if share >= LOSS_FAULT:
         return fault(where, told, remedy)
     if share >= LOSS_WARNING:
@@ -85,12 +93,16 @@ def _unheard(agent: AgentStatus, node: NodeName) -> Finding:
     plan = agent.snapshot.plan if agent.snapshot else None
     voting = plan.voters.voting if plan else agent.spec.voters
     strangers = len(agent.spec.nodes) > EVERYBODY_HEARS_EVERYBODY and not (
-        {node, agent.node} & {*voting})
+        {node, agent.node} & {*voting}
+    )
     if strangers:
         return note(node, "not heard: neither it nor this node votes, so they need not talk")
-    return fault(node, f"{_since(_peer(agent, node).heard_ago)} on any ring",
-                 f"see whether its agent runs: `hamgr status` there; whether UDP reaches "
-                 f"{', '.join(agent.rings.get(node, ()))}; and `dropped` in `hamgr status` here")
+    return fault(
+        node,
+        f"{_since(_peer(agent, node).heard_ago)} on any ring",
+        f"see whether its agent runs: `hamgr status` there; whether UDP reaches "
+        f"{', '.join(agent.rings.get(node, ()))}; and `dropped` in `hamgr status` here",
+    )
 
 
 def _fresh(agent: AgentStatus, ago: Duration | None) -> bool:

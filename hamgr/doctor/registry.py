@@ -22,25 +22,50 @@ Check = Callable[..., Iterator[Finding]]
 """A pure function whose parameters are names of facts, and whose name is shown to people."""
 
 CHECKS: tuple[Check, ...] = (
-    cluster.configuration, cluster.configuration_in_use, cluster.agent_answers,
-    cluster.key_file, cluster.key_in_use, cluster.key_everywhere, cluster.voters,
-    heartbeats.rings, heartbeats.loss,
-    network.ring_links, network.ring_routes, network.vip_links, network.arp, network.reverse_path,
+    cluster.configuration,
+    cluster.configuration_in_use,
+    cluster.agent_answers,
+    cluster.key_file,
+    cluster.key_in_use,
+    cluster.key_everywhere,
+    cluster.voters,
+    heartbeats.rings,
+    heartbeats.loss,
+    network.ring_links,
+    network.ring_routes,
+    network.vip_links,
+    network.arp,
+    network.reverse_path,
     network.nonlocal_bind,
-    zookeeper.ensemble_size, zookeeper.servers, zookeeper.leader, zookeeper.latency,
-    zookeeper.fsync, zookeeper.session, zookeeper.connected,
-    machine.clock_rate, machine.wall_clock, machine.managed_elsewhere, machine.real_time,
-    machine.switch, machine.units_enabled, services.started_by_hamgr_alone,
-    services.has_its_commands, services.fits_its_agent, fencing.fence_devices_fit,
-    fencing.fence_devices_answer, fencing.fence_devices_are_wired,
-    machine.state_directory, watchdog.watchdog,
+    zookeeper.ensemble_size,
+    zookeeper.servers,
+    zookeeper.leader,
+    zookeeper.latency,
+    zookeeper.fsync,
+    zookeeper.session,
+    zookeeper.connected,
+    machine.clock_rate,
+    machine.wall_clock,
+    machine.managed_elsewhere,
+    machine.real_time,
+    machine.switch,
+    machine.units_enabled,
+    services.started_by_hamgr_alone,
+    services.has_its_commands,
+    services.fits_its_agent,
+    fencing.fence_devices_fit,
+    fencing.fence_devices_answer,
+    fencing.fence_devices_are_wired,
+    machine.state_directory,
+    watchdog.watchdog,
 )
 
 
 def examine(facts: Facts, checks: tuple[Check, ...] = CHECKS) -> list[Finding]:
     """Return the findings of all checks, in their order."""
-    return [replace(finding, check=name_of(check))
-            for check in checks for finding in _run(check, facts)]
+    return [
+        replace(finding, check=name_of(check)) for check in checks for finding in _run(check, facts)
+    ]
 
 
 def name_of(check: Check) -> str:

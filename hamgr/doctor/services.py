@@ -14,12 +14,17 @@ def started_by_hamgr_alone(service_units: ServiceUnits) -> Iterator[Finding]:
     for one in service_units.units:
         where = f"{one.group}: {one.service}"
         if one.load != "loaded":
-            yield fault(where, f"its unit {one.unit} is {one.load or 'not known to systemd'}: it "
-                        "cannot be started here", _mending(one))
+            yield fault(
+                where,
+                f"its unit {one.unit} is {one.load or 'not known to systemd'}: it "
+                "cannot be started here",
+                _mending(one),
+            )
         elif others := _others(one):
             for what, remedy in others:
-                yield warning(where, f"{what}: it runs before, and wherever, hamgr has not started "
-                              "it", remedy)
+                yield warning(
+                    where, f"{what}: it runs before, and wherever, hamgr has not started it", remedy
+                )
         else:
             yield ok(where, f"{one.unit} is started by hamgr alone")
 
@@ -29,8 +34,12 @@ def has_its_commands(hook_commands: HookCommands) -> Iterator[Finding]:
     for one in hook_commands.services:
         where = f"{one.group}: {one.service}"
         for key, why in one.faults.items():
-            yield fault(where, f"{key}: {why}", "copy it from a node where the service runs, with "
-                        "its mode, or change the command in the configuration")
+            yield fault(
+                where,
+                f"{key}: {why}",
+                "copy it from a node where the service runs, with "
+                "its mode, or change the command in the configuration",
+            )
         if not one.faults:
             yield ok(where, "all that it runs is here")
 
@@ -50,14 +59,24 @@ def _others(one: ServiceUnit) -> list[tuple[str, str]]:
     """Return what starts a unit beside hamgr, each with a remedy."""
     found = []
     if one.state in _ENABLED:
-        found.append((f"{one.unit} is {one.state}", f"`systemctl disable {one.unit}`: it goes on "
-                      "running, and hamgr goes on starting it"))
+        found.append(
+            (
+                f"{one.unit} is {one.state}",
+                f"`systemctl disable {one.unit}`: it goes on "
+                "running, and hamgr goes on starting it",
+            )
+        )
     elif one.wanted_by:
-        found.append((f"{one.unit} is wanted by {', '.join(one.wanted_by)}",
-                      f"take it out of what wants it: `systemctl list-dependencies --reverse "
-                      f"{one.unit}`"))
-    found += [(f"{trigger} starts {one.unit}", f"`systemctl disable --now {trigger}`")
-              for trigger in one.triggered_by]
+        found.append(
+            (
+                f"{one.unit} is wanted by {', '.join(one.wanted_by)}",
+                f"take it out of what wants it: `systemctl list-dependencies --reverse {one.unit}`",
+            )
+        )
+    found += [
+        (f"{trigger} starts {one.unit}", f"`systemctl disable --now {trigger}`")
+        for trigger in one.triggered_by
+    ]
     return found
 
 

@@ -54,7 +54,8 @@ class Booted:
         (self._disk.root / _JOURNAL).mkdir(parents=True, exist_ok=True)
         for name, text in self._spec.units.items():
             (self._disk.root / systemd.UNITS / name).write_text(
-                own.at_home(text, directory(self._spec.name)))
+                own.at_home(text, directory(self._spec.name))
+            )
 
     def command(self, home: Path) -> list[str]:
         """Return what boots it, with nothing left in memory; {here} is its home."""
@@ -65,9 +66,15 @@ class Booted:
         groups = [] if tree is None else [tree / LABS / self._spec.name / self._node]
         for group in groups:
             systemd.removed(group)
-        return systemd.joined(groups, systemd.command(
-            self._machine, self._disk.root, self._machine,
-            bound={**self._memory, home: own.home(directory(self._spec.name))}))
+        return systemd.joined(
+            groups,
+            systemd.command(
+                self._machine,
+                self._disk.root,
+                self._machine,
+                bound={**self._memory, home: own.home(directory(self._spec.name))},
+            ),
+        )
 
     @property
     def listens(self) -> bool:

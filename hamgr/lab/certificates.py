@@ -20,16 +20,35 @@ def make_ca(directory: Path, name: str = CA) -> None:
 def sign(directory: Path, name: str, addresses: Sequence[str] = (), *, by: str = CA) -> None:
     """Make a certificate for a server on these addresses, or for a client. Raises LabError."""
     names = ",".join(f"IP:{address}" for address in addresses)
-    _make(directory, name, [
-        "-CA", str(directory / f"{by}.pem"), "-CAkey", str(directory / f"{by}.key"),
-        "-addext", "basicConstraints=critical,CA:FALSE",
-        *(("-addext", f"subjectAltName={names}") if names else ())])
+    _make(
+        directory,
+        name,
+        [
+            "-CA",
+            str(directory / f"{by}.pem"),
+            "-CAkey",
+            str(directory / f"{by}.key"),
+            "-addext",
+            "basicConstraints=critical,CA:FALSE",
+            *(("-addext", f"subjectAltName={names}") if names else ()),
+        ],
+    )
 
 
 def _make(directory: Path, name: str, options: Sequence[str]) -> None:
     key = directory / f"{name}.key"
-    argv = [*_NEW, "-subj", f"/CN={name}", "-days", str(DAYS), "-keyout", str(key),
-            "-out", str(directory / f"{name}.pem"), *options]
+    argv = [
+        *_NEW,
+        "-subj",
+        f"/CN={name}",
+        "-days",
+        str(DAYS),
+        "-keyout",
+        str(key),
+        "-out",
+        str(directory / f"{name}.pem"),
+        *options,
+    ]
     try:
         done = subprocess.run(argv, capture_output=True, text=True, check=False)
     except FileNotFoundError:

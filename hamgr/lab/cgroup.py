@@ -16,7 +16,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
 
-from hamgr import cgroup
+from hamgr.adapters.process import cgroup
 from hamgr.lab.netns import NETNS, run
 from hamgr.lab.spec import LabError
 
@@ -68,8 +68,15 @@ class Cgroup:
     def start(self, namespace: str, argv: Sequence[str], log: Path) -> None:
         """Start a program in this group and a network namespace, on its own."""
         self.make()
-        shell = ("sh", "-c", _JOIN_AND_LEAVE, str(self.path), str(log),
-                 "setsid", *_inside(namespace, argv))
+        shell = (
+            "sh",
+            "-c",
+            _JOIN_AND_LEAVE,
+            str(self.path),
+            str(log),
+            "setsid",
+            *_inside(namespace, argv),
+        )
         if subprocess.run(shell, check=False).returncode:
             raise LabError(f"cannot start {argv[0]} in {self.path}: see {log}")
 

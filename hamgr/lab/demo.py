@@ -6,13 +6,13 @@ from collections.abc import Callable
 
 from msgspec import Struct
 
-from hamgr.core.types import SECOND, Instant
 from hamgr.lab import responder, watch
 from hamgr.lab.lab import Lab
 from hamgr.lab.probe import Probe, Record
 from hamgr.lab.spec import GROUP, VIP, VIP6, LabError, LabSpec
 from hamgr.lab.timeline import Entries, Passage, lines, passage
 from hamgr.lab.watch import Watch
+from hamgr.model.types import SECOND, Instant
 
 _SERVED_WITHIN_S = 10.0
 _AFTERWARDS_S = 0.3
@@ -58,8 +58,11 @@ def run(say: Say) -> Figures:
     with Lab.raised(spec, say=say) as lab, lab.watch() as eyes, lab.probe() as client:
         client.wait_served(_SERVED_WITHIN_S)
         _show_status(lab, client, say)
-        acts = [_crash(lab, client, say), _switchover(lab, client, say),
-                _crash_without_zookeeper(lab, client, say)]
+        acts = [
+            _crash(lab, client, say),
+            _switchover(lab, client, say),
+            _crash_without_zookeeper(lab, client, say),
+        ]
         time.sleep(_AFTERWARDS_S)
         return _figures(lab, client.finish(), eyes, acts, say)
 
@@ -69,10 +72,12 @@ def last_line(figures: Figures | str) -> str:
     if isinstance(figures, str):
         return f"demo: FAILED  {figures}"
     verdict = "ok" if figures.ok else "FAILED"
-    return (f"demo: {verdict}  crash {figures.crash.outage_ms:.0f} ms"
-            f"  switchover {figures.switchover.outage_ms:.0f} ms"
-            f"  without ZooKeeper {figures.without_zookeeper.outage_ms:.0f} ms"
-            f"  owners at most {figures.owners_max}")
+    return (
+        f"demo: {verdict}  crash {figures.crash.outage_ms:.0f} ms"
+        f"  switchover {figures.switchover.outage_ms:.0f} ms"
+        f"  without ZooKeeper {figures.without_zookeeper.outage_ms:.0f} ms"
+        f"  owners at most {figures.owners_max}"
+    )
 
 
 def _show_status(lab: Lab, client: Probe, say: Say) -> None:
@@ -125,18 +130,28 @@ def _served_elsewhere(lab: Lab, client: Probe, origin: str, cause: tuple[Instant
 
 def _figures(lab: Lab, seen: Record, eyes: Watch, acts: list[_Act], say: Say) -> Figures:
     crash, switchover, without = (_passage(act, seen, eyes) for act in acts)
-    for title, passed in (("Crash", crash), ("Switchover", switchover),
-                          ("Crash without ZooKeeper", without)):
+    for title, passed in (
+        ("Crash", crash),
+        ("Switchover", switchover),
+        ("Crash without ZooKeeper", without),
+    ):
         say(f"\n{title}: the client was not served for {passed.outage_ms:.1f} ms")
         for line in lines(passed):
             say(line)
     owners = max(watch.owners_at_most(eyes.tenures(vip)) for vip in (VIP, VIP6))
     writes = _writes(lab, seen)
-    say(f"\n{writes.sent} writes, {writes.acknowledged} acknowledged, {writes.lost} of them lost, "
-        f"{writes.taken_twice} taken twice")
-    return Figures(ok=owners == 1 and not writes.lost and not writes.taken_twice, crash=crash,
-                   switchover=switchover, without_zookeeper=without, owners_max=owners,
-                   writes=writes)
+    say(
+        f"\n{writes.sent} writes, {writes.acknowledged} acknowledged, {writes.lost} of them lost, "
+        f"{writes.taken_twice} taken twice"
+    )
+    return Figures(
+        ok=owners == 1 and not writes.lost and not writes.taken_twice,
+        crash=crash,
+        switchover=switchover,
+        without_zookeeper=without,
+        owners_max=owners,
+        writes=writes,
+    )
 
 
 def _passage(act: _Act, seen: Record, eyes: Watch) -> Passage:
@@ -150,9 +165,14 @@ def _passage(act: _Act, seen: Record, eyes: Watch) -> Passage:
 
 
 def _writes(lab: Lab, seen: Record) -> Writes:
-    ledgers = [{number for number, _ in responder.entries(node.directory / "ledger")}
-               for node in lab.nodes.values()]
+    ledgers = [
+        {number for number, _ in responder.entries(node.directory / "ledger")}
+        for node in lab.nodes.values()
+    ]
     kept = set().union(*ledgers)
-    return Writes(sent=seen.sent, acknowledged=len(seen.writes),
-                  lost=sum(write.number not in kept for write in seen.writes),
-                  taken_twice=sum(map(len, ledgers)) - len(kept))
+    return Writes(
+        sent=seen.sent,
+        acknowledged=len(seen.writes),
+        lost=sum(write.number not in kept for write in seen.writes),
+        taken_twice=sum(map(len, ledgers)) - len(kept),
+    )

@@ -6,9 +6,9 @@ import sys
 from collections.abc import Iterable
 from pathlib import Path
 
-from hamgr.core.types import MILLISECOND
 from hamgr.lab import certificates, hook, network, own, secured, zookeeper
 from hamgr.lab.spec import GROUP, LabSpec, address, vips
+from hamgr.model.types import MILLISECOND
 
 FILE = "hamgr.toml"
 KEY = "cluster.key"
@@ -39,7 +39,8 @@ def text(spec: LabSpec, directory: Path) -> str:
         f'[heartbeat]\ninterval = "{spec.interval / MILLISECOND:g}ms"\n\n'
         f"{_access(directory) if spec.secure else ''}"
         f"{''.join(_node(spec, node) for node in spec.members)}"
-        f"{own.filled(spec.own, directory) if spec.own else _generated(spec, directory)}")
+        f"{own.filled(spec.own, directory) if spec.own else _generated(spec, directory)}"
+    )
 
 
 def _node(spec: LabSpec, node: str) -> str:
@@ -59,7 +60,8 @@ def _access(directory: Path) -> str:
         f'cert_file = "{directory / secured.CLIENT}.pem"\n'
         f'key_file = "{directory / secured.CLIENT}.key"\n'
         f'user = "{secured.USER}"\npassword_file = "{directory / secured.PASSWORD}"\n'
-        "protect = true\n\n")
+        "protect = true\n\n"
+    )
 
 
 def _generated(spec: LabSpec, directory: Path) -> str:
@@ -77,7 +79,8 @@ def _group(spec: LabSpec, group: str) -> str:
         f"nodes = {_listed(nodes[first:] + nodes[:first])}\n"
         f'vips = ["{vip}/24", '
         f'{{ address = "{vip6}/64", interface = "{network.interface(1)}" }}]\n'
-        f"{STOP_WITHIN if spec.hooks and group == GROUP else ''}\n")
+        f"{STOP_WITHIN if spec.hooks and group == GROUP else ''}\n"
+    )
 
 
 def _service(directory: Path) -> str:
@@ -87,7 +90,8 @@ def _service(directory: Path) -> str:
         f'[[group.{GROUP}.service]]\nname = "{SERVICE}"\n'
         f"promote = {command}\ndemote = {command}\n"
         f'promote_timeout = "10s"\ndemote_timeout = "2s"\nrestarts = 1\nwindow = "5s"\n'
-        f'monitor = {{ command = {command}, interval = "500ms" }}\n')
+        f'monitor = {{ command = {command}, interval = "500ms" }}\n'
+    )
 
 
 def _listed(values: Iterable[str]) -> str:

@@ -23,15 +23,32 @@ HERE = "here"
 FAIL, HANG = "fail", "hang"
 ACTIONS = ("start", "promote", "demote", "stop", "monitor")
 _STEP_S = 0.01
-FACTS = ("NODE", "GROUP", "SERVICE", "ACTION", "ROLE", "EPOCH", "FROM", "TO", "REASON",
-         "PLANNED", "DEADLINE")
+FACTS = (
+    "NODE",
+    "GROUP",
+    "SERVICE",
+    "ACTION",
+    "ROLE",
+    "EPOCH",
+    "FROM",
+    "TO",
+    "REASON",
+    "PLANNED",
+    "DEADLINE",
+)
 
 
 def conduct(lab: Path, node: str, action: str, service: str) -> str:
     """Return how the action shall go on this node; empty: well."""
     hooks = json.loads((lab / STATE).read_bytes())["faults"]["hooks"]
-    return next((how for where, what, how, whose in hooks
-                 if (where, what) == (node, action) and whose in ("", service)), "")
+    return next(
+        (
+            how
+            for where, what, how, whose in hooks
+            if (where, what) == (node, action) and whose in ("", service)
+        ),
+        "",
+    )
 
 
 def keep(here: Path, facts: dict[str, str]) -> str:

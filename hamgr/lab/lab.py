@@ -18,8 +18,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any
 
-from hamgr.core.types import Instant
-from hamgr.lab import document, foreground, network, probe, settled, sweep, watch, zookeeper
+from hamgr.lab import cleanup, document, foreground, network, probe, settled, watch, zookeeper
 from hamgr.lab.cgroup import Cgroup
 from hamgr.lab.hooked import HookRun, hook_runs
 from hamgr.lab.node import AGENT, EXEC, Node
@@ -36,6 +35,7 @@ from hamgr.lab.spec import (
     namespace,
     save,
 )
+from hamgr.model.types import Instant
 
 _SETTLED_WITHIN_S = 30.0
 _STEP_S = 0.02
@@ -61,12 +61,12 @@ class Lab:
             raise LabError("; ".join(faults))
         if os.geteuid() != 0:
             raise LabError("network namespaces need root")
-        with sweep.registry():
-            for name in sweep.sweep():
+        with cleanup.registry():
+            for name in cleanup.sweep():
                 say(f"removed what was left of lab {name}")
             if directory(spec.name).exists():
                 raise LabError(f"lab {spec.name} is up: hamgr lab down --name {spec.name}")
-            sweep.enter(LabState(spec=spec, owner=Owner.current()))
+            cleanup.enter(LabState(spec=spec, owner=Owner.current()))
             Cgroup.of_lab(spec.name).make()
         lab = cls(spec)
         try:
@@ -99,8 +99,8 @@ class Lab:
 
     def down(self) -> None:
         """Take the lab down: nothing of it is left, whatever state it is in."""
-        with sweep.registry():
-            sweep.remove(self.spec.name)
+        with cleanup.registry():
+            cleanup.remove(self.spec.name)
 
     @property
     def faults(self) -> Faults:
@@ -117,8 +117,10 @@ class Lab:
         """Return what a command prints on a node or the client. Raises LabError if it fails."""
         done = self._captured(host, argv)
         if done.returncode:
-            raise LabError(f"{host}: {' '.join(argv)}: exit status {done.returncode}\n"
-                           f"{done.stdout}{done.stderr}")
+            raise LabError(
+                f"{host}: {' '.join(argv)}: exit status {done.returncode}\n"
+                f"{done.stdout}{done.stderr}"
+            )
         return done.stdout
 
     def hamgr(self, host: str, *words: str) -> subprocess.CompletedProcess[str]:
@@ -202,9 +204,11 @@ class Lab:
 
     def start_agent(self, name: str) -> Instant:
         """Start a node's agent, and wait until it answers."""
+
         def start() -> None:
             self._node(name).start_agent()
             self._node(name).wait_agent()
+
         return self._do(start)
 
     def cut(self, name: str, ring: int = 1) -> Instant:
@@ -215,9 +219,11 @@ class Lab:
 
     def isolate(self, name: str) -> Instant:
         """Cut a node off from everybody on every ring, ZooKeeper too; its links keep carrier."""
+
         def both(faults: Faults) -> None:
             faults.mute.append(self._node(name).name)
             faults.deaf.append(name)
+
         return self._break(both)
 
     def deafen(self, name: str) -> Instant:
@@ -273,8 +279,9 @@ class Lab:
 
     def zookeeper_leader(self) -> str:
         """Return the node with ZooKeeper's leader; empty while there is none."""
-        return next((name for name in self.spec.servers
-                     if zookeeper.mode(self.spec, name) == "leader"), "")
+        return next(
+            (name for name in self.spec.servers if zookeeper.mode(self.spec, name) == "leader"), ""
+        )
 
     def heal(self) -> None:
         """Bring everything back: network, power, ZooKeeper, agents; wait until it is settled."""
@@ -291,13 +298,21 @@ class Lab:
         """Return once every node is a member and every group has a holder and an heir."""
         self._wait(lambda: not self._unsettled(), within_s, self._unsettled)
 
-    def wait_status(self, wanted: Callable[[dict[str, Any]], bool], what: str,
-                    within_s: float = _SETTLED_WITHIN_S) -> None:
+    def wait_status(
+        self,
+        wanted: Callable[[dict[str, Any]], bool],
+        what: str,
+        within_s: float = _SETTLED_WITHIN_S,
+    ) -> None:
         """Return once the snapshot of every agent that answers is as wanted."""
+
         def reached() -> bool:
             found = (node.status() for node in self.nodes.values())
-            return all(status["snapshot"] is not None and wanted(status["snapshot"])
-                       for status in found if status is not None)
+            return all(
+                status["snapshot"] is not None and wanted(status["snapshot"])
+                for status in found
+                if status is not None
+            )
 
         self._wait(reached, within_s, lambda: f"agents {what}")
 
@@ -350,8 +365,11 @@ class Lab:
 
     def _unsettled(self) -> str:
         """Return what still keeps the cluster from being ready for anything; empty if nothing."""
-        return settled.obstacle({name: self._node(name).status() for name in self.spec.members},
-                                self.spec.group_names, self.spec.everywhere)
+        return settled.obstacle(
+            {name: self._node(name).status() for name in self.spec.members},
+            self.spec.group_names,
+            self.spec.everywhere,
+        )
 
     def _check_power(self, names: Sequence[str], faults: Faults, on: bool) -> None:
         for name in names:
@@ -364,8 +382,13 @@ class Lab:
         return self.nodes[name]
 
     def _captured(self, host: str, argv: Sequence[str]) -> subprocess.CompletedProcess[str]:
-        return subprocess.run(self._joined(host, argv), check=False, capture_output=True,
-                              text=True, env=self._environment(host))
+        return subprocess.run(
+            self._joined(host, argv),
+            check=False,
+            capture_output=True,
+            text=True,
+            env=self._environment(host),
+        )
 
     def _environment(self, host: str) -> dict[str, str]:
         """Return this environment, with the same hamgr first in the path, and a node's files."""

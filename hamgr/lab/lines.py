@@ -18,8 +18,9 @@ class Lines:
     """A running process and what it has told so far; it ends when its standard input closes."""
 
     def __init__(self, argv: Sequence[str]) -> None:
-        self._process = subprocess.Popen(argv, stdin=subprocess.PIPE, stdout=subprocess.PIPE,
-                                         start_new_session=True)
+        self._process = subprocess.Popen(
+            argv, stdin=subprocess.PIPE, stdout=subprocess.PIPE, start_new_session=True
+        )
         self._told: list[Line] = []
         self._news = threading.Condition()
         self._ended = self._asked_to_end = False

@@ -37,12 +37,24 @@ def interface(ring: int) -> str:
 def build(spec: LabSpec) -> None:
     """Make all namespaces, the bridges, and every link."""
     switch = namespace(spec.name, SWITCH)
-    _run(spec, "ip", "-batch", "-", script="\n".join(
-        f"netns add {space}" for space in
-        (switch, *(namespace(spec.name, host) for host in spec.hosts))))
-    bridges = [line for ring in range(1, spec.rings + 1) for line in (
-        f"link add br{ring} type bridge forward_delay 0 mcast_snooping 0",
-        f"link set br{ring} up")]
+    _run(
+        spec,
+        "ip",
+        "-batch",
+        "-",
+        script="\n".join(
+            f"netns add {space}"
+            for space in (switch, *(namespace(spec.name, host) for host in spec.hosts))
+        ),
+    )
+    bridges = [
+        line
+        for ring in range(1, spec.rings + 1)
+        for line in (
+            f"link add br{ring} type bridge forward_delay 0 mcast_snooping 0",
+            f"link set br{ring} up",
+        )
+    ]
     _ip(spec, SWITCH, ["link set lo up", *bridges])
     for host in spec.hosts:
         plug_in(spec, host)
@@ -85,26 +97,38 @@ def apply(spec: LabSpec, faults: Faults) -> None:
     switch = NETNS / namespace(spec.name, SWITCH)
     _run(spec, "nsenter", f"--net={switch}", "nft", "-f", "-", script=ruleset(faults))
     cut = set(faults.cut)
-    _ip(spec, SWITCH, [
-        f"link set {port(host, ring)} {'down' if (host, ring) in cut else 'up'}"
-        for host in spec.node_names if host not in faults.off
-        for ring in spec.rings_of(host)])
+    _ip(
+        spec,
+        SWITCH,
+        [
+            f"link set {port(host, ring)} {'down' if (host, ring) in cut else 'up'}"
+            for host in spec.node_names
+            if host not in faults.off
+            for ring in spec.rings_of(host)
+        ],
+    )
 
 
 def ruleset(faults: Faults) -> str:
     """Return the nftables script that drops what these faults lose."""
     rules = [f'iifname "{host}-r*" drop' for host in faults.mute]
     rules += [f'oifname "{host}-r*" drop' for host in faults.deaf]
-    rules += [f'iifname "{source}-r*" oifname "{target}-r*" drop'
-              for source, target in faults.blocked]
+    rules += [
+        f'iifname "{source}-r*" oifname "{target}-r*" drop' for source, target in faults.blocked
+    ]
     between = f'iifname != "{port(CLIENT, 1)}" oifname != "{port(CLIENT, 1)}"'
     lost = [("", faults.loss), *((kind, faults.heartbeat_loss) for kind in HEARTBEATS)]
-    rules += [f"{between} {kind} numgen random mod 100 < {percent} drop"
-              for kind, percent in lost if percent]
+    rules += [
+        f"{between} {kind} numgen random mod 100 < {percent} drop"
+        for kind, percent in lost
+        if percent
+    ]
     table = "bridge faults"
     chain = "\n".join(("type filter hook forward priority 0; policy accept;", *rules))
-    return (f"add table {table}\ndelete table {table}\n"
-            f"table {table} {{\nchain forward {{\n{chain}\n}}\n}}\n")
+    return (
+        f"add table {table}\ndelete table {table}\n"
+        f"table {table} {{\nchain forward {{\n{chain}\n}}\n}}\n"
+    )
 
 
 def _ip(spec: LabSpec, host: str, commands: Sequence[str]) -> None:

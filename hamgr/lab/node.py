@@ -25,8 +25,9 @@ _BOOTED_WITHIN_S = 60.0
 _LOG_LINES = 25
 _RECORDER_ENTRIES = 500
 _BOOT_ID = Path("/proc/sys/kernel/random/boot_id")
-_AT_HOME = ('while [ "$1" != -- ]; do mount --bind "$1" "$2" || exit 70; shift 2; done; '
-            'shift; exec "$@"')
+_AT_HOME = (
+    'while [ "$1" != -- ]; do mount --bind "$1" "$2" || exit 70; shift 2; done; shift; exec "$@"'
+)
 
 
 class Node:
@@ -91,17 +92,22 @@ class Node:
         if self._systemd is not None and self._boots:
             systemd = self._systemd
             self.wait(lambda: systemd.listens, _BOOTED_WITHIN_S, "does not boot", SYSTEMD)
-            subprocess.run(self.joined(["systemctl", "is-system-running", "--wait"]),
-                           stdout=subprocess.DEVNULL, check=False,
-                           env={**os.environ, **booted.TALK})
+            subprocess.run(
+                self.joined(["systemctl", "is-system-running", "--wait"]),
+                stdout=subprocess.DEVNULL,
+                check=False,
+                env={**os.environ, **booted.TALK},
+            )
         if self.spec.agents and self.name in self.spec.members:
             self.start_agent()
         self.start_responder()
 
     def start_responder(self) -> None:
         """Start the service behind the VIP."""
-        self._start(RESPONDER, [sys.executable, "-m", responder.__name__, self.name,
-                                str(self.directory / "ledger")])
+        self._start(
+            RESPONDER,
+            [sys.executable, "-m", responder.__name__, self.name, str(self.directory / "ledger")],
+        )
 
     def start_zookeeper(self) -> None:
         """Start this node's ZooKeeper server, if it has one that does not run."""
@@ -121,31 +127,57 @@ class Node:
 
         A mount namespace of its own does it, and goes with the last process inside.
         """
-        shown = {self._boot: _BOOT_ID,
-                 **({self.own_dir: own.home(directory(self.spec.name))} if self.spec.at_home
-                    else {}),
-                 **(self._systemd.shown if self._systemd is not None else {})}
+        shown = {
+            self._boot: _BOOT_ID,
+            **({self.own_dir: own.home(directory(self.spec.name))} if self.spec.at_home else {}),
+            **(self._systemd.shown if self._systemd is not None else {}),
+        }
         pairs = [str(path) for pair in shown.items() for path in pair]
-        return ["unshare", "--mount", "--propagation", "slave", "sh", "-c", _AT_HOME, "sh",
-                *pairs, "--", *argv]
+        return [
+            "unshare",
+            "--mount",
+            "--propagation",
+            "slave",
+            "sh",
+            "-c",
+            _AT_HOME,
+            "sh",
+            *pairs,
+            "--",
+            *argv,
+        ]
 
     def agent_command(self, *options: str) -> list[str]:
         """Return `hamgr agent` with the files and directories of this node."""
-        return [sys.executable, "-m", "hamgr", "agent", "--node", self.name,
-                "--config", str(self.configuration),
-                "--run-dir", str(self.run_dir), "--state-dir", str(self.state_dir), *options]
+        return [
+            sys.executable,
+            "-m",
+            "hamgr",
+            "agent",
+            "--node",
+            self.name,
+            "--config",
+            str(self.configuration),
+            "--run-dir",
+            str(self.run_dir),
+            "--state-dir",
+            str(self.state_dir),
+            *options,
+        ]
 
     def environment(self) -> dict[str, str]:
         """Return what makes commands of operators talk to this node's agent, and its systemd."""
-        return {"HAMGR_RUN_DIR": str(self.run_dir), "HAMGR_CONFIG": str(self.configuration),
-                "HAMGR_STATE_DIR": str(self.state_dir),
-                **(booted.TALK if self.spec.systemd else {})}
+        return {
+            "HAMGR_RUN_DIR": str(self.run_dir),
+            "HAMGR_CONFIG": str(self.configuration),
+            "HAMGR_STATE_DIR": str(self.state_dir),
+            **(booted.TALK if self.spec.systemd else {}),
+        }
 
     def stop_agent(self) -> None:
         """Stop the agent in order, and return when it and its switch have ended."""
         self._signal_agent(signal.SIGTERM)
-        self.wait(lambda: not self._runs(AGENT), _STOP_WITHIN_S,
-                  "does not stop", AGENT)
+        self.wait(lambda: not self._runs(AGENT), _STOP_WITHIN_S, "does not stop", AGENT)
 
     def kill_agent(self) -> None:
         """SIGKILL the agent alone."""
@@ -185,8 +217,12 @@ class Node:
     def wait_zookeeper(self) -> None:
         """Return once this node's ZooKeeper server serves. Raises LabError with its log."""
         self._check_server()
-        self.wait(lambda: zookeeper.mode(self.spec, self.name) != "", _ZOOKEEPER_WITHIN_S,
-                  "does not serve", ZOOKEEPER)
+        self.wait(
+            lambda: zookeeper.mode(self.spec, self.name) != "",
+            _ZOOKEEPER_WITHIN_S,
+            "does not serve",
+            ZOOKEEPER,
+        )
 
     def wait_agent(self) -> None:
         """Return once the agent answers. Raises LabError with its log."""
@@ -221,8 +257,9 @@ class Node:
             if not self._runs(part) and not reached():  # its end may be what was waited for
                 raise LabError(f"{self.name}: {part} has ended\n{self.tail(part)}")
             if time.monotonic() > end:
-                raise LabError(f"{self.name}: {part} {what} within {within_s:g} s\n"
-                               f"{self.tail(part)}")
+                raise LabError(
+                    f"{self.name}: {part} {what} within {within_s:g} s\n{self.tail(part)}"
+                )
             time.sleep(_STEP_S)
 
     def tail(self, part: str) -> str:
@@ -240,8 +277,10 @@ class Node:
 
     def _check_server(self) -> None:
         if self.name not in self.spec.servers:
-            raise LabError(f"{self.name} has no ZooKeeper server; "
-                           f"there are some on {', '.join(self.spec.servers)}")
+            raise LabError(
+                f"{self.name} has no ZooKeeper server; "
+                f"there are some on {', '.join(self.spec.servers)}"
+            )
 
     def _state_of(self, pid: int | None) -> str:
         if pid is None:
@@ -271,8 +310,11 @@ class Node:
 
     def _find(self, words: str) -> int | None:
         """Return the oldest process of the agent's group with these words in its command line."""
-        found = (pid for pid in sorted(self.cgroup.below(AGENT).pids())
-                 if words in _command_line(pid) and _state(pid) not in "ZX")
+        found = (
+            pid
+            for pid in sorted(self.cgroup.below(AGENT).pids())
+            if words in _command_line(pid) and _state(pid) not in "ZX"
+        )
         return next(found, None)
 
 

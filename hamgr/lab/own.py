@@ -37,20 +37,23 @@ def read(text: str) -> Own:
     found = tomllib.loads(text)
     groups = found.pop("group", None)
     if not found.keys() <= {"fence", "fencing"} or not isinstance(groups, dict) or not groups:
-        raise ValueError("it must have tables [group.NAME], and no others but [fencing] and "
-                         "[fence.NAME]")
-    everywhere = tuple(name for name, group in groups.items()
-                       if group.get("mode") == "everywhere")
-    return Own(moving=tuple(name for name in groups if name not in everywhere),
-               everywhere=everywhere,
-               vips={name: tuple(map(_address, group.get("vips", ())))
-                     for name, group in groups.items()})
+        raise ValueError(
+            "it must have tables [group.NAME], and no others but [fencing] and [fence.NAME]"
+        )
+    everywhere = tuple(name for name, group in groups.items() if group.get("mode") == "everywhere")
+    return Own(
+        moving=tuple(name for name in groups if name not in everywhere),
+        everywhere=everywhere,
+        vips={name: tuple(map(_address, group.get("vips", ()))) for name, group in groups.items()},
+    )
 
 
 def filled(text: str, lab: Path) -> str:
     """Return the file with what its words stand for, in a lab's directory."""
-    commands = {"{hook}": (sys.executable, "-I", "-S", hook.__file__, str(lab)),
-                "{fence}": (sys.executable, "-P", "-m", "hamgr.lab.breaker", lab.name)}
+    commands = {
+        "{hook}": (sys.executable, "-I", "-S", hook.__file__, str(lab)),
+        "{fence}": (sys.executable, "-P", "-m", "hamgr.lab.breaker", lab.name),
+    }
     for word, command in commands.items():
         text = text.replace(word, shlex.join(command))
     return at_home(text, lab)

@@ -12,9 +12,9 @@ from pathlib import Path
 from types import TracebackType
 from typing import NamedTuple
 
-from hamgr.core.types import MILLISECOND, SECOND, Duration, Instant
 from hamgr.lab import prober
 from hamgr.lab.lines import Line, Lines
+from hamgr.model.types import MILLISECOND, SECOND, Duration, Instant
 
 SHORTEST_GAP: Duration = 10 * MILLISECOND
 
@@ -54,9 +54,11 @@ class Record(NamedTuple):
 
     def gaps(self, since: Instant = 0, longer_than: Duration = SHORTEST_GAP) -> list[Gap]:
         """Return the silences that ended after an instant, and every change of the node."""
-        return [Gap(one.at, two.at, one.node, two.node)
-                for one, two in pairwise(self.in_time)
-                if two.at > since and (two.at - one.at > longer_than or one.node != two.node)]
+        return [
+            Gap(one.at, two.at, one.node, two.node)
+            for one, two in pairwise(self.in_time)
+            if two.at > since and (two.at - one.at > longer_than or one.node != two.node)
+        ]
 
     def outage(self, since: Instant = 0) -> Gap:
         """Return the longest silence that ended after an instant. Raises ValueError if none."""
@@ -70,8 +72,11 @@ class Record(NamedTuple):
         serves now.
         """
         newest = accumulate((write.number for write in self.writes), max)
-        return [write for write, number in zip(self.writes, newest, strict=True)
-                if write.number == number]
+        return [
+            write
+            for write, number in zip(self.writes, newest, strict=True)
+            if write.number == number
+        ]
 
     @property
     def nodes(self) -> list[str]:
@@ -89,8 +94,12 @@ class Probe:
     def __enter__(self) -> "Probe":
         return self
 
-    def __exit__(self, kind: type[BaseException] | None, error: BaseException | None,
-                 trace: TracebackType | None) -> None:
+    def __exit__(
+        self,
+        kind: type[BaseException] | None,
+        error: BaseException | None,
+        trace: TracebackType | None,
+    ) -> None:
         self._lines.close()
 
     @property
@@ -99,19 +108,22 @@ class Probe:
         told = self._lines.told
         return str(told[-1].get("served", "")) if told else ""
 
-    def wait_served(self, within_s: float, by: Collection[str] = (),
-                    other_than: Collection[str] = ()) -> str:
+    def wait_served(
+        self, within_s: float, by: Collection[str] = (), other_than: Collection[str] = ()
+    ) -> str:
         """Return who serves, once it is one of `by` (or anyone) and none of `other_than`.
 
         Raises LabError when that does not come about in time.
         """
+
         def wanted(node: str) -> bool:
             return bool(node) and (not by or node in by) and node not in other_than
 
         what = f"served by {', '.join(by) or 'a node'}"
         what += f" other than {', '.join(other_than)}" if other_than else ""
         lines = self._lines.wait(
-            lambda told: bool(told) and wanted(str(told[-1].get("served", ""))), within_s, what)
+            lambda told: bool(told) and wanted(str(told[-1].get("served", ""))), within_s, what
+        )
         return str(lines[-1]["served"])
 
     def wait_silent(self, within_s: float) -> None:

@@ -82,7 +82,7 @@ class Prober:
             except BlockingIOError:
                 return
             number, _ = REQUEST.unpack_from(data)
-            self.note(number, data[REQUEST.size:].decode(), time.monotonic_ns())
+            self.note(number, data[REQUEST.size :].decode(), time.monotonic_ns())
 
     def note(self, number: int, node: str, now: int) -> None:
         """Take an acknowledgement down. One that comes after its time does not tell who serves."""

@@ -52,10 +52,15 @@ def faults_in_words(faults: Faults) -> list[str]:
         *(f"{node} is mute" for node in faults.mute if node not in cut_off),
         *(f"nothing passes from {source} to {target}" for source, target in faults.blocked),
         *([f"{faults.loss} % of the frames between nodes are lost"] if faults.loss else []),
-        *([f"{faults.heartbeat_loss} % of the heartbeats are lost"]
-          if faults.heartbeat_loss else []),
-        *(f"{action} {f'of {service} ' if service else ''}{how}s on {node}"
-          for node, action, how, service in faults.hooks),
+        *(
+            [f"{faults.heartbeat_loss} % of the heartbeats are lost"]
+            if faults.heartbeat_loss
+            else []
+        ),
+        *(
+            f"{action} {f'of {service} ' if service else ''}{how}s on {node}"
+            for node, action, how, service in faults.hooks
+        ),
     ]
 
 
@@ -65,14 +70,30 @@ def _node(lab: Lab, name: str, power: bool) -> NodeReport:
     found = json.loads(netns.run("ip", "-n", node.namespace, "-json", "address", "show"))
     here = {info["local"] for link in found for info in link.get("addr_info", ())}
     return NodeReport(
-        name=name, power=power, agent=node.agent_state, zookeeper=serves,
-        switch=node.switch_pid() is not None, switch_state=node.switch_state,
-        vips=tuple(vip for vip in lab.spec.vips if vip in here))
+        name=name,
+        power=power,
+        agent=node.agent_state,
+        zookeeper=serves,
+        switch=node.switch_pid() is not None,
+        switch_state=node.switch_state,
+        vips=tuple(vip for vip in lab.spec.vips if vip in here),
+    )
 
 
 def rows(found: LabReport) -> list[tuple[str, ...]]:
     """Return the nodes as rows of a table, its head first."""
     head = ("NODE", "POWER", "AGENT", "SWITCH", "ZOOKEEPER", "VIP")
-    return [head, *((node.name, "on" if node.power else "off", node.agent,
-                     node.switch_state, node.zookeeper or "-",
-                     " ".join(node.vips) or "-") for node in found.nodes)]
+    return [
+        head,
+        *(
+            (
+                node.name,
+                "on" if node.power else "off",
+                node.agent,
+                node.switch_state,
+                node.zookeeper or "-",
+                " ".join(node.vips) or "-",
+            )
+            for node in found.nodes
+        ),
+    ]

@@ -27,14 +27,19 @@ def prepare(directory: Path, servers: Mapping[str, Sequence[str]]) -> None:
     certificates.sign(directory, CLIENT)
     for name, addresses in servers.items():
         certificates.sign(directory, name, addresses)
-        _write(_store(directory, name), (directory / f"{name}.key").read_text()
-               + (directory / f"{name}.pem").read_text())
+        _write(
+            _store(directory, name),
+            (directory / f"{name}.key").read_text() + (directory / f"{name}.pem").read_text(),
+        )
     password = secrets.token_hex(24)
     _write(directory / PASSWORD, password + "\n")
-    _write(directory / _JAAS, "Server {\n"
-           "    org.apache.zookeeper.server.auth.DigestLoginModule required\n"
-           f'    user_{USER}="{password}";\n'
-           "};\n")
+    _write(
+        directory / _JAAS,
+        "Server {\n"
+        "    org.apache.zookeeper.server.auth.DigestLoginModule required\n"
+        f'    user_{USER}="{password}";\n'
+        "};\n",
+    )
 
 
 def lines(directory: Path, name: str) -> list[str]:
@@ -42,9 +47,12 @@ def lines(directory: Path, name: str) -> list[str]:
     store, trust = _store(directory, name), directory / f"{certificates.CA}.pem"
     return [
         "serverCnxnFactory=org.apache.zookeeper.server.NettyServerCnxnFactory",
-        f"ssl.keyStore.location={store}", f"ssl.trustStore.location={trust}", "ssl.clientAuth=need",
+        f"ssl.keyStore.location={store}",
+        f"ssl.trustStore.location={trust}",
+        "ssl.clientAuth=need",
         "sslQuorum=true",
-        f"ssl.quorum.keyStore.location={store}", f"ssl.quorum.trustStore.location={trust}",
+        f"ssl.quorum.keyStore.location={store}",
+        f"ssl.quorum.trustStore.location={trust}",
         "authProvider.sasl=org.apache.zookeeper.server.auth.SASLAuthenticationProvider",
     ]
 

@@ -6,14 +6,16 @@ from typing import Any
 Status = dict[str, Any]
 
 
-def obstacle(statuses: Mapping[str, Status | None], groups: Collection[str],
-             everywhere: Collection[str] = ()) -> str:
+def obstacle(
+    statuses: Mapping[str, Status | None], groups: Collection[str], everywhere: Collection[str] = ()
+) -> str:
     """Return the first thing that is missing, in words; empty when nothing is."""
     return next(_obstacles(statuses, groups, everywhere), "")
 
 
-def _obstacles(statuses: Mapping[str, Status | None], groups: Collection[str],
-               everywhere: Collection[str]) -> Iterator[str]:
+def _obstacles(
+    statuses: Mapping[str, Status | None], groups: Collection[str], everywhere: Collection[str]
+) -> Iterator[str]:
     snapshots: dict[str, dict[str, Any]] = {}
     for name, status in statuses.items():
         if status is None:
@@ -66,5 +68,4 @@ def _of_plan(snapshots: dict[str, dict[str, Any]], groups: Collection[str]) -> I
 
 
 def _active(snapshot: dict[str, Any], name: str) -> bool:
-    return any(group["name"] == name and group["phase"] == "active"
-               for group in snapshot["groups"])
+    return any(group["name"] == name and group["phase"] == "active" for group in snapshot["groups"])

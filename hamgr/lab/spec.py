@@ -7,11 +7,10 @@ from pathlib import Path
 import msgspec
 from msgspec import Struct, field
 
-from hamgr.core.parts import VOTERS_MAX
-from hamgr.core.timing import timing_faults
-from hamgr.core.types import MILLISECOND, SECOND, Duration
 from hamgr.lab.own import Own, read
-from hamgr.times import times_for
+from hamgr.model.heartbeat import VOTERS_MAX
+from hamgr.model.timing import times_for, timing_faults
+from hamgr.model.types import MILLISECOND, SECOND, Duration
 
 ROOT = Path("/run/hamgr-lab")
 """One directory a lab, with everything of it that is a file."""
@@ -66,28 +65,36 @@ class LabSpec(Struct, frozen=True, kw_only=True):
         """Return what is wrong with it, in words."""
         found = []
         if not re.fullmatch(r"[a-z][a-z0-9]{0,15}", self.name):
-            found.append(f"name {self.name!r}: a lower-case letter, then up to 15 of a-z and 0-9, "
-                         f"since namespaces and control groups are named by it")
+            found.append(
+                f"name {self.name!r}: a lower-case letter, then up to 15 of a-z and 0-9, "
+                f"since namespaces and control groups are named by it"
+            )
         if not SERVERS <= self.nodes <= 16:
             found.append(f"nodes {self.nodes}: from {SERVERS} (one ZooKeeper server each) to 16")
         if not 0 <= self.bystanders <= self.nodes - 2:
             found.append(f"bystanders {self.bystanders}: from 0 to two fewer than nodes")
         elif not 0 <= self.witnesses <= min(len(self.members) - 2, VOTERS_MAX):
-            found.append(f"witnesses {self.witnesses}: from 0 to {VOTERS_MAX}, and to two fewer "
-                         "than nodes, since a group needs a holder and an heir")
+            found.append(
+                f"witnesses {self.witnesses}: from 0 to {VOTERS_MAX}, and to two fewer "
+                "than nodes, since a group needs a holder and an heir"
+            )
         if not 1 <= self.rings <= 4:
             found.append(f"rings {self.rings}: from 1 to 4")
         if not 1 <= self.groups <= 16:
             found.append(f"groups {self.groups}: from 1 to 16")
-        found += [text for name, text in timing_faults(times_for(self.interval))
-                  if name == "interval"]  # the others follow from it
+        found += [
+            text for name, text in timing_faults(times_for(self.interval)) if name == "interval"
+        ]  # the others follow from it
         if self.interval > INTERVAL_MAX:
             found.append(f"interval must be at most {INTERVAL_MAX // SECOND}s")
         found += self._own_faults()
         if self.units and not self.systemd:
             found.append("unit files are for nodes with a systemd of their own")
-        found += [f"units: {name} is not the name of a unit that has a file"
-                  for name in self.units if not _UNIT.fullmatch(name)]
+        found += [
+            f"units: {name} is not the name of a unit that has a file"
+            for name in self.units
+            if not _UNIT.fullmatch(name)
+        ]
         if self.secure and not self.zookeeper:
             found.append("only ZooKeeper can be secure, and there is none")
         if self.agents and not self.zookeeper:
@@ -119,18 +126,20 @@ class LabSpec(Struct, frozen=True, kw_only=True):
     @property
     def members(self) -> tuple[str, ...]:
         """The nodes of the cluster: all but the bystanders."""
-        return self.node_names[:self.nodes - self.bystanders]
+        return self.node_names[: self.nodes - self.bystanders]
 
     @property
     def group_nodes(self) -> tuple[str, ...]:
         """The nodes that run groups: all members but the witnesses, in order."""
-        return self.members[:len(self.members) - self.witnesses]
+        return self.members[: len(self.members) - self.witnesses]
 
     @property
     def voters(self) -> tuple[str, ...]:
         """The nodes that vote: every witness, and the first of the others."""
-        return (*self.group_nodes[:VOTERS_MAX - self.witnesses],
-                *self.members[len(self.members) - self.witnesses:])
+        return (
+            *self.group_nodes[: VOTERS_MAX - self.witnesses],
+            *self.members[len(self.members) - self.witnesses :],
+        )
 
     @property
     def servers(self) -> tuple[str, ...]:

@@ -15,13 +15,24 @@ from hamgr.lab.netns import NETNS, run
 UNITS = Path("etc/systemd/system")
 """Where an operator has unit files, below a root."""
 _SPAWN = (
-    "env", "SYSTEMD_NSPAWN_API_VFS_WRITABLE=network",
-    "systemd-nspawn", "--quiet", "--boot", "--register=no", "--keep-unit",
-    "--capability=CAP_NET_ADMIN", "--resolv-conf=off", "--timezone=off", "--link-journal=no",
-    "--console=pipe")
+    "env",
+    "SYSTEMD_NSPAWN_API_VFS_WRITABLE=network",
+    "systemd-nspawn",
+    "--quiet",
+    "--boot",
+    "--register=no",
+    "--keep-unit",
+    "--capability=CAP_NET_ADMIN",
+    "--resolv-conf=off",
+    "--timezone=off",
+    "--link-journal=no",
+    "--console=pipe",
+)
 _LEFT_BY_SPAWN = Path("/run/systemd/nspawn")
-_JOIN = ('while [ "$1" != -- ]; do mkdir -p "$1" && echo $$ >"$1/cgroup.procs" || exit 70; shift; '
-         'done; shift; exec "$@"')
+_JOIN = (
+    'while [ "$1" != -- ]; do mkdir -p "$1" && echo $$ >"$1/cgroup.procs" || exit 70; shift; '
+    'done; shift; exec "$@"'
+)
 
 
 def missing() -> str:
@@ -65,8 +76,15 @@ class Disk:
         (upper / UNITS / "timers.target").symlink_to("/dev/null")
         (upper / "etc/machine-id").write_text("")
         (upper / "etc/hostname").write_text(f"{hostname}\n")
-        run("mount", "-t", "overlay", "-o", f"lowerdir=/,upperdir={upper},workdir={work}",
-            "overlay", str(self.root))
+        run(
+            "mount",
+            "-t",
+            "overlay",
+            "-o",
+            f"lowerdir=/,upperdir={upper},workdir={work}",
+            "overlay",
+            str(self.root),
+        )
 
     def remove(self) -> None:
         """Unmount what is mounted of it, whoever looks at it just now. Raises LabError."""
@@ -77,16 +95,26 @@ class Disk:
             run("umount", "--lazy", str(mounted))
 
 
-def command(machine: str, root: Path, namespace: str, *, shown: Sequence[Path] = (),
-            bound: Mapping[Path, Path] | None = None) -> list[str]:
+def command(
+    machine: str,
+    root: Path,
+    namespace: str,
+    *,
+    shown: Sequence[Path] = (),
+    bound: Mapping[Path, Path] | None = None,
+) -> list[str]:
     """Return what boots a machine from a root, in a network namespace: it ends with the machine.
 
     shown: read-only, where it is; bound: what of this machine is there where.
     """
-    return [*_SPAWN, f"--directory={root}", f"--machine={machine}",
-            f"--network-namespace-path={NETNS / namespace}",
-            *(f"--bind-ro={path}" for path in shown),
-            *(f"--bind={here}:{there}" for here, there in (bound or {}).items())]
+    return [
+        *_SPAWN,
+        f"--directory={root}",
+        f"--machine={machine}",
+        f"--network-namespace-path={NETNS / namespace}",
+        *(f"--bind-ro={path}" for path in shown),
+        *(f"--bind={here}:{there}" for here, there in (bound or {}).items()),
+    ]
 
 
 def joined(groups: Sequence[Path], argv: Sequence[str]) -> list[str]:

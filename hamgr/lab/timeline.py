@@ -25,18 +25,33 @@ from typing import Any, NamedTuple
 
 from msgspec import Struct
 
-from hamgr.core.reasons import Reason
-from hamgr.core.types import MILLISECOND, Duration, Instant
 from hamgr.lab.probe import Gap
 from hamgr.lab.watch import Tenure
+from hamgr.model.reasons import Reason
+from hamgr.model.types import MILLISECOND, Duration, Instant
 
 Entries = list[dict[str, Any]]
 """The newest entries of one agent's flight recorder, as its control socket gives them."""
 _ACCUSATIONS = (Reason.ACCUSED, Reason.ACCUSED_BY)
-_TOLD = (*_ACCUSATIONS, Reason.LAPSED, Reason.RELEASED, Reason.STOPPING, Reason.STOPPED,
-         Reason.STARTING, Reason.ACTIVE, Reason.LEADING, Reason.PLANNED, Reason.ZOOKEEPER_DOWN,
-         Reason.ZOOKEEPER_UP, Reason.WAITS_FOR_FENCE, Reason.FENCES, Reason.FENCED,
-         Reason.FENCE_FAILED, Reason.SWITCHES_ON, Reason.NOT_SWITCHED_ON)
+_TOLD = (
+    *_ACCUSATIONS,
+    Reason.LAPSED,
+    Reason.RELEASED,
+    Reason.STOPPING,
+    Reason.STOPPED,
+    Reason.STARTING,
+    Reason.ACTIVE,
+    Reason.LEADING,
+    Reason.PLANNED,
+    Reason.ZOOKEEPER_DOWN,
+    Reason.ZOOKEEPER_UP,
+    Reason.WAITS_FOR_FENCE,
+    Reason.FENCES,
+    Reason.FENCED,
+    Reason.FENCE_FAILED,
+    Reason.SWITCHES_ON,
+    Reason.NOT_SWITCHED_ON,
+)
 _WORTH_A_LINE_MS = 2.0
 """The watcher looks each millisecond, so as much as this tells of a machine too busy to let it."""
 
@@ -85,67 +100,98 @@ class Told(Struct, frozen=True):
     facts: dict[str, Any]
 
 
-def passage(gap: Gap, tenures: Iterable[Tenure], recorders: Mapping[str, Entries],
-            cause: tuple[Instant, str]) -> Passage:
+def passage(
+    gap: Gap,
+    tenures: Iterable[Tenure],
+    recorders: Mapping[str, Entries],
+    cause: tuple[Instant, str],
+) -> Passage:
     """Put together how the VIP passed in this gap; `cause` is what was done, and when."""
     told = [one for one in reports(recorders) if min(gap.start, cause[0]) <= one.at <= gap.end]
     starts = [one.at for one in told if one.node == gap.after and one.reason is Reason.STARTING]
     address = arrival(gap, tenures, starts[-1] if starts else gap.start)
-    moments = [(gap.start, gap.before, "last reply"), (cause[0], "", cause[1]),
-               *((one.at, one.node, one.reason.sentence(one.facts)) for one in told),
-               *([(address.at, gap.after, f"{address.address} is on")] if address else []),
-               (gap.end, gap.after, "first reply")]
+    moments = [
+        (gap.start, gap.before, "last reply"),
+        (cause[0], "", cause[1]),
+        *((one.at, one.node, one.reason.sentence(one.facts)) for one in told),
+        *([(address.at, gap.after, f"{address.address} is on")] if address else []),
+        (gap.end, gap.after, "first reply"),
+    ]
     return Passage(
-        outage_ms=round(gap.ms, 2), origin=gap.before, target=gap.after,
+        outage_ms=round(gap.ms, 2),
+        origin=gap.before,
+        target=gap.after,
         phases=_phases(gap, address, told, starts),
-        timeline=tuple(Moment(ms=_ms(gap.start, at), node=node, what=what)
-                       for at, node, what in sorted(moments, key=lambda moment: moment[0])),
-        address_late_ms=round(address.late / MILLISECOND, 2) if address else 0.0)
+        timeline=tuple(
+            Moment(ms=_ms(gap.start, at), node=node, what=what)
+            for at, node, what in sorted(moments, key=lambda moment: moment[0])
+        ),
+        address_late_ms=round(address.late / MILLISECOND, 2) if address else 0.0,
+    )
 
 
 def arrival(gap: Gap, tenures: Iterable[Tenure], start: Instant) -> Arrival | None:
     """Return when the address came that was replied from; not before its node began to take it."""
-    one = next((one for one in tenures
-                if one.node == gap.after and one.earliest <= gap.end < one.end), None)
+    one = next(
+        (one for one in tenures if one.node == gap.after and one.earliest <= gap.end < one.end),
+        None,
+    )
     if one is None:
         return None
     at = min(one.begin, gap.end)
     return Arrival(one.address, at, min(at, max(one.earliest, start)))
 
 
-def _phases(gap: Gap, address: Arrival | None, told: list[Told],
-            starts: list[Instant]) -> dict[str, float]:
+def _phases(
+    gap: Gap, address: Arrival | None, told: list[Told], starts: list[Instant]
+) -> dict[str, float]:
     if not starts or address is None:
         return {}
     before = _until_start(gap, told, starts[-1])
     after = {"address": address.at, "first reply": gap.end}
     ends = {**before, **after} if before else {}
-    return {name: _ms(one, two)
-            for (name, two), one in zip(ends.items(), [gap.start, *ends.values()], strict=False)}
+    return {
+        name: _ms(one, two)
+        for (name, two), one in zip(ends.items(), [gap.start, *ends.values()], strict=False)
+    }
 
 
 def _until_start(gap: Gap, told: list[Told], start: Instant) -> dict[str, Instant]:
     """Return when each phase before the heir's start ended: after accusations, or a stop."""
-    accused = [one for one in told if one.reason in _ACCUSATIONS
-               and gap.before in (one.facts.get("peer"), one.facts.get("accused"))]
+    accused = [
+        one
+        for one in told
+        if one.reason in _ACCUSATIONS
+        and gap.before in (one.facts.get("peer"), one.facts.get("accused"))
+    ]
     if accused:
         known = [one.at for one in accused if one.node == gap.after and one.at <= start]
-        return {"detection": accused[0].at, "evidence": max(known, default=accused[0].at),
-                "decision": start}
-    stopped = [one.at for one in told
-               if one.node == gap.before and one.reason is Reason.STOPPED and one.at <= start]
+        return {
+            "detection": accused[0].at,
+            "evidence": max(known, default=accused[0].at),
+            "decision": start,
+        }
+    stopped = [
+        one.at
+        for one in told
+        if one.node == gap.before and one.reason is Reason.STOPPED and one.at <= start
+    ]
     return {"stop": stopped[-1], "word": start} if stopped else {}
 
 
 def reports(recorders: Mapping[str, Entries]) -> list[Told]:
     """Return the reports of all agents that tell of a failover, in the order of their times."""
     wanted = {reason.value: reason for reason in _TOLD}
-    return sorted((Told(entry["at"], node, fields["group"], wanted[fields["reason"]],
-                        fields["facts"])
-                   for node, entries in recorders.items() for entry in entries
-                   for name, fields in entry["effects"]
-                   if name == "Report" and fields["reason"] in wanted),
-                  key=lambda one: one.at)
+    return sorted(
+        (
+            Told(entry["at"], node, fields["group"], wanted[fields["reason"]], fields["facts"])
+            for node, entries in recorders.items()
+            for entry in entries
+            for name, fields in entry["effects"]
+            if name == "Report" and fields["reason"] in wanted
+        ),
+        key=lambda one: one.at,
+    )
 
 
 def lines(passed: Passage) -> list[str]:
@@ -154,8 +200,10 @@ def lines(passed: Passage) -> list[str]:
     if passed.phases:
         shown.append("  = " + "  ".join(f"{name} {ms:.1f}" for name, ms in passed.phases.items()))
     if passed.address_late_ms > _WORTH_A_LINE_MS:
-        shown.append(f"  the address came up to {passed.address_late_ms:.1f} ms earlier than that: "
-                     "the machine was too busy to see it at once")
+        shown.append(
+            f"  the address came up to {passed.address_late_ms:.1f} ms earlier than that: "
+            "the machine was too busy to see it at once"
+        )
     return shown
 
 

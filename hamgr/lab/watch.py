@@ -5,10 +5,10 @@ from collections.abc import Collection, Mapping
 from types import TracebackType
 from typing import NamedTuple
 
-from hamgr.core.types import NEVER, Duration, Instant
 from hamgr.lab import watcher
 from hamgr.lab.lines import Line, Lines
 from hamgr.lab.spec import LabError
+from hamgr.model.types import NEVER, Duration, Instant
 
 _READY_WITHIN_S = 10.0
 
@@ -38,14 +38,21 @@ class Watch:
 
     def __init__(self, command: list[str]) -> None:
         self._lines = Lines(command)
-        self._lines.wait(lambda told: any("watching" in line for line in told),
-                         _READY_WITHIN_S, "watching the addresses")
+        self._lines.wait(
+            lambda told: any("watching" in line for line in told),
+            _READY_WITHIN_S,
+            "watching the addresses",
+        )
 
     def __enter__(self) -> "Watch":
         return self
 
-    def __exit__(self, kind: type[BaseException] | None, error: BaseException | None,
-                 trace: TracebackType | None) -> None:
+    def __exit__(
+        self,
+        kind: type[BaseException] | None,
+        error: BaseException | None,
+        trace: TracebackType | None,
+    ) -> None:
         self.close()
 
     def close(self) -> None:
@@ -67,6 +74,7 @@ class Watch:
 
     def wait_owners(self, address: str, wanted: Collection[str], within_s: float) -> None:
         """Return once exactly these nodes have an address. Raises LabError if not in time."""
+
         def reached(told: list[Line]) -> bool:
             mine = [line for line in told if line.get("address") == address]
             return {tenure.node for tenure in tenures(mine) if tenure.end == NEVER} == set(wanted)
@@ -79,12 +87,22 @@ def tenures(lines: list[Line]) -> list[Tenure]:
     found: list[Tenure] = []
     for line in lines:
         if line["here"]:
-            found.append(Tenure(line["node"], line["address"], line["at"], NEVER,
-                                begin_late=line["at"] - line["after"]))
+            found.append(
+                Tenure(
+                    line["node"],
+                    line["address"],
+                    line["at"],
+                    NEVER,
+                    begin_late=line["at"] - line["after"],
+                )
+            )
         else:
-            found = [tenure._replace(end=line["at"])
-                     if tenure.node == line["node"] and tenure.end == NEVER else tenure
-                     for tenure in found]
+            found = [
+                tenure._replace(end=line["at"])
+                if tenure.node == line["node"] and tenure.end == NEVER
+                else tenure
+                for tenure in found
+            ]
     return found
 
 
@@ -100,8 +118,10 @@ def shared(found: Collection[Tenure], now: Instant) -> Duration:
     from the earliest instant at which the second one may have got it to that by which one had lost
     it.
     """
-    edges = sorted([(tenure.earliest if _met(tenure, found) else tenure.begin, 1)
-                    for tenure in found] + [(min(tenure.end, now), -1) for tenure in found])
+    edges = sorted(
+        [(tenure.earliest if _met(tenure, found) else tenure.begin, 1) for tenure in found]
+        + [(min(tenure.end, now), -1) for tenure in found]
+    )
     total, owners, since = 0, 0, 0
     for at, step in edges:
         total += (at - since) if owners > 1 else 0
@@ -116,5 +136,10 @@ def _met(tenure: Tenure, found: Collection[Tenure]) -> list[Tenure]:
 
 def command(addresses: Collection[str], namespaces: Mapping[str, str]) -> list[str]:
     """Return the command line of a watcher."""
-    return [sys.executable, "-m", watcher.__name__, ",".join(addresses),
-            *(f"{node}={namespace}" for node, namespace in namespaces.items())]
+    return [
+        sys.executable,
+        "-m",
+        watcher.__name__,
+        ",".join(addresses),
+        *(f"{node}={namespace}" for node, namespace in namespaces.items()),
+    ]

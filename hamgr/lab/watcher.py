@@ -24,9 +24,9 @@ import sys
 import time
 from collections.abc import Iterator
 
-from hamgr.core.types import MILLISECOND, SECOND, Instant
 from hamgr.lab.netns import number_of, open_socket
 from hamgr.lab.realtime import prefer
+from hamgr.model.types import MILLISECOND, SECOND, Instant
 
 _NEWADDR, _DELADDR, _GETADDR, _DONE = 20, 21, 22, 3
 _GROUPS = 0x10 | 0x100
@@ -56,7 +56,7 @@ def messages(data: bytes) -> Iterator[tuple[int, str]]:
     while at + _HEADER.size <= len(data):
         length, kind, *_ = _HEADER.unpack_from(data, at)
         if kind in (_NEWADDR, _DELADDR):
-            yield kind, _address(data[at + _HEADER.size:at + length])
+            yield kind, _address(data[at + _HEADER.size : at + length])
         elif kind == _DONE:
             yield kind, ""
         at += (length + 3) & ~3
@@ -68,7 +68,7 @@ def _address(body: bytes) -> str:
     at = _IFADDRMSG.size
     while at + _ATTRIBUTE.size <= len(body):
         length, kind = _ATTRIBUTE.unpack_from(body, at)
-        found[kind] = body[at + _ATTRIBUTE.size:at + length]
+        found[kind] = body[at + _ATTRIBUTE.size : at + length]
         at += max(4, (length + 3) & ~3)
     raw = found.get(_IFA_LOCAL) or found.get(_IFA_ADDRESS)
     return str(ipaddress.ip_address(raw)) if raw else ""
@@ -116,8 +116,12 @@ class Watcher:
         """Find out who has what, at one moment: what moves while it is looked for counts twice."""
         for _ in range(_STOCKS):
             self.quiet = time.monotonic_ns()
-            self.owners = {(node, address) for node, namespace in self.namespaces.items()
-                           for address in _dump(namespace) if address in self.addresses}
+            self.owners = {
+                (node, address)
+                for node, namespace in self.namespaces.items()
+                for address in _dump(namespace)
+                if address in self.addresses
+            }
             if not any([self._changes() for _ in iter(self._waiting, False)]):
                 return
         raise OSError(f"the addresses changed during each of {_STOCKS} looks")
@@ -132,13 +136,19 @@ class Watcher:
     def _changes(self) -> list[tuple[str, str, bool]]:
         """Return what one datagram changes."""
         data, control, _, _ = self.sock.recvmsg(_BUFFER, socket.CMSG_SPACE(_NUMBER.size))
-        numbers = [_NUMBER.unpack(value)[0] for level, kind, value in control
-                   if (level, kind) == (_SOL_NETLINK, _LISTEN_ALL_NSID)]
+        numbers = [
+            _NUMBER.unpack(value)[0]
+            for level, kind, value in control
+            if (level, kind) == (_SOL_NETLINK, _LISTEN_ALL_NSID)
+        ]
         node = self.nodes.get(numbers[0]) if numbers else None
         if node is None:  # a namespace that is none of our nodes, as the one we live in
             return []
-        return [(node, address, kind == _NEWADDR) for kind, address in messages(data)
-                if address in self.addresses and self._changed(node, address, kind == _NEWADDR)]
+        return [
+            (node, address, kind == _NEWADDR)
+            for kind, address in messages(data)
+            if address in self.addresses and self._changed(node, address, kind == _NEWADDR)
+        ]
 
     def _changed(self, node: str, address: str, here: bool) -> bool:
         there = (node, address) in self.owners

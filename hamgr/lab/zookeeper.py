@@ -12,10 +12,17 @@ _HERE = "127.0.0.1"
 _JARS = ("zookeeper.jar", "slf4j-simple.jar")
 """Without a binding of slf4j ZooKeeper writes no log at all."""
 _JAVA = (
-    "java", "-Xms32m", "-Xmx96m", "-Xss256k", "-XX:MaxMetaspaceSize=64m", "-XX:+UseSerialGC",
-    "-XX:TieredStopAtLevel=1", "-Xshare:auto",
+    "java",
+    "-Xms32m",
+    "-Xmx96m",
+    "-Xss256k",
+    "-XX:MaxMetaspaceSize=64m",
+    "-XX:+UseSerialGC",
+    "-XX:TieredStopAtLevel=1",
+    "-Xshare:auto",
     "-XX:-UsePerfData",  # else a killed JVM leaves /tmp/hsperfdata_root/PID behind
-    "-Dzookeeper.admin.enableServer=false", "-Dzookeeper.jmx.log4j.disable=true",
+    "-Dzookeeper.admin.enableServer=false",
+    "-Dzookeeper.jmx.log4j.disable=true",
 )
 _MAIN = "org.apache.zookeeper.server.quorum.QuorumPeerMain"
 _ANSWER_WITHIN_S = 0.5
@@ -28,8 +35,9 @@ def port(spec: LabSpec) -> int:
 
 def make_secrets(spec: LabSpec) -> None:
     """Make what a secure lab needs, in its directory, before anything is configured with it."""
-    secured.prepare(directory(spec.name),
-                    {node: [address(node, 1), _HERE] for node in spec.servers})
+    secured.prepare(
+        directory(spec.name), {node: [address(node, 1), _HERE] for node in spec.servers}
+    )
 
 
 def write_configuration(spec: LabSpec, node: str, folder: Path) -> None:
@@ -38,28 +46,49 @@ def write_configuration(spec: LabSpec, node: str, folder: Path) -> None:
     data.mkdir(parents=True, exist_ok=True)
     (data / "myid").write_text(str(spec.servers.index(node) + 1))
     lines = [
-        "tickTime=500", "initLimit=10", "syncLimit=4", "maxClientCnxns=0", "preAllocSize=1024",
-        "forceSync=no", "4lw.commands.whitelist=*", "admin.enableServer=false",
+        "tickTime=500",
+        "initLimit=10",
+        "syncLimit=4",
+        "maxClientCnxns=0",
+        "preAllocSize=1024",
+        "forceSync=no",
+        "4lw.commands.whitelist=*",
+        "admin.enableServer=false",
         f"dataDir={data}",
-        *([f"secureClientPort={port(spec)}", *secured.lines(directory(spec.name), node)]
-          if spec.secure else [f"clientPort={port(spec)}"]),
-        *(f"server.{number}={address(server, 1)}:2888:3888"
-          for number, server in enumerate(spec.servers, 1)),
+        *(
+            [f"secureClientPort={port(spec)}", *secured.lines(directory(spec.name), node)]
+            if spec.secure
+            else [f"clientPort={port(spec)}"]
+        ),
+        *(
+            f"server.{number}={address(server, 1)}:2888:3888"
+            for number, server in enumerate(spec.servers, 1)
+        ),
     ]
     (folder / "zoo.cfg").write_text("\n".join(lines) + "\n")
 
 
 def command(spec: LabSpec, folder: Path) -> Sequence[str]:
     """Return the command line of a server. Raises LabError if the packages are missing."""
-    jars = [Path("/usr/share/java", jar)
-            for jar in (*_JARS, *(secured.JARS if spec.secure else ()))]
+    jars = [
+        Path("/usr/share/java", jar) for jar in (*_JARS, *(secured.JARS if spec.secure else ()))
+    ]
     missing = [str(jar) for jar in jars if not jar.exists()]
     if missing:
-        raise LabError(f"{', '.join(missing)} missing: "
-                       f"apt-get install libzookeeper-java libslf4j-java default-jre-headless")
-    return (*_JAVA, f"-XX:ErrorFile={folder}/crash.log", f"-Djava.io.tmpdir={folder}",
-            *(secured.options(directory(spec.name)) if spec.secure else ()),
-            "-cp", ":".join(map(str, jars)), _MAIN, str(folder / "zoo.cfg"))
+        raise LabError(
+            f"{', '.join(missing)} missing: "
+            f"apt-get install libzookeeper-java libslf4j-java default-jre-headless"
+        )
+    return (
+        *_JAVA,
+        f"-XX:ErrorFile={folder}/crash.log",
+        f"-Djava.io.tmpdir={folder}",
+        *(secured.options(directory(spec.name)) if spec.secure else ()),
+        "-cp",
+        ":".join(map(str, jars)),
+        _MAIN,
+        str(folder / "zoo.cfg"),
+    )
 
 
 def mode(spec: LabSpec, node: str) -> str:

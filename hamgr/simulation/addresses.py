@@ -3,8 +3,8 @@
 import random
 from collections.abc import Callable
 
-from hamgr.core.events import AddressesClaimed, AddressesDisturbed, AddressesWithdrawn, Event
-from hamgr.core.types import MICROSECOND, MILLISECOND, Duration, Epoch, GroupName, Instant
+from hamgr.model.events import AddressesClaimed, AddressesDisturbed, AddressesWithdrawn, Event
+from hamgr.model.types import MICROSECOND, MILLISECOND, Duration, Epoch, GroupName, Instant
 from hamgr.simulation.clock import Scheduler
 from hamgr.simulation.kernel import Kernel
 
@@ -18,8 +18,14 @@ WITHDRAWAL_FAILURES = 0.001
 class AddressWork:
     """Operations on one group's addresses happen in their order, and die with the process."""
 
-    def __init__(self, scheduler: Scheduler, rng: random.Random, kernel: Kernel,
-                 post: Callable[[Event], None], in_process: Callable[..., None]) -> None:
+    def __init__(
+        self,
+        scheduler: Scheduler,
+        rng: random.Random,
+        kernel: Kernel,
+        post: Callable[[Event], None],
+        in_process: Callable[..., None],
+    ) -> None:
         self._scheduler = scheduler
         self._rng = rng
         self._kernel = kernel
@@ -68,10 +74,13 @@ class AddressWork:
         self._claims.clear()
         self._renewed.clear()
 
-    def _later(self, group: GroupName, takes: Duration, action: Callable[..., None],
-               *args: object) -> None:
-        at = max(self._scheduler.now + MICROSECOND + int(self._rng.random() * takes),
-                 self._free_at.get(group, 0) + 1)
+    def _later(
+        self, group: GroupName, takes: Duration, action: Callable[..., None], *args: object
+    ) -> None:
+        at = max(
+            self._scheduler.now + MICROSECOND + int(self._rng.random() * takes),
+            self._free_at.get(group, 0) + 1,
+        )
         self._free_at[group] = at
         self._scheduler.at(at, self._in_process, action, *args)
 
@@ -85,8 +94,11 @@ class AddressWork:
         del self._claims[group]
         if not ok:
             self._kernel.recheck(group)
-        self._post(AddressesClaimed(group=group, epoch=epoch, ok=ok,
-                                    why="" if ok else "a rival answered the probe"))
+        self._post(
+            AddressesClaimed(
+                group=group, epoch=epoch, ok=ok, why="" if ok else "a rival answered the probe"
+            )
+        )
 
     def _withdrawn(self, group: GroupName, epoch: Epoch) -> None:
         if self._ended:
@@ -94,8 +106,9 @@ class AddressWork:
         ok = not self._kernel.has(group) or self._rng.random() >= WITHDRAWAL_FAILURES
         if ok:
             self._kernel.remove(group)
-        self._post(AddressesWithdrawn(group=group, epoch=epoch, ok=ok,
-                                      why="" if ok else "netlink: EBUSY"))
+        self._post(
+            AddressesWithdrawn(group=group, epoch=epoch, ok=ok, why="" if ok else "netlink: EBUSY")
+        )
 
     def _tightened(self, group: GroupName, epoch: Epoch) -> None:
         if self._ended:
@@ -105,8 +118,11 @@ class AddressWork:
             self._kernel.add(group)
             if group not in self._renewed:
                 self._renewed.append(group)
-        self._post(AddressesClaimed(group=group, epoch=epoch, ok=ok,
-                                    why="" if ok else "the address is not there"))
+        self._post(
+            AddressesClaimed(
+                group=group, epoch=epoch, ok=ok, why="" if ok else "the address is not there"
+            )
+        )
 
     def _renew(self) -> None:
         if self._ended:

@@ -7,8 +7,8 @@ import random
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
-from hamgr.core import effects as fx
-from hamgr.core.events import (
+from hamgr.model import effects as fx
+from hamgr.model.events import (
     ConditionChanged,
     ConfigurationApplied,
     DeadlineSet,
@@ -21,9 +21,17 @@ from hamgr.core.events import (
     StopAsked,
     Tick,
 )
-from hamgr.core.heartbeat import Heartbeat
-from hamgr.core.spec import ClusterSpec
-from hamgr.core.types import MICROSECOND, MILLISECOND, Duration, Found, GroupName, Instant, NodeName
+from hamgr.model.heartbeat import Heartbeat
+from hamgr.model.spec import ClusterSpec
+from hamgr.model.types import (
+    MICROSECOND,
+    MILLISECOND,
+    Duration,
+    Found,
+    GroupName,
+    Instant,
+    NodeName,
+)
 from hamgr.simulation.addresses import AddressWork
 from hamgr.simulation.clock import Action
 from hamgr.simulation.disk import RETRY, DiskWork
@@ -40,8 +48,16 @@ LATE: Duration = 5 * MILLISECOND
 """From this lateness on the loop reports itself."""
 SOCKET_BUFFER = 200
 """Datagrams that the kernel keeps for a frozen process."""
-ACTIONS = frozenset({fx.ClaimAddresses, fx.WithdrawAddresses, fx.LoosenAddresses,
-                     fx.TightenAddresses, fx.RunService, fx.KeepMaintenance})
+ACTIONS = frozenset(
+    {
+        fx.ClaimAddresses,
+        fx.WithdrawAddresses,
+        fx.LoosenAddresses,
+        fx.TightenAddresses,
+        fx.RunService,
+        fx.KeepMaintenance,
+    }
+)
 """Effects that touch what a group runs."""
 SPINS_MAX = 300
 """Ticks in a row that leave the engine's deadline in the past."""
@@ -125,8 +141,9 @@ class Agent:
 
     def unread(self) -> list[tuple[NodeName, int]]:
         """Return of whom, and which incarnation, heartbeats lie in the socket."""
-        found = [self._read_datagram(args[0])
-                 for action, args in self._mailbox if action == self.receive]
+        found = [
+            self._read_datagram(args[0]) for action, args in self._mailbox if action == self.receive
+        ]
         return [(one.sender, one.incarnation) for one in found if not one.answer]
 
     def _read_datagram(self, datagram: Datagram) -> Heartbeat:
@@ -210,23 +227,38 @@ class Agent:
             self._world.scheduler.after(RETRY, self.in_process, self._begin_life)
             return
         disk.incarnation = self.incarnation = max(disk.incarnation, self._above) + 1
-        disk.maintenance = {group: epoch for group, epoch in disk.maintenance.items()
-                            if self.host.in_place(group)}
+        disk.maintenance = {
+            group: epoch for group, epoch in disk.maintenance.items() if self.host.in_place(group)
+        }
         world, host = self._world, self.host
         spec = host.installed if disk.document is None else spec_of(disk.document)
         names = tuple(world.hosts)  # every seat that there is, whatever the file says
-        self._addresses = AddressWork(world.scheduler, self._rng, host.kernel, self.post,
-                                      self.in_process)
+        self._addresses = AddressWork(
+            world.scheduler, self._rng, host.kernel, self.post, self.in_process
+        )
         now = host.clock.now()
         world.watch.reborn(host)
         self.engine = world.make_engine(
-            spec, host.name, self.incarnation, now, known_cluster=disk.facts[0],
-            known_revision=disk.facts[1], in_place=dict(disk.maintenance),
+            spec,
+            host.name,
+            self.incarnation,
+            now,
+            known_cluster=disk.facts[0],
+            known_revision=disk.facts[1],
+            in_place=dict(disk.maintenance),
             config_digest=disk.document.digest if disk.document is not None else "",
-            version=str(self.version))
-        self._session = Session(world.scheduler, world.rng(f"session/{host.name}/{world.now}"),
-                                world.ensemble, host.name, names, host.reaches, self.post,
-                                self.in_process)
+            version=str(self.version),
+        )
+        self._session = Session(
+            world.scheduler,
+            world.rng(f"session/{host.name}/{world.now}"),
+            world.ensemble,
+            host.name,
+            names,
+            host.reaches,
+            self.post,
+            self.in_process,
+        )
         self._session.slowness = world.zookeeper_slowness.get(host.name, 0)
         self._session.start()
         self._due = now
@@ -264,15 +296,26 @@ class Agent:
 
     def _make_executors(self) -> dict[type, Callable[[Any], None]]:
         return {
-            fx.SendHeartbeat: self._send, fx.Write: self._write, fx.Read: self._read,
-            fx.KeepFacts: self._keep_facts, fx.KeepMaintenance: self._keep_maintenance,
-            fx.SetDeadline: self._set_deadline, fx.ArmSwitch: self._arm,
-            fx.DisarmSwitch: self._disarm, fx.ClaimAddresses: self._claim,
-            fx.WithdrawAddresses: self._withdraw, fx.LoosenAddresses: self._loosen,
-            fx.TightenAddresses: self._tighten, fx.RunService: self._run_service,
-            fx.CancelService: self._cancel_service, fx.RunDevice: self._run_device,
-            fx.CancelDevice: self._cancel_device, fx.TellReplicas: lambda _: None,
-            fx.Report: self._report, fx.BeginNewLife: self._new_life, fx.Exit: self._exit,
+            fx.SendHeartbeat: self._send,
+            fx.Write: self._write,
+            fx.Read: self._read,
+            fx.KeepFacts: self._keep_facts,
+            fx.KeepMaintenance: self._keep_maintenance,
+            fx.SetDeadline: self._set_deadline,
+            fx.ArmSwitch: self._arm,
+            fx.DisarmSwitch: self._disarm,
+            fx.ClaimAddresses: self._claim,
+            fx.WithdrawAddresses: self._withdraw,
+            fx.LoosenAddresses: self._loosen,
+            fx.TightenAddresses: self._tighten,
+            fx.RunService: self._run_service,
+            fx.CancelService: self._cancel_service,
+            fx.RunDevice: self._run_device,
+            fx.CancelDevice: self._cancel_device,
+            fx.TellReplicas: lambda _: None,
+            fx.Report: self._report,
+            fx.BeginNewLife: self._new_life,
+            fx.Exit: self._exit,
         }
 
     def _send(self, effect: fx.SendHeartbeat) -> None:
@@ -293,14 +336,17 @@ class Agent:
     def _keep_facts(self, effect: fx.KeepFacts) -> None:
         def write() -> None:
             self.host.disk.facts = (effect.cluster_id, effect.revision)
+
         self.disk_work.submit(write)
 
     def _keep_maintenance(self, effect: fx.KeepMaintenance) -> None:
         def write() -> None:
             self.host.disk.keep_maintenance(effect.group, effect.epoch, effect.on)
+
         life = self.engine
-        self.disk_work.submit(write, lambda: self._post_to(
-            life, MaintenanceKept(group=effect.group, on=effect.on)))
+        self.disk_work.submit(
+            write, lambda: self._post_to(life, MaintenanceKept(group=effect.group, on=effect.on))
+        )
 
     def _set_deadline(self, effect: fx.SetDeadline) -> None:
         self._deadline = effect.deadline
@@ -319,7 +365,8 @@ class Agent:
 
     def _arm(self, effect: fx.ArmSwitch) -> None:
         assert self._deadline > self.host.clock.now(), (
-            f"{effect.group} armed, but the switch knows of no lease: it acts at once")
+            f"{effect.group} armed, but the switch knows of no lease: it acts at once"
+        )
         if effect.group not in self._armed:
             self._armed.append(effect.group)
         if self.host.switch is not None:
@@ -356,8 +403,18 @@ class Agent:
             self._world.watch.started(self.host, effect.group, effect.epoch)
 
     def _service_answered(self, run: fx.RunService, ok: bool, why: str, found: Found) -> None:
-        self._later(MILLISECOND, ServiceAnswered(run=run.run, group=run.group, action=run.action,
-                                                 service=run.service, ok=ok, why=why, found=found))
+        self._later(
+            MILLISECOND,
+            ServiceAnswered(
+                run=run.run,
+                group=run.group,
+                action=run.action,
+                service=run.service,
+                ok=ok,
+                why=why,
+                found=found,
+            ),
+        )
 
     def _cancel_service(self, effect: fx.CancelService) -> None:
         self.host.services.cancel(effect.run, self._service_answered)
@@ -366,7 +423,8 @@ class Agent:
         if effect.action == "off":
             self._world.watch.fencing(self.host, effect)
         self._world.hosts[effect.node].device.run(
-            self, effect, lambda answered: self.in_process(self.post, answered))
+            self, effect, lambda answered: self.in_process(self.post, answered)
+        )
 
     def _cancel_device(self, effect: fx.CancelDevice) -> None:
         for host in self._world.hosts.values():

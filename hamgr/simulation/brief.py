@@ -1,7 +1,7 @@
 """Records in a few words, for the story of a run."""
 
-from hamgr.core.records import GroupPlan, Leader, Plan, Record, Request, Right, Seat
-from hamgr.core.types import GroupName, Maintenance
+from hamgr.model.records import GroupPlan, Leader, Plan, Record, Request, Right, Seat
+from hamgr.model.types import GroupName, Maintenance
 
 
 def brief(record: Record | None) -> str:

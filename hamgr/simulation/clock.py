@@ -4,7 +4,7 @@ import heapq
 from collections.abc import Callable
 from typing import Any
 
-from hamgr.core.types import NEVER, SECOND, Duration, Instant
+from hamgr.model.types import NEVER, SECOND, Duration, Instant
 
 Action = Callable[..., None]
 PPM = 1_000_000

@@ -8,8 +8,8 @@ from collections import deque
 from collections.abc import Callable
 from typing import Any, NamedTuple, Protocol
 
-from hamgr.core.records import REQUESTS, ROOT, SEATS
-from hamgr.core.types import MILLISECOND, Duration
+from hamgr.model.records import REQUESTS, ROOT, SEATS
+from hamgr.model.types import MILLISECOND, Duration
 from hamgr.simulation.clock import Action, Scheduler
 from hamgr.simulation.zookeeper import Ensemble, Server
 
@@ -51,8 +51,9 @@ class Asked(NamedTuple):
 class Pipe:
     """One direction of a TCP connection: in order, held back while the path is cut."""
 
-    def __init__(self, scheduler: Scheduler, delay: Callable[[], Duration],
-                 is_open: Callable[[], bool]) -> None:
+    def __init__(
+        self, scheduler: Scheduler, delay: Callable[[], Duration], is_open: Callable[[], bool]
+    ) -> None:
         self._scheduler = scheduler
         self._delay = delay
         self._is_open = is_open
@@ -94,10 +95,12 @@ class Connection:
         self._records: set[str] = set()
         self._folders: set[str] = set()
         self._held: deque[Asked] = deque()
-        self._to_server = Pipe(client.scheduler, client.delay,
-                               lambda: client.path_open(server, True))
-        self._to_client = Pipe(client.scheduler, client.delay,
-                               lambda: client.path_open(server, False))
+        self._to_server = Pipe(
+            client.scheduler, client.delay, lambda: client.path_open(server, True)
+        )
+        self._to_client = Pipe(
+            client.scheduler, client.delay, lambda: client.path_open(server, False)
+        )
         server.followers.append(self)
 
     def request(self, action: Action, *args: Any, needs_leader: bool = False) -> None:

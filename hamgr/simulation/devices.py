@@ -4,9 +4,9 @@ import random
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
-from hamgr.core.effects import RunDevice
-from hamgr.core.events import DeviceAnswered
-from hamgr.core.types import MILLISECOND, SECOND, Duration, Power
+from hamgr.model.effects import RunDevice
+from hamgr.model.events import DeviceAnswered
+from hamgr.model.types import MILLISECOND, SECOND, Duration, Power
 
 if TYPE_CHECKING:
     from hamgr.simulation.agent import Agent
@@ -54,8 +54,11 @@ class FenceDevice:
             agent.host.world.watch.conduct.cutting_off(agent.host, effect.node)
         scheduler = self._host.world.scheduler
         if effect.action == "off" and self._rng.random() < self.hangs:
-            scheduler.after(effect.timeout, answer, DeviceAnswered(
-                run=effect.run, ok=False, why="no answer in time"))
+            scheduler.after(
+                effect.timeout,
+                answer,
+                DeviceAnswered(run=effect.run, ok=False, why="no answer in time"),
+            )
             return
         slowness = 2 if effect.action == "off" else 0.2
         takes = int((0.1 + slowness * self._rng.random()) * SECOND)

@@ -4,8 +4,8 @@ import random
 from collections import deque
 from collections.abc import Callable
 
-from hamgr.core.records import Config
-from hamgr.core.types import MILLISECOND, SECOND, Duration, Epoch, GroupName
+from hamgr.model.records import Config
+from hamgr.model.types import MILLISECOND, SECOND, Duration, Epoch, GroupName
 from hamgr.simulation.clock import Scheduler
 
 RETRY: Duration = 1 * SECOND
@@ -40,8 +40,13 @@ class Disk:
 class DiskWork:
     """What one agent process writes: in order, and again each second while the disk is full."""
 
-    def __init__(self, scheduler: Scheduler, rng: random.Random, disk: Callable[[], Disk],
-                 in_process: Callable[..., None]) -> None:
+    def __init__(
+        self,
+        scheduler: Scheduler,
+        rng: random.Random,
+        disk: Callable[[], Disk],
+        in_process: Callable[..., None],
+    ) -> None:
         self._scheduler = scheduler
         self._rng = rng
         self._disk = disk

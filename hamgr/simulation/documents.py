@@ -1,6 +1,6 @@
 """The configuration while it changes: its record in ZooKeeper, and how an agent takes one over.
 
-Like hamgr.agent.applying, without the adapters: heirs of a group that goes altogether are waited
+Like hamgr.agent.reconfigure, without the adapters: heirs of a group that goes altogether are waited
 for, then the document is kept on disk, then the engine goes by it. The text of a document is JSON
 here, since all that the engines see of one is its ClusterSpec.
 """
@@ -10,10 +10,10 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
-from hamgr.core.events import RecordRead
-from hamgr.core.records import CONFIG, Config
-from hamgr.core.spec import ClusterSpec
-from hamgr.core.types import MILLISECOND, SECOND, Duration, GroupName, Instant, Maintenance
+from hamgr.model.events import RecordRead
+from hamgr.model.records import CONFIG, Config
+from hamgr.model.spec import ClusterSpec
+from hamgr.model.types import MILLISECOND, SECOND, Duration, GroupName, Instant, Maintenance
 
 if TYPE_CHECKING:
     from hamgr.simulation.agent import Agent
@@ -23,13 +23,17 @@ HEIRS_STEP: Duration = 20 * MILLISECOND
 HEIRS_PATIENCE: Duration = 3 * SECOND
 LOOK_AGAIN: Duration = 1 * SECOND
 REFUSED_FOR: Duration = 10 * SECOND
-"""Of hamgr.agent.applying: HEIRS_STEP_S, HEIRS_S, LOOK_S and AGAIN_S."""
+"""Of hamgr.agent.reconfigure: HEIRS_STEP_S, HEIRS_S, LOOK_S and AGAIN_S."""
 
 
 def document(spec: ClusterSpec, revision: int) -> Config:
     """Return the record of a configuration."""
-    return Config(revision=revision, document=msgspec.json.encode(spec).decode(),
-                  digest=f"#{revision}", applied_by="operator")
+    return Config(
+        revision=revision,
+        document=msgspec.json.encode(spec).decode(),
+        digest=f"#{revision}",
+        applied_by="operator",
+    )
 
 
 def spec_of(record: Config) -> ClusterSpec:
@@ -83,28 +87,39 @@ class Following:
         plan = knowledge.plan.groups if knowledge.plan is not None else {}
         return self._agent.host.name in names and not any(
             group.maintenance is not Maintenance.OFF
-            and spec.group(name) != knowledge.spec.group(name) for name, group in plan.items())
+            and spec.group(name) != knowledge.spec.group(name)
+            for name, group in plan.items()
+        )
 
     def _wait_for_heirs(self, record: Config, until: Instant) -> None:
         agent = self._agent
-        if agent.engine is not None and agent.host.world.now < until and any(
-                self._unaware(record, name) for name in self._going(record)):
+        if (
+            agent.engine is not None
+            and agent.host.world.now < until
+            and any(self._unaware(record, name) for name in self._going(record))
+        ):
             self._later(HEIRS_STEP, self._wait_for_heirs, record, until)
         else:
             agent.disk_work.submit(lambda: self._keep(record), lambda: self._take(record))
 
     def _going(self, record: Config) -> list[GroupName]:
         spec = spec_of(record)
-        return [name for name, rights in self._agent.engine.activity.groups.items()
-                if rights.local.is_active and spec.group(name) is None]
+        return [
+            name
+            for name, rights in self._agent.engine.activity.groups.items()
+            if rights.local.is_active and spec.group(name) is None
+        ]
 
     def _unaware(self, record: Config, group: GroupName) -> bool:
         knowledge = self._agent.engine.knowledge
         planned = knowledge.plan.groups.get(group) if knowledge.plan is not None else None
         heir = planned.heir if planned is not None else None
         peer = knowledge.liveness.peers.get(heir.node) if heir is not None else None
-        return (peer is not None and peer.heartbeat is not None
-                and peer.heartbeat.config != record.digest)
+        return (
+            peer is not None
+            and peer.heartbeat is not None
+            and peer.heartbeat.config != record.digest
+        )
 
     def _keep(self, record: Config) -> None:
         self._agent.host.disk.document = record

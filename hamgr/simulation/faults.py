@@ -3,8 +3,8 @@
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
-from hamgr.core.events import ServiceChanged
-from hamgr.core.types import MILLISECOND, SECOND, Found, NodeName
+from hamgr.model.events import ServiceChanged
+from hamgr.model.types import MILLISECOND, SECOND, Found, NodeName
 from hamgr.simulation.disk import Disk
 from hamgr.simulation.network import Weather
 from hamgr.simulation.operators import (
@@ -21,7 +21,7 @@ from hamgr.simulation.scenario import Fault
 
 if TYPE_CHECKING:
     from hamgr.simulation.host import Host
-    from hamgr.simulation.turmoil import Turmoil
+    from hamgr.simulation.injector import Turmoil
 
 Undo = Callable[[], None]
 RESTART = 100 * MILLISECOND
@@ -94,6 +94,7 @@ def _stall(agent: bool, switch: bool) -> Strike:
         host = _host(turmoil, target)
         host.stall(agent, switch)
         return host.thaw
+
     return strike
 
 
@@ -102,6 +103,7 @@ def _pause(jump: bool) -> Strike:
         host = _host(turmoil, target)
         host.pause()
         return lambda: host.wake(jump)
+
     return strike
 
 
@@ -124,8 +126,9 @@ def _switch_crash(turmoil: "Turmoil", fault: Fault, target: NodeName, peer: Node
         turmoil.world.scheduler.after(SWITCH_RESTART, restart)
 
 
-def _links(turmoil: "Turmoil", links: list[tuple[NodeName, NodeName]],
-           ring: int | None = None) -> Undo:
+def _links(
+    turmoil: "Turmoil", links: list[tuple[NodeName, NodeName]], ring: int | None = None
+) -> Undo:
     world = turmoil.world
     for sender, receiver in links:
         world.network.cut(sender, receiver, ring)
@@ -162,6 +165,7 @@ def _around(inbound: bool, outbound: bool) -> Strike:
             mend_zookeeper()
 
         return both
+
     return strike
 
 
@@ -169,17 +173,17 @@ def _partition(turmoil: "Turmoil", fault: Fault, target: NodeName, peer: NodeNam
     names = list(turmoil.world.hosts)
     turmoil.world.rng(f"partition/{fault.at}").shuffle(names)
     names.remove(target)
-    side = [target, *names[:max(0, int(fault.amount) - 1)]]
+    side = [target, *names[: max(0, int(fault.amount) - 1)]]
     rest = [name for name in turmoil.world.hosts if name not in side]
-    return _links(turmoil, [pair for one in side for other in rest
-                            for pair in ((one, other), (other, one))])
+    return _links(
+        turmoil, [pair for one in side for other in rest for pair in ((one, other), (other, one))]
+    )
 
 
 def _ring_down(turmoil: "Turmoil", fault: Fault, target: NodeName, peer: NodeName) -> Undo:
     names = list(turmoil.world.hosts)
     ring = int(fault.amount) % turmoil.world.scenario.rings
-    return _links(turmoil, [(one, other) for one in names for other in names if one != other],
-                  ring)
+    return _links(turmoil, [(one, other) for one in names for other in names if one != other], ring)
 
 
 def _weather(turmoil: "Turmoil", weather: Weather) -> Undo:
@@ -203,11 +207,16 @@ def _duplicated(turmoil: "Turmoil", fault: Fault, target: NodeName, peer: NodeNa
     return _weather(turmoil, Weather(target, duplicate=fault.amount))
 
 
-def _cut_zookeeper(turmoil: "Turmoil", nodes: list[NodeName], requests: bool,
-                   replies: bool) -> Undo:
+def _cut_zookeeper(
+    turmoil: "Turmoil", nodes: list[NodeName], requests: bool, replies: bool
+) -> Undo:
     cuts = turmoil.world.zookeeper_cuts
-    keys = [(node, way) for node in nodes
-            for way, chosen in ((True, requests), (False, replies)) if chosen]
+    keys = [
+        (node, way)
+        for node in nodes
+        for way, chosen in ((True, requests), (False, replies))
+        if chosen
+    ]
     for key in keys:
         cuts[key] = cuts.get(key, 0) + 1
 
@@ -224,6 +233,7 @@ def _zk_cut(requests: bool, replies: bool) -> Strike:
     def strike(turmoil: "Turmoil", fault: Fault, target: NodeName, peer: NodeName) -> Undo:
         nodes = [target] if target else list(turmoil.world.hosts)
         return _cut_zookeeper(turmoil, nodes, requests, replies)
+
     return strike
 
 
@@ -281,6 +291,7 @@ def _slew(turmoil: "Turmoil", fault: Fault, target: NodeName, peer: NodeName) ->
 def _luck(name: str) -> Strike:
     def strike(turmoil: "Turmoil", fault: Fault, target: NodeName, peer: NodeName) -> Undo:
         return _share(_host(turmoil, target).services.luck, name, fault.amount)
+
     return strike
 
 
@@ -292,13 +303,18 @@ def _service_dies(turmoil: "Turmoil", fault: Fault, target: NodeName, peer: Node
             service = group.services[int(fault.amount) % len(group.services)]
             host.services.die(group.name, service.name)
             if host.agent is not None and not service.monitor_interval:
-                host.agent.in_process(host.agent.post, ServiceChanged(
-                    group=group.name, service=service.name, found=Found.STOPPED, why="it ended"))
+                host.agent.in_process(
+                    host.agent.post,
+                    ServiceChanged(
+                        group=group.name, service=service.name, found=Found.STOPPED, why="it ended"
+                    ),
+                )
 
 
 def _device(name: str) -> Strike:
     def strike(turmoil: "Turmoil", fault: Fault, target: NodeName, peer: NodeName) -> Undo:
         return _share(_host(turmoil, target).device, name, fault.amount or 1.0)
+
     return strike
 
 
@@ -314,6 +330,7 @@ def _disk_full(turmoil: "Turmoil", fault: Fault, target: NodeName, peer: NodeNam
 
     def room() -> None:
         host.disk.full = False
+
     return room
 
 
@@ -338,34 +355,66 @@ def _address_removed(turmoil: "Turmoil", fault: Fault, target: NodeName, peer: N
 
 KINDS: dict[str, Strike] = {
     "cast": _cast,
-    "crash": _crash, "kill_agent": _kill_agent, "restart_agent": _restart_agent,
+    "crash": _crash,
+    "kill_agent": _kill_agent,
+    "restart_agent": _restart_agent,
     "stop_agent": _stop_agent,
-    "stall": _stall(agent=True, switch=True), "stall_agent": _stall(agent=True, switch=False),
-    "stall_switch": _stall(agent=False, switch=True), "pause": _pause(jump=False),
-    "pause_jump": _pause(jump=True), "wake": _wake,
+    "stall": _stall(agent=True, switch=True),
+    "stall_agent": _stall(agent=True, switch=False),
+    "stall_switch": _stall(agent=False, switch=True),
+    "pause": _pause(jump=False),
+    "pause_jump": _pause(jump=True),
+    "wake": _wake,
     "switch_crash": _switch_crash,
-    "cut": _cut, "cut_both": _cut_both, "isolate": _around(inbound=True, outbound=True),
-    "deaf": _around(inbound=True, outbound=False), "mute": _around(inbound=False, outbound=True),
-    "partition": _partition, "ring_down": _ring_down, "loss": _loss, "late": _late,
-    "reordered": _reordered, "duplicated": _duplicated,
+    "cut": _cut,
+    "cut_both": _cut_both,
+    "isolate": _around(inbound=True, outbound=True),
+    "deaf": _around(inbound=True, outbound=False),
+    "mute": _around(inbound=False, outbound=True),
+    "partition": _partition,
+    "ring_down": _ring_down,
+    "loss": _loss,
+    "late": _late,
+    "reordered": _reordered,
+    "duplicated": _duplicated,
     "zk_cut": _zk_cut(requests=True, replies=True),
     "zk_replies_lost": _zk_cut(requests=False, replies=True),
     "zk_requests_lost": _zk_cut(requests=True, replies=False),
-    "zk_down": _zk_down, "zk_leaderless": _zk_leaderless, "zk_isolate": _zk_isolate,
-    "zk_slow": _zk_slow, "slew": _slew,
-    "switchover": ask("switchover"), "standby": ask("standby"), "resume": ask("resume"),
-    "maintenance_on": ask("maintenance-on"), "maintenance_off": ask("maintenance-off"),
-    "clear": ask("clear"), "drain": drain, "voters": change_voters, "times": change_times,
-    "fence": ask("fence"), "vouch": vouch,
-    "configure": configure, "remove_node": remove_node, "upgrade": upgrade,
-    "start_fails": _luck("start_fails"), "stop_fails": _luck("stop_fails"),
-    "services_lie": _luck("lies"), "service_dies": _service_dies,
-    "promote_fails": _luck("promote_fails"), "demote_fails": _luck("demote_fails"),
-    "monitor_fails": _luck("monitor_fails"), "services_hang": _luck("hangs"),
-    "demote_hangs": _luck("demote_hangs"), "services_slow": _luck("slow"),
-    "fence_fails": _device("fails"), "fence_hangs": _device("hangs"),
-    "fence_lies": _device("lies"), "fence_denies": _device("denies"),
+    "zk_down": _zk_down,
+    "zk_leaderless": _zk_leaderless,
+    "zk_isolate": _zk_isolate,
+    "zk_slow": _zk_slow,
+    "slew": _slew,
+    "switchover": ask("switchover"),
+    "standby": ask("standby"),
+    "resume": ask("resume"),
+    "maintenance_on": ask("maintenance-on"),
+    "maintenance_off": ask("maintenance-off"),
+    "clear": ask("clear"),
+    "drain": drain,
+    "voters": change_voters,
+    "times": change_times,
+    "fence": ask("fence"),
+    "vouch": vouch,
+    "configure": configure,
+    "remove_node": remove_node,
+    "upgrade": upgrade,
+    "start_fails": _luck("start_fails"),
+    "stop_fails": _luck("stop_fails"),
+    "services_lie": _luck("lies"),
+    "service_dies": _service_dies,
+    "promote_fails": _luck("promote_fails"),
+    "demote_fails": _luck("demote_fails"),
+    "monitor_fails": _luck("monitor_fails"),
+    "services_hang": _luck("hangs"),
+    "demote_hangs": _luck("demote_hangs"),
+    "services_slow": _luck("slow"),
+    "fence_fails": _device("fails"),
+    "fence_hangs": _device("hangs"),
+    "fence_lies": _device("lies"),
+    "fence_denies": _device("denies"),
     "disk_full": _disk_full,
-    "carrier_lost": _carrier_lost, "address_removed": _address_removed,
+    "carrier_lost": _carrier_lost,
+    "address_removed": _address_removed,
 }
 """Every kind of fault by its name in a schedule."""

@@ -9,11 +9,11 @@ from typing import TYPE_CHECKING, Any
 
 from msgspec import Struct
 
-from hamgr.coding import encode
-from hamgr.core.records import HISTORY, PLAN, REQUESTS, Plan, Request
-from hamgr.core.seat import Standing
-from hamgr.core.types import Maintenance, NodeName
-from hamgr.leader import leadership
+from hamgr.engine.leader import leader
+from hamgr.engine.lease import Standing
+from hamgr.model.codec import encode
+from hamgr.model.records import HISTORY, PLAN, REQUESTS, Plan, Request
+from hamgr.model.types import Maintenance, NodeName
 
 if TYPE_CHECKING:
     from hamgr.simulation.host import Host
@@ -34,28 +34,31 @@ def grown_records(world: "World") -> Iterator[str]:
     requests = [stored.record for path, stored in tree.items() if path.startswith(f"{REQUESTS}/")]
     answered = sum(isinstance(one, Request) and one.state != "open" for one in requests)
     history = sum(path.startswith(f"{HISTORY}/") for path in tree)
-    if answered > leadership.REQUESTS_KEPT + SLACK:
+    if answered > leader.REQUESTS_KEPT + SLACK:
         yield f"{answered} answered requests"
     stored = tree.get(PLAN)
     plan = stored.record if stored is not None else None
     if not isinstance(plan, Plan):
         return
-    if history > max(leadership.HISTORY_KEPT, plan.revision // 3) + SLACK:
+    if history > max(leader.HISTORY_KEPT, plan.revision // 3) + SLACK:
         yield f"{history} entries of history after {plan.revision} plans"
     size = len(encode(plan))
     if size > PLAN_BYTES_MAX:
         yield f"a plan of {size} bytes"
     for name, group in plan.groups.items():
         if len(group.unverified) > UNVERIFIED_MAX or len(set(group.unverified)) < len(
-                group.unverified):
+            group.unverified
+        ):
             yield f"{len(group.unverified)} doubts about {name}"
 
 
 def left_over(world: "World", dead: list[NodeName]) -> Iterator[str]:
     """Yield what peace should have ended, in the plan and in each engine."""
     plan = world.turmoil.plan()
-    asked = any(isinstance(stored.record, Request) and stored.record.state == "open"
-                for stored in world.ensemble.tree.values())
+    asked = any(
+        isinstance(stored.record, Request) and stored.record.state == "open"
+        for stored in world.ensemble.tree.values()
+    )
     if plan is not None and not asked:  # what operators asked for is tried for half a minute
         yield from _in_plan(plan)
     for host in world.hosts.values():
@@ -114,7 +117,7 @@ def _sizes(thing: Any, path: str, seen: dict[int, Any]) -> Iterator[tuple[str, i
         yield path, len(thing)
         for inner in thing.values() if isinstance(thing, dict) else thing:
             yield from _sizes(inner, f"{path}[]", seen)
-    elif type(thing).__module__.startswith("hamgr.core") and not isinstance(thing, type):
+    elif type(thing).__module__.startswith("hamgr.model") and not isinstance(thing, type):
         for name in _fields(thing):
             yield from _sizes(getattr(thing, name, None), f"{path}.{name}", seen)
 
@@ -123,5 +126,8 @@ def _fields(thing: Any) -> tuple[str, ...]:
     if isinstance(thing, Struct):
         return thing.__struct_fields__
     kind = type(thing)  # compiled by mypyc, a class has neither a dict nor slots
-    return (*getattr(thing, "__dict__", ()), *getattr(kind, "__slots__", ()),
-            *getattr(kind, "__mypyc_attrs__", ()))
+    return (
+        *getattr(thing, "__dict__", ()),
+        *getattr(kind, "__slots__", ()),
+        *getattr(kind, "__mypyc_attrs__", ()),
+    )

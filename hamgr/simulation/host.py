@@ -5,16 +5,16 @@ What belongs to the host outlives the processes, and what lies on its disk outli
 
 from typing import TYPE_CHECKING, Any
 
-from hamgr.core.spec import GroupSpec
-from hamgr.core.types import MILLISECOND, SECOND, Duration, GroupName, Instant, NodeName
+from hamgr.model.spec import GroupSpec
+from hamgr.model.types import MILLISECOND, SECOND, Duration, GroupName, Instant, NodeName
 from hamgr.simulation.agent import Agent
 from hamgr.simulation.clock import Action, Clock
+from hamgr.simulation.deadman import Switch
 from hamgr.simulation.devices import FenceDevice
 from hamgr.simulation.disk import Disk
 from hamgr.simulation.kernel import Kernel
 from hamgr.simulation.network import Datagram
 from hamgr.simulation.services import Services
-from hamgr.simulation.switch import Switch
 from hamgr.simulation.versions import KEY, THIS, NewerWire
 
 if TYPE_CHECKING:
@@ -54,11 +54,15 @@ class Host:
         self.rng = rng
         self.device = FenceDevice(self, world.rng(f"device/{name}"))
         drift = world.scenario.drift_ppm
-        self.clock = Clock(world.scheduler, int((1 + 100 * rng.random()) * SECOND),
-                           int((2 * rng.random() - 1) * drift))
+        self.clock = Clock(
+            world.scheduler,
+            int((1 + 100 * rng.random()) * SECOND),
+            int((2 * rng.random() - 1) * drift),
+        )
         self.kernel = Kernel(self.clock, world.rng(f"kernel/{name}"), self._changed)
-        self.services = Services(world.scheduler, world.rng(f"services/{name}"),
-                                 self._changed, self.when_awake)
+        self.services = Services(
+            world.scheduler, world.rng(f"services/{name}"), self._changed, self.when_awake
+        )
         for group in world.known.values():
             self.services.learn(group)
         self.switch: Switch | None = None
@@ -71,18 +75,24 @@ class Host:
 
     def active(self, group: GroupName) -> bool:
         """Whether anything of the group is, or is just being put, to work here."""
-        return (self.kernel.has(group) or self.services.running(group)
-                or (self.agent is not None and self.agent.claiming(group)))
+        return (
+            self.kernel.has(group)
+            or self.services.running(group)
+            or (self.agent is not None and self.agent.claiming(group))
+        )
 
     def serving(self, group: GroupName) -> bool:
         """Whether a client of the group is served here."""
         spec = self.world.spec.group(group)
-        return (spec is not None and not self.paused
-                and (self.kernel.has(group) or not spec.has_addresses)
-                and self.services.at_top(spec))
+        return (
+            spec is not None
+            and not self.paused
+            and (self.kernel.has(group) or not spec.has_addresses)
+            and self.services.at_top(spec)
+        )
 
     def in_place(self, group: GroupName) -> bool:
-        """Whether maintenance may have left something of a group here (hamgr.agent.cleaning)."""
+        """Whether maintenance may have left something of a group here (hamgr.agent.cleanup)."""
         spec = self._group(group)
         services = spec is not None and (bool(spec.services) or not spec.has_addresses)
         return self.kernel.has(group) or (services and not self.disk.rebooted)
@@ -141,9 +151,12 @@ class Host:
     def new_switch(self) -> Switch:
         """End the former switch, which acts at once if it can, and start another."""
         self.end_switch(act=True)
-        switch = self.switch = Switch(self.world.scheduler, self.clock,
-                                      self.world.rng(f"switch/{self.name}/{self.world.now}"),
-                                      self.cut_off)
+        switch = self.switch = Switch(
+            self.world.scheduler,
+            self.clock,
+            self.world.rng(f"switch/{self.name}/{self.world.now}"),
+            self.cut_off,
+        )
         return switch
 
     def end_switch(self, act: bool) -> None:
@@ -161,8 +174,14 @@ class Host:
         self.kernel.remove(group)
         within = self.world.watch.stop_within(group)
         assert self.switch is not None
-        self.world.scheduler.after(within * 9 // 10, self.when_awake,
-                                   self._kill, group, self.switch, self.switch.disarmed[group])
+        self.world.scheduler.after(
+            within * 9 // 10,
+            self.when_awake,
+            self._kill,
+            group,
+            self.switch,
+            self.switch.disarmed[group],
+        )
 
     def _kill(self, group: GroupName, switch: Switch, disarmed: int) -> None:
         """End what ran when the switch acted, unless it has stopped and started since."""
@@ -194,8 +213,9 @@ class Host:
         self.powered = True
         self.clock.restart(int((0.5 + self.rng.random()) * SECOND))
         self.world.power_changed(self)
-        self.world.scheduler.after(int(self.rng.random() * 200 * MILLISECOND),
-                                   self.when_awake, self.start_agent)
+        self.world.scheduler.after(
+            int(self.rng.random() * 200 * MILLISECOND), self.when_awake, self.start_agent
+        )
 
     def pause(self) -> None:
         """The hypervisor stops the whole machine, its clock too."""

@@ -10,22 +10,22 @@ from typing import TYPE_CHECKING
 
 from msgspec import Struct
 
-from hamgr.core.effects import Effect, RunDevice, Write
-from hamgr.core.events import Event, HeartbeatReceived
-from hamgr.core.heartbeat import Heartbeat
-from hamgr.core.records import PLAN, Config, Plan
-from hamgr.core.spec import ClusterSpec
-from hamgr.core.types import MILLISECOND, Duration, Epoch, GroupName, Instant, NodeName
+from hamgr.engine.inspect import snapshot
+from hamgr.model.effects import Effect, RunDevice, Write
+from hamgr.model.events import Event, HeartbeatReceived
+from hamgr.model.heartbeat import Heartbeat
+from hamgr.model.records import PLAN, Config, Plan
+from hamgr.model.spec import ClusterSpec
+from hamgr.model.types import MILLISECOND, Duration, Epoch, GroupName, Instant, NodeName
 from hamgr.simulation.brief import brief
-from hamgr.simulation.conduct import Conduct
+from hamgr.simulation.convergence import Peace
+from hamgr.simulation.deadman import LATENESS_MAX
 from hamgr.simulation.documents import spec_of
 from hamgr.simulation.growth import grown_records, left_over
-from hamgr.simulation.peace import Peace
-from hamgr.simulation.switch import LATENESS_MAX
-from hamgr.simulation.twin import LeaseTwin
+from hamgr.simulation.lease_model import LeaseTwin
+from hamgr.simulation.safety import Conduct
 from hamgr.simulation.versions import lost_fields
 from hamgr.simulation.zookeeper import Commit
-from hamgr.snapshot import snapshot
 
 if TYPE_CHECKING:
     from hamgr.simulation.host import Host
@@ -83,7 +83,8 @@ class Watch:
         self.overlaps = 0
         self.peace: Peace | None = None
         self._twins: dict[NodeName, LeaseTwin] = {
-            node.name: LeaseTwin(node.name, world.spec.timing) for node in world.spec.nodes}
+            node.name: LeaseTwin(node.name, world.spec.timing) for node in world.spec.nodes
+        }
         self._active: dict[GroupName, list[Host]] = {}
         self._stop_within: dict[GroupName, Duration] = {}
         """The longest that any document has given."""
@@ -173,8 +174,10 @@ class Watch:
         self._own_epoch(group, epoch, host.name, host.agent.incarnation)
         top = self._tops.get(group, 0)
         if epoch < top and not self._excused(host, group):
-            self.violate("epoch order", f"{host.name} starts {group} under epoch {epoch} "
-                                        f"after epoch {top} was in use")
+            self.violate(
+                "epoch order",
+                f"{host.name} starts {group} under epoch {epoch} after epoch {top} was in use",
+            )
         if epoch > top:
             self._tops[group] = epoch
             self.activations += 1
@@ -232,8 +235,13 @@ class Watch:
             if isinstance(stored.record, Config):
                 self._applied(spec_of(stored.record))
         if self.world.story is not None:
-            self.world.note(commit.by, "WROTE " + ", ".join(
-                f"{path or 'root'}={brief(stored.record)}" for path, stored in commit.changed))
+            self.world.note(
+                commit.by,
+                "WROTE "
+                + ", ".join(
+                    f"{path or 'root'}={brief(stored.record)}" for path, stored in commit.changed
+                ),
+            )
 
     def _applied(self, spec: ClusterSpec) -> None:
         """Operators applied this document: from now on the cluster shall be as it says."""
@@ -241,8 +249,9 @@ class Watch:
         self.world.known |= {group.name: group for group in spec.groups}
         for group in spec.groups:
             self._active.setdefault(group.name, [])
-            self._stop_within[group.name] = max(group.stop_within,
-                                                self._stop_within.get(group.name, 0))
+            self._stop_within[group.name] = max(
+                group.stop_within, self._stop_within.get(group.name, 0)
+            )
             for host in self.world.hosts.values():
                 host.services.learn(group)
             if self.peace is not None:
@@ -264,18 +273,26 @@ class Watch:
         for text in left_over(self.world, dead):
             self.note_violation("left over", text)
         if self.world.turmoil.wellness.unneeded > UNNEEDED_MAX:
-            self.note_violation("unneeded", f"{self.world.turmoil.wellness.unneeded} failovers "
-                                            "from nodes that were well")
+            self.note_violation(
+                "unneeded",
+                f"{self.world.turmoil.wellness.unneeded} failovers from nodes that were well",
+            )
 
     def verdict(self) -> Verdict:
         """Return what came of the run."""
         scenario = self.world.scenario
         return Verdict(
-            seed=scenario.seed, name=scenario.name, violations=tuple(self.violations),
-            activations=self.activations, by_heirs=self.by_heirs, overlaps=self.overlaps,
+            seed=scenario.seed,
+            name=scenario.name,
+            violations=tuple(self.violations),
+            activations=self.activations,
+            by_heirs=self.by_heirs,
+            overlaps=self.overlaps,
             dark=self.peace.longest_dark if self.peace is not None else 0,
-            steps=self.world.scheduler.steps, duration=self.world.now,
-            reached={**self.world.reached, f"incident {scenario.name}": 1})
+            steps=self.world.scheduler.steps,
+            duration=self.world.now,
+            reached={**self.world.reached, f"incident {scenario.name}": 1},
+        )
 
     def on_claim(self, node: NodeName) -> bool:
         """Whether a node lives on a claim now."""
@@ -288,10 +305,15 @@ class Watch:
         active for the first group. C: on a claim; -: lapsed.
         """
         names = list(self.world.hosts)
-        hears = "".join(str(number) if name in self._heard(host) else "-"
-                        for number, name in enumerate(names, 1) if name != host.name)
-        groups = "".join(chr(ord("a") + number) if host in active else "."
-                         for number, active in enumerate(self._active.values()))
+        hears = "".join(
+            str(number) if name in self._heard(host) else "-"
+            for number, name in enumerate(names, 1)
+            if name != host.name
+        )
+        groups = "".join(
+            chr(ord("a") + number) if host in active else "."
+            for number, active in enumerate(self._active.values())
+        )
         return f"{self._bar(host)} {hears} {groups}"
 
     def _bar(self, host: "Host") -> str:
@@ -308,8 +330,11 @@ class Watch:
         if not host.powered or host.agent is None or host.agent.engine is None:
             return []
         detection = self.world.spec.timing.detection
-        return [peer.node for peer in snapshot(host.agent.engine, host.clock.now()).peers
-                if peer.heard_ago is not None and peer.heard_ago < detection]
+        return [
+            peer.node
+            for peer in snapshot(host.agent.engine, host.clock.now()).peers
+            if peer.heard_ago is not None and peer.heard_ago < detection
+        ]
 
     def _voters(self) -> tuple[NodeName, ...]:
         return self._plan.voters.names if self._plan is not None else self.world.spec.voters
@@ -332,8 +357,12 @@ class Watch:
         return max(ends, default=-1)
 
     def _excused(self, host: "Host", group: GroupName) -> bool:
-        return (host.paused or host.helpless or host.condemned
-                or self.world.now <= self._excuse_ends(host, group))
+        return (
+            host.paused
+            or host.helpless
+            or host.condemned
+            or self.world.now <= self._excuse_ends(host, group)
+        )
 
     def _judge(self, group: GroupName) -> None:
         active = self._active[group]
@@ -359,19 +388,22 @@ class Watch:
             self._lease_checks.discard((host.name, group))
             return
         slack = SLACK + self._stop_within[group]
-        due = max(host.clock.world(self._deadline(host)) + slack,
-                  self._excuse_ends(host, group))
+        due = max(host.clock.world(self._deadline(host)) + slack, self._excuse_ends(host, group))
         if due < self.world.now and group not in self._loose:
             self.violate("lease", f"{host.name} is active for {group} beyond its lease")
-        self.world.scheduler.at(max(due, self.world.now) + MILLISECOND, self._check_lease, host,
-                                group)
+        self.world.scheduler.at(
+            max(due, self.world.now) + MILLISECOND, self._check_lease, host, group
+        )
 
     def _own_epoch(self, group: GroupName, epoch: Epoch, node: NodeName, life: int) -> None:
         owner = self._epochs.setdefault((group, epoch), (node, life))
         if owner == (node, life) or (owner[0] == node and group in self._loose):
             return
-        self.violate("epoch twice", f"epoch {epoch} of {group} is {owner[0]}'s (incarnation "
-                                    f"{owner[1]}) and {node}'s (incarnation {life})")
+        self.violate(
+            "epoch twice",
+            f"epoch {epoch} of {group} is {owner[0]}'s (incarnation "
+            f"{owner[1]}) and {node}'s (incarnation {life})",
+        )
 
     def _check_plan(self, plan: Plan) -> None:
         before = self._plan

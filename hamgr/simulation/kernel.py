@@ -3,7 +3,7 @@
 import random
 from collections.abc import Callable
 
-from hamgr.core.types import MILLISECOND, NEVER, SECOND, Duration, GroupName, Instant
+from hamgr.model.types import MILLISECOND, NEVER, SECOND, Duration, GroupName, Instant
 from hamgr.simulation.clock import Clock
 
 VALID_LFT: Duration = 2 * SECOND
@@ -15,8 +15,9 @@ REAPER_LATENESS: Duration = 1250 * MILLISECOND
 class Kernel:
     """The addresses of one host, one entry for all the addresses of a group."""
 
-    def __init__(self, clock: Clock, rng: random.Random,
-                 changed: Callable[[GroupName], None]) -> None:
+    def __init__(
+        self, clock: Clock, rng: random.Random, changed: Callable[[GroupName], None]
+    ) -> None:
         self._clock = clock
         self._rng = rng
         self._changed = changed

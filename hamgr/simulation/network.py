@@ -4,8 +4,8 @@ import random
 from collections.abc import Callable
 from typing import NamedTuple
 
-from hamgr.core.heartbeat import Heartbeat
-from hamgr.core.types import MICROSECOND, MILLISECOND, Duration, NodeName
+from hamgr.model.heartbeat import Heartbeat
+from hamgr.model.types import MICROSECOND, MILLISECOND, Duration, NodeName
 from hamgr.simulation.clock import Scheduler
 
 Datagram = bytes | Heartbeat
@@ -35,8 +35,9 @@ class Weather(NamedTuple):
 class Network:
     """Links between every two nodes; a cut is counted, so that overlapping faults heal in order."""
 
-    def __init__(self, scheduler: Scheduler, rng: random.Random, rings: int,
-                 deliver: Deliver) -> None:
+    def __init__(
+        self, scheduler: Scheduler, rng: random.Random, rings: int, deliver: Deliver
+    ) -> None:
         self.rings = rings
         self.sent = 0
         self._scheduler = scheduler
@@ -93,8 +94,9 @@ class Network:
             else:
                 self._scheduler.after(delay, self._deliver, receiver, datagram, ring)
 
-    def _storm(self, sender: NodeName, receiver: NodeName, datagram: Datagram, ring: int,
-               delay: Duration) -> None:
+    def _storm(
+        self, sender: NodeName, receiver: NodeName, datagram: Datagram, ring: int, delay: Duration
+    ) -> None:
         copies = 1
         for weather in self._weathers:
             if weather.node and weather.node not in (sender, receiver):

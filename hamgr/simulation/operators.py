@@ -5,18 +5,18 @@ from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
-from hamgr.core.effects import Op
-from hamgr.core.records import CONFIG, Config, Request
-from hamgr.core.spec import ClusterSpec, GroupSpec
-from hamgr.core.types import MILLISECOND, SECOND, Maintenance, NodeName
+from hamgr.model.effects import Op
+from hamgr.model.records import CONFIG, Config, Request
+from hamgr.model.spec import ClusterSpec, GroupSpec
+from hamgr.model.timing import times_for
+from hamgr.model.types import MILLISECOND, SECOND, Maintenance, NodeName
 from hamgr.simulation.documents import document
 from hamgr.simulation.scenario import Fault, group_of_kind
 from hamgr.simulation.versions import NEWER
-from hamgr.times import times_for
 
 if TYPE_CHECKING:
     from hamgr.simulation.faults import Strike, Undo
-    from hamgr.simulation.turmoil import Turmoil
+    from hamgr.simulation.injector import Turmoil
 
 INTERVALS = (60, 110, 100)
 """Heartbeat intervals in ms whose detection the claim of 2 s allows."""
@@ -27,11 +27,13 @@ UPGRADE_TAKES = 300 * MILLISECOND
 
 def ask(kind: str) -> "Strike":
     """Return the fault in which a request of this kind is made."""
+
     def strike(turmoil: "Turmoil", fault: Fault, target: NodeName, peer: NodeName) -> None:
         groups = [group.name for group in turmoil.world.spec.groups]
         group = groups[int(fault.amount) % len(groups)] if groups else ""
         of_node = kind in ("standby", "resume", "fence")
         turmoil.ask(Request(id="", kind=kind, group="" if of_node else group, node=target))
+
     return strike
 
 
@@ -48,6 +50,7 @@ def drain(turmoil: "Turmoil", fault: Fault, target: NodeName, peer: NodeName) ->
 
     def back() -> None:
         turmoil.ask(Request(id="", kind="resume", node=target))
+
     return back
 
 
@@ -60,6 +63,7 @@ def change_voters(turmoil: "Turmoil", fault: Fault, target: NodeName, peer: Node
 
     def back() -> None:
         turmoil.ask(Request(id="", kind="voters", voters=names))
+
     return back
 
 
@@ -73,13 +77,21 @@ def configure(turmoil: "Turmoil", fault: Fault, target: NodeName, peer: NodeName
     """Apply another document, and the one before it again later."""
     world = turmoil.world
     before = world.spec
-    changes = (_group_comes_or_goes, _group_goes, _order_turns, _node_runs_it_no_more,
-               _services_change, _addresses_come_or_go, _first_service_renamed,
-               _services_turn)
+    changes = (
+        _group_comes_or_goes,
+        _group_goes,
+        _order_turns,
+        _node_runs_it_no_more,
+        _services_change,
+        _addresses_come_or_go,
+        _first_service_renamed,
+        _services_turn,
+    )
     apply(turmoil, changes[int(fault.amount) % len(changes)](before, target))
 
     def back() -> None:
         apply(turmoil, before)
+
     return back
 
 
@@ -89,8 +101,13 @@ def remove_node(turmoil: "Turmoil", fault: Fault, target: NodeName, peer: NodeNa
     undo_drain = drain(turmoil, fault, target, peer)
     before = turmoil.world.spec
     nodes = tuple(node for node in before.nodes if node.name != target)
-    after = replace(before, nodes=nodes, groups=tuple(
-        replace(group, nodes=_without(group.nodes, target)) for group in before.groups))
+    after = replace(
+        before,
+        nodes=nodes,
+        groups=tuple(
+            replace(group, nodes=_without(group.nodes, target)) for group in before.groups
+        ),
+    )
     if len(nodes) > 1:
         turmoil.world.scheduler.after(2 * SECOND, apply, turmoil, after)
 
@@ -98,6 +115,7 @@ def remove_node(turmoil: "Turmoil", fault: Fault, target: NodeName, peer: NodeNa
         apply(turmoil, before)
         undo_drain()
         undo_voters()
+
     return back
 
 
@@ -116,13 +134,18 @@ def apply(turmoil: "Turmoil", spec: ClusterSpec) -> None:
     stored = turmoil.world.ensemble.tree.get(CONFIG)
     known = stored.record if stored is not None else None
     revision = known.revision + 1 if isinstance(known, Config) else 1
-    maintained = [name for name, group in (plan.groups.items() if plan is not None else ())
-                  if group.maintenance is not Maintenance.OFF]
+    maintained = [
+        name
+        for name, group in (plan.groups.items() if plan is not None else ())
+        if group.maintenance is not Maintenance.OFF
+    ]
     before = turmoil.world.spec
     if spec != before and all(spec.group(one) == before.group(one) for one in maintained):
         kind, version = ("create", -1) if stored is None else ("set", stored.version)
-        turmoil.write(Op(kind=kind, path=CONFIG, version=version,
-                         record=document(spec, revision)), f"applies configuration #{revision}")
+        turmoil.write(
+            Op(kind=kind, path=CONFIG, version=version, record=document(spec, revision)),
+            f"applies configuration #{revision}",
+        )
 
 
 def _group_comes_or_goes(spec: ClusterSpec, target: NodeName) -> ClusterSpec:
@@ -153,13 +176,21 @@ def _services_change(spec: ClusterSpec, target: NodeName) -> ClusterSpec:
             return group
         new = replace(group.services[0], name="queue", monitor_interval=700 * MILLISECOND)
         return replace(group, services=(*group.services, new))
+
     return _each(spec, change)
 
 
 def _first_service_renamed(spec: ClusterSpec, target: NodeName) -> ClusterSpec:
-    return _each(spec, lambda group: replace(group, services=tuple(
-        replace(one, name=one.name + "-new") if one is group.services[0] else one
-        for one in group.services)))
+    return _each(
+        spec,
+        lambda group: replace(
+            group,
+            services=tuple(
+                replace(one, name=one.name + "-new") if one is group.services[0] else one
+                for one in group.services
+            ),
+        ),
+    )
 
 
 def _services_turn(spec: ClusterSpec, target: NodeName) -> ClusterSpec:
@@ -167,8 +198,10 @@ def _services_turn(spec: ClusterSpec, target: NodeName) -> ClusterSpec:
 
 
 def _addresses_come_or_go(spec: ClusterSpec, target: NodeName) -> ClusterSpec:
-    return _each(spec, lambda group: replace(
-        group, has_addresses=not group.has_addresses or not group.services))
+    return _each(
+        spec,
+        lambda group: replace(group, has_addresses=not group.has_addresses or not group.services),
+    )
 
 
 def _each(spec: ClusterSpec, change: Callable[[GroupSpec], GroupSpec]) -> ClusterSpec:

@@ -3,9 +3,9 @@
 from msgspec import Struct
 from msgspec.structs import replace
 
-from hamgr.core.spec import ClusterSpec, DeviceSpec, GroupSpec, NodeSpec, ServiceSpec, Tie
-from hamgr.core.types import MILLISECOND, SECOND, Duration, Instant, OnFailure
-from hamgr.times import times_for
+from hamgr.model.spec import ClusterSpec, DeviceSpec, GroupSpec, NodeSpec, ServiceSpec, Tie
+from hamgr.model.timing import times_for
+from hamgr.model.types import MILLISECOND, SECOND, Duration, Instant, OnFailure
 
 
 class Fault(Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -81,23 +81,37 @@ def cluster_spec(scenario: Scenario) -> ClusterSpec:
     """Return the configuration that a scenario's engines run with."""
     names = tuple(f"n{number}" for number in range(1, scenario.nodes + 1))
     first_witness = scenario.nodes - scenario.witnesses
-    nodes = tuple(NodeSpec(name=name, witness=index >= first_witness,
-                           voter=index < (scenario.voters or scenario.nodes))
-                  for index, name in enumerate(names))
-    groups = tuple(group_of_kind(f"g{number}", kind, _rotated(names[:first_witness], number - 1))
-                   for number, kind in enumerate(scenario.groups, 1))
+    nodes = tuple(
+        NodeSpec(
+            name=name,
+            witness=index >= first_witness,
+            voter=index < (scenario.voters or scenario.nodes),
+        )
+        for index, name in enumerate(names)
+    )
+    groups = tuple(
+        group_of_kind(f"g{number}", kind, _rotated(names[:first_witness], number - 1))
+        for number, kind in enumerate(scenario.groups, 1)
+    )
     fenced = scenario.devices or "fenced" in scenario.groups
-    return ClusterSpec(name="simulated", nodes=nodes, groups=_with_policies(scenario, groups),
-                       timing=times_for(scenario.interval), fences_per_hour=1000,
-                       servers=tuple(names[i] if scenario.ensemble_inside and i < len(names) else ""
-                                     for i in range(3)),
-                       devices=tuple(_device(name) for name in names) if fenced else ())
+    return ClusterSpec(
+        name="simulated",
+        nodes=nodes,
+        groups=_with_policies(scenario, groups),
+        timing=times_for(scenario.interval),
+        fences_per_hour=1000,
+        servers=tuple(
+            names[i] if scenario.ensemble_inside and i < len(names) else "" for i in range(3)
+        ),
+        devices=tuple(_device(name) for name in names) if fenced else (),
+    )
 
 
 def _device(name: str) -> DeviceSpec:
     """The device of the first node waits, as where that one shall rather survive."""
-    return DeviceSpec(name=f"pdu-{name}", nodes=(name,), timeout=20 * SECOND,
-                      delay=SECOND if name == "n1" else 0)
+    return DeviceSpec(
+        name=f"pdu-{name}", nodes=(name,), timeout=20 * SECOND, delay=SECOND if name == "n1" else 0
+    )
 
 
 def _with_policies(scenario: Scenario, groups: tuple[GroupSpec, ...]) -> tuple[GroupSpec, ...]:
@@ -116,36 +130,80 @@ def group_of_kind(name: str, kind: str, nodes: tuple[str, ...]) -> GroupSpec:
     if kind == "address":
         return GroupSpec(name=name, nodes=nodes)
     if kind == "everywhere":
-        return GroupSpec(name=name, nodes=nodes, services=(_unit("cache"), _unit("lb")),
-                         everywhere=True, has_addresses=False)
+        return GroupSpec(
+            name=name,
+            nodes=nodes,
+            services=(_unit("cache"), _unit("lb")),
+            everywhere=True,
+            has_addresses=False,
+        )
     if kind == "blocking":
-        return GroupSpec(name=name, nodes=nodes, stop_within=150 * MILLISECOND, services=(
-            _unit("db"), replace(_unit("app"), on_failure=OnFailure.BLOCK, restarts=1),
-            _unit("web")))
+        return GroupSpec(
+            name=name,
+            nodes=nodes,
+            stop_within=150 * MILLISECOND,
+            services=(
+                _unit("db"),
+                replace(_unit("app"), on_failure=OnFailure.BLOCK, restarts=1),
+                _unit("web"),
+            ),
+        )
     if kind == "units":
-        return GroupSpec(name=name, nodes=nodes, stop_within=150 * MILLISECOND,
-                         services=(_unit("db"), _unit("app"), _unit("web")))
+        return GroupSpec(
+            name=name,
+            nodes=nodes,
+            stop_within=150 * MILLISECOND,
+            services=(_unit("db"), _unit("app"), _unit("web")),
+        )
     if kind == "replicas":
-        return GroupSpec(name=name, nodes=nodes, stop_within=150 * MILLISECOND,
-                         services=(_REPLICATED, _unit("app")))
+        return GroupSpec(
+            name=name,
+            nodes=nodes,
+            stop_within=150 * MILLISECOND,
+            services=(_REPLICATED, _unit("app")),
+        )
     assert kind in ("service", "fenced"), f"no such kind of group: {kind}"
-    service = ServiceSpec(name="db", promote_timeout=2 * SECOND, demote_timeout=2 * SECOND,
-                          monitor_interval=SECOND, monitor_timeout=SECOND)
-    return GroupSpec(name=name, nodes=nodes, services=(service,), stop_within=150 * MILLISECOND,
-                     fencing_required=kind == "fenced")
+    service = ServiceSpec(
+        name="db",
+        promote_timeout=2 * SECOND,
+        demote_timeout=2 * SECOND,
+        monitor_interval=SECOND,
+        monitor_timeout=SECOND,
+    )
+    return GroupSpec(
+        name=name,
+        nodes=nodes,
+        services=(service,),
+        stop_within=150 * MILLISECOND,
+        fencing_required=kind == "fenced",
+    )
 
 
 def _unit(name: str) -> ServiceSpec:
     """Nothing looks at it: its driver notices when it ends."""
-    return ServiceSpec(name=name, actions=("start", "stop"), tells=True,
-                       start_timeout=2 * SECOND, stop_timeout=2 * SECOND, window=10 * SECOND)
+    return ServiceSpec(
+        name=name,
+        actions=("start", "stop"),
+        tells=True,
+        start_timeout=2 * SECOND,
+        stop_timeout=2 * SECOND,
+        window=10 * SECOND,
+    )
 
 
 _REPLICATED = ServiceSpec(
-    name="pg", actions=("start", "promote", "demote", "stop"), promotable=True, tells=True,
-    start_timeout=2 * SECOND, stop_timeout=2 * SECOND, promote_timeout=2 * SECOND,
-    demote_timeout=2 * SECOND, monitor_interval=SECOND, monitor_timeout=SECOND,
-    window=10 * SECOND)
+    name="pg",
+    actions=("start", "promote", "demote", "stop"),
+    promotable=True,
+    tells=True,
+    start_timeout=2 * SECOND,
+    stop_timeout=2 * SECOND,
+    promote_timeout=2 * SECOND,
+    demote_timeout=2 * SECOND,
+    monitor_interval=SECOND,
+    monitor_timeout=SECOND,
+    window=10 * SECOND,
+)
 
 
 def _rotated(names: tuple[str, ...], by: int) -> tuple[str, ...]:

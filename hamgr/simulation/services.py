@@ -3,9 +3,9 @@
 import random
 from collections.abc import Callable
 
-from hamgr.core.effects import RunService
-from hamgr.core.spec import GroupSpec
-from hamgr.core.types import MILLISECOND, Duration, Found, GroupName, Instant, Role, ServiceName
+from hamgr.model.effects import RunService
+from hamgr.model.spec import GroupSpec
+from hamgr.model.types import MILLISECOND, Duration, Found, GroupName, Instant, Role, ServiceName
 from hamgr.simulation.clock import Scheduler
 
 Key = tuple[GroupName, ServiceName]
@@ -13,8 +13,12 @@ Answer = Callable[[RunService, bool, str, Found], None]
 
 QUICK: Duration = 40 * MILLISECOND
 SLOW: Duration = 400 * MILLISECOND
-REACHES = {"start": Role.STARTED, "promote": Role.PROMOTED, "demote": Role.STARTED,
-           "stop": Role.STOPPED}
+REACHES = {
+    "start": Role.STARTED,
+    "promote": Role.PROMOTED,
+    "demote": Role.STARTED,
+    "stop": Role.STOPPED,
+}
 UPWARD = ("start", "promote")
 LOOKS = ("monitor", "probe")
 FOUND = {Role.STOPPED: Found.STOPPED, Role.STARTED: Found.STARTED, Role.PROMOTED: Found.PROMOTED}
@@ -42,9 +46,13 @@ class Luck:
 class Services:
     """Roles of the services, and the actions that are under way."""
 
-    def __init__(self, scheduler: Scheduler, rng: random.Random,
-                 changed: Callable[[GroupName], None],
-                 when_awake: Callable[..., None]) -> None:
+    def __init__(
+        self,
+        scheduler: Scheduler,
+        rng: random.Random,
+        changed: Callable[[GroupName], None],
+        when_awake: Callable[..., None],
+    ) -> None:
         self.luck = Luck()
         self.takes: dict[tuple[GroupName, ServiceName, str], Duration] = {}
         """How long an action takes, where that is known: by group, service and action."""
@@ -72,8 +80,7 @@ class Services:
 
     def running(self, group: GroupName) -> bool:
         """Whether any service of the group may be at work that needs a right for that."""
-        return any(role > self._rest[key] for key, role in self._roles.items()
-                   if key[0] == group)
+        return any(role > self._rest[key] for key, role in self._roles.items() if key[0] == group)
 
     def there(self) -> list[Key]:
         """Return what may run, in whatever role."""
@@ -86,8 +93,12 @@ class Services:
 
     def at_top(self, group: GroupSpec) -> bool:
         """Whether all services of a group certainly are where the active node has them."""
-        return all(self.is_in(group.name, one.name, Role.PROMOTED if "promote" in one.actions
-                              else Role.STARTED) for one in group.services)
+        return all(
+            self.is_in(
+                group.name, one.name, Role.PROMOTED if "promote" in one.actions else Role.STARTED
+            )
+            for one in group.services
+        )
 
     def run(self, effect: RunService, answer: Answer) -> None:
         """Start an action; it is answered once, at the latest at its timeout."""
@@ -118,8 +129,13 @@ class Services:
         from the file before all agents have heard that they were there."""
         for one in group.services:
             key = group.name, one.name
-            self._rest[key] = (Role.PROMOTED if group.everywhere else
-                               Role.STARTED if one.promotable else Role.STOPPED)
+            self._rest[key] = (
+                Role.PROMOTED
+                if group.everywhere
+                else Role.STARTED
+                if one.promotable
+                else Role.STOPPED
+            )
             if "stop" not in one.actions:
                 self._bare[key] = None
 
@@ -172,9 +188,14 @@ class Services:
 
     def _chance(self, action: str) -> float:
         luck = self.luck
-        return {"start": luck.start_fails, "promote": luck.promote_fails,
-                "demote": luck.demote_fails, "stop": luck.stop_fails,
-                "monitor": luck.monitor_fails, "probe": luck.probe_fails}[action]
+        return {
+            "start": luck.start_fails,
+            "promote": luck.promote_fails,
+            "demote": luck.demote_fails,
+            "stop": luck.stop_fails,
+            "monitor": luck.monitor_fails,
+            "probe": luck.probe_fails,
+        }[action]
 
     def _finish(self, number: int, ok: bool, why: str) -> None:
         if number not in self._runs:
@@ -185,7 +206,8 @@ class Services:
             role = self._roles.get(key, Role.STOPPED)
             found = Found.FAILED if key in self._unsure else FOUND[role]
             content = found in (Found.STARTED, Found.PROMOTED) or (
-                self._rng.random() < self.luck.lies)
+                self._rng.random() < self.luck.lies
+            )
             if ok and effect.action == "monitor" and not content:
                 ok, why = False, "not running"
         elif ok:
@@ -199,6 +221,10 @@ class Services:
             self.doubted.pop(key, None)
         self._changed(effect.group)
         answer(effect, ok, why, found)
-        if ok and effect.action == "start" and self.luck.lies and (
-                self._rng.random() < self.luck.lies):
+        if (
+            ok
+            and effect.action == "start"
+            and self.luck.lies
+            and (self._rng.random() < self.luck.lies)
+        ):
             self.die(*key)

@@ -16,10 +16,10 @@ import random
 from collections.abc import Callable
 from typing import Any
 
-from hamgr.core.effects import Write
-from hamgr.core.events import Event, RecordRead, WriteAnswered, ZooKeeperChanged
-from hamgr.core.records import CONFIG, LEADER, PLAN, ROOT, seat_path
-from hamgr.core.types import MICROSECOND, MILLISECOND, SECOND, Duration, NodeName, Outcome
+from hamgr.model.effects import Write
+from hamgr.model.events import Event, RecordRead, WriteAnswered, ZooKeeperChanged
+from hamgr.model.records import CONFIG, LEADER, PLAN, ROOT, seat_path
+from hamgr.model.types import MICROSECOND, MILLISECOND, SECOND, Duration, NodeName, Outcome
 from hamgr.simulation.clock import Action, Scheduler
 from hamgr.simulation.connection import FOLDERS, Connection, folder_of
 from hamgr.simulation.zookeeper import MISSING, Admission, Ensemble, Server, Stored
@@ -45,10 +45,18 @@ class State(enum.Enum):
 class Session:
     """The coordinator of one agent process; everything it says goes through `post`."""
 
-    def __init__(self, scheduler: Scheduler, rng: random.Random, ensemble: Ensemble,
-                 node: NodeName, nodes: tuple[NodeName, ...],
-                 path_open: Callable[[Server, bool], bool], post: Callable[[Event], None],
-                 in_process: Callable[..., None], timeout: Duration = SESSION_TIMEOUT) -> None:
+    def __init__(
+        self,
+        scheduler: Scheduler,
+        rng: random.Random,
+        ensemble: Ensemble,
+        node: NodeName,
+        nodes: tuple[NodeName, ...],
+        path_open: Callable[[Server, bool], bool],
+        post: Callable[[Event], None],
+        in_process: Callable[..., None],
+        timeout: Duration = SESSION_TIMEOUT,
+    ) -> None:
         self.scheduler = scheduler
         self.path_open = path_open
         self.states = [State.LOST]
@@ -95,8 +103,14 @@ class Session:
             return
         self._pending[write.write] = write
         connection.request(self._serve_write, connection, write, needs_leader=True)
-        self.scheduler.after(CALL_DEADLINE, self._in_process, self._give_up, connection,
-                             write.write, self.scheduler.now)
+        self.scheduler.after(
+            CALL_DEADLINE,
+            self._in_process,
+            self._give_up,
+            connection,
+            write.write,
+            self.scheduler.now,
+        )
 
     def read(self, paths: tuple[str, ...]) -> None:
         """Read records again, also when they have not changed."""
@@ -126,8 +140,7 @@ class Session:
     def _begin(self, pause: Duration) -> None:
         self._attempts += 1
         self.scheduler.after(pause, self._in_process, self._try_to_connect, self._attempts)
-        self.scheduler.after(2 * self._timeout, self._in_process, self._replace_if,
-                             self._attempts)
+        self.scheduler.after(2 * self._timeout, self._in_process, self._replace_if, self._attempts)
 
     def _try_to_connect(self, attempt: int) -> None:
         if attempt != self._attempts:
@@ -200,8 +213,9 @@ class Session:
         """Tell what has become of everything; whether of the connection first, is a race."""
         connection.close(self._rng.random() < 0.5)
         self._connection = None
-        news: list[Event] = [WriteAnswered(write=number, outcome=Outcome.UNKNOWN)
-                             for number in self._pending]
+        news: list[Event] = [
+            WriteAnswered(write=number, outcome=Outcome.UNKNOWN) for number in self._pending
+        ]
         self._pending.clear()
         news.insert(len(news) if self._rng.random() < 0.5 else 0, ZooKeeperChanged(connected=False))
         for event in news:
@@ -212,8 +226,9 @@ class Session:
             return
         answered: list[bool] = []
         connection.request(connection.reply, answered.append, True)
-        self.scheduler.after(self._timeout // PING_SHARE, self._in_process, self._check_ping,
-                             connection, answered)
+        self.scheduler.after(
+            self._timeout // PING_SHARE, self._in_process, self._check_ping, connection, answered
+        )
 
     def _check_ping(self, connection: Connection, answered: list[bool]) -> None:
         if answered:
@@ -227,8 +242,7 @@ class Session:
         if not self._is_at(connection):
             return
         self._ensemble.sync(connection.server)
-        self._ensemble.announce(connection.server, connection.session,
-                                f"{SESSIONS}/{self._node}")
+        self._ensemble.announce(connection.server, connection.session, f"{SESSIONS}/{self._node}")
         connection.reply(_nothing)
 
     def _serve_write(self, connection: Connection, write: Write) -> None:
@@ -282,13 +296,15 @@ class Session:
 
     def _listed(self, connection: Connection, folder: str, found: list[str]) -> None:
         for path in found:
-            if (connection is self._connection and (folder or path in FIXED)
-                    and path not in self._told):
+            if (
+                connection is self._connection
+                and (folder or path in FIXED)
+                and path not in self._told
+            ):
                 self._read(connection, path)
 
     def _learn(self, connection: Connection, path: str, stored: Stored, tell_all: bool) -> None:
-        if connection is not self._connection or not (
-                tell_all or self._known.get(path) != stored):
+        if connection is not self._connection or not (tell_all or self._known.get(path) != stored):
             return
         self._known[path] = stored
         if stored.record is None:
@@ -305,11 +321,13 @@ class Session:
         self._seen = max(self._seen, applied)
         self._heard = self.scheduler.now
 
-    def _call(self, connection: Connection, action: Action, *args: Any,
-              needs_leader: bool = False) -> None:
+    def _call(
+        self, connection: Connection, action: Action, *args: Any, needs_leader: bool = False
+    ) -> None:
         connection.request(action, *args, needs_leader=needs_leader)
-        self.scheduler.after(CALL_DEADLINE, self._in_process, self._late, connection,
-                             self.scheduler.now)
+        self.scheduler.after(
+            CALL_DEADLINE, self._in_process, self._late, connection, self.scheduler.now
+        )
 
     def _late(self, connection: Connection, sent: int) -> None:
         """A call is over its deadline, if it has not been answered."""
@@ -319,8 +337,9 @@ class Session:
     def _answer_refused(self, number: int) -> None:
         self._in_process(self._post, WriteAnswered(write=number, outcome=Outcome.REFUSED))
 
-    def _answer(self, connection: Connection, write: Write, outcome: Outcome,
-                versions: tuple[int, ...]) -> None:
+    def _answer(
+        self, connection: Connection, write: Write, outcome: Outcome, versions: tuple[int, ...]
+    ) -> None:
         if self._pending.pop(write.write, None) is None:
             return
         self._post(WriteAnswered(write=write.write, outcome=outcome, versions=versions))

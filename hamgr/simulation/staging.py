@@ -9,9 +9,10 @@ from collections.abc import Callable, Iterator
 
 from msgspec.structs import replace
 
-from hamgr.core.effects import Op
-from hamgr.core.events import ConditionChanged
-from hamgr.core.records import (
+from hamgr.engine.inspect import Snapshot, snapshot
+from hamgr.model.effects import Op
+from hamgr.model.events import ConditionChanged
+from hamgr.model.records import (
     LEADER,
     PLAN,
     ROOT,
@@ -25,8 +26,8 @@ from hamgr.core.records import (
     Root,
     seat_path,
 )
-from hamgr.core.spec import GroupSpec
-from hamgr.core.types import (
+from hamgr.model.spec import GroupSpec
+from hamgr.model.types import (
     MILLISECOND,
     SECOND,
     Duration,
@@ -36,11 +37,10 @@ from hamgr.core.types import (
     Outcome,
     SeatState,
 )
-from hamgr.simulation.calm import Calm
 from hamgr.simulation.faults import KINDS
-from hamgr.simulation.present import Present
+from hamgr.simulation.fixed_delays import Calm
+from hamgr.simulation.initial_state import Present
 from hamgr.simulation.scenario import Fault
-from hamgr.snapshot import Snapshot, snapshot
 
 JOINING_MAX: Duration = 15 * SECOND
 """By then every node that can join has joined."""
@@ -83,9 +83,11 @@ def strike(world: Calm, kind: str, node: NodeName = "") -> None:
 
 def seen(world: Calm) -> dict[NodeName, Snapshot]:
     """Return what each living engine shows of itself."""
-    return {name: snapshot(host.agent.engine, host.clock.now())
-            for name, host in world.hosts.items()
-            if host.powered and host.agent is not None and host.agent.engine is not None}
+    return {
+        name: snapshot(host.agent.engine, host.clock.now())
+        for name, host in world.hosts.items()
+        if host.powered and host.agent is not None and host.agent.engine is not None
+    }
 
 
 def wait(world: Calm, is_so: Callable[[], bool], at_most: Duration) -> None:
@@ -116,13 +118,18 @@ def _only_stopped(present: Present, node: NodeName) -> bool:
 def _seed(world: Calm) -> None:
     present = world.present
     names = tuple(node.name for node in present.spec.nodes)
-    empty = Plan(revision=1, by=PRESENT, voters=present.plan.voters, times=present.plan.times,
-                 standby=names)
-    ops = [Op(kind="create", path=ROOT, record=Root(cluster_id=PRESENT)),
-           Op(kind="create", path=PLAN, record=empty)]
-    ops += [Op(kind="create", path=seat_path(node), record=seat)
-            for node, seat in present.seats.items()
-            if node in names and node not in _joining(present)]
+    empty = Plan(
+        revision=1, by=PRESENT, voters=present.plan.voters, times=present.plan.times, standby=names
+    )
+    ops = [
+        Op(kind="create", path=ROOT, record=Root(cluster_id=PRESENT)),
+        Op(kind="create", path=PLAN, record=empty),
+    ]
+    ops += [
+        Op(kind="create", path=seat_path(node), record=seat)
+        for node, seat in present.seats.items()
+        if node in names and node not in _joining(present)
+    ]
     _put(world, *ops)
 
 
@@ -135,9 +142,9 @@ def _put(world: Calm, *ops: Op) -> None:
 
 def _all_members(world: Calm) -> bool:
     views = seen(world)
-    return (all(name in views and views[name].lease == "member"
-                for name in _joining(world.present))
-            and any(view.leading for view in views.values()))
+    return all(
+        name in views and views[name].lease == "member" for name in _joining(world.present)
+    ) and any(view.leading for view in views.values())
 
 
 def _make_unfit(world: Calm) -> None:
@@ -167,33 +174,64 @@ def _write_plan(world: Calm) -> None:
 
     def alive(right: Right | None) -> Right | None:
         view = views.get(right.node) if right is not None else None
-        return right if right is None or view is None else replace(
-            right, incarnation=view.incarnation, round=view.round)
+        return (
+            right
+            if right is None or view is None
+            else replace(right, incarnation=view.incarnation, round=view.round)
+        )
 
     groups: dict[GroupName, GroupPlan] = {
-        name: replace(group, holder=alive(group.holder), heir=alive(group.heir),
-                      leaving=tuple(right for one in group.leaving if (right := alive(one))),
-                      unverified=(), maintenance=Maintenance.OFF)
-        for name, group in present.plan.groups.items()}
-    fences = {node: Fenced(incarnation=0, round=0, times=fenced.times)  # lives are others here
-              for node, fenced in present.plan.fences.items()}
-    plan = replace(present.plan, revision=before.revision + 1, groups=groups, fences=fences,
-                   renew="", standby=())
+        name: replace(
+            group,
+            holder=alive(group.holder),
+            heir=alive(group.heir),
+            leaving=tuple(right for one in group.leaving if (right := alive(one))),
+            unverified=(),
+            maintenance=Maintenance.OFF,
+        )
+        for name, group in present.plan.groups.items()
+    }
+    fences = {
+        node: Fenced(incarnation=0, round=0, times=fenced.times)  # lives are others here
+        for node, fenced in present.plan.fences.items()
+    }
+    plan = replace(
+        present.plan,
+        revision=before.revision + 1,
+        groups=groups,
+        fences=fences,
+        renew="",
+        standby=(),
+    )
     stored = world.ensemble.tree
     ops = [Op(kind="set", path=PLAN, version=stored[PLAN].version, record=plan)]
     leader = stored.get(LEADER)
     if present.leader in views and leader is not None and isinstance(leader.record, Leader):
-        record = replace(leader.record, node=present.leader, term=leader.record.term + 1,
-                         incarnation=views[present.leader].incarnation)
+        record = replace(
+            leader.record,
+            node=present.leader,
+            term=leader.record.term + 1,
+            incarnation=views[present.leader].incarnation,
+        )
         ops.append(Op(kind="set", path=LEADER, version=leader.version, record=record))
     _put(world, *ops)
-    _put(world, Op(kind="set", path=PLAN, version=world.ensemble.tree[PLAN].version, record=replace(
-        plan, revision=plan.revision + 1, standby=present.plan.standby)))
+    _put(
+        world,
+        Op(
+            kind="set",
+            path=PLAN,
+            version=world.ensemble.tree[PLAN].version,
+            record=replace(plan, revision=plan.revision + 1, standby=present.plan.standby),
+        ),
+    )
 
 
 def _all_served(world: Calm) -> bool:
-    return all(world.watch.served.get(group.name) for group in world.spec.groups
-               if _holder(world.present.plan, group.name) in _joining(world.present))
+    return all(
+        world.watch.served.get(group.name)
+        for group in world.spec.groups
+        if _holder(world.present.plan, group.name) in _joining(world.present)
+    )
 
 
 def _holder(plan: Plan, group: GroupName) -> NodeName:
@@ -203,12 +241,18 @@ def _holder(plan: Plan, group: GroupName) -> NodeName:
 
 def _enter_maintenance(world: Calm) -> None:
     plan = world.present.plan
-    wanted = [name for name, group in plan.groups.items()
-              if group.maintenance in (Maintenance.ON, Maintenance.ENTERING)]
+    wanted = [
+        name
+        for name, group in plan.groups.items()
+        if group.maintenance in (Maintenance.ON, Maintenance.ENTERING)
+    ]
     for name in wanted:
         world.turmoil.ask(Request(id="", kind="maintenance-on", group=name))
-    wait(world, lambda: all(_maintenance(world, name) is Maintenance.ON for name in wanted),
-         JOINING_MAX)
+    wait(
+        world,
+        lambda: all(_maintenance(world, name) is Maintenance.ON for name in wanted),
+        JOINING_MAX,
+    )
 
 
 def _maintenance(world: Calm, group: GroupName) -> Maintenance:
@@ -224,14 +268,22 @@ def _differences(world: Calm) -> Iterator[str]:
     for name in (node.name for node in present.spec.nodes):
         standing = views[name].lease if name in views else "down"
         if (name in present.up) != (standing in ("member", "claimed", "settling")):
-            yield (f"{name} is {'up' if name in present.up else 'down'} live, and {standing} in "
-                   "the simulation")
+            yield (
+                f"{name} is {'up' if name in present.up else 'down'} live, and {standing} in "
+                "the simulation"
+            )
     for spec in present.spec.groups:
-        yield from _differing(world, spec, present.plan.groups.get(spec.name, UNPLANNED),
-                              plan.groups.get(spec.name, UNPLANNED))
+        yield from _differing(
+            world,
+            spec,
+            present.plan.groups.get(spec.name, UNPLANNED),
+            plan.groups.get(spec.name, UNPLANNED),
+        )
     if {*plan.standby} != {*present.plan.standby}:
-        yield (f"in standby are {_names(present.plan.standby)} live, and {_names(plan.standby)} in "
-               "the simulation")
+        yield (
+            f"in standby are {_names(present.plan.standby)} live, and {_names(plan.standby)} in "
+            "the simulation"
+        )
     leader = next((name for name, view in views.items() if view.leading), "")
     if present.zookeeper and present.leader in present.up and leader != present.leader:
         yield f"{present.leader} leads live, and {leader or 'nobody'} in the simulation"
@@ -241,15 +293,21 @@ def _differing(world: Calm, spec: GroupSpec, live: GroupPlan, here: GroupPlan) -
     name, nodes = spec.name, world.present.active.get(spec.name, ())
     active, served = " and ".join(nodes), world.watch.served.get(name, "")
     if not (served in nodes if spec.everywhere and nodes else active == served):
-        yield (f"{name} is active on {active or 'no node'} live, and on {served or 'no node'} in "
-               "the simulation")
+        yield (
+            f"{name} is active on {active or 'no node'} live, and on {served or 'no node'} in "
+            "the simulation"
+        )
     for what, one, other in (("holder", live.holder, here.holder), ("heir", live.heir, here.heir)):
         if (one and one.node) != (other and other.node):
-            yield (f"the plan's {what} of {name} is {one.node if one else 'nobody'} live, and "
-                   f"{other.node if other else 'nobody'} in the simulation")
+            yield (
+                f"the plan's {what} of {name} is {one.node if one else 'nobody'} live, and "
+                f"{other.node if other else 'nobody'} in the simulation"
+            )
     if live.maintenance is not here.maintenance:
-        yield (f"maintenance of {name} is {live.maintenance.value} live, and "
-               f"{here.maintenance.value} in the simulation")
+        yield (
+            f"maintenance of {name} is {live.maintenance.value} live, and "
+            f"{here.maintenance.value} in the simulation"
+        )
 
 
 def _names(nodes: tuple[NodeName, ...]) -> str:

@@ -8,24 +8,23 @@ from unittest.mock import patch
 
 from msgspec import Struct
 
-from hamgr.core.effects import Report
-from hamgr.core.reasons import Reason
-from hamgr.core.spec import ClusterSpec
-from hamgr.core.types import MILLISECOND, SECOND, Duration, Instant, NodeName
-from hamgr.engine import Engine
-from hamgr.leader import leadership
-from hamgr.raised import where
+from hamgr.engine.engine import Engine
+from hamgr.engine.leader import leader
+from hamgr.model import heartbeat
+from hamgr.model.codec import Wire
+from hamgr.model.effects import Report
+from hamgr.model.reasons import Reason, where
+from hamgr.model.spec import ClusterSpec
+from hamgr.model.types import MILLISECOND, SECOND, Duration, Instant, NodeName
 from hamgr.simulation.clock import Livelock, Scheduler
+from hamgr.simulation.convergence import PATIENCE
 from hamgr.simulation.host import Host
+from hamgr.simulation.injector import Turmoil
 from hamgr.simulation.invariants import Verdict, Violated, Watch
 from hamgr.simulation.network import Datagram, Network
-from hamgr.simulation.peace import PATIENCE
 from hamgr.simulation.scenario import Scenario, cluster_spec
-from hamgr.simulation.turmoil import Turmoil
 from hamgr.simulation.versions import KEY
 from hamgr.simulation.zookeeper import Commit, Ensemble, Server
-from hamgr.speech import room
-from hamgr.wire import Wire
 
 MakeEngine = Callable[..., Any]
 
@@ -54,8 +53,9 @@ class Line(Struct, frozen=True):
 class World:
     """Everything of one run. A pure function of its scenario (and of the engine)."""
 
-    def __init__(self, scenario: Scenario, *, make_engine: MakeEngine = Engine,
-                 record: bool = False) -> None:
+    def __init__(
+        self, scenario: Scenario, *, make_engine: MakeEngine = Engine, record: bool = False
+    ) -> None:
         self.scenario = scenario
         self.make_engine = make_engine
         self.spec = self.configuration()
@@ -73,8 +73,7 @@ class World:
         upgrades = any(fault.kind == "upgrade" for fault in scenario.faults)
         self.encodes = upgrades or scenario.narrow or scenario.seed % ENCODED == 0
         """Heartbeats are encoded, signed and decoded, as on a real network."""
-        self.network = Network(self.scheduler, self.rng("network"), scenario.rings,
-                               self._deliver)
+        self.network = Network(self.scheduler, self.rng("network"), scenario.rings, self._deliver)
         names = [node.name for node in self.spec.nodes]
         self.hosts: dict[NodeName, Host] = {}
         self.ensemble = Ensemble(self.scheduler, self.rng("zookeeper"), self.servers(), self.path)
@@ -111,8 +110,12 @@ class World:
             self.scheduler.after(int(starts.random() * 200 * MILLISECOND), host.start_agent)
         self.turmoil.schedule()
         try:
-            with patch.object(leadership, "HISTORY_KEPT", HISTORY_KEPT), patch.object(
-                    room, "BODY_MAX", NARROW if self.scenario.narrow else room.BODY_MAX):
+            with (
+                patch.object(leader, "HISTORY_KEPT", HISTORY_KEPT),
+                patch.object(
+                    heartbeat, "BODY_MAX", NARROW if self.scenario.narrow else heartbeat.BODY_MAX
+                ),
+            ):
                 self.scheduler.run_until(self.scenario.peace_at)
                 self._make_peace()
         except Violated:
@@ -151,10 +154,13 @@ class World:
 
     def path(self, sender: NodeName, receiver: NodeName) -> bool:
         """Whether TCP gets through between two hosts, one way (ZooKeeper uses the first ring)."""
-        return (sender == receiver
-                or (self.network.is_open(sender, receiver)
-                    and self.hosts[sender].powered and not self.hosts[sender].paused
-                    and self.hosts[receiver].powered and not self.hosts[receiver].paused))
+        return sender == receiver or (
+            self.network.is_open(sender, receiver)
+            and self.hosts[sender].powered
+            and not self.hosts[sender].paused
+            and self.hosts[receiver].powered
+            and not self.hosts[receiver].paused
+        )
 
     def is_cut_off(self, node: NodeName, server: Server, to_server: bool) -> bool:
         """Whether a fault keeps this node's client from the servers, one way."""

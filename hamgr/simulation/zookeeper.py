@@ -6,7 +6,7 @@ with ZooKeeper 3.8 after a cut) before it drops its clients; if it was the leade
 clients back that come again. While there is no leader nothing is written, no session is made and
 none expires, and an election takes one to four seconds.
 
-It is compared with real servers in tests/simulation/test_zookeeper_alike.py. What is simpler here,
+It is compared with real servers in tests/integration/zookeeper/test_zookeeper_alike.py. What is simpler here,
 and why that hides nothing: folders are there from the start, since every client makes them before
 it writes; the record of a session says nothing, and takes the place of an older one in one step,
 since no rule rests on it; a write that a dying leader leaves half done is committed at once or
@@ -18,10 +18,10 @@ import random
 from collections.abc import Callable
 from typing import NamedTuple, Protocol
 
-from hamgr.coding import decode, encode
-from hamgr.core.effects import Op
-from hamgr.core.records import ROOT, Record
-from hamgr.core.types import MILLISECOND, SECOND, Duration, Instant, NodeName, Outcome
+from hamgr.model.codec import decode, encode
+from hamgr.model.effects import Op
+from hamgr.model.records import ROOT, Record
+from hamgr.model.types import MILLISECOND, SECOND, Duration, Instant, NodeName, Outcome
 from hamgr.simulation.clock import Scheduler
 
 ELECTION_MIN = 1 * SECOND
@@ -132,8 +132,13 @@ class Server:
 class Ensemble:
     """Three servers and the tree that they agreed upon."""
 
-    def __init__(self, scheduler: Scheduler, rng: random.Random, hosts: tuple[NodeName, ...],
-                 reachable: Callable[[NodeName, NodeName], bool]) -> None:
+    def __init__(
+        self,
+        scheduler: Scheduler,
+        rng: random.Random,
+        hosts: tuple[NodeName, ...],
+        reachable: Callable[[NodeName, NodeName], bool],
+    ) -> None:
         self.tree: dict[str, Stored] = {ROOT: FOLDER}
         self.log: list[Commit] = []
         self.members: dict[int, Member] = {}
@@ -149,8 +154,7 @@ class Ensemble:
 
     def serves(self, server: Server) -> bool:
         """Whether a server accepts clients and forwards writes."""
-        return (server.up and server.in_quorum and self.leader is not None
-                and self.leader.in_quorum)
+        return server.up and server.in_quorum and self.leader is not None and self.leader.in_quorum
 
     def sync(self, server: Server) -> None:
         """Bring a serving server's view up to date, as a write without effect does."""
@@ -194,8 +198,9 @@ class Ensemble:
         """End a session with all that goes with it: its client closed it, or it expired."""
         assert self.leader is not None, "the end of a session is a write"
         if self.members.pop(session, None) is not None:
-            gone = tuple((path, MISSING) for path, stored in self.tree.items()
-                         if stored.owner == session)
+            gone = tuple(
+                (path, MISSING) for path, stored in self.tree.items() if stored.owner == session
+            )
             self._commit(self.leader, Commit("", (), gone, ended=session))
 
     def announce(self, server: Server, session: int, path: str) -> None:
@@ -204,8 +209,9 @@ class Ensemble:
             stored = Stored(None, 0, len(self.log) + 1, session)
             self._commit(server, Commit("", (), ((path, stored),)))
 
-    def transact(self, server: Server, by: NodeName,
-                 ops: tuple[Op, ...]) -> tuple[Outcome, tuple[int, ...]]:
+    def transact(
+        self, server: Server, by: NodeName, ops: tuple[Op, ...]
+    ) -> tuple[Outcome, tuple[int, ...]]:
         """Carry one transaction out, all or nothing, and return its outcome and versions."""
         changed: dict[str, Stored] = {}
         versions: list[int] = []
@@ -240,8 +246,9 @@ class Ensemble:
         self._start_election(extra)
         for server in self.servers:
             if server.up:
-                self._scheduler.after(int(self._rng.random() * 400 * MILLISECOND),
-                                      self._notice_leaderless, server)
+                self._scheduler.after(
+                    int(self._rng.random() * 400 * MILLISECOND), self._notice_leaderless, server
+                )
 
     def hasten(self) -> None:
         """What kept the servers from electing a leader is over: it takes the usual time now."""
@@ -296,8 +303,9 @@ class Ensemble:
         if member is None:
             return
         if self.leader is None or self._scheduler.now < member.expires:
-            self._scheduler.at(max(member.expires, self._scheduler.now + TICK), self._expire,
-                               session)
+            self._scheduler.at(
+                max(member.expires, self._scheduler.now + TICK), self._expire, session
+            )
         else:
             self.end_session(session)
 
@@ -309,8 +317,9 @@ class Ensemble:
 
     def _quorum(self) -> list[Server]:
         for first in self.servers:
-            group = [other for other in self.servers
-                     if other is first or self._joined(first, other)]
+            group = [
+                other for other in self.servers if other is first or self._joined(first, other)
+            ]
             if first.up and len(group) > len(self.servers) // 2:
                 return group
         return []

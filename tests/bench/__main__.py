@@ -1,6 +1,6 @@
 """`python -m tests.bench`: hamgr and keepalived in the same lab, faults from outside, figures.
 
-    make bench SCENARIOS=node_crash,isolate RUNS=5
+make bench SCENARIOS=node_crash,isolate RUNS=5
 """
 
 import os
@@ -30,8 +30,14 @@ def _scenarios(context: click.Context, option: click.Parameter, value: str) -> t
 @click.command()
 @click.option("--scenarios", default="", callback=_scenarios, help="With commas; all if not given.")
 @click.option("--runs", default=0, type=click.IntRange(0), help="Of each; 0: each has its number.")
-@click.option("--json", "file", default="build/bench.json", show_default=True,
-              type=click.Path(path_type=Path), help="Where the figures are written.")
+@click.option(
+    "--json",
+    "file",
+    default="build/bench.json",
+    show_default=True,
+    type=click.Path(path_type=Path),
+    help="Where the figures are written.",
+)
 @click.option("--judge", is_flag=True, help="Exit with 1 if a limit is not reached.")
 def main(scenarios: tuple[str, ...], runs: int, file: Path, judge: bool) -> None:
     """Measure; print tables and verdicts. Exit status 1 also when a run came to nothing."""
@@ -55,8 +61,10 @@ def main(scenarios: tuple[str, ...], runs: int, file: Path, judge: bool) -> None
     for verdict in found:
         click.echo(verdict)
     missed = sum(not verdict.reached for verdict in found)
-    click.echo(f"{len(found) - missed} of {len(found)} limits kept, "
-               f"{len(results.failures)} runs failed; {file}")
+    click.echo(
+        f"{len(found) - missed} of {len(found)} limits kept, "
+        f"{len(results.failures)} runs failed; {file}"
+    )
     sys.exit(1 if results.failures or judge and missed else 0)
 
 

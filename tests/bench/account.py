@@ -3,11 +3,11 @@
 from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
-from hamgr.core.types import MILLISECOND, Instant
 from hamgr.lab.probe import Gap, Record
 from hamgr.lab.spec import VIP
 from hamgr.lab.timeline import Passage, arrival, lines, passage
 from hamgr.lab.watch import Tenure
+from hamgr.model.types import MILLISECOND, Instant
 from tests.bench.figures import (
     Course,
     Run,
@@ -48,18 +48,26 @@ def account(setting: Setting, scenario: str, number: int, observed: Observed) ->
     course, seen = observed.course, observed.seen
     found = silences(seen.in_time, course.fault, course.end, observed.still)
     gap = _passing(seen, course)
-    passed = gap and passage(gap, observed.tenures[VIP], observed.recorders,
-                             (course.fault, "fault"))
+    passed = gap and passage(
+        gap, observed.tenures[VIP], observed.recorders, (course.fault, "fault")
+    )
     return Run(
-        system=setting.system, interval_ms=setting.interval_ms, scenario=scenario, run=number,
-        outage_ms=outage_ms(found, course), down_ms=down_ms(found),
-        healed_down_ms=down_ms(found, course.mended), served=observed.served,
+        system=setting.system,
+        interval_ms=setting.interval_ms,
+        scenario=scenario,
+        run=number,
+        outage_ms=outage_ms(found, course),
+        down_ms=down_ms(found),
+        healed_down_ms=down_ms(found, course.mended),
+        served=observed.served,
         two_owners_ms=two_owners_ms(observed.tenures, observed.dead, course.end),
         takeovers=takeovers(observed.tenures[VIP], course.fault),
         phases=_phases(gap, passed, observed.tenures[VIP]) if gap and passed else {},
         timeline=tuple(lines(passed)) if passed and observed.recorders else (),
-        heartbeats_per_s=observed.heartbeats_per_s, busy_percent=observed.busy_percent,
-        still_ms=still_ms(found))
+        heartbeats_per_s=observed.heartbeats_per_s,
+        busy_percent=observed.busy_percent,
+        still_ms=still_ms(found),
+    )
 
 
 def _passing(seen: Record, course: Course) -> Gap | None:
@@ -68,9 +76,15 @@ def _passing(seen: Record, course: Course) -> Gap | None:
     The longest of all may be another one: a machine that stood still for some milliseconds keeps a
     client waiting longer than a switchover does.
     """
-    return max((gap for gap in seen.gaps(course.fault, longer_than=0)
-                if gap.start < course.mended and gap.before != gap.after),
-               key=lambda gap: gap.ms, default=None)
+    return max(
+        (
+            gap
+            for gap in seen.gaps(course.fault, longer_than=0)
+            if gap.start < course.mended and gap.before != gap.after
+        ),
+        key=lambda gap: gap.ms,
+        default=None,
+    )
 
 
 def _phases(gap: Gap, passed: Passage, tenures: list[Tenure]) -> dict[str, float]:
@@ -84,5 +98,7 @@ def _phases(gap: Gap, passed: Passage, tenures: list[Tenure]) -> dict[str, float
     address = arrival(gap, tenures, gap.start)
     if address is None or address.at <= gap.start:
         return {}
-    return {"until the address": round((address.at - gap.start) / MILLISECOND, 2),
-            "first reply": round((gap.end - address.at) / MILLISECOND, 2)}
+    return {
+        "until the address": round((address.at - gap.start) / MILLISECOND, 2),
+        "first reply": round((gap.end - address.at) / MILLISECOND, 2),
+    }

@@ -3,13 +3,13 @@
 import time
 from typing import Any, Protocol
 
-from hamgr.config.key import read_keys
-from hamgr.core.types import Instant
+from hamgr.config.keys import read_keys
 from hamgr.lab import document
 from hamgr.lab.lab import Lab
 from hamgr.lab.node import AGENT
 from hamgr.lab.spec import GROUP, LabError, address
-from hamgr.wire import Drop, Wire
+from hamgr.model.codec import Drop, Wire
+from hamgr.model.types import Instant
 from tests.bench.settings import Setting
 
 _UDP_HEADER, _PROTOCOL_AT, _UDP = 8, 9, 17
@@ -60,8 +60,11 @@ class Hamgr:
         self.setting = setting
         self.lab = lab
         self._wire = Wire(lab.spec.name, read_keys(lab.directory / document.KEY))
-        self._nodes = {address(node, ring): node for node in lab.spec.node_names
-                       for ring in lab.spec.rings_of(node)}
+        self._nodes = {
+            address(node, ring): node
+            for node in lab.spec.node_names
+            for ring in lab.spec.rings_of(node)
+        }
 
     def wait_ready(self) -> None:
         """Return once the cluster is settled."""
@@ -80,7 +83,7 @@ class Hamgr:
         target = self._nodes.get(".".join(map(str, packet[16:20])))
         if packet[_PROTOCOL_AT] != _UDP or target is None:
             return False
-        found = self._wire.decode(packet[(packet[0] & 15) * 4 + _UDP_HEADER:], target)
+        found = self._wire.decode(packet[(packet[0] & 15) * 4 + _UDP_HEADER :], target)
         return not isinstance(found, Drop) and not found.answer
 
     def switch_over(self, owner: str) -> Instant:

@@ -11,9 +11,9 @@ from typing import NamedTuple
 import msgspec
 from msgspec import Struct
 
-from hamgr.core.types import MILLISECOND, Duration, Instant
 from hamgr.lab.probe import SHORTEST_GAP, Acknowledged
 from hamgr.lab.watch import Tenure, shared
+from hamgr.model.types import MILLISECOND, Duration, Instant
 from tests.bench.pulse import Standstill, still_between
 
 
@@ -133,18 +133,23 @@ class Course(NamedTuple):
     end: Instant
 
 
-def silences(replies: Sequence[Acknowledged], since: Instant, end: Instant,
-             still: Sequence[Standstill] = ()) -> list[Silence]:
+def silences(
+    replies: Sequence[Acknowledged], since: Instant, end: Instant, still: Sequence[Standstill] = ()
+) -> list[Silence]:
     """Return what lay between replies and ended after an instant; the last one may go on to end."""
     times = [reply.at for reply in replies] + [end]
-    return [Silence(one, two, [span for span in still if span.end > one and span.start < two])
-            for one, two in pairwise(times) if two > since]
+    return [
+        Silence(one, two, [span for span in still if span.end > one and span.start < two])
+        for one, two in pairwise(times)
+        if two > since
+    ]
 
 
 def still_ms(found: Collection[Silence]) -> float:
     """Return what was not counted of all silences that a client would have noticed."""
-    return _ms(sum(one.end - one.start - one.length for one in found
-                   if one.end - one.start > SHORTEST_GAP))
+    return _ms(
+        sum(one.end - one.start - one.length for one in found if one.end - one.start > SHORTEST_GAP)
+    )
 
 
 def outage_ms(found: Collection[Silence], course: Course) -> float:
@@ -167,8 +172,9 @@ def takeovers(tenures: Collection[Tenure], since: Instant) -> int:
     return sum(two.begin > since and one.node != two.node for one, two in pairwise(ordered))
 
 
-def two_owners_ms(tenures: Mapping[str, Sequence[Tenure]], dead: Mapping[str, Instant],
-                  end: Instant) -> float:
+def two_owners_ms(
+    tenures: Mapping[str, Sequence[Tenure]], dead: Mapping[str, Instant], end: Instant
+) -> float:
     """Return for how long an address (the worst of them) was on two nodes.
 
     A node without power has no address from that instant on, whenever the lab gets round to taking

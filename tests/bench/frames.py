@@ -8,10 +8,10 @@ import time
 from collections.abc import Callable
 from typing import NamedTuple
 
-from hamgr.core.types import SECOND, Instant
 from hamgr.lab import netns, network
 from hamgr.lab.lab import Lab
 from hamgr.lab.spec import SWITCH, LabError, namespace
+from hamgr.model.types import SECOND, Instant
 
 Heartbeats = Callable[[bytes], bool]
 """Tells from the packet, beginning with its IPv4 header, whether it is a regular heartbeat."""
@@ -32,11 +32,12 @@ class Counted(NamedTuple):
 def count(lab: Lab) -> None:
     """Have the switch count, from now on, what each node sends, before any of it is lost."""
     names = [name for node in lab.spec.node_names for name in (f"{node}-heartbeats", f"{node}-all")]
-    counters = "\n".join(f'counter {name} {{ }}' for name in names)
-    rules = [f'iifname "{node}-r*" {what} counter name {node}-{kind}'
-             for node in lab.spec.node_names
-             for what, kind in (("", "all"), *((match, "heartbeats")
-                                               for match in network.HEARTBEATS))]
+    counters = "\n".join(f"counter {name} {{ }}" for name in names)
+    rules = [
+        f'iifname "{node}-r*" {what} counter name {node}-{kind}'
+        for node in lab.spec.node_names
+        for what, kind in (("", "all"), *((match, "heartbeats") for match in network.HEARTBEATS))
+    ]
     chain = "\n".join(("type filter hook prerouting priority -400; policy accept;", *rules))
     _nft(lab, "-f", "-", script=f"table {_TABLE} {{\n{counters}\nchain sent {{\n{chain}\n}}\n}}\n")
 
@@ -44,17 +45,27 @@ def count(lab: Lab) -> None:
 def counted(lab: Lab) -> dict[str, Counted]:
     """Return what each node has sent so far."""
     listed = json.loads(_nft(lab, "-j", "list", "counters", "table", *_TABLE.split()))
-    packets = {entry["counter"]["name"]: entry["counter"]["packets"]
-               for entry in listed["nftables"] if "counter" in entry}
-    return {node: Counted(packets[f"{node}-heartbeats"], packets[f"{node}-all"])
-            for node in lab.spec.node_names}
+    packets = {
+        entry["counter"]["name"]: entry["counter"]["packets"]
+        for entry in listed["nftables"]
+        if "counter" in entry
+    }
+    return {
+        node: Counted(packets[f"{node}-heartbeats"], packets[f"{node}-all"])
+        for node in lab.spec.node_names
+    }
 
 
-def wait_heartbeat(lab: Lab, node: str, ring: int, heartbeats: Heartbeats,
-                   within_s: float) -> Instant:
+def wait_heartbeat(
+    lab: Lab, node: str, ring: int, heartbeats: Heartbeats, within_s: float
+) -> Instant:
     """Return when a node has sent its next heartbeat. Raises LabError if it sends none."""
-    with netns.open_socket(namespace(lab.spec.name, SWITCH), socket.AF_PACKET, socket.SOCK_RAW,
-                           socket.htons(_ETH_P_ALL)) as sock:
+    with netns.open_socket(
+        namespace(lab.spec.name, SWITCH),
+        socket.AF_PACKET,
+        socket.SOCK_RAW,
+        socket.htons(_ETH_P_ALL),
+    ) as sock:
         # Of a bridge's port, only sockets for all protocols see what comes in.
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, _BUFFER)
         sock.bind((network.port(node, ring), _ETH_P_ALL))
@@ -70,7 +81,7 @@ def _is_one(sock: socket.socket, heartbeats: Heartbeats) -> bool:
     if kind == socket.PACKET_OUTGOING or len(frame) < _ETHERNET.size:
         return False
     ip = _ETHERNET.unpack_from(frame)[2] == _ETH_P_IP
-    return ip and heartbeats(frame[_ETHERNET.size:])
+    return ip and heartbeats(frame[_ETHERNET.size :])
 
 
 def _nft(lab: Lab, *words: str, script: str = "") -> str:

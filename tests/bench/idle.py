@@ -5,9 +5,9 @@ import time
 from pathlib import Path
 from typing import NamedTuple
 
-from hamgr.core.types import MILLISECOND, SECOND, Instant
 from hamgr.lab import zookeeper
 from hamgr.lab.spec import VIP, LabError
+from hamgr.model.types import MILLISECOND, SECOND, Instant
 from tests.bench import frames
 from tests.bench.busy import Busy
 from tests.bench.contender import Contender
@@ -43,17 +43,25 @@ def measure(contender: Contender, seconds: float) -> System:
     time.sleep(seconds)
     after = _sample(contender)
     passed_s = (after.at - before.at) / SECOND
-    cpu = {node: (after.cpu_us[node] - before.cpu_us[node]) / (passed_s * 1e6) * 100
-           for node in before.cpu_us}
-    sent = {node: (after.sent[node].heartbeats - before.sent[node].heartbeats) / passed_s
-            for node in before.sent}
+    cpu = {
+        node: (after.cpu_us[node] - before.cpu_us[node]) / (passed_s * 1e6) * 100
+        for node in before.cpu_us
+    }
+    sent = {
+        node: (after.sent[node].heartbeats - before.sent[node].heartbeats) / passed_s
+        for node in before.sent
+    }
     others = [node for node in cpu if node != owner]
     everything = (after.sent[owner].all - before.sent[owner].all) / passed_s
-    writes = (after.transactions - before.transactions
-              if after.transactions is not None and before.transactions is not None else None)
+    writes = (
+        after.transactions - before.transactions
+        if after.transactions is not None and before.transactions is not None
+        else None
+    )
     return System(
         system=contender.setting.system,
-        interval_ms=contender.setting.interval / MILLISECOND, seconds=round(passed_s, 1),
+        interval_ms=contender.setting.interval / MILLISECOND,
+        seconds=round(passed_s, 1),
         cpu_percent=round(cpu[owner], 3),
         cpu_percent_others=round(sum(cpu[node] for node in others) / len(others), 3),
         pss_mib=_memory(contender, owner, "smaps_rollup", "Pss"),
@@ -61,8 +69,10 @@ def measure(contender: Contender, seconds: float) -> System:
         locked_mib=_memory(contender, owner, "status", "VmLck"),
         packets_per_s=round(sent[owner], 1),
         packets_per_s_mean=round(sum(sent.values()) / len(sent), 1),
-        all_packets_per_s=round(everything, 1), zookeeper_writes=writes,
-        busy_percent=Busy.now().percent_since(busy))
+        all_packets_per_s=round(everything, 1),
+        zookeeper_writes=writes,
+        busy_percent=Busy.now().percent_since(busy),
+    )
 
 
 def _owner(contender: Contender) -> str:
@@ -75,8 +85,10 @@ def _owner(contender: Contender) -> str:
 
 def _sample(contender: Contender) -> _Sample:
     lab = contender.lab
-    cpu = {name: _cpu_us(node.cgroup.below(contender.part).path / "cpu.stat")
-           for name, node in lab.nodes.items()}
+    cpu = {
+        name: _cpu_us(node.cgroup.below(contender.part).path / "cpu.stat")
+        for name, node in lab.nodes.items()
+    }
     return _Sample(time.monotonic_ns(), cpu, frames.counted(lab), _transactions(contender))
 
 
@@ -96,6 +108,8 @@ def _cpu_us(stat: Path) -> int:
 def _memory(contender: Contender, node: str, file: str, field: str) -> float:
     """Return a field of all processes of the system on a node, from proc(5), in MiB."""
     pattern = re.compile(rf"^{field}:\s+(\d+) kB$", re.MULTILINE)
-    texts = (Path(f"/proc/{pid}/{file}").read_text()
-             for pid in contender.lab.nodes[node].cgroup.below(contender.part).pids())
+    texts = (
+        Path(f"/proc/{pid}/{file}").read_text()
+        for pid in contender.lab.nodes[node].cgroup.below(contender.part).pids()
+    )
     return round(sum(int(one) for text in texts for one in pattern.findall(text)) / _KIB, 2)

@@ -38,8 +38,11 @@ class Verdict(NamedTuple):
 
 def verdicts(results: Results) -> list[Verdict]:
     """Return a verdict on everything that was measured; what was not has none."""
-    return [verdict for part in (_crashes, _orders, _owners, _edges, _loss, _costs, _failures)
-            for verdict in part(results)]
+    return [
+        verdict
+        for part in (_crashes, _orders, _owners, _edges, _loss, _costs, _failures)
+        for verdict in part(results)
+    ]
 
 
 def _worst(what: Callable[[Run], float], runs: Sequence[Run]) -> float:
@@ -62,8 +65,13 @@ def _crashes(results: Results) -> Iterator[Verdict]:
         plain = ("node_crash", _ours(ms))
         for ratio in _ratio(results, plain, ("node_crash", (KEEPALIVED, ms))):
             yield Verdict(f"node_crash at {ms:g} ms, hamgr / keepalived", ratio, 1.0, 0.9)
-        for name in ("node_crash_zk_leader", "node_crash_zk_down", "five_nodes", "witness",
-                     "deaf_active"):
+        for name in (
+            "node_crash_zk_leader",
+            "node_crash_zk_down",
+            "five_nodes",
+            "witness",
+            "deaf_active",
+        ):
             for ratio in _ratio(results, (name, _ours(ms)), plain):
                 yield Verdict(f"{name} at {ms:g} ms / node_crash", ratio, 1.1)
     defaults = ("node_crash", _ours(100)), ("node_crash", (KEEPALIVED, 1000.0))
@@ -75,36 +83,49 @@ def _orders(results: Results) -> Iterator[Verdict]:
     for name in ("planned_switchover", "graceful_stop", "vip_link_cut"):
         for ms in _INTERVALS:
             if runs := of(results, name, _ours(ms)):
-                yield Verdict(f"{name} at {ms:g} ms, median in ms", outage(runs), 10,
-                              None if name == "vip_link_cut" else 5)
+                yield Verdict(
+                    f"{name} at {ms:g} ms, median in ms",
+                    outage(runs),
+                    10,
+                    None if name == "vip_link_cut" else 5,
+                )
 
 
 def _owners(results: Results) -> Iterator[Verdict]:
     for name in dict.fromkeys(run.scenario for run in results.runs):
         for ms in _INTERVALS:
             if runs := of(results, name, _ours(ms)):
-                yield Verdict(f"{name} at {ms:g} ms, address on two nodes, worst in ms",
-                              _worst(lambda run: run.two_owners_ms, runs),
-                              _TWO_OWNERS_MS.get(name, 0))
+                yield Verdict(
+                    f"{name} at {ms:g} ms, address on two nodes, worst in ms",
+                    _worst(lambda run: run.two_owners_ms, runs),
+                    _TWO_OWNERS_MS.get(name, 0),
+                )
 
 
 def _edges(results: Results) -> Iterator[Verdict]:
     for ms in _INTERVALS:
         if runs := of(results, "isolate", _ours(ms)):
-            yield Verdict(f"isolate at {ms:g} ms, client down after it heals, worst in ms",
-                          _worst(lambda run: run.healed_down_ms, runs), 20)
+            yield Verdict(
+                f"isolate at {ms:g} ms, client down after it heals, worst in ms",
+                _worst(lambda run: run.healed_down_ms, runs),
+                20,
+            )
     for name in ("two_voters", "crash_early", "crash_twice"):
         if runs := of(results, name, _ours(100)):
-            yield Verdict(f"{name}, runs in which nobody served again",
-                          sum(not run.served for run in runs), 0)
+            yield Verdict(
+                f"{name}, runs in which nobody served again", sum(not run.served for run in runs), 0
+            )
 
 
 def _loss(results: Results) -> Iterator[Verdict]:
     if runs := of(results, "loss20", _ours(100)):
         moved = sum(run.takeovers > 0 for run in runs)
         yield Verdict("loss20 at 100 ms, share of the runs with a takeover", moved / len(runs), 0.1)
-        yield Verdict("loss20 at 100 ms, client down, worst in ms",
-                      _worst(lambda run: run.down_ms, runs), 1000)
+        yield Verdict(
+            "loss20 at 100 ms, client down, worst in ms",
+            _worst(lambda run: run.down_ms, runs),
+            1000,
+        )
 
 
 def _costs(results: Results) -> Iterator[Verdict]:
@@ -114,8 +135,9 @@ def _costs(results: Results) -> Iterator[Verdict]:
             yield Verdict("idle at 100 ms, PSS in MiB", one.pss_mib, 80, 60)
             yield Verdict("idle at 100 ms, memory that is not locked", _unlocked(one), 0)
             if one.zookeeper_writes is not None:
-                yield Verdict(f"idle, writes to ZooKeeper in {one.seconds:.0f} s",
-                              one.zookeeper_writes, 0)
+                yield Verdict(
+                    f"idle, writes to ZooKeeper in {one.seconds:.0f} s", one.zookeeper_writes, 0
+                )
 
 
 def _failures(results: Results) -> Iterator[Verdict]:
@@ -123,8 +145,9 @@ def _failures(results: Results) -> Iterator[Verdict]:
 
     Where nobody serves again in time, there is no run that could say so.
     """
-    ours = Counter((one.scenario, one.interval_ms) for one in results.failures
-                   if one.system == HAMGR)
+    ours = Counter(
+        (one.scenario, one.interval_ms) for one in results.failures if one.system == HAMGR
+    )
     for (name, ms), count in ours.items():
         yield Verdict(f"{name} at {ms:g} ms, runs that came to nothing", count, 0)
 

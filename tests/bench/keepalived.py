@@ -16,12 +16,12 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-from hamgr.core.types import SECOND, Instant
 from hamgr.lab import netns, network
 from hamgr.lab.cgroup import Cgroup
 from hamgr.lab.lab import Lab
 from hamgr.lab.node import Node
 from hamgr.lab.spec import VIP, VIP6, LabError, address
+from hamgr.model.types import SECOND, Instant
 from tests.bench.settings import Setting
 
 PART = "keepalived"
@@ -82,15 +82,24 @@ def available() -> str:
 def configuration(setting: Setting, lab: Lab, node: str) -> str:
     """Return the configuration file of a node."""
     ring, interface = setting.advert_ring, network.interface(1)
-    peers = "\n".join(f"        {address(peer, ring)}"
-                      for peer in lab.spec.node_names if peer != node)
+    peers = "\n".join(
+        f"        {address(peer, ring)}" for peer in lab.spec.node_names if peer != node
+    )
     return _CONFIGURATION.format(
-        node=node, rt_priority=_RT_PRIORITY, rttime_us=_RTTIME_US,
-        leave=lab.nodes[node].directory / _LEAVE, interface=interface, vip=VIP, vip6=VIP6,
-        advert_interface=network.interface(ring), advert_int=setting.interval / SECOND,
+        node=node,
+        rt_priority=_RT_PRIORITY,
+        rttime_us=_RTTIME_US,
+        leave=lab.nodes[node].directory / _LEAVE,
+        interface=interface,
+        vip=VIP,
+        vip6=VIP6,
+        advert_interface=network.interface(ring),
+        advert_int=setting.interval / SECOND,
         priority=setting.priorities[lab.spec.node_names.index(node)],
-        source=address(node, ring), peers=peers,
-        tracked="" if ring == 1 else f"    track_interface {{ {interface} }}\n")
+        source=address(node, ring),
+        peers=peers,
+        tracked="" if ring == 1 else f"    track_interface {{ {interface} }}\n",
+    )
 
 
 class Keepalived:
@@ -121,8 +130,10 @@ class Keepalived:
         end, since, last = time.monotonic() + _READY_WITHIN_S, time.monotonic(), ""
         while last == "" or time.monotonic() - since < calm_s:
             if time.monotonic() > end:
-                raise LabError(f"{self.setting}: no one master within {_READY_WITHIN_S:g} s\n"
-                               + "\n".join(node.tail(PART) for node in self.lab.nodes.values()))
+                raise LabError(
+                    f"{self.setting}: no one master within {_READY_WITHIN_S:g} s\n"
+                    + "\n".join(node.tail(PART) for node in self.lab.nodes.values())
+                )
             time.sleep(_STEP_S)
             if (now := self._owner()) != last:
                 last, since = now, time.monotonic()
@@ -179,8 +190,9 @@ class Keepalived:
         nodes = self.lab.nodes.values()
         owners = [node.name for node in nodes if _has_address(node)]
         states = {node.name: _state(node) for node in nodes}
-        calm = all(state == ("MASTER" if name in owners else "BACKUP")
-                   for name, state in states.items())
+        calm = all(
+            state == ("MASTER" if name in owners else "BACKUP") for name, state in states.items()
+        )
         return owners[0] if len(owners) == 1 and calm else ""
 
     def _signal(self, name: str, file: str, number: signal.Signals) -> Instant:
@@ -192,9 +204,20 @@ class Keepalived:
 
 
 def _command(node: Node, file: Path) -> list[str]:
-    return [available(), "--dont-fork", "--vrrp", "--log-console", "--no-syslog", "--log-detail",
-            "--use-file", str(file), "--pid", str(node.directory / _PARENT),
-            "--vrrp_pid", str(node.directory / _CHILD)]
+    return [
+        available(),
+        "--dont-fork",
+        "--vrrp",
+        "--log-console",
+        "--no-syslog",
+        "--log-detail",
+        "--use-file",
+        str(file),
+        "--pid",
+        str(node.directory / _PARENT),
+        "--vrrp_pid",
+        str(node.directory / _CHILD),
+    ]
 
 
 def _group(node: Node) -> Cgroup:

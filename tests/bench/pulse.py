@@ -19,7 +19,7 @@ from pathlib import Path
 from types import TracebackType
 from typing import NamedTuple
 
-from hamgr.core.types import MILLISECOND, Duration, Instant
+from hamgr.model.types import MILLISECOND, Duration, Instant
 
 _ROW = struct.Struct("!QQ")
 _PRIORITY = 98
@@ -41,15 +41,23 @@ class Pulse:
     def __init__(self, folder: Path) -> None:
         self._files = {cpu: folder / f"pulse-{cpu}" for cpu in sorted(os.sched_getaffinity(0))}
         self._watching = [
-            subprocess.Popen([sys.executable, "-m", __name__, str(cpu), str(file)],
-                             stdin=subprocess.PIPE, stdout=subprocess.PIPE)
-            for cpu, file in self._files.items()]
+            subprocess.Popen(
+                [sys.executable, "-m", __name__, str(cpu), str(file)],
+                stdin=subprocess.PIPE,
+                stdout=subprocess.PIPE,
+            )
+            for cpu, file in self._files.items()
+        ]
 
     def __enter__(self) -> "Pulse":
         return self
 
-    def __exit__(self, kind: type[BaseException] | None, error: BaseException | None,
-                 trace: TracebackType | None) -> None:
+    def __exit__(
+        self,
+        kind: type[BaseException] | None,
+        error: BaseException | None,
+        trace: TracebackType | None,
+    ) -> None:
         self.finish()
 
     def wait_beating(self) -> None:
@@ -65,8 +73,11 @@ class Pulse:
             process.stdin.close()
             process.wait()
             process.stdout.close()
-        found = [Standstill(*row) for file in self._files.values()
-                 for row in _ROW.iter_unpack(file.read_bytes())]
+        found = [
+            Standstill(*row)
+            for file in self._files.values()
+            for row in _ROW.iter_unpack(file.read_bytes())
+        ]
         return merged(found)
 
 

@@ -10,16 +10,15 @@ import sys
 import time
 from collections import Counter
 
-from hamgr.coding import encode
-from hamgr.core.effects import ClaimAddresses, Effect, SendHeartbeat, Write
-from hamgr.core.events import Event, HeartbeatReceived
-from hamgr.core.parts import VOTERS_MAX
-from hamgr.core.records import PLAN
-from hamgr.core.spec import ClusterSpec, GroupSpec, NodeSpec
-from hamgr.core.types import MILLISECOND, SECOND
-from hamgr.engine import Engine
-from hamgr.wire import Wire
-from tests.core.cluster import HEARTBEAT_TAKES, Cluster
+from hamgr.engine.engine import Engine
+from hamgr.model.codec import Wire, encode
+from hamgr.model.effects import ClaimAddresses, Effect, SendHeartbeat, Write
+from hamgr.model.events import Event, HeartbeatReceived
+from hamgr.model.heartbeat import VOTERS_MAX
+from hamgr.model.records import PLAN
+from hamgr.model.spec import ClusterSpec, GroupSpec, NodeSpec
+from hamgr.model.types import MILLISECOND, SECOND
+from tests.unit.engine.cluster import HEARTBEAT_TAKES, Cluster
 
 SIZES = (3, 7, 16, 100, 1000)
 GROUPS = ((3, 100), (3, 1000), (7, 1000))
@@ -79,11 +78,15 @@ def spec_of(nodes: int) -> ClusterSpec:
     """
     names = [f"node-{number:04}" for number in range(nodes)]
     workers = names[VOTERS_MAX:100] or names
-    groups = tuple(GroupSpec(name=f"group-{at // 3:03}", nodes=tuple(workers[at:at + 3]))
-                   for at in range(0, len(workers) - 1, 3))
+    groups = tuple(
+        GroupSpec(name=f"group-{at // 3:03}", nodes=tuple(workers[at : at + 3]))
+        for at in range(0, len(workers) - 1, 3)
+    )
     return ClusterSpec(
-        name="scale", groups=groups,
-        nodes=tuple(NodeSpec(name=name, voter=at < VOTERS_MAX) for at, name in enumerate(names)))
+        name="scale",
+        groups=groups,
+        nodes=tuple(NodeSpec(name=name, voter=at < VOTERS_MAX) for at, name in enumerate(names)),
+    )
 
 
 def measure(nodes: int) -> list[tuple[str, float, float, float, float]]:
@@ -100,10 +103,15 @@ def measure(nodes: int) -> list[tuple[str, float, float, float, float]]:
         chosen = [one.name for one in cluster.spec.nodes if one.voter is votes]
         if chosen:
             share = len(chosen) * MEASURED / SECOND
-            rows.append((kind, sum(map(cluster.sent.__getitem__, chosen)) / share,
-                         sum(map(cluster.received.__getitem__, chosen)) / share,
-                         sum(map(cluster.bytes.__getitem__, chosen)) / share / 1024,
-                         sum(map(cluster.cpu_ns.__getitem__, chosen)) / share / 1e6))
+            rows.append(
+                (
+                    kind,
+                    sum(map(cluster.sent.__getitem__, chosen)) / share,
+                    sum(map(cluster.received.__getitem__, chosen)) / share,
+                    sum(map(cluster.bytes.__getitem__, chosen)) / share / 1024,
+                    sum(map(cluster.cpu_ns.__getitem__, chosen)) / share / 1e6,
+                )
+            )
     return rows
 
 
@@ -128,10 +136,15 @@ def with_groups(nodes: int, groups: int) -> ClusterSpec:
     """Return a cluster whose groups may run on three nodes each, spread evenly."""
     names = [f"node-{number:04}" for number in range(nodes)]
     return ClusterSpec(
-        name="scale", nodes=tuple(NodeSpec(name=name, voter=at < VOTERS_MAX)
-                                  for at, name in enumerate(names)),
-        groups=tuple(GroupSpec(name=f"group-{at:04}", nodes=tuple(
-            names[(at + step) % nodes] for step in range(3))) for at in range(groups)))
+        name="scale",
+        nodes=tuple(NodeSpec(name=name, voter=at < VOTERS_MAX) for at, name in enumerate(names)),
+        groups=tuple(
+            GroupSpec(
+                name=f"group-{at:04}", nodes=tuple(names[(at + step) % nodes] for step in range(3))
+            )
+            for at in range(groups)
+        ),
+    )
 
 
 def measure_groups(nodes: int, groups: int) -> tuple[float, float, int]:
@@ -145,8 +158,11 @@ def measure_groups(nodes: int, groups: int) -> tuple[float, float, int]:
     cluster.crash(cluster.spec.nodes[1].name)
     cluster.advance(MEASURED)
     plan = cluster.tree[PLAN][0]
-    return (cluster.longest_ns["plan"] / 1e6, cluster.longest_ns["take over"] / 1e6,
-            len(encode(plan)))
+    return (
+        cluster.longest_ns["plan"] / 1e6,
+        cluster.longest_ns["take over"] / 1e6,
+        len(encode(plan)),
+    )
 
 
 def main(sizes: tuple[int, ...] = SIZES) -> None:

@@ -6,10 +6,10 @@ from typing import NamedTuple
 
 from msgspec import Struct
 
-from hamgr.core.types import SECOND, Instant
 from hamgr.lab.probe import Probe
 from hamgr.lab.spec import VIP, LabError
 from hamgr.lab.watch import Watch
+from hamgr.model.types import SECOND, Instant
 from tests.bench.contender import Contender, Hamgr
 from tests.bench.settings import (
     HAMGR,
@@ -70,29 +70,41 @@ class Scenario(Struct, frozen=True, kw_only=True):
         return self.hold_s + 6 * setting.interval / SECOND
 
 
-def _runs(*, hamgr: tuple[int, int], keepalived: tuple[int, int, int] = (0, 0, 0),
-          highest: int = 0, second_ring: int = 0) -> dict[tuple[str, int], int]:
+def _runs(
+    *,
+    hamgr: tuple[int, int],
+    keepalived: tuple[int, int, int] = (0, 0, 0),
+    highest: int = 0,
+    second_ring: int = 0,
+) -> dict[tuple[str, int], int]:
     """Say how often: at 100 and 20 ms, and for keepalived also at 1 s."""
-    counts = [*((HAMGR, each) for each in zip((USUAL, SHORT), hamgr, strict=True)),
-              *((KEEPALIVED, each) for each in zip((USUAL, SHORT, LONG), keepalived, strict=True)),
-              *((HIGHEST, (interval, highest)) for interval in (USUAL, SHORT)),
-              (SECOND_RING, (USUAL, second_ring))]
+    counts = [
+        *((HAMGR, each) for each in zip((USUAL, SHORT), hamgr, strict=True)),
+        *((KEEPALIVED, each) for each in zip((USUAL, SHORT, LONG), keepalived, strict=True)),
+        *((HIGHEST, (interval, highest)) for interval in (USUAL, SHORT)),
+        (SECOND_RING, (USUAL, second_ring)),
+    ]
     return {(system, interval): count for system, (interval, count) in counts if count}
 
 
 # Faults
 
+
 def _of_lab(name: str) -> Callable[[Stage], Cause]:
     """Have the lab do something to the owner, by the name of its method."""
+
     def fault(stage: Stage) -> Cause:
         return Cause(getattr(stage.contender.lab, name)(stage.owner))
+
     return fault
 
 
 def _of_system(name: str) -> Callable[[Stage], Cause]:
     """Have the system do something on the owner, by the name of its method."""
+
     def fault(stage: Stage) -> Cause:
         return Cause(getattr(stage.contender, name)(stage.owner))
+
     return fault
 
 
@@ -129,6 +141,7 @@ def _loss(stage: Stage) -> Cause:
 
 
 # What must be so before
+
 
 def _own(contender: Contender, node: str) -> None:
     """Have a node own the address, and the cluster settled."""
@@ -167,53 +180,154 @@ _WITNESS = Shape(witnesses=1)
 _TWO_VOTERS = Shape(bystanders=1)
 
 SCENARIOS = (
-    Scenario(name="node_crash", what="links and processes of the owner gone at once",
-             fault=_crash, runs=_runs(hamgr=(10, 10), keepalived=(10, 10, 10), highest=5)),
-    Scenario(name="node_crash_zk_leader", what="the owner also ran ZooKeeper's leader",
-             fault=_crash, prepare=_own_with_leader, runs=_runs(hamgr=(10, 2))),
-    Scenario(name="node_crash_zk_down", what="all of ZooKeeper was killed before",
-             fault=_crash, prepare=_zookeeper_down, runs=_runs(hamgr=(10, 2))),
-    Scenario(name="planned_switchover", what="an operator moves the address",
-             fault=_of_system("switch_over"),
-             runs=_runs(hamgr=(10, 10), keepalived=(10, 10, 3), highest=5)),
-    Scenario(name="graceful_stop", what="the owner's daemon is stopped in order",
-             fault=_of_system("stop"),
-             runs=_runs(hamgr=(5, 3), keepalived=(5, 3, 2), highest=2)),
-    Scenario(name="isolate", what="the owner is cut off on all rings, with carrier", turn=2,
-             fault=_of_lab("isolate"), hold_s=3.0, after_s=6.5,
-             runs=_runs(hamgr=(3, 2), keepalived=(3, 2, 1))),
-    Scenario(name="deaf_active", what="the owner sends, and receives nothing", turn=2,
-             fault=_of_lab("deafen"), hold_s=3.0, after_s=2.0,
-             runs=_runs(hamgr=(3, 1), keepalived=(3, 1, 1))),
-    Scenario(name="mute_active", what="the owner receives, and nothing that it sends arrives",
-             turn=2, fault=_of_lab("mute"), hold_s=3.0, after_s=2.0,
-             runs=_runs(hamgr=(3, 1), keepalived=(3, 1, 1))),
-    Scenario(name="process_freeze", what="SIGSTOP of the process that decides", turn=2,
-             fault=_of_system("freeze"), hold_s=3.0, after_s=1.0,
-             runs=_runs(hamgr=(3, 1), keepalived=(3, 1, 1))),
-    Scenario(name="process_kill", what="SIGKILL of the process that decides", turn=2,
-             fault=_of_system("kill"), hold_s=3.0, after_s=1.0,
-             runs=_runs(hamgr=(3, 1), keepalived=(3, 1, 1))),
-    Scenario(name="all_freeze", what="all processes of the system on the owner stand still", turn=2,
-             fault=_of_system("freeze_all"), hold_s=4.5, after_s=1.0,
-             runs=_runs(hamgr=(3, 1), keepalived=(3, 1, 1))),
-    Scenario(name="vip_link_cut", what="two rings, the VIP's interface loses carrier", turn=3,
-             fault=_of_lab("cut"), hold_s=1.0, shape=_TWO_RINGS,
-             runs=_runs(hamgr=(5, 2), keepalived=(3, 2, 1), second_ring=2)),
-    Scenario(name="five_nodes", what="node_crash with five nodes", turn=4,
-             fault=_crash, shape=_FIVE, runs=_runs(hamgr=(5, 0))),
-    Scenario(name="crash_twice", what="five nodes; the next owner crashes as soon as it serves",
-             turn=4, fault=_crash_twice, prepare=_own_without_server, until_served=True,
-             shape=_FIVE, runs=_runs(hamgr=(3, 0))),
-    Scenario(name="witness", what="node_crash with two nodes and a witness", turn=4,
-             fault=_crash, shape=_WITNESS, runs=_runs(hamgr=(5, 0))),
-    Scenario(name="two_voters", what="node_crash with two nodes alone, ZooKeeper's leader lives",
-             turn=4, fault=_crash, prepare=_own_without_leader, until_served=True,
-             shape=_TWO_VOTERS, runs=_runs(hamgr=(5, 0))),
-    Scenario(name="crash_early", what="crash 1 s after the whole cluster was started", turn=5,
-             fault=_crash_early, until_served=True, runs=_runs(hamgr=(3, 0))),
-    Scenario(name="loss20", what="20 % of the heartbeats between nodes are lost, for 60 s", turn=6,
-             fault=_loss, hold_s=60.0, after_s=1.0, counted=True,
-             runs=_runs(hamgr=(10, 1), keepalived=(2, 1, 0))),
+    Scenario(
+        name="node_crash",
+        what="links and processes of the owner gone at once",
+        fault=_crash,
+        runs=_runs(hamgr=(10, 10), keepalived=(10, 10, 10), highest=5),
+    ),
+    Scenario(
+        name="node_crash_zk_leader",
+        what="the owner also ran ZooKeeper's leader",
+        fault=_crash,
+        prepare=_own_with_leader,
+        runs=_runs(hamgr=(10, 2)),
+    ),
+    Scenario(
+        name="node_crash_zk_down",
+        what="all of ZooKeeper was killed before",
+        fault=_crash,
+        prepare=_zookeeper_down,
+        runs=_runs(hamgr=(10, 2)),
+    ),
+    Scenario(
+        name="planned_switchover",
+        what="an operator moves the address",
+        fault=_of_system("switch_over"),
+        runs=_runs(hamgr=(10, 10), keepalived=(10, 10, 3), highest=5),
+    ),
+    Scenario(
+        name="graceful_stop",
+        what="the owner's daemon is stopped in order",
+        fault=_of_system("stop"),
+        runs=_runs(hamgr=(5, 3), keepalived=(5, 3, 2), highest=2),
+    ),
+    Scenario(
+        name="isolate",
+        what="the owner is cut off on all rings, with carrier",
+        turn=2,
+        fault=_of_lab("isolate"),
+        hold_s=3.0,
+        after_s=6.5,
+        runs=_runs(hamgr=(3, 2), keepalived=(3, 2, 1)),
+    ),
+    Scenario(
+        name="deaf_active",
+        what="the owner sends, and receives nothing",
+        turn=2,
+        fault=_of_lab("deafen"),
+        hold_s=3.0,
+        after_s=2.0,
+        runs=_runs(hamgr=(3, 1), keepalived=(3, 1, 1)),
+    ),
+    Scenario(
+        name="mute_active",
+        what="the owner receives, and nothing that it sends arrives",
+        turn=2,
+        fault=_of_lab("mute"),
+        hold_s=3.0,
+        after_s=2.0,
+        runs=_runs(hamgr=(3, 1), keepalived=(3, 1, 1)),
+    ),
+    Scenario(
+        name="process_freeze",
+        what="SIGSTOP of the process that decides",
+        turn=2,
+        fault=_of_system("freeze"),
+        hold_s=3.0,
+        after_s=1.0,
+        runs=_runs(hamgr=(3, 1), keepalived=(3, 1, 1)),
+    ),
+    Scenario(
+        name="process_kill",
+        what="SIGKILL of the process that decides",
+        turn=2,
+        fault=_of_system("kill"),
+        hold_s=3.0,
+        after_s=1.0,
+        runs=_runs(hamgr=(3, 1), keepalived=(3, 1, 1)),
+    ),
+    Scenario(
+        name="all_freeze",
+        what="all processes of the system on the owner stand still",
+        turn=2,
+        fault=_of_system("freeze_all"),
+        hold_s=4.5,
+        after_s=1.0,
+        runs=_runs(hamgr=(3, 1), keepalived=(3, 1, 1)),
+    ),
+    Scenario(
+        name="vip_link_cut",
+        what="two rings, the VIP's interface loses carrier",
+        turn=3,
+        fault=_of_lab("cut"),
+        hold_s=1.0,
+        shape=_TWO_RINGS,
+        runs=_runs(hamgr=(5, 2), keepalived=(3, 2, 1), second_ring=2),
+    ),
+    Scenario(
+        name="five_nodes",
+        what="node_crash with five nodes",
+        turn=4,
+        fault=_crash,
+        shape=_FIVE,
+        runs=_runs(hamgr=(5, 0)),
+    ),
+    Scenario(
+        name="crash_twice",
+        what="five nodes; the next owner crashes as soon as it serves",
+        turn=4,
+        fault=_crash_twice,
+        prepare=_own_without_server,
+        until_served=True,
+        shape=_FIVE,
+        runs=_runs(hamgr=(3, 0)),
+    ),
+    Scenario(
+        name="witness",
+        what="node_crash with two nodes and a witness",
+        turn=4,
+        fault=_crash,
+        shape=_WITNESS,
+        runs=_runs(hamgr=(5, 0)),
+    ),
+    Scenario(
+        name="two_voters",
+        what="node_crash with two nodes alone, ZooKeeper's leader lives",
+        turn=4,
+        fault=_crash,
+        prepare=_own_without_leader,
+        until_served=True,
+        shape=_TWO_VOTERS,
+        runs=_runs(hamgr=(5, 0)),
+    ),
+    Scenario(
+        name="crash_early",
+        what="crash 1 s after the whole cluster was started",
+        turn=5,
+        fault=_crash_early,
+        until_served=True,
+        runs=_runs(hamgr=(3, 0)),
+    ),
+    Scenario(
+        name="loss20",
+        what="20 % of the heartbeats between nodes are lost, for 60 s",
+        turn=6,
+        fault=_loss,
+        hold_s=60.0,
+        after_s=1.0,
+        counted=True,
+        runs=_runs(hamgr=(10, 1), keepalived=(2, 1, 0)),
+    ),
 )
 """In the order of their turns."""

@@ -4,8 +4,8 @@ import os
 
 from msgspec import Struct
 
-from hamgr.core.types import MILLISECOND, SECOND, Duration
 from hamgr.lab.spec import LabSpec
+from hamgr.model.types import MILLISECOND, SECOND, Duration
 
 HAMGR, KEEPALIVED = "hamgr", "keepalived"
 HIGHEST, SECOND_RING = "keepalived-254", "keepalived-ring2"
@@ -45,9 +45,16 @@ class Setting(Struct, frozen=True, kw_only=True):
     def spec(self, shape: Shape) -> LabSpec:
         """Return the lab for it; keepalived needs no ZooKeeper, so none runs beside it."""
         ours = self.system == HAMGR
-        return LabSpec(name=f"bench{os.getpid()}", nodes=shape.nodes, rings=shape.rings,
-                       witnesses=shape.witnesses, bystanders=shape.bystanders,
-                       interval=self.interval, agents=ours, zookeeper=ours)
+        return LabSpec(
+            name=f"bench{os.getpid()}",
+            nodes=shape.nodes,
+            rings=shape.rings,
+            witnesses=shape.witnesses,
+            bystanders=shape.bystanders,
+            interval=self.interval,
+            agents=ours,
+            zookeeper=ours,
+        )
 
 
 SHORT, USUAL, LONG = 20 * MILLISECOND, 100 * MILLISECOND, SECOND
@@ -59,8 +66,10 @@ SETTINGS = (
     Setting(system=HAMGR, interval=SHORT),
     Setting(system=KEEPALIVED, interval=SHORT),
     Setting(system=KEEPALIVED, interval=LONG),
-    *(Setting(system=HIGHEST, interval=interval, priorities=(254, 253, 252))
-      for interval in (USUAL, SHORT)),
+    *(
+        Setting(system=HIGHEST, interval=interval, priorities=(254, 253, 252))
+        for interval in (USUAL, SHORT)
+    ),
     Setting(system=SECOND_RING, interval=USUAL, advert_ring=2),
 )
 """In the order of their turns: those that are compared stand side by side."""

@@ -2,8 +2,8 @@
 
 import time
 
-from hamgr.core.types import SECOND
 from hamgr.lab.spec import VIP, VIP6, LabError
+from hamgr.model.types import SECOND
 from tests.bench import frames
 from tests.bench.account import Observed, Recorders, account
 from tests.bench.busy import Busy
@@ -23,14 +23,18 @@ def perform(contender: Contender, scenario: Scenario, number: int) -> Run:
     """Do one run and leave the system mended. Raises LabError when something does not come."""
     contender.wait_ready()
     scenario.prepare(contender)
-    with contender.lab.watch() as eyes, contender.lab.probe() as client, (
-            Pulse(contender.lab.directory)) as pulse:
+    with (
+        contender.lab.watch() as eyes,
+        contender.lab.probe() as client,
+        Pulse(contender.lab.directory) as pulse,
+    ):
         stage = Stage(contender, client, eyes, client.wait_served(_SERVED_WITHIN_S))
         pulse.wait_beating()
         _come_between_heartbeats(stage, number)
         observed = _observe(stage, scenario)
-        return account(contender.setting, scenario.name, number,
-                       observed._replace(still=pulse.finish()))
+        return account(
+            contender.setting, scenario.name, number, observed._replace(still=pulse.finish())
+        )
 
 
 def _observe(stage: Stage, scenario: Scenario) -> Observed:
@@ -43,9 +47,15 @@ def _observe(stage: Stage, scenario: Scenario) -> Observed:
     contender.restore()
     time.sleep(scenario.after_s)
     return Observed(
-        course=Course(cause.at, mended, time.monotonic_ns()), dead=cause.dead, served=served,
-        seen=stage.client.finish(), tenures={vip: stage.eyes.tenures(vip) for vip in (VIP, VIP6)},
-        recorders=recorders, heartbeats_per_s=rate, busy_percent=Busy.now().percent_since(busy))
+        course=Course(cause.at, mended, time.monotonic_ns()),
+        dead=cause.dead,
+        served=served,
+        seen=stage.client.finish(),
+        tenures={vip: stage.eyes.tenures(vip) for vip in (VIP, VIP6)},
+        recorders=recorders,
+        heartbeats_per_s=rate,
+        busy_percent=Busy.now().percent_since(busy),
+    )
 
 
 def _come_between_heartbeats(stage: Stage, number: int) -> None:
@@ -55,8 +65,13 @@ def _come_between_heartbeats(stage: Stage, number: int) -> None:
     interval. The same even spread for every system spares many runs.
     """
     setting = stage.contender.setting
-    at = frames.wait_heartbeat(stage.contender.lab, stage.owner, setting.advert_ring,
-                               stage.contender.heartbeat, _HEARTBEAT_WITHIN_S)
+    at = frames.wait_heartbeat(
+        stage.contender.lab,
+        stage.owner,
+        setting.advert_ring,
+        stage.contender.heartbeat,
+        _HEARTBEAT_WITHIN_S,
+    )
     until = at + int((0.5 + number * _GOLDEN) % 1 * setting.interval)
     time.sleep(max(0, until - time.monotonic_ns()) / SECOND)
 
@@ -69,7 +84,8 @@ def _last(stage: Stage, scenario: Scenario, cause: Cause) -> Recorders:
     try:
         stage.client.wait_served(
             max(patience_s, _SERVED_WITHIN_S) if scenario.until_served else patience_s,
-            other_than=set(cause.dead) or {stage.owner})
+            other_than=set(cause.dead) or {stage.owner},
+        )
         recorders = stage.contender.recorders()
     except LabError:
         if scenario.until_served:

@@ -27,22 +27,56 @@ COMPARISONS = (
     Comparison("Both at their defaults: 100 ms and 1 s", (HAMGR, 100), (KEEPALIVED, 1000)),
     Comparison("Not judged: priorities 254, 253, 252 at 100 ms", (HAMGR, 100), (HIGHEST, 100)),
     Comparison("Not judged: priorities 254, 253, 252 at 20 ms", (HAMGR, 20), (HIGHEST, 20)),
-    Comparison("Not judged: adverts over the second ring, the VIP's interface tracked, 100 ms",
-               (HAMGR, 100), (SECOND_RING, 100)),
+    Comparison(
+        "Not judged: adverts over the second ring, the VIP's interface tracked, 100 ms",
+        (HAMGR, 100),
+        (SECOND_RING, 100),
+    ),
 )
-_HEAD = ("scenario", "system", "runs", "outage min", "median", "max", "ratio",
-         "down", "after heal", "two owners", "takeovers", "still", "busy")
-_LEGEND = ("(times in ms; down, after heal, takeovers: median; two owners: the worst; still: how "
-           "long the machine itself stood still, in the worst run, not counted; busy: all of this "
-           "machine, whoever kept it so)")
-_COSTS = ("system", "interval", "CPU %", "others", "PSS MiB", "RSS", "locked", "heartbeats/s",
-          "mean", "all packets/s", "ZooKeeper writes", "in s", "busy")
+_HEAD = (
+    "scenario",
+    "system",
+    "runs",
+    "outage min",
+    "median",
+    "max",
+    "ratio",
+    "down",
+    "after heal",
+    "two owners",
+    "takeovers",
+    "still",
+    "busy",
+)
+_LEGEND = (
+    "(times in ms; down, after heal, takeovers: median; two owners: the worst; still: how "
+    "long the machine itself stood still, in the worst run, not counted; busy: all of this "
+    "machine, whoever kept it so)"
+)
+_COSTS = (
+    "system",
+    "interval",
+    "CPU %",
+    "others",
+    "PSS MiB",
+    "RSS",
+    "locked",
+    "heartbeats/s",
+    "mean",
+    "all packets/s",
+    "ZooKeeper writes",
+    "in s",
+    "busy",
+)
 
 
 def of(results: Results, scenario: str, side: Side) -> list[Run]:
     """Return the runs of one scenario by one system at one interval."""
-    return [run for run in results.runs
-            if run.scenario == scenario and (run.system, run.interval_ms) == side]
+    return [
+        run
+        for run in results.runs
+        if run.scenario == scenario and (run.system, run.interval_ms) == side
+    ]
 
 
 def outage(runs: Sequence[Run]) -> float:
@@ -71,12 +105,14 @@ def text(results: Results) -> Iterator[str]:
         yield from _aligned([_COSTS, *map(_costs, results.systems)])
     yield from _beats(results)
     for failure in results.failures:
-        yield from ("", f"failed: {failure.system} at {failure.interval_ms:g} ms, "
-                    f"{failure.scenario}: {failure.why.splitlines()[0]}")
+        yield from (
+            "",
+            f"failed: {failure.system} at {failure.interval_ms:g} ms, "
+            f"{failure.scenario}: {failure.why.splitlines()[0]}",
+        )
 
 
-def _rows(results: Results, names: list[str],
-          comparison: Comparison) -> Iterator[tuple[str, ...]]:
+def _rows(results: Results, names: list[str], comparison: Comparison) -> Iterator[tuple[str, ...]]:
     for name in names:
         ours, theirs = of(results, name, comparison.ours), of(results, name, comparison.theirs)
         if ours and (theirs or comparison.alone) or theirs:
@@ -89,28 +125,51 @@ def _side(name: str, runs: list[Run], ratio: float | None) -> Iterator[tuple[str
     if not runs:
         return
     times = [run.outage_ms for run in runs]
-    yield (name, runs[0].system, str(len(runs)), f"{min(times):.1f}", f"{median(times):.1f}",
-           f"{max(times):.1f}", "" if ratio is None else f"{ratio:.2f}",
-           f"{median(run.down_ms for run in runs):.0f}",
-           f"{median(run.healed_down_ms for run in runs):.0f}",
-           f"{max(run.two_owners_ms for run in runs):.0f}",
-           f"{median(run.takeovers for run in runs):g}",
-           f"{max(run.still_ms for run in runs):.0f}",
-           f"{median(run.busy_percent for run in runs):.0f} %")
+    yield (
+        name,
+        runs[0].system,
+        str(len(runs)),
+        f"{min(times):.1f}",
+        f"{median(times):.1f}",
+        f"{max(times):.1f}",
+        "" if ratio is None else f"{ratio:.2f}",
+        f"{median(run.down_ms for run in runs):.0f}",
+        f"{median(run.healed_down_ms for run in runs):.0f}",
+        f"{max(run.two_owners_ms for run in runs):.0f}",
+        f"{median(run.takeovers for run in runs):g}",
+        f"{max(run.still_ms for run in runs):.0f}",
+        f"{median(run.busy_percent for run in runs):.0f} %",
+    )
     unserved = sum(not run.served for run in runs)
     if unserved:
-        yield ("", f"  {unserved} of {len(runs)} not served when the fault ended",)
+        yield (
+            "",
+            f"  {unserved} of {len(runs)} not served when the fault ended",
+        )
     if told := phases(runs):
-        yield ("", "  " + "  ".join(f"{phase} {ms:.1f}" for phase, ms in told.items()),)
+        yield (
+            "",
+            "  " + "  ".join(f"{phase} {ms:.1f}" for phase, ms in told.items()),
+        )
 
 
 def _costs(one: System) -> tuple[str, ...]:
     writes = "-" if one.zookeeper_writes is None else str(one.zookeeper_writes)
-    return (one.system, f"{one.interval_ms:g} ms", f"{one.cpu_percent:.2f}",
-            f"{one.cpu_percent_others:.2f}", f"{one.pss_mib:.1f}", f"{one.rss_mib:.1f}",
-            f"{one.locked_mib:.1f}", f"{one.packets_per_s:.1f}", f"{one.packets_per_s_mean:.1f}",
-            f"{one.all_packets_per_s:.1f}", writes, f"{one.seconds:.0f}",
-            f"{one.busy_percent:.0f} %")
+    return (
+        one.system,
+        f"{one.interval_ms:g} ms",
+        f"{one.cpu_percent:.2f}",
+        f"{one.cpu_percent_others:.2f}",
+        f"{one.pss_mib:.1f}",
+        f"{one.rss_mib:.1f}",
+        f"{one.locked_mib:.1f}",
+        f"{one.packets_per_s:.1f}",
+        f"{one.packets_per_s_mean:.1f}",
+        f"{one.all_packets_per_s:.1f}",
+        writes,
+        f"{one.seconds:.0f}",
+        f"{one.busy_percent:.0f} %",
+    )
 
 
 def _beats(results: Results) -> Iterator[str]:
@@ -119,11 +178,16 @@ def _beats(results: Results) -> Iterator[str]:
     for run in results.runs:
         side = (run.system, run.interval_ms)
         if run.heartbeats_per_s is not None and run.run == 0:
-            counted = [one.heartbeats_per_s for one in of(results, run.scenario, side)
-                       if one.heartbeats_per_s is not None]
+            counted = [
+                one.heartbeats_per_s
+                for one in of(results, run.scenario, side)
+                if one.heartbeats_per_s is not None
+            ]
             usual = f", {idle[side]:.1f} when idle" if side in idle else ""
-            yield (f"{run.scenario}: a node of {run.system} at {run.interval_ms:g} ms sent "
-                   f"{median(counted):.1f} heartbeats/s{usual}")
+            yield (
+                f"{run.scenario}: a node of {run.system} at {run.interval_ms:g} ms sent "
+                f"{median(counted):.1f} heartbeats/s{usual}"
+            )
 
 
 def _aligned(rows: Sequence[tuple[str, ...]]) -> Iterator[str]:
@@ -137,5 +201,7 @@ def _aligned(rows: Sequence[tuple[str, ...]]) -> Iterator[str]:
         if len(row) == 2:
             yield f"{'':{widths[0]}}  {row[1]}"
         else:
-            yield "  ".join(cell.ljust(width) if column < 2 else cell.rjust(width) for
-                            column, (cell, width) in enumerate(zip(row, widths, strict=True)))
+            yield "  ".join(
+                cell.ljust(width) if column < 2 else cell.rjust(width)
+                for column, (cell, width) in enumerate(zip(row, widths, strict=True))
+            )

@@ -12,13 +12,14 @@ from tests.bench.figures import Results
 from tests.bench.settings import HAMGR, KEEPALIVED, SETTINGS, USUAL
 from tests.bench.table import text
 from tests.bench.turns import alone, take, turns
-from tests.lab.traces import traces
+from tests.integration.lab.traces import traces
 
 pytestmark = [
     pytest.mark.lab,
     pytest.mark.skipif(os.geteuid() != 0, reason="needs root"),
-    pytest.mark.skipif(not keepalived.available(),
-                       reason="keepalived is not installed: .ci/setup --tests"),
+    pytest.mark.skipif(
+        not keepalived.available(), reason="keepalived is not installed: .ci/setup --tests"
+    ),
 ]
 SAMPLE = ("node_crash", "planned_switchover")
 OTHERS_END_WITHIN_S = 10.0
@@ -26,8 +27,9 @@ OTHERS_END_WITHIN_S = 10.0
 
 @pytest.fixture(scope="module")
 def results() -> Iterator[Results]:
-    settings = [one for one in SETTINGS
-                if one.system in (HAMGR, KEEPALIVED) and one.interval == USUAL]
+    settings = [
+        one for one in SETTINGS if one.system in (HAMGR, KEEPALIVED) and one.interval == USUAL
+    ]
     found = Results()
     with alone(OTHERS_END_WITHIN_S):
         for turn in turns(SAMPLE, 1, settings):
@@ -39,7 +41,8 @@ def results() -> Iterator[Results]:
 def test_both_systems_are_hit_and_serve_again(results: Results) -> None:
     assert results.failures == []
     assert [(run.system, run.interval_ms, run.scenario, run.run) for run in results.runs] == [
-        (system, 100, scenario, 0) for system in (HAMGR, KEEPALIVED) for scenario in SAMPLE]
+        (system, 100, scenario, 0) for system in (HAMGR, KEEPALIVED) for scenario in SAMPLE
+    ]
     for run in results.runs:
         assert run.served and run.takeovers >= 1, run
         assert run.outage_ms > 0 and run.phases, run
@@ -58,7 +61,15 @@ def test_the_file_has_the_promised_shape(results: Results, tmp_path: Path) -> No
     written = json.loads(file.read_text())
     assert {"runs", "systems"} <= set(written)
     for run in written["runs"]:
-        assert {"system", "interval_ms", "scenario", "run", "outage_ms", "down_ms",
-                "two_owners_ms", "takeovers"} <= set(run)
+        assert {
+            "system",
+            "interval_ms",
+            "scenario",
+            "run",
+            "outage_ms",
+            "down_ms",
+            "two_owners_ms",
+            "takeovers",
+        } <= set(run)
     lines = list(text(results))
     assert any(line.startswith("node_crash") and HAMGR in line for line in lines)

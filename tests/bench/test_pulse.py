@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from hamgr.core.types import MILLISECOND
 from hamgr.lab.probe import Acknowledged
+from hamgr.model.types import MILLISECOND
 from tests.bench.figures import Course, down_ms, outage_ms, silences, still_ms
 from tests.bench.pulse import Pulse, Standstill, merged, still_between
 
@@ -34,8 +34,10 @@ def test_processors_that_stand_still_together_do_so_once() -> None:
 
 
 def test_a_silence_counts_without_what_the_machine_stood_still() -> None:
-    replies = [Acknowledged(number, at * MS, at * MS, "n1")
-               for number, at in enumerate((0, 50, 51, 80, 81))]
+    replies = [
+        Acknowledged(number, at * MS, at * MS, "n1")
+        for number, at in enumerate((0, 50, 51, 80, 81))
+    ]
     found = silences(replies, 10 * MS, 81 * MS, still((20, 35), (45, 48), (51, 75), (90, 99)))
     assert [one.length // MS for one in found] == [32, 1, 5, 1, 0]
     assert outage_ms(found, Course(10 * MS, 81 * MS, 81 * MS)) == 32

@@ -10,9 +10,9 @@ from pathlib import Path
 
 from msgspec import Struct
 
-from hamgr.core.types import SECOND
 from hamgr.lab.lab import Lab
 from hamgr.lab.spec import LabError
+from hamgr.model.types import SECOND
 from tests.bench import frames, idle
 from tests.bench.contender import Contender, Hamgr
 from tests.bench.figures import Failure, Results
@@ -48,9 +48,14 @@ class Turn(Struct, frozen=True):
         """About how long it takes."""
         ours = self.setting.system == HAMGR
         ready_s = _READY_S[ours] + (0 if ours else 4 * self.setting.interval / SECOND)
-        return _LAB_S[ours] + self.idle_s + sum(
-            count * (ready_s + scenario.hold(self.setting) + scenario.after_s)
-            for scenario, count in self.runs)
+        return (
+            _LAB_S[ours]
+            + self.idle_s
+            + sum(
+                count * (ready_s + scenario.hold(self.setting) + scenario.after_s)
+                for scenario, count in self.runs
+            )
+        )
 
 
 @contextmanager
@@ -82,18 +87,25 @@ def _locked(descriptor: int) -> bool:
     return True
 
 
-def turns(names: Collection[str] = NAMES, runs: int = 0,
-          settings: Sequence[Setting] = SETTINGS) -> list[Turn]:
+def turns(
+    names: Collection[str] = NAMES, runs: int = 0, settings: Sequence[Setting] = SETTINGS
+) -> list[Turn]:
     """Return what is to be done; `runs` other than 0 takes the place of each scenario's number."""
     labs = dict.fromkeys((scenario.turn, scenario.shape) for scenario in SCENARIOS)
     found = []
     for (number, shape), setting in itertools.product(labs, settings):
         kind = (setting.system, setting.interval)
-        wanted = tuple((one, runs or one.runs[kind]) for one in SCENARIOS
-                       if (one.turn, one.shape) == (number, shape)
-                       and one.name in names and kind in one.runs)
-        costs = number == 1 and idle.NAME in names and setting.system != HIGHEST \
+        wanted = tuple(
+            (one, runs or one.runs[kind])
+            for one in SCENARIOS
+            if (one.turn, one.shape) == (number, shape) and one.name in names and kind in one.runs
+        )
+        costs = (
+            number == 1
+            and idle.NAME in names
+            and setting.system != HIGHEST
             and setting.advert_ring == 1
+        )
         if wanted or costs:
             found.append(Turn(setting, shape, wanted, idle.seconds(setting) if costs else 0.0))
     return found
@@ -134,8 +146,11 @@ def take(turn: Turn, results: Results, say: Say) -> None:
 
 
 def _failed(turn: Turn, name: str, why: str, results: Results, say: Say) -> None:
-    results.failures.append(Failure(
-        system=turn.setting.system, interval_ms=turn.setting.interval_ms, scenario=name, why=why))
+    results.failures.append(
+        Failure(
+            system=turn.setting.system, interval_ms=turn.setting.interval_ms, scenario=name, why=why
+        )
+    )
     say(f"{turn.setting}  {name}: {why.splitlines()[0]}")
 
 
@@ -162,5 +177,7 @@ def _step(contender: Contender, step: Step, turn: Turn, results: Results, say: S
     run = perform(contender, scenario, number)
     results.runs.append(run)
     owners = f", on two nodes for {run.two_owners_ms:.1f} ms" if run.two_owners_ms else ""
-    say(f"{turn.setting}  {scenario.name} {number}  outage {run.outage_ms:.1f} ms, "
-        f"down {run.down_ms:.0f} ms, takeovers {run.takeovers}{owners}")
+    say(
+        f"{turn.setting}  {scenario.name} {number}  outage {run.outage_ms:.1f} ms, "
+        f"down {run.down_ms:.0f} ms, takeovers {run.takeovers}{owners}"
+    )

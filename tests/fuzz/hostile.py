@@ -13,23 +13,27 @@ import msgspec
 from msgspec.structs import replace
 
 from hamgr.adapters.udp import UdpTransport
-from hamgr.core import effects as fx
-from hamgr.core import events as ev
-from hamgr.core.heartbeat import Echo
-from hamgr.core.knowledge import Knowledge
-from hamgr.core.seat import HOLDING, Standing
-from hamgr.core.spec import ClusterSpec, GroupSpec, NodeSpec, ServiceSpec
-from hamgr.core.types import MILLISECOND, NEVER, Instant, Outcome
-from hamgr.engine import Engine
-from hamgr.wire import PARTS_MAX
-from tests.core.cluster import Cluster, settled
+from hamgr.engine.engine import Engine
+from hamgr.engine.lease import HOLDING, Standing
+from hamgr.engine.view import Knowledge
+from hamgr.model import effects as fx
+from hamgr.model import events as ev
+from hamgr.model.codec import PARTS_MAX
+from hamgr.model.heartbeat import Echo
+from hamgr.model.spec import ClusterSpec, GroupSpec, NodeSpec, ServiceSpec
+from hamgr.model.types import MILLISECOND, NEVER, Instant, Outcome
 from tests.fuzz.script import FIRST, NODES, WIRE, Peers, Script, saying
+from tests.unit.engine.cluster import Cluster, settled
 
 SPEC = ClusterSpec(
-    name="t", nodes=tuple(NodeSpec(name=node) for node in NODES),
-    groups=(GroupSpec(name="crm", nodes=NODES, services=(ServiceSpec(name="db"),)),
-            GroupSpec(name="erp", nodes=("n2", "n3"), stop_within=100 * MILLISECOND),
-            GroupSpec(name="fenced", nodes=NODES, fencing_required=True)))
+    name="t",
+    nodes=tuple(NodeSpec(name=node) for node in NODES),
+    groups=(
+        GroupSpec(name="crm", nodes=NODES, services=(ServiceSpec(name="db"),)),
+        GroupSpec(name="erp", nodes=("n2", "n3"), stop_within=100 * MILLISECOND),
+        GroupSpec(name="fenced", nodes=NODES, fencing_required=True),
+    ),
+)
 GROUPS = frozenset(group.name for group in SPEC.groups)
 ADDRESSES = {"n1": ("10.0.0.1",), "n2": ("10.0.0.2",), "n3": ("10.0.0.3",)}
 STEPS_MAX = 64
@@ -128,8 +132,9 @@ class Victim(Receiver):
         self.knowledge = self.engine.knowledge
         self._begin(script)
         self._version = 1000
-        self._armed = {name for name, rights in self.engine.activity.groups.items()
-                       if rights.local.armed}
+        self._armed = {
+            name for name, rights in self.engine.activity.groups.items() if rights.local.armed
+        }
 
     def step(self) -> None:
         self.peers.life = self.engine.seat.life
@@ -164,8 +169,11 @@ class Victim(Receiver):
                 return [ev.AddressesWithdrawn(group=group, epoch=epoch, ok=True)]
             case fx.RunService(run=run, group=group, service=service, action=action):
                 assert group in self._armed or action != "promote"
-                return [ev.ServiceAnswered(run=run, group=group, service=service, action=action,
-                                           ok=True)]
+                return [
+                    ev.ServiceAnswered(
+                        run=run, group=group, service=service, action=action, ok=True
+                    )
+                ]
             case fx.SetDeadline(serial=serial, confirm=True):
                 return [ev.DeadlineSet(serial=serial)]
             case fx.Write():
@@ -176,8 +184,11 @@ class Victim(Receiver):
         self._version += 1
         if self._version % WRITES_LOST == 0:
             return ev.WriteAnswered(write=write.write, outcome=Outcome.UNKNOWN)
-        return ev.WriteAnswered(write=write.write, outcome=Outcome.DONE,
-                                versions=tuple(self._version for _ in write.ops))
+        return ev.WriteAnswered(
+            write=write.write,
+            outcome=Outcome.DONE,
+            versions=tuple(self._version for _ in write.ops),
+        )
 
     def _check_lease(self) -> None:
         seat, timing = self.engine.seat, self.knowledge.timing
@@ -203,8 +214,13 @@ def play(target: type[Receiver], data: bytes) -> Counter[str]:
 
 def seen(counters: Counter[str]) -> Counter[str]:
     """Return what became of datagrams: received, or why they were dropped."""
-    return Counter({name: count for name, count in counters.items()
-                    if name == "received" or name.startswith("dropped.")})
+    return Counter(
+        {
+            name: count
+            for name, count in counters.items()
+            if name == "received" or name.startswith("dropped.")
+        }
+    )
 
 
 def datagrams(total: Counter[str]) -> int:

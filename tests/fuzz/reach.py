@@ -30,6 +30,7 @@ def reached(target: type[Receiver], data: bytes) -> frozenset[Step]:
                 steps.add((name, before, frame.f_lineno))
                 before = frame.f_lineno
             return ran
+
         return ran
 
     former = sys.gettrace()

@@ -11,26 +11,65 @@ from typing import Any
 
 import msgspec
 
-from hamgr.core.heartbeat import Accusation, Echo, FenceWord, GroupWord, Heartbeat, Relay
-from hamgr.core.records import EPOCHS_SKIPPED
-from hamgr.core.seat import Standing
-from hamgr.core.types import MILLISECOND, NEVER, SECOND, Duration, Instant, Life
-from hamgr.speech.room import BODY_MAX
-from hamgr.wire import DATAGRAM_MAX, Wire
+from hamgr.engine.lease import Standing
+from hamgr.model.codec import DATAGRAM_MAX, Wire
+from hamgr.model.heartbeat import BODY_MAX, Accusation, Echo, FenceWord, GroupWord, Heartbeat, Relay
+from hamgr.model.records import EPOCHS_SKIPPED
+from hamgr.model.types import MILLISECOND, NEVER, SECOND, Duration, Instant, Life
 
 WIRE = Wire("t", [b"k" * 32])
 NODES = ("n1", "n2", "n3")
 NAMES = (*NODES, "n9", "crm", "erp", "fenced", "strange", "", "n" * 60, "\0", "c1", "c2")
 SEATS = ("", *(standing.value for standing in Standing), "king")
-NUMBERS = (0, 1, 2, 3, 4, 5, 7, 99, 100, 101, EPOCHS_SKIPPED, 2 * EPOCHS_SKIPPED, 2**31, 2**53,
-           NEVER - 1, NEVER, 2**63 - 1, 2**63, 2**64 - 1, -1)
-WAITS = (0, 0, MILLISECOND, 10 * MILLISECOND, 50 * MILLISECOND, 100 * MILLISECOND,
-         360 * MILLISECOND, 3 * SECOND)
+NUMBERS = (
+    0,
+    1,
+    2,
+    3,
+    4,
+    5,
+    7,
+    99,
+    100,
+    101,
+    EPOCHS_SKIPPED,
+    2 * EPOCHS_SKIPPED,
+    2**31,
+    2**53,
+    NEVER - 1,
+    NEVER,
+    2**63 - 1,
+    2**63,
+    2**64 - 1,
+    -1,
+)
+WAITS = (
+    0,
+    0,
+    MILLISECOND,
+    10 * MILLISECOND,
+    50 * MILLISECOND,
+    100 * MILLISECOND,
+    360 * MILLISECOND,
+    3 * SECOND,
+)
 FIELDS = Heartbeat.__struct_fields__
 FIRST = Heartbeat(
-    cluster="c1", sender="n9", incarnation=1, round=1, sequence=0, sent=0, answer=False,
-    seat="member", lapsed=False, lease=280 * MILLISECOND, revision=1, voters=1, lateness=0,
-    echo=None)
+    cluster="c1",
+    sender="n9",
+    incarnation=1,
+    round=1,
+    sequence=0,
+    sent=0,
+    answer=False,
+    seat="member",
+    lapsed=False,
+    lease=280 * MILLISECOND,
+    revision=1,
+    voters=1,
+    lateness=0,
+    echo=None,
+)
 _ENCODE = msgspec.msgpack.Encoder().encode
 
 
@@ -60,7 +99,7 @@ class Script:
 
     def take(self, count: int) -> bytes:
         self._at += count
-        return self._data[self._at - count:self._at]
+        return self._data[self._at - count : self._at]
 
     def some(self) -> bytes:
         """As many bytes as the two before them say, up to a little more than fit a datagram."""
@@ -76,13 +115,16 @@ class Script:
 class Peers:
     """The peers of one node, any of which the script may have say anything."""
 
-    def __init__(self, script: Script, node: str, now: Instant,
-                 heard: dict[str, Heartbeat | None]) -> None:
+    def __init__(
+        self, script: Script, node: str, now: Instant, heard: dict[str, Heartbeat | None]
+    ) -> None:
         self.script, self.node, self.now = script, node, now
         self.life = Life(1, 1)
         """What the node counts as its own life: an echo names it."""
-        self._said = {peer: said or msgspec.structs.replace(FIRST, sender=peer)
-                      for peer, said in heard.items()}
+        self._said = {
+            peer: said or msgspec.structs.replace(FIRST, sender=peer)
+            for peer, said in heard.items()
+        }
         self._saying = FIRST
 
     def wait(self) -> Duration:
@@ -112,14 +154,16 @@ class Peers:
         datagram = bytearray(signed(_ENCODE(self._saying), self.node))
         at = self.script.byte() % 64
         patch = self.script.take(1 + self.script.byte() % 24)
-        datagram[at:at + len(patch)] = patch
+        datagram[at : at + len(patch)] = patch
         return bytes(datagram)
 
     def _body(self) -> bytes:
         """A heartbeat as this peer said it last, but for time, number, echo and some fields."""
         changes: dict[str, Any] = {
-            "sequence": self._saying.sequence + 1, "sent": self.now,
-            "echo": Echo(*self.life, self.now - MILLISECOND, True)}
+            "sequence": self._saying.sequence + 1,
+            "sent": self.now,
+            "echo": Echo(*self.life, self.now - MILLISECOND, True),
+        }
         for _ in range(self.script.byte() % 8):
             field = self.script.pick(FIELDS)
             changes[field] = self._value(field)
@@ -136,19 +180,31 @@ class Peers:
             case "answer" | "lapsed" | "sound" | "misses" | "leaving":
                 return bool(script.byte() & 1)
             case "echo":
-                return None if script.byte() & 1 else Echo(
-                    self._number(), self._number(), self._number(), bool(script.byte() & 1))
+                return (
+                    None
+                    if script.byte() & 1
+                    else Echo(
+                        self._number(), self._number(), self._number(), bool(script.byte() & 1)
+                    )
+                )
             case "groups":
                 return script.list(self._word)
             case "accusations":
-                return script.list(lambda: Accusation(
-                    script.pick(NAMES), self._number(), self._number()))
+                return script.list(
+                    lambda: Accusation(script.pick(NAMES), self._number(), self._number())
+                )
             case "relays":
-                return script.list(lambda: Relay(
-                    script.pick(NAMES), self._number(), script.pick(NAMES), self._number()))
+                return script.list(
+                    lambda: Relay(
+                        script.pick(NAMES), self._number(), script.pick(NAMES), self._number()
+                    )
+                )
             case "fences":
-                return script.list(lambda: FenceWord(
-                    script.pick(NAMES), self._number(), self._number(), bool(script.byte() & 1)))
+                return script.list(
+                    lambda: FenceWord(
+                        script.pick(NAMES), self._number(), self._number(), bool(script.byte() & 1)
+                    )
+                )
             case "epochs":
                 return script.list(lambda: (script.pick(NAMES), self._number()))
             case "credits" | "scars":
@@ -158,8 +214,19 @@ class Peers:
     def _word(self) -> GroupWord:
         flags = self.script.byte()
         fit, armed, up, failed, waits, stuck = (bool(flags >> bit & 1) for bit in range(6))
-        return GroupWord(self.script.pick(NAMES), self._number(), self._number(), fit, armed, up,
-                         failed, self._number(), self.script.pick(NAMES), waits, stuck)
+        return GroupWord(
+            self.script.pick(NAMES),
+            self._number(),
+            self._number(),
+            fit,
+            armed,
+            up,
+            failed,
+            self._number(),
+            self.script.pick(NAMES),
+            waits,
+            stuck,
+        )
 
     def _number(self) -> int:
         kind = self.script.byte()

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from hamgr.wire import Drop
+from hamgr.model.codec import Drop
 from tests.fuzz.corpus import load
 from tests.fuzz.hostile import TARGETS, datagrams, play, seeds, seen
 from tests.fuzz.reach import fewest
@@ -24,7 +24,8 @@ def test_no_input_does_any_harm(target: str) -> None:
         total.update(seen(play(TARGETS[target], data)))
     assert datagrams(total) > 50
     assert total.keys() == {"received", *(f"dropped.{drop.value}" for drop in Drop)}, (
-        "one at least is dropped for each reason")
+        "one at least is dropped for each reason"
+    )
 
 
 def test_what_is_kept_is_the_fewest_that_reach_as_much() -> None:
@@ -38,8 +39,20 @@ def test_the_fuzzer_runs(tmp_path: Path) -> None:
     pytest.importorskip("atheris")
     figures = tmp_path / "figures"
     done = subprocess.run(
-        [sys.executable, Path(__file__).with_name("guided.py"), "wire", "2000", figures,
-         f"-artifact_prefix={tmp_path}/", tmp_path], cwd=Path(__file__).parents[2],
-        env={"PYTHONPATH": ":".join(sys.path)}, capture_output=True, text=True, check=False)
+        [
+            sys.executable,
+            Path(__file__).with_name("guided.py"),
+            "wire",
+            "2000",
+            figures,
+            f"-artifact_prefix={tmp_path}/",
+            tmp_path,
+        ],
+        cwd=Path(__file__).parents[2],
+        env={"PYTHONPATH": ":".join(sys.path)},
+        capture_output=True,
+        text=True,
+        check=False,
+    )
     assert done.returncode == 0, done.stderr
     assert '"received"' in figures.read_text() and "cov: " in done.stderr

@@ -7,7 +7,7 @@ from pathlib import Path
 
 from hamgr.adapters.fence.device import AGENTS, Device
 from hamgr.adapters.fence.metadata import Metadata, MetadataError, parse
-from hamgr.adapters.fence.words import NOT_INSTALLED, masked
+from hamgr.adapters.fence.output import NOT_INSTALLED, masked
 
 WITHIN_S = 20.0
 """Starting Python takes most of them 0.2 s, on a machine that does nothing else."""
@@ -36,10 +36,14 @@ class Catalogue:
             close = get_close_matches(name, self.names(), 1, 0.8)
             remedy = f"did you mean {close[0]}?" if close else NOT_INSTALLED
             raise AgentUnknownError(
-                f"{name} is not installed here: {error.strerror}; {remedy}") from error
+                f"{name} is not installed here: {error.strerror}; {remedy}"
+            ) from error
         except (MetadataError, subprocess.TimeoutExpired) as error:
-            why = (f"no answer in {self._within_s:g} s"
-                   if isinstance(error, subprocess.TimeoutExpired) else error)
+            why = (
+                f"no answer in {self._within_s:g} s"
+                if isinstance(error, subprocess.TimeoutExpired)
+                else error
+            )
             raise AgentUnknownError(f"{name} does not say what it takes: {why}") from error
 
     def plugs(self, device: Device) -> dict[str, str]:
@@ -48,17 +52,27 @@ class Catalogue:
         secrets = {key: read() for key, read in device.secrets.items()}
         told = {"action": "list", **device.options, **secrets}
         try:
-            answer = self._ask(self._folder / device.agent,
-                               "".join(f"{key}={value}\n" for key, value in told.items()))
+            answer = self._ask(
+                self._folder / device.agent,
+                "".join(f"{key}={value}\n" for key, value in told.items()),
+            )
         except (OSError, subprocess.TimeoutExpired):
             return {}
-        lines = (line.split(device.options.get("separator", ","), 1)
-                 for line in masked(answer, tuple(secrets.values())).splitlines())
+        lines = (
+            line.split(device.options.get("separator", ","), 1)
+            for line in masked(answer, tuple(secrets.values())).splitlines()
+        )
         return {line[0]: line[1] for line in lines if len(line) > 1}
 
     def _ask(self, path: Path, told: str = "action=metadata\n") -> str:
         """What matters is what it prints: some exit with a failure all the same."""
-        done = subprocess.run([path], check=False, input=told.encode(), capture_output=True,
-                              timeout=self._within_s, cwd="/",
-                              env={"PATH": _PATH, "LC_ALL": "C"})
+        done = subprocess.run(
+            [path],
+            check=False,
+            input=told.encode(),
+            capture_output=True,
+            timeout=self._within_s,
+            cwd="/",
+            env={"PATH": _PATH, "LC_ALL": "C"},
+        )
         return done.stdout.decode(errors="replace")

@@ -10,8 +10,8 @@ from pathlib import Path
 
 from msgspec import Struct, field
 
-from hamgr.core.effects import RunDevice
-from hamgr.core.types import SECOND, DeviceName, NodeName
+from hamgr.model.effects import RunDevice
+from hamgr.model.types import SECOND, DeviceName, NodeName
 
 AGENTS = Path("/usr/sbin")
 """Where Debian has the agents."""
@@ -43,16 +43,26 @@ class Device(Struct, frozen=True, kw_only=True):
         that know one ignore the other (FenceAgentAPI: what is unknown is ignored).
         """
         plug = self.plugs[effect.node]
-        told = {"nodename": effect.node, **self.options, **secrets,
-                **({"port": plug, "plug": plug} if plug else {})}
-        return "".join(f"{key}={value}\n" for key, value in {"action": effect.action,
-                                                             **told}.items())
+        told = {
+            "nodename": effect.node,
+            **self.options,
+            **secrets,
+            **({"port": plug, "plug": plug} if plug else {}),
+        }
+        return "".join(
+            f"{key}={value}\n" for key, value in {"action": effect.action, **told}.items()
+        )
 
     def environment(self, effect: RunDevice) -> dict[str, str]:
         """Return what a command of one's own is told of its action; agents print in English, and
         no warnings that are for whoever maintains them."""
         if self.agent:
             return {"LC_ALL": "C", "PYTHONWARNINGS": "ignore"}
-        facts = {"DEVICE": self.name, "ACTION": effect.action, "NODE": effect.node,
-                 "PLUG": self.plugs[effect.node], "TIMEOUT": f"{effect.timeout / SECOND:g}"}
+        facts = {
+            "DEVICE": self.name,
+            "ACTION": effect.action,
+            "NODE": effect.node,
+            "PLUG": self.plugs[effect.node],
+            "TIMEOUT": f"{effect.timeout / SECOND:g}",
+        }
         return {f"HAMGR_FENCE_{name}": value.replace("\0", "") for name, value in facts.items()}

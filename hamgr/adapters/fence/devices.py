@@ -15,12 +15,12 @@ from functools import partial
 from typing import NamedTuple
 
 from hamgr.adapters.fence.device import Device
+from hamgr.adapters.fence.output import words
 from hamgr.adapters.fence.secrets import Secrets
-from hamgr.adapters.fence.words import words
-from hamgr.adapters.services.runs import Ended, Runs
-from hamgr.core.effects import RunDevice
-from hamgr.core.events import DeviceAnswered
-from hamgr.core.types import SECOND, DeviceName, Power
+from hamgr.adapters.process.client import Ended, Runs
+from hamgr.model.effects import RunDevice
+from hamgr.model.events import DeviceAnswered
+from hamgr.model.types import SECOND, DeviceName, Power
 from hamgr.ports import Post
 
 log = logging.getLogger(__name__)
@@ -80,8 +80,11 @@ class Devices:
         loop = asyncio.get_running_loop()
         device = self._devices.get(effect.device)
         if device is None or effect.node not in device.plugs:
-            why = ("no such fence device is configured on this node" if device is None else
-                   f"fence device {effect.device} is not configured for {effect.node}")
+            why = (
+                "no such fence device is configured on this node"
+                if device is None
+                else f"fence device {effect.device} is not configured for {effect.node}"
+            )
             loop.call_soon(self._answer, effect, False, why)
             return
         delay = effect.delay + random.randint(0, effect.delay_max)
@@ -94,8 +97,12 @@ class Devices:
     def cancel(self, run: int) -> None:
         """Call off what waits for its delay, or for its device; whatever has begun goes on."""
         _, timer = self._delayed.pop(run, (None, None))
-        waits = [(queue, order) for queue in self._waiting.values() for order in queue
-                 if order.effect.run == run]
+        waits = [
+            (queue, order)
+            for queue in self._waiting.values()
+            for order in queue
+            if order.effect.run == run
+        ]
         if timer is not None:
             timer.cancel()
         for queue, order in waits:
@@ -165,9 +172,13 @@ class Devices:
     def _ask(self, order: Order, secrets: Mapping[str, str]) -> None:
         effect, device = order
         self._numbers[effect.run] = self._runs.start(
-            device.argv, device.environment(effect), effect.timeout / SECOND,
+            device.argv,
+            device.environment(effect),
+            effect.timeout / SECOND,
             partial(self._ended, order, tuple(secrets.values())),
-            to_read=device.to_read(effect, secrets), whole=True)
+            to_read=device.to_read(effect, secrets),
+            whole=True,
+        )
 
     def _ended(self, order: Order, secrets: tuple[str, ...], ended: Ended) -> None:
         effect, device = order
@@ -179,8 +190,7 @@ class Devices:
         self._answer(effect, ok, words(ended, secrets, well=ok), power)
         self._next(device.name)
 
-    def _answer(self, effect: RunDevice, ok: bool, why: str,
-                power: Power = Power.UNKNOWN) -> None:
+    def _answer(self, effect: RunDevice, ok: bool, why: str, power: Power = Power.UNKNOWN) -> None:
         self._post(DeviceAnswered(run=effect.run, ok=ok, power=power, why=why))
 
 

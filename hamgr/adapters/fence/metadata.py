@@ -57,10 +57,14 @@ def parse(text: str) -> Metadata:
         raise MetadataError(f"its metadata is no XML: {error}") from error
     found = {one.name: one for one in map(_option, root.iterfind("parameters/parameter"))}
     return Metadata(
-        name=root.get("name", ""), about=root.get("shortdesc", ""), options=tuple(found.values()),
-        actions=tuple(dict.fromkeys(one.get("name", "") for one in
-                                    root.iterfind("actions/action"))),
-        unfences=any(one.get("automatic") == "1" for one in root.iterfind("actions/action")))
+        name=root.get("name", ""),
+        about=root.get("shortdesc", ""),
+        options=tuple(found.values()),
+        actions=tuple(
+            dict.fromkeys(one.get("name", "") for one in root.iterfind("actions/action"))
+        ),
+        unfences=any(one.get("automatic") == "1" for one in root.iterfind("actions/action")),
+    )
 
 
 def _option(element: Element) -> Option:
@@ -68,8 +72,11 @@ def _option(element: Element) -> Option:
     content = Element("content") if content is None else content
     about = element.find("shortdesc")
     return Option(
-        name=element.get("name", ""), obsoletes=element.get("obsoletes", ""),
-        deprecated=element.get("deprecated") == "1", required=element.get("required") == "1",
+        name=element.get("name", ""),
+        obsoletes=element.get("obsoletes", ""),
+        deprecated=element.get("deprecated") == "1",
+        required=element.get("required") == "1",
         default=content.get("default", ""),
         choices=tuple(one.get("value", "") for one in content.iterfind("option")),
-        about="" if about is None else " ".join("".join(about.itertext()).split()))
+        about="" if about is None else " ".join("".join(about.itertext()).split()),
+    )

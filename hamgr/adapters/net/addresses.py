@@ -1,4 +1,10 @@
-"""The port Addresses: claims, holds and gives up the VIPs of the groups on this node.
+"""How one group's VIPs stand on this node.
+
+Where every VIP belongs on this node, followed as its interfaces change.
+
+Stands by the addresses that are held: puts back what is removed, answers who else claims them.
+
+The port Addresses: claims, holds and gives up the VIPs of the groups on this node.
 
 Theory. Four things could put an address back that this node has no right to any more: a claim, the
 end of a probe, a renewal, and the restoring of what somebody else removed. A process that was
@@ -12,25 +18,200 @@ looks again afterwards, and takes back what came too late before anybody is told
 import asyncio
 import logging
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from enum import Enum
 
-from hamgr.adapters.errand import Errand
-from hamgr.adapters.net.announcer import Announcer
-from hamgr.adapters.net.guard import Guard
-from hamgr.adapters.net.holding import Group, State
+from hamgr.adapters.net.interfaces import LinkWatch, place_for, settle
 from hamgr.adapters.net.kernel import Found, Kernel
-from hamgr.adapters.net.lan import Lan
-from hamgr.adapters.net.links import LinkWatch
-from hamgr.adapters.net.messages import Presence
-from hamgr.adapters.net.monitor import Monitor
-from hamgr.adapters.net.pace import Paced
-from hamgr.adapters.net.places import Places
-from hamgr.adapters.net.vip import Nic, Vip
-from hamgr.core.events import AddressesClaimed, AddressesWithdrawn
-from hamgr.core.types import NEVER, Epoch, GroupName, Instant
+from hamgr.adapters.net.lan import Announcer, Lan, Paced
+from hamgr.adapters.net.netlink import Monitor, Presence
+from hamgr.adapters.net.vip import Nic, Place, Vip
+from hamgr.adapters.runtime.periodic import Errand
+from hamgr.model.events import AddressesClaimed, AddressesDisturbed, AddressesWithdrawn
+from hamgr.model.types import NEVER, Epoch, GroupName, Instant
 from hamgr.ports import Post
 
+
+class State(Enum):
+    """What a node does with a group's VIPs."""
+
+    IDLE = "not here"
+    PROBING = "asked for on the wire, not added yet"
+    HELD = "added, announced, renewed and guarded"
+    LOOSE = "in maintenance: there, and left alone"
+
+
+class Group:
+    """The VIPs of one group."""
+
+    def __init__(self, name: GroupName, vips: tuple[Vip, ...]) -> None:
+        self.name, self.vips = name, vips
+        self.coming: tuple[Vip, ...] = ()
+        """To be its own as soon as they can be announced."""
+        self.state = State.IDLE
+        self.epoch: Epoch = 0
+        self.missing = ""
+        """Why a VIP has no interface on this node."""
+        self.timers: list[asyncio.TimerHandle] = []
+
+    def enter(self, state: State) -> None:
+        """Change the state; a probe that is going on ends."""
+        self.state = state
+        for timer in self.timers:
+            timer.cancel()
+        self.timers.clear()
+
+
+class Places:
+    """Tells kernel, wires and link watch of each place."""
+
+    def __init__(self, kernel: Kernel, links: LinkWatch, lan: Lan) -> None:
+        self._kernel, self._links, self._lan = kernel, links, lan
+        self._places: dict[Vip, Place] = {}
+        self._nics: dict[int, Nic] = {}
+
+    def interfaces(self) -> dict[str, str]:
+        """Return the name of the interface that each VIP belongs on, by its address."""
+        return {vip.address: place.nic.name for vip, place in self._places.items()}
+
+    def macs(self) -> tuple[str, ...]:
+        """Return the MACs of those interfaces, sorted."""
+        nics = {place.nic for place in self._places.values()}
+        return tuple(sorted({nic.mac.hex(":") for nic in nics if nic.mac}))
+
+    def uses(self, group: Group, nic: Nic) -> bool:
+        """Tell whether a VIP of the group belongs on this interface."""
+        return any(
+            self._places[vip].nic.index == nic.index for vip in group.vips if vip in self._places
+        )
+
+    def forget(self, vips: Iterable[Vip]) -> None:
+        """Know nothing of these VIPs any more."""
+        for vip in vips:
+            self._places.pop(vip, None)
+            self._kernel.place(vip, None)
+
+    def changed(self, nic: Nic, there: bool) -> Nic | None:
+        """Take in what the kernel says of an interface; return what it was before, if known."""
+        old = self._nics.pop(nic.index, None)
+        if there:
+            self._nics[nic.index] = nic
+        self._links.see(nic, there)
+        return old
+
+    def look(self, groups: Iterable[Group], virtual: Collection[bytes]) -> list[Vip]:
+        """Find all interfaces anew; return the VIPs that have moved to another. Raises OSError.
+
+        `virtual`: the addresses of all VIPs, which are no node's own.
+        """
+        self._nics, addresses = self._kernel.look()
+        own = [presence for presence in addresses if presence.packed not in virtual]
+        moved = [vip for group in groups for vip in self._place(group, own)]
+        self._links.see_all(self._nics)
+        return moved
+
+    def follow(self) -> None:
+        """Have wires where VIPs belong, and ask for their frames. Raises OSError."""
+        self._lan.follow(self._places, self._nics)
+
+    def _place(self, group: Group, own: list[Presence]) -> list[Vip]:
+        moved = []
+        group.missing = ""
+        for vip in (*group.vips, *group.coming):
+            old, found = self._places.pop(vip, None), place_for(vip, self._nics, own)
+            if isinstance(found, str):
+                group.missing = group.missing or found
+            place = settle(old, found, self._nics, group.state is not State.IDLE)
+            if place is not None:
+                self._places[vip] = place
+            if place != old:
+                self._kernel.place(vip, place)
+            if place is not None and (old is None or old.nic.index != place.nic.index):
+                moved.append(vip)
+        nics = {self._places[vip].nic for vip in group.vips if vip in self._places}
+        self._links.need(group.name, {nic.index: nic.name for nic in nics}, group.missing)
+        return moved
+
+
 logger = logging.getLogger(__name__)
+
+ANSWER_S = 0.25
+"""At most so often is a rival answered with an announcement."""
+REPORT_S = 5.0
+"""At most so often is the same rival reported."""
+RESTORE_S = 0.1
+"""At most so often is the same address put back: a program that removes it for ever must not keep
+this one busy."""
+
+
+class Guard:
+    """Acts for a VIP only while `holder` names a group that holds it, and may go on to."""
+
+    def __init__(
+        self, kernel: Kernel, lan: Lan, post: Post, holder: Callable[[Vip], GroupName | None]
+    ) -> None:
+        self._kernel, self._lan, self._post, self._holder = kernel, lan, post, holder
+        self._answer = Paced(self._answer_now, ANSWER_S)
+        self._report = Paced(self._report_now, REPORT_S)
+        self._restore = Paced(self._restore_now, RESTORE_S)
+
+    def rival(self, vip: Vip, mac: bytes) -> None:
+        """Somebody of this MAC speaks as the owner of the VIP.
+
+        The last to speak has the clients, so a rival is always answered, also if it is one that
+        has just lost the address and does not know it yet. Who holds nothing has no rival: the
+        lawful holder speaks so too.
+        """
+        if self._holder(vip) is None:
+            return
+        self._answer(vip)
+        self._report((vip, mac))
+
+    def removed(self, vip: Vip) -> None:
+        """The VIP may be gone from the kernel: see, and put it back."""
+        if self._holder(vip) is not None:
+            self._restore(vip)
+
+    def close(self) -> None:
+        """Do no more."""
+        for paced in (self._answer, self._report, self._restore):
+            paced.close()
+
+    def _answer_now(self, vip: Vip) -> None:
+        if self._holder(vip) is not None:
+            self._lan.announce(vip)
+
+    def _report_now(self, rival: tuple[Vip, bytes]) -> None:
+        vip, mac = rival
+        group = self._holder(vip)
+        if group is not None:
+            self._post(
+                AddressesDisturbed(
+                    group=group, what="rival", detail=f"{mac.hex(':')} answers for {vip.address}"
+                )
+            )
+
+    def _restore_now(self, vip: Vip) -> None:
+        group = self._holder(vip)
+        if group is None:
+            return
+        try:
+            was_missing = self._kernel.restore(vip)
+        except OSError as error:
+            logger.error("%s was removed and cannot be put back: %s", vip.address, error.strerror)
+            return
+        if self._holder(vip) is None:
+            # Frozen between the look at the lease and the kernel's work: it came too late.
+            left = self._kernel.remove([vip], reset=False)
+            logger.error(
+                "%s was put back too late, and is removed%s",
+                vip.address,
+                f": {left}" if left else "",
+            )
+        elif was_missing:
+            self._lan.announce(vip)
+            self._post(AddressesDisturbed(group=group, what="removed", detail=vip.address))
+
 
 QUESTIONS_S = (0.08, 0.16)
 """After the first one, the conflict probe asks again: a frame may be lost."""
@@ -77,8 +258,11 @@ class Addresses:
         self._blind = ""
         """Why the interfaces cannot be read."""
         self._look_soon = Paced(self._look_again, LOOK_AGAIN_S)
-        self._monitor = Monitor(address_changed=self._address_changed,
-                                link_changed=self._link_changed, missed=self._missed)
+        self._monitor = Monitor(
+            address_changed=self._address_changed,
+            link_changed=self._link_changed,
+            missed=self._missed,
+        )
         self._settling: asyncio.TimerHandle | None = None
 
     async def start(self) -> None:
@@ -92,8 +276,9 @@ class Addresses:
         await self._lan.start()
         self.renewal.start()
 
-    async def configure(self, groups: Mapping[GroupName, tuple[Vip, ...]], *, valid_lft_s: int,
-                        renewal_s: float) -> None:
+    async def configure(
+        self, groups: Mapping[GroupName, tuple[Vip, ...]], *, valid_lft_s: int, renewal_s: float
+    ) -> None:
         """Have these groups and VIPs from now on. Raises OSError; then it may be tried again.
 
         What is held and stays is not touched. A VIP that is new in a group that is held is added
@@ -110,8 +295,9 @@ class Addresses:
         self._interfaces_changed()
         await self._lan.ready()
         await self._ask_for_coming()
-        faults = [self._take_over(group, groups.get(name))
-                  for name, group in list(self._groups.items())]
+        faults = [
+            self._take_over(group, groups.get(name)) for name, group in list(self._groups.items())
+        ]
         self._look()
         self._interfaces_changed()
         if any(faults):
@@ -120,12 +306,19 @@ class Addresses:
     async def _ask_for_coming(self) -> None:
         """Raise OSError if another machine has what a group that is held shall have besides."""
         self._contested.clear()
-        coming = [vip for group in self._groups.values() if group.state is State.HELD
-                  for vip in group.coming]
+        coming = [
+            vip
+            for group in self._groups.values()
+            if group.state is State.HELD
+            for vip in group.coming
+        ]
         if any([self._lan.ask(vip) for vip in coming]):
             await asyncio.sleep(PROBE_S)
-        if taken := [f"{self._contested[vip]} answers for {vip.address}"
-                     for vip in coming if vip in self._contested]:
+        if taken := [
+            f"{self._contested[vip]} answers for {vip.address}"
+            for vip in coming
+            if vip in self._contested
+        ]:
             for group in self._groups.values():
                 group.coming = ()
             self._own()
@@ -154,8 +347,11 @@ class Addresses:
 
     def _own(self) -> None:
         self._owner = {vip: group for group in self._groups.values() for vip in group.vips}
-        self._vips = {vip.packed: vip for group in self._groups.values()
-                      for vip in (*group.vips, *group.coming)}
+        self._vips = {
+            vip.packed: vip
+            for group in self._groups.values()
+            for vip in (*group.vips, *group.coming)
+        }
 
     async def clean(self, keep: frozenset[GroupName]) -> None:
         """Remove every configured VIP but those of `keep`. Works before start().
@@ -191,25 +387,36 @@ class Addresses:
         """Add and announce; AddressesClaimed follows. probe: before, beside or none."""
         claimed = self._groups[group]
         claimed.epoch = epoch
-        asked = (probe != "none" and claimed.state is not State.HELD
-                 and any([self._lan.ask(vip) for vip in claimed.vips]))
+        asked = (
+            probe != "none"
+            and claimed.state is not State.HELD
+            and any([self._lan.ask(vip) for vip in claimed.vips])
+        )
         if asked and probe == "before":
             claimed.enter(State.PROBING)
             claimed.timers.append(
-                asyncio.get_running_loop().call_later(PROBE_S, self._take, claimed))
+                asyncio.get_running_loop().call_later(PROBE_S, self._take, claimed)
+            )
         else:
             self._take(claimed)
         if asked and claimed.state is not State.IDLE:
             for wait in QUESTIONS_S:
                 claimed.timers.append(
-                    asyncio.get_running_loop().call_later(wait, self._ask, claimed))
+                    asyncio.get_running_loop().call_later(wait, self._ask, claimed)
+                )
 
     def withdraw(self, group: GroupName, epoch: Epoch) -> None:
         """Remove, verify, post AddressesWithdrawn; then, as an heir waits, cut sockets left."""
         withdrawn = self._groups[group]
         if withdrawn.state is State.PROBING:
-            self._post(AddressesClaimed(group=group, epoch=withdrawn.epoch, ok=False,
-                                        why="withdrawn while the wire was asked"))
+            self._post(
+                AddressesClaimed(
+                    group=group,
+                    epoch=withdrawn.epoch,
+                    ok=False,
+                    why="withdrawn while the wire was asked",
+                )
+            )
         self._let_go(withdrawn, State.IDLE)
         fault = self._kernel.take_off(withdrawn.vips, reset=self._may_hold())
         self._post(AddressesWithdrawn(group=group, epoch=epoch, ok=not fault, why=fault))
@@ -248,8 +455,10 @@ class Addresses:
 
         They ask for an acknowledgement. Valid until interfaces_changed is called again.
         """
-        return {name: self._kernel.removals((*group.vips, *group.coming))
-                for name, group in self._groups.items()}
+        return {
+            name: self._kernel.removals((*group.vips, *group.coming))
+            for name, group in self._groups.items()
+        }
 
     def found(self) -> dict[GroupName, list[Found]]:
         """Return which VIPs of each group the kernel has now, on any interface. Raises OSError."""
@@ -279,13 +488,19 @@ class Addresses:
     def _loosen(self, group: Group, said: str) -> None:
         fault = self._kernel.loosen(group.vips)
         if fault and fault != said:
-            logger.error("%s: lifetimes cannot be made unlimited for maintenance, trying again: %s",
-                         group.name, fault)
+            logger.error(
+                "%s: lifetimes cannot be made unlimited for maintenance, trying again: %s",
+                group.name,
+                fault,
+            )
         elif said and not fault:
             logger.info("%s: lifetimes are unlimited now", group.name)
         if fault:
-            group.timers.append(asyncio.get_running_loop().call_later(
-                self.renewal.every_s, self._loosen, group, fault))
+            group.timers.append(
+                asyncio.get_running_loop().call_later(
+                    self.renewal.every_s, self._loosen, group, fault
+                )
+            )
 
     def _take(self, group: Group) -> None:
         if group.missing:
@@ -300,8 +515,14 @@ class Addresses:
     def _fail(self, group: Group, why: str) -> None:
         self._let_go(group, State.IDLE)
         left = self._kernel.remove(group.vips, reset=False)
-        self._post(AddressesClaimed(group=group.name, epoch=group.epoch, ok=False,
-                                    why="; ".join(filter(None, (why, left)))))
+        self._post(
+            AddressesClaimed(
+                group=group.name,
+                epoch=group.epoch,
+                ok=False,
+                why="; ".join(filter(None, (why, left))),
+            )
+        )
 
     def _let_go(self, group: Group, state: State) -> None:
         group.enter(state)

@@ -6,8 +6,7 @@ import os
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
-from hamgr.adapters.net.messages import Messages, Presence, messages_for, removal
-from hamgr.adapters.net.rtnetlink import Rtnetlink
+from hamgr.adapters.net.netlink import Messages, Presence, Rtnetlink, messages_for, removal
 from hamgr.adapters.net.sockets import SocketCutter
 from hamgr.adapters.net.vip import Nic, Place, Vip
 
@@ -74,8 +73,10 @@ class Kernel:
         except OSError as error:
             return f"netlink: {error}"
         faults = self._faults(placed, answers)
-        return "; ".join(faults + [f"{vip.address} has no interface" for vip in vips
-                                   if vip not in self._messages])
+        return "; ".join(
+            faults
+            + [f"{vip.address} has no interface" for vip in vips if vip not in self._messages]
+        )
 
     def restore(self, vip: Vip) -> bool:
         """Add a VIP if it is missing; return whether it was. Raises OSError if it cannot be."""
@@ -99,16 +100,23 @@ class Kernel:
     def missing(self, vips: Sequence[Vip]) -> str:
         """Say which VIPs are not where they belong, "" if none. Raises OSError."""
         found = self.found(vips)
-        return ", ".join(f"{vip.address} is not there" for vip in vips
-                         if not self._is_right(vip, found))
+        return ", ".join(
+            f"{vip.address} is not there" for vip in vips if not self._is_right(vip, found)
+        )
 
     def found(self, vips: Sequence[Vip]) -> list[Found]:
         """Return which of these VIPs the kernel has now, on any interface. Raises OSError."""
         names = {nic.index: nic.name for nic in self._netlink.links()}
-        return [Found(vip.address, presence.prefix,
-                      names.get(presence.nic, str(presence.nic)),
-                      self._is_place(vip, presence), presence.lifetime_s)
-                for vip, presence in self._present(vips)]
+        return [
+            Found(
+                vip.address,
+                presence.prefix,
+                names.get(presence.nic, str(presence.nic)),
+                self._is_place(vip, presence),
+                presence.lifetime_s,
+            )
+            for vip, presence in self._present(vips)
+        ]
 
     def remove(self, vips: Sequence[Vip], *, reset: bool) -> str:
         """Take VIPs off this node, wherever they are, and cut their local TCP sockets.
@@ -135,31 +143,49 @@ class Kernel:
         # with another prefix.
         strays = self._present(vips)
         answers = self._netlink.apply([removal(presence) for _, presence in strays])
-        refused = {vip.address: os.strerror(answer)
-                   for (vip, _), answer in zip(strays, answers, strict=True)
-                   if answer not in _GONE}
+        refused = {
+            vip.address: os.strerror(answer)
+            for (vip, _), answer in zip(strays, answers, strict=True)
+            if answer not in _GONE
+        }
         left = {vip.address for vip, _ in self._present(vips)} if strays else set()
-        return "; ".join(f"{address} is still there: {refused.get(address, 'added again')}"
-                         for address in sorted(left))
+        return "; ".join(
+            f"{address} is still there: {refused.get(address, 'added again')}"
+            for address in sorted(left)
+        )
 
     def remove_strays(self, vips: Sequence[Vip]) -> None:
         """Remove these VIPs from wherever they do not belong. Raises OSError."""
-        self._netlink.apply([removal(presence) for vip, presence in self._present(vips)
-                             if not self._is_place(vip, presence)])
+        self._netlink.apply(
+            [
+                removal(presence)
+                for vip, presence in self._present(vips)
+                if not self._is_place(vip, presence)
+            ]
+        )
 
     def _present(self, vips: Sequence[Vip]) -> list[tuple[Vip, Presence]]:
         wanted: Mapping[bytes, Vip] = {vip.packed: vip for vip in vips}
-        return [(wanted[presence.packed], presence) for presence in self._netlink.addresses()
-                if presence.packed in wanted]
+        return [
+            (wanted[presence.packed], presence)
+            for presence in self._netlink.addresses()
+            if presence.packed in wanted
+        ]
 
     def _is_place(self, vip: Vip, presence: Presence) -> bool:
         place = self._places.get(vip)
-        return (place is not None and presence.nic == place.nic.index
-                and presence.prefix == place.prefix)
+        return (
+            place is not None
+            and presence.nic == place.nic.index
+            and presence.prefix == place.prefix
+        )
 
     def _faults(self, vips: Sequence[Vip], answers: Sequence[int]) -> list[str]:
-        return [f"{vip.address} on {self._places[vip].nic.name}: {os.strerror(answer)}"
-                for vip, answer in zip(vips, answers, strict=True) if answer]
+        return [
+            f"{vip.address} on {self._places[vip].nic.name}: {os.strerror(answer)}"
+            for vip, answer in zip(vips, answers, strict=True)
+            if answer
+        ]
 
     @staticmethod
     def _is_right(vip: Vip, found: Sequence[Found]) -> bool:

@@ -11,7 +11,7 @@ import struct
 import time
 from collections.abc import Callable, Iterator
 
-from hamgr.adapters.net.voices import hear_arp
+from hamgr.adapters.net.frames import hear_arp
 
 ASKED = 2
 """How often within the time allowed: a frame may be lost."""
@@ -54,21 +54,30 @@ def _packet_socket(interface: str) -> socket.socket:
 
 def _arp_question(mac: bytes, target: bytes) -> bytes:
     # An ARP probe (RFC 5227): it comes from no address, so nobody's cache learns from it.
-    return (b"\xff" * 6 + mac + struct.pack(">HHHBBH", _ETH_P_ARP, 1, 0x0800, 6, 4, 1)
-            + mac + bytes(4) + bytes(6) + target)
+    return (
+        b"\xff" * 6
+        + mac
+        + struct.pack(">HHHBBH", _ETH_P_ARP, 1, 0x0800, 6, 4, 1)
+        + mac
+        + bytes(4)
+        + bytes(6)
+        + target
+    )
 
 
 def _arp_answer(target: bytes) -> _Hear:
     def hear(frame: bytes) -> bytes | None:
         voice = hear_arp(frame)
         return voice.mac if voice is not None and voice.packed == target else None
+
     return hear
 
 
 def _ask_neighbours(target: bytes, interface: str, mac: bytes, within_s: float) -> Iterator[bytes]:
     """Solicit a neighbour (RFC 4861); the kernel adds addresses and checksum."""
-    group = socket.inet_ntop(socket.AF_INET6, bytes.fromhex("ff0200000000000000000001ff")
-                             + target[-3:])
+    group = socket.inet_ntop(
+        socket.AF_INET6, bytes.fromhex("ff0200000000000000000001ff") + target[-3:]
+    )
     to = (group, 0, 0, socket.if_nametoindex(interface))
     question = struct.pack(">BBHI", _SOLICITATION, 0, 0, 0) + target + _SOURCE_LINK_ADDRESS + mac
     with socket.socket(socket.AF_INET6, socket.SOCK_RAW, socket.IPPROTO_ICMPV6) as opened:
@@ -85,11 +94,13 @@ def _advertised(target: bytes) -> _Hear:
     def hear(message: bytes) -> bytes | None:
         told = message[8:24] == target and message[24:26] == _MAC_OPTION
         return message[26:32] if told else None
+
     return hear
 
 
-def _ask(opened: socket.socket, send: Callable[[], object], hear: _Hear,
-         within_s: float) -> Iterator[bytes]:
+def _ask(
+    opened: socket.socket, send: Callable[[], object], hear: _Hear, within_s: float
+) -> Iterator[bytes]:
     """Send at even intervals, yield what is heard until the time is over."""
     poll = select.poll()
     poll.register(opened, select.POLLIN)

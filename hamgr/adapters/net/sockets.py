@@ -74,8 +74,12 @@ class SocketCutter:
     def _find(self, addresses: Sequence[bytes]) -> list[tuple[int, bytes]]:
         program = selection(addresses)
         body = _FIND.pack(_STATES, 0) + struct.pack("=HH", 4 + len(program), _BYTECODE) + program
-        self._socket.send(HEADER.pack(HEADER.size + len(body), _TCPDIAG_GETSOCK,
-                                       _NLM_F_REQUEST | _NLM_F_DUMP, 0, 0) + body)
+        self._socket.send(
+            HEADER.pack(
+                HEADER.size + len(body), _TCPDIAG_GETSOCK, _NLM_F_REQUEST | _NLM_F_DUMP, 0, 0
+            )
+            + body
+        )
         found: list[tuple[int, bytes]] = []
         while True:
             for kind, message in split(self._socket.recv(1 << 17)):
@@ -88,8 +92,10 @@ class SocketCutter:
 
     def _destroy(self, family: int, name: bytes) -> bool:
         body = _DESTROY.pack(family, socket.IPPROTO_TCP, 0, 0) + name
-        self._socket.send(HEADER.pack(HEADER.size + len(body), _SOCK_DESTROY,
-                                       _NLM_F_REQUEST | _NLM_F_ACK, 0, 0) + body)
+        self._socket.send(
+            HEADER.pack(HEADER.size + len(body), _SOCK_DESTROY, _NLM_F_REQUEST | _NLM_F_ACK, 0, 0)
+            + body
+        )
         number = error_number(self._socket.recv(1 << 16))
         if number not in (0, errno.ENOENT):
             self._cannot(number)
@@ -99,8 +105,10 @@ class SocketCutter:
         if number not in (errno.EOPNOTSUPP, errno.ENOENT):
             raise OSError(number, f"sock_diag: {os.strerror(number)}")
         if self._able:
-            logger.warning("this kernel cannot destroy sockets (INET_DIAG_DESTROY): clients of a "
-                           "withdrawn address learn of it only when they send")
+            logger.warning(
+                "this kernel cannot destroy sockets (INET_DIAG_DESTROY): clients of a "
+                "withdrawn address learn of it only when they send"
+            )
         self._able = False
 
 
@@ -117,6 +125,10 @@ def selection(addresses: Sequence[bytes]) -> bytes:
         condition = struct.pack("=BBxxi", family, 8 * len(address), -1) + address
         to_jump = _OP.size + len(condition)
         otherwise = to_jump + _OP.size + (0 if program else 4)
-        program = (_OP.pack(_OP_SOURCE, to_jump, otherwise) + condition
-                   + _OP.pack(_OP_JUMP, _OP.size, _OP.size + len(program)) + program)
+        program = (
+            _OP.pack(_OP_SOURCE, to_jump, otherwise)
+            + condition
+            + _OP.pack(_OP_JUMP, _OP.size, _OP.size + len(program))
+            + program
+        )
     return program

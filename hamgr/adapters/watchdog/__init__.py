@@ -23,11 +23,11 @@ from collections.abc import Callable, Mapping
 from pathlib import Path
 
 from hamgr.adapters.watchdog.device import KernelDevice, Opener
-from hamgr.adapters.watchdog.holder import Holder, Settings
-from hamgr.adapters.watchdog.left import Leftover
-from hamgr.core.types import SECOND, Duration, GroupName, Instant
+from hamgr.adapters.watchdog.feeder import Holder, Settings
+from hamgr.adapters.watchdog.orphan import Leftover
+from hamgr.model.timing import reset_within
+from hamgr.model.types import SECOND, Duration, GroupName, Instant
 from hamgr.ports import WatchdogFacts
-from hamgr.times import reset_within
 
 OPENS_WITHIN_S = 0.02
 """So long the first start waits for the device: every driver but those of slow hardware is done."""
@@ -41,8 +41,12 @@ logger = logging.getLogger("hamgr.watchdog")
 class KernelWatchdog:
     """The watchdog of this agent; without settings it does nothing but close a leftover."""
 
-    def __init__(self, run_dir: Path, opens: Opener = KernelDevice,
-                 clock: Callable[[], Instant] = time.monotonic_ns) -> None:
+    def __init__(
+        self,
+        run_dir: Path,
+        opens: Opener = KernelDevice,
+        clock: Callable[[], Instant] = time.monotonic_ns,
+    ) -> None:
         """Build it with the run directory's lock taken: what was left is nobody's then."""
         self._clock = clock
         self._holder = Holder(run_dir, opens, clock)
@@ -55,8 +59,7 @@ class KernelWatchdog:
         self._fed: Instant = 0
         self._tried: Instant = 0
 
-    def configure(self, settings: Settings | None,
-                  promises: Mapping[GroupName, Duration]) -> None:
+    def configure(self, settings: Settings | None, promises: Mapping[GroupName, Duration]) -> None:
         """Go by these settings from now on; promises are the groups' stop_within.
 
         A device that is fed no more stays as it is: another one would start anew.
@@ -79,8 +82,11 @@ class KernelWatchdog:
         settings, facts = self._settings, self._holder.facts
         if settings is None:
             return WatchdogFacts()
-        return facts if facts.device else WatchdogFacts(
-            device=settings.device, timeout_s=settings.timeout // SECOND)
+        return (
+            facts
+            if facts.device
+            else WatchdogFacts(device=settings.device, timeout_s=settings.timeout // SECOND)
+        )
 
     def arm(self, group: GroupName) -> None:
         """Something exclusive is about to start."""

@@ -43,8 +43,10 @@ class KernelDevice:
     def __init__(self, path: str) -> None:
         """Open it, which starts it, if it can be stopped again. Raises OSError."""
         if attribute(path, "nowayout") == "1":
-            raise OSError("its driver was loaded with nowayout: it cannot be closed again, and "
-                          "each stop of hamgr would reset the machine")
+            raise OSError(
+                "its driver was loaded with nowayout: it cannot be closed again, and "
+                "each stop of hamgr would reset the machine"
+            )
         self._fd = os.open(path, os.O_WRONLY | os.O_CLOEXEC)
         self.identity = "unknown"
         info = bytearray(_INFO.size)
@@ -53,8 +55,12 @@ class KernelDevice:
             options, _, name = _INFO.unpack(info)
             self.identity = name.split(b"\0")[0].decode(errors="replace")
             if not options & _WDIOF_MAGICCLOSE:
-                logger.warning("%s (%s) stops whenever it is closed: it does not cover an agent "
-                               "that is killed", path, self.identity)
+                logger.warning(
+                    "%s (%s) stops whenever it is closed: it does not cover an agent "
+                    "that is killed",
+                    path,
+                    self.identity,
+                )
 
     def set_timeout(self, seconds: int) -> int:
         """As Device says. A driver may round."""
@@ -81,8 +87,11 @@ Opener = Callable[[str], Device]
 def attribute(device: str, name: str) -> str:
     """Return what sysfs says of a device (sysfs-class-watchdog), "" if nothing."""
     number = os.stat(device).st_rdev
-    folder = (SYSFS / "class/watchdog/watchdog0" if number == FIRST else
-              SYSFS / f"dev/char/{os.major(number)}:{os.minor(number)}")
+    folder = (
+        SYSFS / "class/watchdog/watchdog0"
+        if number == FIRST
+        else SYSFS / f"dev/char/{os.major(number)}:{os.minor(number)}"
+    )
     with suppress(OSError):
         return (folder / name).read_text().strip()
     return ""

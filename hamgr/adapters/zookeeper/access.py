@@ -77,8 +77,10 @@ def in_words(error: BaseException, access: Access) -> str:
         case SASLException():
             return "has no users for SASL: it must be started with a JAAS file (docs/zookeeper.md)"
         case AuthFailedError() | SessionClosedRequireSaslError():
-            return (f"does not let user {access.user} in: password_file must hold the password "
-                    "that the server has for this user")
+            return (
+                f"does not let user {access.user} in: password_file must hold the password "
+                "that the server has for this user"
+            )
         case AccessError():
             return str(error)
         case _ if cause is None or isinstance(cause, CLOSED):
@@ -92,10 +94,14 @@ def in_words(error: BaseException, access: Access) -> str:
 def tls_in_words(error: BaseException | None) -> str:
     """Tell whose certificate it is that the other side does not accept."""
     if isinstance(error, ssl.SSLCertVerificationError):
-        return (f"shows a certificate that does not hold ({error.verify_message}): ca_file must "
-                "have its signer, and it must name the server as the configuration does")
+        return (
+            f"shows a certificate that does not hold ({error.verify_message}): ca_file must "
+            "have its signer, and it must name the server as the configuration does"
+        )
     if isinstance(error, ssl.SSLError) and "ALERT" in (error.reason or ""):
         alert = str(error.reason).partition("ALERT_")[2].replace("_", " ").lower()
-        return (f"does not accept this node's certificate ({alert}): cert_file must be valid, and "
-                "signed by whom the server trusts")
+        return (
+            f"does not accept this node's certificate ({alert}): cert_file must be valid, and "
+            "signed by whom the server trusts"
+        )
     return f"does not speak TLS ({error}): its secureClientPort must be in the configuration"

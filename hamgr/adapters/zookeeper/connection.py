@@ -23,8 +23,9 @@ nothing, and kazoo would go on with it for ever."""
 class TamedConnection(ConnectionHandler):  # type: ignore[misc]  # kazoo has no types
     """Goes from server to server until one lets us in; runs in kazoo's thread."""
 
-    def __init__(self, client: Any, access: Access, failed: Callable[[str, str], None],
-                 **options: Any) -> None:
+    def __init__(
+        self, client: Any, access: Access, failed: Callable[[str, str], None], **options: Any
+    ) -> None:
         """`failed` is told which server did not let us in, and why; empty: it does not answer.
 
         In kazoo's thread, and once an attempt.

@@ -26,17 +26,17 @@ from kazoo.exceptions import (
 )
 
 from hamgr.adapters.zookeeper.access import OPEN, Access
-from hamgr.adapters.zookeeper.announcing import Announcing
-from hamgr.adapters.zookeeper.board import Board, Owner
+from hamgr.adapters.zookeeper.client import NotSent
 from hamgr.adapters.zookeeper.permission import DENIED, Permission
+from hamgr.adapters.zookeeper.presence import Announcing
 from hamgr.adapters.zookeeper.session import DEADLINE_S, NotAnswered, Session
-from hamgr.adapters.zookeeper.tamed import NotSent
+from hamgr.adapters.zookeeper.shared_records import Board, Owner
 from hamgr.adapters.zookeeper.tree import ATTRIBUTES, FENCE_TESTS, Happened, Tree, read_of
-from hamgr.coding import encode
-from hamgr.core.effects import Op, Write
-from hamgr.core.events import RecordRead, WriteAnswered, ZooKeeperChanged
-from hamgr.core.records import CONFIG, LEADER, PLAN, REQUESTS, ROOT, SEATS, seat_path
-from hamgr.core.types import NodeName, Outcome
+from hamgr.model.codec import encode
+from hamgr.model.effects import Op, Write
+from hamgr.model.events import RecordRead, WriteAnswered, ZooKeeperChanged
+from hamgr.model.records import CONFIG, LEADER, PLAN, REQUESTS, ROOT, SEATS, seat_path
+from hamgr.model.types import NodeName, Outcome
 from hamgr.ports import Post
 
 log = logging.getLogger(__name__)
@@ -55,12 +55,21 @@ _BYSTANDERS = (RolledBackError, RuntimeInconsistency)
 class ZooKeeper:
     """Implements the port Coordinator for one node."""
 
-    def __init__(self, node: NodeName, nodes: Sequence[NodeName], cluster: str,
-                 hosts: Sequence[str], post: Post, *,
-                 session_timeout_s: float = SESSION_TIMEOUT_S, deadline_s: float = DEADLINE_S,
-                 access: Access = OPEN,
-                 macs: Callable[[], Sequence[str]] = tuple,
-                 attributes: Owner | None = None, fence_tests: Owner | None = None) -> None:
+    def __init__(
+        self,
+        node: NodeName,
+        nodes: Sequence[NodeName],
+        cluster: str,
+        hosts: Sequence[str],
+        post: Post,
+        *,
+        session_timeout_s: float = SESSION_TIMEOUT_S,
+        deadline_s: float = DEADLINE_S,
+        access: Access = OPEN,
+        macs: Callable[[], Sequence[str]] = tuple,
+        attributes: Owner | None = None,
+        fence_tests: Owner | None = None,
+    ) -> None:
         """`nodes` are those whose seats are told of even while they are missing.
 
         `macs` gives the MACs with which this node answers for VIPs, for the record of its session.
@@ -72,15 +81,25 @@ class ZooKeeper:
         self._post = post
         self._session_timeout_s = session_timeout_s
         self._new_session = functools.partial(
-            Session, hosts, timeout_s=session_timeout_s, deadline_s=deadline_s,
-            access=access, changed=self._changed, stalled=self._stalled, failed=self._failed)
+            Session,
+            hosts,
+            timeout_s=session_timeout_s,
+            deadline_s=deadline_s,
+            access=access,
+            changed=self._changed,
+            stalled=self._stalled,
+            failed=self._failed,
+        )
         self._session: Session | None = None
         self._tree = Tree(cluster, self._current)
         self._prefix = self._tree.at(ROOT) + "/"
         self._permission = Permission(self._tree, access, self._submit, self._permitted)
         self._announcing = Announcing(node, self._tree, macs)
-        self._boards = {folder: Board(self._tree, folder, owner) for folder, owner in
-                        ((ATTRIBUTES, attributes), (FENCE_TESTS, fence_tests)) if owner is not None}
+        self._boards = {
+            folder: Board(self._tree, folder, owner)
+            for folder, owner in ((ATTRIBUTES, attributes), (FENCE_TESTS, fence_tests))
+            if owner is not None
+        }
         self._connected = False
         self._usable = False
         """As last told: connected, and with permission to write."""
@@ -99,8 +118,11 @@ class ZooKeeper:
     def write(self, write: Write) -> None:
         """Send one transaction; exactly one WriteAnswered follows, within the deadline."""
         assert all(op.version >= 0 for op in write.ops if op.kind != "create"), write
-        future = (_not_sent(self._permission.why) if self._permission.why else
-                  self._submit(functools.partial(self._transaction, write.ops)))
+        future = (
+            _not_sent(self._permission.why)
+            if self._permission.why
+            else self._submit(functools.partial(self._transaction, write.ops))
+        )
         future.add_done_callback(functools.partial(self._wrote, write))
 
     def read(self, paths: tuple[str, ...]) -> None:
@@ -260,8 +282,9 @@ class ZooKeeper:
             self._read(path)
 
     def _list(self, folder: str) -> None:
-        future = self._submit(lambda zk: zk.get_children_async(
-            self._tree.at(folder), watch=self._children_changed))
+        future = self._submit(
+            lambda zk: zk.get_children_async(self._tree.at(folder), watch=self._children_changed)
+        )
         future.add_done_callback(functools.partial(self._listed, self._session, folder))
 
     def _listed(self, session: Session | None, folder: str, future: "asyncio.Future[Any]") -> None:
@@ -279,12 +302,14 @@ class ZooKeeper:
                 self._read(path)
 
     def _read(self, path: str, tell_all: bool = False) -> None:
-        future = self._submit(lambda zk: zk.get_async(
-            self._tree.at(path), watch=self._record_changed))
+        future = self._submit(
+            lambda zk: zk.get_async(self._tree.at(path), watch=self._record_changed)
+        )
         future.add_done_callback(functools.partial(self._got, self._session, path, tell_all))
 
-    def _got(self, session: Session | None, path: str, tell_all: bool,
-             future: "asyncio.Future[Any]") -> None:
+    def _got(
+        self, session: Session | None, path: str, tell_all: bool, future: "asyncio.Future[Any]"
+    ) -> None:
         error = future.exception()
         if session is not self._session or not self._connected:
             return
@@ -321,7 +346,8 @@ class ZooKeeper:
             log.error("%s in ZooKeeper cannot be read: %r", what, error)
         session = self._session
         asyncio.get_running_loop().call_later(
-            READ_AGAIN_S, lambda: read() if session is self._session and self._connected else None)
+            READ_AGAIN_S, lambda: read() if session is self._session and self._connected else None
+        )
 
     def _record_changed(self, event: Any) -> None:
         if self._connected and event.path is not None:

@@ -25,10 +25,10 @@ from kazoo.exceptions import (
 from kazoo.security import ACL
 
 from hamgr.adapters.zookeeper.access import Access
+from hamgr.adapters.zookeeper.client import NotSent
 from hamgr.adapters.zookeeper.session import NotAnswered
-from hamgr.adapters.zookeeper.tamed import NotSent
 from hamgr.adapters.zookeeper.tree import ATTRIBUTES, BASE, FENCE_TESTS, SESSIONS, Tree
-from hamgr.core.records import HISTORY, REQUESTS, ROOT, SEATS
+from hamgr.model.records import HISTORY, REQUESTS, ROOT, SEATS
 
 log = logging.getLogger(__name__)
 
@@ -45,8 +45,9 @@ Submit = Callable[[Callable[[Any], Any]], "asyncio.Future[Any]"]
 class Permission:
     """What the servers have shown so far."""
 
-    def __init__(self, tree: Tree, access: Access, submit: Submit,
-                 changed: Callable[[], None]) -> None:
+    def __init__(
+        self, tree: Tree, access: Access, submit: Submit, changed: Callable[[], None]
+    ) -> None:
         """`changed` is called when `why` has become, or is no longer, empty."""
         self._tree = tree
         self._access = access
@@ -106,8 +107,10 @@ class Permission:
             self.denied(denied[0])
         elif outside and any(isinstance(one, NoNodeError) for one in inside):
             user = f"user {self._access.user}" if self._access.user else "anybody"
-            self._deny(f"this node may not make {self._tree.at(ROOT)}: {BASE} is another user's, "
-                       f"who must make it and let {user} write there")
+            self._deny(
+                f"this node may not make {self._tree.at(ROOT)}: {BASE} is another user's, "
+                f"who must make it and let {user} write there"
+            )
         else:
             self._allow()
 
@@ -136,11 +139,18 @@ class Permission:
             return
         self._protected = True
         if count:
-            log.info("%d nodes in ZooKeeper can be written by user %s alone now", count,
-                     self._access.user)
+            log.info(
+                "%d nodes in ZooKeeper can be written by user %s alone now",
+                count,
+                self._access.user,
+            )
         if theirs := [path for path in denied if path != BASE]:
-            log.error("in ZooKeeper %s cannot be protected, since another user owns it: whoever "
-                      "that is must give it to user %s", ", ".join(theirs), self._access.user)
+            log.error(
+                "in ZooKeeper %s cannot be protected, since another user owns it: whoever "
+                "that is must give it to user %s",
+                ", ".join(theirs),
+                self._access.user,
+            )
 
     async def _nodes(self) -> AsyncIterator[str]:
         """Yield every path of the cluster, and at the end the folder of all clusters."""
@@ -181,6 +191,7 @@ def _remedy(error: BaseException, user: str) -> str:
     if not isinstance(error, NoAuthError):
         return repr(error)
     if user:
-        return (f"the records are not user {user}'s, [zookeeper] must name the user who they "
-                "belong to")
+        return (
+            f"the records are not user {user}'s, [zookeeper] must name the user who they belong to"
+        )
     return "the records are protected, user and password_file must be set in [zookeeper]"

@@ -27,9 +27,9 @@ from kazoo.protocol.states import KazooState
 from kazoo.retry import KazooRetry
 
 from hamgr.adapters.zookeeper.access import OPEN, Access
-from hamgr.adapters.zookeeper.tamed import LoopHandler, NotSent, TamedClient
-from hamgr.core.timing import Timing
-from hamgr.core.types import SECOND
+from hamgr.adapters.zookeeper.client import LoopHandler, NotSent, TamedClient
+from hamgr.model.timing import Timing
+from hamgr.model.types import SECOND
 
 log = logging.getLogger(__name__)
 kazoo_log = logging.getLogger("hamgr.kazoo")
@@ -43,8 +43,15 @@ of one call each; beyond that the loop itself would wait for a stuck thread."""
 SESSION_MIN_S = 1.0
 """kazoo cannot hold shorter sessions: it sleeps up to 0.4 s at random between pings."""
 
-_LOST = (AuthFailedError, CancelledError, ConnectionClosedError, ConnectionLoss,
-         OperationTimeoutError, SessionExpiredError, SessionMovedError)
+_LOST = (
+    AuthFailedError,
+    CancelledError,
+    ConnectionClosedError,
+    ConnectionLoss,
+    OperationTimeoutError,
+    SessionExpiredError,
+    SessionMovedError,
+)
 
 
 def deadline_for(timing: Timing) -> float:
@@ -62,11 +69,17 @@ class NotAnswered(TimeoutError):
 class Session:
     """One client, from its first connection attempt until it is closed or abandoned."""
 
-    def __init__(self, hosts: Sequence[str], *, timeout_s: float,
-                 changed: Callable[["Session", bool], None],
-                 stalled: Callable[["Session"], None],
-                 failed: Callable[["Session", str, str], None],
-                 deadline_s: float = DEADLINE_S, access: Access = OPEN) -> None:
+    def __init__(
+        self,
+        hosts: Sequence[str],
+        *,
+        timeout_s: float,
+        changed: Callable[["Session", bool], None],
+        stalled: Callable[["Session"], None],
+        failed: Callable[["Session", str, str], None],
+        deadline_s: float = DEADLINE_S,
+        access: Access = OPEN,
+    ) -> None:
         """`failed` is told at each attempt which server does not let us in, and why in words; with
         none where it does not answer.
 
@@ -85,10 +98,20 @@ class Session:
         self._over = False
         self._handler = LoopHandler(self._loop, deadline_s, access)
         self._client = TamedClient(
-            hosts=",".join(hosts), timeout=timeout_s, handler=self._handler, logger=kazoo_log,
-            access=access, failed=self._not_let_in,
-            connection_retry=KazooRetry(max_tries=-1, delay=0.05, backoff=2, max_delay=1.0,
-                                        sleep_func=self._handler.sleep_func))
+            hosts=",".join(hosts),
+            timeout=timeout_s,
+            handler=self._handler,
+            logger=kazoo_log,
+            access=access,
+            failed=self._not_let_in,
+            connection_retry=KazooRetry(
+                max_tries=-1,
+                delay=0.05,
+                backoff=2,
+                max_delay=1.0,
+                sleep_func=self._handler.sleep_func,
+            ),
+        )
         self._client.add_listener(self._state_changed)
 
     @property
@@ -143,6 +166,7 @@ class Session:
 
     def _stop_client(self, ended: asyncio.Event | None) -> None:
         """kazoo joins its thread when it stops, and waits up to 10 s for it: not in the loop."""
+
         def stop() -> None:
             try:
                 self._client.stop()
@@ -151,12 +175,14 @@ class Session:
                 log.warning("a ZooKeeper client did not stop: %s", error)
             if ended is not None:
                 self._handler.completion_queue.put(ended.set)
+
         threading.Thread(target=stop, name="zookeeper-stop", daemon=True).start()
 
     def _state_changed(self, state: Any) -> None:
         """Runs in kazoo's thread."""
         self._handler.completion_queue.put(
-            functools.partial(self._tell, state == KazooState.CONNECTED))
+            functools.partial(self._tell, state == KazooState.CONNECTED)
+        )
 
     def _tell(self, connected: bool) -> None:
         if not self._over:

@@ -9,12 +9,12 @@ import msgspec
 from kazoo.exceptions import NodeExistsError, NoNodeError
 
 from hamgr.adapters.zookeeper.access import OPEN, Access, AccessError
+from hamgr.adapters.zookeeper.client import NotSent
 from hamgr.adapters.zookeeper.session import Session
-from hamgr.adapters.zookeeper.tamed import NotSent
-from hamgr.coding import decode, encode, fields_of
-from hamgr.core.events import RecordRead
-from hamgr.core.records import HISTORY, ROOT, Record
-from hamgr.core.records import History as HistoryRecord
+from hamgr.model.codec import decode, encode, fields_of
+from hamgr.model.events import RecordRead
+from hamgr.model.records import HISTORY, ROOT, Record
+from hamgr.model.records import History as HistoryRecord
 
 BASE = "/hamgr"
 SESSIONS = "sessions"
@@ -69,8 +69,11 @@ class Tree:
 
     async def history(self, limit: int) -> list[Happened]:
         """Return the last entries that can be read, the oldest first."""
-        revisions = sorted(int(name) for name in await self.names(HISTORY)
-                           if name.isdecimal() and len(name) <= _DIGITS_MAX)
+        revisions = sorted(
+            int(name)
+            for name in await self.names(HISTORY)
+            if name.isdecimal() and len(name) <= _DIGITS_MAX
+        )
         paths = [f"{HISTORY}/{revision}" for revision in revisions[-limit:]]
         found = await asyncio.gather(*(self._happened(path) for path in paths))
         return [entry for entry in found if entry is not None]
@@ -105,15 +108,15 @@ class Tree:
         After NotAnswered it may be there or not: read it.
         """
         try:
-            await self._session().submit(
-                lambda zk: zk.create_async(self.at(path), encode(record)))
+            await self._session().submit(lambda zk: zk.create_async(self.at(path), encode(record)))
         except NodeExistsError:
             raise FileExistsError(path) from None
 
     async def put(self, path: str, record: Record, version: int) -> None:
         """Write a record in the place of the one of this version. Raises BadVersionError."""
         await self._session().submit(
-            lambda zk: zk.set_async(self.at(path), encode(record), version))
+            lambda zk: zk.set_async(self.at(path), encode(record), version)
+        )
 
     async def _get(self, path: str) -> Any:
         return await self._session().submit(lambda zk: zk.get_async(self.at(path)))
@@ -139,8 +142,14 @@ def read_of(path: str, data: bytes, version: int) -> RecordRead:
 
 
 @asynccontextmanager
-async def connected(hosts: Sequence[str], cluster: str, *, within_s: float = 5.0,
-                    session_timeout_s: float = 4.0, access: Access = OPEN) -> AsyncIterator[Tree]:
+async def connected(
+    hosts: Sequence[str],
+    cluster: str,
+    *,
+    within_s: float = 5.0,
+    session_timeout_s: float = 4.0,
+    access: Access = OPEN,
+) -> AsyncIterator[Tree]:
     """Give a tree with a session of its own, for as long as a command needs it.
 
     Raises NotSent when no server takes the connection in time, and at once if a file of ours
@@ -152,10 +161,14 @@ async def connected(hosts: Sequence[str], cluster: str, *, within_s: float = 5.0
         raise NotSent(str(error)) from error
     up = asyncio.Event()
     words: dict[str, str] = {}
-    session = Session(hosts, timeout_s=session_timeout_s, access=access,
-                      changed=lambda _, there: up.set() if there else up.clear(),
-                      stalled=lambda _: None,
-                      failed=lambda _, server, why: words.update({server: why}))
+    session = Session(
+        hosts,
+        timeout_s=session_timeout_s,
+        access=access,
+        changed=lambda _, there: up.set() if there else up.clear(),
+        stalled=lambda _: None,
+        failed=lambda _, server, why: words.update({server: why}),
+    )
     tree = Tree(cluster, lambda: session)
     session.start()
     try:
@@ -163,9 +176,10 @@ async def connected(hosts: Sequence[str], cluster: str, *, within_s: float = 5.0
             async with asyncio.timeout(within_s):
                 await up.wait()
         except TimeoutError:
-            raise NotSent("; ".join(dict.fromkeys(filter(None, words.values()))) or
-                          f"no ZooKeeper server of {', '.join(hosts)} takes a connection "
-                          f"in {within_s:g} s") from None
+            raise NotSent(
+                "; ".join(dict.fromkeys(filter(None, words.values())))
+                or f"no ZooKeeper server of {', '.join(hosts)} takes a connection in {within_s:g} s"
+            ) from None
         yield tree
     finally:
         await session.close(1.0)

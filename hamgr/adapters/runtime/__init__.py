@@ -1,0 +1,1 @@
+"""Timers, scheduling priority and the run-directory lock of the agent process."""

@@ -1,0 +1,1182 @@
+"""What [zookeeper] must fulfil where it says who may come in: its keys, and the files they name.
+
+The files are those of this machine, so they are looked at only where they must be there: before an
+agent starts, and by `hamgr config check` on a node.
+
+What the services of a group must fulfil, by their drivers.
+
+What fence devices must fulfil: who asks them, whom they cut off, and no secret in the file.
+
+What the groups of a document must fulfil: nodes, choices, services, and addresses that move.
+
+What [watchdog] must fulfil: a device, and a timeout that goes with lease and stop_within.
+
+What a document that can be read must also fulfil: names, times, nodes, rings, voters, servers.
+
+Every fault names its remedy. A warning is for what works but is likely not what was meant.
+"""
+
+import re
+from collections import Counter
+from collections.abc import Callable
+from datetime import UTC, datetime, timedelta
+
+import msgspec
+
+from hamgr.config.schema import COMMANDS, Document, Fence, Group, Monitor, Service, Vip, Watchdog
+from hamgr.config.specs import group_spec
+from hamgr.engine.eligibility import COMPARE, number
+from hamgr.engine.leader.inputs import policy_of
+from hamgr.model.heartbeat import BODY_MAX, ROOM_MIN, VOTERS_MAX, WHY_MAX, frame_bytes
+from hamgr.model.records import GroupPlan, Plan, Right, Voters
+from hamgr.model.timing import Timing, reset_within, timing_faults
+from hamgr.model.types import MILLISECOND, SECOND, Duration
+from hamgr.options.issues import Findings, Path, dotted, nearest
+from hamgr.options.secrets import (
+    CREDENTIAL,
+    KEY_REMEDY,
+    NAMED,
+    SHORT,
+    KeyFileError,
+    bare_context,
+    expiries,
+    present,
+    read_password,
+    read_private,
+    read_secret,
+    trusting,
+)
+from hamgr.options.values import Address, Interface, Server, Span
+from hamgr.placement import validate
+
+FILES = ("ca_file", "cert_file", "key_file", "password_file")
+PAIRS = (
+    ("cert_file", "key_file"),
+    ("key_file", "cert_file"),
+    ("user", "password_file"),
+    ("password_file", "user"),
+)
+EXPIRES_SOON = timedelta(days=14)
+_USER = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.-]{0,63}")
+
+
+def check_access(document: Document, findings: Findings) -> None:
+    """Note keys that do not go together."""
+    zookeeper = document.zookeeper
+    given = {name for name in (*FILES, "user") if getattr(zookeeper, name) is not None}
+    for name in FILES:
+        path = getattr(zookeeper, name)
+        if path is not None and not path.startswith(("/", CREDENTIAL)):
+            findings.reject(
+                _at(name),
+                f'"{path}" is not a full path; write one that begins with '
+                "/, or with %d/ for a credential that systemd gives the agent",
+            )
+    for name, other in PAIRS:
+        if name in given and other not in given:
+            findings.fault(_at(name), f"has no effect without {other}; add it, or remove {name}")
+    for name in ("cert_file", "key_file"):
+        if name in given and "ca_file" not in given:
+            findings.fault(
+                _at(name),
+                f"has no effect without ca_file, with which TLS begins; add it, or remove {name}",
+            )
+    if zookeeper.user is not None and not _USER.fullmatch(zookeeper.user):
+        findings.reject(
+            _at("user"),
+            f'"{zookeeper.user}" cannot be a user of ZooKeeper; write '
+            'letters, digits, "_", "." and "-", as in the servers\' JAAS file',
+        )
+    if zookeeper.protect and "user" not in given:
+        findings.fault(
+            _at("protect"),
+            "has no effect without user, who alone may write then; add "
+            "user and password_file, or remove protect",
+        )
+    if "user" in given and "ca_file" not in given:
+        findings.warn(
+            _at("user"),
+            "logs in without TLS: the password stays secret, but whoever is "
+            "on the way can go on in the name of this node; add ca_file",
+        )
+
+
+def check_files(document: Document, findings: Findings) -> None:
+    """Note what is wrong with the files on this machine. Only for a document without a fault."""
+    zookeeper = document.zookeeper
+    ca_file, cert_file, key_file = zookeeper.ca_file, zookeeper.cert_file, zookeeper.key_file
+    if ca_file is not None and _usable(findings, "ca_file", lambda: trusting(ca_file)):
+        _valid_by(findings, "ca_file", ca_file)
+    if cert_file is not None and key_file is not None:
+        if _usable(findings, "cert_file", lambda: expiries(cert_file)):
+            _valid_by(findings, "cert_file", cert_file)
+            _usable(findings, "key_file", lambda: present(bare_context(), cert_file, key_file))
+        else:
+            _usable(findings, "key_file", lambda: read_private(key_file, KEY_REMEDY))
+    password_file = zookeeper.password_file
+    if password_file is not None and (
+        _usable(findings, "password_file", lambda: read_password(password_file))
+    ):
+        length = len(read_password(password_file))
+        if length < SHORT:
+            findings.warn(
+                _at("password_file"),
+                f"{password_file}: a password of {length} "
+                f"characters can be guessed by who sees a login; use {SHORT} or more "
+                "(openssl rand -hex 24)",
+            )
+
+
+def _usable(findings: Findings, name: str, read: Callable[[], object]) -> bool:
+    try:
+        read()
+    except KeyFileError as error:
+        findings.unusable(_at(name), error)
+        return False
+    return True
+
+
+def _valid_by(findings: Findings, name: str, file: str) -> None:
+    """Warn of certificates that are, or will be, no longer accepted: the agent starts with them.
+
+    Several in ca_file are one that comes and one that goes; what follows one's own in cert_file
+    are those of who signed it.
+    """
+    ends = expiries(file)
+    for position, end in enumerate(ends, 1):
+        left = end - datetime.now(UTC)
+        if left < EXPIRES_SOON:
+            several = len(ends) > 1
+            which = f"certificate {position} of {len(ends)} " if several else ""
+            signed = " whose certificate it signed" if name == "ca_file" else ""
+            or_else = ", or take it out if another one stands for it" if several else ""
+            when = "expired on" if left < timedelta() else f"expires in {left.days} days, on"
+            findings.warn(
+                _at(name),
+                f"{file}: {which}{when} {end:%Y-%m-%d %H:%M} UTC, and no "
+                f"server{signed} is reached with it then; renew it{or_else} (it is read "
+                "again at each connection)",
+            )
+
+
+def _at(name: str) -> Path:
+    return ("zookeeper", name)
+
+
+DRIVERS = {"hook": "", "systemd": "", "ocf": ""}
+ON_FAILURE = {"move": "", "block": "", "fence": "", "ignore": ""}
+_OWN: dict[str, tuple[str, ...]] = {
+    "hook": COMMANDS,
+    "systemd": ("unit",),
+    "ocf": ("agent", "parameters", "notify", "check_level"),
+}
+"""Keys that say what a driver works with; those of the others say nothing to it."""
+_AGENT = re.compile(r"ocf:[\w.-]+:[\w.-]+")
+_UNIT = re.compile(r"[\w.@:\\-]+\.(service|socket|timer|target|path|mount)")
+_DOWN = {"start": "stop", "promote": "demote"}
+
+
+def choice(possible: dict[str, str], value: str, path: Path, findings: Findings) -> None:
+    """Note a value that is not possible. `possible`: nothing, or why not and what to do instead."""
+    refusal = possible.get(value)
+    if refusal is None:
+        usable = [f'"{word}"' for word, why in possible.items() if not why]
+        findings.fault(
+            path, f'"{value}" is not possible in this version; write {" or ".join(usable)}'
+        )
+    elif refusal:
+        findings.fault(path, f'"{value}": {refusal}')
+
+
+def check_services(group: Group, path: Path, findings: Findings) -> None:
+    """Note everything that is wrong with the services of a group."""
+    names: set[str] = set()
+    for here, service in findings.numbered((*path, "service"), group.service):
+        if service.name and service.name in names:
+            findings.fault(
+                (*here, "name"),
+                f'"{service.name}" is the name of another service of this group; give each its own',
+            )
+        names.add(service.name)
+        choice(DRIVERS, service.driver, (*here, "driver"), findings)
+        choice(ON_FAILURE, service.on_failure, (*here, "on_failure"), findings)
+        if service.driver in _OWN:
+            _keys(service, here, findings)
+            _CHECKS[service.driver](service, here, findings)
+        _limits(service, here, findings)
+    if group.mode != "everywhere":
+        _stop_within(group, path, findings)
+
+
+def _keys(service: Service, path: Path, findings: Findings) -> None:
+    """Keys of another driver are there by mistake."""
+    for driver, keys in _OWN.items():
+        for key in keys if driver != service.driver else ():
+            if (given := getattr(service, key)) or given is False:
+                findings.fault(
+                    (*path, key),
+                    f'is for driver = "{driver}", and this service has '
+                    f'"{service.driver}"; remove it, or change the driver',
+                )
+    monitor = service.monitor
+    if service.driver != "hook" and monitor is not None and monitor.command:
+        findings.fault(
+            (*path, "monitor"),
+            f'driver = "{service.driver}" looks by itself; write monitor without a command',
+        )
+
+
+def _hook(service: Service, path: Path, findings: Findings) -> None:
+    if any(findings.rejected((*path, key)) for key in (*COMMANDS, "monitor")):
+        return
+    for up, down in _DOWN.items():
+        if getattr(service, up) and not getattr(service, down):
+            findings.fault(
+                (*path, down),
+                f"is missing; what {up} starts must be stopped "
+                f"before another node may start it: write {down} = ...",
+            )
+    if (
+        service.monitor is not None
+        and not service.monitor.command
+        and (not findings.rejected((*path, "monitor", "command")))
+    ):
+        findings.fault(
+            (*path, "monitor", "command"), 'is missing; write command = "/usr/local/lib/app/check"'
+        )
+    if service.promotable and not (service.start and service.promote):
+        findings.fault(
+            (*path, "promotable"),
+            "has replicas that are started on every node, and "
+            "promoted on one: write start, stop, promote and demote",
+        )
+    if not (service.actions or service.monitor):
+        findings.fault(path, "does nothing; write start and stop, promote and demote, or monitor")
+
+
+def _systemd(service: Service, path: Path, findings: Findings) -> None:
+    if not service.unit:
+        findings.fault((*path, "unit"), 'is missing; write unit = "nginx.service"')
+    elif not _UNIT.fullmatch(service.unit):
+        findings.fault(
+            (*path, "unit"),
+            f'"{service.unit}" is no name of a unit; write it in full, such as "nginx.service"',
+        )
+    if service.promotable:
+        findings.fault(
+            (*path, "promotable"),
+            "is not possible: units are not promoted; use a "
+            'group with mode = "everywhere", or another driver',
+        )
+
+
+def _ocf(service: Service, path: Path, findings: Findings) -> None:
+    if not service.agent:
+        findings.fault((*path, "agent"), 'is missing; write agent = "ocf:heartbeat:nginx"')
+    elif not _AGENT.fullmatch(service.agent):
+        findings.fault(
+            (*path, "agent"),
+            f'"{service.agent}" is no agent; write class, provider '
+            'and type, such as "ocf:heartbeat:nginx"',
+        )
+    if service.notify and not service.promotable:
+        findings.fault(
+            (*path, "notify"),
+            "is for replicas, and this service has none; remove it, or write promotable = true",
+        )
+    if service.check_level < 0:
+        findings.fault(
+            (*path, "check_level"),
+            f"{service.check_level} is negative; write 0, or a "
+            "level that the agent's documentation names, such as 10",
+        )
+
+
+_CHECKS = {"hook": _hook, "systemd": _systemd, "ocf": _ocf}
+
+
+def _limits(service: Service, path: Path, findings: Findings) -> None:
+    for key in (*(f"{action}_timeout" for action in COMMANDS), "window"):
+        _positive(service, key, path, findings)
+    if service.monitor is not None:
+        for key in ("interval", "timeout"):
+            _positive(service.monitor, key, (*path, "monitor"), findings)
+    if service.restarts < 0:
+        findings.fault(
+            (*path, "restarts"),
+            f"{service.restarts} is negative; write 0 to move the group at the first failure",
+        )
+
+
+def _positive(table: Service | Monitor, key: str, path: Path, findings: Findings) -> None:
+    if getattr(table, key) <= 0:
+        findings.fault((*path, key), f'{key} must be more than 0; write a duration such as "5s"')
+
+
+def _stop_within(group: Group, path: Path, findings: Findings) -> None:
+    """Rule 14: how long a service may still be stopping is for its operator to say."""
+    path = (*path, "stop_within")
+    stopped = [service.name for service in group.service if service.actions]
+    if stopped and group.fencing != "required" and not findings.written(path):
+        findings.warn(
+            path,
+            f"is missing, so {', '.join(stopped)} may be started on another node "
+            "while one that lost its lease is still stopping it; write the time by which "
+            'it has certainly stopped, such as stop_within = "30s" (the other node waits '
+            'so long), or "0s", which says that two may overlap for that time',
+        )
+
+
+ACTIONS = {"reboot": "", "off": ""}
+PER_HOUR_MIN = 1
+_FENCE_AGENT = re.compile(r"fence_\w+")
+_KEY = re.compile(r"\w[\w-]*")
+_SECRET = re.compile(
+    r"(.*_)?(pass|token|key|community|hexadecimal_kg)"
+    r"|.*(passwd|password|passphrase|secret|(api|access|secret)key)"
+)
+"""What Debian's 85 agents call a secret; `community` is that of SNMP, versions 1 and 2c."""
+_SAID = {
+    "action": "hamgr says what to do; remove it (what becomes of a node that was cut off is the "
+    "key action of the table)",
+    "plug": 'write it with its node: nodes = {{ {node} = "{value}" }}',
+    "port": 'write it with its node: nodes = {{ {node} = "{value}" }} (the port that a device '
+    "listens on is ipport)",
+}
+"""Options that are no one's to write, and what to do instead."""
+_STORAGE = ("fence_mpath", "fence_scsi")
+"""Agents that take a node's key off shared disks, and leave the node running."""
+
+
+def check_fencing(document: Document, findings: Findings) -> None:
+    """Note everything that is wrong with the fence devices."""
+    for name, fence in document.fence.items():
+        path: Path = ("fence", name)
+        _program(fence, path, findings)
+        _device_nodes(document, fence, path, findings)
+        _options(fence, path, findings)
+        _secrets(fence, path, findings)
+        _fencing_limits(fence, path, findings)
+    _twins(document, findings)
+    if document.fencing.max_per_hour < PER_HOUR_MIN:
+        findings.fault(
+            ("fencing", "max_per_hour"),
+            f"{document.fencing.max_per_hour} would let nobody be cut off; write a number from 1",
+        )
+    _required(document, findings)
+
+
+def check_secrets(document: Document, findings: Findings) -> None:
+    """Note which secrets cannot be used on this machine. Only for a document without a fault."""
+    for name, fence in document.fence.items():
+        for key, path in fence.secrets.items():
+            try:
+                read_secret(path)
+            except KeyFileError as error:
+                findings.unusable(("fence", name, "secrets", key), error)
+
+
+def _program(fence: Fence, path: Path, findings: Findings) -> None:
+    if findings.rejected((*path, "agent")) or findings.rejected((*path, "command")):
+        return
+    if fence.agent and fence.command:
+        findings.fault(path, "has both agent and command; remove the one that shall not be used")
+    elif not (fence.agent or fence.command):
+        findings.fault(
+            (*path, "agent"),
+            'is missing; write agent = "fence_ipmilan", or another '
+            "of /usr/sbin/fence_*, or command = [...]",
+        )
+    elif fence.agent and not _FENCE_AGENT.fullmatch(fence.agent):
+        findings.fault(
+            (*path, "agent"),
+            f'"{fence.agent}" is no fence agent; write the name of '
+            'one of /usr/sbin/fence_*, such as "fence_ipmilan", or a program of your '
+            "own as command",
+        )
+    elif fence.agent in _STORAGE:
+        findings.fault(
+            (*path, "agent"),
+            f"{fence.agent} takes disks from a node and leaves it "
+            "running, while hamgr takes a node that was cut off for stopped, addresses "
+            "and all; write a device that switches its power",
+        )
+
+
+def _device_nodes(document: Document, fence: Fence, path: Path, findings: Findings) -> None:
+    path = (*path, "nodes")
+    for name in fence.nodes:
+        if name not in document.node and not findings.misses(("node",)):
+            close = nearest(name, document.node)
+            remedy = f'did you mean "{close}"?' if close else "write a table [node.NAME] for it"
+            findings.fault(path, f'"{name}" is not a node that is configured; {remedy}')
+    if not fence.nodes and not findings.spoiled(path):
+        findings.fault(path, "is empty; name the nodes that this device can cut off")
+    plugs = [plug for plug in fence.nodes.values() if plug]
+    for plug in dict.fromkeys(plugs):
+        if plugs.count(plug) > 1:
+            findings.fault(
+                path,
+                f'gives several nodes plug "{plug}": whoever is cut off takes '
+                "the others along; give each its own, as the device calls it",
+            )
+    if len(fence.nodes) > 1 and not all(fence.nodes.values()):
+        findings.warn(
+            path,
+            "names several nodes without a plug for each, so the device cannot "
+            "tell them apart unless it knows them by their names here (nodename); write "
+            'their plugs, such as { n1 = "3", n2 = "4" }, or a table for each',
+        )
+
+
+def _twins(document: Document, findings: Findings) -> None:
+    """Two tables that ask the same board for two nodes: one was copied, and not changed enough."""
+    asked: dict[object, tuple[str, str]] = {}
+    for name, fence in document.fence.items():
+        for node, plug in fence.nodes.items() if fence.agent and len(fence.nodes) == 1 else ():
+            whom = (fence.agent, plug, tuple(sorted(fence.options.items())))
+            twin, other = asked.setdefault(whom, (name, node))
+            if other != node:
+                findings.warn(
+                    ("fence", name, "nodes"),
+                    f"asks the same device in the same way for "
+                    f"{node} as [fence.{twin}] does for {other}, so it may cut off the "
+                    "wrong one; write the address or the plug that is this node's own",
+                )
+
+
+def _options(fence: Fence, path: Path, findings: Findings) -> None:
+    for key, value in fence.options.items():
+        here, meant = (*path, "options", key), key.replace("-", "_").lower()
+        if key in _SAID:
+            node = next(iter(fence.nodes), "n1")
+            findings.fault(here, _SAID[key].format(node=node, value=value))
+        elif _SECRET.fullmatch(meant) and value:
+            # The value is not repeated: what is wrong is that it can be read.
+            findings.fault(
+                here,
+                "is a secret, and this file can be read by many and is copied to "
+                "ZooKeeper; put it into a file that only root may read, write secrets = "
+                f'{{ {meant} = "/etc/hamgr/{path[1]}.{meant}" }}, and remove it here',
+            )
+        elif not _KEY.fullmatch(key) or not value.isprintable():
+            findings.fault(
+                here,
+                "must be one line, key and value; write the option as the "
+                "agent's --help calls it, with _ for -",
+            )
+
+
+def _secrets(fence: Fence, path: Path, findings: Findings) -> None:
+    for key, file in fence.secrets.items():
+        here = (*path, "secrets", key)
+        if key in fence.options:
+            findings.fault(here, "is in options as well; remove it there")
+        elif key in _SAID or not _KEY.fullmatch(key):
+            findings.fault(
+                here,
+                "is no option that could be a secret; write it as the agent's "
+                "--help calls it, with _ for -",
+            )
+        elif not file.startswith(("/", CREDENTIAL, NAMED)):
+            findings.fault(
+                here,
+                "must say where the secret is, not what it is; write the full "
+                'path of a file, or "credential:NAME" for one that systemd gives the '
+                "agent",
+            )
+
+
+def _fencing_limits(fence: Fence, path: Path, findings: Findings) -> None:
+    choice(ACTIONS, fence.action, (*path, "action"), findings)
+    if fence.level < 1:
+        findings.fault(
+            (*path, "level"),
+            f"{fence.level} is no level; write a number from 1, which is tried first",
+        )
+    if fence.timeout <= 0:
+        findings.fault(
+            (*path, "timeout"), 'timeout must be more than 0; write a duration such as "60s"'
+        )
+    if fence.retries < 0:
+        findings.fault((*path, "retries"), f"{fence.retries} is negative; write 0 to try once")
+
+
+def _required(document: Document, findings: Findings) -> None:
+    """Whose group needs fencing must be in reach of a device, or nobody takes over from it."""
+    if findings.misses(("fence",)) or any(
+        findings.spoiled(("fence", name, "nodes")) for name in document.fence
+    ):
+        return
+    reached = {node for fence in document.fence.values() for node in fence.nodes}
+    wanted = [
+        name
+        for name, group in document.group.items()
+        if group.fencing == "required" and group.mode != "everywhere"
+    ]
+    for name in wanted:
+        bare = [
+            node
+            for node in document.group[name].nodes
+            if node not in reached and node in document.node
+        ]
+        if bare:
+            findings.fault(
+                ("group", name, "fencing"),
+                f"no fence device cuts off "
+                f"{', '.join(bare)}, so nobody would ever take over from there; write "
+                f'a table [fence.NAME] with nodes = ["{bare[0]}"], or fencing = "lease"',
+            )
+    for name, group in document.group.items():
+        bare = [node for node in group.nodes if node not in reached and node in document.node]
+        for here, service in findings.numbered(("group", name, "service"), group.service):
+            if service.on_failure == "fence" and bare:
+                findings.fault(
+                    (*here, "on_failure"),
+                    f"no fence device cuts off "
+                    f"{', '.join(bare)}, so nothing would come of it there; write a "
+                    f'table [fence.NAME] with nodes = ["{bare[0]}"], or on_failure = '
+                    '"move"',
+                )
+    if document.fence and not wanted and not findings.misses(("group",)):
+        findings.warn(
+            ("fence",),
+            "devices are asked where a service cannot be stopped, and no "
+            'group waits for them when a node falls silent; write fencing = "required" '
+            "in those that shall",
+        )
+
+
+PLAN_BYTES_MAX = 1_000_000
+"""ZooKeeper refuses requests of more than 1,048,575 bytes (jute.maxbuffer), and drops whoever sends
+them; the difference is for what else a transaction checks and writes."""
+
+_CHOICES: dict[str, dict[str, str]] = {
+    "mode": {"active-passive": "", "everywhere": ""},
+    "fencing": {"lease": "", "required": ""},
+}
+
+
+def check_groups(document: Document, findings: Findings) -> None:
+    """Note everything that is wrong with the groups."""
+    if not document.group and not findings.spoiled(("group",)):
+        findings.warn(
+            ("group",),
+            "no group is configured, so nothing is guarded; write a table "
+            "[group.NAME] with nodes and vips",
+        )
+    taken: dict[Address, str] = {
+        address: f"the address of node {name}"
+        for name, node in document.node.items()
+        for address in node.addresses
+    }
+    for name, group in document.group.items():
+        path: Path = ("group", name)
+        _group(document, group, path, findings)
+        for here, vip in findings.numbered((*path, "vips"), group.vips):
+            _vip(vip, here, findings)
+            _subnet(document, group, vip, here, findings)
+            if vip.address.ip in taken:
+                findings.fault(
+                    here,
+                    f'"{vip.address.ip}" is {taken[vip.address.ip]} already; a '
+                    "VIP belongs to one group and to no machine: choose another",
+                )
+            taken.setdefault(vip.address.ip, f"a VIP of group {name}")
+    _instances(document, findings)
+    _units(document, findings)
+    _plan_size(document, findings)
+
+
+def _instances(document: Document, findings: Findings) -> None:
+    """Resource agents call their files and attributes by group and service together: `instance`
+    of the driver."""
+    owners: dict[str, str] = {}
+    for name, group in document.group.items():
+        for here, service in findings.numbered(("group", name, "service"), group.service):
+            if service.driver != "ocf":
+                continue
+            called = f"{name}-{service.name}"
+            if called in owners:
+                findings.fault(
+                    (*here, "name"),
+                    f'"{service.name}" in group {name} is {called} to '
+                    f"resource agents, and so is {owners[called]}: they would take "
+                    "each other's files for their own; call it otherwise",
+                )
+            owners.setdefault(called, f'"{service.name}" in group {name}')
+
+
+def _units(document: Document, findings: Findings) -> None:
+    """A unit that two groups have on one node is stopped with the one, under the other."""
+    owners: dict[str, list[tuple[str, str, Group]]] = {}
+    for name, group in document.group.items():
+        for here, service in findings.numbered(("group", name, "service"), group.service):
+            others = owners.setdefault(service.unit, []) if service.unit else []
+            for owner, called, other in others:
+                if not {*other.nodes}.isdisjoint(group.nodes):
+                    findings.fault(
+                        (*here, "unit"),
+                        f"{service.unit} is {called} of group {owner} "
+                        "already, and would be stopped with the one under the other; "
+                        "name it once",
+                    )
+                    break
+            others.append((name, service.name, group))
+
+
+def check_policies(document: Document, findings: Findings) -> None:
+    """Note everything that is wrong with what groups want of their places.
+
+    Nothing is said that rests on a group or its nodes where these are wrong, or of a key twice.
+    """
+    # Services have no say in that, and may be wrong themselves.
+    groups = {
+        name: msgspec.structs.replace(group, service=()) for name, group in document.group.items()
+    }
+    for name, group in groups.items():
+        if not _goes_back(group):
+            findings.fault(
+                ("group", name, "failback"),
+                f'"{group.failback}" is not possible; '
+                'write "never", or how long the better node must have been fit, such '
+                'as "after 5m"',
+            )
+            groups[name] = msgspec.structs.replace(group, failback="never")
+    told = {fault.key for fault in findings.faults}
+    nodes = tuple(dotted(("group", name, "nodes")) for name in groups)
+    if findings.misses(("group",)):
+        return
+    wrong = (
+        validate.name_faults
+        if findings.spoiled(("group",)) or any(key.startswith(nodes) for key in told)
+        else validate.faults
+    )
+    for fault in wrong(policy_of(group_spec(*one)) for one in groups.items()):
+        path: Path = ("group", fault.group, fault.key)
+        if dotted(path) not in told:
+            findings.fault(path, fault.text)
+
+
+def _goes_back(group: Group) -> bool:
+    """Tell whether a group's failback can be read."""
+    try:
+        return group.failback == "never" or group.failback_after is not None
+    except ValueError:
+        return False
+
+
+def _group(document: Document, group: Group, path: Path, findings: Findings) -> None:
+    _group_nodes(document, group, path, findings)
+    for key, possible in _CHOICES.items():
+        choice(possible, getattr(group, key), (*path, key), findings)
+    for name, need in group.needs.items():
+        sign = next((sign for sign in COMPARE if need.startswith(sign)), "")
+        if sign and number(need[len(sign) :]) is None:
+            findings.fault(
+                (*path, "needs", name),
+                f'"{need}" is never met: after {sign} comes a number, such as "{sign} 100"',
+            )
+    check_services(group, path, findings)
+    if group.mode == "everywhere":
+        _everywhere(group, path, findings)
+    if not group.vips and not group.service and not findings.spoiled(path):
+        findings.fault(
+            path,
+            "has neither vips nor a service, so there is nothing to move; "
+            'write vips = ["10.0.0.100/24"], or [[group.NAME.service]]',
+        )
+
+
+def _plan_size(document: Document, findings: Findings) -> None:
+    size = plan_bytes(document)
+    if size > PLAN_BYTES_MAX:
+        fit = len(document.group) * PLAN_BYTES_MAX // size - 1
+        findings.fault(
+            ("group",),
+            f"{len(document.group)} groups: their plan may come to {size:,} "
+            f"bytes, and ZooKeeper takes {PLAN_BYTES_MAX:,} at once; use {fit} groups "
+            "at most, shorter names, or a second cluster",
+        )
+
+
+def plan_bytes(document: Document) -> int:
+    """Return how long the plan record of such a cluster may become, after a loss of nodes."""
+    names = [*document.node, ""]
+    longest = max(names, key=len)
+    right = Right(node=longest, incarnation=2**31, round=2**31, epoch=2**40)
+    why = f"heir {longest} is withdrawn: {'w' * WHY_MAX}"
+    worst = {
+        name: GroupPlan(
+            holder=right,
+            heir=right,
+            leaving=(right,),
+            unverified=(right,),
+            top_epoch=right.epoch,
+            why=why,
+        )
+        for name in document.group
+    }
+    voters = Voters(number=2**31, names=(longest,) * VOTERS_MAX)
+    plan = Plan(
+        revision=2**31,
+        by=longest,
+        voters=voters,
+        times=Timing(),
+        groups=worst,
+        standby=tuple(document.node),
+    )
+    return len(msgspec.json.encode(plan))
+
+
+def _group_nodes(document: Document, group: Group, path: Path, findings: Findings) -> None:
+    path = (*path, "nodes")
+    seen: set[str] = set()
+    for here, name in findings.numbered(path, group.nodes):
+        if name in seen:
+            findings.fault(here, f'"{name}" is named twice; name each node once')
+        elif name in document.node and document.node[name].witness:
+            findings.fault(
+                here,
+                f'"{name}" is a witness, which runs no group; remove it here, or '
+                f"remove witness = true from [node.{name}]",
+            )
+        elif name not in document.node and not findings.rejected(("node", name)):
+            meant = nearest(name, document.node)
+            remedy = f'did you mean "{meant}"?' if meant else f"write a table [node.{name}]"
+            findings.fault(here, f'"{name}" is not configured; {remedy}')
+        seen.add(name)
+    if findings.spoiled(path):
+        return
+    if not group.nodes:
+        findings.fault(
+            path, "is empty; name the nodes that may run this group, the preferred one first"
+        )
+    elif len(group.nodes) == 1:
+        findings.warn(
+            path,
+            f"only {group.nodes[0]} may run this group, so nothing takes over "
+            "when it dies; name a second node",
+        )
+
+
+def _everywhere(group: Group, path: Path, findings: Findings) -> None:
+    """A group without an active node has nothing that only one node may have."""
+    if group.vips:
+        findings.fault(
+            (*path, "vips"),
+            "cannot be on every node at once; write mode = "
+            '"active-passive", or put them into a group of their own',
+        )
+    for key in ("fencing", "failback", "stop_within"):
+        if findings.written((*path, key)):
+            findings.warn(
+                (*path, key), "says nothing for a group that runs on every node; leave it out"
+            )
+    for here, service in findings.numbered((*path, "service"), group.service):
+        if service.promotable:
+            findings.fault(
+                (*here, "promotable"),
+                "needs an active node to be promoted on; write "
+                'mode = "active-passive" for this group',
+            )
+
+
+def _vip(vip: Vip, path: Path, findings: Findings) -> None:
+    address, subnet = vip.address, vip.address.network
+    hosts_only = subnet.prefixlen >= subnet.max_prefixlen - 1
+    if not hosts_only and address.ip == subnet.network_address:
+        kind = "the subnet-router anycast address" if address.version == 6 else "the network"
+        findings.fault(
+            path,
+            f'"{address}" is {kind} of its subnet, not a host; choose a free '
+            f"address such as {subnet.network_address + 100}",
+        )
+    if not hosts_only and address.version == 4 and address.ip == subnet.broadcast_address:
+        findings.fault(
+            path, f'"{address}" is the broadcast address of its subnet; choose a free address in it'
+        )
+    if address.version == 6 and address.ip.is_link_local and not vip.interface:
+        findings.fault(
+            path,
+            f'"{address}" is a link-local address, which every interface could '
+            f'carry; write {{ address = "{address}", interface = "..." }}',
+        )
+
+
+def _subnet(document: Document, group: Group, vip: Vip, path: Path, findings: Findings) -> None:
+    """Warn where the interface cannot be found from the addresses that the file knows."""
+    if vip.interface:
+        return
+    outside = [
+        name
+        for name in group.nodes
+        if name in document.node
+        and not findings.spoiled(("node", name, "addresses"))
+        and not _reaches(vip.address, document.node[name].addresses)
+    ]
+    if outside:
+        findings.warn(
+            path,
+            f"no address of {', '.join(outside)} above lies in "
+            f"{vip.address.network}; unless there is another in it, name the interface: "
+            f'{{ address = "{vip.address}", interface = "eth0" }}',
+        )
+
+
+def _reaches(vip: Interface, addresses: tuple[Address, ...]) -> bool:
+    return any(address in vip.network for address in addresses)
+
+
+_DEVICE: Path = ("watchdog", "device")
+_TIMEOUT: Path = ("watchdog", "timeout")
+
+
+def check_watchdog(document: Document, findings: Findings) -> None:
+    """Note everything that is wrong with the watchdog."""
+    watchdog = document.watchdog
+    if watchdog.device is None:
+        if watchdog != Watchdog():
+            findings.fault(_TIMEOUT, 'is for a device; write device = "/dev/watchdog" beside it')
+        return
+    if not watchdog.device.startswith("/"):
+        findings.fault(
+            _DEVICE, f'"{watchdog.device}" is not a full path; write one such as "/dev/watchdog"'
+        )
+    if findings.rejected(_TIMEOUT):
+        return
+    if watchdog.timeout < SECOND or watchdog.timeout % SECOND:
+        findings.fault(
+            _TIMEOUT,
+            f"timeout ({watchdog.timeout}) must be a whole number of "
+            'seconds, since the kernel counts it so; write "5s", "10s" or more',
+        )
+        return
+    _against_lease(document, findings)
+    for name, group in document.group.items():
+        path: Path = ("group", name, "stop_within")
+        promised = group.mode != "everywhere" and group.fencing != "required"
+        if promised and 0 < group.stop_within < reset_within(watchdog.timeout):
+            _against_stop(group.stop_within, watchdog.timeout, path, findings)
+
+
+def _against_lease(document: Document, findings: Findings) -> None:
+    shortest = 2 * document.timing.detection
+    if document.watchdog.timeout < shortest:
+        findings.fault(
+            _TIMEOUT,
+            f"timeout ({document.watchdog.timeout}) must be at least twice "
+            f"detection ({Span(shortest)}), or a pause that only costs the lease would "
+            "cost the machine; raise timeout or lower detection",
+        )
+
+
+def _against_stop(promise: Span, timeout: Duration, path: Path, findings: Findings) -> None:
+    findings.fault(
+        path,
+        f"stop_within ({promise}) must be 0s or at least 2.2 x timeout of [watchdog] + 1s "
+        f"({Span(reset_within(timeout))}), because another node starts the group when it has "
+        "passed, and a machine that hangs must have been reset by then; raise stop_within, or "
+        "lower timeout",
+    )
+
+
+INTERVAL_MAX, DETECTION_MAX = 10 * SECOND, 600 * SECOND
+"""Beyond these nobody waits for a failover; a claim, which follows, must fit into a day too."""
+SESSION_MIN = 1 * SECOND
+"""A ZooKeeper server raises a shorter session to two of its ticks anyway."""
+
+_WHY = {
+    "interval": ": below it the scheduling of an ordinary kernel alone would lose leases",
+    "lease": ", or one lost heartbeat stops everything; raise lease or lower interval",
+    "detection": ", because an heir acts when detection has passed and the old owner must have "
+    "lost its lease by then, also with a clock that is slewed; raise detection or "
+    "lower lease",
+    "claim": ", because it is renewed through ZooKeeper, which may need an election meanwhile; "
+    "raise claim",
+}
+"""Why each time must be what it must be, and what to do."""
+
+_TIMES: dict[str, Path] = {
+    "interval": ("heartbeat", "interval"),
+    "lease": ("heartbeat", "lease"),
+    "detection": ("heartbeat", "detection"),
+    "claim": ("zookeeper", "claim"),
+}
+"""Where each time is written."""
+_RESTS_ON = {
+    "interval": ("interval",),
+    "lease": ("lease", "interval"),
+    "detection": ("detection", "lease"),
+    "claim": ("claim", "detection"),
+}
+"""The times that the inequality of each compares: where one cannot be read, nothing is said."""
+
+STARTS = {"auto": "", "clean": ""}
+
+_NAME = re.compile(r"[a-z0-9][a-z0-9_.-]{0,31}")
+
+
+def check(document: Document, findings: Findings) -> None:
+    """Note everything that is wrong with a document beyond the form of its values."""
+    _cluster(document, findings)
+    _times(document, findings)
+    _nodes(document, findings)
+    _rings(document, findings)
+    _voters(document, findings)
+    check_groups(document, findings)
+    check_fencing(document, findings)
+    check_access(document, findings)
+    check_watchdog(document, findings)
+    _names(document, findings)
+    check_policies(document, findings)
+
+
+def _names(document: Document, findings: Findings) -> None:
+    named: list[tuple[Path, str]] = [(("cluster", "name"), document.cluster.name)]
+    named += [(("node", name), name) for name in document.node]
+    named += [(("fence", name), name) for name in document.fence]
+    for name, group in document.group.items():
+        named.append((("group", name), name))
+        named += [
+            ((*path, "name"), service.name)
+            for path, service in findings.numbered(("group", name, "service"), group.service)
+        ]
+    for path, name in named:
+        if not _NAME.fullmatch(name):
+            findings.fault(
+                path,
+                f'"{name}" cannot be a name; write 1 to 32 of a-z, 0-9, "-", "_" '
+                'and ".", beginning with a letter or a digit',
+            )
+
+
+def _cluster(document: Document, findings: Findings) -> None:
+    cluster = document.cluster
+    if not cluster.key_file.startswith("/"):
+        findings.fault(
+            ("cluster", "key_file"),
+            f'"{cluster.key_file}" is not a full path; write '
+            "one that begins with /, and the same on every node",
+        )
+    servers: Path = ("cluster", "zookeeper")
+    seen: list[Server] = []
+    for path, server in findings.numbered(servers, cluster.zookeeper):
+        if server in seen:
+            findings.fault(path, f'"{server}" is named twice; name each server once')
+        seen.append(server)
+    if findings.spoiled(servers):
+        return
+    count = len(cluster.zookeeper)
+    if count == 0:
+        findings.fault(servers, "names no server; name every server of the ensemble")
+    elif count == 1:
+        findings.warn(
+            servers,
+            "one server: nothing can be planned while it is down; an ensemble "
+            "of three survives the loss of one",
+        )
+    elif count % 2 == 0:
+        findings.warn(
+            servers, f"{count} servers survive no more losses than {count - 1}; use an odd number"
+        )
+
+
+def _times(document: Document, findings: Findings) -> None:
+    known = _known_times(document, findings)
+    for name, text in timing_faults(document.timing):
+        if known.issuperset(_RESTS_ON[name]):
+            findings.fault(_TIMES[name], text + _WHY[name])
+    beat = document.heartbeat
+    for name, value, longest in (
+        ("interval", beat.interval, INTERVAL_MAX),
+        ("detection", beat.detection or 0, DETECTION_MAX),
+    ):
+        if value > longest:
+            findings.fault(
+                _TIMES[name],
+                f"{name} ({value}) must be at most {Span(longest)}, since "
+                f"a group is down for longer than that when its node dies; lower {name}",
+            )
+    if known.issuperset(_TIMES):
+        _detection(document.timing, findings)
+    if not 1 <= document.heartbeat.port <= 65535:
+        findings.fault(
+            ("heartbeat", "port"),
+            f"{document.heartbeat.port} is not a port; write a number between 1 and 65535",
+        )
+    if document.zookeeper.session < SESSION_MIN:
+        findings.fault(
+            ("zookeeper", "session"),
+            f"session ({document.zookeeper.session}) must be "
+            "at least 1s, because ZooKeeper counts it in ticks; raise session (failover "
+            "does not wait for it)",
+        )
+    _address_life(document, findings)
+
+
+def _known_times(document: Document, findings: Findings) -> set[str]:
+    """Return the times that the file gives, or that follow from those that it gives."""
+    beat, known = document.heartbeat, set[str]()
+    for name, value, follows_from in (
+        ("interval", beat.interval, ()),
+        ("lease", beat.lease, ("interval",)),
+        ("detection", beat.detection, ("interval",)),
+        ("claim", document.zookeeper.claim, ("interval", "detection")),
+    ):
+        given = value is not None or known.issuperset(follows_from)
+        if given and not findings.rejected(_TIMES[name]):
+            known.add(name)
+    return known
+
+
+def _detection(timing: Timing, findings: Findings) -> None:
+    """A detection close above a whole number of intervals leaves the last of them no time."""
+    if timing_faults(timing):
+        return
+    whole, rest = divmod(timing.detection, timing.interval)
+    if rest * 10 < timing.interval:
+        better = (timing.interval * whole + timing.interval // 2) // MILLISECOND
+        findings.warn(
+            ("heartbeat", "detection"),
+            f"detection is just {whole} "
+            "intervals, so a heartbeat that comes a little late counts as lost; write "
+            f'"{better}ms", half an interval more',
+        )
+
+
+def _address_life(document: Document, findings: Findings) -> None:
+    life = document.address
+    if life.valid_lft < SECOND or life.valid_lft % SECOND:
+        findings.fault(
+            ("address", "valid_lft"),
+            f"valid_lft ({life.valid_lft}) must be a whole "
+            'number of seconds, since the kernel counts it so; write "1s", "2s" or more',
+        )
+    if findings.rejected(("address", "valid_lft")):
+        return
+    if life.renewal <= 0 or life.renewal * 3 > life.valid_lft:
+        findings.fault(
+            ("address", "renewal"),
+            f"renewal ({life.renewal}) must be more than 0 and "
+            f"at most a third of valid_lft ({life.valid_lft}), or two late renewals "
+            "would take a VIP off a healthy node; lower renewal or raise valid_lft",
+        )
+
+
+def _nodes(document: Document, findings: Findings) -> None:
+    if not document.node and not findings.spoiled(("node",)):
+        findings.fault(
+            ("node",),
+            "no node is configured; write a table [node.NAME] with its addresses for each",
+        )
+    owners: dict[object, Path] = {}
+    for name, node in document.node.items():
+        path: Path = ("node", name)
+        for here, address in findings.numbered((*path, "addresses"), node.addresses):
+            owner = owners.setdefault(address, here)
+            if owner != here:
+                findings.fault(
+                    here,
+                    f'"{address}" is an address of {owner[1]} already; give '
+                    "every node its own on every ring",
+                )
+        if not node.addresses and not findings.spoiled((*path, "addresses")):
+            findings.fault(
+                (*path, "addresses"),
+                "is empty; give at least one address, to which the other nodes send heartbeats",
+            )
+
+
+def _rings(document: Document, findings: Findings) -> None:
+    """Every node needs an address on every ring, of one family on each."""
+    nodes = {
+        name: node.addresses
+        for name, node in document.node.items()
+        if node.addresses and not findings.spoiled(("node", name, "addresses"))
+    }
+    usual = Counter(len(addresses) for addresses in nodes.values()).most_common(1)
+    for name, addresses in nodes.items():
+        if len(addresses) != usual[0][0]:
+            findings.fault(
+                ("node", name, "addresses"),
+                f"lists {len(addresses)}, where the "
+                f"others list {usual[0][0]}; the n-th address of each node forms ring "
+                "n, so give every node equally many",
+            )
+    _loopback(document, findings)
+    first: dict[int, int] = {}
+    for name, node in document.node.items():
+        for path, address in findings.numbered(("node", name, "addresses"), node.addresses):
+            at = int(path[-1])
+            if first.setdefault(at, address.version) != address.version:
+                findings.fault(
+                    path,
+                    f'"{address}" is IPv{address.version}, where ring {at + 1} '
+                    f"is IPv{first[at]}; list the addresses of each node in the same "
+                    "order",
+                )
+
+
+def _loopback(document: Document, findings: Findings) -> None:
+    """On loopback a node reaches itself alone: all nodes of a ring live there, or none does."""
+    found: dict[int, list[tuple[Path, Address]]] = {}
+    for name, node in document.node.items():
+        for path, address in findings.numbered(("node", name, "addresses"), node.addresses):
+            found.setdefault(int(path[-1]), []).append((path, address))
+    for ring in found.values():
+        if not all(address.is_loopback for _, address in ring):
+            for path, address in ring:
+                if address.is_loopback:
+                    findings.fault(
+                        path,
+                        f'"{address}" reaches this machine alone, and other nodes '
+                        "of this ring are elsewhere; write the address by which they "
+                        "reach it",
+                    )
+
+
+def _voters(document: Document, findings: Findings) -> None:
+    for name, node in document.node.items():
+        choice(STARTS, node.start, ("node", name, "start"), findings)
+        if node.witness and not node.voter:
+            findings.fault(
+                ("node", name, "voter"),
+                "a witness that does not vote does nothing; remove voter = false, or the node",
+            )
+    if (
+        not document.node
+        or findings.misses(("node",))
+        or any(findings.rejected(("node", name, "voter")) for name in document.node)
+    ):
+        return
+    voters = sum(node.voter for node in document.node.values())
+    if voters == 0:
+        findings.fault(("node",), "no node votes; remove voter = false from three of them")
+    elif voters > VOTERS_MAX:
+        findings.fault(
+            ("node",),
+            f"{voters} voters: more than {VOTERS_MAX} cost heartbeats and "
+            f"make nothing safer; set voter = false on {voters - VOTERS_MAX} or more",
+        )
+    elif frame_bytes(document.node) > BODY_MAX - ROOM_MIN:
+        findings.fault(
+            ("node",),
+            f"the names of {len(document.node)} nodes do not fit into one "
+            "heartbeat; use shorter names, or fewer nodes",
+        )
+    elif voters == 1:
+        findings.warn(("node",), "one voter: when it dies, nothing takes over; configure three")
+    elif voters == 2:
+        findings.warn(
+            ("node",),
+            "two voters: when one dies, the other has no majority and must "
+            "go through ZooKeeper, which takes seconds; add a third, such as the "
+            "machine of the third ZooKeeper server, with witness = true",
+        )
+    elif voters % 2 == 0:
+        findings.warn(
+            ("node",),
+            f"{voters} voters survive no more losses than {voters - 1}; add "
+            "a witness, or set voter = false on one",
+        )

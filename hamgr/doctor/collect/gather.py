@@ -1,0 +1,139 @@
+"""Gathers all facts: each on its own, so that one that cannot be had costs no other."""
+
+import os
+from collections.abc import Callable, Mapping
+from pathlib import Path
+from typing import TypeVar
+
+from hamgr.config.keys import read_keys
+from hamgr.config.load import (
+    IdentityError,
+    Reading,
+    addresses_here,
+    digest,
+    find_self,
+    host_names,
+    read,
+)
+from hamgr.control import AgentStatus
+from hamgr.doctor.collect import (
+    agents,
+    clocks,
+    commands,
+    fencing,
+    machine,
+    network,
+    watchdog,
+    zookeeper,
+)
+from hamgr.doctor.facts import ConfigFile, Facts, Here, KeyFile, Missing, ResourceAgents, WallClocks
+from hamgr.drivers import registry
+from hamgr.model.codec import fingerprint
+from hamgr.options.secrets import KeyFileError
+
+STATE_DIR = "/var/lib/hamgr"
+T = TypeVar("T")
+
+
+def around(config: Path, agent: AgentStatus | Missing) -> Facts:
+    """Return everything that can be known here, with the agent's answer or why there is none."""
+    reading = read(config, files=True, agent=False)
+    here = _here(config, reading, agent)
+    file = ConfigFile(
+        path=str(config),
+        faults=tuple(fault.located("").lstrip(": ") for fault in reading.faults),
+        warnings=tuple(one.located("").lstrip(": ") for one in reading.warnings),
+    )
+    state_dir = STATE_DIR if isinstance(agent, Missing) else agent.process.state_dir
+    return Facts(
+        config=file,
+        here=here,
+        agent=agent,
+        key=_with(here, lambda there: _key(there.document.cluster.key_file)),
+        network=_with(here, network.network),
+        ensemble=_with(here, lambda there: zookeeper.ensemble(there.document)),
+        clock=_had(machine.clock),
+        wall_clocks=_with(here, _wall_clocks, matters=False),
+        managers=_had(machine.managers),
+        units=_had(machine.units, matters=False),
+        service_units=_with(
+            here, lambda there: machine.service_units(_ours(there, registry.units(there.document)))
+        ),
+        hook_commands=_with(
+            here,
+            lambda there: commands.hook_commands(_ours(there, registry.services(there.document))),
+        ),
+        resource_agents=_with(here, _resource_agents),
+        fence_devices=_with(here, lambda there: fencing.fence_devices(there.document, there.node)),
+        home=agent
+        if isinstance(agent, Missing)
+        else _had(lambda: machine.home(agent.process.pid), matters=False),
+        disk=_had(lambda: machine.disk(state_dir), matters=not isinstance(agent, Missing)),
+        watchdog=_with(here, lambda there: watchdog.watchdog(there.document.watchdog, agent)),
+    )
+
+
+def _here(config: Path, reading: Reading, agent: AgentStatus | Missing) -> Here | Missing:
+    document = reading.document
+    if document is None:
+        return Missing(f"{config} cannot be used")
+    if not isinstance(agent, Missing):
+        if agent.node not in document.node:
+            return Missing(f"{config} has no node {agent.node}, which the agent here is")
+        return Here(node=agent.node, document=document, digest=digest(document))
+    try:
+        return Here(
+            document=document,
+            digest=digest(document),
+            node=find_self(
+                document, os.environ.get("HAMGR_NODE"), host_names(), addresses_here(document)
+            ),
+        )
+    except IdentityError as error:
+        return Missing(str(error))
+
+
+def _key(path: str) -> KeyFile:
+    try:
+        return KeyFile(path=path, keys=tuple(map(fingerprint, read_keys(path))))
+    except KeyFileError as error:
+        return KeyFile(path=path, fault=str(error).removeprefix(f"{path}: "))
+
+
+def _resource_agents(here: Here) -> ResourceAgents:
+    document = here.document
+    return agents.resource_agents(
+        registry.services(document), _ours(here, registry.agents(document))
+    )
+
+
+def _ours(here: Here, found: Mapping[registry.Key, T]) -> dict[registry.Key, T]:
+    """Return what is of groups that may run on this node: the others need nothing here."""
+    groups = here.document.group
+    return {key: one for key, one in found.items() if here.node in groups[key[0]].nodes}
+
+
+def _wall_clocks(here: Here) -> WallClocks:
+    return WallClocks(
+        ahead=clocks.ahead(
+            {
+                name: str(node.addresses[0])
+                for name, node in here.document.node.items()
+                if name != here.node
+            }
+        )
+    )
+
+
+def _with(here: Here | Missing, look: Callable[[Here], T], *, matters: bool = True) -> T | Missing:
+    """Look with the document, if there is one."""
+    if isinstance(here, Missing):
+        return here
+    return _had(lambda: look(here), matters=matters)
+
+
+def _had(look: Callable[[], T], *, matters: bool = True) -> T | Missing:
+    try:
+        return look()
+    except OSError as error:
+        return Missing(error.strerror or str(error), matters=matters)

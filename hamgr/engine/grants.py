@@ -1,0 +1,499 @@
+"""What this node may use: which right, from when, and until when (rules 4, 5, 10 to 14, 22).
+
+A right is used under its epoch. `given_up` remembers rights that this node will never use (again);
+`done` is what it says aloud once stopping is verified. Both only grow.
+
+Maintenance of a group, above all on the node that owns it (rule 22).
+
+On:  kept on disk first, then the switch disarmed and lifetimes made unlimited.
+Off: lifetimes and switch first, then forgotten on disk; only then does the heartbeat say `armed`,
+     and only then does the leader take the owner for an ordinary holder again.
+"""
+
+from typing import NamedTuple
+
+from hamgr.engine.fencing import Doubts
+from hamgr.engine.group import LocalGroup
+from hamgr.engine.lease import SeatKeeper, Standing
+from hamgr.engine.service import LocalService
+from hamgr.engine.view import Knowledge, without_right
+from hamgr.model.effects import Effect, KeepMaintenance, LoosenAddresses, Report, TightenAddresses
+from hamgr.model.events import AddressesClaimed, MaintenanceKept
+from hamgr.model.reasons import Reason
+from hamgr.model.records import GroupPlan, Right
+from hamgr.model.types import (
+    NEVER,
+    SECOND,
+    Epoch,
+    GroupName,
+    Instant,
+    Maintenance,
+    NodeName,
+    Occasion,
+    Phase,
+    Role,
+)
+
+RELEASES_MAX, RELEASE_WINDOW = 5, 60 * SECOND
+"""A holder releases of its own accord at most so often in this time (rule 12): links may flap."""
+
+ROOM_AGAIN, DOUBLED_MAX = 600 * SECOND, 6
+"""Who failed beyond its limit is to be moved there again so late, if that costs something that
+works: others that make room or go with it, or itself, where it fails back. Each time it fails there
+again that is doubled, to ten hours."""
+
+HANDS_OVER = "told to hand over"
+
+
+class Grant(NamedTuple):
+    """A right that may be used now."""
+
+    right: Right
+    occasion: Occasion
+    probe: str
+    """How the address is to be probed for a conflict."""
+    doubts: tuple[Right, ...] = ()
+    """Earlier rights that are out without their owners' word: rules 13 and 14 apply."""
+
+
+class GroupRights:
+    """The rights of this node in one group."""
+
+    def __init__(self, local: LocalGroup) -> None:
+        self.local = local
+        self.given_up: Epoch = 0
+        self.done: Epoch = 0
+        self.condition_why = ""
+        """Why this node's own conditions for the group fail; empty while they hold."""
+        self.unfit_until: Instant = 0
+        """A service failed here beyond its limit: not again before then."""
+        self.unfit_why = ""
+        self.setbacks = set[Epoch]()
+        """Epochs under which it failed here, and others had to move, since it worked for long."""
+        self.again_at, self.has_chance = NEVER, False
+        """When it gets another chance all the same, and whether it has: see `chances`."""
+        self.gate_why = ""
+        """What of its attributes keeps this node from the group."""
+        self.health = 0
+        """What this node's health adds to its score."""
+        self.waits_for = ""
+        """What of other groups keeps this one from starting here, though its right is granted."""
+        self.primary: Right | None = None
+        """Under which right others have promoted their replicas, as ours were told."""
+        self.doubts, self.doubted = Doubts(), ""
+        """Of whom it is not certain yet that it does not run there."""
+        self.releases: list[Instant] = []
+        self.maintained: Epoch = 0
+        """The epoch that maintenance keeps in place here; 0 outside of maintenance."""
+        self.keeping = False
+        """A step into or out of maintenance is under way on this node."""
+        self.height = 0
+        """How many groups require this one, each the next: they are started after it."""
+        self.told = (True, False)
+        """Whether this node is fit, and the group up here if it is required: as others knew it."""
+        self.under_way: tuple[tuple[str, ...], Instant] = (), 0
+        """Which step of the group up or down is under way, and since when."""
+
+    @property
+    def name(self) -> GroupName:
+        """The group's name."""
+        return self.local.spec.name
+
+    @property
+    def declined(self) -> bool:
+        """Tell whether the file of this node does not give it the group."""
+        return not self.local.spec.nodes
+
+    def is_fit(self, now: Instant) -> bool:
+        """Tell whether this node's own conditions for the group hold."""
+        return not self.unfitness(now)
+
+    def unfitness(self, now: Instant) -> str:
+        """Say which of this node's own conditions for the group fails, or nothing."""
+        if self.declined:
+            return "the file of this node does not give it the group"
+        return (
+            self.condition_why
+            or self.gate_why
+            or self.weakness()
+            or (self.unfit_why if now < self.unfit_until and not self.has_chance else "")
+        )
+
+    def wants_release(self) -> str:
+        """Say why the group shall leave this node, or nothing (rule 12)."""
+        why = self.condition_why or self.gate_why or self.local.released_unfit
+        return why or (self.bad_score() if self.local.is_active else "")
+
+    def weakness(self) -> str:
+        """Say why this node would do badly as the active one, by what rests here; or nothing."""
+        for one in self.local.services if not self.local.is_active else ():
+            if self.local.held and one.spec.promotable and one.spec.tells and one.known:
+                return f"{one.spec.name} is not looked at in maintenance"
+            if one.does_not_stop and (self.local.spec.everywhere or one.spec.promotable):
+                return f"{one.spec.name} does not stop: {one.why}"
+            if (
+                one.has_failed or one.blocked
+                if self.local.spec.everywhere
+                else (one.spec.promotable and not one.is_ready)
+            ):
+                if one.is_in(Role.STARTED) and not one.has_failed:
+                    return self.bad_score() or f"{one.spec.name} was not looked at yet"
+                state = "failed" if one.has_failed or one.state == "failed" else f"is {one.state}"
+                return f"{one.spec.name} {state}" + (f": {one.why}" if one.why else "")
+        return self.bad_score()
+
+    def hesitation(self, last: bool) -> str:
+        """Say why this node does not use its right to start the group, or nothing (rule 10)."""
+        return self.bad_score() if last else self.condition_why or self.gate_why or self.weakness()
+
+    def bad_score(self) -> str:
+        """Say which service wants to be active on another node, or nothing."""
+        for one in self._judges():
+            if one.score < 0:
+                why = f": {one.score_why}" if one.score_why else ""
+                return f"{one.spec.name} gives this node a score of {one.score}{why}"
+        return ""
+
+    def is_up(self) -> bool:
+        """Tell whether all of it is started here, as the active node's or as rests here."""
+        if not self.local.spec.everywhere:
+            return self.local.phase is Phase.ACTIVE
+        kept = [one for one in self.local.services if not one.is_extra]
+        return all(one.blocked or one.is_in(one.top) for one in kept or self.local.services)
+
+    def failed_here(self, why: str, now: Instant, *, is_tied: bool) -> None:
+        """Remember that this node is a last resort, until its failures have aged at least.
+
+        `is_tied`: other groups make room for this one, or go with it.
+        """
+        costs = self.local.released_unfit and (is_tied or self.local.spec.failback is not None)
+        self.setbacks |= {self.local.epoch} if costs else set()
+        again = now + (ROOM_AGAIN << min(len(self.setbacks) - 1, DOUBLED_MAX)) if costs else 0
+        until = max(self.unfit_until, self.fit_again_at(), again)
+        self.unfit_until, self.unfit_why = until, self.local.released_unfit or why
+
+    def fit_again_at(self) -> Instant:
+        """Return when the failures that made this node unfit will have aged."""
+        return max((one.aged_at() for one in self.local.services), default=0)
+
+    @property
+    def score(self) -> int:
+        """Return how well this node would do, by the word of its services and its health."""
+        return self.health + sum(one.score for one in self._judges())
+
+    def _judges(self) -> list[LocalService]:
+        """Return the services whose scores count: not of those that the group goes on without; a
+        restart on the spot takes its own back, and in a start a replica has one that is still to be
+        promoted."""
+        starts = self.local.phase is Phase.STARTING
+        return [
+            one
+            for one in self.local.services
+            if self.local.mended is None
+            and not one.is_extra
+            and (not starts or (one.spec.promotable and one.is_ready))
+        ]
+
+    def has_rest(self) -> bool:
+        """Tell whether anything may still run here, or is being stopped, that we may stop."""
+        return (
+            not self.local.held
+            and not self.maintained
+            and any(one.acting or one.role is not Role.STOPPED for one in self.local.services)
+        )
+
+    def is_news(self, now: Instant) -> bool:
+        """Tell, once, whether others must know at once that this node became fit, or unfit, or
+        that what another group waits for is up.
+
+        All else can wait for the next heartbeat: of a thousand groups each comes up on its own.
+        """
+        before, self.told = self.told, (self.is_fit(now), self.height > 0 and self.is_up())
+        return before != self.told
+
+    def give_up(self, epoch: Epoch) -> None:
+        """Never use a right up to this epoch (again)."""
+        self.given_up = max(self.given_up, epoch)
+
+    def settle(self, heir: Right | None, knowledge: Knowledge, now: Instant) -> bool:
+        """Say `done` for what is given up and verified to be stopped; True if that is news."""
+        if self.local.is_active:
+            # A later right may be given up while an earlier one is in use, and the other way
+            # round: only what lies below the epoch in use is certainly over.
+            settled = min(self.given_up, self.local.epoch - 1)
+        else:
+            settled = self.given_up
+        if settled <= self.done or (heir is not None and is_helpless(heir, knowledge, now)):
+            return False
+        self.done = settled
+        return True
+
+
+def is_helpless(heir: Right, knowledge: Knowledge, now: Instant) -> bool:
+    """Tell whether an heir is silent that has no lease without our credits.
+
+    Nobody says `done` to it, or names it holder, before it is heard again or dead: who never had a
+    reason to start need not be fenced (rule 13).
+    """
+    peer = knowledge.liveness.peers.get(heir.node)
+    silent = peer is not None and now - (peer.heard_at or 0) > 3 * knowledge.timing.interval // 2
+    return silent and _gives_the_majority(knowledge.node, knowledge, now)
+
+
+def _gives_the_majority(voter: NodeName, knowledge: Knowledge, now: Instant) -> bool:
+    """Tell whether nobody has a lease by credits without those of this voter."""
+    others = {*knowledge.voters_left(now)} - {voter}
+    return voter in knowledge.voters.voting and not knowledge.electorate.is_majority(others)
+
+
+def own_rights(knowledge: Knowledge, plan: GroupPlan) -> list[Right]:
+    """Return the rights of this node's incarnation in a group."""
+    return [
+        right
+        for right in plan.rights
+        if right.node == knowledge.node and right.incarnation == knowledge.incarnation
+    ]
+
+
+def forfeit(rights: GroupRights, plan: GroupPlan, knowledge: Knowledge, seat: SeatKeeper) -> None:
+    """Give up each right that names a round that is over (rules 4, 5), or leaves (rules 11, 18)."""
+    if plan.maintenance is Maintenance.ON:
+        return
+    if plan.maintenance is Maintenance.ENDING:
+        if (
+            plan.holder is not None
+            and plan.holder.node == knowledge.node
+            and (not rights.local.is_active)
+        ):
+            rights.give_up(plan.holder.epoch)
+        return
+    for right in own_rights(knowledge, plan):
+        unused = not rights.local.is_active or rights.local.epoch != right.epoch
+        # Others wait for this word: also of an heir that cannot run it, nor read that it is out.
+        told = (
+            right in plan.leaving
+            or (plan.handover and right == plan.holder)
+            or (
+                right == plan.heir
+                and (knowledge.missed if rights.condition_why else knowledge.behind)
+            )
+        )
+        if (told and unused) or rights.declined or seat.has_ended(right.life):
+            rights.give_up(right.epoch)
+
+
+def grant(
+    rights: GroupRights, plan: GroupPlan, knowledge: Knowledge, seat: SeatKeeper, now: Instant
+) -> Grant | None:
+    """Return the right that this node may become active under now (rule 10)."""
+    if not seat.holds(now) or plan.maintenance in (Maintenance.ON, Maintenance.ENDING):
+        return None
+    holder, heir = plan.holder, plan.heir
+    if seat.standing is not Standing.CLAIMED and knowledge.blocked(knowledge.node, seat.life, now):
+        return None
+    doubts = (*plan.unverified, *without_right(rights.name, knowledge, now))
+    if (
+        holder is not None
+        and _mine(holder, knowledge, seat)
+        and (_usable(rights, holder, knowledge))
+    ):
+        if plan.handover:
+            return None
+        why = "" if " heir" in plan.why else plan.why  # which may have been named meanwhile
+        occasion = Occasion(why or "holder by plan", target=holder.node)
+        # The first owner ever probes before it claims; later the former one is known to be out.
+        probe = "before" if holder.epoch == 1 else "beside"
+        return Grant(holder, occasion, probe, doubts)
+    if (
+        heir is None
+        or holder is None
+        or not _mine(heir, knowledge, seat)
+        or (not _usable(rights, heir, knowledge) or not seat.is_member())
+    ):
+        return None
+    # Where we live by its credits, it may have kept its word to itself: see `is_helpless`.
+    if knowledge.said_done(holder, rights.name) and (
+        knowledge.said_done(holder, rights.name, aloud=True)
+        or not _gives_the_majority(holder.node, knowledge, now)
+    ):
+        occasion = Occasion(
+            f"{holder.node} released", planned=plan.handover, origin=holder.node, target=heir.node
+        )
+        return Grant(heir, occasion, "none", doubts)
+    accusers = knowledge.blocked(holder.node, holder.life, now)
+    if accusers:
+        why = f"{holder.node} is blocked, accused by {', '.join(accusers)}"
+        occasion = Occasion(why, origin=holder.node, target=heir.node)
+        return Grant(heir, occasion, "beside", (*doubts, holder))
+    return None
+
+
+def _mine(right: Right, knowledge: Knowledge, seat: SeatKeeper) -> bool:
+    return right.node == knowledge.node and right.life == seat.life
+
+
+def _usable(rights: GroupRights, right: Right, knowledge: Knowledge) -> bool:
+    return (
+        right.epoch > rights.done
+        and right.epoch > rights.given_up
+        and knowledge.epochs.get(rights.name, 0) <= right.epoch
+        and all(
+            word.epoch < right.epoch  # else another node is active under this, or a later
+            for _, word in knowledge.words.get(rights.name, {}).values()
+        )
+    )
+
+
+def must_stop(
+    rights: GroupRights,
+    plan: GroupPlan | None,
+    knowledge: Knowledge,
+    seat: SeatKeeper,
+    now: Instant,
+) -> str:
+    """Say why an active group must stop here, or nothing if it may go on (rule 11)."""
+    epoch = rights.local.epoch
+    if rights.maintained:
+        return ""
+    if not seat.holds(now):
+        return "the lease ran out"
+    if plan is None:
+        return ""
+    if plan.maintenance is Maintenance.ENDING:
+        # The plan may still name the incarnation that entered maintenance (rule 22).
+        return ""
+    if not any(right.epoch == epoch for right in own_rights(knowledge, plan)):
+        return "the plan names this right no more"
+    if plan.handover and plan.holder is not None and plan.holder.epoch == epoch:
+        return HANDS_OVER
+    if plan.holder is not None and plan.holder.epoch > epoch:
+        return f"epoch {plan.holder.epoch} is recorded as holder"
+    heard = knowledge.epochs.get(rights.name, 0)
+    if heard > epoch:
+        return f"epoch {heard} is in use"
+    # On a claim no heir stands that could act on accusations (rule 19).
+    if seat.standing is not Standing.CLAIMED:
+        accusers = knowledge.blocked(knowledge.node, seat.life, now)
+        if accusers:
+            return f"own round is blocked, accused by {', '.join(accusers)}"
+    return ""
+
+
+def may_release(rights: GroupRights, plan: GroupPlan, knowledge: Knowledge, now: Instant) -> bool:
+    """Tell whether a holder that must leave may release to an heir that is ready (rule 12); to any
+    fit node where it missed who is heir."""
+    holder, heir = plan.holder, plan.heir
+    if holder is None or holder.epoch != rights.local.epoch:
+        return False
+    if len(rights.releases) == RELEASES_MAX and now - rights.releases[-1] < RELEASE_WINDOW:
+        return False
+    heard = [
+        said
+        for said in knowledge.liveness.heard(now)
+        if not rights.gate_why or said.config == knowledge.digest
+    ]  # knows what our file needs
+    if heir is not None and is_ready(heir, rights.name, knowledge, now):
+        return any(said.sender == heir.node for said in heard)
+    return knowledge.missed and any(
+        said.sound
+        and not said.lapsed
+        and said.sender in rights.local.spec.nodes
+        and ((word := said.word(rights.name)) is None or word.fit)
+        for said in heard
+    )
+
+
+def is_ready(heir: Right, group: GroupName, knowledge: Knowledge, now: Instant) -> bool:
+    """Tell whether an heir would take over at once, by its own word (rule 12)."""
+    word, said = knowledge.word(heir, group), knowledge.liveness.says(heir.node, now)
+    return bool(
+        word
+        and word.fit
+        and not word.waits
+        and said
+        and said.life == heir.life
+        and not said.lapsed
+        and knowledge.liveness.hears_us(heir.node, now)
+    )
+
+
+def follow(
+    rights: GroupRights,
+    plan: GroupPlan | None,
+    knowledge: Knowledge,
+    seat: SeatKeeper,
+    now: Instant,
+) -> list[Effect]:
+    """Take the next step that the plan's word on maintenance asks of this node."""
+    local, holder = rights.local, plan.holder if plan is not None else None
+    if plan is None or not local.is_active or rights.keeping:
+        return []
+    owner = holder is not None and holder.node == knowledge.node and holder.epoch == local.epoch
+    if plan.maintenance is Maintenance.ON and owner and not rights.maintained:
+        if local.phase is not Phase.ACTIVE:
+            if local.released_unfit:  # it does not start: what is tried now is in somebody's way
+                rights.give_up(local.epoch)
+            return []
+        rights.keeping = True
+        return [KeepMaintenance(group=rights.name, epoch=local.epoch, on=True)]
+    if not rights.maintained:
+        return []
+    ends = plan.maintenance is Maintenance.ENDING and owner and seat.holds(now)
+    # Or the plan has moved on without us, by an operator's word: what is here must stop.
+    if not ends and plan.maintenance is not Maintenance.OFF and owner:
+        return []
+    rights.keeping = True
+    if ends and local.spec.has_addresses:
+        return [*local.arm(), TightenAddresses(group=rights.name, epoch=local.epoch)]
+    return [*local.arm(), KeepMaintenance(group=rights.name, epoch=local.epoch, on=False)]
+
+
+def is_to_end(rights: GroupRights, plan: GroupPlan | None, knowledge: Knowledge) -> bool:
+    """Tell whether somebody asks for its end: who is not the owner looks what runs there first."""
+    return (
+        plan is not None
+        and plan.maintenance is Maintenance.ON
+        and (
+            not rights.local.spec.everywhere
+            and any(
+                [
+                    one.kind == "maintenance-off"
+                    and one.state == "open"
+                    and one.group in ("", rights.name)
+                    for one, _ in knowledge.requests.values()
+                ]
+            )
+        )
+    )
+
+
+def armed_again(rights: GroupRights, event: AddressesClaimed) -> list[Effect] | None:
+    """The addresses have lifetimes again, or were not there: forget maintenance on disk. None: the
+    answer belongs to a claim, and not to TightenAddresses."""
+    if not (rights.maintained and rights.keeping and event.epoch == rights.local.epoch):
+        return None
+    if not event.ok:
+        rights.give_up(rights.local.epoch)
+    return [KeepMaintenance(group=rights.name, epoch=rights.local.epoch, on=False)]
+
+
+def kept(rights: GroupRights, event: MaintenanceKept) -> list[Effect]:
+    """The disk knows: go on."""
+    if not rights.keeping:
+        return []
+    local = rights.local
+    if event.on and local.phase is not Phase.ACTIVE:
+        # It stopped, or is stopping, while the disk was slow: there is nothing to leave in place.
+        return [KeepMaintenance(group=rights.name, epoch=0, on=False)]
+    rights.keeping = False
+    if event.on:
+        rights.maintained = local.epoch
+        return [
+            *local.loosen(),
+            LoosenAddresses(group=rights.name),
+            Report(reason=Reason.MAINTENANCE_ON, group=rights.name),
+        ]
+    if not rights.maintained:
+        return []
+    rights.maintained = 0
+    return [Report(reason=Reason.MAINTENANCE_OFF, group=rights.name)]

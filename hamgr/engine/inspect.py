@@ -1,0 +1,548 @@
+"""What an engine shows of itself: the local half of `hamgr status`, and what tests look at.
+
+Why a group is where it is, and why not elsewhere: by what one engine knows now.
+"""
+
+from collections.abc import Iterator
+from typing import Any
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from hamgr.engine.detector import Peer
+from hamgr.engine.eligibility import WAITS, clears, failed_lately, trouble
+from hamgr.engine.engine import Engine
+from hamgr.engine.grants import GroupRights
+from hamgr.engine.leader.election import hears_majority
+from hamgr.engine.leader.inputs import (
+    NOT_HEARD,
+    FitSince,
+    Places,
+    Says,
+    ailment,
+    as_it_goes,
+    is_last_resort,
+    outlives,
+    own_unfitness,
+)
+from hamgr.engine.leader.planner import REPLICAS_MAX, starting
+from hamgr.engine.lease import SeatKeeper
+from hamgr.engine.sender import Voice
+from hamgr.engine.view import Knowledge
+from hamgr.model.heartbeat import GroupWord, Heartbeat
+from hamgr.model.records import UNPLANNED, GroupPlan, Leader, Plan, Request, Right, Seat
+from hamgr.model.types import (
+    SECOND,
+    Duration,
+    Epoch,
+    GroupName,
+    Instant,
+    Maintenance,
+    NodeName,
+    ServiceName,
+)
+from hamgr.placement.explain import explain, headline, why_not
+from hamgr.placement.model import Account
+
+
+class PeerView(Struct, frozen=True, kw_only=True):
+    """One other node, as this one sees it."""
+
+    node: NodeName
+    heard_ago: Duration | None = None
+    """None: never heard in this incarnation of ours."""
+    rings_ago: tuple[Duration | None, ...] = ()
+    incarnation: int = 0
+    round: int = 0
+    seat: str = ""
+    lapsed: bool = False
+    credited: bool = False
+    """We credit its newest heartbeat."""
+    credits_us: bool = False
+    """It has credited a heartbeat of ours that has not run out."""
+    accused: bool = False
+    """We have accused its present life."""
+    accused_by: tuple[NodeName, ...] = ()
+    blocked: bool = False
+    lateness: Duration = 0
+    revision: int = 0
+    config: str = ""
+    version: str = ""
+    credits: tuple[NodeName, ...] = ()
+    """The voters whose credits it says it holds."""
+    words: tuple[GroupWord, ...] = ()
+    """What it says of its groups in its newest heartbeat."""
+    clears: bool = False
+
+
+class ServiceView(Struct, frozen=True, kw_only=True):
+    """One service of a group on this node."""
+
+    name: ServiceName
+    state: str
+    """stopped, promoting, promoted, demoting or failed."""
+    failures: int = 0
+    why: str = ""
+
+
+class GroupView(Struct, frozen=True, kw_only=True):
+    """One group on this node."""
+
+    name: GroupName
+    role: str
+    """holder, heir, leaving or none: what the plan, as read here, gives this node."""
+    phase: str
+    """inactive, starting, active, stopping or failed."""
+    epoch: Epoch = 0
+    """The epoch in use, 0 when inactive."""
+    done: Epoch = 0
+    fit: bool = True
+    unfit_why: str = ""
+    failed_lately: bool = False
+    """Not fit for one reason alone: a service failed there beyond its limit."""
+    armed: bool = False
+    maintenance: bool = False
+    up: bool = False
+    """All of it is started here, as the active node's or as rests here; but for what is new."""
+    active_for: Duration | None = None
+    why: str = ""
+    """The reason of the last change, in words."""
+    trouble: str = ""
+    """What does not go on by itself here, or takes its time; "waits: ..." before it is started by
+    the right that this node has. As others are told."""
+    services: tuple[ServiceView, ...] = ()
+
+
+class Snapshot(Struct, frozen=True, kw_only=True):
+    """One node's view of everything, at one instant."""
+
+    cluster: str
+    cluster_id: str
+    node: NodeName
+    incarnation: int
+    round: int
+    lease: str
+    """joining, claimed, member or lapsed."""
+    lease_left: Duration
+    """Negative: passed so long ago."""
+    zookeeper: bool
+    zookeeper_why: str
+    leader: Leader | None
+    leading: bool
+    plan: Plan | None
+    seats: dict[NodeName, Seat]
+    voters: tuple[NodeName, ...]
+    lateness: Duration
+    peers: tuple[PeerView, ...]
+    groups: tuple[GroupView, ...]
+    requests: tuple[Request, ...]
+    stopping: bool
+    clears: bool = False
+    """Something is still to be stopped here that the configuration has no more; so in PeerView."""
+
+
+def snapshot(engine: Engine, now: Instant) -> Snapshot:
+    """Return one node's view of everything at `now`."""
+    knowledge, seat, voice = engine.knowledge, engine.seat, engine.voice
+    return Snapshot(
+        cluster=knowledge.spec.name,
+        cluster_id=knowledge.cluster_id,
+        node=knowledge.node,
+        incarnation=knowledge.incarnation,
+        round=seat.round,
+        lease=seat.standing.value,
+        lease_left=seat.deadline - now if seat.deadline else 0,
+        zookeeper=not knowledge.unsound(),
+        zookeeper_why=knowledge.unsound(),
+        leader=knowledge.leader,
+        leading=engine.leadership.leads,
+        plan=knowledge.plan,
+        seats={node: seen.seat for node, seen in knowledge.seats.items()},
+        voters=knowledge.voters.names,
+        lateness=voice.lateness,
+        peers=tuple(
+            _peer(peer, knowledge, seat, voice, now) for peer in knowledge.liveness.peers.values()
+        ),
+        groups=tuple(_group(rights, knowledge, now) for rights in engine.activity.groups.values()),
+        requests=tuple(request for request, _ in knowledge.requests.values()),
+        stopping=bool(engine.stopping),
+        clears=clears(engine.activity.groups),
+    )
+
+
+def _peer(
+    peer: Peer, knowledge: Knowledge, seat: SeatKeeper, voice: Voice, now: Instant
+) -> PeerView:
+    heartbeat = peer.heartbeat
+    rings = range(max(peer.rings, default=-1) + 1)
+    view = PeerView(
+        node=peer.node,
+        heard_ago=None if peer.heard_at is None else now - peer.heard_at,
+        rings_ago=tuple(now - peer.rings[ring] if ring in peer.rings else None for ring in rings),
+        incarnation=peer.known.incarnation,
+        round=peer.known.round,
+        credited=voice.credits(peer, now),
+        credits_us=peer.node in seat.lease.creditors(now),
+        accused=peer.is_accused,
+        accused_by=knowledge.liveness.accusers(peer.node, peer.known, now),
+        blocked=bool(knowledge.blocked(peer.node, peer.known, now)),
+    )
+    if heartbeat is None:
+        return view
+    return replace(
+        view,
+        seat=heartbeat.seat,
+        lapsed=heartbeat.lapsed,
+        lateness=heartbeat.lateness,
+        revision=heartbeat.revision,
+        config=heartbeat.config,
+        version=heartbeat.version,
+        credits=heartbeat.credits,
+        words=heartbeat.groups,
+        clears=heartbeat.clears,
+    )
+
+
+def _group(rights: GroupRights, knowledge: Knowledge, now: Instant) -> GroupView:
+    local = rights.local
+    plan = knowledge.plan.groups.get(rights.name) if knowledge.plan is not None else None
+    role = "none"
+    if plan is not None:
+        for right, name in ((plan.holder, "holder"), (plan.heir, "heir")):
+            if right is not None and right.node == knowledge.node:
+                role = name
+        if role == "none" and any(right.node == knowledge.node for right in plan.leaving):
+            role = "leaving"
+    unfit = rights.unfitness(now)
+    return GroupView(
+        name=rights.name,
+        role=role,
+        phase=local.phase.value,
+        epoch=local.epoch,
+        done=rights.done,
+        fit=not unfit,
+        unfit_why=unfit,
+        failed_lately=failed_lately(rights, now),
+        armed=local.armed,
+        maintenance=bool(rights.maintained),
+        why=local.occasion.why,
+        trouble=trouble(rights, now),
+        up=rights.is_up(),
+        active_for=now - local.active_since if local.phase.value == "active" else None,
+        services=tuple(
+            ServiceView(
+                name=one.spec.name, state=one.state, why=one.why, failures=one.failures(now)
+            )
+            for one in local.services
+        ),
+    )
+
+
+class Explanation(Struct, frozen=True, kw_only=True):
+    """What is said of one group, or of one node for it."""
+
+    lines: tuple[str, ...]
+    """For people."""
+    account: Account | None = None
+    """How its place was decided; None: there is no such group."""
+    now: tuple[str, ...] = ()
+    """What is so of it now, beside its place."""
+    goes_back: NodeName = ""
+    """Where failback would take it, once an operator has moved it to the node that was asked for,
+    or else to its heir. Nothing: it would stay."""
+    failback_s: float | None = None
+    """How long the better node must have been fit; None: it never goes back."""
+    ails: str = ""
+    """What does not go on of it though it is up, and may keep it from stopping, or from coming up
+    elsewhere; or nothing."""
+
+
+def explained(engine: Engine, group: GroupName, node: NodeName, now: Instant) -> Explanation:
+    """Explain a group's place; `node`: why it is not there."""
+    knowledge, own = engine.knowledge, engine.voice.own(now)
+
+    def says(name: NodeName) -> Heartbeat | None:
+        return own if name == engine.node else knowledge.liveness.says(name, now)
+
+    if knowledge.plan is None and any(one.revision for one in knowledge.liveness.heard(now)):
+        return Explanation(lines=(f"{engine.node} has yet to read the plan: ask another node",))
+    plan = as_it_goes(knowledge, says, now)
+    places = Places(knowledge, lambda: plan, says, now)
+    places.wanted = {
+        name: one.heir.node
+        for name, one in (plan.groups.items() if plan is not None else ())
+        if one.handover and one.heir is not None
+    }
+    account = _account(engine, places, group, now)
+    if account is None:
+        return Explanation(lines=(f"there is no group {group!r}",))
+    planned = plan.groups.get(group, UNPLANNED) if plan is not None else UNPLANNED
+    heir = planned.heir.node if planned.heir is not None else ""
+    halts = _halts(engine, says, now)
+    moves = not account.everywhere and account.spot.node != account.holder
+    heirs = _heirs(account, heir, moves, halts, knowledge, says)
+    account = replace(account, spot=replace(account.spot, heirs=heirs))
+    doubts = (halts,) if halts else (*_knows_better(engine, says), *_late(engine, group, says))
+    troubles = {
+        one.name: trouble
+        for one in knowledge.spec.nodes
+        if (trouble := _trouble(group, says(one.name)))
+    }
+    more = _goes_back(engine, places, group, node or heir, now) | _ails(group, planned, says)
+    if node:
+        if not (because := _on_its_way(account, planned, node, says)):
+            starts = node in account.spot.nodes and node not in account.up
+            trouble = troubles.pop(node, "") if starts else ""
+            because = why_not(account, node, trouble.removeprefix(WAITS))
+            if halts and starts:
+                because = f"{group} is not on {node}: {halts}"
+        return Explanation(
+            lines=(because, *(one for one in doubts if one not in because), *_by_node(troubles)),
+            account=account,
+            **more,
+        )
+    now_so = (*doubts, *_now(group, planned, says), *_by_node(troubles))
+    lines = (
+        _headline(account, planned, bool(halts and moves)),
+        *explain(account)[1:],
+        *_no_heir(account, knowledge, places),
+    )
+    return Explanation(lines=(*now_so, *lines), account=account, now=now_so, **more)
+
+
+def _headline(account: Account, planned: GroupPlan, halts: bool) -> str:
+    """Say what becomes of a group, whatever its place says if nobody moves it, or somebody does."""
+    if (
+        account.everywhere
+        and not account.spot.nodes
+        and any(one.bar is not None and one.bar.why == NOT_HEARD for one in account.candidates)
+    ):
+        return f"{account.group} runs on no node that is heard"
+    if halts:
+        stays = f"stays on {account.holder}" if account.up else "runs nowhere"
+        return f"{account.group} {stays} until then"
+    if planned.handover and account.holder in account.spot.nodes:
+        to = planned.heir.node if planned.heir is not None else "another node"
+        return f"{account.group} is on its way to {to}"
+    return headline(account)
+
+
+def _heirs(
+    account: Account, heir: NodeName, moves: bool, halts: str, knowledge: Knowledge, says: Says
+) -> tuple[NodeName, ...]:
+    """Return who would take a group over, one after the other: first whoever is heir, if it can
+    live on without the holder; and where nobody decides, none else."""
+    said, ranked = says(heir), account.spot.heirs
+    able = not moves and said is not None and _would_take_over(account.group, said)
+    alone = said is not None and not outlives(said, account.holder, knowledge, says)
+    first = (heir,) if able and not alone and (halts or heir in ranked) else ()
+    if not (first or halts or alone):
+        return ranked
+    return (*first, *(() if halts else (one for one in ranked if one != heir)))
+
+
+def _no_heir(account: Account, knowledge: Knowledge, places: Places) -> Iterator[str]:
+    """Yield what the table does not show: who keeps a node that is not barred from being heir."""
+    spot = account.spot
+    if account.everywhere or not spot.node or spot.heirs:
+        return
+    able = [one.node for one in account.candidates if one.bar is None and one.node != spot.node]
+    for foe in knowledge.spec.foes.get(account.group, ()):
+        yield from (
+            f"{node} could not take over at once: {foe}, which must be apart, has it"
+            for node in able
+            if node in places.spot(foe).nodes
+        )
+
+
+def _would_take_over(group: GroupName, said: Heartbeat) -> bool:
+    """Tell whether an heir would use its right, by its own word (rule 10)."""
+    word = said.word(group)
+    waits = word is not None and word.waits
+    return not waits and (not own_unfitness(word) or is_last_resort(word))
+
+
+def _account(engine: Engine, places: Places, group: GroupName, now: Instant) -> Account | None:
+    """Return how a group comes to its place. The leader alone counts since when nodes are fit, for
+    failback; others see what it does: where that was long enough, the group would have moved."""
+    if not engine.leadership.leads:
+        places.fit_since = _for_long(engine, now)
+        account = places.account(group)
+        if account is None or account.holder in account.spot.nodes:
+            return account
+    places.fit_since = engine.leadership.fit_since if engine.leadership.leads else {}
+    return places.account(group)
+
+
+def _for_long(engine: Engine, now: Instant) -> FitSince:
+    return {
+        (spec.name, node): now - (spec.failback or 0)
+        for spec in engine.knowledge.spec.groups
+        for node in spec.nodes
+    }
+
+
+def _ails(group: GroupName, planned: GroupPlan, says: Says) -> dict[str, Any]:
+    """Return what of a group does not go on where it runs."""
+    said = says(planned.holder.node) if planned.holder is not None else None
+    return {"ails": ailment(said.word(group) if said is not None else None)}
+
+
+def _goes_back(
+    engine: Engine, places: Places, group: GroupName, node: NodeName, now: Instant
+) -> dict[str, Any]:
+    """Return what failback would do to a group that an operator has moved to this node."""
+    spec = engine.knowledge.spec.group(group)
+    if spec is None or spec.failback is None or not node:
+        return {}
+    places.decide_anew({**places.wanted, group: node}, _for_long(engine, now))
+    there = places.spot(group).node
+    return {"goes_back": there if there != node else "", "failback_s": spec.failback / SECOND}
+
+
+def _trouble(group: GroupName, said: Heartbeat | None) -> str:
+    """Return what a node says that keeps it from having a group wholly up, or down."""
+    word = said.word(group) if said is not None else None
+    if word is None or not (word.fit or word.why.startswith(WAITS) or (word.epoch and not word.up)):
+        return ""
+    return word.why or ("its start or stop is under way" if word.epoch and not word.up else "")
+
+
+def _late(engine: Engine, group: GroupName, says: Says) -> Iterator[str]:
+    """Yield what a group that is nowhere waits for, though a node could have it: also where another
+    group does, which it must be with or apart from."""
+    file, plan = engine.knowledge.spec, engine.knowledge.plan
+    found = file.group(group)
+    if found is None or plan is None or plan.groups.get(group, UNPLANNED).holder is not None:
+        return
+    for name in (
+        group,
+        *(tie.group for tie in found.beside if tie.mandatory),
+        *file.foes.get(group, ()),
+    ):
+        spec = file.group(name)
+        is_up = spec is None or spec.everywhere or plan.groups.get(name, UNPLANNED).holder
+        if (
+            spec is not None
+            and not is_up
+            and (late := starting(spec, engine.knowledge, says, plan.standby))
+        ):
+            yield (
+                f"{name} waits for its replica on {', '.join(late)}, which is being started and "
+                f"may be the best one; {REPLICAS_MAX // SECOND} s at most"
+            )
+
+
+def _by_node(troubles: dict[NodeName, str]) -> list[str]:
+    return [f"{node}: {trouble}" for node, trouble in troubles.items()]
+
+
+def _on_its_way(account: Account, planned: GroupPlan, node: NodeName, says: Says) -> str:
+    """Say why a group that is handed over is not there yet, or is not to stay; or nothing."""
+    holder, heir = planned.holder, planned.heir
+    if holder is None or heir is None or not planned.handover:
+        return ""
+    if node == heir.node:
+        return (
+            f"{account.group} is on its way to {node}: {holder.node} "
+            f"{', and '.join(_hand_over(account.group, planned, says))}"
+        )
+    if any(one.node == node and one.bar is None for one in account.candidates):
+        return f"{account.group} is not to be on {node}: it is on its way to {heir.node}"
+    return ""
+
+
+def _hand_over(group: GroupName, planned: GroupPlan, says: Says) -> tuple[str, str]:
+    """Return what the holder does that shall hand over, and what it has yet to do."""
+    assert planned.holder is not None
+    said = says(planned.holder.node)
+    word = said.word(group) if said is not None else None
+    reads = said is None or said.sound or (word is not None and not word.up)
+    return (
+        ("hands over", "has yet to stop")
+        if reads
+        else ("shall hand over", "cannot read that without ZooKeeper")
+    )
+
+
+def _halts(engine: Engine, says: Says, now: Instant) -> str:
+    """Say why nobody can decide anything now, or nothing."""
+    knowledge, leader = engine.knowledge, engine.knowledge.leader
+    if engine.head_start.to:
+        left = (engine.head_start.until - now) / SECOND
+        return (
+            f"{engine.node} leaves {engine.head_start.to} {left:.1f} s more to stop and to go "
+            "on, as it has more to lose (priority_delay)"
+        )
+    node = leader.node if leader is not None else ""
+    is_here = node in ("", engine.node)
+    if (is_here or says(node) is None) and not hears_majority(knowledge, now):
+        names = knowledge.voters.names
+        heard = sum(says(name) is not None for name in names)
+        return (
+            f"only {heard} of {len(names)} voters {'is' if heard == 1 else 'are'} heard, no "
+            f"majority: nothing is decided {'' if is_here else 'here '}until more are, or "
+            "until you say that all others are down: `hamgr fence --confirm`"
+        )
+    if not node:
+        return "nobody leads, so nothing is decided now"
+    voters = [said for name in knowledge.voters.names if (said := says(name)) is not None]
+    return (
+        ""
+        if any(said.sound for said in voters)
+        else ("no voter that is heard can use ZooKeeper, so nothing is decided now")
+    )
+
+
+def _knows_better(engine: Engine, says: Says) -> Iterator[str]:
+    """Yield what keeps this node from knowing what will be decided."""
+    leader = engine.knowledge.leader
+    if engine.knowledge.unsound():
+        yield (f"{engine.node} cannot use ZooKeeper: others may know better than what is said here")
+    elif leader is not None and leader.node and says(leader.node) is None:
+        yield (
+            f"{leader.node} leads, and {engine.node} does not hear it: it may know better than "
+            "what is said here"
+        )
+
+
+def _is_gone_from(holder: Right, group: GroupName, says: Says) -> bool:
+    """Tell whether a group in maintenance is not in place: the machine was switched off since."""
+    said = says(holder.node)
+    word = said.word(group) if said is not None else None
+    return (
+        said is not None
+        and said.incarnation > holder.incarnation
+        and (word is None or not word.epoch)
+    )
+
+
+def _now(group: GroupName, planned: GroupPlan, says: Says) -> Iterator[str]:
+    holder, heir = planned.holder, planned.heir
+    if planned.maintenance is not Maintenance.OFF:
+        state = planned.maintenance
+        yield f"in maintenance ({state.value}): " + (
+            "what is under way there ends first"
+            if state is Maintenance.ENTERING
+            else "nothing is moved, started or stopped"
+        )
+        if holder is not None and says(holder.node) is None:
+            yield f"{holder.node}, which has it, is not heard; nobody takes over in maintenance"
+        elif holder is not None and _is_gone_from(holder, group, says):
+            yield (
+                f"{holder.node} does not run it any more, and nothing starts it before `hamgr "
+                f"maintenance off --group {group}`"
+            )
+    elif planned.unverified and holder is not None:
+        nodes = ", ".join(
+            dict.fromkeys(right.node for right in planned.unverified if right.node != holder.node)
+        )
+        former = f"it has stopped on {nodes}" if nodes else "its former life has stopped"
+        yield f"{holder.node} makes sure first that {former}"
+    if planned.leaving:
+        yield f"{', '.join(right.node for right in planned.leaving)} has yet to stop"
+    if holder is not None and planned.handover:
+        does, yet = _hand_over(group, planned, says)
+        yield f"{holder.node} {does} to {heir.node if heir is not None else 'nobody'}, and {yet}"
+    if planned.why:
+        yield f"last change: {planned.why}"

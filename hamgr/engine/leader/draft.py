@@ -1,0 +1,263 @@
+"""A plan in the making, with all that its transaction must check and write (rules 16, 17).
+
+Whom fencing has ended, by the plan: for its limit, and for a clean start (rule 13).
+"""
+
+from msgspec.structs import replace
+
+from hamgr.engine.fencing import unfinished
+from hamgr.engine.leader.inputs import Places, blocked_for_plan, claimed_until, ended_by_seat
+from hamgr.engine.view import Knowledge
+from hamgr.model.heartbeat import GroupWord, Heartbeat
+from hamgr.model.records import Fenced, GroupPlan, Plan, Request, Right, Seat
+from hamgr.model.types import (
+    NEVER,
+    SECOND,
+    Duration,
+    GroupName,
+    Instant,
+    Life,
+    Maintenance,
+    NodeName,
+    SeatState,
+)
+
+LIVING = (SeatState.CLAIMED, SeatState.MEMBER)
+
+
+class Draft:
+    """A plan in the making, with the seats that its transaction checks and writes."""
+
+    def __init__(
+        self, knowledge: Knowledge, own: Heartbeat, led_since: Instant, now: Instant
+    ) -> None:
+        assert knowledge.plan is not None
+        self.knowledge = knowledge
+        self.own = own
+        self.led_since = led_since
+        self.acked_at: Instant = now
+        """When every living node was first heard to have read the present plan."""
+        self.now = now
+        self.plan: Plan = replace(knowledge.plan, groups=dict(knowledge.plan.groups))
+        """Its groups are this draft's own until it is written."""
+        self.checks: dict[NodeName, int] = {}
+        """Seats that must still be at this version."""
+        self.seats: dict[NodeName, tuple[Seat, int]] = {}
+        """Seats that are written, with the version that must be there."""
+        self._living: set[NodeName] = set()  # who cannot be declared dead, by what is known now
+        self.requests: dict[str, Request] = {}
+        """Requests that are answered or made definite."""
+        self.vouched: dict[NodeName, str] = {}
+        """Nodes that are down by somebody's word, and whose: nobody waits for their rights."""
+        self.renewing: NodeName = ""
+        """Whose round is being renewed: it is given no right meanwhile (rule 19)."""
+        self.lines: list[str] = []
+        self.nowhere_since: dict[GroupName, Instant] = {}
+        """Since when groups have no holder that could have one."""
+        self.places = Places(knowledge, lambda: self.plan, self.says, now)
+        self.wake: Instant = NEVER
+        """When the same question may have another answer, without any event."""
+
+    def says(self, node: NodeName) -> Heartbeat | None:
+        """Return a node's newest word on itself, if it is heard."""
+        mine = node == self.knowledge.node
+        return self.own if mine else self.knowledge.liveness.says(node, self.now)
+
+    def word(self, right: Right, group: GroupName) -> GroupWord | None:
+        """Return what a right's own incarnation says of a group, if it is heard."""
+        said = self.says(right.node)
+        if said is None or said.incarnation != right.incarnation:
+            return None
+        return said.word(group)
+
+    def waits_there(self, right: Right, group: GroupName) -> bool:
+        """Tell whether a right's node says that something keeps it from starting a group there."""
+        word = self.word(right, group)
+        return word is not None and word.waits
+
+    def has_read(self, node: NodeName) -> bool:
+        """Tell whether a node is heard to have read the plan as it stands in ZooKeeper."""
+        heartbeat = self.says(node)
+        return heartbeat is not None and heartbeat.revision >= self.knowledge.revision
+
+    def wake_at(self, at: Instant) -> None:
+        """Ask to be asked again at this instant."""
+        self.wake = min(self.wake, at)
+
+    def set_group(self, name: GroupName, group: GroupPlan, line: str) -> GroupPlan:
+        """Put a changed group into the plan, with the line that says why."""
+        self.lines.append(f"{name}: {line}")
+        named = [right.epoch for right in (*group.rights, *group.unverified)]
+        self.plan.groups[name] = changed = replace(
+            group, why=line, stuck=tuple(epoch for epoch in group.stuck if epoch in named)
+        )
+        return changed
+
+    def answer(self, request: Request, state: str, why: str) -> None:
+        """Answer an operator's request."""
+        self.requests[request.id] = replace(request, state=state, why=why)
+
+    def check_seat(self, node: NodeName) -> bool:
+        """Make the transaction depend on a seat as it was read; False if it never was."""
+        seen = self.knowledge.seats.get(node)
+        if seen is None:
+            return False
+        self.checks[node] = seen.version
+        return True
+
+    def is_out(self, right: Right, group: GroupName, maintenance: Maintenance) -> bool:
+        """Tell whether a right can certainly not be used any more (rule 17)."""
+        knowledge = self.knowledge
+        if maintenance is Maintenance.ON:
+            return False
+        if maintenance is Maintenance.ENDING:
+            # Only its node's own word counts, whichever incarnation speaks it (rule 22).
+            if right.node == self.own.sender:
+                return self._own_done(right, group)
+            incarnation, done = knowledge.dones.get((right.node, group), (0, 0))
+            return incarnation >= right.incarnation and done >= right.epoch
+        return (
+            self.is_done(right, group)
+            or ended_by_seat(right, knowledge)
+            or self.declare_dead(right.node)
+        )
+
+    def is_done(self, right: Right, group: GroupName) -> bool:
+        """Tell whether a right's owner said `done` for it; we may be that owner."""
+        if right.node == self.own.sender:
+            return right.incarnation == self.own.incarnation and self._own_done(right, group)
+        return self.knowledge.said_done(right, group)
+
+    def _own_done(self, right: Right, group: GroupName) -> bool:
+        word = self.own.word(group)
+        return word is not None and word.done >= right.epoch
+
+    def declare_blocked_seats(self) -> None:
+        """Write blocked nodes `dead` that hold no right too, so that they count as gone (rule 17)."""
+        maintained = [
+            group.holder.node
+            for group in self.plan.groups.values()
+            if group.maintenance is not Maintenance.OFF and group.holder is not None
+        ]
+        for node in self.knowledge.spec.nodes:
+            if node.name not in maintained and node.name != self.own.sender:
+                self.declare_dead(node.name)
+
+    def declare_dead(self, node: NodeName) -> bool:
+        """Write a node's seat `dead` if its round is blocked; False if it cannot be relied on."""
+        if node in self.seats:
+            return self.seats[node][0].state is SeatState.DEAD
+        if node not in self._living and self._declare(node):
+            return True
+        self._living.add(node)
+        return False
+
+    def _declare(self, node: NodeName) -> bool:
+        knowledge, seen = self.knowledge, self.knowledge.seats.get(node)
+        if node == knowledge.node or seen is None or seen.seat.state not in LIVING:
+            return False
+        # Only those count whose seats the transaction can check.
+        accusers = [
+            one
+            for one in blocked_for_plan(knowledge, node, seen.seat.life, self.now)
+            if one in knowledge.seats
+        ]
+        if not knowledge.electorate.blocks(node, accusers):
+            return False
+        if not self.write_dead(node, f"blocked, accused by {', '.join(accusers)}"):
+            return False
+        for voter in accusers:
+            self.check_seat(voter)
+        return True
+
+    def write_dead(self, node: NodeName, why: str) -> bool:
+        """Write a node's seat `dead`, unless it may still renew a claim or is not alive by it."""
+        seen = self.knowledge.seats.get(node)
+        if seen is None or seen.seat.state not in LIVING:
+            return False
+        if self.now < (abandoned := claimed_until(seen, self.knowledge)):
+            self.wake_at(abandoned)
+            return False
+        dead = replace(seen.seat, state=SeatState.DEAD, by=self.knowledge.node, why=why)
+        self.seats[node] = (dead, seen.version)
+        self.lines.append(f"{node}: {why}")
+        return True
+
+
+HOUR: Duration = 3600 * SECOND
+
+
+class Fences:
+    """Counts how often each node was cut off within an hour.
+
+    The plan has the count, since who is caught in a loop of fences forgets it: leaders are cut off
+    as well. A new leader does not know how old each fence is, and counts its hour from when it
+    began to lead.
+    """
+
+    def __init__(self) -> None:
+        self._since: dict[NodeName, list[Instant]] = {}
+        """When we first knew of each fence that the plan counts."""
+
+    def note(self, draft: Draft) -> None:
+        """Write down what devices have confirmed, also if the node is back, and forget old ones.
+
+        Who shall start clean waits for an operator.
+        """
+        knowledge = draft.knowledge
+        for node, life in knowledge.fenced.ended.items():
+            noted = draft.plan.fences.get(node)
+            if knowledge.spec.node(node) is not None and (noted is None or noted.life < life):
+                self._add(draft, node, life, noted.times if noted is not None else 0)
+        for node, noted in tuple(draft.plan.fences.items()):
+            since = self._since.setdefault(node, [])
+            since += [draft.now] * (noted.times - len(since))
+            del since[noted.times :]
+            young = [at for at in since if draft.now < at + HOUR]
+            if young:
+                draft.wake_at(young[0] + HOUR)
+            if len(young) < noted.times:
+                self._since[node] = young
+                _set(draft, node, replace(noted, times=len(young)))
+                draft.lines.append(f"{node} was fenced an hour ago: that counts no more")
+            there = knowledge.liveness.says(node, draft.now)
+            is_back = there is not None and there.life > noted.life
+            if noted.by and (is_back or node not in unfinished(knowledge, draft.now)):
+                _set(draft, node, replace(draft.plan.fences[node], by="", by_incarnation=0))
+                draft.lines.append(f"{node} is back" if is_back else f"fencing {node} is over")
+
+    def _add(self, draft: Draft, node: NodeName, life: Life, times: int) -> None:
+        work = unfinished(draft.knowledge, draft.now).get(node)
+        _set(
+            draft,
+            node,
+            Fenced(
+                incarnation=life.incarnation,
+                round=life.round,
+                times=times + (not _was_asked_for(draft, node, life)),
+                by=work.by if work is not None else "",
+                by_incarnation=work.incarnation if work is not None else 0,
+            ),
+        )
+        draft.lines.append(f"{node} was fenced{has_to_wait(draft, node)}")
+
+
+def has_to_wait(draft: Draft, node: NodeName) -> str:
+    """Have a node whose life was ended by others wait for an operator, if it shall start clean;
+    return that in words."""
+    spec = draft.knowledge.spec.node(node)
+    if spec is None or not spec.start_clean or node in draft.plan.standby:
+        return ""
+    draft.plan = replace(draft.plan, standby=(*draft.plan.standby, node))
+    return f", and waits for `hamgr resume {node}`"
+
+
+def _set(draft: Draft, node: NodeName, noted: Fenced) -> None:
+    draft.plan = replace(draft.plan, fences={**draft.plan.fences, node: noted})
+
+
+def _was_asked_for(draft: Draft, node: NodeName, life: Life) -> bool:
+    return any(
+        request.kind == "fence" and request.node == node and request.incarnation == life.incarnation
+        for request, _ in draft.knowledge.requests.values()
+    )

@@ -1,0 +1,486 @@
+"""Where a group may go, and why not elsewhere: pure functions of what the leader knows.
+
+What decides about places, taken from what the leader knows.
+"""
+
+from collections.abc import Callable, Collection, Iterable, Mapping
+
+from msgspec.structs import replace
+
+from hamgr.engine import view
+from hamgr.engine.view import Knowledge, SeatSeen
+from hamgr.model.heartbeat import GroupWord, Heartbeat
+from hamgr.model.records import UNPLANNED, GroupPlan, Plan, Right
+from hamgr.model.spec import GroupSpec
+from hamgr.model.timing import Timing
+from hamgr.model.types import (
+    NEVER,
+    Duration,
+    GroupName,
+    Instant,
+    Life,
+    Maintenance,
+    NodeName,
+    SeatState,
+)
+from hamgr.placement.constraints import may_be_moved
+from hamgr.placement.explain import why_moved
+from hamgr.placement.model import (
+    STUCK,
+    UNHEARD,
+    Account,
+    Bar,
+    GroupState,
+    NodeState,
+    Placement,
+    Policy,
+    Situation,
+    Spot,
+)
+from hamgr.placement.scheduler import place
+
+FAILED_LATELY = "a service of the group failed there beyond its limit"
+"""Why a node gets the group only if no other can have it."""
+IN_STANDBY, NOT_HEARD, BETWEEN_ROUNDS = "in standby", "not heard", "is between two rounds"
+CUT_OFF = "it is being cut off, or a stop has failed there"
+Says = Callable[[NodeName], Heartbeat | None]
+"""A node's newest word on itself, if it is heard; our own for ourselves."""
+
+
+def unfitness(
+    node: NodeName,
+    group: GroupSpec,
+    knowledge: Knowledge,
+    says: Says,
+    standby: Collection[NodeName],
+) -> str:
+    """Say why a node cannot be given a group now, or nothing if it can."""
+    if node not in group.nodes:
+        return "not among the group's nodes"
+    why = node_unfitness(node, knowledge, says, standby)
+    said = says(node)
+    return why or (own_unfitness(said.word(group.name)) if said is not None else "")
+
+
+def node_unfitness(
+    node: NodeName, knowledge: Knowledge, says: Says, standby: Collection[NodeName]
+) -> str:
+    """Say why a node cannot be given any group now, or nothing."""
+    spec = knowledge.spec.node(node)
+    if spec is None:
+        return "not configured"
+    if spec.witness:
+        return "a witness runs no group"
+    if node in standby:
+        return IN_STANDBY
+    seen = knowledge.seats.get(node)
+    if seen is None:
+        return "has never joined"
+    if seen.seat.state is SeatState.DEAD:
+        return "it fell silent, and was declared dead"
+    if seen.seat.state is SeatState.LEFT:
+        return "its agent was stopped"
+    heartbeat = says(node)
+    if heartbeat is None:
+        return NOT_HEARD
+    if heartbeat.lapsed:
+        return "its lease has lapsed"
+    if heartbeat.leaving:
+        return "it is about to leave"
+    return BETWEEN_ROUNDS if heartbeat.life != seen.seat.life else ""
+
+
+def own_unfitness(word: GroupWord | None) -> str:
+    """Say why a node, by its own word, cannot have a group, or nothing."""
+    if word is None or word.fit:
+        return ""
+    return word.why or (FAILED_LATELY if word.failed else "its own conditions for the group fail")
+
+
+def being_cut_off(heard: Iterable[Heartbeat]) -> set[NodeName]:
+    """Return at whose power somebody says to be, or will be again, as they cannot get rid of a
+    group: no other is moved there if it can be elsewhere."""
+    heard = tuple(heard)
+    return {word.node for said in heard for word in said.fences if not word.confirmed} | {
+        said.sender for said in heard if any([word.stuck for word in said.groups])
+    }
+
+
+def ailment(word: GroupWord | None) -> str:
+    """Return what does not go on of a group though it is up; or nothing."""
+    return word.why if word is not None and word.up and word.fit else ""
+
+
+def is_last_resort(word: GroupWord | None) -> bool:
+    """Tell whether a node is to be given a group if no other can have it."""
+    return word is not None and not word.fit and word.failed
+
+
+def heir_weakness(
+    node: NodeName, holder: NodeName, knowledge: Knowledge, says: Says, now: Instant
+) -> str:
+    """Say why a node that is fit would be a weak heir, or nothing (rules 18, 19)."""
+    seen = knowledge.seats.get(node)
+    if seen is None or seen.seat.state is not SeatState.MEMBER:
+        return "still on a claim"
+    # The holder's own credit is not counted on (see `outlives`), so nor is its accusation.
+    accusers = [
+        one for one in knowledge.liveness.accusers(node, seen.seat.life, now) if one != holder
+    ]
+    if accusers:
+        return f"accused by {', '.join(accusers)}"
+    heartbeat = says(node)
+    if heartbeat is not None and not outlives(heartbeat, holder, knowledge, says):
+        return "its lease rests on the holder"
+    return ""
+
+
+def is_cut_off(node: NodeName, holder: NodeName, knowledge: Knowledge, says: Says) -> bool:
+    """Tell whether one of two nodes accuses the other, whom others may hear: a holder would not
+    know its heir to be ready, or that one not that it was released (rule 12)."""
+    for one, other in ((node, holder), (holder, node)):
+        said, seen = says(one), knowledge.seats.get(other)
+        if (
+            said is not None
+            and seen is not None
+            and any(
+                [word.node == other and word.life >= seen.seat.life for word in said.accusations]
+            )
+        ):
+            return True
+    return False
+
+
+def outlives(heartbeat: Heartbeat, holder: NodeName, knowledge: Knowledge, says: Says) -> bool:
+    """Tell whether a node has credits from a majority that does not need the holder (rule 18).
+
+    Where so few voters are left that nobody could, it is not asked (rule 20).
+    """
+    electorate = knowledge.electorate
+    alive = [
+        voter
+        for voter in electorate.names
+        if voter != holder and (said := says(voter)) is not None and not said.lapsed
+    ]
+    if len(alive) < electorate.majority:
+        return True
+    return electorate.is_majority({*heartbeat.credits, heartbeat.sender} - {holder})
+
+
+FitSince = dict[tuple[GroupName, NodeName], Instant]
+"""Since when a node could have had a group without a break."""
+
+
+def policy_of(spec: GroupSpec) -> Policy:
+    """Return what of a group's configuration its place depends on."""
+    return Policy(
+        name=spec.name,
+        nodes=spec.nodes,
+        prefer=spec.prefer,
+        stickiness=spec.stickiness,
+        failback=spec.failback,
+        priority=spec.priority,
+        everywhere=spec.everywhere,
+        has_addresses=spec.has_addresses,
+        beside=spec.beside,
+        apart=spec.apart,
+        requires=spec.requires,
+    )
+
+
+def as_it_goes(
+    knowledge: Knowledge, says: Says, now: Instant, plan: Plan | None = None
+) -> Plan | None:
+    """Return the plan with every group at the heir that takes it over: that one has begun to, or
+    will, as nobody else can (rule 18). The leader notes it later, and without ZooKeeper not at all.
+    """
+    plan = plan or knowledge.plan
+    if plan is None:
+        return None
+    groups = dict(plan.groups)
+    for name, group in plan.groups.items():
+        holder, heir = group.holder, group.heir
+        said = says(heir.node) if heir is not None else None
+        if heir is None or said is None:
+            continue
+        word = said.word(name)
+        is_barred = bool(own_unfitness(word)) and not is_last_resort(word)
+        is_lost = (
+            holder is not None
+            and not is_barred
+            and says(holder.node) is None
+            and is_over(holder, knowledge, now)
+        )
+        takes_over = is_lost or (word is not None and word.epoch == heir.epoch)
+        if takes_over and not knowledge.said_done(heir, name):
+            groups[name] = replace(
+                group,
+                holder=heir,
+                heir=None,
+                handover=False,
+                unverified=(),
+                why=f"{heir.node} takes over, which the plan has yet to note",
+            )
+    return replace(plan, groups=groups)
+
+
+def is_over(right: Right, knowledge: Knowledge, now: Instant) -> bool:
+    """Tell whether the round of a right is over: by its node's seat, or since it is blocked and its
+    node does not live by a claim that it renews (rule 17)."""
+    if ended_by_seat(right, knowledge):
+        return True
+    seen = knowledge.seats.get(right.node)
+    claims = seen is not None and now < claimed_until(seen, knowledge)
+    return not claims and bool(blocked_for_plan(knowledge, right.node, right.life, now))
+
+
+def abandoned_after(timing: Timing) -> Duration:
+    """Return how long a leader must have seen one seat version to overrule a claim (rule 17)."""
+    return timing.claim * 11 // 10
+
+
+def claimed_until(seen: SeatSeen, knowledge: Knowledge) -> Instant:
+    """Return until when a seat's node may live by its claim, if that is not renewed (rule 17)."""
+    claimed = seen.seat.state is SeatState.CLAIMED
+    return seen.since + abandoned_after(knowledge.timing) if claimed else 0
+
+
+def blocked_for_plan(
+    knowledge: Knowledge, node: NodeName, life: Life, now: Instant
+) -> tuple[NodeName, ...]:
+    """Return the accusers if a life is blocked (rule 9), where dead and left voters count too
+    (rule 17); or nothing.
+
+    They count only once this node has seen that seat version for `detection`: their last credits
+    must have run out.
+    """
+    gone = [
+        voter
+        for voter in knowledge.voters.voting
+        if voter != node and knowledge.is_gone(voter, now)
+    ]
+    accusers = tuple(dict.fromkeys((*knowledge.liveness.accusers(node, life, now), *gone)))
+    return accusers if knowledge.electorate.blocks(node, accusers) else ()
+
+
+def ended_by_seat(right: Right, knowledge: Knowledge) -> bool:
+    """Tell whether the seat of a right's node shows that its round is over (rule 17)."""
+    seen = knowledge.seats.get(right.node)
+    return seen is not None and (
+        seen.seat.life > right.life
+        or (
+            seen.seat.incarnation == right.incarnation
+            and seen.seat.state in (SeatState.DEAD, SeatState.LEFT)
+        )
+    )
+
+
+class Places:
+    """Where every group shall be, decided when somebody asks."""
+
+    def __init__(
+        self, knowledge: Knowledge, plan: Callable[[], Plan | None], says: Says, now: Instant
+    ) -> None:
+        self._knowledge = knowledge
+        self._plan = plan
+        self._says = says
+        self._now = now
+        self._placement: Placement | None = None
+        self._accounts: dict[GroupName, Account] | None = None
+        """Of the groups that their policy may move."""
+        self.wanted: Mapping[GroupName, NodeName] = {}
+        """Where operators move groups: others go by that already."""
+        self.fit_since: FitSince = {}
+        self._cut_off = being_cut_off(
+            said for node in knowledge.spec.nodes if (said := says(node.name)) is not None
+        )
+
+    def spot(self, group: GroupName) -> Spot:
+        """Return where a group shall be; nowhere if it is not in the file."""
+        return self._all.spots.get(group, Spot())
+
+    @property
+    def wake(self) -> Instant:
+        """Return when a node will have been fit for long enough to be moved to."""
+        return self._all.wake
+
+    def order(self, group: GroupName) -> int:
+        """Return how many groups are decided before this one."""
+        return list(self._all.spots).index(group)
+
+    def ranked(self, spec: GroupSpec, but: NodeName) -> list[NodeName]:
+        """Return the nodes that could have a group beside this one, the best first."""
+        spot = self.spot(spec.name)
+        return [node for node in (*spot.nodes, *spot.heirs) if node != but]
+
+    def account(self, group: GroupName) -> Account | None:
+        """Return how a group comes to its spot."""
+        return self._decide((group,)).accounts.get(group)
+
+    def cause(self, group: GroupName) -> str:
+        """Say why a group moves, by its policy or an operator; or nothing."""
+        if group in self.wanted:
+            asked = [
+                request.by
+                for request, _ in self._knowledge.requests.values()
+                if (request.kind, request.group, request.state) == ("switchover", group, "open")
+            ]
+            return f": {asked[-1]} asks for it" if any(asked) else ""
+        if self._accounts is None:  # of all at once: a thousand groups may go back together
+            self._accounts = self._decide(
+                [
+                    spec.name
+                    for spec in self._knowledge.spec.groups
+                    if may_be_moved(self._knowledge.spec, spec)
+                ]
+            ).accounts
+        account = self._accounts.get(group)
+        return (
+            f": {why_moved(account)}"
+            if account is not None and account.spot.node not in ("", account.holder)
+            else ""
+        )
+
+    def if_moved(self, group: GroupName, target: NodeName) -> Account | None:
+        """Return what would become of a group that an operator moves to this node."""
+        other = Places(self._knowledge, self._plan, self._says, self._now)
+        other.wanted = {**self.wanted, group: target}
+        return other.account(group)
+
+    @property
+    def _all(self) -> Placement:
+        if self._placement is None:
+            self._placement = self._decide(())
+        return self._placement
+
+    def decide_anew(self, wanted: Mapping[GroupName, NodeName], fit_since: FitSince) -> None:
+        """Go by these from now on."""
+        self.wanted, self.fit_since = wanted, fit_since
+        self._placement = self._accounts = None
+
+    def _decide(self, account_for: Collection[GroupName]) -> Placement:
+        knowledge = self._knowledge
+        plan = as_it_goes(knowledge, self._says, self._now, self._plan())
+        nodes: dict[NodeName, NodeState] = {}
+        if plan is not None:
+            for node in knowledge.spec.nodes:
+                why = node_unfitness(node.name, knowledge, self._says, plan.standby)
+                nodes[node.name] = NodeState(
+                    bar=Bar(why, stays=why == IN_STANDBY, passes=why == BETWEEN_ROUNDS)
+                    if why
+                    else None,
+                    score=_ill_health(self._says(node.name)),
+                )
+        return place(
+            Situation(
+                now=self._now,
+                nodes=nodes,
+                policies=tuple([self._policy(spec) for spec in knowledge.spec.groups]),
+                groups={
+                    spec.name: self._state(spec, plan, nodes) for spec in knowledge.spec.groups
+                },
+            ),
+            account_for,
+        )
+
+    def _policy(self, spec: GroupSpec) -> Policy:
+        """What an operator moves goes there first; failback counts from then on."""
+        policy = policy_of(spec)
+        return replace(policy, failback=None) if spec.name in self.wanted else policy
+
+    def _state(
+        self, spec: GroupSpec, plan: Plan | None, nodes: Mapping[NodeName, NodeState]
+    ) -> GroupState:
+        group = plan.groups.get(spec.name, UNPLANNED) if plan is not None else UNPLANNED
+        bars: dict[NodeName, Bar] = {}
+        scores: dict[NodeName, int] = {}
+        since: dict[NodeName, Instant] = {}
+        ails = ""
+        fences = plan.fences if plan is not None else {}
+        holder = self.wanted.get(spec.name, "") or (
+            group.holder.node if group.holder is not None and not spec.everywhere else ""
+        )
+        for node in spec.nodes:
+            said = self._says(node)
+            word = said.word(spec.name) if said is not None else None
+            ill = nodes[node].score if node in nodes else 0
+            score, why = (word.score if word is not None else 0) - ill, own_unfitness(word)
+            if node == holder:
+                ails = ailment(word)
+            if score > 0 or (score and not why):
+                scores[node] = score
+            if why:
+                # Who has it gives it up of its own accord, and only to one that is fit (rule 12).
+                bars[node] = Bar(
+                    why,
+                    last_resort=is_last_resort(word),
+                    stays=True,
+                    passes=word is not None and word.comes,
+                )
+            elif node in self._cut_off and node != holder and not spec.everywhere:
+                bars[node] = Bar(CUT_OFF, last_resort=True)
+            if spec.failback is not None and (spec.name, node) in self.fit_since:
+                since[node] = self.fit_since[spec.name, node]
+            if node in fences and fences[node].times >= self._knowledge.spec.fences_per_hour:
+                since[node] = NEVER  # nobody could take over from there
+        return GroupState(
+            holder=holder,
+            up=self._up(spec, group),
+            ails=ails,
+            bars=bars,
+            scores=scores,
+            fit_since=since,
+            maintenance=group.maintenance in (Maintenance.ON, Maintenance.ENDING),
+            fixed="" if spec.everywhere else self._fixed(spec, group),
+            unfenced=self._unfenced(spec, group),
+        )
+
+    def _unfenced(self, spec: GroupSpec, group: GroupPlan) -> tuple[NodeName, Instant]:
+        """Return the former owner that a group waits for until it is cut off, and since when that
+        one is gone; or nothing."""
+        for right in group.unverified if spec.fencing_required or group.stuck else ():
+            seen = self._knowledge.seats.get(right.node)
+            if seen is not None and not view.is_over(right, spec.name, self._knowledge):
+                return right.node, seen.since
+        return "", 0
+
+    def _fixed(self, spec: GroupSpec, group: GroupPlan) -> str:
+        """Say why others have to arrange themselves with where a group is, or nothing: it neither
+        stops nor can be ended there, or nobody knows yet whether it is."""
+        file, holder = self._knowledge.spec, group.holder
+        said = self._says(holder.node) if holder is not None else None
+        word = said.word(spec.name) if said is not None else None
+        if holder is not None and said is None and not is_over(holder, self._knowledge, self._now):
+            return UNHEARD
+        if holder is None or word is None or not word.stuck or word.epoch != holder.epoch:
+            return ""
+        can_be_fenced = any(holder.node in device.nodes for device in file.devices)
+        is_tied = (
+            spec.beside
+            or spec.apart
+            or any(
+                tie.group == spec.name for one in file.groups for tie in (*one.beside, *one.apart)
+            )
+        )
+        return STUCK if is_tied and not can_be_fenced else ""
+
+    def _up(self, spec: GroupSpec, group: GroupPlan) -> tuple[NodeName, ...]:
+        found = []
+        for node in (
+            spec.nodes
+            if spec.everywhere
+            else ([group.holder.node] if group.holder is not None else [])
+        ):
+            said = self._says(node)
+            word = said.word(spec.name) if said is not None else None
+            epoch = group.holder.epoch if group.holder is not None and not spec.everywhere else 0
+            if word is not None and word.up and word.epoch == epoch:
+                found.append(node)
+        return tuple(found)
+
+
+def _ill_health(said: Heartbeat | None) -> int:
+    """Return what a node's health takes from its score for every group: a node that services bar is
+    not fit, so what a fit one has less than 0 is health."""
+    words = said.groups if said is not None else ()
+    return min([0, *(word.score for word in words if word.score < 0 and (word.fit or word.failed))])

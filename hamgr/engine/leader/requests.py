@@ -1,0 +1,773 @@
+"""What operators ask of the plan as a whole, and how their requests are answered.
+
+Maintenance of groups, by the plan: entry, and the two ways out (rule 22).
+
+What operators asked for, turned into wishes that the planner can follow (rules 12, 22, 23, 24).
+
+A request stays open in ZooKeeper until it is done or refused, so a new leader goes on with it.
+"""
+
+from collections.abc import Iterator
+
+from msgspec import Struct, field
+from msgspec.structs import replace
+
+from hamgr.engine.fencing import who_fences
+from hamgr.engine.leader.draft import LIVING, Draft, has_to_wait
+from hamgr.engine.leader.election import hears_majority, silent_and_said_down
+from hamgr.engine.leader.inputs import CUT_OFF, being_cut_off
+from hamgr.engine.leader.planner import best_heir, seen_active, still_elsewhere, unfit
+from hamgr.engine.leader.reconfigure import FREEZE, change_times, change_voters, keep_voters
+from hamgr.model.heartbeat import STRAY
+from hamgr.model.records import UNPLANNED, GroupPlan, Request, Right
+from hamgr.model.spec import GroupSpec
+from hamgr.model.types import SECOND, Duration, GroupName, Instant, Life, Maintenance, NodeName
+from hamgr.placement.constraints import may_be_moved
+from hamgr.placement.explain import headline, why_not
+from hamgr.placement.model import UNHEARD
+
+
+class Wishes(Struct):
+    """What the open requests and standby nodes ask of each group."""
+
+    since: dict[str, Instant] = field(default_factory=dict)
+    """When this leader first saw each request."""
+    moves: dict[GroupName, NodeName] = field(default_factory=dict)
+    """Where a group shall go."""
+    waits: dict[str, str] = field(default_factory=dict)
+    """For each open request, what it waits for."""
+    maintenance: set[GroupName] = field(default_factory=set)
+    """Groups that shall be in maintenance."""
+    given_up: set[GroupName] = field(default_factory=set)
+    """Groups of a request for that which was refused just now."""
+    voters: bool = False
+    """The voters shall change."""
+    settling: bool = False
+    """Failures are being forgotten: who had them has yet to say that it is fit."""
+    frozen: bool = False
+    """No heir may stand in any group: voters change."""
+
+
+def groups_of(draft: Draft, request: Request) -> list[GroupName]:
+    """Return the groups that a request is about; one that is not there is refused."""
+    names = [group.name for group in draft.knowledge.spec.groups]
+    if request.group and request.group not in names:
+        draft.answer(request, "refused", f"there is no group {request.group!r}")
+        return []
+    return [request.group] if request.group else names
+
+
+def wait_or_answer(
+    draft: Draft, request: Request, wishes: Wishes, waits: list[str], done: str
+) -> None:
+    """Answer that it is done when it waits for nothing more, unless it was answered already."""
+    if waits:
+        wishes.waits[request.id] = waits[0]
+    elif request.id not in draft.requests:
+        draft.answer(request, "done", done)
+
+
+def who_may_hear(draft: Draft, node: NodeName) -> list[NodeName]:
+    """Return the voters that have not accused a node which we do not hear: it may be well."""
+    knowledge = draft.knowledge
+    seat = knowledge.seats.get(node)
+    if seat is None or seat.seat.state not in LIVING:
+        return []
+    accusers = knowledge.liveness.accusers(node, seat.seat.life, draft.now)
+    return [
+        voter
+        for voter in knowledge.voters.voting
+        if voter not in (node, *accusers) and draft.says(voter) is not None
+    ]
+
+
+def word_of(request: Request) -> str:
+    """Say whose word a request is."""
+    return f"the word of {request.by}" if request.by else "an operator's word"
+
+
+SEARCH_MAX: Duration = 20 * SECOND
+"""Probes that hang keep nobody in maintenance for longer: well within the patience for requests."""
+
+
+def maintenance_on(draft: Draft, request: Request, wishes: Wishes) -> None:
+    """Rule 22, entry: first nobody may inherit, then the record, then the holder disarms.
+
+    The record is written only for a holder that is heard to read plans. From `ending` there is no
+    way but back: what is in place at a silent owner may still run.
+    """
+    names = groups_of(draft, request)
+    waits = []
+    for name in names:
+        wishes.maintenance.add(name)
+        group = draft.plan.groups.get(name, UNPLANNED)
+        if _is_being_released(draft, group, name):
+            waits.append(f"{name}: its owner to hand over")
+            continue
+        if group.maintenance is Maintenance.OFF:
+            changed = replace(group, maintenance=Maintenance.ENTERING)
+            group = draft.set_group(name, changed, "enters maintenance")
+        reads = group.holder is None or draft.has_read(group.holder.node)
+        bare = group.heir is None and not group.leaving and not group.handover
+        if group.maintenance is Maintenance.ENDING or (
+            group.maintenance is Maintenance.ENTERING and bare and reads
+        ):
+            changed = replace(group, maintenance=Maintenance.ON)
+            group = draft.set_group(name, changed, "is in maintenance")
+        if group.maintenance is Maintenance.ENTERING:
+            waits.append(f"{name}: {'its owner to read the plan' if bare else 'heir to step back'}")
+        elif group.holder is not None and _armed(draft, group, name) is not False:
+            waits.append(f"{name}: its owner to disarm")
+    down = [name for name in names if _is_nowhere(draft, name)]
+    left = f"; active nowhere: {', '.join(down)}" if down else ""
+    wait_or_answer(draft, request, wishes, waits, f"in maintenance: {', '.join(names)}{left}")
+
+
+def _is_being_released(draft: Draft, group: GroupPlan, name: GroupName) -> bool:
+    """Tell whether a holder stops of its own accord, for an heir: withdrawing that one would leave
+    the group down for as long as maintenance lasts."""
+    heartbeat = draft.says(group.holder.node) if group.holder is not None else None
+    word = heartbeat.word(name) if heartbeat is not None else None
+    return (
+        group.maintenance is Maintenance.OFF
+        and group.heir is not None
+        and word is not None
+        and heartbeat is not None
+        and not word.up
+        and not word.stuck
+        and (heartbeat.leaving or not word.fit)
+    )
+
+
+def _is_nowhere(draft: Draft, name: GroupName) -> bool:
+    """Tell whether nothing of a group on one node is active, which maintenance leaves as it is."""
+    spec, holder = draft.knowledge.spec.group(name), draft.plan.groups.get(name, UNPLANNED).holder
+    return (
+        spec is not None
+        and not spec.everywhere
+        and not (holder is not None and seen_active(draft, holder, name))
+    )
+
+
+def _armed(draft: Draft, group: GroupPlan, name: GroupName) -> bool | None:
+    """Return whether a group's holder says that its switch guards it; None if it is silent."""
+    heartbeat = draft.says(group.holder.node) if group.holder is not None else None
+    word = heartbeat.word(name) if heartbeat is not None else None
+    return word.armed if word is not None else None
+
+
+def disarmed(draft: Draft) -> list[GroupName]:
+    """Return the groups that are in maintenance, by their owners' words too."""
+    return [
+        name
+        for name, group in draft.plan.groups.items()
+        if group.maintenance is Maintenance.ON and _armed(draft, group, name) is False
+    ]
+
+
+def leave_half_way(draft: Draft, wishes: Wishes) -> None:
+    """Rule 22: what nobody asks for any more and has not entered maintenance does not enter."""
+    for name, group in draft.plan.groups.items():
+        if name in wishes.maintenance:
+            continue
+        if group.maintenance is Maintenance.ENTERING:
+            draft.set_group(
+                name,
+                replace(group, maintenance=Maintenance.OFF),
+                "does not enter maintenance after all",
+            )
+        elif (
+            name in wishes.given_up
+            and group.maintenance is Maintenance.ON
+            and (_armed(draft, group, name) is not False)
+        ):
+            draft.set_group(
+                name,
+                replace(group, maintenance=Maintenance.ENDING),
+                "leaves maintenance, its owner has not disarmed",
+            )
+
+
+def maintenance_off(draft: Draft, request: Request, wishes: Wishes) -> None:
+    """Rule 22, exit: the owner guards it again, or is certainly down."""
+    names = groups_of(draft, request)
+    if not _is_searched(draft, request, wishes, names):
+        return
+    waits = []
+    for name in names:
+        group = draft.plan.groups.get(name, UNPLANNED)
+        if group.maintenance is Maintenance.ON:
+            group = draft.set_group(
+                name, replace(group, maintenance=Maintenance.ENDING), "leaves maintenance"
+            )
+            waits.append(f"{name}: {_takes_back(draft, group)}")
+        elif group.maintenance is Maintenance.ENDING:
+            down = _is_down(draft, group, request)
+            if down:
+                draft.set_group(
+                    name,
+                    replace(group, maintenance=Maintenance.OFF, holder=None),
+                    f"{down} is down by {word_of(request)}",
+                )
+            else:
+                waits.append(f"{name}: {_takes_back(draft, group)}")
+    wait_or_answer(draft, request, wishes, waits, f"out of maintenance: {', '.join(names)}")
+
+
+def _is_searched(draft: Draft, request: Request, wishes: Wishes, names: list[GroupName]) -> bool:
+    """Tell whether all who can read the request have found that nothing was started there by hand.
+    Refuse it if one has: the owner would start a second copy, and nobody knows which has the data.
+    """
+    kept = {
+        name
+        for name in names
+        if draft.plan.groups.get(name, UNPLANNED).maintenance is Maintenance.ON
+    }
+    late = [
+        (said.sender, word)
+        for said in (draft.own, *draft.knowledge.liveness.heard(draft.now))
+        for word in said.groups
+        if said.sound and word.waits and word.group in kept
+    ]
+    for node, word in late:
+        if word.why.startswith(STRAY):
+            draft.answer(
+                request,
+                "refused",
+                (
+                    f"{word.group}: {word.why.removeprefix(STRAY)} on {node}, which has no right to "
+                    "that; stop or demote it there, then say `hamgr maintenance off` again"
+                ),
+            )
+            return False
+    return not late or draft.now >= wishes.since.get(request.id, draft.now) + SEARCH_MAX
+
+
+def _takes_back(draft: Draft, group: GroupPlan) -> str:
+    """Say who has yet to take a group back, and what an operator can do if that one is dead."""
+    owner = group.holder.node if group.holder is not None else "its owner"
+    if group.holder is None or draft.says(owner) is not None:
+        return f"{owner} to take it back"
+    return (
+        f"{owner} to take it back, which is not heard; if it is down for certain, say so: "
+        "`hamgr maintenance off --owner-is-down`"
+    )
+
+
+def _is_down(draft: Draft, group: GroupPlan, request: Request) -> NodeName:
+    """Return the owner of a group that leaves maintenance if an operator says that it is down."""
+    node = group.holder.node if group.holder is not None and request.confirmed else ""
+    return "" if draft.says(node) is not None or who_may_hear(draft, node) else node
+
+
+def end_maintenance(draft: Draft) -> None:
+    """Rule 22, exit: the owner guards it again and says so, or says that nothing was there, or was
+    fenced."""
+    for name, group in draft.plan.groups.items():
+        if group.maintenance is not Maintenance.ENDING:
+            continue
+        holder = group.holder
+        if holder is None or draft.is_out(holder, name, group.maintenance):
+            spec = draft.knowledge.spec.group(name)
+            found = "" if spec is not None and spec.everywhere else ", nothing was in place"
+            draft.set_group(
+                name,
+                replace(group, maintenance=Maintenance.OFF, holder=None),
+                f"out of maintenance{found}",
+            )
+            continue
+        if holder.node in draft.vouched:
+            draft.set_group(
+                name,
+                replace(group, maintenance=Maintenance.OFF, holder=None),
+                f"{holder.node} is down by {draft.vouched[holder.node]}",
+            )
+            continue
+        heartbeat, seen = draft.says(holder.node), draft.knowledge.seats.get(holder.node)
+        if (
+            heartbeat is None
+            and seen is not None
+            and draft.knowledge.is_fenced(holder.node, max(holder.life, seen.seat.life))
+        ):
+            draft.set_group(
+                name,
+                replace(group, maintenance=Maintenance.OFF, holder=None),
+                f"{holder.node} was fenced",
+            )
+            continue
+        word = heartbeat.word(name) if heartbeat is not None else None
+        if heartbeat is None or word is None or seen is None or heartbeat.lapsed:
+            continue
+        # One that has not read `ending` may yet disarm for the `on` before it.
+        if not draft.has_read(holder.node):
+            continue
+        if word.armed and word.epoch == holder.epoch and seen.seat.life == heartbeat.life:
+            draft.check_seat(holder.node)
+            same = replace(holder, incarnation=heartbeat.incarnation, round=heartbeat.round)
+            draft.set_group(
+                name,
+                replace(group, maintenance=Maintenance.OFF, holder=same),
+                f"out of maintenance, {holder.node} guards it",
+            )
+
+
+PATIENCE: Duration = 30 * SECOND
+"""A request that is not done by then is refused, with what it waited for."""
+
+
+def gather(draft: Draft, since: dict[str, Instant]) -> Wishes:
+    """Answer what can be answered and return the wishes of the rest.
+
+    `since`: when this leader first saw each request, for its patience.
+    """
+    wishes, settles = Wishes(since), draft.knowledge.timing.detection
+    opened = sorted(
+        (since.get(name, draft.now), name, request)
+        for name, (request, _) in draft.knowledge.requests.items()
+        if request.state == "open"
+    )
+    for at, (seen, _, request) in enumerate(opened, 1):
+        handler = _HANDLERS.get(request.kind)
+        if any(_replaces(other, request) for _, _, other in opened[at:]):
+            _refuse(draft, request, wishes, "a later request takes its place")
+        elif handler is None:
+            _refuse(draft, request, wishes, f"this version knows no request {request.kind!r}")
+        else:
+            handler(draft, request, wishes)
+            wishes.settling |= request.kind == "clear" and draft.now < seen + settles
+            _lose_patience(draft, request, wishes, seen + PATIENCE)
+    if not wishes.voters:
+        keep_voters(draft)
+    leave_half_way(draft, wishes)
+    for name, (_, target) in _drained(draft).items():
+        if target:
+            wishes.moves.setdefault(name, target)
+    return wishes
+
+
+def _lose_patience(draft: Draft, request: Request, wishes: Wishes, late: Instant) -> None:
+    """Refuse what is not done by then, unless it is under way and will go on."""
+    if draft.requests.get(request.id, request).state != "open" or _is_under_way(draft, request):
+        return
+    if draft.now < late:
+        draft.wake_at(late)
+        return
+    if request.kind == "standby":
+        until = f"until {_halted_until(draft, request.node)}"
+        names = [
+            name
+            for name, group in draft.plan.groups.items()
+            if group.holder is not None and group.holder.node == request.node
+        ]
+        _is_in_standby(draft, request, dict.fromkeys(names, until))
+    else:
+        waited = wishes.waits.get(request.id, "the cluster")
+        _refuse(draft, request, wishes, f"not done in 30 s, it waited for {waited}")
+
+
+def _halted_until(draft: Draft, node: NodeName) -> str:
+    """Say what has to come about before a node can hand anything over, or nothing."""
+    if not hears_majority(draft.knowledge, draft.now):
+        return "a majority of the voters is heard again"
+    said = draft.says(node)
+    if said is None or not said.sound:
+        return (
+            f"{node} can use ZooKeeper again"
+            if said is not None
+            else f"{node} is heard again by {draft.own.sender}, which leads"
+        )
+    stuck = [
+        name
+        for name, group in draft.plan.groups.items()
+        if group.holder is not None
+        and group.holder.node == node
+        and group.holder.epoch in group.stuck
+    ]
+    if stuck:
+        return f"{node} has got rid of {', '.join(stuck)}, or is fenced"
+    unsure = {
+        right.node: True
+        for group in draft.plan.groups.values()
+        if group.holder is not None and group.holder.node == node
+        for right in group.unverified
+    }
+    return f"it is certain that {', '.join(unsure)} has stopped" if unsure else ""
+
+
+def _is_under_way(draft: Draft, request: Request) -> bool:
+    """Tell whether it cannot be taken back any more, however long a service takes to stop."""
+    if request.kind == "voters":
+        return bool(draft.plan.voters.former)
+    if request.kind == "standby":
+        return not _halted_until(draft, request.node)
+    if request.kind == "fence":
+        return _is_at_work(draft, request.node)
+    group = draft.plan.groups.get(request.group, UNPLANNED)
+    return (
+        request.kind == "switchover"
+        and group.holder is not None
+        and (group.holder.epoch not in group.stuck)
+        and (
+            group.handover
+            or (
+                group.holder.node == request.node
+                and not group.unverified
+                and not draft.places.spot(request.group).waits
+            )
+        )
+        and (not seen_active(draft, group.holder, request.group, up=True))
+    )
+
+
+def _is_at_work(draft: Draft, node: NodeName) -> bool:
+    """Tell whether somebody says that its devices are cutting a node off."""
+    return node in being_cut_off((draft.own, *draft.knowledge.liveness.heard(draft.now)))
+
+
+def _refuse(draft: Draft, request: Request, wishes: Wishes, why: str) -> None:
+    """Answer no, and wish no more of it: what is refused is not carried out later (rule 12)."""
+    if request.kind == "maintenance-on" and (entered := disarmed(draft)):
+        why += f"; in maintenance are {', '.join(entered)}"
+    draft.answer(request, "refused", why)
+    if request.kind == "voters":
+        wishes.voters = wishes.frozen = False
+    elif request.kind == "switchover":
+        wishes.moves.pop(request.group, None)
+    elif request.kind == "maintenance-on":
+        names = {request.group} if request.group else set(draft.plan.groups)
+        wishes.maintenance -= names
+        wishes.given_up |= names
+
+
+def _replaces(later: Request, earlier: Request) -> bool:
+    """Tell whether a later request of the same matter makes an earlier one void."""
+    if _MATTER.get(later.kind, later.kind) != _MATTER.get(earlier.kind, earlier.kind):
+        return False
+    if earlier.kind == "switchover":
+        return later.group == earlier.group
+    if later.kind in ("standby", "resume", "fence", "down"):
+        return later.node == earlier.node
+    contradicts = later.kind != earlier.kind and not earlier.group
+    return later.group in ("", earlier.group) or contradicts
+
+
+def _switchover(draft: Draft, request: Request, wishes: Wishes) -> None:
+    spec = draft.knowledge.spec.group(request.group)
+    if spec is None:
+        return draft.answer(request, "refused", f"there is no group {request.group!r}")
+    if spec.everywhere:
+        return draft.answer(request, "refused", f"{spec.name} runs everywhere, and does not move")
+    group = draft.plan.groups.get(spec.name, UNPLANNED)
+    if group.holder is None:
+        why = _why_unable(draft, spec, request.node) if request.node else ""
+        return draft.answer(request, "refused", why or f"{spec.name} is active nowhere")
+    target = request.node or (
+        group.heir.node if group.heir is not None else best_heir(draft, spec, group.holder.node, "")
+    )
+    if not target:
+        kept = group.maintenance is not Maintenance.OFF
+        return draft.answer(
+            request,
+            "refused",
+            f"{spec.name} is in maintenance" if kept else "no other node can take it now",
+        )
+    if group.holder.node == target:
+        if seen_active(draft, group.holder, spec.name, up=True):
+            draft.answer(
+                request,
+                "done",
+                "; ".join(
+                    (f"{target} is active under epoch {group.holder.epoch}", *_left(draft, spec))
+                ),
+            )
+        waits = draft.places.spot(spec.name).waits
+        wishes.waits[request.id] = (
+            _what_it_waits_for(draft, group, target, target)
+            if group.unverified
+            else f"{target} to become active{waits and f': {waits}'}"
+        )
+        return None
+    if group.maintenance is not Maintenance.OFF and not group.handover:
+        return draft.answer(request, "refused", f"{spec.name} is in maintenance")
+    why = (
+        ""
+        if group.handover
+        else still_elsewhere(draft, spec.name)
+        or (_why_not_there(draft, spec, group.holder, target))
+    )
+    if why:
+        if not seen_active(draft, group.holder, spec.name, up=True):
+            why += f"; {spec.name} is not up yet, and is to be on {group.holder.node}"
+        return draft.answer(request, "refused", why)
+    if not request.node:
+        draft.requests[request.id] = replace(request, node=target)
+    wishes.moves[spec.name] = target
+    wishes.waits[request.id] = _what_it_waits_for(draft, group, group.holder.node, target)
+    return None
+
+
+def _left(draft: Draft, spec: GroupSpec) -> Iterator[str]:
+    """Yield what must be with a group, and cannot be where that is now."""
+    for one in draft.knowledge.spec.groups:
+        follows = spec in draft.knowledge.spec.targets(one)
+        account = draft.places.account(one.name) if follows else None
+        if account is not None and not account.spot.nodes:
+            yield headline(account)
+
+
+def _what_it_waits_for(draft: Draft, group: GroupPlan, holder: NodeName, target: NodeName) -> str:
+    """Say what keeps a group from being handed over."""
+    if not draft.has_read(holder):
+        return f"{holder} to read the plan"
+    if group.holder is not None and group.holder.epoch in group.stuck:
+        return f"{holder} to get rid of it, or to be fenced: `hamgr status` says what is wrong"
+    unsure = ", ".join(right.node for right in group.unverified)
+    return (
+        f"{holder}, which has to be sure first that {unsure} has stopped: see its fence "
+        "devices, or say `hamgr fence --confirm` if it is down for certain"
+        if unsure
+        else f"{target} to become heir and to take over"
+    )
+
+
+def _why_not_there(draft: Draft, spec: GroupSpec, holder: Right, target: NodeName) -> str:
+    """Say why a group cannot be moved to a node, or nothing if it can."""
+    if why := _why_unable(draft, spec, target):
+        return why
+    if not (may_be_moved(draft.knowledge.spec, spec) or spec.requires):
+        return ""
+    account = draft.places.if_moved(spec.name, target)
+    if account is None or account.spot.node != target:
+        return why_not(account, target) if account is not None else ""
+    waits = account.spot.waits if seen_active(draft, holder, spec.name, up=True) else ""
+    return f"it could not be started there yet: {waits}" if waits else ""
+
+
+def _why_unable(draft: Draft, spec: GroupSpec, target: NodeName) -> str:
+    why = unfit(draft, spec, target) or (CUT_OFF if _is_at_work(draft, target) else "")
+    return f"{target} cannot take it: {why}" if why else ""
+
+
+def _standby(draft: Draft, request: Request, wishes: Wishes) -> None:
+    if draft.knowledge.spec.node(request.node) is None:
+        return draft.answer(request, "refused", f"there is no node {request.node!r}")
+    if request.node not in draft.plan.standby:
+        draft.plan = replace(draft.plan, standby=(*draft.plan.standby, request.node))
+        draft.lines.append(f"{request.node} goes to standby")
+        wishes.waits[request.id] = "its groups to move"
+        return None
+    staying = {
+        name: _tied(draft, name, request.node)
+        for name, group in draft.plan.groups.items()
+        if group.holder is not None and group.holder.node == request.node
+    }
+    if not all(staying.values()):
+        wishes.waits[request.id] = next(f"{name} to move" for name in staying if not staying[name])
+        return None
+    return _is_in_standby(draft, request, staying)
+
+
+def _is_in_standby(draft: Draft, request: Request, staying: dict[GroupName, str]) -> None:
+    """Answer that a node is in standby, and which groups stay there, and why."""
+    why = [f"{request.node} is in standby"]
+    why += [f"{name} stays there, {tie}" for name, tie in staying.items()]
+    why += [
+        f"{name} is not up yet on {group.holder.node}"
+        for name, group in draft.plan.groups.items()
+        if group.holder is not None
+        and group.maintenance is Maintenance.OFF
+        and not seen_active(draft, group.holder, name, up=True)
+    ]
+    why += [
+        headline(account)
+        for spec in draft.knowledge.spec.groups
+        if request.node in spec.nodes
+        and draft.plan.groups.get(spec.name, UNPLANNED).holder is None
+        and not spec.everywhere
+        and (account := draft.places.account(spec.name)) is not None
+    ]
+    return draft.answer(replace(request, staying=tuple(staying)), "done", "; ".join(why))
+
+
+def _tied(draft: Draft, name: GroupName, node: NodeName) -> str:
+    """Say why a group cannot leave a node that is in standby, or nothing if it can."""
+    if draft.plan.groups[name].handover:
+        return ""
+    if draft.plan.groups[name].maintenance is not Maintenance.OFF:
+        return "it is in maintenance"
+    if still := still_elsewhere(draft, name):
+        return f"as {still}"
+    spec = draft.knowledge.spec.group(name)
+    bars = {one: unfit(draft, spec, one) for one in spec.nodes} if spec is not None else {}
+    if "" in bars.values():
+        account = draft.places.account(name)
+        if account is None or node not in account.spot.nodes or account.why == UNHEARD:
+            return ""
+        bars = {
+            one.node: one.bar.why if one.bar is not None else one.lost for one in account.candidates
+        }
+    told = ", ".join(f"{other}: {bar}" for other, bar in bars.items() if other != node)
+    return f"no other node can take it{told and f' ({told})'}"
+
+
+def _resume(draft: Draft, request: Request, wishes: Wishes) -> None:
+    if draft.knowledge.spec.node(request.node) is None:
+        return draft.answer(request, "refused", f"there is no node {request.node!r}")
+    moves = []
+    if request.node in draft.plan.standby:
+        standby = tuple(node for node in draft.plan.standby if node != request.node)
+        draft.plan = replace(draft.plan, standby=standby)
+        draft.lines.append(f"{request.node} is back from standby")
+        moves = [
+            f"; {name} moves to {target}, since its owner {owner} is in standby"
+            for name, (owner, target) in _drained(draft).items()
+            if target == request.node and draft.plan.groups[name].maintenance is Maintenance.OFF
+        ]
+    return draft.answer(request, "done", f"{request.node} may run groups{''.join(moves)}")
+
+
+def _fence(draft: Draft, request: Request, wishes: Wishes) -> None:
+    """Who fences does so by the request alone (hamgr.engine.fencing): this answers it."""
+    knowledge, node = draft.knowledge, request.node
+    if knowledge.spec.node(node) is None:
+        return draft.answer(request, "refused", f"there is no node {node!r}")
+    if not any(node in device.nodes for device in knowledge.spec.devices):
+        return draft.answer(request, "refused", f"no fence device can cut {node} off")
+    seen = knowledge.seats.get(node)
+    if seen is None:
+        return draft.answer(request, "refused", f"{node} has never joined")
+    life = seen.seat.life
+    if request.round and knowledge.is_fenced(node, Life(request.incarnation, request.round)):
+        return draft.answer(request, "done", f"{node} was cut off")
+    if life.incarnation > request.incarnation and not _is_at_work(draft, node):
+        return draft.answer(request, "refused", _of_another_life(request))
+    if not request.round:
+        if knowledge.is_fenced(node, life):
+            return draft.answer(
+                request,
+                "refused",
+                f"{node} is cut off already, and has not been back since: see what is wrong there",
+            )
+        draft.requests[request.id] = replace(request, round=life.round)
+    by = who_fences(node, knowledge, draft.now)
+    wishes.waits[request.id] = f"{node} to be cut off by " + (
+        f"{by}, whose log says what its devices say" if by else "another voter: none is heard"
+    )
+    return None
+
+
+def _of_another_life(request: Request) -> str:
+    if not request.incarnation:
+        return f"whoever asked had not read the seat of {request.node} yet: ask again"
+    return f"{request.node} has been started again since that was said"
+
+
+def _down(draft: Draft, request: Request, wishes: Wishes) -> None:
+    """An operator vouches for a node: refused as long as anybody hears it (rule 13)."""
+    node, seen = request.node, draft.knowledge.seats.get(request.node)
+    groups = [
+        group
+        for group in draft.plan.groups.values()
+        if group.maintenance in (Maintenance.OFF, Maintenance.ENDING)
+    ]
+    rights = [right for group in groups for right in group.rights if right.node == node]
+    doubted = any(right.node == node for group in groups for right in group.unverified)
+    if draft.knowledge.spec.node(node) is None and not rights and not doubted:
+        return draft.answer(request, "refused", f"there is no node {node!r}")
+    if draft.says(node) is not None:
+        how = "leads" if node == draft.own.sender else f"is heard by {draft.own.sender}"
+        return draft.answer(request, "refused", f"{node} is not down: it {how}")
+    if seen is not None and seen.seat.incarnation > request.incarnation:
+        return draft.answer(request, "refused", _of_another_life(request))
+    if hear := who_may_hear(draft, node):
+        wishes.waits[request.id] = f"{', '.join(hear)} to hear {node} no more"
+        return None
+    draft.vouched[node] = word_of(request)
+    if doubt := _where_few_are_left(draft, request):
+        wishes.waits[request.id] = doubt
+        return None
+    if rights:
+        wishes.waits[request.id] = f"the rights of {node} to go out"
+        return None
+    request = replace(request, round=seen.seat.round if seen is not None else 0)
+    return draft.answer(
+        request, "done", f"{node} is down by {word_of(request)}{has_to_wait(draft, node)}"
+    )
+
+
+def _where_few_are_left(draft: Draft, request: Request) -> str:
+    """Without a majority nobody else can say that a node is dead: its seat says so by an operator's
+    word, once he has said it of every voter that is silent (rule 13). Return what is missing."""
+    knowledge = draft.knowledge
+    if hears_majority(knowledge, draft.now):
+        return ""
+    silent, said = silent_and_said_down(knowledge, draft.now)
+    if silent <= said:
+        draft.write_dead(request.node, f"down by {word_of(request)}")
+        return ""
+    others = " and ".join(sorted(silent - said))
+    return f"a word on {others}, too: without a majority every silent voter has to be down"
+
+
+def _drained(draft: Draft) -> dict[GroupName, tuple[NodeName, NodeName]]:
+    """Return each group whose owner is in standby, with that owner and who can take it, if any."""
+    found = {}
+    for name, group in draft.plan.groups.items():
+        spec, holder = draft.knowledge.spec.group(name), group.holder
+        if (
+            spec is not None
+            and holder is not None
+            and holder.node in draft.plan.standby
+            and (group.handover or holder.node not in draft.places.spot(name).nodes)
+        ):
+            heir = group.heir.node if group.heir is not None else ""
+            if draft.knowledge.spec.is_tied(name) and not group.handover:
+                heir = draft.places.spot(name).node or heir
+            found[name] = holder.node, heir or best_heir(draft, spec, holder.node, "")
+    return found
+
+
+def _clear(draft: Draft, request: Request, wishes: Wishes) -> None:
+    """Each node does it by itself as it reads the request, and says so by being fit again."""
+    if request.node and draft.knowledge.spec.node(request.node) is None:
+        return draft.answer(request, "refused", f"there is no node {request.node!r}")
+    names, waits = groups_of(draft, request), []
+    for node in draft.knowledge.spec.nodes:
+        heartbeat = draft.says(node.name) if request.node in ("", node.name) else None
+        words = [heartbeat.word(name) for name in names] if heartbeat is not None else []
+        if any(word is not None and word.failed for word in words):
+            waits.append(f"{node.name} to forget its failures")
+    return wait_or_answer(draft, request, wishes, waits, f"forgotten: {', '.join(names)}")
+
+
+def _change(draft: Draft, request: Request, wishes: Wishes) -> None:
+    change = change_voters if request.kind == "voters" else change_times
+    state, why = change(draft, request)
+    if state in ("done", "refused"):
+        return draft.answer(request, state, why)
+    if request.kind == "voters":
+        wishes.voters, wishes.frozen = True, state == FREEZE
+    wishes.waits[request.id] = why
+    return None
+
+
+_HANDLERS = {
+    "switchover": _switchover,
+    "standby": _standby,
+    "resume": _resume,
+    "maintenance-on": maintenance_on,
+    "maintenance-off": maintenance_off,
+    "clear": _clear,
+    "voters": _change,
+    "times": _change,
+    "fence": _fence,
+    "down": _down,
+}
+_MATTER = {
+    "standby": "drain",
+    "resume": "drain",
+    "fence": "power",
+    "down": "power",
+    "maintenance-on": "maintenance",
+    "maintenance-off": "maintenance",
+}

@@ -1,0 +1,1 @@
+"""Placement: choose the nodes for groups."""

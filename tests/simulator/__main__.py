@@ -1,0 +1,8 @@
+"""python -m hamgr.simulation."""
+
+import sys
+
+from tests.simulator.main import main
+
+if __name__ == "__main__":
+    sys.exit(main())
