@@ -15,15 +15,13 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from pathlib import Path
 
-from msgspec.structs import replace
-
 from hamgr.adapters.net import interfaces
 from hamgr.adapters.net.vip import Vip
 from hamgr.config.load import IdentityError, addresses_here, find_self, host_names
 from hamgr.config.schema import Document
 from hamgr.control import AgentStatus
 from hamgr.model.types import NodeName
-from hamgr.status.build import Here
+from hamgr.status.build import Here, named
 from hamgr.status.model import Answer, VipRow, Wire
 
 WITHIN_S = 0.2
@@ -83,16 +81,6 @@ def _own_macs() -> Iterator[str]:
 def unknown(wires: Mapping[str, Wire], owners: Mapping[str, NodeName]) -> bool:
     """Tell whether anybody answered whose MAC has no name."""
     return any(answer.mac not in owners for wire in wires.values() for answer in wire.answers)
-
-
-def named(wires: Mapping[str, Wire], owners: Mapping[str, NodeName]) -> dict[str, Wire]:
-    """Return the same answers with the names of those whose MACs are known."""
-    return {address: _named(wire, owners) for address, wire in wires.items()}
-
-
-def _named(wire: Wire, owners: Mapping[str, NodeName]) -> Wire:
-    heard = tuple(Answer(mac=one.mac, node=owners.get(one.mac, "")) for one in wire.answers)
-    return replace(wire, answers=heard, node=heard[0].node if heard else "")
 
 
 def _ask(address: str, interface: str) -> Wire:

@@ -8,7 +8,6 @@ from collections.abc import Iterator, Mapping, Sequence
 from msgspec import Struct, field
 from msgspec.structs import replace
 
-from hamgr.client.addresses import named
 from hamgr.control import SWITCH, SWITCH_CHILD, AgentStatus
 from hamgr.engine.detector import majority
 from hamgr.engine.inspect import GroupView, PeerView, Snapshot
@@ -17,7 +16,7 @@ from hamgr.model.records import GroupPlan, Leader, Plan, Request, Root, Seat
 from hamgr.model.spec import ClusterSpec, GroupSpec, NodeSpec
 from hamgr.model.types import MILLISECOND, SECOND, GroupName, NodeName, SeatState
 from hamgr.ports import FenceTest, WatchdogFacts
-from hamgr.status.model import GroupRow, NodeRow, Problem, Survey, VipRow, Wire, verdict
+from hamgr.status.model import Answer, GroupRow, NodeRow, Problem, Survey, VipRow, Wire, verdict
 from hamgr.status.problems import (
     away,
     dark_rings,
@@ -522,6 +521,16 @@ def _troubles(status: AgentStatus, snapshot: Snapshot, group: GroupRow) -> dict[
 
 
 AGENT_NOT_ASKED = Wire(asked=False, why="no agent was asked")
+
+
+def named(wires: Mapping[str, Wire], owners: Mapping[str, NodeName]) -> dict[str, Wire]:
+    """Return the same answers with the names of those whose MACs are known."""
+    return {address: _named(wire, owners) for address, wire in wires.items()}
+
+
+def _named(wire: Wire, owners: Mapping[str, NodeName]) -> Wire:
+    heard = tuple(Answer(mac=one.mac, node=owners.get(one.mac, "")) for one in wire.answers)
+    return replace(wire, answers=heard, node=heard[0].node if heard else "")
 
 
 class Here(Struct, frozen=True, kw_only=True):
