@@ -9,15 +9,15 @@ from hamgr.adapters.runtime.lock import AgentRunsError
 from hamgr.config.load import (
     DEFAULT_FILE,
     IdentityError,
-    NoNodeFitsError,
-    addresses_here,
-    find_self,
+    NoMatchingNodeError,
     host_names,
+    identify_node,
+    local_node_addresses,
 )
 from hamgr.daemon.daemon import cleanup, run
 from hamgr.daemon.startup import find
 from hamgr.options.issues import ConfigError
-from hamgr.options.secrets import KeyFileError
+from hamgr.options.secrets import SecretFileError
 
 EX_CONFIG = 78
 """Exit status for a configuration that cannot be used (sysexits.h): no restart would help."""
@@ -67,7 +67,9 @@ def agent(config: Path, node: str | None, run_dir: Path, state_dir: Path, only_c
     try:
         place = find(
             config,
-            lambda document: find_self(document, node, host_names(), addresses_here(document)),
+            lambda document: identify_node(
+                document, node, host_names(), local_node_addresses(document)
+            ),
             run_dir,
             state_dir,
             files=not only_clean,
@@ -77,7 +79,7 @@ def agent(config: Path, node: str | None, run_dir: Path, state_dir: Path, only_c
             click.echo(f"nothing of cluster {place.document.cluster.name} is left on {place.node}")
         else:
             sys.exit(run(place))
-    except NoNodeFitsError as error:
+    except NoMatchingNodeError as error:
         # Early in a boot a node may have no address yet: status 78 would keep it out for good.
         later = (
             "an agent that starts here cleans up first"
@@ -86,7 +88,7 @@ def agent(config: Path, node: str | None, run_dir: Path, state_dir: Path, only_c
         )
         click.echo(f"hamgr agent: {error}; {later}", err=True)
         sys.exit(1)
-    except (ConfigError, IdentityError, KeyFileError) as error:
+    except (ConfigError, IdentityError, SecretFileError) as error:
         click.echo(error, err=True)
         sys.exit(EX_CONFIG)
     except (AgentRunsError, OSError) as error:

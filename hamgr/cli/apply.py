@@ -232,7 +232,7 @@ def _compared(file: Path, through: Through, in_json: bool) -> tuple[Finding, App
             )
         return found, applied
     except (CannotTell, AgentRefused) as error:
-        faults = "\n".join(fault.located(str(file)) for fault in reading.faults)
+        faults = "\n".join(fault.located(str(file)) for fault in reading.errors)
         if in_json:
             import json
 

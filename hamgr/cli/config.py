@@ -12,10 +12,10 @@ from msgspec import to_builtins
 from msgspec.structs import replace
 
 from hamgr.config.keys import new_key, read_keys
-from hamgr.config.load import DEFAULT_FILE, Reading, digest, plain, read
+from hamgr.config.load import DEFAULT_FILE, ParseResult, digest, read, to_tables
 from hamgr.config.schema import Document
-from hamgr.options.issues import ConfigError, Fault
-from hamgr.options.secrets import KeyFileError
+from hamgr.options.issues import ConfigError, ConfigIssue
+from hamgr.options.secrets import SecretFileError
 
 SCHEMA = 1
 """Of what --json prints; raised when a field changes its meaning or goes away."""
@@ -65,13 +65,13 @@ def check_file(file: Path, as_json: bool, no_files: bool) -> None:
     if as_json:
         _print_json(
             file=str(file),
-            ok=not reading.faults,
-            faults=to_builtins(reading.faults),
+            ok=not reading.errors,
+            faults=to_builtins(reading.errors),
             warnings=to_builtins(reading.warnings),
         )
     else:
         _print_findings(file, reading)
-    sys.exit(1 if reading.faults else 0)
+    sys.exit(1 if reading.errors else 0)
 
 
 @config.command()
@@ -84,9 +84,9 @@ def show(file: Path, as_json: bool) -> None:
     """
     reading = read(file)
     if reading.document is None:
-        click.echo(ConfigError(str(file), reading.faults), err=True)
+        click.echo(ConfigError(str(file), reading.errors), err=True)
         sys.exit(1)
-    tables = plain(reading.document, defaults=True)
+    tables = to_tables(reading.document, defaults=True)
     if as_json:
         _print_json(file=str(file), digest=digest(reading.document), document=tables)
     else:
@@ -102,34 +102,34 @@ def make_key(file: Path) -> None:
     """
     try:
         new_key(file)
-    except KeyFileError as error:
+    except SecretFileError as error:
         click.echo(error, err=True)
         sys.exit(1)
     click.echo(f"{file}: made, readable by its owner only; copy it to every node of the cluster")
 
 
-def _key_faults(document: Document | None) -> Iterator[Fault]:
+def _key_faults(document: Document | None) -> Iterator[ConfigIssue]:
     """Yield why no agent starts here with this file, though nothing is wrong in it."""
     try:
         if document is not None:
             read_keys(document.cluster.key_file)
-    except KeyFileError as error:
-        yield Fault(line=None, key="cluster.key_file", text=f"no agent starts here: {error}")
+    except SecretFileError as error:
+        yield ConfigIssue(line=None, key="cluster.key_file", text=f"no agent starts here: {error}")
 
 
-def _print_findings(file: Path, reading: Reading) -> None:
-    for fault in reading.faults:
+def _print_findings(file: Path, reading: ParseResult) -> None:
+    for fault in reading.errors:
         click.echo(fault.located(str(file)))
     for warning in reading.warnings:
         click.echo(f"{warning.located(str(file))} (warning)")
     warned = f", {_count(len(reading.warnings), 'warning')}" if reading.warnings else ""
-    if reading.faults:
-        click.echo(f"{file}: {_count(len(reading.faults), 'fault')}{warned}: cannot be used")
+    if reading.errors:
+        click.echo(f"{file}: {_count(len(reading.errors), 'fault')}{warned}: cannot be used")
     else:
         click.echo(f"{file}: ok{warned}{_summary(reading)}")
 
 
-def _summary(reading: Reading) -> str:
+def _summary(reading: ParseResult) -> str:
     document = reading.document
     assert document is not None, "without faults there is a document"
     vips = sum(len(group.vips) for group in document.group.values())

@@ -12,19 +12,19 @@ from hamgr.cli.layout import printable
 from hamgr.client.configuration import Applied
 from hamgr.config.diff import (
     Difference,
-    cannot_change,
+    added_services,
+    changes_during_maintenance,
+    conflicts_with_plan,
     differences,
     in_maintenance,
     moved_services,
-    not_in_maintenance,
-    refused_by,
-    services_added,
+    unsupported_changes,
     voters,
 )
 from hamgr.config.forecast import Attributes, Consequence, forecast
-from hamgr.config.load import Reading, digest
+from hamgr.config.load import ParseResult, digest
 from hamgr.config.schema import Document
-from hamgr.options.issues import Fault
+from hamgr.options.issues import ConfigIssue
 
 SCHEMA = 1
 """Of the JSON; fields are added, never renamed, removed or given another meaning without it."""
@@ -48,7 +48,7 @@ class Finding(Struct, frozen=True, kw_only=True):
     consequences: tuple[Consequence, ...] = ()
     refusals: tuple[str, ...] = ()
     """Why it cannot be applied, each with the remedy."""
-    warnings: tuple[Fault, ...] = ()
+    warnings: tuple[ConfigIssue, ...] = ()
     refused: str = ""
     """Why this node cannot take over what is applied."""
 
@@ -58,11 +58,11 @@ class Finding(Struct, frozen=True, kw_only=True):
         return {"same": SAME, "differs": DIFFERS}.get(self.verdict, UNUSABLE)
 
 
-def compare(file: Path, reading: Reading, applied: Applied, attributes: Attributes) -> Finding:
+def compare(file: Path, reading: ParseResult, applied: Applied, attributes: Attributes) -> Finding:
     """Return what a file would change; `attributes` as for `forecast`."""
     new, old = reading.document, applied.reading.document
-    refusals = [fault.located(str(file)) for fault in reading.faults]
-    refusals += [fault.located("what is applied") for fault in applied.reading.faults]
+    refusals = [fault.located(str(file)) for fault in reading.errors]
+    refusals += [fault.located("what is applied") for fault in applied.reading.errors]
     found: tuple[Difference, ...] = ()
     coming: tuple[Consequence, ...] = ()
     if new is not None and old is not None:
@@ -72,13 +72,13 @@ def compare(file: Path, reading: Reading, applied: Applied, attributes: Attribut
         refusals += [
             str(fault)
             for fault in (
-                *cannot_change(used, new),
+                *unsupported_changes(used, new),
                 *moved_services(used, new),
-                *not_in_maintenance(used, new, in_maintenance(applied.plan)),
+                *changes_during_maintenance(used, new, in_maintenance(applied.plan)),
             )
         ]
-        refusals += refused_by(applied.plan, new)
-        added = services_added(old, new)
+        refusals += conflicts_with_plan(applied.plan, new)
+        added = added_services(old, new)
         if applied.clearing and added:
             refusals.append(
                 f"{', '.join(applied.clearing)} still stops what was taken out of the "

@@ -22,7 +22,7 @@ from hamgr.config.load import load
 from hamgr.control import AgentStatus
 from hamgr.model.codec import fingerprint
 from hamgr.options.issues import ConfigError
-from hamgr.options.secrets import KeyFileError
+from hamgr.options.secrets import SecretFileError
 from hamgr.status import problems
 
 SCHEMA = 1
@@ -188,14 +188,14 @@ def _here(config: Path, run_dir: Path) -> Here:
 def _read(file: Path) -> tuple[bytes, ...]:
     try:
         return read_keys(file)
-    except KeyFileError as error:
+    except SecretFileError as error:
         _refuse(str(error))
 
 
 def _change(edit: Callable[[], None]) -> None:
     try:
         edit()
-    except KeyFileError as error:
+    except SecretFileError as error:
         _refuse(str(error))
 
 

@@ -13,7 +13,7 @@ from hamgr.lab import cleanup, hook
 from hamgr.lab.lab import Lab
 from hamgr.lab.report import faults_in_words, report, rows
 from hamgr.lab.spec import GROUP, Faults, LabError, LabSpec, directory, load
-from hamgr.options.values import Span
+from hamgr.options.values import TimeSpan
 
 SCHEMA = 1
 """Of what --json prints; raised when a field changes its meaning or goes away."""
@@ -23,15 +23,17 @@ _as_json = click.option("--json", "as_json", is_flag=True, help="Print JSON.")
 _node = click.argument("node")
 
 
-class Duration(click.ParamType[Span]):
+class Duration(click.ParamType[TimeSpan]):
     """A duration with its unit, as in the configuration."""
 
     name = "duration"
 
-    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Span:
+    def convert(
+        self, value: Any, param: click.Parameter | None, ctx: click.Context | None
+    ) -> TimeSpan:
         """Read it, or fail with the remedy."""
         try:
-            return value if isinstance(value, Span) else Span.parse(value)
+            return value if isinstance(value, TimeSpan) else TimeSpan.parse(value)
         except ValueError as error:
             self.fail(str(error), param, ctx)
 
@@ -119,7 +121,7 @@ def lab() -> None:
 )
 @click.option("--secure", is_flag=True, help="ZooKeeper with TLS, SASL and access lists.")
 def up(
-    interval: Span, own: TextIO | None, unit_files: Path | None, systemd: bool, **how: Any
+    interval: TimeSpan, own: TextIO | None, unit_files: Path | None, systemd: bool, **how: Any
 ) -> None:
     """Raise a lab; what earlier labs left behind is removed first."""
     spec = LabSpec(

@@ -5,10 +5,10 @@ from collections.abc import Iterator
 from hamgr.config.schema import Document
 from hamgr.drivers import registry
 from hamgr.model.types import NodeName
-from hamgr.options.issues import Fault
+from hamgr.options.issues import ConfigIssue
 
 
-def lacking(old: Document, new: Document, node: NodeName) -> Iterator[Fault]:
+def lacking(old: Document, new: Document, node: NodeName) -> Iterator[ConfigIssue]:
     """Yield what keeps services that are new, or changed, from starting on this node: ours."""
     from hamgr.doctor.collect.agents import resource_agents
     from hamgr.doctor.collect.commands import hook_commands
@@ -34,8 +34,8 @@ def lacking(old: Document, new: Document, node: NodeName) -> Iterator[Fault]:
                 )
 
 
-def _fault(group: str, service: str, what: str) -> Fault:
-    return Fault(
+def _fault(group: str, service: str, what: str) -> ConfigIssue:
+    return ConfigIssue(
         line=None,
         key=f"group.{group}",
         text=f"{service} {what}; `hamgr doctor` says so of each node once it is applied",

@@ -191,16 +191,16 @@ def _without_agent(why: str, config: Path, *, deserted: bool) -> Survey:
 
 def _tests(document: Document, records: "zookeeper.Records") -> from_records.Tests:
     """A record that there is and that cannot be read says nothing; none says never."""
-    from hamgr.config.wiring import wiring
+    from hamgr.config.wiring import fence_device_digests
 
-    found, devices = records.fence_tests, wiring(document)
+    found, devices = records.fence_tests, fence_device_digests(document)
     return from_records.Tests(
         last={
             name: (test := found.get(name)) and test.of(devices.get(name, ""))
             for name in document.node
             if name not in found or found[name] is not None
         },
-        every_s=int(document.fencing.test_every) / SECOND,
+        every_s=int(document.fencing.test_interval) / SECOND,
         now=datetime.now(UTC).isoformat(timespec="seconds"),
     )
 

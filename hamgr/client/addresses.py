@@ -17,7 +17,7 @@ from pathlib import Path
 
 from hamgr.adapters.net import interfaces
 from hamgr.adapters.net.vip import Vip
-from hamgr.config.load import IdentityError, addresses_here, find_self, host_names
+from hamgr.config.load import IdentityError, host_names, identify_node, local_node_addresses
 from hamgr.config.schema import Document
 from hamgr.control import AgentStatus
 from hamgr.model.types import NodeName
@@ -114,8 +114,8 @@ def look(document: Document, *, deserted: bool) -> Here:
     deserted: no agent is here, for certain.
     """
     try:
-        node = find_self(
-            document, os.environ.get("HAMGR_NODE"), host_names(), addresses_here(document)
+        node = identify_node(
+            document, os.environ.get("HAMGR_NODE"), host_names(), local_node_addresses(document)
         )
     except IdentityError:
         return Here()

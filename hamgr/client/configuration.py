@@ -8,14 +8,14 @@ from msgspec import Struct
 
 from hamgr.client import agent
 from hamgr.client.agent import AgentDown, AgentOutOfReach, ask, first, told
-from hamgr.config.keys import UNSEALED, is_sealed, read_keys, sealed
-from hamgr.config.load import Reading, load, parse
+from hamgr.config.keys import INVALID_SIGNATURE, has_valid_signature, read_keys, sign_config
+from hamgr.config.load import ParseResult, load, parse
 from hamgr.config.schema import Document
 from hamgr.control import Attribute
 from hamgr.model.records import Config, Plan, Request
 from hamgr.model.types import NodeName
 from hamgr.options.issues import ConfigError
-from hamgr.options.secrets import KeyFileError
+from hamgr.options.secrets import SecretFileError
 
 Say = Callable[[str], None]
 
@@ -32,7 +32,7 @@ class Applied(Struct, frozen=True, kw_only=True):
     asked: str
     """In words, who was asked, and why not a better one."""
     config: Config
-    reading: Reading
+    reading: ParseResult
     """Of that document; of what the agent here goes by, where that document counts nowhere."""
     own: Document | None
     """What the agent here goes by; from ZooKeeper None."""
@@ -122,9 +122,9 @@ class Through:
         try:
             document = self._document()
             done = zookeeper.apply(
-                document, sealed(config, read_keys(document.cluster.key_file)[0])
+                document, sign_config(config, read_keys(document.cluster.key_file)[0])
             )
-        except (zookeeper.ZooKeeperDown, KeyFileError) as error:
+        except (zookeeper.ZooKeeperDown, SecretFileError) as error:
             raise CannotTell(str(error)) from None
         return (
             ""
@@ -183,7 +183,7 @@ class Through:
             config=config,
             reading=own if unsealed else parse(config.document),
             own=own.document,
-            refused=UNSEALED if unsealed else answer.refused,
+            refused=INVALID_SIGNATURE if unsealed else answer.refused,
             plan=snapshot.plan,
             digests={
                 status.node: status.process.config_digest,
@@ -209,7 +209,7 @@ class Through:
             reading=parse(config.document),
             own=None,
             plan=plan,
-            refused=UNSEALED if _unsealed(config, document) else "",
+            refused=INVALID_SIGNATURE if _unsealed(config, document) else "",
             digests=dict.fromkeys(sessions, ""),
         )
 
@@ -223,6 +223,6 @@ class Through:
 def _unsealed(config: Config, by: Document) -> bool:
     """Tell whether a record lacks the seal of this node's keys; False where they cannot be read."""
     try:
-        return not is_sealed(config, read_keys(by.cluster.key_file))
-    except KeyFileError:
+        return not has_valid_signature(config, read_keys(by.cluster.key_file))
+    except SecretFileError:
         return False

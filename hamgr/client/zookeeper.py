@@ -12,7 +12,7 @@ from kazoo.exceptions import BadVersionError, KazooException, NoAuthError, NoNod
 from hamgr.adapters.fence.last_tests import record_of
 from hamgr.adapters.zookeeper import Happened, NotAnswered, NotSent, Tree, connected
 from hamgr.config.schema import Document
-from hamgr.config.wiring import access_by
+from hamgr.config.wiring import zookeeper_access
 from hamgr.model.records import (
     CONFIG,
     LEADER,
@@ -136,7 +136,7 @@ def _visit(document: Document, look: Callable[[Tree], Awaitable[T]]) -> T:
     async def visit() -> T:
         servers = [str(server) for server in document.cluster.zookeeper]
         async with connected(
-            servers, document.cluster.name, access=access_by(document.zookeeper)
+            servers, document.cluster.name, access=zookeeper_access(document.zookeeper)
         ) as tree:
             return await look(tree)
 

@@ -17,11 +17,11 @@ from typing import Any
 from msgspec import Struct
 from msgspec.structs import replace
 
-from hamgr.config.load import plain
+from hamgr.config.load import to_tables
 from hamgr.config.schema import Document, Group, Service
 from hamgr.model.records import Plan
 from hamgr.model.types import GroupName, Maintenance, NodeName
-from hamgr.options.issues import Fault, Path, dotted
+from hamgr.options.issues import ConfigIssue, KeyPath, dotted
 
 
 class Difference(Struct, frozen=True, kw_only=True):
@@ -34,13 +34,13 @@ class Difference(Struct, frozen=True, kw_only=True):
 
 def differences(old: Document, new: Document) -> tuple[Difference, ...]:
     """Return what differs in meaning, key by key; a table that only one has is one difference."""
-    found = _differ(plain(old, defaults=True), plain(new, defaults=True), ())
+    found = _differ(to_tables(old, defaults=True), to_tables(new, defaults=True), ())
     return tuple(
         Difference(key=dotted(path), old=before, new=after) for path, before, after in found
     )
 
 
-def cannot_change(old: Document, new: Document) -> tuple[Fault, ...]:
+def unsupported_changes(old: Document, new: Document) -> tuple[ConfigIssue, ...]:
     """Return what agents that run with `old` cannot take over, each with the remedy."""
     faults = [
         _fault(
@@ -50,10 +50,10 @@ def cannot_change(old: Document, new: Document) -> tuple[Fault, ...]:
         )
         for name, vip, owner in _wandering(old, new)
     ]
-    return (*only_anew(old, new), *faults, *other_kinds(old, new))
+    return (*requires_cluster_restart(old, new), *faults, *immutable_key_changes(old, new))
 
 
-def only_anew(old: Document, new: Document) -> tuple[Fault, ...]:
+def requires_cluster_restart(old: Document, new: Document) -> tuple[ConfigIssue, ...]:
     """Return what no running cluster can take over: all of it has to be stopped for that."""
     faults = []
     if old.cluster.name != new.cluster.name:
@@ -86,7 +86,7 @@ def only_anew(old: Document, new: Document) -> tuple[Fault, ...]:
     return tuple(faults)
 
 
-def other_kinds(old: Document, new: Document) -> tuple[Fault, ...]:
+def immutable_key_changes(old: Document, new: Document) -> tuple[ConfigIssue, ...]:
     """Return what would take the name of something of another kind, which may still run."""
     return tuple(
         fault
@@ -96,19 +96,19 @@ def other_kinds(old: Document, new: Document) -> tuple[Fault, ...]:
     )
 
 
-def moved_services(old: Document, new: Document) -> tuple[Fault, ...]:
+def moved_services(old: Document, new: Document) -> tuple[ConfigIssue, ...]:
     """Return the services that take the place of another one, in its group or in one that may be on
     the same node: that one would be stopped while this one is started, and both are the same thing.
     """
     gone = {
         thing: (group.nodes, name, service.name)
         for name, group in old.group.items()
-        for service in services_gone(group, new.group.get(name))
+        for service in removed_services(group, new.group.get(name))
         if (thing := _thing(service)) and _is_one(thing, old) and _is_one(thing, new)
     }
     faults = []
     for name, group in new.group.items():
-        for service in services_gone(group, old.group.get(name)):
+        for service in removed_services(group, old.group.get(name)):
             nodes, owner, before = gone.get(_thing(service), ((), "", ""))
             if not {*nodes}.isdisjoint(group.nodes):
                 faults.append(
@@ -146,7 +146,7 @@ def _is_one(thing: object, document: Document) -> bool:
     )
 
 
-def _other_kind(name: GroupName, old: Group, new: Group) -> Iterator[Fault]:
+def _other_kind(name: GroupName, old: Group, new: Group) -> Iterator[ConfigIssue]:
     """Yield what would run on, or start, by other rules than those by which it was started."""
     if old.mode != new.mode:
         yield _fault(
@@ -173,9 +173,9 @@ _ANEW = (
 )
 
 
-def not_in_maintenance(
+def changes_during_maintenance(
     old: Document, new: Document, maintained: tuple[GroupName, ...]
-) -> tuple[Fault, ...]:
+) -> tuple[ConfigIssue, ...]:
     """Return what may not change of groups in maintenance: their nodes, VIPs and services."""
     return tuple(
         _fault(
@@ -188,7 +188,7 @@ def not_in_maintenance(
     )
 
 
-def joined(new: Document, former: Document) -> Document:
+def merge_configs(new: Document, former: Document) -> Document:
     """Return a document that also has the nodes, VIPs and services of groups that only `former`
     gives them: what may be here while one takes the place of the other."""
     groups = dict(new.group)
@@ -197,7 +197,7 @@ def joined(new: Document, former: Document) -> Document:
     return replace(new, group=groups)
 
 
-def services_gone(old: Group | None, new: Group | None) -> tuple[Service, ...]:
+def removed_services(old: Group | None, new: Group | None) -> tuple[Service, ...]:
     """Return the services that a group has, or had, and another state of it has not."""
     names = [service.name for service in new.service] if new is not None else []
     return tuple(
@@ -205,12 +205,12 @@ def services_gone(old: Group | None, new: Group | None) -> tuple[Service, ...]:
     )
 
 
-def services_added(old: Document, new: Document) -> tuple[str, ...]:
+def added_services(old: Document, new: Document) -> tuple[str, ...]:
     """Return the names of services that are new in their group, or in a new one."""
     return tuple(
         service.name
         for name, group in new.group.items()
-        for service in services_gone(group, old.group.get(name))
+        for service in removed_services(group, old.group.get(name))
     )
 
 
@@ -220,7 +220,7 @@ def _joined(new: Group, former: Group) -> Group:
         new,
         nodes=tuple(dict.fromkeys((*new.nodes, *former.nodes))),
         vips=(*new.vips, *(vip for vip in former.vips if vip.address.ip not in addresses)),
-        service=(*new.service, *services_gone(former, new)),
+        service=(*new.service, *removed_services(former, new)),
     )
 
 
@@ -246,11 +246,11 @@ def _shape(document: Document, name: GroupName) -> object:
     return group and (group.nodes, group.vips, [service.name for service in group.service])
 
 
-def _fault(path: Path, text: str) -> Fault:
-    return Fault(line=None, key=dotted(path), text=text)
+def _fault(path: KeyPath, text: str) -> ConfigIssue:
+    return ConfigIssue(line=None, key=dotted(path), text=text)
 
 
-def _differ(old: Any, new: Any, path: Path) -> Iterator[tuple[Path, Any, Any]]:
+def _differ(old: Any, new: Any, path: KeyPath) -> Iterator[tuple[KeyPath, Any, Any]]:
     if isinstance(old, dict) and isinstance(new, dict):
         for key in dict.fromkeys((*old, *new)):
             yield from _differ(old.get(key), new.get(key), (*path, key))
@@ -281,14 +281,14 @@ def voters(document: Document) -> tuple[NodeName, ...]:
     return tuple(name for name, node in document.node.items() if node.voter)
 
 
-def still_vote(plan: Plan | None, new: Document) -> Iterator[str]:
+def removed_voters(plan: Plan | None, new: Document) -> Iterator[str]:
     """Say which nodes a document has no more, although they vote."""
     for name in dict.fromkeys(plan.voters.voting if plan is not None else ()):
         if name not in new.node:
             yield f"{name} still votes: hamgr config apply changes that first"
 
 
-def still_own(plan: Plan | None, new: Document) -> Iterator[str]:
+def removed_grantees(plan: Plan | None, new: Document) -> Iterator[str]:
     """Say which nodes a document has no more, although they have a right in a group."""
     for name, group in plan.groups.items() if plan is not None else ():
         for right in group.rights:
@@ -299,9 +299,9 @@ def still_own(plan: Plan | None, new: Document) -> Iterator[str]:
                 )
 
 
-def refused_by(plan: Plan, new: Document) -> Iterator[str]:
+def conflicts_with_plan(plan: Plan, new: Document) -> Iterator[str]:
     """Say what no leader would grant (rules 23, 24), with the remedy."""
-    yield from still_own(plan, new)
+    yield from removed_grantees(plan, new)
     wanted = voters(new)
     for name, group in plan.groups.items():
         holder = group.holder.node if group.holder is not None else ""
@@ -322,11 +322,13 @@ def refused_by(plan: Plan, new: Document) -> Iterator[str]:
         )
 
 
-Kept = Mapping[GroupName, Sequence[str]]
+MaintenanceVips = Mapping[GroupName, Sequence[str]]
 """The addresses of each group when its maintenance began on this node."""
 
 
-def not_in_file(document: Document, kept: Kept, there: Container[str]) -> tuple[Fault, ...]:
+def missing_maintenance_items(
+    document: Document, kept: MaintenanceVips, there: Container[str]
+) -> tuple[ConfigIssue, ...]:
     """Return what the file has to get back. `there`: addresses that the kernel has.
 
     A group without addresses may still run, for all that can be seen.
@@ -336,7 +338,7 @@ def not_in_file(document: Document, kept: Kept, there: Container[str]) -> tuple[
         gone = [vip for vip in vips if vip in there and vip not in _vips(document, group)]
         if group not in document.group and (gone or not vips):
             faults.append(
-                Fault(
+                ConfigIssue(
                     line=None,
                     key=dotted(("group", group)),
                     text=_GROUP.format(having=f", with {' and '.join(gone)}" if gone else ""),
@@ -344,7 +346,7 @@ def not_in_file(document: Document, kept: Kept, there: Container[str]) -> tuple[
             )
         elif gone:
             faults.append(
-                Fault(
+                ConfigIssue(
                     line=None,
                     key=dotted(("group", group, "vips")),
                     text=_VIPS.format(gone=" and ".join(gone)),
@@ -363,7 +365,7 @@ _VIPS = (
 )
 
 
-def to_be_spared(document: Document, kept: Kept) -> frozenset[GroupName]:
+def groups_exempt_from_cleanup(document: Document, kept: MaintenanceVips) -> frozenset[GroupName]:
     """Return the groups of the file that a cleaning leaves alone.
 
     Also those that were given an address of a group in maintenance: it may be that group, renamed.

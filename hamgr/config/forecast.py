@@ -6,7 +6,7 @@ from types import MappingProxyType
 
 from msgspec import Struct
 
-from hamgr.config.diff import services_gone, voters
+from hamgr.config.diff import removed_services, voters
 from hamgr.config.schema import COMMANDS, Document, Group, Service
 from hamgr.config.specs import group_spec
 from hamgr.engine.eligibility import lacking
@@ -17,7 +17,7 @@ from hamgr.model.types import MILLISECOND, NEVER, GroupName, NodeName
 from hamgr.placement.model import Bar, GroupState, NodeState, Situation
 from hamgr.placement.scheduler import place
 
-LATER = {
+READ_AT_STARTUP = {
     ("cluster", "zookeeper"): "cluster.zookeeper",
     ("cluster", "key_file"): "cluster.key_file",
     **{
@@ -29,7 +29,7 @@ LATER = {
             "key_file",
             "user",
             "password_file",
-            "protect",
+            "set_acls",
         )
     },
 }
@@ -264,7 +264,7 @@ def _vips(name: GroupName, old: Group, new: Group, here: str) -> Iterator[Conseq
 
 def _services(name: GroupName, old: Group, new: Group, here: str) -> Iterator[Consequence]:
     known = {service.name: service for service in old.service}
-    for service in services_gone(old, new):
+    for service in removed_services(old, new):
         yield _say("services", f"{name}: {service.name} is stopped {here}; the rest goes on")
     for service in new.service:
         before = known.get(service.name)
@@ -364,7 +364,7 @@ def _rest(old: Document, new: Document) -> Iterator[Consequence]:
         yield _say("counts", "fencing: counts at once")
     if old.watchdog != new.watchdog:
         yield _say("counts", "watchdog: its device and timeout count at once")
-    for (table, key), name in LATER.items():
+    for (table, key), name in READ_AT_STARTUP.items():
         if getattr(getattr(old, table), key) != getattr(getattr(new, table), key):
             yield _say("restart", f"{name} counts on each node from its agent's next start on")
     witnesses = [

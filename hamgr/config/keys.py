@@ -27,7 +27,7 @@ import msgspec
 from msgspec.structs import replace
 
 from hamgr.model.records import Config
-from hamgr.options.secrets import KeyFileError, read_private
+from hamgr.options.secrets import SecretFileError, read_private
 
 KEY_BYTES_MIN = 32
 KEY_BYTES_MAX = 64
@@ -42,12 +42,12 @@ def read_keys(path: str | Path) -> tuple[bytes, ...]:
 def _keys(path: str | Path, text: str) -> tuple[bytes, ...]:
     keys = tuple(_key(path, line.strip()) for line in text.splitlines() if _is_key(line))
     if not 1 <= len(keys) <= 2:
-        raise KeyFileError(
+        raise SecretFileError(
             f"{path}: {len(keys)} keys; one line of hex digits a key, one or two "
             "keys (`hamgr config new-key` makes a file with one)"
         )
     if len(set(keys)) != len(keys):
-        raise KeyFileError(f"{path}: both keys are the same; remove one")
+        raise SecretFileError(f"{path}: both keys are the same; remove one")
     return keys
 
 
@@ -62,12 +62,12 @@ def new_key(path: str | Path) -> None:
         # link() refuses to replace what is there.
         _write_private(path, secrets.token_bytes(KEY_BYTES_MIN).hex() + "\n", os.link)
     except FileExistsError:
-        raise KeyFileError(
+        raise SecretFileError(
             f"{path}: exists already; to replace the key in it, make the new one "
             "in another file and add it with `hamgr key add`"
         ) from None
     except OSError as error:
-        raise KeyFileError(f"{path}: cannot be written: {error.strerror}") from None
+        raise SecretFileError(f"{path}: cannot be written: {error.strerror}") from None
 
 
 def add_key(path: str | Path, key: bytes) -> None:
@@ -98,7 +98,7 @@ def _edit(path: str | Path, change: Callable[[list[str]], list[str]]) -> None:
     try:
         _write_private(path, changed, os.replace)
     except OSError as error:
-        raise KeyFileError(f"{path}: cannot be written: {error.strerror}") from None
+        raise SecretFileError(f"{path}: cannot be written: {error.strerror}") from None
 
 
 def _stanzas(text: str) -> list[str]:
@@ -142,7 +142,7 @@ def _text(path: str | Path) -> str:
     try:
         return raw.decode("ascii")
     except UnicodeDecodeError:
-        raise KeyFileError(
+        raise SecretFileError(
             f"{path}: is not text; write each key as one line of hex digits"
         ) from None
 
@@ -151,30 +151,30 @@ def _key(path: str | Path, line: str) -> bytes:
     try:
         key = bytes.fromhex(line)
     except ValueError:
-        raise KeyFileError(
+        raise SecretFileError(
             f"{path}: a line is not made of hex digits; write each key as one line of them"
         ) from None
     if not KEY_BYTES_MIN <= len(key) <= KEY_BYTES_MAX:
-        raise KeyFileError(
+        raise SecretFileError(
             f"{path}: a key of {len(key)} bytes; it must have {KEY_BYTES_MIN} to "
             f"{KEY_BYTES_MAX} (`hamgr config new-key` makes one)"
         )
     return key
 
 
-UNSEALED = (
+INVALID_SIGNATURE = (
     "it is not sealed with a key that this node has, so anybody may have written it: run "
     "hamgr config apply on a node that has the cluster's key"
 )
 _SIZE = 16
 
 
-def sealed(config: Config, key: bytes) -> Config:
+def sign_config(config: Config, key: bytes) -> Config:
     """Return the record with its seal."""
     return replace(config, seal=_seal(config, key))
 
 
-def is_sealed(config: Config, keys: Iterable[bytes]) -> bool:
+def has_valid_signature(config: Config, keys: Iterable[bytes]) -> bool:
     """Tell whether the record has the seal of one of these keys."""
     return any(
         hmac.compare_digest(config.seal.encode(), _seal(config, key).encode()) for key in keys

@@ -17,18 +17,18 @@ from typing import Any
 import msgspec
 from msgspec import Struct, structs
 
-from hamgr.config.schema import Document, Near, Vip
+from hamgr.config.schema import Constraint, Document, Vip
 from hamgr.config.specs import device_spec, group_spec, server_nodes
 from hamgr.config.validate import check, check_files, check_secrets
 from hamgr.model.spec import FORBIDDEN, MANDATORY, ClusterSpec, NodeSpec
 from hamgr.model.types import NodeName
 from hamgr.options.convert import document_from
-from hamgr.options.issues import ConfigError, Fault, Findings, nearest
-from hamgr.options.lines import lines_of, syntax_fault
-from hamgr.options.values import Address, Command, Plugs, Server, Span
+from hamgr.options.issues import ConfigError, ConfigIssue, Issues, closest_match
+from hamgr.options.lines import key_lines, syntax_issue
+from hamgr.options.values import Address, Command, Plugs, Server, TimeSpan
 
 
-def plain(document: Document, *, defaults: bool) -> dict[str, Any]:
+def to_tables(document: Document, *, defaults: bool) -> dict[str, Any]:
     """Return the document as it would be written, with every default in it or with none.
 
     The times that follow from others (lease, detection, claim) are filled in always.
@@ -41,19 +41,19 @@ def plain(document: Document, *, defaults: bool) -> dict[str, Any]:
 def _with_times(document: Document) -> Document:
     times = document.timing
     beat = structs.replace(
-        document.heartbeat, lease=Span(times.lease), detection=Span(times.detection)
+        document.heartbeat, lease=TimeSpan(times.lease), detection=TimeSpan(times.detection)
     )
-    session = structs.replace(document.zookeeper, claim=Span(times.claim))
+    session = structs.replace(document.zookeeper, claim=TimeSpan(times.claim))
     return structs.replace(document, heartbeat=beat, zookeeper=session)
 
 
 def _plain(value: object, defaults: bool) -> Any:
     match value:
-        case Server() | Span():
+        case Server() | TimeSpan():
             return str(value)
         case Vip(interface=""):
             return str(value.address)
-        case Near(score=score) if score >= MANDATORY:
+        case Constraint(score=score) if score >= MANDATORY:
             return value.group
         case Command() if len(value) == 1 and shlex.split(value[0]) == [value[0]]:
             return value[0]
@@ -86,11 +86,11 @@ class IdentityError(Exception):
     """It cannot be told which node this is; the message says what was tried, and the remedy."""
 
 
-class NoNodeFitsError(IdentityError):
+class NoMatchingNodeError(IdentityError):
     """No node has a name or an address of this machine. That may pass: addresses come late."""
 
 
-def find_self(
+def identify_node(
     document: Document,
     wanted: str | None,
     hostnames: Iterable[str],
@@ -110,7 +110,7 @@ def find_self(
     local = set(local_addresses)
     owners = [name for name, node in document.node.items() if local.intersection(node.addresses)]
     if not owners:
-        raise NoNodeFitsError(
+        raise NoMatchingNodeError(
             f"no node is named {' or '.join(names) or 'as this host'}, and none has an address "
             f"that this machine has by now (nodes: {', '.join(document.node)}); give --node NAME "
             "or set HAMGR_NODE, or wait for the address"
@@ -124,7 +124,7 @@ def host_names() -> tuple[str, ...]:
     return tuple(dict.fromkeys((full, full.partition(".")[0])))
 
 
-def addresses_here(document: Document) -> tuple[Address, ...]:
+def local_node_addresses(document: Document) -> tuple[Address, ...]:
     """Return the configured addresses that this machine (this network namespace) has."""
     return tuple(
         address
@@ -136,7 +136,7 @@ def addresses_here(document: Document) -> tuple[Address, ...]:
 
 def _wanted(document: Document, wanted: str) -> NodeName:
     if wanted not in document.node:
-        meant = nearest(wanted, document.node)
+        meant = closest_match(wanted, document.node)
         hint = f'; did you mean "{meant}"?' if meant else ""
         raise IdentityError(
             f'no node is named "{wanted}"{hint} (nodes: {", ".join(document.node)})'
@@ -169,24 +169,24 @@ def _is_here(address: Address) -> bool:
 DEFAULT_FILE = "/etc/hamgr/hamgr.toml"
 
 
-class Reading(msgspec.Struct, frozen=True, kw_only=True):
+class ParseResult(msgspec.Struct, frozen=True, kw_only=True):
     """What came of reading a file: the document if there is no fault, and all that was found."""
 
     document: Document | None
     text: str = ""
-    faults: tuple[Fault, ...] = ()
-    warnings: tuple[Fault, ...] = ()
+    errors: tuple[ConfigIssue, ...] = ()
+    warnings: tuple[ConfigIssue, ...] = ()
 
 
 def load(path: str | Path, *, files: bool = False) -> Document:
     """Return the document in a file. Raises ConfigError with every fault if there is any."""
     reading = read(path, files=files)
     if reading.document is None:
-        raise ConfigError(str(path), reading.faults)
+        raise ConfigError(str(path), reading.errors)
     return reading.document
 
 
-def read(path: str | Path, *, files: bool = False, agent: bool = True) -> Reading:
+def read(path: str | Path, *, files: bool = False, agent: bool = True) -> ParseResult:
     """Read and check a file. A file that cannot be read is a fault like any other.
 
     files: check those on this machine too that it names, but for the cluster's key.
@@ -195,11 +195,11 @@ def read(path: str | Path, *, files: bool = False, agent: bool = True) -> Readin
     try:
         text = Path(path).read_bytes().decode()
     except OSError as error:
-        return _only(Fault(line=None, key="", text=f"cannot be read: {error.strerror}"))
+        return _only(ConfigIssue(line=None, key="", text=f"cannot be read: {error.strerror}"))
     except UnicodeDecodeError as error:
         line = error.object[: error.start].count(b"\n") + 1
         return _only(
-            Fault(
+            ConfigIssue(
                 line=line,
                 key="",
                 text="not valid TOML: this line is not UTF-8; save the file in that encoding",
@@ -208,13 +208,13 @@ def read(path: str | Path, *, files: bool = False, agent: bool = True) -> Readin
     return parse(text, files=files, agent=agent)
 
 
-def parse(text: str, *, files: bool = False, agent: bool = True) -> Reading:
+def parse(text: str, *, files: bool = False, agent: bool = True) -> ParseResult:
     """Read and check the text of a file, whatever it is."""
     try:
         return _parsed(text, files, agent)
     except RecursionError:
         return _only(
-            Fault(
+            ConfigIssue(
                 line=None,
                 key="",
                 text="not valid TOML for hamgr: lists or tables lie "
@@ -224,31 +224,31 @@ def parse(text: str, *, files: bool = False, agent: bool = True) -> Reading:
         )
 
 
-def _parsed(text: str, files: bool, agent: bool) -> Reading:
+def _parsed(text: str, files: bool, agent: bool) -> ParseResult:
     try:
         tree = tomllib.loads(text)
     except tomllib.TOMLDecodeError as error:
-        return _only(syntax_fault(text, error))
+        return _only(syntax_issue(text, error))
     except ValueError:  # int() refuses, and the parser lets that through
         return _only(
-            Fault(
+            ConfigIssue(
                 line=None,
                 key="",
                 text="not valid TOML: a number has thousands of digits; write text in quotes",
             )
         )
-    findings = Findings(lines_of(text), agent=agent)
-    document = document_from(tree, findings)
+    issues = Issues(key_lines(text), agent=agent)
+    document = document_from(tree, issues)
     if document is not None:
-        check(document, findings)
-        if files and not findings.faults:
-            check_files(document, findings)
-            check_secrets(document, findings)
-    return Reading(
-        document=None if findings.faults else document,
+        check(document, issues)
+        if files and not issues.errors:
+            check_files(document, issues)
+            check_secrets(document, issues)
+    return ParseResult(
+        document=None if issues.errors else document,
         text=text,
-        faults=findings.faults,
-        warnings=findings.warnings,
+        errors=issues.errors,
+        warnings=issues.warnings,
     )
 
 
@@ -282,9 +282,9 @@ def digest(document: Document) -> str:
     matter whether a default is written out: a later version that adds a key with a default agrees
     with this one during a rolling upgrade.
     """
-    canonical = msgspec.json.encode(plain(document, defaults=False), order="deterministic")
+    canonical = msgspec.json.encode(to_tables(document, defaults=False), order="deterministic")
     return blake2b(canonical, digest_size=8).hexdigest()
 
 
-def _only(fault: Fault) -> Reading:
-    return Reading(document=None, faults=(fault,))
+def _only(fault: ConfigIssue) -> ParseResult:
+    return ParseResult(document=None, errors=(fault,))

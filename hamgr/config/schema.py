@@ -10,7 +10,7 @@ from msgspec import Meta, Struct, field
 from hamgr.model.spec import MANDATORY
 from hamgr.model.timing import Timing, times_for
 from hamgr.model.types import MILLISECOND, SECOND, DeviceName, GroupName, NodeName
-from hamgr.options.values import Address, Command, Interface, LongSpan, Plugs, Server, Span
+from hamgr.options.values import Address, Command, Interface, LongTimeSpan, Plugs, Server, TimeSpan
 
 COMMANDS = ("start", "promote", "demote", "stop")
 """What a service may be told, in the order of its life."""
@@ -28,40 +28,40 @@ class Cluster(Struct, frozen=True, kw_only=True):
     key_file: Annotated[str, Meta(examples=['"/etc/hamgr/cluster.key"'])]
 
 
-class Heartbeat(Struct, frozen=True, kw_only=True):
+class HeartbeatSettings(Struct, frozen=True, kw_only=True):
     """[heartbeat]: how soon a death is noticed."""
 
-    interval: Span = Span(100 * MILLISECOND)
-    lease: Span | None = None
-    detection: Span | None = None
+    interval: TimeSpan = TimeSpan(100 * MILLISECOND)
+    lease: TimeSpan | None = None
+    detection: TimeSpan | None = None
     port: int = 7410
 
 
-class ZooKeeper(Struct, frozen=True, kw_only=True):
+class ZooKeeperSettings(Struct, frozen=True, kw_only=True):
     """[zookeeper]: the session that is asked for, how long a claim stands, and who may come in."""
 
-    session: Span = Span(4 * SECOND)
-    claim: Span | None = None
+    session_timeout: TimeSpan = TimeSpan(4 * SECOND)
+    lease_ttl: TimeSpan | None = None
     ca_file: str | None = None
     cert_file: str | None = None
     key_file: str | None = None
     user: str | None = None
     password_file: str | None = None
-    protect: bool = False
+    set_acls: bool = False
 
 
-class AddressLife(Struct, frozen=True, kw_only=True):
+class AddressSettings(Struct, frozen=True, kw_only=True):
     """[address]: how long a VIP outlives everything that guards it."""
 
-    valid_lft: Span = Span(2 * SECOND)
-    renewal: Span = Span(500 * MILLISECOND)
+    lifetime: TimeSpan = TimeSpan(2 * SECOND)
+    renew_interval: TimeSpan = TimeSpan(500 * MILLISECOND)
 
 
-class Watchdog(Struct, frozen=True, kw_only=True):
+class WatchdogSettings(Struct, frozen=True, kw_only=True):
     """[watchdog]: what resets a machine that hangs."""
 
     device: Annotated[str | None, Meta(examples=['"/dev/watchdog"'])] = None
-    timeout: Span = Span(10 * SECOND)
+    timeout: TimeSpan = TimeSpan(10 * SECOND)
 
 
 class Node(Struct, frozen=True, kw_only=True):
@@ -74,12 +74,12 @@ class Node(Struct, frozen=True, kw_only=True):
     attributes: dict[str, str] = field(default_factory=dict)
 
 
-class Fencing(Struct, frozen=True, kw_only=True):
+class FencingSettings(Struct, frozen=True, kw_only=True):
     """[fencing]: what holds for all fence devices."""
 
     max_per_hour: int = 3
-    priority_delay: Span = Span(0)
-    test_every: LongSpan = LongSpan(30 * 24 * 3600 * SECOND)
+    priority_delay: TimeSpan = TimeSpan(0)
+    test_interval: LongTimeSpan = LongTimeSpan(30 * 24 * 3600 * SECOND)
 
 
 class Fence(Struct, frozen=True, kw_only=True):
@@ -91,10 +91,10 @@ class Fence(Struct, frozen=True, kw_only=True):
     options: dict[str, str] = field(default_factory=dict)
     secrets: dict[str, str] = field(default_factory=dict)
     level: int = 1
-    timeout: Span = Span(60 * SECOND)
+    timeout: TimeSpan = TimeSpan(60 * SECOND)
     retries: int = 1
-    delay: Span = Span(0)
-    delay_max: Span = Span(0)
+    delay: TimeSpan = TimeSpan(0)
+    delay_max: TimeSpan = TimeSpan(0)
     action: str = "reboot"
     status: bool = True
 
@@ -111,8 +111,8 @@ class Monitor(Struct, frozen=True, kw_only=True):
     """monitor: what tells whether a service works, and how often it is asked."""
 
     command: Annotated[Command | None, Meta(examples=['"/usr/local/lib/app/check"'])] = None
-    interval: Span = Span(2 * SECOND)
-    timeout: Span = Span(5 * SECOND)
+    interval: TimeSpan = TimeSpan(2 * SECOND)
+    timeout: TimeSpan = TimeSpan(5 * SECOND)
 
 
 class Service(Struct, frozen=True, kw_only=True):
@@ -132,12 +132,12 @@ class Service(Struct, frozen=True, kw_only=True):
     """None: whether it is promotable."""
     check_level: int = 0
     monitor: Monitor | None = None
-    start_timeout: Span = Span(30 * SECOND)
-    stop_timeout: Span = Span(30 * SECOND)
-    promote_timeout: Span = Span(30 * SECOND)
-    demote_timeout: Span = Span(30 * SECOND)
+    start_timeout: TimeSpan = TimeSpan(30 * SECOND)
+    stop_timeout: TimeSpan = TimeSpan(30 * SECOND)
+    promote_timeout: TimeSpan = TimeSpan(30 * SECOND)
+    demote_timeout: TimeSpan = TimeSpan(30 * SECOND)
     restarts: int = 3
-    window: Span = Span(60 * SECOND)
+    window: TimeSpan = TimeSpan(60 * SECOND)
     on_failure: str = "move"
 
     @property
@@ -148,7 +148,7 @@ class Service(Struct, frozen=True, kw_only=True):
         return COMMANDS if self.promotable else ("start", "stop")
 
 
-class Near(Struct, frozen=True, kw_only=True):
+class Constraint(Struct, frozen=True, kw_only=True):
     """One group in `with` or `apart`: "db", or a table that makes it a wish of some weight."""
 
     group: Annotated[str, Meta(examples=['"db"'])]
@@ -162,41 +162,41 @@ class Group(Struct, frozen=True, kw_only=True):
     vips: tuple[Vip, ...] = ()
     mode: str = "active-passive"
     fencing: str = "lease"
-    stop_within: Span = Span(0)
+    stop_within: TimeSpan = TimeSpan(0)
     needs: dict[str, str] = field(default_factory=dict)
     prefer: dict[NodeName, Preference] = field(default_factory=dict)
     stickiness: int = 0
     failback: str = "never"
     priority: int = 0
-    beside: tuple[Near, ...] = field(default=(), name="with")
-    apart: tuple[Near, ...] = ()
+    beside: tuple[Constraint, ...] = field(default=(), name="with")
+    apart: tuple[Constraint, ...] = ()
     requires: tuple[str, ...] = ()
     service: tuple[Service, ...] = ()
 
     @property
-    def failback_after(self) -> Span | None:
+    def failback_after(self) -> TimeSpan | None:
         """How long a better node must have been fit before the group goes there; None: never."""
         word, _, after = self.failback.partition(" ")
-        return Span.parse(after) if word == "after" else None
+        return TimeSpan.parse(after) if word == "after" else None
 
 
 class Document(Struct, frozen=True, kw_only=True):
     """The whole file. Nodes and groups stand in the natural order of their names (n2, n10)."""
 
     cluster: Cluster
-    heartbeat: Heartbeat = Heartbeat()
-    zookeeper: ZooKeeper = ZooKeeper()
-    address: AddressLife = AddressLife()
-    watchdog: Watchdog = Watchdog()
+    heartbeat: HeartbeatSettings = HeartbeatSettings()
+    zookeeper: ZooKeeperSettings = ZooKeeperSettings()
+    address: AddressSettings = AddressSettings()
+    watchdog: WatchdogSettings = WatchdogSettings()
     node: dict[NodeName, Node] = field(default_factory=dict)
-    fencing: Fencing = Fencing()
+    fencing: FencingSettings = FencingSettings()
     fence: dict[DeviceName, Fence] = field(default_factory=dict)
     group: dict[GroupName, Group] = field(default_factory=dict)
 
     @property
     def timing(self) -> Timing:
         """The times of the protocol: what the file gives, else what follows from the interval."""
-        beat, claim = self.heartbeat, self.zookeeper.claim
+        beat, claim = self.heartbeat, self.zookeeper.lease_ttl
         follows = times_for(beat.interval)
         detection = follows.detection if beat.detection is None else beat.detection
         return Timing(

@@ -3,9 +3,9 @@
 from hamgr.config.schema import Document, Fence, Group, Monitor, Service
 from hamgr.model.spec import DeviceSpec, GroupSpec, ServiceSpec, Tie
 from hamgr.model.types import SECOND, DeviceName, GroupName, NodeName, OnFailure
-from hamgr.options.values import Span
+from hamgr.options.values import TimeSpan
 
-OCF_MONITOR = Monitor(interval=Span(10 * SECOND), timeout=Span(20 * SECOND))
+OCF_MONITOR = Monitor(interval=TimeSpan(10 * SECOND), timeout=TimeSpan(20 * SECOND))
 """What most agents advise, and Pacemaker's tools write: nothing else notices that one has ended."""
 
 

@@ -23,7 +23,16 @@ from datetime import UTC, datetime, timedelta
 
 import msgspec
 
-from hamgr.config.schema import COMMANDS, Document, Fence, Group, Monitor, Service, Vip, Watchdog
+from hamgr.config.schema import (
+    COMMANDS,
+    Document,
+    Fence,
+    Group,
+    Monitor,
+    Service,
+    Vip,
+    WatchdogSettings,
+)
 from hamgr.config.specs import group_spec
 from hamgr.engine.eligibility import COMPARE, number
 from hamgr.engine.leader.inputs import policy_of
@@ -31,22 +40,22 @@ from hamgr.model.heartbeat import BODY_MAX, ROOM_MIN, VOTERS_MAX, WHY_MAX, frame
 from hamgr.model.records import GroupPlan, Plan, Right, Voters
 from hamgr.model.timing import Timing, reset_within, timing_faults
 from hamgr.model.types import MILLISECOND, SECOND, Duration
-from hamgr.options.issues import Findings, Path, dotted, nearest
+from hamgr.options.issues import Issues, KeyPath, closest_match, dotted
 from hamgr.options.secrets import (
-    CREDENTIAL,
+    CREDENTIAL_PREFIX,
+    CREDENTIAL_SCHEME,
     KEY_REMEDY,
-    NAMED,
-    SHORT,
-    KeyFileError,
+    PASSWORD_LENGTH_MIN,
+    SecretFileError,
     bare_context,
-    expiries,
-    present,
+    context_with_ca,
+    expiry_dates,
+    load_client_certificate,
     read_password,
     read_private,
     read_secret,
-    trusting,
 )
-from hamgr.options.values import Address, Interface, Server, Span
+from hamgr.options.values import Address, Interface, Server, TimeSpan
 from hamgr.placement import validate
 
 FILES = ("ca_file", "cert_file", "key_file", "password_file")
@@ -60,89 +69,93 @@ EXPIRES_SOON = timedelta(days=14)
 _USER = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.-]{0,63}")
 
 
-def check_access(document: Document, findings: Findings) -> None:
+def check_access(document: Document, issues: Issues) -> None:
     """Note keys that do not go together."""
     zookeeper = document.zookeeper
     given = {name for name in (*FILES, "user") if getattr(zookeeper, name) is not None}
     for name in FILES:
         path = getattr(zookeeper, name)
-        if path is not None and not path.startswith(("/", CREDENTIAL)):
-            findings.reject(
+        if path is not None and not path.startswith(("/", CREDENTIAL_PREFIX)):
+            issues.reject(
                 _at(name),
                 f'"{path}" is not a full path; write one that begins with '
                 "/, or with %d/ for a credential that systemd gives the agent",
             )
     for name, other in PAIRS:
         if name in given and other not in given:
-            findings.fault(_at(name), f"has no effect without {other}; add it, or remove {name}")
+            issues.error(_at(name), f"has no effect without {other}; add it, or remove {name}")
     for name in ("cert_file", "key_file"):
         if name in given and "ca_file" not in given:
-            findings.fault(
+            issues.error(
                 _at(name),
                 f"has no effect without ca_file, with which TLS begins; add it, or remove {name}",
             )
     if zookeeper.user is not None and not _USER.fullmatch(zookeeper.user):
-        findings.reject(
+        issues.reject(
             _at("user"),
             f'"{zookeeper.user}" cannot be a user of ZooKeeper; write '
             'letters, digits, "_", "." and "-", as in the servers\' JAAS file',
         )
-    if zookeeper.protect and "user" not in given:
-        findings.fault(
-            _at("protect"),
+    if zookeeper.set_acls and "user" not in given:
+        issues.error(
+            _at("set_acls"),
             "has no effect without user, who alone may write then; add "
             "user and password_file, or remove protect",
         )
     if "user" in given and "ca_file" not in given:
-        findings.warn(
+        issues.warn(
             _at("user"),
             "logs in without TLS: the password stays secret, but whoever is "
             "on the way can go on in the name of this node; add ca_file",
         )
 
 
-def check_files(document: Document, findings: Findings) -> None:
+def check_files(document: Document, issues: Issues) -> None:
     """Note what is wrong with the files on this machine. Only for a document without a fault."""
     zookeeper = document.zookeeper
     ca_file, cert_file, key_file = zookeeper.ca_file, zookeeper.cert_file, zookeeper.key_file
-    if ca_file is not None and _usable(findings, "ca_file", lambda: trusting(ca_file)):
-        _valid_by(findings, "ca_file", ca_file)
+    if ca_file is not None and _usable(issues, "ca_file", lambda: context_with_ca(ca_file)):
+        _valid_by(issues, "ca_file", ca_file)
     if cert_file is not None and key_file is not None:
-        if _usable(findings, "cert_file", lambda: expiries(cert_file)):
-            _valid_by(findings, "cert_file", cert_file)
-            _usable(findings, "key_file", lambda: present(bare_context(), cert_file, key_file))
+        if _usable(issues, "cert_file", lambda: expiry_dates(cert_file)):
+            _valid_by(issues, "cert_file", cert_file)
+            _usable(
+                issues,
+                "key_file",
+                lambda: load_client_certificate(bare_context(), cert_file, key_file),
+            )
         else:
-            _usable(findings, "key_file", lambda: read_private(key_file, KEY_REMEDY))
+            _usable(issues, "key_file", lambda: read_private(key_file, KEY_REMEDY))
     password_file = zookeeper.password_file
     if password_file is not None and (
-        _usable(findings, "password_file", lambda: read_password(password_file))
+        _usable(issues, "password_file", lambda: read_password(password_file))
     ):
         length = len(read_password(password_file))
-        if length < SHORT:
-            findings.warn(
+        if length < PASSWORD_LENGTH_MIN:
+            issues.warn(
                 _at("password_file"),
                 f"{password_file}: a password of {length} "
-                f"characters can be guessed by who sees a login; use {SHORT} or more "
+                f"characters can be guessed by who sees a login; use {PASSWORD_LENGTH_MIN} or more "
                 "(openssl rand -hex 24)",
             )
 
 
-def _usable(findings: Findings, name: str, read: Callable[[], object]) -> bool:
+def _usable(issues: Issues, name: str, read: Callable[[], object]) -> bool:
     try:
         read()
-    except KeyFileError as error:
-        findings.unusable(_at(name), error)
+    except SecretFileError as error:
+        issues.unusable_file(_at(name), error)
         return False
     return True
 
 
-def _valid_by(findings: Findings, name: str, file: str) -> None:
+def _valid_by(issues: Issues, name: str, file: str) -> None:
     """Warn of certificates that are, or will be, no longer accepted: the agent starts with them.
 
     Several in ca_file are one that comes and one that goes; what follows one's own in cert_file
     are those of who signed it.
     """
-    ends = expiries(file)
+    ends = expiry_dates(file)
     for position, end in enumerate(ends, 1):
         left = end - datetime.now(UTC)
         if left < EXPIRES_SOON:
@@ -151,7 +164,7 @@ def _valid_by(findings: Findings, name: str, file: str) -> None:
             signed = " whose certificate it signed" if name == "ca_file" else ""
             or_else = ", or take it out if another one stands for it" if several else ""
             when = "expired on" if left < timedelta() else f"expires in {left.days} days, on"
-            findings.warn(
+            issues.warn(
                 _at(name),
                 f"{file}: {which}{when} {end:%Y-%m-%d %H:%M} UTC, and no "
                 f"server{signed} is reached with it then; renew it{or_else} (it is read "
@@ -159,7 +172,7 @@ def _valid_by(findings: Findings, name: str, file: str) -> None:
             )
 
 
-def _at(name: str) -> Path:
+def _at(name: str) -> KeyPath:
     return ("zookeeper", name)
 
 
@@ -176,62 +189,62 @@ _UNIT = re.compile(r"[\w.@:\\-]+\.(service|socket|timer|target|path|mount)")
 _DOWN = {"start": "stop", "promote": "demote"}
 
 
-def choice(possible: dict[str, str], value: str, path: Path, findings: Findings) -> None:
+def choice(possible: dict[str, str], value: str, path: KeyPath, issues: Issues) -> None:
     """Note a value that is not possible. `possible`: nothing, or why not and what to do instead."""
     refusal = possible.get(value)
     if refusal is None:
         usable = [f'"{word}"' for word, why in possible.items() if not why]
-        findings.fault(
+        issues.error(
             path, f'"{value}" is not possible in this version; write {" or ".join(usable)}'
         )
     elif refusal:
-        findings.fault(path, f'"{value}": {refusal}')
+        issues.error(path, f'"{value}": {refusal}')
 
 
-def check_services(group: Group, path: Path, findings: Findings) -> None:
+def check_services(group: Group, path: KeyPath, issues: Issues) -> None:
     """Note everything that is wrong with the services of a group."""
     names: set[str] = set()
-    for here, service in findings.numbered((*path, "service"), group.service):
+    for here, service in issues.items((*path, "service"), group.service):
         if service.name and service.name in names:
-            findings.fault(
+            issues.error(
                 (*here, "name"),
                 f'"{service.name}" is the name of another service of this group; give each its own',
             )
         names.add(service.name)
-        choice(DRIVERS, service.driver, (*here, "driver"), findings)
-        choice(ON_FAILURE, service.on_failure, (*here, "on_failure"), findings)
+        choice(DRIVERS, service.driver, (*here, "driver"), issues)
+        choice(ON_FAILURE, service.on_failure, (*here, "on_failure"), issues)
         if service.driver in _OWN:
-            _keys(service, here, findings)
-            _CHECKS[service.driver](service, here, findings)
-        _limits(service, here, findings)
+            _keys(service, here, issues)
+            _CHECKS[service.driver](service, here, issues)
+        _limits(service, here, issues)
     if group.mode != "everywhere":
-        _stop_within(group, path, findings)
+        _stop_within(group, path, issues)
 
 
-def _keys(service: Service, path: Path, findings: Findings) -> None:
+def _keys(service: Service, path: KeyPath, issues: Issues) -> None:
     """Keys of another driver are there by mistake."""
     for driver, keys in _OWN.items():
         for key in keys if driver != service.driver else ():
             if (given := getattr(service, key)) or given is False:
-                findings.fault(
+                issues.error(
                     (*path, key),
                     f'is for driver = "{driver}", and this service has '
                     f'"{service.driver}"; remove it, or change the driver',
                 )
     monitor = service.monitor
     if service.driver != "hook" and monitor is not None and monitor.command:
-        findings.fault(
+        issues.error(
             (*path, "monitor"),
             f'driver = "{service.driver}" looks by itself; write monitor without a command',
         )
 
 
-def _hook(service: Service, path: Path, findings: Findings) -> None:
-    if any(findings.rejected((*path, key)) for key in (*COMMANDS, "monitor")):
+def _hook(service: Service, path: KeyPath, issues: Issues) -> None:
+    if any(issues.rejected((*path, key)) for key in (*COMMANDS, "monitor")):
         return
     for up, down in _DOWN.items():
         if getattr(service, up) and not getattr(service, down):
-            findings.fault(
+            issues.error(
                 (*path, down),
                 f"is missing; what {up} starts must be stopped "
                 f"before another node may start it: write {down} = ...",
@@ -239,53 +252,53 @@ def _hook(service: Service, path: Path, findings: Findings) -> None:
     if (
         service.monitor is not None
         and not service.monitor.command
-        and (not findings.rejected((*path, "monitor", "command")))
+        and (not issues.rejected((*path, "monitor", "command")))
     ):
-        findings.fault(
+        issues.error(
             (*path, "monitor", "command"), 'is missing; write command = "/usr/local/lib/app/check"'
         )
     if service.promotable and not (service.start and service.promote):
-        findings.fault(
+        issues.error(
             (*path, "promotable"),
             "has replicas that are started on every node, and "
             "promoted on one: write start, stop, promote and demote",
         )
     if not (service.actions or service.monitor):
-        findings.fault(path, "does nothing; write start and stop, promote and demote, or monitor")
+        issues.error(path, "does nothing; write start and stop, promote and demote, or monitor")
 
 
-def _systemd(service: Service, path: Path, findings: Findings) -> None:
+def _systemd(service: Service, path: KeyPath, issues: Issues) -> None:
     if not service.unit:
-        findings.fault((*path, "unit"), 'is missing; write unit = "nginx.service"')
+        issues.error((*path, "unit"), 'is missing; write unit = "nginx.service"')
     elif not _UNIT.fullmatch(service.unit):
-        findings.fault(
+        issues.error(
             (*path, "unit"),
             f'"{service.unit}" is no name of a unit; write it in full, such as "nginx.service"',
         )
     if service.promotable:
-        findings.fault(
+        issues.error(
             (*path, "promotable"),
             "is not possible: units are not promoted; use a "
             'group with mode = "everywhere", or another driver',
         )
 
 
-def _ocf(service: Service, path: Path, findings: Findings) -> None:
+def _ocf(service: Service, path: KeyPath, issues: Issues) -> None:
     if not service.agent:
-        findings.fault((*path, "agent"), 'is missing; write agent = "ocf:heartbeat:nginx"')
+        issues.error((*path, "agent"), 'is missing; write agent = "ocf:heartbeat:nginx"')
     elif not _AGENT.fullmatch(service.agent):
-        findings.fault(
+        issues.error(
             (*path, "agent"),
             f'"{service.agent}" is no agent; write class, provider '
             'and type, such as "ocf:heartbeat:nginx"',
         )
     if service.notify and not service.promotable:
-        findings.fault(
+        issues.error(
             (*path, "notify"),
             "is for replicas, and this service has none; remove it, or write promotable = true",
         )
     if service.check_level < 0:
-        findings.fault(
+        issues.error(
             (*path, "check_level"),
             f"{service.check_level} is negative; write 0, or a "
             "level that the agent's documentation names, such as 10",
@@ -295,30 +308,30 @@ def _ocf(service: Service, path: Path, findings: Findings) -> None:
 _CHECKS = {"hook": _hook, "systemd": _systemd, "ocf": _ocf}
 
 
-def _limits(service: Service, path: Path, findings: Findings) -> None:
+def _limits(service: Service, path: KeyPath, issues: Issues) -> None:
     for key in (*(f"{action}_timeout" for action in COMMANDS), "window"):
-        _positive(service, key, path, findings)
+        _positive(service, key, path, issues)
     if service.monitor is not None:
         for key in ("interval", "timeout"):
-            _positive(service.monitor, key, (*path, "monitor"), findings)
+            _positive(service.monitor, key, (*path, "monitor"), issues)
     if service.restarts < 0:
-        findings.fault(
+        issues.error(
             (*path, "restarts"),
             f"{service.restarts} is negative; write 0 to move the group at the first failure",
         )
 
 
-def _positive(table: Service | Monitor, key: str, path: Path, findings: Findings) -> None:
+def _positive(table: Service | Monitor, key: str, path: KeyPath, issues: Issues) -> None:
     if getattr(table, key) <= 0:
-        findings.fault((*path, key), f'{key} must be more than 0; write a duration such as "5s"')
+        issues.error((*path, key), f'{key} must be more than 0; write a duration such as "5s"')
 
 
-def _stop_within(group: Group, path: Path, findings: Findings) -> None:
+def _stop_within(group: Group, path: KeyPath, issues: Issues) -> None:
     """Rule 14: how long a service may still be stopping is for its operator to say."""
     path = (*path, "stop_within")
     stopped = [service.name for service in group.service if service.actions]
-    if stopped and group.fencing != "required" and not findings.written(path):
-        findings.warn(
+    if stopped and group.fencing != "required" and not issues.is_set(path):
+        issues.warn(
             path,
             f"is missing, so {', '.join(stopped)} may be started on another node "
             "while one that lost its lease is still stopping it; write the time by which "
@@ -348,54 +361,54 @@ _STORAGE = ("fence_mpath", "fence_scsi")
 """Agents that take a node's key off shared disks, and leave the node running."""
 
 
-def check_fencing(document: Document, findings: Findings) -> None:
+def check_fencing(document: Document, issues: Issues) -> None:
     """Note everything that is wrong with the fence devices."""
     for name, fence in document.fence.items():
-        path: Path = ("fence", name)
-        _program(fence, path, findings)
-        _device_nodes(document, fence, path, findings)
-        _options(fence, path, findings)
-        _secrets(fence, path, findings)
-        _fencing_limits(fence, path, findings)
-    _twins(document, findings)
+        path: KeyPath = ("fence", name)
+        _program(fence, path, issues)
+        _device_nodes(document, fence, path, issues)
+        _options(fence, path, issues)
+        _secrets(fence, path, issues)
+        _fencing_limits(fence, path, issues)
+    _twins(document, issues)
     if document.fencing.max_per_hour < PER_HOUR_MIN:
-        findings.fault(
+        issues.error(
             ("fencing", "max_per_hour"),
             f"{document.fencing.max_per_hour} would let nobody be cut off; write a number from 1",
         )
-    _required(document, findings)
+    _required(document, issues)
 
 
-def check_secrets(document: Document, findings: Findings) -> None:
+def check_secrets(document: Document, issues: Issues) -> None:
     """Note which secrets cannot be used on this machine. Only for a document without a fault."""
     for name, fence in document.fence.items():
         for key, path in fence.secrets.items():
             try:
                 read_secret(path)
-            except KeyFileError as error:
-                findings.unusable(("fence", name, "secrets", key), error)
+            except SecretFileError as error:
+                issues.unusable_file(("fence", name, "secrets", key), error)
 
 
-def _program(fence: Fence, path: Path, findings: Findings) -> None:
-    if findings.rejected((*path, "agent")) or findings.rejected((*path, "command")):
+def _program(fence: Fence, path: KeyPath, issues: Issues) -> None:
+    if issues.rejected((*path, "agent")) or issues.rejected((*path, "command")):
         return
     if fence.agent and fence.command:
-        findings.fault(path, "has both agent and command; remove the one that shall not be used")
+        issues.error(path, "has both agent and command; remove the one that shall not be used")
     elif not (fence.agent or fence.command):
-        findings.fault(
+        issues.error(
             (*path, "agent"),
             'is missing; write agent = "fence_ipmilan", or another '
             "of /usr/sbin/fence_*, or command = [...]",
         )
     elif fence.agent and not _FENCE_AGENT.fullmatch(fence.agent):
-        findings.fault(
+        issues.error(
             (*path, "agent"),
             f'"{fence.agent}" is no fence agent; write the name of '
             'one of /usr/sbin/fence_*, such as "fence_ipmilan", or a program of your '
             "own as command",
         )
     elif fence.agent in _STORAGE:
-        findings.fault(
+        issues.error(
             (*path, "agent"),
             f"{fence.agent} takes disks from a node and leaves it "
             "running, while hamgr takes a node that was cut off for stopped, addresses "
@@ -403,25 +416,25 @@ def _program(fence: Fence, path: Path, findings: Findings) -> None:
         )
 
 
-def _device_nodes(document: Document, fence: Fence, path: Path, findings: Findings) -> None:
+def _device_nodes(document: Document, fence: Fence, path: KeyPath, issues: Issues) -> None:
     path = (*path, "nodes")
     for name in fence.nodes:
-        if name not in document.node and not findings.misses(("node",)):
-            close = nearest(name, document.node)
+        if name not in document.node and not issues.lost_item(("node",)):
+            close = closest_match(name, document.node)
             remedy = f'did you mean "{close}"?' if close else "write a table [node.NAME] for it"
-            findings.fault(path, f'"{name}" is not a node that is configured; {remedy}')
-    if not fence.nodes and not findings.spoiled(path):
-        findings.fault(path, "is empty; name the nodes that this device can cut off")
+            issues.error(path, f'"{name}" is not a node that is configured; {remedy}')
+    if not fence.nodes and not issues.rejected_below(path):
+        issues.error(path, "is empty; name the nodes that this device can cut off")
     plugs = [plug for plug in fence.nodes.values() if plug]
     for plug in dict.fromkeys(plugs):
         if plugs.count(plug) > 1:
-            findings.fault(
+            issues.error(
                 path,
                 f'gives several nodes plug "{plug}": whoever is cut off takes '
                 "the others along; give each its own, as the device calls it",
             )
     if len(fence.nodes) > 1 and not all(fence.nodes.values()):
-        findings.warn(
+        issues.warn(
             path,
             "names several nodes without a plug for each, so the device cannot "
             "tell them apart unless it knows them by their names here (nodename); write "
@@ -429,7 +442,7 @@ def _device_nodes(document: Document, fence: Fence, path: Path, findings: Findin
         )
 
 
-def _twins(document: Document, findings: Findings) -> None:
+def _twins(document: Document, issues: Issues) -> None:
     """Two tables that ask the same board for two nodes: one was copied, and not changed enough."""
     asked: dict[object, tuple[str, str]] = {}
     for name, fence in document.fence.items():
@@ -437,7 +450,7 @@ def _twins(document: Document, findings: Findings) -> None:
             whom = (fence.agent, plug, tuple(sorted(fence.options.items())))
             twin, other = asked.setdefault(whom, (name, node))
             if other != node:
-                findings.warn(
+                issues.warn(
                     ("fence", name, "nodes"),
                     f"asks the same device in the same way for "
                     f"{node} as [fence.{twin}] does for {other}, so it may cut off the "
@@ -445,41 +458,41 @@ def _twins(document: Document, findings: Findings) -> None:
                 )
 
 
-def _options(fence: Fence, path: Path, findings: Findings) -> None:
+def _options(fence: Fence, path: KeyPath, issues: Issues) -> None:
     for key, value in fence.options.items():
         here, meant = (*path, "options", key), key.replace("-", "_").lower()
         if key in _SAID:
             node = next(iter(fence.nodes), "n1")
-            findings.fault(here, _SAID[key].format(node=node, value=value))
+            issues.error(here, _SAID[key].format(node=node, value=value))
         elif _SECRET.fullmatch(meant) and value:
             # The value is not repeated: what is wrong is that it can be read.
-            findings.fault(
+            issues.error(
                 here,
                 "is a secret, and this file can be read by many and is copied to "
                 "ZooKeeper; put it into a file that only root may read, write secrets = "
                 f'{{ {meant} = "/etc/hamgr/{path[1]}.{meant}" }}, and remove it here',
             )
         elif not _KEY.fullmatch(key) or not value.isprintable():
-            findings.fault(
+            issues.error(
                 here,
                 "must be one line, key and value; write the option as the "
                 "agent's --help calls it, with _ for -",
             )
 
 
-def _secrets(fence: Fence, path: Path, findings: Findings) -> None:
+def _secrets(fence: Fence, path: KeyPath, issues: Issues) -> None:
     for key, file in fence.secrets.items():
         here = (*path, "secrets", key)
         if key in fence.options:
-            findings.fault(here, "is in options as well; remove it there")
+            issues.error(here, "is in options as well; remove it there")
         elif key in _SAID or not _KEY.fullmatch(key):
-            findings.fault(
+            issues.error(
                 here,
                 "is no option that could be a secret; write it as the agent's "
                 "--help calls it, with _ for -",
             )
-        elif not file.startswith(("/", CREDENTIAL, NAMED)):
-            findings.fault(
+        elif not file.startswith(("/", CREDENTIAL_PREFIX, CREDENTIAL_SCHEME)):
+            issues.error(
                 here,
                 "must say where the secret is, not what it is; write the full "
                 'path of a file, or "credential:NAME" for one that systemd gives the '
@@ -487,25 +500,25 @@ def _secrets(fence: Fence, path: Path, findings: Findings) -> None:
             )
 
 
-def _fencing_limits(fence: Fence, path: Path, findings: Findings) -> None:
-    choice(ACTIONS, fence.action, (*path, "action"), findings)
+def _fencing_limits(fence: Fence, path: KeyPath, issues: Issues) -> None:
+    choice(ACTIONS, fence.action, (*path, "action"), issues)
     if fence.level < 1:
-        findings.fault(
+        issues.error(
             (*path, "level"),
             f"{fence.level} is no level; write a number from 1, which is tried first",
         )
     if fence.timeout <= 0:
-        findings.fault(
+        issues.error(
             (*path, "timeout"), 'timeout must be more than 0; write a duration such as "60s"'
         )
     if fence.retries < 0:
-        findings.fault((*path, "retries"), f"{fence.retries} is negative; write 0 to try once")
+        issues.error((*path, "retries"), f"{fence.retries} is negative; write 0 to try once")
 
 
-def _required(document: Document, findings: Findings) -> None:
+def _required(document: Document, issues: Issues) -> None:
     """Whose group needs fencing must be in reach of a device, or nobody takes over from it."""
-    if findings.misses(("fence",)) or any(
-        findings.spoiled(("fence", name, "nodes")) for name in document.fence
+    if issues.lost_item(("fence",)) or any(
+        issues.rejected_below(("fence", name, "nodes")) for name in document.fence
     ):
         return
     reached = {node for fence in document.fence.values() for node in fence.nodes}
@@ -521,7 +534,7 @@ def _required(document: Document, findings: Findings) -> None:
             if node not in reached and node in document.node
         ]
         if bare:
-            findings.fault(
+            issues.error(
                 ("group", name, "fencing"),
                 f"no fence device cuts off "
                 f"{', '.join(bare)}, so nobody would ever take over from there; write "
@@ -529,17 +542,17 @@ def _required(document: Document, findings: Findings) -> None:
             )
     for name, group in document.group.items():
         bare = [node for node in group.nodes if node not in reached and node in document.node]
-        for here, service in findings.numbered(("group", name, "service"), group.service):
+        for here, service in issues.items(("group", name, "service"), group.service):
             if service.on_failure == "fence" and bare:
-                findings.fault(
+                issues.error(
                     (*here, "on_failure"),
                     f"no fence device cuts off "
                     f"{', '.join(bare)}, so nothing would come of it there; write a "
                     f'table [fence.NAME] with nodes = ["{bare[0]}"], or on_failure = '
                     '"move"',
                 )
-    if document.fence and not wanted and not findings.misses(("group",)):
-        findings.warn(
+    if document.fence and not wanted and not issues.lost_item(("group",)):
+        issues.warn(
             ("fence",),
             "devices are asked where a service cannot be stopped, and no "
             'group waits for them when a node falls silent; write fencing = "required" '
@@ -557,10 +570,10 @@ _CHOICES: dict[str, dict[str, str]] = {
 }
 
 
-def check_groups(document: Document, findings: Findings) -> None:
+def check_groups(document: Document, issues: Issues) -> None:
     """Note everything that is wrong with the groups."""
-    if not document.group and not findings.spoiled(("group",)):
-        findings.warn(
+    if not document.group and not issues.rejected_below(("group",)):
+        issues.warn(
             ("group",),
             "no group is configured, so nothing is guarded; write a table "
             "[group.NAME] with nodes and vips",
@@ -571,34 +584,34 @@ def check_groups(document: Document, findings: Findings) -> None:
         for address in node.addresses
     }
     for name, group in document.group.items():
-        path: Path = ("group", name)
-        _group(document, group, path, findings)
-        for here, vip in findings.numbered((*path, "vips"), group.vips):
-            _vip(vip, here, findings)
-            _subnet(document, group, vip, here, findings)
+        path: KeyPath = ("group", name)
+        _group(document, group, path, issues)
+        for here, vip in issues.items((*path, "vips"), group.vips):
+            _vip(vip, here, issues)
+            _subnet(document, group, vip, here, issues)
             if vip.address.ip in taken:
-                findings.fault(
+                issues.error(
                     here,
                     f'"{vip.address.ip}" is {taken[vip.address.ip]} already; a '
                     "VIP belongs to one group and to no machine: choose another",
                 )
             taken.setdefault(vip.address.ip, f"a VIP of group {name}")
-    _instances(document, findings)
-    _units(document, findings)
-    _plan_size(document, findings)
+    _instances(document, issues)
+    _units(document, issues)
+    _plan_size(document, issues)
 
 
-def _instances(document: Document, findings: Findings) -> None:
+def _instances(document: Document, issues: Issues) -> None:
     """Resource agents call their files and attributes by group and service together: `instance`
     of the driver."""
     owners: dict[str, str] = {}
     for name, group in document.group.items():
-        for here, service in findings.numbered(("group", name, "service"), group.service):
+        for here, service in issues.items(("group", name, "service"), group.service):
             if service.driver != "ocf":
                 continue
             called = f"{name}-{service.name}"
             if called in owners:
-                findings.fault(
+                issues.error(
                     (*here, "name"),
                     f'"{service.name}" in group {name} is {called} to '
                     f"resource agents, and so is {owners[called]}: they would take "
@@ -607,15 +620,15 @@ def _instances(document: Document, findings: Findings) -> None:
             owners.setdefault(called, f'"{service.name}" in group {name}')
 
 
-def _units(document: Document, findings: Findings) -> None:
+def _units(document: Document, issues: Issues) -> None:
     """A unit that two groups have on one node is stopped with the one, under the other."""
     owners: dict[str, list[tuple[str, str, Group]]] = {}
     for name, group in document.group.items():
-        for here, service in findings.numbered(("group", name, "service"), group.service):
+        for here, service in issues.items(("group", name, "service"), group.service):
             others = owners.setdefault(service.unit, []) if service.unit else []
             for owner, called, other in others:
                 if not {*other.nodes}.isdisjoint(group.nodes):
-                    findings.fault(
+                    issues.error(
                         (*here, "unit"),
                         f"{service.unit} is {called} of group {owner} "
                         "already, and would be stopped with the one under the other; "
@@ -625,7 +638,7 @@ def _units(document: Document, findings: Findings) -> None:
             others.append((name, service.name, group))
 
 
-def check_policies(document: Document, findings: Findings) -> None:
+def check_policies(document: Document, issues: Issues) -> None:
     """Note everything that is wrong with what groups want of their places.
 
     Nothing is said that rests on a group or its nodes where these are wrong, or of a key twice.
@@ -636,26 +649,26 @@ def check_policies(document: Document, findings: Findings) -> None:
     }
     for name, group in groups.items():
         if not _goes_back(group):
-            findings.fault(
+            issues.error(
                 ("group", name, "failback"),
                 f'"{group.failback}" is not possible; '
                 'write "never", or how long the better node must have been fit, such '
                 'as "after 5m"',
             )
             groups[name] = msgspec.structs.replace(group, failback="never")
-    told = {fault.key for fault in findings.faults}
+    told = {fault.key for fault in issues.errors}
     nodes = tuple(dotted(("group", name, "nodes")) for name in groups)
-    if findings.misses(("group",)):
+    if issues.lost_item(("group",)):
         return
     wrong = (
         validate.name_faults
-        if findings.spoiled(("group",)) or any(key.startswith(nodes) for key in told)
+        if issues.rejected_below(("group",)) or any(key.startswith(nodes) for key in told)
         else validate.faults
     )
     for fault in wrong(policy_of(group_spec(*one)) for one in groups.items()):
-        path: Path = ("group", fault.group, fault.key)
+        path: KeyPath = ("group", fault.group, fault.key)
         if dotted(path) not in told:
-            findings.fault(path, fault.text)
+            issues.error(path, fault.text)
 
 
 def _goes_back(group: Group) -> bool:
@@ -666,33 +679,33 @@ def _goes_back(group: Group) -> bool:
         return False
 
 
-def _group(document: Document, group: Group, path: Path, findings: Findings) -> None:
-    _group_nodes(document, group, path, findings)
+def _group(document: Document, group: Group, path: KeyPath, issues: Issues) -> None:
+    _group_nodes(document, group, path, issues)
     for key, possible in _CHOICES.items():
-        choice(possible, getattr(group, key), (*path, key), findings)
+        choice(possible, getattr(group, key), (*path, key), issues)
     for name, need in group.needs.items():
         sign = next((sign for sign in COMPARE if need.startswith(sign)), "")
         if sign and number(need[len(sign) :]) is None:
-            findings.fault(
+            issues.error(
                 (*path, "needs", name),
                 f'"{need}" is never met: after {sign} comes a number, such as "{sign} 100"',
             )
-    check_services(group, path, findings)
+    check_services(group, path, issues)
     if group.mode == "everywhere":
-        _everywhere(group, path, findings)
-    if not group.vips and not group.service and not findings.spoiled(path):
-        findings.fault(
+        _everywhere(group, path, issues)
+    if not group.vips and not group.service and not issues.rejected_below(path):
+        issues.error(
             path,
             "has neither vips nor a service, so there is nothing to move; "
             'write vips = ["10.0.0.100/24"], or [[group.NAME.service]]',
         )
 
 
-def _plan_size(document: Document, findings: Findings) -> None:
+def _plan_size(document: Document, issues: Issues) -> None:
     size = plan_bytes(document)
     if size > PLAN_BYTES_MAX:
         fit = len(document.group) * PLAN_BYTES_MAX // size - 1
-        findings.fault(
+        issues.error(
             ("group",),
             f"{len(document.group)} groups: their plan may come to {size:,} "
             f"bytes, and ZooKeeper takes {PLAN_BYTES_MAX:,} at once; use {fit} groups "
@@ -729,82 +742,82 @@ def plan_bytes(document: Document) -> int:
     return len(msgspec.json.encode(plan))
 
 
-def _group_nodes(document: Document, group: Group, path: Path, findings: Findings) -> None:
+def _group_nodes(document: Document, group: Group, path: KeyPath, issues: Issues) -> None:
     path = (*path, "nodes")
     seen: set[str] = set()
-    for here, name in findings.numbered(path, group.nodes):
+    for here, name in issues.items(path, group.nodes):
         if name in seen:
-            findings.fault(here, f'"{name}" is named twice; name each node once')
+            issues.error(here, f'"{name}" is named twice; name each node once')
         elif name in document.node and document.node[name].witness:
-            findings.fault(
+            issues.error(
                 here,
                 f'"{name}" is a witness, which runs no group; remove it here, or '
                 f"remove witness = true from [node.{name}]",
             )
-        elif name not in document.node and not findings.rejected(("node", name)):
-            meant = nearest(name, document.node)
+        elif name not in document.node and not issues.rejected(("node", name)):
+            meant = closest_match(name, document.node)
             remedy = f'did you mean "{meant}"?' if meant else f"write a table [node.{name}]"
-            findings.fault(here, f'"{name}" is not configured; {remedy}')
+            issues.error(here, f'"{name}" is not configured; {remedy}')
         seen.add(name)
-    if findings.spoiled(path):
+    if issues.rejected_below(path):
         return
     if not group.nodes:
-        findings.fault(
+        issues.error(
             path, "is empty; name the nodes that may run this group, the preferred one first"
         )
     elif len(group.nodes) == 1:
-        findings.warn(
+        issues.warn(
             path,
             f"only {group.nodes[0]} may run this group, so nothing takes over "
             "when it dies; name a second node",
         )
 
 
-def _everywhere(group: Group, path: Path, findings: Findings) -> None:
+def _everywhere(group: Group, path: KeyPath, issues: Issues) -> None:
     """A group without an active node has nothing that only one node may have."""
     if group.vips:
-        findings.fault(
+        issues.error(
             (*path, "vips"),
             "cannot be on every node at once; write mode = "
             '"active-passive", or put them into a group of their own',
         )
     for key in ("fencing", "failback", "stop_within"):
-        if findings.written((*path, key)):
-            findings.warn(
+        if issues.is_set((*path, key)):
+            issues.warn(
                 (*path, key), "says nothing for a group that runs on every node; leave it out"
             )
-    for here, service in findings.numbered((*path, "service"), group.service):
+    for here, service in issues.items((*path, "service"), group.service):
         if service.promotable:
-            findings.fault(
+            issues.error(
                 (*here, "promotable"),
                 "needs an active node to be promoted on; write "
                 'mode = "active-passive" for this group',
             )
 
 
-def _vip(vip: Vip, path: Path, findings: Findings) -> None:
+def _vip(vip: Vip, path: KeyPath, issues: Issues) -> None:
     address, subnet = vip.address, vip.address.network
     hosts_only = subnet.prefixlen >= subnet.max_prefixlen - 1
     if not hosts_only and address.ip == subnet.network_address:
         kind = "the subnet-router anycast address" if address.version == 6 else "the network"
-        findings.fault(
+        issues.error(
             path,
             f'"{address}" is {kind} of its subnet, not a host; choose a free '
             f"address such as {subnet.network_address + 100}",
         )
     if not hosts_only and address.version == 4 and address.ip == subnet.broadcast_address:
-        findings.fault(
+        issues.error(
             path, f'"{address}" is the broadcast address of its subnet; choose a free address in it'
         )
     if address.version == 6 and address.ip.is_link_local and not vip.interface:
-        findings.fault(
+        issues.error(
             path,
             f'"{address}" is a link-local address, which every interface could '
             f'carry; write {{ address = "{address}", interface = "..." }}',
         )
 
 
-def _subnet(document: Document, group: Group, vip: Vip, path: Path, findings: Findings) -> None:
+def _subnet(document: Document, group: Group, vip: Vip, path: KeyPath, issues: Issues) -> None:
     """Warn where the interface cannot be found from the addresses that the file knows."""
     if vip.interface:
         return
@@ -812,11 +825,11 @@ def _subnet(document: Document, group: Group, vip: Vip, path: Path, findings: Fi
         name
         for name in group.nodes
         if name in document.node
-        and not findings.spoiled(("node", name, "addresses"))
+        and not issues.rejected_below(("node", name, "addresses"))
         and not _reaches(vip.address, document.node[name].addresses)
     ]
     if outside:
-        findings.warn(
+        issues.warn(
             path,
             f"no address of {', '.join(outside)} above lies in "
             f"{vip.address.network}; unless there is another in it, name the interface: "
@@ -828,54 +841,54 @@ def _reaches(vip: Interface, addresses: tuple[Address, ...]) -> bool:
     return any(address in vip.network for address in addresses)
 
 
-_DEVICE: Path = ("watchdog", "device")
-_TIMEOUT: Path = ("watchdog", "timeout")
+_DEVICE: KeyPath = ("watchdog", "device")
+_TIMEOUT: KeyPath = ("watchdog", "timeout")
 
 
-def check_watchdog(document: Document, findings: Findings) -> None:
+def check_watchdog(document: Document, issues: Issues) -> None:
     """Note everything that is wrong with the watchdog."""
     watchdog = document.watchdog
     if watchdog.device is None:
-        if watchdog != Watchdog():
-            findings.fault(_TIMEOUT, 'is for a device; write device = "/dev/watchdog" beside it')
+        if watchdog != WatchdogSettings():
+            issues.error(_TIMEOUT, 'is for a device; write device = "/dev/watchdog" beside it')
         return
     if not watchdog.device.startswith("/"):
-        findings.fault(
+        issues.error(
             _DEVICE, f'"{watchdog.device}" is not a full path; write one such as "/dev/watchdog"'
         )
-    if findings.rejected(_TIMEOUT):
+    if issues.rejected(_TIMEOUT):
         return
     if watchdog.timeout < SECOND or watchdog.timeout % SECOND:
-        findings.fault(
+        issues.error(
             _TIMEOUT,
             f"timeout ({watchdog.timeout}) must be a whole number of "
             'seconds, since the kernel counts it so; write "5s", "10s" or more',
         )
         return
-    _against_lease(document, findings)
+    _against_lease(document, issues)
     for name, group in document.group.items():
-        path: Path = ("group", name, "stop_within")
+        path: KeyPath = ("group", name, "stop_within")
         promised = group.mode != "everywhere" and group.fencing != "required"
         if promised and 0 < group.stop_within < reset_within(watchdog.timeout):
-            _against_stop(group.stop_within, watchdog.timeout, path, findings)
+            _against_stop(group.stop_within, watchdog.timeout, path, issues)
 
 
-def _against_lease(document: Document, findings: Findings) -> None:
+def _against_lease(document: Document, issues: Issues) -> None:
     shortest = 2 * document.timing.detection
     if document.watchdog.timeout < shortest:
-        findings.fault(
+        issues.error(
             _TIMEOUT,
             f"timeout ({document.watchdog.timeout}) must be at least twice "
-            f"detection ({Span(shortest)}), or a pause that only costs the lease would "
+            f"detection ({TimeSpan(shortest)}), or a pause that only costs the lease would "
             "cost the machine; raise timeout or lower detection",
         )
 
 
-def _against_stop(promise: Span, timeout: Duration, path: Path, findings: Findings) -> None:
-    findings.fault(
+def _against_stop(promise: TimeSpan, timeout: Duration, path: KeyPath, issues: Issues) -> None:
+    issues.error(
         path,
         f"stop_within ({promise}) must be 0s or at least 2.2 x timeout of [watchdog] + 1s "
-        f"({Span(reset_within(timeout))}), because another node starts the group when it has "
+        f"({TimeSpan(reset_within(timeout))}), because another node starts the group when it has "
         "passed, and a machine that hangs must have been reset by then; raise stop_within, or "
         "lower timeout",
     )
@@ -897,7 +910,7 @@ _WHY = {
 }
 """Why each time must be what it must be, and what to do."""
 
-_TIMES: dict[str, Path] = {
+_TIMES: dict[str, KeyPath] = {
     "interval": ("heartbeat", "interval"),
     "lease": ("heartbeat", "lease"),
     "detection": ("heartbeat", "detection"),
@@ -917,127 +930,127 @@ STARTS = {"auto": "", "clean": ""}
 _NAME = re.compile(r"[a-z0-9][a-z0-9_.-]{0,31}")
 
 
-def check(document: Document, findings: Findings) -> None:
+def check(document: Document, issues: Issues) -> None:
     """Note everything that is wrong with a document beyond the form of its values."""
-    _cluster(document, findings)
-    _times(document, findings)
-    _nodes(document, findings)
-    _rings(document, findings)
-    _voters(document, findings)
-    check_groups(document, findings)
-    check_fencing(document, findings)
-    check_access(document, findings)
-    check_watchdog(document, findings)
-    _names(document, findings)
-    check_policies(document, findings)
+    _cluster(document, issues)
+    _times(document, issues)
+    _nodes(document, issues)
+    _rings(document, issues)
+    _voters(document, issues)
+    check_groups(document, issues)
+    check_fencing(document, issues)
+    check_access(document, issues)
+    check_watchdog(document, issues)
+    _names(document, issues)
+    check_policies(document, issues)
 
 
-def _names(document: Document, findings: Findings) -> None:
-    named: list[tuple[Path, str]] = [(("cluster", "name"), document.cluster.name)]
+def _names(document: Document, issues: Issues) -> None:
+    named: list[tuple[KeyPath, str]] = [(("cluster", "name"), document.cluster.name)]
     named += [(("node", name), name) for name in document.node]
     named += [(("fence", name), name) for name in document.fence]
     for name, group in document.group.items():
         named.append((("group", name), name))
         named += [
             ((*path, "name"), service.name)
-            for path, service in findings.numbered(("group", name, "service"), group.service)
+            for path, service in issues.items(("group", name, "service"), group.service)
         ]
     for path, name in named:
         if not _NAME.fullmatch(name):
-            findings.fault(
+            issues.error(
                 path,
                 f'"{name}" cannot be a name; write 1 to 32 of a-z, 0-9, "-", "_" '
                 'and ".", beginning with a letter or a digit',
             )
 
 
-def _cluster(document: Document, findings: Findings) -> None:
+def _cluster(document: Document, issues: Issues) -> None:
     cluster = document.cluster
     if not cluster.key_file.startswith("/"):
-        findings.fault(
+        issues.error(
             ("cluster", "key_file"),
             f'"{cluster.key_file}" is not a full path; write '
             "one that begins with /, and the same on every node",
         )
-    servers: Path = ("cluster", "zookeeper")
+    servers: KeyPath = ("cluster", "zookeeper")
     seen: list[Server] = []
-    for path, server in findings.numbered(servers, cluster.zookeeper):
+    for path, server in issues.items(servers, cluster.zookeeper):
         if server in seen:
-            findings.fault(path, f'"{server}" is named twice; name each server once')
+            issues.error(path, f'"{server}" is named twice; name each server once')
         seen.append(server)
-    if findings.spoiled(servers):
+    if issues.rejected_below(servers):
         return
     count = len(cluster.zookeeper)
     if count == 0:
-        findings.fault(servers, "names no server; name every server of the ensemble")
+        issues.error(servers, "names no server; name every server of the ensemble")
     elif count == 1:
-        findings.warn(
+        issues.warn(
             servers,
             "one server: nothing can be planned while it is down; an ensemble "
             "of three survives the loss of one",
         )
     elif count % 2 == 0:
-        findings.warn(
+        issues.warn(
             servers, f"{count} servers survive no more losses than {count - 1}; use an odd number"
         )
 
 
-def _times(document: Document, findings: Findings) -> None:
-    known = _known_times(document, findings)
+def _times(document: Document, issues: Issues) -> None:
+    known = _known_times(document, issues)
     for name, text in timing_faults(document.timing):
         if known.issuperset(_RESTS_ON[name]):
-            findings.fault(_TIMES[name], text + _WHY[name])
+            issues.error(_TIMES[name], text + _WHY[name])
     beat = document.heartbeat
     for name, value, longest in (
         ("interval", beat.interval, INTERVAL_MAX),
         ("detection", beat.detection or 0, DETECTION_MAX),
     ):
         if value > longest:
-            findings.fault(
+            issues.error(
                 _TIMES[name],
-                f"{name} ({value}) must be at most {Span(longest)}, since "
+                f"{name} ({value}) must be at most {TimeSpan(longest)}, since "
                 f"a group is down for longer than that when its node dies; lower {name}",
             )
     if known.issuperset(_TIMES):
-        _detection(document.timing, findings)
+        _detection(document.timing, issues)
     if not 1 <= document.heartbeat.port <= 65535:
-        findings.fault(
+        issues.error(
             ("heartbeat", "port"),
             f"{document.heartbeat.port} is not a port; write a number between 1 and 65535",
         )
-    if document.zookeeper.session < SESSION_MIN:
-        findings.fault(
+    if document.zookeeper.session_timeout < SESSION_MIN:
+        issues.error(
             ("zookeeper", "session"),
-            f"session ({document.zookeeper.session}) must be "
+            f"session ({document.zookeeper.session_timeout}) must be "
             "at least 1s, because ZooKeeper counts it in ticks; raise session (failover "
             "does not wait for it)",
         )
-    _address_life(document, findings)
+    _address_life(document, issues)
 
 
-def _known_times(document: Document, findings: Findings) -> set[str]:
+def _known_times(document: Document, issues: Issues) -> set[str]:
     """Return the times that the file gives, or that follow from those that it gives."""
     beat, known = document.heartbeat, set[str]()
     for name, value, follows_from in (
         ("interval", beat.interval, ()),
         ("lease", beat.lease, ("interval",)),
         ("detection", beat.detection, ("interval",)),
-        ("claim", document.zookeeper.claim, ("interval", "detection")),
+        ("claim", document.zookeeper.lease_ttl, ("interval", "detection")),
     ):
         given = value is not None or known.issuperset(follows_from)
-        if given and not findings.rejected(_TIMES[name]):
+        if given and not issues.rejected(_TIMES[name]):
             known.add(name)
     return known
 
 
-def _detection(timing: Timing, findings: Findings) -> None:
+def _detection(timing: Timing, issues: Issues) -> None:
     """A detection close above a whole number of intervals leaves the last of them no time."""
     if timing_faults(timing):
         return
     whole, rest = divmod(timing.detection, timing.interval)
     if rest * 10 < timing.interval:
         better = (timing.interval * whole + timing.interval // 2) // MILLISECOND
-        findings.warn(
+        issues.warn(
             ("heartbeat", "detection"),
             f"detection is just {whole} "
             "intervals, so a heartbeat that comes a little late counts as lost; write "
@@ -1045,72 +1058,72 @@ def _detection(timing: Timing, findings: Findings) -> None:
         )
 
 
-def _address_life(document: Document, findings: Findings) -> None:
+def _address_life(document: Document, issues: Issues) -> None:
     life = document.address
-    if life.valid_lft < SECOND or life.valid_lft % SECOND:
-        findings.fault(
-            ("address", "valid_lft"),
-            f"valid_lft ({life.valid_lft}) must be a whole "
+    if life.lifetime < SECOND or life.lifetime % SECOND:
+        issues.error(
+            ("address", "lifetime"),
+            f"valid_lft ({life.lifetime}) must be a whole "
             'number of seconds, since the kernel counts it so; write "1s", "2s" or more',
         )
-    if findings.rejected(("address", "valid_lft")):
+    if issues.rejected(("address", "lifetime")):
         return
-    if life.renewal <= 0 or life.renewal * 3 > life.valid_lft:
-        findings.fault(
+    if life.renew_interval <= 0 or life.renew_interval * 3 > life.lifetime:
+        issues.error(
             ("address", "renewal"),
-            f"renewal ({life.renewal}) must be more than 0 and "
-            f"at most a third of valid_lft ({life.valid_lft}), or two late renewals "
+            f"renewal ({life.renew_interval}) must be more than 0 and "
+            f"at most a third of valid_lft ({life.lifetime}), or two late renewals "
             "would take a VIP off a healthy node; lower renewal or raise valid_lft",
         )
 
 
-def _nodes(document: Document, findings: Findings) -> None:
-    if not document.node and not findings.spoiled(("node",)):
-        findings.fault(
+def _nodes(document: Document, issues: Issues) -> None:
+    if not document.node and not issues.rejected_below(("node",)):
+        issues.error(
             ("node",),
             "no node is configured; write a table [node.NAME] with its addresses for each",
         )
-    owners: dict[object, Path] = {}
+    owners: dict[object, KeyPath] = {}
     for name, node in document.node.items():
-        path: Path = ("node", name)
-        for here, address in findings.numbered((*path, "addresses"), node.addresses):
+        path: KeyPath = ("node", name)
+        for here, address in issues.items((*path, "addresses"), node.addresses):
             owner = owners.setdefault(address, here)
             if owner != here:
-                findings.fault(
+                issues.error(
                     here,
                     f'"{address}" is an address of {owner[1]} already; give '
                     "every node its own on every ring",
                 )
-        if not node.addresses and not findings.spoiled((*path, "addresses")):
-            findings.fault(
+        if not node.addresses and not issues.rejected_below((*path, "addresses")):
+            issues.error(
                 (*path, "addresses"),
                 "is empty; give at least one address, to which the other nodes send heartbeats",
             )
 
 
-def _rings(document: Document, findings: Findings) -> None:
+def _rings(document: Document, issues: Issues) -> None:
     """Every node needs an address on every ring, of one family on each."""
     nodes = {
         name: node.addresses
         for name, node in document.node.items()
-        if node.addresses and not findings.spoiled(("node", name, "addresses"))
+        if node.addresses and not issues.rejected_below(("node", name, "addresses"))
     }
     usual = Counter(len(addresses) for addresses in nodes.values()).most_common(1)
     for name, addresses in nodes.items():
         if len(addresses) != usual[0][0]:
-            findings.fault(
+            issues.error(
                 ("node", name, "addresses"),
                 f"lists {len(addresses)}, where the "
                 f"others list {usual[0][0]}; the n-th address of each node forms ring "
                 "n, so give every node equally many",
             )
-    _loopback(document, findings)
+    _loopback(document, issues)
     first: dict[int, int] = {}
     for name, node in document.node.items():
-        for path, address in findings.numbered(("node", name, "addresses"), node.addresses):
+        for path, address in issues.items(("node", name, "addresses"), node.addresses):
             at = int(path[-1])
             if first.setdefault(at, address.version) != address.version:
-                findings.fault(
+                issues.error(
                     path,
                     f'"{address}" is IPv{address.version}, where ring {at + 1} '
                     f"is IPv{first[at]}; list the addresses of each node in the same "
@@ -1118,17 +1131,17 @@ def _rings(document: Document, findings: Findings) -> None:
                 )
 
 
-def _loopback(document: Document, findings: Findings) -> None:
+def _loopback(document: Document, issues: Issues) -> None:
     """On loopback a node reaches itself alone: all nodes of a ring live there, or none does."""
-    found: dict[int, list[tuple[Path, Address]]] = {}
+    found: dict[int, list[tuple[KeyPath, Address]]] = {}
     for name, node in document.node.items():
-        for path, address in findings.numbered(("node", name, "addresses"), node.addresses):
+        for path, address in issues.items(("node", name, "addresses"), node.addresses):
             found.setdefault(int(path[-1]), []).append((path, address))
     for ring in found.values():
         if not all(address.is_loopback for _, address in ring):
             for path, address in ring:
                 if address.is_loopback:
-                    findings.fault(
+                    issues.error(
                         path,
                         f'"{address}" reaches this machine alone, and other nodes '
                         "of this ring are elsewhere; write the address by which they "
@@ -1136,46 +1149,46 @@ def _loopback(document: Document, findings: Findings) -> None:
                     )
 
 
-def _voters(document: Document, findings: Findings) -> None:
+def _voters(document: Document, issues: Issues) -> None:
     for name, node in document.node.items():
-        choice(STARTS, node.start, ("node", name, "start"), findings)
+        choice(STARTS, node.start, ("node", name, "start"), issues)
         if node.witness and not node.voter:
-            findings.fault(
+            issues.error(
                 ("node", name, "voter"),
                 "a witness that does not vote does nothing; remove voter = false, or the node",
             )
     if (
         not document.node
-        or findings.misses(("node",))
-        or any(findings.rejected(("node", name, "voter")) for name in document.node)
+        or issues.lost_item(("node",))
+        or any(issues.rejected(("node", name, "voter")) for name in document.node)
     ):
         return
     voters = sum(node.voter for node in document.node.values())
     if voters == 0:
-        findings.fault(("node",), "no node votes; remove voter = false from three of them")
+        issues.error(("node",), "no node votes; remove voter = false from three of them")
     elif voters > VOTERS_MAX:
-        findings.fault(
+        issues.error(
             ("node",),
             f"{voters} voters: more than {VOTERS_MAX} cost heartbeats and "
             f"make nothing safer; set voter = false on {voters - VOTERS_MAX} or more",
         )
     elif frame_bytes(document.node) > BODY_MAX - ROOM_MIN:
-        findings.fault(
+        issues.error(
             ("node",),
             f"the names of {len(document.node)} nodes do not fit into one "
             "heartbeat; use shorter names, or fewer nodes",
         )
     elif voters == 1:
-        findings.warn(("node",), "one voter: when it dies, nothing takes over; configure three")
+        issues.warn(("node",), "one voter: when it dies, nothing takes over; configure three")
     elif voters == 2:
-        findings.warn(
+        issues.warn(
             ("node",),
             "two voters: when one dies, the other has no majority and must "
             "go through ZooKeeper, which takes seconds; add a third, such as the "
             "machine of the third ZooKeeper server, with witness = true",
         )
     elif voters % 2 == 0:
-        findings.warn(
+        issues.warn(
             ("node",),
             f"{voters} voters survive no more losses than {voters - 1}; add "
             "a witness, or set voter = false on one",

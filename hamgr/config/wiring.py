@@ -12,11 +12,11 @@ import msgspec
 
 from hamgr.adapters.fence import Device
 from hamgr.adapters.zookeeper import Access, AccessError
-from hamgr.config.schema import Document, ZooKeeper
+from hamgr.config.schema import Document, ZooKeeperSettings
 from hamgr.model.types import NodeName
 from hamgr.options.secrets import (
     CredentialError,
-    KeyFileError,
+    SecretFileError,
     client_context,
     read_password,
     read_secret,
@@ -25,7 +25,7 @@ from hamgr.options.secrets import (
 T = TypeVar("T")
 
 
-def access_by(zookeeper: ZooKeeper) -> Access:
+def zookeeper_access(zookeeper: ZooKeeperSettings) -> Access:
     """Return what [zookeeper] says of it. No file is read before a connection is made."""
     ca_file, password_file = zookeeper.ca_file, zookeeper.password_file
     return Access(
@@ -38,7 +38,7 @@ def access_by(zookeeper: ZooKeeper) -> Access:
         password=str
         if password_file is None
         else lambda: _read(lambda: read_password(password_file)),
-        protect=zookeeper.protect,
+        set_acls=zookeeper.set_acls,
     )
 
 
@@ -46,11 +46,11 @@ def _read(read: Callable[[], T]) -> T:
     """Read a file; say what is wrong with it as the adapter does."""
     try:
         return read()
-    except KeyFileError as error:
+    except SecretFileError as error:
         raise AccessError(str(error)) from error
 
 
-class OutOfSightError(OSError):
+class CredentialUnavailableError(OSError):
     """The secret is a credential, which systemd gives the agent alone."""
 
 
@@ -65,12 +65,12 @@ class SecretFile:
         try:
             return read_secret(self.path)
         except CredentialError as error:
-            raise OutOfSightError(str(error)) from error
-        except KeyFileError as error:
+            raise CredentialUnavailableError(str(error)) from error
+        except SecretFileError as error:
             raise OSError(str(error)) from error
 
 
-def devices(document: Document) -> tuple[Device, ...]:
+def configured_devices(document: Document) -> tuple[Device, ...]:
     """Return every fence device of a document. No file is read."""
     return tuple(
         Device(
@@ -85,7 +85,7 @@ def devices(document: Document) -> tuple[Device, ...]:
     )
 
 
-def wiring(document: Document) -> dict[NodeName, str]:
+def fence_device_digests(document: Document) -> dict[NodeName, str]:
     """Return whom fence devices can cut off, and for each a digest of all that is said of its
     devices: a test proves nothing of others."""
     found: dict[NodeName, list[object]] = {}
@@ -96,7 +96,7 @@ def wiring(document: Document) -> dict[NodeName, str]:
             )
     return {
         node: blake2b(
-            msgspec.json.encode(devices, order="deterministic"), digest_size=8
+            msgspec.json.encode(configured_devices, order="deterministic"), digest_size=8
         ).hexdigest()
-        for node, devices in found.items()
+        for node, configured_devices in found.items()
     }

@@ -33,11 +33,11 @@ from hamgr.agent.outside import About, Candidate, Outside
 from hamgr.attributes.gossip import Notes
 from hamgr.attributes.persistence import boot_of
 from hamgr.attributes.replication import SharedAttributes
-from hamgr.config.diff import not_in_file, to_be_spared
-from hamgr.config.keys import read_keys, sealed
-from hamgr.config.load import Reading, cluster_spec, digest, read
+from hamgr.config.diff import groups_exempt_from_cleanup, missing_maintenance_items
+from hamgr.config.keys import read_keys, sign_config
+from hamgr.config.load import ParseResult, cluster_spec, digest, read
 from hamgr.config.schema import Document
-from hamgr.config.wiring import access_by, devices, wiring
+from hamgr.config.wiring import configured_devices, fence_device_digests, zookeeper_access
 from hamgr.control import KernelAddress
 from hamgr.daemon.reload import Prospect, Standpoint, rings, vips
 from hamgr.daemon.startup import Place
@@ -48,8 +48,8 @@ from hamgr.model.codec import Wire
 from hamgr.model.events import Event
 from hamgr.model.records import Config, Plan
 from hamgr.model.types import SECOND, Duration, GroupName, Instant
-from hamgr.options.issues import ConfigError, Fault
-from hamgr.options.secrets import KeyFileError
+from hamgr.options.issues import ConfigError, ConfigIssue
+from hamgr.options.secrets import SecretFileError
 from hamgr.ports import Post
 
 THREAD_TURN_S = 0.0005
@@ -135,7 +135,7 @@ async def _sweep(
             services=drivers,
             store=store,
             answers=answers,
-            spared=to_be_spared(place.document, store.kept_vips()),
+            spared=groups_exempt_from_cleanup(place.document, store.kept_vips()),
         )
         await feeding(
             sweep.run_patiently(notifier.tell, GRACE + longest_chain(leftovers)), leftover
@@ -164,16 +164,16 @@ class _Parts:
         )
         self._transport.add = notes.add
         self._addresses = _addresses(self._wide, post, self._interfaces_changed)
-        self._tested = ProofRecords(wiring(document))
+        self._tested = ProofRecords(fence_device_digests(document))
         self._coordinator = ZooKeeper(
             place.node,
             tuple(document.node),
             cluster.name,
             [str(server) for server in cluster.zookeeper],
             post,
-            session_timeout_s=document.zookeeper.session / SECOND,
+            session_timeout_s=document.zookeeper.session_timeout / SECOND,
             deadline_s=deadline_for(document.timing),
-            access=access_by(document.zookeeper),
+            access=zookeeper_access(document.zookeeper),
             macs=self._addresses.macs,
             attributes=attributes,
             fence_tests=self._tested,
@@ -190,7 +190,7 @@ class _Parts:
         self._watchdog = KernelWatchdog(place.run_dir)
         self._watchdog.configure(*_watchdog(document, self._wide))
         self._drivers = Drivers(place.node, place.wide, post, attributes, place.state_dir)
-        self._devices = Devices(devices(document), post)
+        self._devices = Devices(configured_devices(document), post)
         self._store = _store(place)
         self.ports = Ports(
             transport=self._transport,
@@ -231,7 +231,7 @@ class _Parts:
             attributes=self._drivers.attributes,
             fence_tests=self._tested.last,
             fence_passed=self._tested.passed,
-            fence_test_every=lambda: int(self._document.fencing.test_every),
+            fence_test_every=lambda: int(self._document.fencing.test_interval),
             consider=self._consider,
             seal=self._seal,
             keep=self._keep,
@@ -310,7 +310,7 @@ class _Parts:
         file = self._document.cluster.key_file
         try:
             wire = _wire(self._document)
-        except KeyFileError as error:
+        except SecretFileError as error:
             return (f"{error}; the keys in use stay",)
         if wire.keys == self._wire.keys:
             return ()
@@ -334,13 +334,13 @@ class _Parts:
         ).consider(config)
 
     def _seal(self, config: Config) -> Config:
-        return sealed(config, self._keys()[0])
+        return sign_config(config, self._keys()[0])
 
     def _keys(self) -> tuple[bytes, ...]:
         """Return those on disk. Raises OSError."""
         try:
             return read_keys(self._document.cluster.key_file)
-        except KeyFileError as error:
+        except SecretFileError as error:
             raise OSError(str(error)) from error
 
     async def _make_room(self, prospect: Prospect) -> None:
@@ -354,7 +354,7 @@ class _Parts:
             raise OSError(str(error)) from error
         self._drivers.configure(wide)
         await self._drivers.start()
-        self._devices.configure((*devices(self._document), *devices(new)))
+        self._devices.configure((*configured_devices(self._document), *configured_devices(new)))
         await self._devices.start()
         self._transport.configure(prospect.rings)
         self._store.configure(_kept_vips(new))
@@ -364,8 +364,8 @@ class _Parts:
     ) -> None:
         await self._addresses.configure(
             groups,
-            valid_lft_s=document.address.valid_lft // SECOND,
-            renewal_s=document.address.renewal / SECOND,
+            valid_lft_s=document.address.lifetime // SECOND,
+            renewal_s=document.address.renew_interval / SECOND,
         )
 
     def _keep(self, config: Config, alone: bool) -> None:
@@ -377,7 +377,7 @@ class _Parts:
         assert isinstance(prospect, Prospect)
         self._document, self._wide = prospect.document, prospect.wide
         self._text = prospect.text
-        self._tested.configure(wiring(self._document))
+        self._tested.configure(fence_device_digests(self._document))
         self._watchdog.configure(*_watchdog(self._document, self._wide))
         self._switch.configure(tuple(self._wide.group))
 
@@ -387,7 +387,7 @@ class _Parts:
             {name: vips(group) for name, group in document.group.items()}, document
         )
         self._drivers.configure(document)
-        self._devices.configure(devices(document))
+        self._devices.configure(configured_devices(document))
         self._wide = document
         self._switch.configure(tuple(document.group))
 
@@ -420,7 +420,7 @@ def _watchdog(
     return settings, {name: int(group.stop_within) for name, group in wide.group.items()}
 
 
-def _not_in_file(document: Document, store: DirectoryStore) -> tuple[Fault, ...]:
+def _not_in_file(document: Document, store: DirectoryStore) -> tuple[ConfigIssue, ...]:
     """Return what the file lacks of what is in maintenance here. Raises OSError."""
     kept = store.kept_vips()
     vips = [
@@ -431,15 +431,15 @@ def _not_in_file(document: Document, store: DirectoryStore) -> tuple[Fault, ...]
     there = {
         vip.address for vip, sighting in zip(vips, look(vips), strict=True) if sighting.present
     }
-    return not_in_file(document, kept, there)
+    return missing_maintenance_items(document, kept, there)
 
 
-def _news(reading: Reading, config: Path, used: Document) -> list[str]:
+def _news(reading: ParseResult, config: Path, used: Document) -> list[str]:
     """Return in words what a file that was read again says."""
     if reading.document is None:
         return [
             f"the configuration cannot be used; the one in use stays: {fault.located(str(config))}"
-            for fault in reading.faults
+            for fault in reading.errors
         ]
     if digest(reading.document) == digest(used):
         return [f"{config} says what is in use"]
@@ -479,6 +479,6 @@ def _addresses(
         {name: vips(group) for name, group in document.group.items()},
         post,
         interfaces_changed=interfaces_changed,
-        valid_lft_s=document.address.valid_lft // SECOND,
-        renewal_s=document.address.renewal / SECOND,
+        valid_lft_s=document.address.lifetime // SECOND,
+        renewal_s=document.address.renew_interval / SECOND,
     )

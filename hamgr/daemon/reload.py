@@ -6,23 +6,23 @@ from dataclasses import dataclass
 from hamgr.adapters.net.interfaces import homeless
 from hamgr.adapters.net.vip import Vip
 from hamgr.config.diff import (
-    cannot_change,
+    changes_during_maintenance,
+    immutable_key_changes,
     in_maintenance,
-    joined,
-    not_in_maintenance,
-    other_kinds,
-    still_own,
-    still_vote,
+    merge_configs,
+    removed_grantees,
+    removed_voters,
+    unsupported_changes,
 )
-from hamgr.config.keys import UNSEALED, is_sealed, read_keys
-from hamgr.config.load import Reading, cluster_spec, digest, parse
+from hamgr.config.keys import INVALID_SIGNATURE, has_valid_signature, read_keys
+from hamgr.config.load import ParseResult, cluster_spec, digest, parse
 from hamgr.config.schema import Document, Group
 from hamgr.config.validate import check_files, check_secrets
 from hamgr.model.records import Config, Plan
 from hamgr.model.spec import ClusterSpec
 from hamgr.model.types import GroupName, NodeName
-from hamgr.options.issues import Fault, Findings
-from hamgr.options.secrets import KeyFileError
+from hamgr.options.issues import ConfigIssue, Issues
+from hamgr.options.secrets import SecretFileError
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -72,7 +72,7 @@ class Standpoint:
     plan: Plan | None
     maintained: tuple[GroupName, ...]
     """In maintenance on this node, by its disk."""
-    lacking: Callable[[Document], Sequence[Fault]]
+    lacking: Callable[[Document], Sequence[ConfigIssue]]
     """What a document lacks of what is in maintenance here."""
     keys: tuple[bytes, ...]
     """Of the cluster, one of which must have sealed a document."""
@@ -83,8 +83,8 @@ class Standpoint:
 
         One without the seal is not even read: it may be of any size, and made to hurt.
         """
-        if not is_sealed(config, self.keys):
-            return self._prospect(self.document, config, UNSEALED)
+        if not has_valid_signature(config, self.keys):
+            return self._prospect(self.document, config, INVALID_SIGNATURE)
         reading = parse(config.document)
         return self._prospect(
             reading.document or self.document, config, next(self._refusals(reading), "")
@@ -94,15 +94,15 @@ class Standpoint:
         return Prospect(
             document=document,
             text=config.document,
-            wide=joined(document, self.wide),
+            wide=merge_configs(document, self.wide),
             refusal=refusal,
             make_room=self.make_room,
         )
 
-    def _refusals(self, reading: Reading) -> Iterator[str]:
+    def _refusals(self, reading: ParseResult) -> Iterator[str]:
         new = reading.document
         if new is None:
-            yield "; ".join(str(fault) for fault in reading.faults)
+            yield "; ".join(str(fault) for fault in reading.errors)
             return
         if self.node not in new.node:
             yield (
@@ -111,10 +111,10 @@ class Standpoint:
             )
         maintained = (*self.maintained, *in_maintenance(self.plan))
         for fault in (
-            *cannot_change(self.document, new),
-            *other_kinds(self.wide, new),
+            *unsupported_changes(self.document, new),
+            *immutable_key_changes(self.wide, new),
             *self.lacking(new),
-            *not_in_maintenance(self.document, new, maintained),
+            *changes_during_maintenance(self.document, new, maintained),
         ):
             yield str(fault)
         if new.cluster.key_file != self.document.cluster.key_file:
@@ -123,8 +123,8 @@ class Standpoint:
             yield from _unfit_files(new, check_files)
         if new.fence != self.document.fence:
             yield from _unfit_files(new, check_secrets)
-        yield from still_vote(self.plan, new)
-        yield from still_own(self.plan, new)
+        yield from removed_voters(self.plan, new)
+        yield from removed_grantees(self.plan, new)
         yield from _without_interface(self.node, self.document, new)
 
 
@@ -132,16 +132,16 @@ def _unfit_key(document: Document) -> Iterator[str]:
     """Say why no agent would start by a document, nor take another one over: it has no key."""
     try:
         read_keys(document.cluster.key_file)
-    except KeyFileError as error:
+    except SecretFileError as error:
         yield f"cluster.key_file: {error}"
 
 
-def _unfit_files(document: Document, check: Callable[[Document, Findings], None]) -> Iterator[str]:
+def _unfit_files(document: Document, check: Callable[[Document, Issues], None]) -> Iterator[str]:
     """Say which files cannot be used on this node: it needs them at its next start, or to cut
     another node off."""
-    findings = Findings({})
+    findings = Issues({})
     check(document, findings)
-    for fault in findings.faults:
+    for fault in findings.errors:
         yield str(fault)
 
 

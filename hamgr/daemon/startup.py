@@ -7,8 +7,8 @@ from functools import reduce
 from pathlib import Path
 
 from hamgr.adapters.store import Configuration, kept_configuration
-from hamgr.config.diff import joined, only_anew
-from hamgr.config.load import Reading, parse, read
+from hamgr.config.diff import merge_configs, requires_cluster_restart
+from hamgr.config.load import ParseResult, parse, read
 from hamgr.config.schema import Document
 from hamgr.model.types import NodeName
 from hamgr.options.issues import ConfigError
@@ -37,12 +37,12 @@ class Place:
     @property
     def wide(self) -> Document:
         """The document, with all that may be left of former ones."""
-        return reduce(joined, self.former, self.document)
+        return reduce(merge_configs, self.former, self.document)
 
 
 def find(
     config: Path,
-    find_self: Callable[[Document], NodeName],
+    identify_node: Callable[[Document], NodeName],
     run_dir: Path,
     state_dir: Path,
     *,
@@ -65,28 +65,30 @@ def find(
         revision=revision,
         former=tuple(old for old in former if old is not None),
         config=config,
-        node=find_self(document),
+        node=identify_node(document),
         run_dir=run_dir,
         state_dir=state_dir,
     )
 
 
 def _chosen(
-    config: Path, file: Reading, applied: Reading, kept: Configuration
+    config: Path, file: ParseResult, applied: ParseResult, kept: Configuration
 ) -> tuple[Document, str, int]:
     if not kept.revision or (applied.document is None and file.document is not None):
         if file.document is None:
-            raise ConfigError(str(config), file.faults)
-        for fault in applied.faults:
+            raise ConfigError(str(config), file.errors)
+        for fault in applied.errors:
             logger.error(
                 "the applied configuration cannot be used, and the file is: %s", fault.located("it")
             )
         return file.document, file.text, 0
     if applied.document is None:
-        raise ConfigError("the applied configuration", applied.faults)
-    for fault in file.faults:
+        raise ConfigError("the applied configuration", applied.errors)
+    for fault in file.errors:
         logger.error("%s; the applied configuration is used", fault.located(str(config)))
-    if file.document is not None and (unlike := only_anew(applied.document, file.document)):
+    if file.document is not None and (
+        unlike := requires_cluster_restart(applied.document, file.document)
+    ):
         logger.warning(
             "%s differs from the applied configuration in what no running cluster can "
             "take over (%s), and is used",

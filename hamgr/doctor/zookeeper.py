@@ -176,7 +176,7 @@ def fsync(ensemble: Ensemble) -> Iterator[Finding]:
 
 def session(here: Here, ensemble: Ensemble) -> Iterator[Finding]:
     """The session that is asked for is granted: 2 to 20 ticks, unless the server says otherwise."""
-    asked = here.document.zookeeper.session / MILLISECOND
+    asked = here.document.zookeeper.session_timeout / MILLISECOND
     for server in ensemble.servers:
         least, most = (server.number("conf", f"{end}SessionTimeout") for end in ("min", "max"))
         if least is not None and most is not None and not least <= asked <= most:

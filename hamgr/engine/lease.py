@@ -95,11 +95,11 @@ class Lease:
         needed = electorate.credits_needed(node)
         if needed <= 0:
             return NEVER
-        expiries = sorted(
+        expiry_dates = sorted(
             (self._credits.get(voter, 0) for voter in electorate.names if voter != node),
             reverse=True,
         )
-        return expiries[needed - 1] if len(expiries) >= needed else 0
+        return expiry_dates[needed - 1] if len(expiry_dates) >= needed else 0
 
     def deadline(self, electorate: Electorate, node: NodeName) -> Instant:
         """Until when the lease is valid, by credits or by claim."""

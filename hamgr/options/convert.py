@@ -14,21 +14,21 @@ from typing import Annotated, Any, Final, get_args, get_origin, get_type_hints
 from msgspec import NODEFAULT, Meta, Struct
 from msgspec.structs import FieldInfo, fields
 
-from hamgr.config.schema import Document, LinkName, Near, Preference, Vip
+from hamgr.config.schema import Constraint, Document, LinkName, Preference, Vip
 from hamgr.model.spec import FORBIDDEN, MANDATORY
 from hamgr.options import values
-from hamgr.options.issues import Findings, Path, dotted, nearest
+from hamgr.options.issues import Issues, KeyPath, closest_match, dotted
 
 REJECTED: Final = object()
 
 
-def document_from(tree: dict[str, Any], findings: Findings) -> Document | None:
+def document_from(tree: dict[str, Any], issues: Issues) -> Document | None:
     """Build the document, as far as it can be read; None if not even that."""
-    document = _convert(Document, tree, (), findings)
+    document = _convert(Document, tree, (), issues)
     return document if isinstance(document, Document) else None
 
 
-def natural(name: str) -> list[tuple[int, str]]:
+def natural_sort_key(name: str) -> list[tuple[int, str]]:
     """Return a sort key by which n2 comes before n10."""
     return [
         (len(part.lstrip("0")), part.lstrip("0")) if part.isdecimal() else (0, part)
@@ -37,74 +37,72 @@ def natural(name: str) -> list[tuple[int, str]]:
     ]
 
 
-def _convert(kind: Any, raw: object, path: Path, findings: Findings) -> Any:
+def _convert(kind: Any, raw: object, path: KeyPath, issues: Issues) -> Any:
     kind, _ = _bare(kind)
     if kind in _LEAVES:
-        return _leaf(_LEAVES[kind], raw, path, findings)
+        return _leaf(_LEAVES[kind], raw, path, issues)
     if kind in _SHORT and not isinstance(raw, dict):
         leaf, key = _SHORT[kind]
-        value = _convert(leaf, raw, path, findings)
+        value = _convert(leaf, raw, path, issues)
         return value if value is REJECTED else kind(**{key: value})
     if get_origin(kind) is tuple:
-        return _list(get_args(kind)[0], raw, path, findings)
+        return _list(get_args(kind)[0], raw, path, issues)
     if not isinstance(raw, dict):
-        findings.reject(path, f"must be a table; write {_as_table(path)}")
+        issues.reject(path, f"must be a table; write {_as_table(path)}")
         return REJECTED
     if get_origin(kind) is dict:
-        return _named(get_args(kind)[1], raw, path, findings)
-    return _struct(kind, raw, path, findings)
+        return _named(get_args(kind)[1], raw, path, issues)
+    return _struct(kind, raw, path, issues)
 
 
-def _leaf(parse: Callable[[object], Any], raw: object, path: Path, findings: Findings) -> Any:
+def _leaf(parse: Callable[[object], Any], raw: object, path: KeyPath, issues: Issues) -> Any:
     try:
         return parse(raw)
     except ValueError as error:
-        findings.reject(path, str(error))
+        issues.reject(path, str(error))
         return REJECTED
 
 
-def _list(kind: Any, raw: object, path: Path, findings: Findings) -> Any:
+def _list(kind: Any, raw: object, path: KeyPath, issues: Issues) -> Any:
     if not isinstance(raw, list):
         tables = _is_struct(kind) and kind not in (*_SHORT, *_LEAVES)
         write = f"[[{dotted(path)}]], with two brackets" if tables else _as_list(path, raw)
-        findings.reject(path, f"must be a list; write {write}")
+        issues.reject(path, f"must be a list; write {write}")
         return REJECTED
-    items = {at: _convert(kind, each, (*path, at), findings) for at, each in enumerate(raw)}
+    items = {at: _convert(kind, each, (*path, at), issues) for at, each in enumerate(raw)}
     kept = {at: item for at, item in items.items() if item is not REJECTED}
-    findings.keep(path, kept)
+    issues.record_indexes(path, kept)
     return tuple(kept.values())
 
 
-def _named(kind: Any, raw: dict[str, Any], path: Path, findings: Findings) -> dict[str, Any]:
+def _named(kind: Any, raw: dict[str, Any], path: KeyPath, issues: Issues) -> dict[str, Any]:
     items = {
-        name: _convert(kind, raw[name], (*path, name), findings)
-        for name in sorted(raw, key=natural)
+        name: _convert(kind, raw[name], (*path, name), issues)
+        for name in sorted(raw, key=natural_sort_key)
     }
     return {name: item for name, item in items.items() if item is not REJECTED}
 
 
-def _struct(kind: type[Struct], raw: dict[str, Any], path: Path, findings: Findings) -> Any:
+def _struct(kind: type[Struct], raw: dict[str, Any], path: KeyPath, issues: Issues) -> Any:
     hints = get_type_hints(kind, include_extras=True)
-    raw = _known_keys(raw, [info.encode_name for info in fields(kind)], path, findings)
-    given = {
-        info.name: _field(info, hints[info.name], raw, path, findings) for info in fields(kind)
-    }
+    raw = _known_keys(raw, [info.encode_name for info in fields(kind)], path, issues)
+    given = {info.name: _field(info, hints[info.name], raw, path, issues) for info in fields(kind)}
     if REJECTED in given.values():
         return REJECTED
     return kind(**given)
 
 
-def _field(info: FieldInfo, kind: Any, raw: dict[str, Any], path: Path, findings: Findings) -> Any:
+def _field(info: FieldInfo, kind: Any, raw: dict[str, Any], path: KeyPath, issues: Issues) -> Any:
     """Return the field's value, or what may stand for it while the rest is checked."""
     bare, example = _bare(kind)
     here = (*path, info.encode_name)
     if info.encode_name in raw:
-        value = _convert(kind, raw[info.encode_name], here, findings)
+        value = _convert(kind, raw[info.encode_name], here, issues)
     elif info.required and not _is_struct(bare):
-        findings.reject(here, f"is missing; write {info.encode_name} = {example}")
+        issues.reject(here, f"is missing; write {info.encode_name} = {example}")
         value = REJECTED
     elif info.required:
-        value = _convert(kind, {}, here, findings)
+        value = _convert(kind, {}, here, issues)
     else:
         return _default(info)
     if value is not REJECTED:
@@ -117,14 +115,14 @@ def _default(info: FieldInfo) -> Any:
 
 
 def _known_keys(
-    raw: dict[str, Any], known: list[str], path: Path, findings: Findings
+    raw: dict[str, Any], known: list[str], path: KeyPath, issues: Issues
 ) -> dict[str, Any]:
     """Reject unknown keys; a misspelt one stands for the key it is near, to be checked as that."""
     kept = {key: value for key, value in raw.items() if key in known}
     for key in [key for key in raw if key not in known]:
-        meant = nearest(key, known)
+        meant = closest_match(key, known)
         hint = f'did you mean "{meant}"?' if meant else f"known here: {', '.join(known)}"
-        findings.reject((*path, key), f"unknown key; {hint}")
+        issues.reject((*path, key), f"unknown key; {hint}")
         if meant:
             kept.setdefault(meant, raw[key])
     return kept
@@ -141,13 +139,13 @@ def _bare(kind: Any) -> tuple[Any, str]:
     return kind, example
 
 
-def _as_list(path: Path, raw: object) -> str:
+def _as_list(path: KeyPath, raw: object) -> str:
     """Return how a lone value is written as a list: names that stand in one text are several."""
     items = re.findall(r"[^\s,]+", raw) if isinstance(raw, str) else []
     return f"{path[-1]} = [{', '.join(map(json.dumps, items)) or '...'}]"
 
 
-def _as_table(path: Path) -> str:
+def _as_table(path: KeyPath) -> str:
     """Return how a table at `path` is written: no header names an item of a list by number."""
     if isinstance(path[-1], int):
         return f"[[{dotted(path[:-1])}]] and its keys below it"
@@ -188,7 +186,10 @@ def _preference(raw: object) -> int:
     return raw
 
 
-_SHORT: dict[Any, tuple[Any, str]] = {Vip: (values.Interface, "address"), Near: (str, "group")}
+_SHORT: dict[Any, tuple[Any, str]] = {
+    Vip: (values.Interface, "address"),
+    Constraint: (str, "group"),
+}
 """Tables that may be written as one value: what that is, and the key that it stands for."""
 _LEAVES: dict[Any, Callable[[object], Any]] = {
     str: _text,
@@ -196,8 +197,8 @@ _LEAVES: dict[Any, Callable[[object], Any]] = {
     int: _number,
     LinkName: values.parse_link,
     Preference: _preference,
-    values.Span: values.Span.parse,
-    values.LongSpan: values.LongSpan.parse,
+    values.TimeSpan: values.TimeSpan.parse,
+    values.LongTimeSpan: values.LongTimeSpan.parse,
     values.Plugs: values.Plugs.parse,
     values.Command: values.Command.parse,
     values.Server: values.Server.parse,

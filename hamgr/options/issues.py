@@ -6,14 +6,14 @@ from typing import TypeVar
 
 from msgspec import Struct
 
-from hamgr.options.secrets import CredentialError, KeyFileError
+from hamgr.options.secrets import CredentialError, SecretFileError
 
 Item = TypeVar("Item")
-Path = tuple[str | int, ...]
+KeyPath = tuple[str | int, ...]
 """Where a value stands: ("group", "crm", "vips", 0)."""
 
 
-class Fault(Struct, frozen=True, kw_only=True):
+class ConfigIssue(Struct, frozen=True, kw_only=True):
     """One thing that is wrong, or (among warnings) likely not meant."""
 
     line: int | None
@@ -36,91 +36,91 @@ class Fault(Struct, frozen=True, kw_only=True):
 class ConfigError(Exception):
     """The configuration cannot be used. Carries every fault that was found."""
 
-    def __init__(self, file: str, faults: tuple[Fault, ...]) -> None:
+    def __init__(self, file: str, faults: tuple[ConfigIssue, ...]) -> None:
         super().__init__("\n".join(fault.located(file) for fault in faults))
         self.file = file
-        self.faults = faults
+        self.errors = faults
 
 
-class Findings:
+class Issues:
     """Collects faults and warnings while a file is read and checked."""
 
-    def __init__(self, lines: Mapping[Path, int], *, agent: bool = True) -> None:
+    def __init__(self, lines: Mapping[KeyPath, int], *, agent: bool = True) -> None:
         """agent: it is the agent that asks, who must have its credentials."""
         self._lines = lines
         self._agent = agent
-        self._unusable: set[Path] = set()
-        self._places: dict[Path, tuple[int, ...]] = {}
-        self._faults: list[Fault] = []
-        self._warnings: list[Fault] = []
+        self._unusable: set[KeyPath] = set()
+        self._places: dict[KeyPath, tuple[int, ...]] = {}
+        self._faults: list[ConfigIssue] = []
+        self._warnings: list[ConfigIssue] = []
 
-    def reject(self, path: Path, text: str) -> None:
+    def reject(self, path: KeyPath, text: str) -> None:
         """Note that the value at `path` cannot be used: whatever is said of it later is noise."""
         self._faults.append(self._fault(path, text))
         self._unusable.add(path)
 
-    def fault(self, path: Path, text: str) -> None:
+    def error(self, path: KeyPath, text: str) -> None:
         """Note a fault, unless the value that it rests on was rejected already."""
         if not self.rejected(path):
             self._faults.append(self._fault(path, text))
 
-    def warn(self, path: Path, text: str) -> None:
+    def warn(self, path: KeyPath, text: str) -> None:
         """Note what is allowed but likely not meant."""
         if not self.rejected(path):
             self._warnings.append(self._fault(path, text))
 
-    def unusable(self, path: Path, error: KeyFileError) -> None:
+    def unusable_file(self, path: KeyPath, error: SecretFileError) -> None:
         """Note what is wrong with a file that is named at `path`."""
         unseen = isinstance(error, CredentialError) and not self._agent
-        (self.warn if unseen else self.fault)(path, str(error))
+        (self.warn if unseen else self.error)(path, str(error))
 
-    def keep(self, path: Path, places: Iterable[int]) -> None:
+    def record_indexes(self, path: KeyPath, places: Iterable[int]) -> None:
         """Note which items of the list at `path` the document has: the others were rejected."""
         self._places[path] = tuple(places)
 
-    def numbered(self, path: Path, items: Sequence[Item]) -> Iterator[tuple[Path, Item]]:
+    def items(self, path: KeyPath, items: Sequence[Item]) -> Iterator[tuple[KeyPath, Item]]:
         """Yield what can be used of the list at `path`, each with its place in the file."""
         places = self._places.get(path, range(len(items)))
         return (((*path, at), item) for at, item in zip(places, items, strict=True))
 
-    def written(self, path: Path) -> bool:
+    def is_set(self, path: KeyPath) -> bool:
         """Tell whether the file gives a value at `path`, be it that of the default."""
         return path in self._lines
 
-    def rejected(self, path: Path) -> bool:
+    def rejected(self, path: KeyPath) -> bool:
         """Tell whether the value at `path`, or what contains it, was rejected."""
         return any(path[:length] in self._unusable for length in range(1, len(path) + 1))
 
-    def spoiled(self, path: Path) -> bool:
+    def rejected_below(self, path: KeyPath) -> bool:
         """Tell whether anything at or below `path` was rejected."""
         return self.rejected(path) or any(bad[: len(path)] == path for bad in self._unusable)
 
-    def misses(self, path: Path) -> bool:
+    def lost_item(self, path: KeyPath) -> bool:
         """Tell whether the table at `path`, or a whole item of it, was rejected."""
         return self.rejected(path) or any(bad[:-1] == path for bad in self._unusable)
 
     @property
-    def faults(self) -> tuple[Fault, ...]:
+    def errors(self) -> tuple[ConfigIssue, ...]:
         """All faults, in the order of the file; those without a line come first."""
         return _sorted(self._faults)
 
     @property
-    def warnings(self) -> tuple[Fault, ...]:
+    def warnings(self) -> tuple[ConfigIssue, ...]:
         """All warnings, in the order of the file."""
         return _sorted(self._warnings)
 
-    def _fault(self, path: Path, text: str) -> Fault:
+    def _fault(self, path: KeyPath, text: str) -> ConfigIssue:
         known = (self._lines.get(path[:length]) for length in range(len(path), 0, -1))
         line = next((number for number in known if number is not None), None)
-        return Fault(line=line, key=dotted(path), text=text)
+        return ConfigIssue(line=line, key=dotted(path), text=text)
 
 
-def dotted(path: Path) -> str:
+def dotted(path: KeyPath) -> str:
     """Return a path as TOML writes it: group.crm.vips[0], node."n1.example.com".addresses."""
     return "".join(_step(step) for step in path).removeprefix(".")
 
 
-def nearest(word: str, known: Iterable[str]) -> str:
+def closest_match(word: str, known: Iterable[str]) -> str:
     """Return the known word that is most like this one, or nothing if none is near."""
     return next(iter(get_close_matches(word.lower(), list(known), n=1)), "")
 
@@ -132,5 +132,5 @@ def _step(step: str | int) -> str:
     return f".{step}" if bare else f'."{step}"'
 
 
-def _sorted(faults: list[Fault]) -> tuple[Fault, ...]:
+def _sorted(faults: list[ConfigIssue]) -> tuple[ConfigIssue, ...]:
     return tuple(sorted(faults, key=lambda fault: fault.line or 0))

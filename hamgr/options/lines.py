@@ -10,7 +10,7 @@ import tomllib
 from collections.abc import Iterator
 from typing import Any
 
-from hamgr.options.issues import Fault, Path
+from hamgr.options.issues import ConfigIssue, KeyPath
 
 _WHERE = re.compile(r"(?P<what>.*) \(at (?:line (?P<line>\d+), column \d+|end of document)\)")
 _REMEDIES = {
@@ -26,11 +26,11 @@ _REMEDIES = {
 }
 
 
-def lines_of(text: str) -> dict[Path, int]:
+def key_lines(text: str) -> dict[KeyPath, int]:
     """Return the line, from 1, of every key and table of a text that is valid TOML."""
-    lines: dict[Path, int] = {}
-    lengths: dict[Path, int] = {}
-    table: Path = ()
+    lines: dict[KeyPath, int] = {}
+    lengths: dict[KeyPath, int] = {}
+    table: KeyPath = ()
     for number, statement, tree in _statements(text):
         if statement.lstrip().startswith("["):
             table = _header(tree, lengths)
@@ -43,13 +43,13 @@ def lines_of(text: str) -> dict[Path, int]:
     return lines
 
 
-def syntax_fault(text: str, error: tomllib.TOMLDecodeError) -> Fault:
+def syntax_issue(text: str, error: tomllib.TOMLDecodeError) -> ConfigIssue:
     """Return the parser's error as a fault: with its line, and with a remedy where one is known."""
     match = _WHERE.fullmatch(str(error))
     what = match["what"] if match else str(error)
     remedy = next((words for start, words in _REMEDIES.items() if what.startswith(start)), "")
     line = int(match["line"]) if match and match["line"] else _unfinished(text)
-    return Fault(line=line, key="", text=f"not valid TOML: {what}{remedy and f'; {remedy}'}")
+    return ConfigIssue(line=line, key="", text=f"not valid TOML: {what}{remedy and f'; {remedy}'}")
 
 
 def _statements(text: str) -> Iterator[tuple[int, str, dict[str, Any]]]:
@@ -64,9 +64,9 @@ def _statements(text: str) -> Iterator[tuple[int, str, dict[str, Any]]]:
         first, pending = number + 1, ""
 
 
-def _header(tree: dict[str, Any], lengths: dict[Path, int]) -> Path:
+def _header(tree: dict[str, Any], lengths: dict[KeyPath, int]) -> KeyPath:
     """Return the path that a header opens, counting the elements of arrays of tables."""
-    path: Path = ()
+    path: KeyPath = ()
     inside: Any = tree
     while inside:
         key, inside = next(iter(inside.items()))
@@ -80,8 +80,8 @@ def _header(tree: dict[str, Any], lengths: dict[Path, int]) -> Path:
 
 
 def _paths(
-    value: Any, path: Path, line: int, elements: dict[Path, int]
-) -> Iterator[tuple[Path, int]]:
+    value: Any, path: KeyPath, line: int, elements: dict[KeyPath, int]
+) -> Iterator[tuple[KeyPath, int]]:
     children = (
         value.items()
         if isinstance(value, dict)
@@ -96,7 +96,7 @@ def _paths(
         yield from _paths(child, here, at, elements)
 
 
-def _elements(statement: str, first: int, table: Path) -> Iterator[tuple[Path, int]]:
+def _elements(statement: str, first: int, table: KeyPath) -> Iterator[tuple[KeyPath, int]]:
     """Yield the elements of a list that goes over several lines, each with its own line.
 
     The list is closed after every line; what the parser then finds more than before stands there.

@@ -17,34 +17,34 @@ import stat
 from datetime import UTC, datetime
 from pathlib import Path
 
-CREDENTIAL = "%d/"
-AGENTS = Path("/run/credentials/hamgr.service")
+CREDENTIAL_PREFIX = "%d/"
+AGENT_CREDENTIALS = Path("/run/credentials/hamgr.service")
 """Where the agent's credentials are while it runs (systemd.exec(5), LoadCredential=)."""
 _FILE_MAX = 65536
 
 
-class KeyFileError(Exception):
+class SecretFileError(Exception):
     """The file cannot be used; the message names the file, the fault and the remedy."""
 
 
-class CredentialError(KeyFileError):
+class CredentialError(SecretFileError):
     """There are no credentials here at all: the agent may have them all the same."""
 
 
-def located(path: str | Path) -> Path:
+def resolve_path(path: str | Path) -> Path:
     """Return where a file is. Raises CredentialError for a credential where there are none."""
     text = str(path)
-    if not text.startswith(CREDENTIAL):
+    if not text.startswith(CREDENTIAL_PREFIX):
         return Path(text)
-    name, folder = text.removeprefix(CREDENTIAL), os.environ.get("CREDENTIALS_DIRECTORY")
-    if not folder and not AGENTS.is_dir():
+    name, folder = text.removeprefix(CREDENTIAL_PREFIX), os.environ.get("CREDENTIALS_DIRECTORY")
+    if not folder and not AGENT_CREDENTIALS.is_dir():
         raise CredentialError(
             f"{text}: systemd gives it to the agent alone, and only while that "
             f"runs; its unit needs LoadCredential={name}:FILE (and so does a "
             f"command without it: systemd-run --pipe -p LoadCredential={name}:"
             "FILE hamgr ...)"
         )
-    return Path(folder or AGENTS) / name
+    return Path(folder or AGENT_CREDENTIALS) / name
 
 
 def read_private(path: str | Path, remedy: str) -> bytes:
@@ -52,31 +52,31 @@ def read_private(path: str | Path, remedy: str) -> bytes:
 
     The remedy is for a file that cannot be read; a credential has its own.
     """
-    where = located(path)
+    where = resolve_path(path)
     if where != Path(path):
         remedy = f"give hamgr.service LoadCredential={where.name}:FILE, and restart it"
     try:
         with open(where, "rb") as file:
             facts = os.fstat(file.fileno())
             if not stat.S_ISREG(facts.st_mode):
-                raise KeyFileError(f"{path}: not a regular file")
+                raise SecretFileError(f"{path}: not a regular file")
             if facts.st_mode & (stat.S_IRWXG | stat.S_IRWXO):
-                raise KeyFileError(
+                raise SecretFileError(
                     f"{path}: others may read or change it (mode "
                     f"{stat.S_IMODE(facts.st_mode):04o}); run chmod 600 {where}"
                 )
             if facts.st_uid not in (0, os.geteuid()):
-                raise KeyFileError(
+                raise SecretFileError(
                     f"{path}: belongs to user {facts.st_uid}; run chown root {where}"
                 )
             return file.read(_FILE_MAX)
     except PermissionError:
-        raise KeyFileError(f"{path}: only root may read it; run this as root") from None
+        raise SecretFileError(f"{path}: only root may read it; run this as root") from None
     except OSError as error:
-        raise KeyFileError(f"{path}: cannot be read: {error.strerror}; {remedy}") from None
+        raise SecretFileError(f"{path}: cannot be read: {error.strerror}; {remedy}") from None
 
 
-SHORT = 16
+PASSWORD_LENGTH_MIN = 16
 """Who has seen a login can try shorter ones one after the other: DIGEST-MD5 is a fast hash."""
 
 
@@ -95,16 +95,16 @@ def read_password(path: str | Path) -> str:
     lines = raw.split(b"\n")
     text = lines[0].decode("ascii", "replace")
     if not text or any(lines[1:]):
-        raise KeyFileError(f"{path}: must be one line, the password and nothing else")
+        raise SecretFileError(f"{path}: must be one line, the password and nothing else")
     if any(not "!" <= char <= "~" or char in '"\\' for char in text):
-        raise KeyFileError(
+        raise SecretFileError(
             f"{path}: has a character that servers read in different ways; use "
             "letters, digits and signs of ASCII but quote and backslash"
         )
     return text
 
 
-NAMED = "credential:"
+CREDENTIAL_SCHEME = "credential:"
 """Before the name of a credential: "credential:ipmi"; the same as "%d/ipmi"."""
 
 
@@ -114,15 +114,19 @@ def read_secret(path: str) -> str:
     Agents read a secret as the rest of a line of their standard input, and drop blanks at its ends.
     """
     raw = read_private(
-        CREDENTIAL + path.removeprefix(NAMED) if path.startswith(NAMED) else path,
+        CREDENTIAL_PREFIX + path.removeprefix(CREDENTIAL_SCHEME)
+        if path.startswith(CREDENTIAL_SCHEME)
+        else path,
         f"make it with (umask 077; cat > {path}), with the secret on one line, on every node",
     )
     try:
         text = raw.decode().removesuffix("\n")
     except UnicodeDecodeError:
-        raise KeyFileError(f"{path}: is not text in UTF-8; write the secret on one line") from None
+        raise SecretFileError(
+            f"{path}: is not text in UTF-8; write the secret on one line"
+        ) from None
     if not text or text != text.strip() or not text.isprintable():
-        raise KeyFileError(
+        raise SecretFileError(
             f"{path}: must be one line, the secret and nothing else, without blanks at its ends"
         )
     return text
@@ -142,9 +146,9 @@ def client_context(ca_file: str, cert_file: str | None, key_file: str | None) ->
 
     Revocation is not checked. Raises KeyFileError.
     """
-    context = trusting(ca_file)
+    context = context_with_ca(ca_file)
     if cert_file is not None and key_file is not None:
-        present(context, cert_file, key_file)
+        load_client_certificate(context, cert_file, key_file)
     return context
 
 
@@ -153,53 +157,53 @@ def bare_context() -> ssl.SSLContext:
     return ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
 
 
-def trusting(ca_file: str) -> ssl.SSLContext:
+def context_with_ca(ca_file: str) -> ssl.SSLContext:
     """Return a context that trusts whom this file names, and nobody else. Raises KeyFileError."""
     context = bare_context()
     try:
-        context.load_verify_locations(located(ca_file))
+        context.load_verify_locations(resolve_path(ca_file))
     except ssl.SSLError:
-        raise KeyFileError(f"{ca_file}: holds no certificate; {_PEM}") from None
+        raise SecretFileError(f"{ca_file}: holds no certificate; {_PEM}") from None
     except OSError as error:
-        raise KeyFileError(
+        raise SecretFileError(
             f"{ca_file}: cannot be read: {error.strerror}; copy the certificate of "
             "whoever signs the servers' to every node"
         ) from None
     return context
 
 
-def present(context: ssl.SSLContext, cert_file: str, key_file: str) -> None:
+def load_client_certificate(context: ssl.SSLContext, cert_file: str, key_file: str) -> None:
     """Have a context show this node's certificate. Raises KeyFileError."""
-    expiries(cert_file)
+    expiry_dates(cert_file)
     read_private(key_file, KEY_REMEDY)
     try:
         # A passphrase would be asked for at the terminal; an empty one fits no key that has one.
-        context.load_cert_chain(located(cert_file), located(key_file), password="")
+        context.load_cert_chain(resolve_path(cert_file), resolve_path(key_file), password="")
     except ssl.SSLError as error:
         if error.reason == "KEY_VALUES_MISMATCH":
-            raise KeyFileError(
+            raise SecretFileError(
                 f"{key_file}: is not the key of the certificate in {cert_file}; "
                 "name the two that were made together"
             ) from None
-        raise KeyFileError(
+        raise SecretFileError(
             f"{key_file}: holds no key that can be read without a passphrase; {KEY_REMEDY}"
         ) from None
 
 
-def expiries(cert_file: str) -> list[datetime]:
+def expiry_dates(cert_file: str) -> list[datetime]:
     """Return until when each certificate of a file is valid: one at least. Raises KeyFileError."""
     try:
-        found = _CERTIFICATE.findall(located(cert_file).read_text("ascii"))
+        found = _CERTIFICATE.findall(resolve_path(cert_file).read_text("ascii"))
         if not found:
             raise ValueError("no certificate")
         return [_not_after(ssl.PEM_cert_to_DER_cert(one)) for one in found]
     except OSError as error:
-        raise KeyFileError(
+        raise SecretFileError(
             f"{cert_file}: cannot be read: {error.strerror}; copy a certificate "
             "that the servers accept to this node"
         ) from None
     except (ValueError, IndexError):
-        raise KeyFileError(f"{cert_file}: holds no certificate; {_PEM}") from None
+        raise SecretFileError(f"{cert_file}: holds no certificate; {_PEM}") from None
 
 
 def _not_after(der: bytes) -> datetime:

@@ -33,7 +33,7 @@ _HOST = re.compile(rf"(?=.{{1,253}}$){_LABEL}(?:\.{_LABEL})*")
 _SHELL = {"|", "||", "&", "&&", ";", "<", ">", ">>", "2>&1"}
 
 
-class Span(int):
+class TimeSpan(int):
     """A duration in nanoseconds, written with its unit: "100ms", "2s", "1m"."""
 
     UNITS = _UNITS
@@ -41,7 +41,7 @@ class Span(int):
     TOO_LONG = "a day"
 
     @classmethod
-    def parse(cls, value: object) -> "Span":
+    def parse(cls, value: object) -> "TimeSpan":
         """Read a duration. Raises ValueError, with the remedy, if it is none."""
         if not isinstance(value, str):
             raise ValueError(f'{value!r} has no unit; write a duration such as "100ms" or "2s"')
@@ -65,7 +65,7 @@ class Span(int):
         return f"{Decimal(int(self)) / MILLISECOND:f}ms"
 
 
-class LongSpan(Span):
+class LongTimeSpan(TimeSpan):
     """A duration that may be one of days: "30d"."""
 
     UNITS = {**_UNITS, "d": _DAY}

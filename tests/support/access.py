@@ -9,13 +9,13 @@ from kazoo.client import KazooClient
 from kazoo.security import ACL
 
 from hamgr.adapters.zookeeper import Access
-from hamgr.config.schema import ZooKeeper
-from hamgr.config.wiring import access_by
+from hamgr.config.schema import ZooKeeperSettings
+from hamgr.config.wiring import zookeeper_access
 from hamgr.lab import certificates, secured
 from tests.support.zookeeper import Server
 
 
-def keys(server: Server, **changes: Any) -> ZooKeeper:
+def keys(server: Server, **changes: Any) -> ZooKeeperSettings:
     """Return [zookeeper] as it must be for a server, with changes; None takes a key out."""
     folder = server.secrets
     assert folder is not None, "an open server wants no keys"
@@ -25,17 +25,17 @@ def keys(server: Server, **changes: Any) -> ZooKeeper:
         "key_file": f"{folder}/{secured.CLIENT}.key",
         "user": secured.USER,
         "password_file": f"{folder}/{secured.PASSWORD}",
-        "protect": True,
+        "set_acls": True,
     }
-    return ZooKeeper(**{**right, **changes})
+    return ZooKeeperSettings(**{**right, **changes})
 
 
-NOBODY: dict[str, Any] = {"user": None, "password_file": None, "protect": False}
+NOBODY: dict[str, Any] = {"user": None, "password_file": None, "set_acls": False}
 """Changes: TLS alone."""
 
 
 def access(server: Server, **changes: Any) -> Access:
-    return access_by(keys(server, **changes))
+    return zookeeper_access(keys(server, **changes))
 
 
 @contextmanager

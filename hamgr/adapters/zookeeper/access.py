@@ -37,12 +37,12 @@ class Access:
     user: str = ""
     """For SASL (DIGEST-MD5); empty: none."""
     password: Callable[[], str] = str
-    protect: bool = False
+    set_acls: bool = False
     """Everything that is made can be written by the user alone."""
 
     def acl(self) -> list[ACL] | None:
         """Return the access list of the cluster's records; None: they are anybody's."""
-        if not self.protect:
+        if not self.set_acls:
             return None
         return [make_acl("sasl", self.user, all=True), make_acl("world", "anyone", read=True)]
 

@@ -56,7 +56,7 @@ class Permission:
         self._asked: asyncio.Future[list[Any]] | None = None
         self._again: asyncio.TimerHandle | None = None
         self._protecting: asyncio.Task[None] | None = None
-        self._protected = not access.protect
+        self._protected = not access.set_acls
         self.why = ""
         """In words, why this node may not write; empty while nothing says so."""
 

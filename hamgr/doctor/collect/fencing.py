@@ -7,7 +7,7 @@ from collections.abc import Mapping
 
 from hamgr.adapters.fence import AgentUnknownError, Catalogue, Device, Devices, check
 from hamgr.config.schema import Document, Fence
-from hamgr.config.wiring import OutOfSightError, devices
+from hamgr.config.wiring import CredentialUnavailableError, configured_devices
 from hamgr.doctor.facts import FenceDevice, FenceDevices, Misfit
 from hamgr.model.effects import RunDevice
 from hamgr.model.events import DeviceAnswered, Event
@@ -30,12 +30,14 @@ def fence_devices(
     The others are its own: a board that shares a port with its machine often hears all but that.
     """
     catalogue = catalogue or Catalogue()
-    found = [_seen(device, node, catalogue) for device in devices(document)]
-    able = [device for device, one in zip(devices(document), found, strict=True) if one.asked]
+    found = [_seen(device, node, catalogue) for device in configured_devices(document)]
+    able = [
+        device for device, one in zip(configured_devices(document), found, strict=True) if one.asked
+    ]
     answers = asyncio.run(_answers(able, document.fence)) if able else {}
     told = {
         device.name: _answered(one, answers[one.name], device, catalogue)
-        for device, one in zip(devices(document), found, strict=True)
+        for device, one in zip(configured_devices(document), found, strict=True)
         if one.name in answers
     }
     return FenceDevices(devices=tuple(told.get(one.name, one) for one in found))
@@ -56,7 +58,7 @@ def _seen(device: Device, node: NodeName, catalogue: Catalogue) -> FenceDevice:
     for key, read in device.secrets.items():
         try:
             read()
-        except OutOfSightError as error:
+        except CredentialUnavailableError as error:
             unseen.append(f"{key}: {error}")
         except OSError as error:
             faults.append(f"{key}: {error}")

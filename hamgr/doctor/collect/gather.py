@@ -8,11 +8,11 @@ from typing import TypeVar
 from hamgr.config.keys import read_keys
 from hamgr.config.load import (
     IdentityError,
-    Reading,
-    addresses_here,
+    ParseResult,
     digest,
-    find_self,
     host_names,
+    identify_node,
+    local_node_addresses,
     read,
 )
 from hamgr.control import AgentStatus
@@ -29,7 +29,7 @@ from hamgr.doctor.collect import (
 from hamgr.doctor.facts import ConfigFile, Facts, Here, KeyFile, Missing, ResourceAgents, WallClocks
 from hamgr.drivers import registry
 from hamgr.model.codec import fingerprint
-from hamgr.options.secrets import KeyFileError
+from hamgr.options.secrets import SecretFileError
 
 STATE_DIR = "/var/lib/hamgr"
 T = TypeVar("T")
@@ -41,7 +41,7 @@ def around(config: Path, agent: AgentStatus | Missing) -> Facts:
     here = _here(config, reading, agent)
     file = ConfigFile(
         path=str(config),
-        faults=tuple(fault.located("").lstrip(": ") for fault in reading.faults),
+        faults=tuple(fault.located("").lstrip(": ") for fault in reading.errors),
         warnings=tuple(one.located("").lstrip(": ") for one in reading.warnings),
     )
     state_dir = STATE_DIR if isinstance(agent, Missing) else agent.process.state_dir
@@ -73,7 +73,7 @@ def around(config: Path, agent: AgentStatus | Missing) -> Facts:
     )
 
 
-def _here(config: Path, reading: Reading, agent: AgentStatus | Missing) -> Here | Missing:
+def _here(config: Path, reading: ParseResult, agent: AgentStatus | Missing) -> Here | Missing:
     document = reading.document
     if document is None:
         return Missing(f"{config} cannot be used")
@@ -85,8 +85,8 @@ def _here(config: Path, reading: Reading, agent: AgentStatus | Missing) -> Here 
         return Here(
             document=document,
             digest=digest(document),
-            node=find_self(
-                document, os.environ.get("HAMGR_NODE"), host_names(), addresses_here(document)
+            node=identify_node(
+                document, os.environ.get("HAMGR_NODE"), host_names(), local_node_addresses(document)
             ),
         )
     except IdentityError as error:
@@ -96,7 +96,7 @@ def _here(config: Path, reading: Reading, agent: AgentStatus | Missing) -> Here 
 def _key(path: str) -> KeyFile:
     try:
         return KeyFile(path=path, keys=tuple(map(fingerprint, read_keys(path))))
-    except KeyFileError as error:
+    except SecretFileError as error:
         return KeyFile(path=path, fault=str(error).removeprefix(f"{path}: "))
 
 

@@ -5,13 +5,13 @@ from contextlib import suppress
 from pathlib import Path
 
 from hamgr.adapters.watchdog.device import attribute
-from hamgr.config.schema import Watchdog
+from hamgr.config.schema import WatchdogSettings
 from hamgr.control import AgentStatus
 from hamgr.doctor.facts import Missing, WatchdogDevice
 from hamgr.model.types import SECOND
 
 
-def watchdog(wanted: Watchdog, agent: AgentStatus | Missing) -> WatchdogDevice:
+def watchdog(wanted: WatchdogSettings, agent: AgentStatus | Missing) -> WatchdogDevice:
     """Return what there is. The device is not opened: that would start it. Raises OSError."""
     if wanted.device is None:
         return WatchdogDevice(device="")

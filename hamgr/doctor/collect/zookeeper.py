@@ -7,9 +7,9 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from functools import partial
 
-from hamgr.config.schema import Document, ZooKeeper
+from hamgr.config.schema import Document, ZooKeeperSettings
 from hamgr.doctor.facts import Ensemble, Server
-from hamgr.options.secrets import KeyFileError, client_context
+from hamgr.options.secrets import SecretFileError, client_context
 from hamgr.options.values import Server as Address
 
 WORDS = ("srvr", "mntr", "conf")
@@ -35,12 +35,12 @@ def ensemble(document: Document) -> Ensemble:
         return Ensemble(servers=tuple(threads.map(ask, addresses)))
 
 
-def _tls(access: ZooKeeper) -> ssl.SSLContext | None:
+def _tls(access: ZooKeeperSettings) -> ssl.SSLContext | None:
     if access.ca_file is None:
         return None
     try:
         return client_context(access.ca_file, access.cert_file, access.key_file)
-    except KeyFileError as error:
+    except SecretFileError as error:
         raise OSError(str(error)) from error
 
 

@@ -350,7 +350,7 @@ def test_a_write_that_is_denied_although_the_folders_are_open_is_told_too(
     server: Server, cluster: str
 ) -> None:
     async def story() -> None:
-        async with nodes([server], cluster=cluster, access=access(server, protect=False)) as (n1,):
+        async with nodes([server], cluster=cluster, access=access(server, set_acls=False)) as (n1,):
             await fill(n1)
             async with beside(server) as zk:
                 await asyncio.to_thread(
@@ -394,7 +394,7 @@ def test_what_another_user_owns_is_named_and_the_rest_is_closed(
 
     async def story() -> None:
         async with beside(server) as zk:
-            await found(server, cluster, access(server, protect=False))
+            await found(server, cluster, access(server, set_acls=False))
             await asyncio.to_thread(zk.create, foreign, acl=theirs)
             async with nodes([server], cluster=cluster, access=access(server)):
                 async with asyncio.timeout(TIMEOUT_S):

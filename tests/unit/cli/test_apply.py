@@ -14,7 +14,7 @@ from click.testing import CliRunner, Result
 from msgspec.structs import replace
 
 from hamgr.cli.apply import diff
-from hamgr.config.keys import new_key, read_keys, sealed
+from hamgr.config.keys import new_key, read_keys, sign_config
 from hamgr.config.load import cluster_spec, digest, parse
 from hamgr.config.schema import Document
 from hamgr.model.records import Config, Plan, Voters
@@ -65,7 +65,7 @@ def asked(text: str, tmp_path: Path, agent: Callable[[bytes], Path]) -> Asked:
             "status": replace(status, snapshot=there),
             "own": own,
             "refused": refused,
-            "applied": sealed(record, key) if seal else record,
+            "applied": sign_config(record, key) if seal else record,
         }
         run_dir = agent(msgspec.json.encode(answer) + b"\n")
         return CliRunner().invoke(diff, [str(file), "--run-dir", str(run_dir), *words])

@@ -1,7 +1,7 @@
 """Configuration files for the tests: one that is right, and what can be changed in it."""
 
-from hamgr.config.load import Reading, parse
-from hamgr.options.issues import Fault
+from hamgr.config.load import ParseResult, parse
+from hamgr.options.issues import ConfigIssue
 
 GOOD = """\
 [cluster]
@@ -44,17 +44,17 @@ def changed(*changes: tuple[str, str]) -> str:
     return text
 
 
-def reading(*changes: tuple[str, str]) -> Reading:
+def reading(*changes: tuple[str, str]) -> ParseResult:
     return parse(changed(*changes))
 
 
 def faults(*changes: tuple[str, str]) -> list[tuple[int | None, str, str]]:
-    return [_plain(fault) for fault in reading(*changes).faults]
+    return [_plain(fault) for fault in reading(*changes).errors]
 
 
 def warnings(*changes: tuple[str, str]) -> list[tuple[int | None, str, str]]:
     return [_plain(fault) for fault in reading(*changes).warnings]
 
 
-def _plain(fault: Fault) -> tuple[int | None, str, str]:
+def _plain(fault: ConfigIssue) -> tuple[int | None, str, str]:
     return fault.line, fault.key, fault.text

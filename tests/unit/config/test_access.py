@@ -9,8 +9,8 @@ import pytest
 
 from hamgr.config.load import digest, parse
 from hamgr.lab import certificates
-from hamgr.options.issues import Fault
-from hamgr.options.secrets import KeyFileError, read_password
+from hamgr.options.issues import ConfigIssue
+from hamgr.options.secrets import SecretFileError, read_password
 from tests.support.certificates import expired
 from tests.unit.config.files import GOOD, changed, faults, warnings
 
@@ -79,10 +79,10 @@ def test_a_file_without_these_keys_has_the_digest_that_it_had() -> None:
         (
             (*TLS, "protect = true"),
             10,
-            "protect",
+            "set_acls",
             "has no effect without user, who alone may write",
         ),
-        (('protect = "yes"',), 7, "protect", "neither true nor false"),
+        (('protect = "yes"',), 7, "set_acls", "neither true nor false"),
         (('passwd = "secret"',), 7, "passwd", 'unknown key; did you mean "password_file"?'),
     ],
 )
@@ -118,7 +118,7 @@ def secret(file: Path, text: str) -> None:
     file.chmod(0o600)
 
 
-def looked_at(folder: Path, **files: Any) -> tuple[list[Fault], list[Fault]]:
+def looked_at(folder: Path, **files: Any) -> tuple[list[ConfigIssue], list[ConfigIssue]]:
     """Return faults and warnings of a configuration with files, as they are in the folder."""
     named = {
         "ca_file": "ca.pem",
@@ -132,14 +132,14 @@ def looked_at(folder: Path, **files: Any) -> tuple[list[Fault], list[Fault]]:
         for name, file in named.items()
     ]
     reading = parse(changed(section(*lines, 'user = "hamgr"')), files=True)
-    return list(reading.faults), list(reading.warnings)
+    return list(reading.errors), list(reading.warnings)
 
 
 def test_right_files_are_no_fault_and_bad_ones_none_unless_they_are_looked_at(folder: Path) -> None:
     assert looked_at(folder)[0] == []
     nowhere = changed(section(*ALL))
-    assert parse(nowhere).faults == ()
-    assert [fault.key for fault in parse(nowhere, files=True).faults] == [
+    assert parse(nowhere).errors == ()
+    assert [fault.key for fault in parse(nowhere, files=True).errors] == [
         f"zookeeper.{name}" for name in ("ca_file", "cert_file", "key_file", "password_file")
     ]
 
@@ -281,7 +281,9 @@ def test_who_is_not_root_is_told_to_be(folder: Path) -> None:
     folder.chmod(0o755)
     os.seteuid(65534)
     try:
-        with pytest.raises(KeyFileError, match="password: only root may read it; run this as root"):
+        with pytest.raises(
+            SecretFileError, match="password: only root may read it; run this as root"
+        ):
             read_password(folder / "password")
     finally:
         os.seteuid(0)
@@ -335,5 +337,5 @@ def test_a_credential_is_looked_for_where_systemd_puts_it(
 def test_a_password_may_end_without_a_newline(folder: Path) -> None:
     secret(folder / "password", "0123456789abcdef")
     assert read_password(folder / "password") == "0123456789abcdef"
-    with pytest.raises(KeyFileError):
+    with pytest.raises(SecretFileError):
         read_password(folder / "none")

@@ -3,12 +3,12 @@
 import pytest
 
 from hamgr.config.diff import (
-    cannot_change,
+    changes_during_maintenance,
+    conflicts_with_plan,
     differences,
-    joined,
+    merge_configs,
     moved_services,
-    not_in_maintenance,
-    refused_by,
+    unsupported_changes,
 )
 from hamgr.config.forecast import forecast
 from hamgr.config.load import cluster_spec, parse
@@ -46,7 +46,7 @@ APP = '\n[[group.crm.service]]\nname = "app"\npromote = "/bin/a"\ndemote = "/bin
 
 def document(text: str) -> Document:
     reading = parse(text)
-    assert reading.document is not None, reading.faults
+    assert reading.document is not None, reading.errors
     return reading.document
 
 
@@ -192,7 +192,7 @@ def test_services_are_compared_by_name_and_their_order_too() -> None:
                     "key_file",
                     "user",
                     "password_file",
-                    "protect",
+                    "set_acls",
                 )
             ],
         ),
@@ -264,7 +264,7 @@ def test_an_owner_whose_group_nobody_else_can_take_stops_it() -> None:
     ),
 )
 def test_what_a_running_cluster_cannot_take_over(new: str, why: str) -> None:
-    (fault,) = cannot_change(OLD, document(new))
+    (fault,) = unsupported_changes(OLD, document(new))
     assert f"{fault.key}: {fault.text}".startswith(why)
 
 
@@ -397,12 +397,12 @@ def test_a_service_is_not_stopped_and_started_at_once(new: str, moved: str) -> N
 
 
 def test_one_ring_may_change_while_the_other_stays() -> None:
-    assert cannot_change(OLD, document(FILE.replace('"10.0.0.1', '"10.2.0.1'))) == ()
+    assert unsupported_changes(OLD, document(FILE.replace('"10.0.0.1', '"10.2.0.1'))) == ()
     one_ring = FILE
     for number in (1, 2, 3):
         one_ring = one_ring.replace(f', "10.1.0.1{number}"', "")
-    assert cannot_change(OLD, document(one_ring)) == ()
-    assert cannot_change(document(one_ring), OLD) == ()
+    assert unsupported_changes(OLD, document(one_ring)) == ()
+    assert unsupported_changes(document(one_ring), OLD) == ()
 
 
 @pytest.mark.parametrize(
@@ -443,7 +443,7 @@ def test_one_ring_may_change_while_the_other_stays() -> None:
     ),
 )
 def test_what_no_leader_would_grant(new: str, planned: dict, why: list[str]) -> None:
-    assert [*refused_by(plan(**planned), document(new))] == why
+    assert [*conflicts_with_plan(plan(**planned), document(new))] == why
 
 
 def test_what_is_in_maintenance_keeps_its_nodes_addresses_and_services() -> None:
@@ -453,9 +453,12 @@ def test_what_is_in_maintenance_keeps_its_nodes_addresses_and_services() -> None
         FILE.replace(', "n3"]', "]"),
         FILE.replace("group.crm", "group.erp"),
     ):
-        (fault,) = not_in_maintenance(OLD, document(new), ("crm",))
+        (fault,) = changes_during_maintenance(OLD, document(new), ("crm",))
         assert fault.key == "group.crm" and "end the maintenance first" in fault.text
-    assert not_in_maintenance(OLD, document(FILE.replace("/bin/up", "/bin/other")), ("crm",)) == ()
+    assert (
+        changes_during_maintenance(OLD, document(FILE.replace("/bin/up", "/bin/other")), ("crm",))
+        == ()
+    )
 
 
 def test_joined_has_what_may_be_left_of_the_former_one() -> None:
@@ -465,7 +468,7 @@ def test_joined_has_what_may_be_left_of_the_former_one() -> None:
         .replace("100/24", "99/24")
         .replace("/bin/down", "/bin/newer")
     )
-    wide = joined(new, former)
+    wide = merge_configs(new, former)
     spec = cluster_spec(wide).group("crm")
     assert spec is not None and spec.nodes == ("n3", "n1", "n2")
     assert [str(vip.address) for vip in wide.group["crm"].vips] == ["10.0.0.99/24", "10.0.0.100/24"]

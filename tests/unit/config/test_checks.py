@@ -3,7 +3,7 @@
 import pytest
 
 from hamgr.config.load import parse
-from hamgr.options.values import Span
+from hamgr.options.values import TimeSpan
 from tests.unit.config.files import GOOD, changed, faults, reading, warnings
 
 INTERVAL = 'interval = "100ms"'
@@ -257,7 +257,7 @@ def test_one_mistake_is_one_fault(old: str, new: str, key: str) -> None:
 
 def test_nodes_that_all_live_on_one_machine_may_be_on_loopback() -> None:
     text = GOOD.replace("10.1.0.", "127.1.0.")
-    assert parse(text).faults == ()
+    assert parse(text).errors == ()
 
 
 def test_the_longest_times_can_be_written_out_again() -> None:
@@ -268,9 +268,9 @@ def test_the_longest_times_can_be_written_out_again() -> None:
             (
                 INTERVAL,
                 f'interval = "10s"\ndetection = "10m"\n[zookeeper]\nclaim = "'
-                f'{Span(document.timing.claim)}"',
+                f'{TimeSpan(document.timing.claim)}"',
             )
-        ).faults
+        ).errors
         == ()
     )
 
@@ -343,7 +343,7 @@ def test_hosts_of_the_smallest_subnets_are_hosts() -> None:
 
 def test_a_group_without_anything_to_move_is_refused() -> None:
     bare = without_services(changed((VIPS, "")))
-    (fault,) = parse(bare).faults
+    (fault,) = parse(bare).errors
     assert (fault.line, fault.key) == (20, "group.crm")
     assert "nothing to move" in fault.text
 
@@ -361,11 +361,11 @@ def test_at_most_seven_vote() -> None:
             for at in range(count)
         )
 
-    (fault,) = parse(changed((N3, N3 + "\n" + nodes(5, 0)))).faults
+    (fault,) = parse(changed((N3, N3 + "\n" + nodes(5, 0)))).errors
     assert fault.key == "node"
     assert "8 voters" in fault.text
     assert "set voter = false on 1 or more" in fault.text
-    assert parse(changed((N3, N3 + "\n" + nodes(12, 8)))).faults == ()
+    assert parse(changed((N3, N3 + "\n" + nodes(12, 8)))).errors == ()
     (fault,) = [
         each
         for each in parse(
@@ -374,7 +374,7 @@ def test_at_most_seven_vote() -> None:
                 ('"10.1.0.11"]\n', '"10.1.0.11"]\nvoter = false\n'),
                 ('"10.1.0.12"]\n', '"10.1.0.12"]\nvoter = false\n'),
             )
-        ).faults
+        ).errors
     ]
     assert "no node votes" in fault.text
 
@@ -387,15 +387,15 @@ def test_nodes_whose_names_fill_a_heartbeat_are_refused() -> None:
             for at in range(count)
         )
 
-    assert parse(changed((N3, N3 + "\n" + nodes(12, 20)))).faults == ()
-    (fault,) = parse(changed((N3, N3 + "\n" + nodes(24, 32)))).faults
+    assert parse(changed((N3, N3 + "\n" + nodes(12, 20)))).errors == ()
+    (fault,) = parse(changed((N3, N3 + "\n" + nodes(24, 32)))).errors
     assert fault.key == "node"
     assert "27 nodes do not fit into one heartbeat; use shorter names" in fault.text
 
 
 def test_two_groups_cannot_have_one_vip() -> None:
     second = '\n[group.b]\nnodes = ["n1", "n2"]\nvips = ["10.0.0.100/24"]\n'
-    (fault,) = parse(GOOD + second).faults
+    (fault,) = parse(GOOD + second).errors
     assert fault.key == "group.crm.vips[0]"
     assert "a VIP of group b already" in fault.text
 
@@ -407,7 +407,7 @@ def test_all_faults_are_found_at_once_and_in_the_order_of_the_file() -> None:
 
 
 def test_an_empty_file_says_what_is_needed() -> None:
-    found = parse("").faults
+    found = parse("").errors
     assert [(fault.line, fault.key) for fault in found] == [
         (None, "cluster.name"),
         (None, "cluster.zookeeper"),
@@ -506,7 +506,7 @@ def test_what_is_rejected_in_a_list_moves_and_hides_nothing_after_it(
     old: str, new: str, told: list[tuple[int, str]]
 ) -> None:
     text = changed((old, new)) if old != STOP_WITHIN else without_services(changed((old, new)))
-    found = [(fault.line, fault.key) for fault in parse(text).faults]
+    found = [(fault.line, fault.key) for fault in parse(text).errors]
     assert sorted(found) == sorted(told)
 
 

@@ -9,17 +9,17 @@ import tomli_w
 from hypothesis import given
 from hypothesis import strategies as st
 
-from hamgr.config.load import Reading, cluster_spec, digest, load, parse, plain, read
+from hamgr.config.load import ParseResult, cluster_spec, digest, load, parse, read, to_tables
 from hamgr.config.schema import Document
 from hamgr.model.types import MILLISECOND, SECOND
 from hamgr.options.issues import ConfigError
-from hamgr.options.values import Command, Server, Span
+from hamgr.options.values import Command, Server, TimeSpan
 from tests.unit.config.files import GOOD, changed
 
 
 def document(*changes: tuple[str, str], text: str = "") -> Document:
     reading = parse(text or changed(*changes))
-    assert reading.document is not None, reading.faults
+    assert reading.document is not None, reading.errors
     return reading.document
 
 
@@ -57,14 +57,14 @@ def test_values_have_their_types() -> None:
     ],
 )
 def test_durations(text: str, nanoseconds: int, shown: str) -> None:
-    assert Span.parse(text) == nanoseconds
-    assert str(Span.parse(text)) == shown
+    assert TimeSpan.parse(text) == nanoseconds
+    assert str(TimeSpan.parse(text)) == shown
 
 
 @given(st.integers(0, 86_400_000_000_000))
 def test_a_duration_that_is_shown_reads_the_same(nanoseconds: int) -> None:
-    span = Span(nanoseconds)
-    assert Span.parse(str(span)) == span
+    span = TimeSpan(nanoseconds)
+    assert TimeSpan.parse(str(span)) == span
 
 
 @pytest.mark.parametrize(
@@ -188,10 +188,10 @@ def test_every_meaning_has_a_digest_of_its_own() -> None:
 
 
 def test_what_is_shown_is_a_file_of_the_same_meaning() -> None:
-    shown = plain(document(), defaults=True)
+    shown = to_tables(document(), defaults=True)
     again = document(text=tomli_w.dumps(shown))
     assert digest(again) == digest(document())
-    assert plain(again, defaults=True) == shown
+    assert to_tables(again, defaults=True) == shown
     assert shown["heartbeat"] == {
         "interval": "100ms",
         "lease": "280ms",
@@ -207,7 +207,7 @@ def test_load_returns_the_document_or_raises_all_faults(tmp_path: Path) -> None:
     file.write_text(changed(("witness = true", "witness = 1"), ("[address]", "[adress]")))
     with pytest.raises(ConfigError) as caught:
         load(file)
-    assert [fault.key for fault in caught.value.faults] == ["adress", "node.n3.witness"]
+    assert [fault.key for fault in caught.value.errors] == ["adress", "node.n3.witness"]
     assert str(caught.value).splitlines()[0] == (
         f'{file}:9: adress: unknown key; did you mean "address"?'
     )
@@ -234,11 +234,11 @@ def test_a_file_that_is_not_there_or_not_text_is_a_fault(tmp_path: Path) -> None
     ids=["number", "lists", "tables", "name"],
 )
 def test_a_text_that_breaks_the_parser_is_a_fault_too(text: str, words: str) -> None:
-    assert any(words in fault.text for fault in parse(f"{GOOD}\n{text}\n").faults)
+    assert any(words in fault.text for fault in parse(f"{GOOD}\n{text}\n").errors)
 
 
-def only(reading: Reading) -> tuple[int | None, str]:
-    (fault,) = reading.faults
+def only(reading: ParseResult) -> tuple[int | None, str]:
+    (fault,) = reading.errors
     assert reading.document is None
     return fault.line, fault.text
 
@@ -262,7 +262,7 @@ def only(reading: Reading) -> tuple[int | None, str]:
             ("group", "crm", "vips"),
             ("group", "crm", "service"),
             ("group", "crm", "nodes"),
-            ("address", "valid_lft"),
+            ("address", "lifetime"),
             ("group", "crm"),
             ("group", "crm", "stop_within"),
         ]
@@ -275,4 +275,4 @@ def test_no_value_anywhere_breaks_the_check(value: object, path: tuple[str, ...]
         table = table[step]
     table[path[-1]] = value
     reading = parse(tomli_w.dumps(tree))
-    assert (reading.document is None) == bool(reading.faults)
+    assert (reading.document is None) == bool(reading.errors)

@@ -8,9 +8,9 @@ import tomli_w
 
 from hamgr.config.diff import differences
 from hamgr.config.forecast import forecast
-from hamgr.config.load import cluster_spec, digest, parse, plain
+from hamgr.config.load import cluster_spec, digest, parse, to_tables
 from hamgr.config.schema import Document
-from hamgr.config.wiring import SecretFile, devices
+from hamgr.config.wiring import SecretFile, configured_devices
 from hamgr.model.records import Plan, Voters
 from hamgr.model.spec import DeviceSpec
 from hamgr.model.types import SECOND
@@ -43,12 +43,12 @@ status = false
 
 def document(text: str) -> Document:
     reading = parse(text)
-    assert reading.document is not None, reading.faults
+    assert reading.document is not None, reading.errors
     return reading.document
 
 
 def found(text: str) -> list[tuple[str, str]]:
-    return [(fault.key, fault.text) for fault in parse(text).faults]
+    return [(fault.key, fault.text) for fault in parse(text).errors]
 
 
 def test_devices_are_given_to_the_core_in_its_own_units() -> None:
@@ -74,7 +74,7 @@ def test_devices_are_given_to_the_core_in_its_own_units() -> None:
 
 
 def test_devices_are_given_to_the_adapter_without_their_secrets() -> None:
-    ipmi, pdu = devices(document(REQUIRED + IPMI + PDU))
+    ipmi, pdu = configured_devices(document(REQUIRED + IPMI + PDU))
     assert (ipmi.argv, pdu.argv) == (
         ("/usr/sbin/fence_ipmilan",),
         ("/usr/local/sbin/cut-off", "--now"),
@@ -90,7 +90,7 @@ def test_what_holds_for_all_devices_and_for_a_node() -> None:
     spec = cluster_spec(read)
     assert (spec.fences_per_hour, spec.priority_delay) == (2, 5 * SECOND)
     assert [node.start_clean for node in spec.nodes] == [False, False, True]
-    assert str(read.fencing.test_every) == "90d"
+    assert str(read.fencing.test_interval) == "90d"
 
 
 BAD = [
@@ -216,12 +216,12 @@ def test_a_list_and_a_table_of_nodes_without_plugs_are_the_same() -> None:
     listed = document(REQUIRED + PDU.replace('{ n1 = "3", n2 = "4" }', '["n1", "n2"]'))
     table = document(REQUIRED + PDU.replace('{ n1 = "3", n2 = "4" }', '{ n1 = "", n2 = "" }'))
     assert digest(listed) == digest(table)
-    assert plain(table, defaults=False)["fence"]["pdu"]["nodes"] == ["n1", "n2"]
+    assert to_tables(table, defaults=False)["fence"]["pdu"]["nodes"] == ["n1", "n2"]
 
 
 def test_what_is_shown_with_all_defaults_is_the_same_document() -> None:
     read = document(REQUIRED + IPMI + PDU)
-    shown = tomli_w.dumps(plain(read, defaults=True))
+    shown = tomli_w.dumps(to_tables(read, defaults=True))
     assert 'test_every = "30d"' in shown
     again = document(shown)
     assert (again.fence, again.fencing) == (read.fence, read.fencing)
@@ -286,8 +286,8 @@ def test_a_secret_that_cannot_be_used_is_a_fault_where_files_are_looked_at(
     file.write_bytes(content)
     file.chmod(mode)
     text = REQUIRED + PDU + IPMI.replace("/etc/hamgr/ipmi.password", str(file))
-    assert parse(text).faults == (), "without files"
-    (fault,) = parse(text, files=True).faults
+    assert parse(text).errors == (), "without files"
+    (fault,) = parse(text, files=True).errors
     assert fault.key == "fence.ipmi-n1.secrets.password"
     assert why in fault.text and str(file) in fault.text
     if content == b"secret\n":
@@ -309,15 +309,15 @@ def test_a_credential_that_only_the_agent_has_is_a_fault_to_the_agent_alone(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.delenv("CREDENTIALS_DIRECTORY", raising=False)
-    monkeypatch.setattr(secrets, "AGENTS", tmp_path / "none")
+    monkeypatch.setattr(secrets, "AGENT_CREDENTIALS", tmp_path / "none")
     text = REQUIRED + PDU + IPMI.replace("/etc/hamgr/ipmi.password", "credential:ipmi")
-    (fault,) = parse(text, files=True).faults
+    (fault,) = parse(text, files=True).errors
     assert fault.key == "fence.ipmi-n1.secrets.password"
     assert "LoadCredential=ipmi:FILE" in fault.text
     reading = parse(text, files=True, agent=False)
-    assert (reading.faults, reading.warnings) == ((), (fault,))
-    monkeypatch.setattr(secrets, "AGENTS", tmp_path)
-    (fault,) = parse(text, files=True, agent=False).faults
+    assert (reading.errors, reading.warnings) == ((), (fault,))
+    monkeypatch.setattr(secrets, "AGENT_CREDENTIALS", tmp_path)
+    (fault,) = parse(text, files=True, agent=False).errors
     assert "give hamgr.service LoadCredential=ipmi:FILE" in fault.text, "it has others"
 
 

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from hamgr.config.load import IdentityError, NoNodeFitsError, find_self, host_names, parse
+from hamgr.config.load import IdentityError, NoMatchingNodeError, host_names, identify_node, parse
 from hamgr.config.schema import Document
 from tests.unit.config.files import GOOD, changed
 
@@ -20,16 +20,16 @@ def document(text: str = GOOD) -> Document:
 
 
 def test_what_is_wanted_comes_first() -> None:
-    assert find_self(document(), "n2", ["n1"], [ip_address("10.0.0.13")]) == "n2"
+    assert identify_node(document(), "n2", ["n1"], [ip_address("10.0.0.13")]) == "n2"
 
 
 def test_host_name_comes_before_address() -> None:
-    assert find_self(document(), None, ["N1"], [ip_address("10.0.0.13")]) == "n1"
+    assert identify_node(document(), None, ["N1"], [ip_address("10.0.0.13")]) == "n1"
 
 
 def test_any_own_address_will_do() -> None:
     local = [ip_address("192.0.2.1"), ip_address("10.1.0.12")]
-    assert find_self(document(), "", ["web7"], local) == "n2"
+    assert identify_node(document(), "", ["web7"], local) == "n2"
 
 
 @pytest.mark.parametrize(
@@ -47,10 +47,10 @@ def test_who_cannot_be_found_is_told_what_was_tried(
     wanted: str | None, hosts: list[str], local: list[str], words: str
 ) -> None:
     with pytest.raises(IdentityError) as caught:
-        find_self(document(), wanted, hosts, [ip_address(each) for each in local])
+        identify_node(document(), wanted, hosts, [ip_address(each) for each in local])
     assert words in str(caught.value)
     by_now = not wanted and not {*hosts, *local} & {"n1", "10.0.0.11"}
-    assert isinstance(caught.value, NoNodeFitsError) == by_now, "an address may come late"
+    assert isinstance(caught.value, NoMatchingNodeError) == by_now, "an address may come late"
 
 
 def test_host_names_begin_with_the_full_one() -> None:

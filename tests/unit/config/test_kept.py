@@ -2,7 +2,7 @@
 
 import pytest
 
-from hamgr.config.diff import not_in_file, to_be_spared
+from hamgr.config.diff import groups_exempt_from_cleanup, missing_maintenance_items
 from hamgr.config.load import parse
 from hamgr.config.schema import Document
 from tests.unit.config.files import GOOD, changed
@@ -42,17 +42,17 @@ def document(text: str = GOOD) -> Document:
 def test_what_the_file_lacks(
     kept: dict[str, tuple[str, ...]], there: set[str], lacks: dict[str, str]
 ) -> None:
-    faults = not_in_file(document(), kept, there)
+    faults = missing_maintenance_items(document(), kept, there)
     assert {fault.key for fault in faults} == lacks.keys()
     assert all(lacks[fault.key] in fault.text and "put it back" in fault.text for fault in faults)
 
 
 def test_a_group_in_maintenance_is_spared_under_whatever_name() -> None:
-    assert to_be_spared(document(), {}) == frozenset()
-    assert to_be_spared(document(), {"crm": ()}) == {"crm"}
-    assert to_be_spared(document(), {"crm": (VIP,)}) == {"crm"}
+    assert groups_exempt_from_cleanup(document(), {}) == frozenset()
+    assert groups_exempt_from_cleanup(document(), {"crm": ()}) == {"crm"}
+    assert groups_exempt_from_cleanup(document(), {"crm": (VIP,)}) == {"crm"}
     renamed = document(
         changed(("[group.crm]", "[group.web]"), ("[[group.crm.service]]", "[[group.web.service]]"))
     )
-    assert to_be_spared(renamed, {"crm": (VIP,)}) == {"web"}
-    assert to_be_spared(renamed, {"crm": (OTHER,)}) == frozenset()
+    assert groups_exempt_from_cleanup(renamed, {"crm": (VIP,)}) == {"web"}
+    assert groups_exempt_from_cleanup(renamed, {"crm": (OTHER,)}) == frozenset()

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from hamgr.config.keys import (
-    KeyFileError,
+    SecretFileError,
     add_key,
     drop_other_key,
     new_key,
@@ -38,14 +38,14 @@ def test_a_new_key_can_be_read_and_is_private(tmp_path: Path) -> None:
 
 def test_a_key_in_use_is_never_replaced(tmp_path: Path) -> None:
     file = key_file(tmp_path, ONE)
-    with pytest.raises(KeyFileError, match="exists already"):
+    with pytest.raises(SecretFileError, match="exists already"):
         new_key(file)
     assert file.read_text() == ONE
     assert os.listdir(tmp_path) == ["cluster.key"]
 
 
 def test_a_folder_that_is_missing_is_named(tmp_path: Path) -> None:
-    with pytest.raises(KeyFileError, match="none/cluster.key: cannot be written: No such file"):
+    with pytest.raises(SecretFileError, match="none/cluster.key: cannot be written: No such file"):
         new_key(tmp_path / "none" / "cluster.key")
 
 
@@ -68,7 +68,7 @@ def test_two_keys_the_first_signs(tmp_path: Path) -> None:
 )
 def test_keys_that_are_none_are_refused(tmp_path: Path, text: str | bytes, words: str) -> None:
     file = key_file(tmp_path, text)
-    with pytest.raises(KeyFileError, match=words) as caught:
+    with pytest.raises(SecretFileError, match=words) as caught:
         read_keys(file)
     assert str(caught.value).startswith(f"{file}: ")
     assert ONE not in str(caught.value), "a message never shows a key"
@@ -77,23 +77,23 @@ def test_keys_that_are_none_are_refused(tmp_path: Path, text: str | bytes, words
 @pytest.mark.parametrize("mode", [0o640, 0o620, 0o604, 0o644, 0o660])
 def test_a_file_that_others_may_touch_is_refused(tmp_path: Path, mode: int) -> None:
     file = key_file(tmp_path, ONE, mode)
-    with pytest.raises(KeyFileError, match=f"mode {mode:04o}.*chmod 600"):
+    with pytest.raises(SecretFileError, match=f"mode {mode:04o}.*chmod 600"):
         read_keys(file)
 
 
 def test_a_file_of_another_user_is_refused(tmp_path: Path) -> None:
     file = key_file(tmp_path, ONE)
     os.chown(file, 65534, -1)
-    with pytest.raises(KeyFileError, match="belongs to user 65534; run chown root"):
+    with pytest.raises(SecretFileError, match="belongs to user 65534; run chown root"):
         read_keys(file)
 
 
 def test_what_is_missing_or_no_file_is_refused(tmp_path: Path) -> None:
-    with pytest.raises(KeyFileError, match="hamgr config new-key"):
+    with pytest.raises(SecretFileError, match="hamgr config new-key"):
         read_keys(tmp_path / "none")
-    with pytest.raises(KeyFileError, match="cannot be read"):
+    with pytest.raises(SecretFileError, match="cannot be read"):
         read_keys(tmp_path)
-    with pytest.raises(KeyFileError, match="not a regular file"):
+    with pytest.raises(SecretFileError, match="not a regular file"):
         read_keys("/dev/null")
 
 
@@ -124,7 +124,7 @@ def test_a_step_that_would_spoil_the_file_leaves_it_as_it_was(
     tmp_path: Path, text: str, key: str, words: str
 ) -> None:
     file = key_file(tmp_path, text)
-    with pytest.raises(KeyFileError, match=words):
+    with pytest.raises(SecretFileError, match=words):
         add_key(file, bytes.fromhex(key))
     assert file.read_text() == text
     assert os.listdir(tmp_path) == ["cluster.key"]
@@ -140,7 +140,7 @@ def test_a_file_is_replaced_whole_or_not_at_all(
         raise OSError(28, "No space left on device")
 
     monkeypatch.setattr(os, "fsync", full)
-    with pytest.raises(KeyFileError, match="cannot be written: No space left on device"):
+    with pytest.raises(SecretFileError, match="cannot be written: No space left on device"):
         add_key(file, bytes.fromhex(TWO))
     assert file.read_text() == f"{ONE}\n"
     assert os.listdir(tmp_path) == ["cluster.key"]

@@ -16,13 +16,13 @@ def groups(count: int) -> str:
 
 
 def test_a_thousand_groups_fit_into_one_plan() -> None:
-    assert parse(changed() + groups(999)).faults == ()
+    assert parse(changed() + groups(999)).errors == ()
 
 
 def test_a_plan_that_zookeeper_would_not_take_is_refused_with_what_fits() -> None:
-    found = parse(changed() + groups(2999)).faults
+    found = parse(changed() + groups(2999)).errors
     assert [fault.key for fault in found] == ["group"]
     assert found[0].text.startswith("3000 groups: their plan may come to ")
     fit = int(found[0].text.partition("; use ")[2].split()[0])
     assert 1000 < fit < 3000
-    assert parse(changed() + groups(fit - 1)).faults == ()
+    assert parse(changed() + groups(fit - 1)).errors == ()

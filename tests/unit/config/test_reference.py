@@ -10,7 +10,7 @@ from msgspec import NODEFAULT, Struct, structs
 
 from hamgr.config import schema
 from hamgr.config.load import parse, read
-from hamgr.options.values import Span
+from hamgr.options.values import TimeSpan
 
 ROOT = Path(__file__).parents[3]
 REFERENCE = (ROOT / "docs/configuration.md").read_text()
@@ -18,16 +18,16 @@ SAMPLE = ROOT / "etc/hamgr.toml"
 
 PLACES: dict[str, type[Struct]] = {
     "## `[cluster]`": schema.Cluster,
-    "## `[heartbeat]`": schema.Heartbeat,
-    "## `[zookeeper]`": schema.ZooKeeper,
-    "## `[address]`": schema.AddressLife,
-    "## `[watchdog]`": schema.Watchdog,
+    "## `[heartbeat]`": schema.HeartbeatSettings,
+    "## `[zookeeper]`": schema.ZooKeeperSettings,
+    "## `[address]`": schema.AddressSettings,
+    "## `[watchdog]`": schema.WatchdogSettings,
     "## `[node.NAME]`": schema.Node,
-    "## `[fencing]`": schema.Fencing,
+    "## `[fencing]`": schema.FencingSettings,
     "## `[fence.NAME]`": schema.Fence,
     "## `[group.NAME]`": schema.Group,
     "| key in `vips` |": schema.Vip,
-    "| key in `with`": schema.Near,
+    "| key in `with`": schema.Constraint,
     "## `[[group.NAME.service]]`": schema.Service,
     "| key in `monitor` |": schema.Monitor,
 }
@@ -52,7 +52,7 @@ def written(default: Any) -> str:
     match default:
         case bool():
             return f"`{str(default).lower()}`"
-        case Span() | str():
+        case TimeSpan() | str():
             return f'`"{default}"`'
         case ():
             return "`[]`"
@@ -92,13 +92,13 @@ def test_every_table_of_the_schema_has_a_place() -> None:
 
 def test_sample_passes_without_a_warning() -> None:
     reading = read(SAMPLE)
-    assert (reading.faults, reading.warnings) == ((), ())
+    assert (reading.errors, reading.warnings) == ((), ())
     assert reading.document is not None
 
 
 def test_what_the_sample_writes_out_are_the_defaults_where_it_says_so() -> None:
     tree = tomllib.loads(SAMPLE.read_text())
-    assert tree["heartbeat"]["interval"] == str(schema.Heartbeat().interval)
+    assert tree["heartbeat"]["interval"] == str(schema.HeartbeatSettings().interval)
     service = tree["group"]["crm"]["service"][0]
     defaults = {info.name: str(info.default) for info in structs.fields(schema.Service)}
     for key in ("promote_timeout", "demote_timeout", "restarts", "window"):
@@ -110,6 +110,6 @@ def test_the_transcript_in_the_reference_is_what_check_prints() -> None:
         'interval = "100ms"\n', 'interval = "100ms"\ndetection = "250ms"\n'
     )
     text = text.replace('addresses = ["10.0.0.13"', 'adresses = ["10.0.0.13"')
-    found = [fault.located("/etc/hamgr/hamgr.toml") for fault in parse(text).faults]
+    found = [fault.located("/etc/hamgr/hamgr.toml") for fault in parse(text).errors]
     assert len(found) == 2
     assert "\n".join(found) in REFERENCE

@@ -3,17 +3,19 @@
 import pytest
 from msgspec.structs import replace
 
-from hamgr.config.keys import is_sealed, sealed
+from hamgr.config.keys import has_valid_signature, sign_config
 from hamgr.model.records import Config
 
 KEY, OTHER_KEY = bytes(range(32)), bytes(range(1, 33))
-CONFIG = sealed(Config(revision=2, document="[cluster]", digest="d", applied_by="root@n1"), KEY)
+CONFIG = sign_config(
+    Config(revision=2, document="[cluster]", digest="d", applied_by="root@n1"), KEY
+)
 
 
 def test_the_seal_of_either_key_counts() -> None:
     """While a key is replaced, nodes have two."""
-    assert is_sealed(CONFIG, [KEY]) and is_sealed(CONFIG, [OTHER_KEY, KEY])
-    assert not is_sealed(CONFIG, [OTHER_KEY])
+    assert has_valid_signature(CONFIG, [KEY]) and has_valid_signature(CONFIG, [OTHER_KEY, KEY])
+    assert not has_valid_signature(CONFIG, [OTHER_KEY])
 
 
 @pytest.mark.parametrize(
@@ -30,4 +32,4 @@ def test_the_seal_of_either_key_counts() -> None:
     ids=str,
 )
 def test_what_was_changed_since_does_not(changes: dict[str, object]) -> None:
-    assert not is_sealed(replace(CONFIG, **changes), [KEY])
+    assert not has_valid_signature(replace(CONFIG, **changes), [KEY])

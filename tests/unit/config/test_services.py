@@ -164,7 +164,7 @@ def test_ties_to_groups_that_are_not_there_are_told_with_all_other_faults() -> N
     wrong = changed(
         (NODES, 'nodes = ["n1", "n9"]\nstickiness = []\napart = ["crmm"]\nwith = ["crm"]')
     )
-    found = {fault.key: fault.text for fault in parse(wrong).faults}
+    found = {fault.key: fault.text for fault in parse(wrong).errors}
     assert found["group.crm.apart"] == "crmm is not configured"
     assert found["group.crm.with"] == "names the group itself"
     assert {"group.crm.nodes[1]", "group.crm.stickiness"} <= {*found}
@@ -173,11 +173,11 @@ def test_ties_to_groups_that_are_not_there_are_told_with_all_other_faults() -> N
 def test_a_unit_belongs_to_one_group_of_a_node() -> None:
     unit = '\n[[group.{}.service]]\nname = "web"\ndriver = "systemd"\nunit = "nginx.service"\n'
     two = GOOD + unit.format("crm") + '\n[group.two]\nnodes = ["n2"]\n' + unit.format("two")
-    (fault,) = parse(two).faults
+    (fault,) = parse(two).errors
     assert fault.key == "group.two.service[0].unit"
     assert "nginx.service is web of group crm already" in fault.text
     apart = changed((NODES, 'nodes = ["n1"]')) + two.removeprefix(GOOD)
-    assert not parse(apart).faults, "no node has both"
+    assert not parse(apart).errors, "no node has both"
 
 
 def test_policies_are_read_as_they_are_written() -> None:

@@ -100,11 +100,11 @@ def test_a_credential_that_only_the_agent_has_is_no_fault(
 ) -> None:
     monkeypatch.delenv("CREDENTIALS_DIRECTORY", raising=False)
     pdu = device(tmp_path, "exit 0", more='secrets = { password = "credential:ipmi" }')
-    monkeypatch.setattr(secrets, "AGENTS", tmp_path / "none")
+    monkeypatch.setattr(secrets, "AGENT_CREDENTIALS", tmp_path / "none")
     (one,) = seen(pdu)
     assert (one.asked, one.secrets) == (False, ())
     assert "systemd gives it to the agent alone" in one.unseen[0]
-    monkeypatch.setattr(secrets, "AGENTS", tmp_path)
+    monkeypatch.setattr(secrets, "AGENT_CREDENTIALS", tmp_path)
     (tmp_path / "ipmi").write_text("secret")
     (tmp_path / "ipmi").chmod(0o400)
     (one,) = seen(pdu)

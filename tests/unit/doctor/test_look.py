@@ -297,9 +297,9 @@ def test_files_that_systemd_gives_the_agent_are_looked_into_where_they_are(
     config.write_text(GOOD.replace("[address]", '[zookeeper]\nca_file = "%d/ca.pem"\n[address]'))
     nobody = Missing("no agent runs here")
     monkeypatch.delenv("CREDENTIALS_DIRECTORY", raising=False)
-    monkeypatch.setattr(secrets, "AGENTS", tmp_path / "none")
+    monkeypatch.setattr(secrets, "AGENT_CREDENTIALS", tmp_path / "none")
     assert gather.around(config, nobody).config.faults == (), "they cannot be seen from here"
-    monkeypatch.setattr(secrets, "AGENTS", tmp_path)
+    monkeypatch.setattr(secrets, "AGENT_CREDENTIALS", tmp_path)
     (fault,) = gather.around(config, nobody).config.faults
     assert "%d/ca.pem: cannot be read" in fault
 

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from hamgr.config.schema import Watchdog
+from hamgr.config.schema import WatchdogSettings
 from hamgr.doctor.collect.watchdog import watchdog
 from hamgr.doctor.facts import Missing, WatchdogDevice
 from hamgr.doctor.finding import Severity
@@ -25,25 +25,27 @@ def device(tmp_path: Path):
 
 
 def test_none_is_configured() -> None:
-    assert watchdog(Watchdog(), NOBODY) == WatchdogDevice(device="")
+    assert watchdog(WatchdogSettings(), NOBODY) == WatchdogDevice(device="")
 
 
 def test_it_is_not_there(tmp_path: Path) -> None:
     path = str(tmp_path / "dog")
-    assert watchdog(Watchdog(device=path), NOBODY) == WatchdogDevice(device=path, there=False)
+    assert watchdog(WatchdogSettings(device=path), NOBODY) == WatchdogDevice(
+        device=path, there=False
+    )
 
 
 def test_nobody_has_it_open(device: str) -> None:
-    seen = watchdog(Watchdog(device=device), NOBODY)
+    seen = watchdog(WatchdogSettings(device=device), NOBODY)
     assert (seen.holder, seen.ours, seen.timeout_s, seen.counts) == ("", False, 10, False)
 
 
 def test_who_has_it_open_is_named(device: str) -> None:
     held = os.open(device, os.O_RDWR)
     try:
-        seen = watchdog(Watchdog(device=device), NOBODY)
+        seen = watchdog(WatchdogSettings(device=device), NOBODY)
         assert seen.holder_pid == os.getpid() and seen.holder and not seen.ours
-        assert watchdog(Watchdog(device=device), process(pid=os.getpid())).ours
+        assert watchdog(WatchdogSettings(device=device), process(pid=os.getpid())).ours
     finally:
         os.close(held)
 

@@ -92,8 +92,10 @@ def test_the_deadline_is_that_of_the_weakest_credit_needed(given_: list[tuple[st
     for voter, sent in given_:
         lease.credit(voter, sent)
         newest[voter] = max(newest.get(voter, 0), sent)
-    expiries = sorted((sent + 100 for sent in newest.values()), reverse=True)
-    assert lease.credit_deadline(electorate, "a") == (expiries[1] if len(expiries) > 1 else 0)
+    expiry_dates = sorted((sent + 100 for sent in newest.values()), reverse=True)
+    assert lease.credit_deadline(electorate, "a") == (
+        expiry_dates[1] if len(expiry_dates) > 1 else 0
+    )
 
 
 def test_a_credit_lasts_for_the_lease_that_its_heartbeat_named() -> None:

@@ -3,7 +3,7 @@
 import pytest
 
 from hamgr.config.load import parse
-from hamgr.options.lines import lines_of
+from hamgr.options.lines import key_lines
 
 TEXT = """\
 # comment
@@ -61,16 +61,16 @@ n = 3
     ],
 )
 def test_every_key_has_its_line(path: tuple[str | int, ...], line: int) -> None:
-    assert lines_of(TEXT)[path] == line
+    assert key_lines(TEXT)[path] == line
 
 
 def test_what_only_looks_like_a_key_has_none() -> None:
-    assert ("not",) not in lines_of(TEXT)
-    assert ("t", "key") not in lines_of(TEXT)
+    assert ("not",) not in key_lines(TEXT)
+    assert ("t", "key") not in key_lines(TEXT)
 
 
 def test_lines_are_the_same_with_windows_line_ends() -> None:
-    assert lines_of(TEXT.replace("\n", "\r\n")) == lines_of(TEXT)
+    assert key_lines(TEXT.replace("\n", "\r\n")) == key_lines(TEXT)
 
 
 @pytest.mark.parametrize(
@@ -89,7 +89,7 @@ def test_lines_are_the_same_with_windows_line_ends() -> None:
 )
 def test_syntax_errors_have_line_and_remedy(text: str, line: int, words: str) -> None:
     reading = parse(text)
-    (fault,) = reading.faults
+    (fault,) = reading.errors
     assert reading.document is None
     assert (fault.line, fault.key) == (line, "")
     assert words in fault.text
