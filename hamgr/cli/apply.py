@@ -21,7 +21,7 @@ from hamgr.cli.difference import (
 )
 from hamgr.cli.lacking import lacking
 from hamgr.cli.layout import printable
-from hamgr.cli.operate import NOBODY_TO_ASK, new_id, operator
+from hamgr.cli.operate import NOBODY_TO_ASK, new_request_id, operator
 from hamgr.cli.options import config_option, run_dir_option
 from hamgr.client.agent import AgentRefused
 from hamgr.client.configuration import Applied, CannotTell, Say, Through
@@ -188,7 +188,7 @@ class _Steps:
             time.sleep(POLL_S)
 
     def _ask(self, kind: str, **what: Any) -> None:
-        request = Request(id=new_id(), kind=kind, by=operator(), **what)
+        request = Request(id=new_request_id(), kind=kind, by=operator(), **what)
         self._say(f"the {kind} change")
         answer = self._through.request(request, self._say, self._within_s)
         if answer is None:
@@ -262,8 +262,8 @@ def _strays(old: Document, new: Document, revision: int) -> str:
     from hamgr.client import zookeeper
 
     try:
-        there, _, _ = zookeeper.applied(new)
-    except zookeeper.ZooKeeperDown as error:
+        there, _, _ = zookeeper.read_applied(new)
+    except zookeeper.ZooKeeperUnavailable as error:
         return f"agents that start would not find ZooKeeper any more: {error}"
     return (
         ""

@@ -9,7 +9,7 @@ import msgspec
 
 from hamgr.cli.layout import printable, table
 from hamgr.cli.options import run_dir_option
-from hamgr.client.agent import AgentDown, AgentRefused, first, told
+from hamgr.client.agent import AgentDown, AgentRefused, call, decode
 from hamgr.control import Attribute
 
 SCHEMA = 1
@@ -61,7 +61,7 @@ def attribute(
         **({"name": name, "value": value, "reboot": reboot} if changes else {}),
     }
     try:
-        found = told(first(run_dir, ask), _Answer).attributes
+        found = decode(call(run_dir, ask), _Answer).attributes
     except AgentRefused as error:
         _fail(f"refused: {error}", REFUSED)
     except AgentDown as error:

@@ -9,7 +9,7 @@ import click
 import msgspec
 
 from hamgr.cli import screen
-from hamgr.cli.layout import fold, printable
+from hamgr.cli.layout import printable, wrap
 from hamgr.cli.options import config_option, run_dir_option
 from hamgr.client import agent as client
 from hamgr.client.agent import AgentDown, AgentRefused
@@ -68,10 +68,10 @@ def text(
     lines = [_head(facts), ""]
     for one, checks in _merged(shown).items():
         lines.append(
-            fold(f"{one.severity.upper()}  {checks}: {one.where}: {one.what}", width, "    ")
+            wrap(f"{one.severity.upper()}  {checks}: {one.where}: {one.what}", width, "    ")
         )
         if one.remedy:
-            lines.append(fold(f"    remedy: {one.remedy}", width, "    "))
+            lines.append(wrap(f"    remedy: {one.remedy}", width, "    "))
     counted = Counter(one.severity for one in findings)
     told = ", ".join(
         _count(severity, counted[severity]) for severity in reversed(order) if counted[severity]

@@ -8,7 +8,7 @@ import msgspec
 
 from hamgr.cli.layout import printable
 from hamgr.cli.options import run_dir_option
-from hamgr.client.agent import AgentDown, AgentRefused, first, told
+from hamgr.client.agent import AgentDown, AgentRefused, call, decode
 from hamgr.engine.inspect import Explanation
 
 SCHEMA = 1
@@ -46,8 +46,8 @@ def why_not(group: str, node: str, as_json: bool, run_dir: Path) -> None:
 
 def ask_why(group: str, node: str, run_dir: Path) -> Explanation:
     """Return what the agent explains. Raises AgentDown, AgentRefused."""
-    answer = first(run_dir, {"do": "explain", "group": group, "node": node})
-    return told(answer, _Answer).explanation
+    answer = call(run_dir, {"do": "explain", "group": group, "node": node})
+    return decode(answer, _Answer).explanation
 
 
 def _say(group: str, node: str, as_json: bool, run_dir: Path) -> None:

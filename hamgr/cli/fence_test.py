@@ -10,10 +10,11 @@ import msgspec
 from click.core import ParameterSource
 
 from hamgr.cli import operate
-from hamgr.cli.layout import printable, span, table
-from hamgr.client.agent import AgentDown, AgentRefused, ask, told
+from hamgr.cli.layout import printable, table
+from hamgr.client.agent import AgentDown, AgentRefused, decode, stream
 from hamgr.control import FenceTested
 from hamgr.model.records import Request
+from hamgr.status.formatting import format_duration
 
 SCHEMA = 1
 EXIT = {"passed": 0, "failed": 1, "refused": 1, "unknown": 3}
@@ -46,7 +47,9 @@ def run(
             _finish(
                 FenceTested(node=node, by="", state="refused", why=why, devices=()), began, as_json
             )
-        request = Request(id=operate.new_id(), kind="fence", node=node, by=operate.operator())
+        request = Request(
+            id=operate.new_request_id(), kind="fence", node=node, by=operate.operator()
+        )
     order = {
         "do": "fence-test",
         "node": node,
@@ -61,9 +64,9 @@ def run(
 
 
 def _ask(run_dir: Path, order: dict[str, Any], answer_s: float, *, quiet: bool) -> FenceTested:
-    for answer in ask(run_dir, order, answer_s):
+    for answer in stream(run_dir, order, answer_s):
         if "answer" in answer:
-            return told(answer, _Answer).answer
+            return decode(answer, _Answer).answer
         if not quiet:
             click.echo(printable(f"  {answer['progress']}"))
     raise AgentDown("the agent here went away before the end")
@@ -109,16 +112,16 @@ def _measured(result: FenceTested) -> str:
     groups = [
         (
             f"{back.group} active on {back.node}" if back.node else f"{back.group} active",
-            span(back.after_s),
-            span(back.outage_s),
+            format_duration(back.after_s),
+            format_duration(back.outage_s),
         )
         for back in cycle.groups
     ]
     return table(
         ("AFTER THE ORDER", "TIME", "OUTAGE"),
         [
-            (f"{result.node} confirmed off", span(cycle.off_s), ""),
+            (f"{result.node} confirmed off", format_duration(cycle.off_s), ""),
             *groups,
-            (f"{result.node} a member again", span(cycle.back_s), ""),
+            (f"{result.node} a member again", format_duration(cycle.back_s), ""),
         ],
     )

@@ -76,10 +76,10 @@ def _shared(config: Path, last: int) -> Iterator[dict[str, Any]]:
     from hamgr.options.issues import ConfigError
 
     try:
-        entries = zookeeper.history(load(config), last)
+        entries = zookeeper.read_history(load(config), last)
     except ConfigError as error:
         raise LookupError(str(error)) from None
-    except zookeeper.ZooKeeperDown as error:
+    except zookeeper.ZooKeeperUnavailable as error:
         raise LookupError(f"{error}; `hamgr history --local` shows what this node saw") from None
     for created_ms, entry in entries:
         for line in entry.lines:

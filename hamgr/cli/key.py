@@ -16,7 +16,7 @@ import msgspec
 from hamgr.cli.operate import NOBODY_TO_ASK
 from hamgr.cli.options import config_option, run_dir_option
 from hamgr.client import agent as client
-from hamgr.client.agent import AgentDown, AgentRefused, first
+from hamgr.client.agent import AgentDown, AgentRefused, call
 from hamgr.config.keys import add_key, drop_other_key, read_keys, use_other_key
 from hamgr.config.load import load
 from hamgr.control import AgentStatus
@@ -230,7 +230,7 @@ def _taken_over(here: Here, what: str, wanted: Callable[[tuple[str, ...]], bool]
     node, words = here.agent.node, ()
     until = time.monotonic() + TAKEN_WITHIN_S
     try:
-        words = first(here.run_dir, {"do": "reload"}).get("reloaded", ())
+        words = call(here.run_dir, {"do": "reload"}).get("reloaded", ())
         while not wanted((agent := client.status(here.run_dir)).keys[node]):
             if time.monotonic() > until:
                 _unknown(

@@ -13,10 +13,11 @@ from typing import Any, NoReturn
 import click
 import msgspec
 
-from hamgr.cli.layout import printable, span
+from hamgr.cli.layout import printable
 from hamgr.cli.options import config_option, run_dir_option
-from hamgr.client.agent import AgentDown, AgentRefused, ask
+from hamgr.client.agent import AgentDown, AgentRefused, stream
 from hamgr.model.records import Request
+from hamgr.status.formatting import format_duration
 
 SCHEMA = 1
 DONE, REFUSED, UNKNOWN, STAYING = 0, 1, 3, 4
@@ -66,7 +67,7 @@ def switchover(group: str, target: str, **how: Any) -> None:
     asks = somebody_sits_here() and not how["yes"]
     beware = _warnings(group, target, how["run_dir"]) if asks else ""
     _operate(
-        Request(id=new_id(), kind="switchover", group=group, node=target),
+        Request(id=new_request_id(), kind="switchover", group=group, node=target),
         f"{group} is stopped where it runs and started "
         f"{f'on {target}' if target else 'on its heir'}.{beware}",
         **how,
@@ -88,7 +89,7 @@ def _warnings(group: str, target: str, run_dir: Path) -> str:
         else ""
     )
     back = (
-        f" It goes back to {said.goes_back} {span(said.failback_s)} after that, by failback, "
+        f" It goes back to {said.goes_back} {format_duration(said.failback_s)} after that, by failback, "
         f"unless {said.goes_back} is in standby by then."
         if said.goes_back
         else ""
@@ -106,7 +107,7 @@ def standby(node: str, **how: Any) -> None:
     maintenance, still run there: do not switch it off.
     """
     _operate(
-        Request(id=new_id(), kind="standby", node=node),
+        Request(id=new_request_id(), kind="standby", node=node),
         f"Every group that runs on {node} is moved to another node, if one can have it.",
         **how,
     )
@@ -117,7 +118,7 @@ def standby(node: str, **how: Any) -> None:
 @_options
 def resume(node: str, **how: Any) -> None:
     """Let NODE run groups again."""
-    _operate(Request(id=new_id(), kind="resume", node=node), "", **how)
+    _operate(Request(id=new_request_id(), kind="resume", node=node), "", **how)
 
 
 @click.command()
@@ -146,7 +147,7 @@ def fence(node: str, confirm: bool, test: bool, cycle: bool, **how: Any) -> None
 
         fence_test.run(node, cycle, **how)
     _operate(
-        Request(id=new_id(), kind="down" if confirm else "fence", node=node),
+        Request(id=new_request_id(), kind="down" if confirm else "fence", node=node),
         f"If anything of {node} still runs, in spite of your word, its groups will run twice, "
         "and their data may be lost. Look at its power, not at its network."
         if confirm
@@ -168,36 +169,38 @@ def clear(group: str, node: str, **how: Any) -> None:
     What waits for that is tried again: a service that is blocked, a node that the group left for
     its failures, a replica that did not start.
     """
-    _operate(Request(id=new_id(), kind="clear", group=group, node=node), "", **how)
+    _operate(Request(id=new_request_id(), kind="clear", group=group, node=node), "", **how)
 
 
 @click.command()
 @click.argument("switch", type=click.Choice(["on", "off"]), metavar="on|off")
 @click.option("--group", default="", help="One group only; default: all.")
 @click.option(
-    "--owner-is-down",
+    "--holder-is-down",
     is_flag=True,
     help="off: your word that an owner that cannot be heard is powered off.",
 )
 @_options
-def maintenance(switch: str, group: str, owner_is_down: bool, **how: Any) -> None:
+def maintenance(switch: str, group: str, holder_is_down: bool, **how: Any) -> None:
     """Leave groups alone (on), or guard them again (off).
 
     In maintenance nothing is moved, stopped or withdrawn, and nothing takes over.
     """
-    if owner_is_down and switch == "on":
-        raise click.UsageError("--owner-is-down goes with `maintenance off` alone: leave it out")
+    if holder_is_down and switch == "on":
+        raise click.UsageError("--holder-is-down goes with `maintenance off` alone: leave it out")
     warning = (
         f"Until `hamgr maintenance off`, {f'{group} is not' if group else 'no group is'} "
         "taken over when its node dies."
         if switch == "on"
         else f"If a node that you say is down runs {group or 'a group'} all the same, two will "
         "be active."
-        if owner_is_down
+        if holder_is_down
         else ""
     )
     _operate(
-        Request(id=new_id(), kind=f"maintenance-{switch}", group=group, confirmed=owner_is_down),
+        Request(
+            id=new_request_id(), kind=f"maintenance-{switch}", group=group, confirmed=holder_is_down
+        ),
         warning,
         **how,
     )
@@ -269,7 +272,7 @@ def _through_agent(
     request: Request, say: Callable[[str], Any], run_dir: Path, timeout: float
 ) -> tuple[Request | None, str]:
     order = {"do": "request", "request": msgspec.to_builtins(request), "within_s": timeout}
-    for answer in ask(run_dir, order, answer_s=timeout + 5):
+    for answer in stream(run_dir, order, answer_s=timeout + 5):
         if "answer" in answer:
             return msgspec.convert(answer["answer"], type=Request | None), "agent"
         say(f"  {answer['progress']}")
@@ -289,8 +292,10 @@ def _through_zookeeper(
     from hamgr.options.issues import ConfigError
 
     try:
-        answer = zookeeper.ask(load(config), request, lambda text: say(f"  {text}"), timeout)
-    except (ConfigError, zookeeper.ZooKeeperDown) as error:
+        answer = zookeeper.submit_request(
+            load(config), request, lambda text: say(f"  {text}"), timeout
+        )
+    except (ConfigError, zookeeper.ZooKeeperUnavailable) as error:
         _finish(request, "unknown", str(error), "nothing", started, as_json)
     return answer, "zookeeper"
 
@@ -338,7 +343,7 @@ def _silent(text: str) -> None:
     """Progress has no place in JSON."""
 
 
-def new_id() -> str:
+def new_request_id() -> str:
     """Return a name for a request. A leader that reads several at once takes them in this order."""
     return f"{time.time_ns() // 1_000_000}-{secrets.token_hex(4)}"
 

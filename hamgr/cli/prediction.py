@@ -5,11 +5,12 @@ from typing import Any
 
 import msgspec
 
-from hamgr.cli.layout import fold, printable, span, table
+from hamgr.cli.layout import printable, table, wrap
 from hamgr.model.records import GroupPlan
 from hamgr.model.types import MILLISECOND, SECOND, Maintenance
 from hamgr.simulation.initial_state import Present
 from hamgr.simulation.prediction import Fate, Foresight, Happening, Round
+from hamgr.status.formatting import format_duration
 
 SCHEMA = 1
 EXIT = {"stays": 0, "moves": 1, "down": 2, "unknown": 3}
@@ -32,14 +33,14 @@ def shown(present: Present, foresight: Foresight, width: int | None) -> str:
     if foresight.assumptions:
         parts.append(
             "\n".join(
-                ["assumed:", *(fold(f"  {one}", width, "    ") for one in foresight.assumptions)]
+                ["assumed:", *(wrap(f"  {one}", width, "    ") for one in foresight.assumptions)]
             )
         )
     parts.append(
         "\n".join(
             [
                 f"{foresight.verdict}:",
-                *(fold(f"  {line}", width, "    ") for line in _verdict(foresight)),
+                *(wrap(f"  {line}", width, "    ") for line in _verdict(foresight)),
             ]
         )
     )
@@ -54,17 +55,17 @@ def _beginning(present: Present, foresight: Foresight, width: int | None) -> str
     words += [f"down: {', '.join(down)}"] if down else []
     words += [f"in standby: {', '.join(present.plan.standby)}"] if present.plan.standby else []
     words.append(f"ZooKeeper {'serves' if present.zookeeper else 'does not serve'}")
-    lines.append(fold("; ".join(words), width))
+    lines.append(wrap("; ".join(words), width))
     lines += [
-        fold(f"{group.name}: {_now(present, group.name)}", width) for group in present.spec.groups
+        wrap(f"{group.name}: {_now(present, group.name)}", width) for group in present.spec.groups
     ]
     lines += [
-        fold(f"{one.node} cannot run {one.group}: {one.why or 'unfit'}", width)
+        wrap(f"{one.node} cannot run {one.group}: {one.why or 'unfit'}", width)
         for one in present.unfit
     ]
     if foresight.differences:
         lines.append("this state could not be reproduced, so what follows may not come so:")
-        lines += [fold(f"  {one}", width, "    ") for one in foresight.differences]
+        lines += [wrap(f"  {one}", width, "    ") for one in foresight.differences]
     return "\n".join(lines)
 
 
@@ -89,7 +90,7 @@ def _round(number: int, one: Round, width: int | None) -> str:
         )
         for step in one.steps
     ]
-    return "\n".join([fold(head, width), *table(("", "", ""), rows, width).splitlines()[1:]])
+    return "\n".join([wrap(head, width), *table(("", "", ""), rows, width).splitlines()[1:]])
 
 
 def _said(group: str, kind: str, text: str) -> str:
@@ -104,7 +105,7 @@ def _row(fate: Fate) -> tuple[str, ...]:
     dark = (
         "never"
         if not fate.dark and fate.before and fate.after
-        else (span(fate.dark / SECOND) if fate.after else "stays dark")
+        else (format_duration(fate.dark / SECOND) if fate.after else "stays dark")
     )
     return (fate.name, fate.before or "nowhere", fate.after or "nowhere", dark, fate.heir or "-")
 
@@ -124,7 +125,7 @@ def _sentence(fate: Fate) -> str:
     heir = "" if fate.heir or fate.everywhere else ", and has no heir then"
     if fate.stays:
         return f"{fate.name} stays on {fate.after}{heir}"
-    dark = f", dark for {span(fate.dark / SECOND)}"
+    dark = f", dark for {format_duration(fate.dark / SECOND)}"
     if fate.before == fate.after:
         return f"{fate.name} comes back on {fate.after}{dark}{heir}"
     if not fate.before:

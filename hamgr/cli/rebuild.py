@@ -11,7 +11,7 @@ import msgspec
 from hamgr.cli.layout import printable
 from hamgr.cli.operate import DONE, REFUSED, SCHEMA, UNKNOWN, not_confirmed
 from hamgr.cli.options import run_dir_option
-from hamgr.client.agent import AgentDown, AgentRefused, ask
+from hamgr.client.agent import AgentDown, AgentRefused, stream
 
 ANSWER_S = 15.0
 WARNING = """\
@@ -44,7 +44,7 @@ def rebuild(down: tuple[str, ...], run_dir: Path, as_json: bool, yes: bool) -> N
     if not yes and (why := not_confirmed(WARNING, as_json)):
         _finish("refused", why, REFUSED, started, as_json)
     try:
-        for answer in ask(run_dir, {"do": "rebuild", "down": down}, answer_s=ANSWER_S):
+        for answer in stream(run_dir, {"do": "rebuild", "down": down}, answer_s=ANSWER_S):
             if "answer" in answer:
                 _finish("done", answer["answer"], DONE, started, as_json)
             if not as_json:

@@ -1,7 +1,8 @@
 """A survey as text: pure functions. A width is columns of a terminal, None for no limit."""
 
-from hamgr.cli.layout import fold, printable, span, table
-from hamgr.status.model import GroupRow, LastWord, NodeRow, Survey, VipRow
+from hamgr.cli.layout import printable, table, wrap
+from hamgr.status.formatting import format_duration
+from hamgr.status.model import ClusterStatus, GroupRow, JournalEntry, NodeRow, VipRow
 
 NODE_HEAD = ("NODE", "STATE", "HEARD", "ROUND", "KEY", "ACTIVE FOR", "NOTE")
 TEST_HEAD = "FENCE TEST"
@@ -9,48 +10,58 @@ TEST_HEAD = "FENCE TEST"
 GROUP_HEAD = ("GROUP", "PLAN", "ACTIVE", "HEIR", "EPOCH", "ADDRESS", "KERNEL", "WIRE", "GUARDED BY")
 
 
-def text(survey: Survey, width: int | None = None) -> str:
+def text(cluster_status: ClusterStatus, width: int | None = None) -> str:
     """Return the survey as `hamgr status` prints it, ending with a newline."""
-    parts = [_header(survey, width)]
-    if survey.nodes:
-        parts.append(_nodes(survey, width))
-    if survey.groups:
+    parts = [_header(cluster_status, width)]
+    if cluster_status.nodes:
+        parts.append(_nodes(cluster_status, width))
+    if cluster_status.groups:
         parts.append(
             table(
-                GROUP_HEAD, [row for group in survey.groups for row in _group(survey, group)], width
+                GROUP_HEAD,
+                [row for group in cluster_status.groups for row in _group(cluster_status, group)],
+                width,
             )
         )
         parts.append(
-            "\n".join(fold(f"{group.name}: {_why(group)}", width) for group in survey.groups)
+            "\n".join(
+                wrap(f"{group.name}: {_why(group)}", width) for group in cluster_status.groups
+            )
         )
-    if survey.requests:
-        parts.append(fold("asked for and not done yet: " + "; ".join(survey.requests), width))
-    if survey.notes:
-        parts.append("\n".join(fold(note, width) for note in survey.notes))
-    if survey.last_words:
-        first, *rest = [_last_word(word) for word in survey.last_words]
+    if cluster_status.requests:
+        parts.append(
+            wrap("asked for and not done yet: " + "; ".join(cluster_status.requests), width)
+        )
+    if cluster_status.notes:
+        parts.append("\n".join(wrap(note, width) for note in cluster_status.notes))
+    if cluster_status.last_words:
+        first, *rest = [_last_word(word) for word in cluster_status.last_words]
         parts.append(
             "last words of the agent here, from the journal:\n" + table(first, rest, width)
         )
-    parts.append(_verdict(survey, width))
+    parts.append(_verdict(cluster_status, width))
     return printable("\n\n".join(parts) + "\n")
 
 
-def _header(survey: Survey, width: int | None) -> str:
-    asked = fold(f"asked: {survey.asked}", width)
-    if not survey.nodes:
-        return f"cluster {survey.cluster or '(unknown)'}\n{asked}"
-    leader = f"leader {survey.leader} (term {survey.term})" if survey.leader else "no leader"
-    words = [f"cluster {survey.cluster}", leader, f"zookeeper {survey.zookeeper}"]
-    if survey.source == "agent":
-        more = f"{survey.survives} more node{'' if survey.survives == 1 else 's'}"
+def _header(cluster_status: ClusterStatus, width: int | None) -> str:
+    asked = wrap(f"asked: {cluster_status.asked}", width)
+    if not cluster_status.nodes:
+        return f"cluster {cluster_status.cluster or '(unknown)'}\n{asked}"
+    leader = (
+        f"leader {cluster_status.leader} (term {cluster_status.term})"
+        if cluster_status.leader
+        else "no leader"
+    )
+    words = [f"cluster {cluster_status.cluster}", leader, f"zookeeper {cluster_status.zookeeper}"]
+    if cluster_status.source == "agent":
+        more = f"{cluster_status.survives} more node{'' if cluster_status.survives == 1 else 's'}"
         slow = (
-            survey.survives == 0
-            and survey.voters == survey.voters_heard == 2
-            and (survey.zookeeper == "connected")
+            cluster_status.survives == 0
+            and cluster_status.voters == cluster_status.voters_heard == 2
+            and (cluster_status.zookeeper == "connected")
         )
         words += [
-            f"heartbeats {survey.voters_heard}/{survey.voters} voters",
+            f"heartbeats {cluster_status.voters_heard}/{cluster_status.voters} voters",
             "survives now: "
             + (
                 "1 more node, by ZooKeeper alone (slow; a third voter makes it fast)"
@@ -59,17 +70,20 @@ def _header(survey: Survey, width: int | None) -> str:
             ),
         ]
     # Folded between the facts, never within one.
-    facts = fold("   ".join(word.replace(" ", "\xa0") for word in words), width)
+    facts = wrap("   ".join(word.replace(" ", "\xa0") for word in words), width)
     return facts.replace("\xa0", " ") + f"\n{asked}"
 
 
-def _nodes(survey: Survey, width: int | None) -> str:
-    rows = [_node(survey, node) for node in survey.nodes]
-    if not any(node.fence_devices for node in survey.nodes):
+def _nodes(cluster_status: ClusterStatus, width: int | None) -> str:
+    rows = [_node(cluster_status, node) for node in cluster_status.nodes]
+    if not any(node.fence_devices for node in cluster_status.nodes):
         return table(NODE_HEAD, rows, width)
     return table(
         (*NODE_HEAD[:-1], TEST_HEAD, NODE_HEAD[-1]),
-        [(*row[:-1], _tested(node), row[-1]) for row, node in zip(rows, survey.nodes, strict=True)],
+        [
+            (*row[:-1], _tested(node), row[-1])
+            for row, node in zip(rows, cluster_status.nodes, strict=True)
+        ],
         width,
     )
 
@@ -81,17 +95,19 @@ def _tested(node: NodeRow) -> str:
         return "?" if node.fence_tested is None else "never"
     if node.fence_test_age_s is None:
         return node.fence_test.at
-    return f"{span(node.fence_test_age_s)} ago{', cycle' if node.fence_test.cycle else ''}"
+    return (
+        f"{format_duration(node.fence_test_age_s)} ago{', cycle' if node.fence_test.cycle else ''}"
+    )
 
 
-def _node(survey: Survey, node: NodeRow) -> tuple[str, ...]:
-    active = [group.name for group in survey.groups if node.name in group.active]
+def _node(cluster_status: ClusterStatus, node: NodeRow) -> tuple[str, ...]:
+    active = [group.name for group in cluster_status.groups if node.name in group.active]
     heard = None if node.heard_ms is None else node.heard_ms / 1000
     note = ", ".join(part for part in ("leads" if node.leads else "", node.note) if part)
     return (
         node.name,
         node.state,
-        span(heard),
+        format_duration(heard),
         str(node.round or "-"),
         " +".join(node.keys) or "-",
         ", ".join(active) or "-",
@@ -99,10 +115,10 @@ def _node(survey: Survey, node: NodeRow) -> tuple[str, ...]:
     )
 
 
-def _group(survey: Survey, group: GroupRow) -> list[tuple[str, ...]]:
-    nobody = "?" if survey.source == "nothing" else "nowhere"
+def _group(cluster_status: ClusterStatus, group: GroupRow) -> list[tuple[str, ...]]:
+    nobody = "?" if cluster_status.source == "nothing" else "nowhere"
     plan = "everywhere" if group.everywhere else group.holder or nobody
-    if group.everywhere and survey.source != "agent":
+    if group.everywhere and cluster_status.source != "agent":
         nobody = "?"
     # Of the others, two are too many.
     active = (", " if group.everywhere else " and ").join(group.active)
@@ -112,15 +128,15 @@ def _group(survey: Survey, group: GroupRow) -> list[tuple[str, ...]]:
         return [(*first, "-", "-", "-", guard)]
     rows: list[tuple[str, ...]] = []
     for number, vip in enumerate(group.vips):
-        where = (vip.address, _kernel(survey, vip), _wire(vip))
+        where = (vip.address, _kernel(cluster_status, vip), _wire(vip))
         rows.append((*first, *where, guard) if number == 0 else ("",) * 5 + where + ("",))
     return rows
 
 
-def _kernel(survey: Survey, vip: VipRow) -> str:
+def _kernel(cluster_status: ClusterStatus, vip: VipRow) -> str:
     if vip.kernel is None:
         return "?"
-    return f"on {survey.node}" if vip.kernel else f"not on {survey.node}"
+    return f"on {cluster_status.node}" if vip.kernel else f"not on {cluster_status.node}"
 
 
 def _wire(vip: VipRow) -> str:
@@ -132,7 +148,11 @@ def _wire(vip: VipRow) -> str:
 
 
 def _why(group: GroupRow) -> str:
-    here = f"active here for {span(group.active_for_s)}" if group.active_for_s is not None else ""
+    here = (
+        f"active here for {format_duration(group.active_for_s)}"
+        if group.active_for_s is not None
+        else ""
+    )
     why = group.why or "-"
     if here and group.maintenance == "on":
         here = "taken to be active here, and not looked at"
@@ -152,18 +172,18 @@ def _why(group: GroupRow) -> str:
     return "; ".join(part for part in (state, here, why) if part)
 
 
-def _last_word(word: LastWord) -> tuple[str, ...]:
+def _last_word(word: JournalEntry) -> tuple[str, ...]:
     line = word.text.partition("\n")[0]
     plain = "".join(char if char.isprintable() else " " for char in line)
     return ("  " + word.time, word.level or "-", word.by, plain)
 
 
-def _verdict(survey: Survey, width: int | None) -> str:
-    if not survey.problems:
-        return survey.verdict
+def _verdict(cluster_status: ClusterStatus, width: int | None) -> str:
+    if not cluster_status.problems:
+        return cluster_status.verdict
     return "\n".join(
         [
-            f"{survey.verdict}:",
-            *(fold(f"  {problem.text}", width, "    ") for problem in survey.problems),
+            f"{cluster_status.verdict}:",
+            *(wrap(f"  {problem.text}", width, "    ") for problem in cluster_status.problems),
         ]
     )

@@ -14,22 +14,22 @@ import msgspec
 
 from hamgr.cli import render, screen
 from hamgr.cli.options import config_option, run_dir_option
-from hamgr.client.addresses import wire_truth
+from hamgr.client.addresses import probe_vips
 from hamgr.client.agent import (
     RUN_DIR,
+    AgentAccessDenied,
     AgentDown,
-    AgentOutOfReach,
     AgentRefused,
-    ask,
-    first,
-    status_in,
+    call,
+    decode_status,
+    stream,
 )
 from hamgr.config.schema import Document
 from hamgr.control import Process
 from hamgr.model.types import SECOND, GroupName
 from hamgr.status import build
 from hamgr.status import build as from_records
-from hamgr.status.model import EXIT, Survey
+from hamgr.status.model import EXIT, ClusterStatus
 
 if TYPE_CHECKING:
     from hamgr.client import zookeeper
@@ -54,50 +54,52 @@ def status(watch: bool, as_json: bool, config: Path, run_dir: Path) -> None:
     CREDENTIALS_DIRECTORY, as systemd sets it, where no agent answers.
     """
     if not watch:
-        survey = take(run_dir, config)
-        click.echo(shown(survey, as_json), nl=False)
-        sys.exit(EXIT[survey.verdict])
+        cluster_status = take(run_dir, config)
+        click.echo(shown(cluster_status, as_json), nl=False)
+        sys.exit(EXIT[cluster_status.verdict])
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     with contextlib.suppress(KeyboardInterrupt):
         if screen.drawable() and not as_json:
             _draw(_watched(run_dir, config))
         else:
             for seen in _watched(run_dir, config):
-                if isinstance(seen, Survey):
+                if isinstance(seen, ClusterStatus):
                     click.echo(shown(seen, as_json), nl=False)
 
 
-def take(run_dir: Path, config: Path) -> Survey:
+def take(run_dir: Path, config: Path) -> ClusterStatus:
     """Return the survey from whoever can be asked."""
     try:
-        return _surveyed(first(run_dir, {"do": "status"}))
+        return _surveyed(call(run_dir, {"do": "status"}))
     except (AgentDown, AgentRefused) as error:
         return _instead(error, run_dir, config)
 
 
-def shown(survey: Survey, as_json: bool) -> str:
+def shown(cluster_status: ClusterStatus, as_json: bool) -> str:
     """Return the survey as text or as one line of JSON."""
     if as_json:
-        return msgspec.json.encode(survey).decode() + "\n"
-    return render.text(survey, screen.width())
+        return msgspec.json.encode(cluster_status).decode() + "\n"
+    return render.text(cluster_status, screen.width())
 
 
-def _draw(watched: Iterable[Survey | str]) -> None:
+def _draw(watched: Iterable[ClusterStatus | str]) -> None:
     """Keep the terminal up to date, and say since when it is not."""
     at = text = ""
     with screen.Screen() as terminal:
         for seen in watched:
-            if isinstance(seen, Survey):
+            if isinstance(seen, ClusterStatus):
                 at, text = time.strftime("%H:%M:%S"), shown(seen, as_json=False)
                 terminal.show(f"hamgr status at {at}; Ctrl-C ends", text)
             elif at:
                 terminal.show(f"NO NEWS SINCE {at}, asking ZooKeeper: {seen}", text)
 
 
-def _surveyed(answer: dict[str, object]) -> Survey:
-    status = status_in(answer)
-    survey = build.status_from_agent(status, wire_truth(status))
-    return msgspec.structs.replace(survey, notes=(*survey.notes, *file_notes(status.process)))
+def _surveyed(answer: dict[str, object]) -> ClusterStatus:
+    status = decode_status(answer)
+    cluster_status = build.status_from_agent(status, probe_vips(status))
+    return msgspec.structs.replace(
+        cluster_status, notes=(*cluster_status.notes, *file_notes(status.process))
+    )
 
 
 def file_notes(agent: Process) -> Iterator[str]:
@@ -115,7 +117,7 @@ def file_notes(agent: Process) -> Iterator[str]:
         yield f"{agent.config} differs from what is applied: hamgr config diff shows how"
 
 
-def _watched(run_dir: Path, config: Path) -> Iterator[Survey | str]:
+def _watched(run_dir: Path, config: Path) -> Iterator[ClusterStatus | str]:
     """Yield a survey each second, also over restarts of the agent.
 
     When it stops to answer, that is yielded in words first, as ZooKeeper may take its time.
@@ -124,9 +126,9 @@ def _watched(run_dir: Path, config: Path) -> Iterator[Survey | str]:
     while True:
         try:
             # The first answer of its own, since a connection that is closed without one is no news.
-            yield _surveyed(first(run_dir, {"do": "status"}))
+            yield _surveyed(call(run_dir, {"do": "status"}))
             served = True
-            yield from map(_surveyed, ask(run_dir, {"do": "watch"}))
+            yield from map(_surveyed, stream(run_dir, {"do": "watch"}))
             time.sleep(0.1)  # it ended; maybe another begins
         except (AgentDown, AgentRefused) as error:
             if served:
@@ -136,22 +138,22 @@ def _watched(run_dir: Path, config: Path) -> Iterator[Survey | str]:
             time.sleep(1)
 
 
-def _instead(error: AgentDown | AgentRefused, run_dir: Path, config: Path) -> Survey:
+def _instead(error: AgentDown | AgentRefused, run_dir: Path, config: Path) -> ClusterStatus:
     """Return what is known without the agent; if it is down, its last words too.
 
     They are looked for only if it is the machine's agent that is asked for: the journal is the
     machine's, and another agent, say of a lab, writes elsewhere.
     """
-    known = isinstance(error, AgentDown) and not isinstance(error, AgentOutOfReach)
-    survey = _without_agent(str(error), config, deserted=known)
+    known = isinstance(error, AgentDown) and not isinstance(error, AgentAccessDenied)
+    cluster_status = _without_agent(str(error), config, deserted=known)
     if isinstance(error, AgentRefused) or run_dir != RUN_DIR:
-        return survey
-    from hamgr.client.journal import last_words
+        return cluster_status
+    from hamgr.client.journal import recent_logs
 
-    return msgspec.structs.replace(survey, last_words=last_words())
+    return msgspec.structs.replace(cluster_status, last_words=recent_logs())
 
 
-def _without_agent(why: str, config: Path, *, deserted: bool) -> Survey:
+def _without_agent(why: str, config: Path, *, deserted: bool) -> ClusterStatus:
     from hamgr.config.load import cluster_spec, load, parse
     from hamgr.options.issues import ConfigError
 
@@ -162,8 +164,8 @@ def _without_agent(why: str, config: Path, *, deserted: bool) -> Survey:
     from hamgr.client import addresses, zookeeper
 
     try:
-        records = zookeeper.records(document)
-    except zookeeper.ZooKeeperDown as error:
+        records = zookeeper.read_records(document)
+    except zookeeper.ZooKeeperUnavailable as error:
         return from_records.nothing(
             document.cluster.name,
             [why, str(error)],

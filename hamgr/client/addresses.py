@@ -22,18 +22,18 @@ from hamgr.config.schema import Document
 from hamgr.control import AgentStatus
 from hamgr.model.types import NodeName
 from hamgr.status.build import Here, named
-from hamgr.status.model import Answer, VipRow, Wire
+from hamgr.status.model import ProbeReply, ProbeResult, VipRow
 
 WITHIN_S = 0.2
 INTERFACES = Path("/sys/class/net")
 NO_INTERFACE = "no interface of this node is in its subnet"
 
 
-def wire_truth(status: AgentStatus) -> dict[str, Wire]:
+def probe_vips(status: AgentStatus) -> dict[str, ProbeResult]:
     """Ask for every VIP at once; return by address who answers."""
     here = Path("/proc/self/ns/net").stat().st_ino
     if here != status.process.network_namespace:
-        elsewhere = Wire(asked=False, why="the agent lives in another network namespace")
+        elsewhere = ProbeResult(asked=False, why="the agent lives in another network namespace")
         return {vip.address: elsewhere for vip in status.addresses}
     wires = answers([(vip.address, vip.interface) for vip in status.addresses])
     owners = owners_here(status.node, status.rings)
@@ -42,7 +42,7 @@ def wire_truth(status: AgentStatus) -> dict[str, Wire]:
     return named(wires, owners)
 
 
-def answers(vips: Sequence[tuple[str, str]]) -> dict[str, Wire]:
+def answers(vips: Sequence[tuple[str, str]]) -> dict[str, ProbeResult]:
     """Ask for VIPs, each (address with prefix length, interface); the MACs have no names yet."""
     if not vips:
         return {}
@@ -78,22 +78,22 @@ def _own_macs() -> Iterator[str]:
             yield path.read_text().strip()
 
 
-def unknown(wires: Mapping[str, Wire], owners: Mapping[str, NodeName]) -> bool:
+def unknown(wires: Mapping[str, ProbeResult], owners: Mapping[str, NodeName]) -> bool:
     """Tell whether anybody answered whose MAC has no name."""
     return any(answer.mac not in owners for wire in wires.values() for answer in wire.answers)
 
 
-def _ask(address: str, interface: str) -> Wire:
+def _ask(address: str, interface: str) -> ProbeResult:
     if not interface:
-        return Wire(asked=False, why=NO_INTERFACE)
+        return ProbeResult(asked=False, why=NO_INTERFACE)
     from hamgr.adapters.net.probe import wire_owners
 
     try:
         macs = tuple(wire_owners(address.partition("/")[0], interface, WITHIN_S))
     except OSError as error:
-        return Wire(asked=False, why=f"cannot ask on {interface}: {error.strerror or error}")
-    return Wire(
-        asked=True, mac=macs[0] if macs else "", answers=tuple(Answer(mac=mac) for mac in macs)
+        return ProbeResult(asked=False, why=f"cannot ask on {interface}: {error.strerror or error}")
+    return ProbeResult(
+        asked=True, mac=macs[0] if macs else "", answers=tuple(ProbeReply(mac=mac) for mac in macs)
     )
 
 
@@ -104,7 +104,7 @@ def _told(config: Path) -> dict[str, NodeName]:
 
     try:
         return zookeeper.macs(load(config))
-    except (ConfigError, zookeeper.ZooKeeperDown):
+    except (ConfigError, zookeeper.ZooKeeperUnavailable):
         return {}  # then a MAC has no name, which is said
 
 

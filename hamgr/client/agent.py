@@ -20,7 +20,7 @@ class AgentDown(Exception):
     """No agent answers; the message says why."""
 
 
-class AgentOutOfReach(AgentDown):
+class AgentAccessDenied(AgentDown):
     """There may well be an agent, but not for this user."""
 
 
@@ -28,7 +28,7 @@ class AgentRefused(Exception):
     """The agent answered with an error."""
 
 
-def ask(
+def stream(
     run_dir: Path, request: dict[str, Any], answer_s: float | None = ANSWER_S
 ) -> Iterator[dict[str, Any]]:
     """Send one request and yield the answers, as many as come.
@@ -54,7 +54,7 @@ def ask(
                 f"the agent here is dead (nobody listens at {run_dir / SOCKET})"
             ) from None
         except PermissionError:
-            raise AgentOutOfReach(
+            raise AgentAccessDenied(
                 f"the agent here answers root alone (no access to {run_dir / SOCKET})"
             ) from None
         except TimeoutError:
@@ -65,14 +65,14 @@ def ask(
             raise AgentDown("the agent here broke off in the middle of an answer") from None
 
 
-def first(run_dir: Path, request: dict[str, Any]) -> dict[str, Any]:
+def call(run_dir: Path, request: dict[str, Any]) -> dict[str, Any]:
     """Return the first answer to a request; raises as `ask`."""
-    for answer in ask(run_dir, request):
+    for answer in stream(run_dir, request):
         return answer
     raise AgentDown("the agent here closed the connection without an answer")
 
 
-def told(answer: dict[str, Any], kind: type[T]) -> T:
+def decode(answer: dict[str, Any], kind: type[T]) -> T:
     """Return an answer as what it has to be. Raises AgentRefused if the agent means another."""
     try:
         return msgspec.convert(answer, type=kind)
@@ -86,12 +86,12 @@ def told(answer: dict[str, Any], kind: type[T]) -> T:
 
 def status(run_dir: Path) -> AgentStatus:
     """Return what the agent says of itself and the cluster; raises as `ask` and `told`."""
-    return status_in(first(run_dir, {"do": "status"}))
+    return decode_status(call(run_dir, {"do": "status"}))
 
 
-def status_in(answer: dict[str, Any]) -> AgentStatus:
+def decode_status(answer: dict[str, Any]) -> AgentStatus:
     """Return what one answer to `status` or `watch` says; raises as `told`."""
-    return told(answer, _Status).status
+    return decode(answer, _Status).status
 
 
 class _Status(msgspec.Struct):

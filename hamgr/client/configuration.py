@@ -7,7 +7,7 @@ import msgspec
 from msgspec import Struct
 
 from hamgr.client import agent
-from hamgr.client.agent import AgentDown, AgentOutOfReach, ask, first, told
+from hamgr.client.agent import AgentAccessDenied, AgentDown, call, decode, stream
 from hamgr.config.keys import INVALID_SIGNATURE, has_valid_signature, read_keys, sign_config
 from hamgr.config.load import ParseResult, load, parse
 from hamgr.config.schema import Document
@@ -71,7 +71,7 @@ class Through:
         if not self._down:
             try:
                 return self._from_agent()
-            except AgentOutOfReach as error:
+            except AgentAccessDenied as error:
                 raise CannotTell(str(error)) from None
             except AgentDown as error:
                 self._down = str(error)
@@ -86,8 +86,8 @@ class Through:
             return {}
         try:
             found = {
-                node: told(
-                    first(self._run_dir, {"do": "attributes", "node": node}), _Attributes
+                node: decode(
+                    call(self._run_dir, {"do": "attributes", "node": node}), _Attributes
                 ).attributes
                 for node in nodes
             }
@@ -110,7 +110,7 @@ class Through:
         if not self._down:
             order = {"do": "apply", "config": msgspec.to_builtins(config)}
             try:
-                for answer in ask(self._run_dir, order, answer_s=30.0):
+                for answer in stream(self._run_dir, order, answer_s=30.0):
                     if "answer" in answer:
                         return ""
                     say(answer["progress"])
@@ -121,10 +121,10 @@ class Through:
 
         try:
             document = self._document()
-            done = zookeeper.apply(
+            done = zookeeper.write_config(
                 document, sign_config(config, read_keys(document.cluster.key_file)[0])
             )
-        except (zookeeper.ZooKeeperDown, SecretFileError) as error:
+        except (zookeeper.ZooKeeperUnavailable, SecretFileError) as error:
             raise CannotTell(str(error)) from None
         return (
             ""
@@ -140,7 +140,7 @@ class Through:
         if not self._down:
             order = {"do": "request", "request": msgspec.to_builtins(request), "within_s": within_s}
             try:
-                for answer in ask(self._run_dir, order, answer_s=within_s + 5):
+                for answer in stream(self._run_dir, order, answer_s=within_s + 5):
                     if "answer" in answer:
                         return msgspec.convert(answer["answer"], type=Request | None)
                     say(answer["progress"])
@@ -150,13 +150,13 @@ class Through:
         from hamgr.client import zookeeper
 
         try:
-            return zookeeper.ask(self._document(), request, say, within_s)
-        except zookeeper.ZooKeeperDown as error:
+            return zookeeper.submit_request(self._document(), request, say, within_s)
+        except zookeeper.ZooKeeperUnavailable as error:
             raise CannotTell(str(error)) from None
 
     def _from_agent(self) -> Applied:
         status = agent.status(self._run_dir)
-        answer = told(first(self._run_dir, {"do": "configuration"}), _Configuration)
+        answer = decode(call(self._run_dir, {"do": "configuration"}), _Configuration)
         config = answer.applied
         snapshot = status.snapshot
         if snapshot is None or snapshot.plan is None or config is None:
@@ -197,8 +197,8 @@ class Through:
 
         document = self._document()
         try:
-            config, plan, sessions = zookeeper.applied(document)
-        except zookeeper.ZooKeeperDown as error:
+            config, plan, sessions = zookeeper.read_applied(document)
+        except zookeeper.ZooKeeperUnavailable as error:
             raise CannotTell(f"{self._down}; {error}") from None
         if config is None or plan is None:
             raise CannotTell(f"{self._down}; ZooKeeper has no configuration of the cluster yet")

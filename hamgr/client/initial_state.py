@@ -7,7 +7,7 @@ from pathlib import Path
 import msgspec
 
 from hamgr.client import agent
-from hamgr.client.agent import AgentDown, AgentOutOfReach, AgentRefused, first, told
+from hamgr.client.agent import AgentAccessDenied, AgentDown, AgentRefused, call, decode
 from hamgr.config.load import cluster_spec, load, parse
 from hamgr.config.schema import Document
 from hamgr.config.specs import server_nodes
@@ -21,7 +21,7 @@ from hamgr.options.issues import ConfigError
 from hamgr.simulation.initial_state import SCHEMA, Present, Took, Unfit
 from hamgr.status import build
 from hamgr.status import build as from_records
-from hamgr.status.model import Survey
+from hamgr.status.model import ClusterStatus
 
 SERVERS = 3
 """Of ZooKeeper, where the configuration does not tell."""
@@ -41,8 +41,8 @@ def take(run_dir: Path, config: Path) -> Present:
     """Return the state of the live cluster. Raises CannotTell."""
     try:
         status = agent.status(run_dir)
-        own = told(first(run_dir, {"do": "configuration"}), _Own).own
-    except (AgentOutOfReach, AgentRefused) as error:
+        own = decode(call(run_dir, {"do": "configuration"}), _Own).own
+    except (AgentAccessDenied, AgentRefused) as error:
         raise CannotTell(str(error)) from None
     except AgentDown as error:
         return _from_zookeeper(str(error), config)
@@ -75,8 +75,8 @@ def _from_zookeeper(why: str, config: Path) -> Present:
     from hamgr.client import zookeeper as direct
 
     try:
-        records = direct.records(document)
-    except direct.ZooKeeperDown as error:
+        records = direct.read_records(document)
+    except direct.ZooKeeperUnavailable as error:
         raise CannotTell(f"{why}; {error}") from None
     if records.plan is None:
         raise CannotTell(
@@ -110,7 +110,7 @@ def _from_zookeeper(why: str, config: Path) -> Present:
 
 
 def _present(
-    survey: Survey,
+    survey: ClusterStatus,
     spec: ClusterSpec,
     plan: Plan,
     seats: dict[NodeName, Seat],

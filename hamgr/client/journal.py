@@ -9,7 +9,7 @@ import threading
 from pathlib import Path
 from typing import Any
 
-from hamgr.status.model import LastWord
+from hamgr.status.model import JournalEntry
 
 AT_MOST = 5
 """Warnings and worse."""
@@ -24,12 +24,14 @@ _MANAGER = {"UNIT": "hamgr.service", "_PID": "1"}
 """What systemd says of the unit: an agent that was killed cannot say so itself."""
 
 
-def last_words(journal: Path | None = None, patience_s: float = PATIENCE_S) -> tuple[LastWord, ...]:
+def recent_logs(
+    journal: Path | None = None, patience_s: float = PATIENCE_S
+) -> tuple[JournalEntry, ...]:
     """Return them, oldest first; empty if they cannot be had in time.
 
     journal is a directory of journal files, None for this machine's own.
     """
-    found: list[tuple[LastWord, ...]] = []
+    found: list[tuple[JournalEntry, ...]] = []
 
     def look() -> None:
         try:
@@ -43,7 +45,7 @@ def last_words(journal: Path | None = None, patience_s: float = PATIENCE_S) -> t
     return found[0] if found else ()
 
 
-def _read(journal: Path | None) -> tuple[LastWord, ...]:
+def _read(journal: Path | None) -> tuple[JournalEntry, ...]:
     from systemd.journal import Reader
 
     with Reader(path=str(journal) if journal else None) as reader:
@@ -70,11 +72,11 @@ def _newest(reader: Any, count: int) -> dict[tuple[Any, str], dict[str, Any]]:
     return entries
 
 
-def _word(entry: dict[str, Any]) -> LastWord:
+def _word(entry: dict[str, Any]) -> JournalEntry:
     said = entry.get("MESSAGE", "")
     text = said if isinstance(said, str) else repr(said)
     priority = entry.get("PRIORITY")
-    return LastWord(
+    return JournalEntry(
         time=entry["__REALTIME_TIMESTAMP"].astimezone().isoformat(timespec="milliseconds"),
         level=LEVELS[priority] if isinstance(priority, int) and 0 <= priority < 8 else "",
         by=str(entry.get("SYSLOG_IDENTIFIER", "")),

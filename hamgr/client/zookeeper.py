@@ -37,7 +37,7 @@ POLL_S = 0.2
 T = TypeVar("T")
 
 
-class ZooKeeperDown(Exception):
+class ZooKeeperUnavailable(Exception):
     """ZooKeeper cannot be asked; the message says why."""
 
 
@@ -60,14 +60,14 @@ class Records(msgspec.Struct, frozen=True, kw_only=True):
     """Records that are there and cannot be read, each with the reason."""
 
 
-def records(document: Document) -> Records:
+def read_records(document: Document) -> Records:
     """Read everything but the history. Raises ZooKeeperDown."""
-    return _visit(document, _records)
+    return _with_tree(document, _records)
 
 
 def macs(document: Document) -> dict[str, NodeName]:
     """Return whose each MAC is, by the word of the agents. Raises ZooKeeperDown."""
-    return owners(_visit(document, _sessions))
+    return owners(_with_tree(document, _sessions))
 
 
 def owners(sessions: Mapping[NodeName, Sequence[str]]) -> dict[str, NodeName]:
@@ -75,22 +75,22 @@ def owners(sessions: Mapping[NodeName, Sequence[str]]) -> dict[str, NodeName]:
     return {mac: node for node, those in sessions.items() for mac in those}
 
 
-def history(document: Document, limit: int) -> list[Happened]:
+def read_history(document: Document, limit: int) -> list[Happened]:
     """Read the newest entries, oldest first. Raises ZooKeeperDown."""
-    return _visit(document, lambda tree: tree.history(limit))
+    return _with_tree(document, lambda tree: tree.history(limit))
 
 
-def ask(
+def submit_request(
     document: Document, request: Request, progress: Callable[[str], None], within_s: float
 ) -> Request | None:
     """Put a request before the leader; return it as answered, None if it was not in time.
 
     progress is told in words what happens meanwhile. Raises ZooKeeperDown.
     """
-    return _visit(document, lambda tree: _ask(tree, request, progress, within_s))
+    return _with_tree(document, lambda tree: _ask(tree, request, progress, within_s))
 
 
-def applied(document: Document) -> tuple[Config | None, Plan | None, Sequence[NodeName]]:
+def read_applied(document: Document) -> tuple[Config | None, Plan | None, Sequence[NodeName]]:
     """Return the document that is applied, the plan, and whose agents have a session.
 
     Raises ZooKeeperDown, also if one of the two is there and cannot be read.
@@ -100,17 +100,17 @@ def applied(document: Document) -> tuple[Config | None, Plan | None, Sequence[No
         bad: list[str] = []
         config, plan = await _read(tree, CONFIG, bad), await _read(tree, PLAN, bad)
         if bad:
-            raise ZooKeeperDown("; ".join(bad))
+            raise ZooKeeperUnavailable("; ".join(bad))
         return (
             config if isinstance(config, Config) else None,
             plan if isinstance(plan, Plan) else None,
             tuple(await tree.sessions()),
         )
 
-    return _visit(document, look)
+    return _with_tree(document, look)
 
 
-def apply(document: Document, wanted: Config) -> bool:
+def write_config(document: Document, wanted: Config) -> bool:
     """Put a document in the place of the one of the revision before it; False: there is another.
 
     Raises ZooKeeperDown.
@@ -120,7 +120,7 @@ def apply(document: Document, wanted: Config) -> bool:
         try:
             read = await tree.record(CONFIG)
         except msgspec.MsgspecError as error:
-            raise ZooKeeperDown(_unreadable(CONFIG, error)) from None
+            raise ZooKeeperUnavailable(_unreadable(CONFIG, error)) from None
         if not isinstance(read.record, Config) or read.record.revision != wanted.revision - 1:
             return False
         try:
@@ -129,10 +129,10 @@ def apply(document: Document, wanted: Config) -> bool:
             return False
         return True
 
-    return _visit(document, put)
+    return _with_tree(document, put)
 
 
-def _visit(document: Document, look: Callable[[Tree], Awaitable[T]]) -> T:
+def _with_tree(document: Document, look: Callable[[Tree], Awaitable[T]]) -> T:
     async def visit() -> T:
         servers = [str(server) for server in document.cluster.zookeeper]
         async with connected(
@@ -143,14 +143,18 @@ def _visit(document: Document, look: Callable[[Tree], Awaitable[T]]) -> T:
     try:
         return asyncio.run(visit())
     except NoNodeError:
-        raise ZooKeeperDown(f"ZooKeeper has no data of cluster {document.cluster.name}") from None
+        raise ZooKeeperUnavailable(
+            f"ZooKeeper has no data of cluster {document.cluster.name}"
+        ) from None
     except NoAuthError:
-        raise ZooKeeperDown(
+        raise ZooKeeperUnavailable(
             "ZooKeeper lets another user write alone: [zookeeper] must have the "
             "user and the password_file of the agents"
         ) from None
     except (NotSent, NotAnswered, KazooException) as error:
-        raise ZooKeeperDown(f"ZooKeeper cannot be asked: {error or type(error).__name__}") from None
+        raise ZooKeeperUnavailable(
+            f"ZooKeeper cannot be asked: {error or type(error).__name__}"
+        ) from None
 
 
 async def _records(tree: Tree) -> Records:

@@ -16,7 +16,16 @@ from hamgr.model.records import GroupPlan, Leader, Plan, Request, Root, Seat
 from hamgr.model.spec import ClusterSpec, GroupSpec, NodeSpec
 from hamgr.model.types import MILLISECOND, SECOND, GroupName, NodeName, SeatState
 from hamgr.ports import FenceTest, WatchdogFacts
-from hamgr.status.model import Answer, GroupRow, NodeRow, Problem, Survey, VipRow, Wire, verdict
+from hamgr.status.model import (
+    ClusterStatus,
+    GroupRow,
+    NodeRow,
+    ProbeReply,
+    ProbeResult,
+    Problem,
+    VipRow,
+    verdict,
+)
 from hamgr.status.problems import (
     away,
     dark_rings,
@@ -42,13 +51,13 @@ from hamgr.status.problems import (
     with_tests,
 )
 
-NOT_ASKED = Wire(asked=False, why="not asked")
+NOT_ASKED = ProbeResult(asked=False, why="not asked")
 
 BACKING = ("member", "claimed")
 """The states of voters that credit others."""
 
 
-def status_from_agent(status: AgentStatus, wire: Mapping[str, Wire]) -> Survey:
+def status_from_agent(status: AgentStatus, wire: Mapping[str, ProbeResult]) -> ClusterStatus:
     """Return the survey; wire says who answers for each address, by its text."""
     me = status.process
     asked = (
@@ -59,7 +68,7 @@ def status_from_agent(status: AgentStatus, wire: Mapping[str, Wire]) -> Survey:
     snapshot = status.snapshot
     if snapshot is None:
         why = status.process.why or f"the agent on {status.node} is {status.process.phase}"
-        return Survey(
+        return ClusterStatus(
             source="agent",
             asked=asked,
             cluster=status.spec.name,
@@ -80,7 +89,7 @@ def status_from_agent(status: AgentStatus, wire: Mapping[str, Wire]) -> Survey:
     heard = sum(1 for voter in snapshot.voters if voter in alive)
     backing = sum(node.state in BACKING for node in nodes if node.name in snapshot.voters)
     leader = snapshot.leader
-    return Survey(
+    return ClusterStatus(
         source="agent",
         asked=asked,
         cluster=snapshot.cluster,
@@ -220,7 +229,7 @@ def _peer_marks(status: AgentStatus, peer: PeerView, alive: bool) -> Iterator[st
 
 
 def _group(
-    status: AgentStatus, snapshot: Snapshot, spec: GroupSpec, wire: Mapping[str, Wire]
+    status: AgentStatus, snapshot: Snapshot, spec: GroupSpec, wire: Mapping[str, ProbeResult]
 ) -> GroupRow:
     plan = _plan_of(snapshot.plan, spec.name)
     view = next((group for group in snapshot.groups if group.name == spec.name), None)
@@ -520,16 +529,18 @@ def _troubles(status: AgentStatus, snapshot: Snapshot, group: GroupRow) -> dict[
     return {node: why for node, why in said if why}
 
 
-AGENT_NOT_ASKED = Wire(asked=False, why="no agent was asked")
+AGENT_NOT_ASKED = ProbeResult(asked=False, why="no agent was asked")
 
 
-def named(wires: Mapping[str, Wire], owners: Mapping[str, NodeName]) -> dict[str, Wire]:
+def named(
+    wires: Mapping[str, ProbeResult], owners: Mapping[str, NodeName]
+) -> dict[str, ProbeResult]:
     """Return the same answers with the names of those whose MACs are known."""
     return {address: _named(wire, owners) for address, wire in wires.items()}
 
 
-def _named(wire: Wire, owners: Mapping[str, NodeName]) -> Wire:
-    heard = tuple(Answer(mac=one.mac, node=owners.get(one.mac, "")) for one in wire.answers)
+def _named(wire: ProbeResult, owners: Mapping[str, NodeName]) -> ProbeResult:
+    heard = tuple(ProbeReply(mac=one.mac, node=owners.get(one.mac, "")) for one in wire.answers)
     return replace(wire, answers=heard, node=heard[0].node if heard else "")
 
 
@@ -594,7 +605,7 @@ def status_from_records(
     here: Here = NOWHERE,
     unreadable: Sequence[str] = (),
     tests: Tests = NO_TESTS,
-) -> Survey:
+) -> ClusterStatus:
     """Return what ZooKeeper says; why is why the agent was not asked."""
     nodes = with_tests(
         [
@@ -616,7 +627,7 @@ def status_from_records(
         *_problems_from_records(nodes, groups, leader, here),
         *due_problems(nodes, spec, tests.every_s),
     )
-    return Survey(
+    return ClusterStatus(
         source="zookeeper",
         asked=f"ZooKeeper, since {why}",
         cluster=spec.name,
@@ -645,7 +656,7 @@ def nothing(
     whys: Sequence[str],
     vips: Mapping[GroupName, Sequence[str]] | None = None,
     here: Here = NOWHERE,
-) -> Survey:
+) -> ClusterStatus:
     """Return the survey when neither an agent nor ZooKeeper can be asked."""
     groups = tuple(
         GroupRow(
@@ -670,7 +681,7 @@ def nothing(
             for problem in wire_problems(group, vip, here.node)
         ),
     )
-    return Survey(
+    return ClusterStatus(
         source="nothing",
         asked="nobody answers",
         cluster=cluster,

@@ -9,7 +9,7 @@ SCHEMA = 1
 """Fields are added, never renamed, removed or given another meaning without raising this."""
 
 
-class Answer(Struct, frozen=True, kw_only=True):
+class ProbeReply(Struct, frozen=True, kw_only=True):
     """One machine that answers for an address."""
 
     mac: str
@@ -17,7 +17,7 @@ class Answer(Struct, frozen=True, kw_only=True):
     """Whose it is; empty when it is not known."""
 
 
-class Wire(Struct, frozen=True, kw_only=True):
+class ProbeResult(Struct, frozen=True, kw_only=True):
     """Who answers for an address on the network."""
 
     asked: bool
@@ -25,7 +25,7 @@ class Wire(Struct, frozen=True, kw_only=True):
     """Of the machine that answered first within 200 ms; empty: none did."""
     node: NodeName = ""
     """Whose it is; empty when it is not known."""
-    answers: tuple[Answer, ...] = ()
+    answers: tuple[ProbeReply, ...] = ()
     """All that answered within 200 ms, in the order in which they did."""
     why: str = ""
     """Why it was not asked."""
@@ -41,7 +41,7 @@ class VipRow(Struct, frozen=True, kw_only=True):
     """Whether the node that was asked, or without an agent this one, has it; None: unknown."""
     interface: str = ""
     lifetime_s: int | None = None
-    wire: Wire
+    wire: ProbeResult
 
 
 class GroupRow(Struct, frozen=True, kw_only=True):
@@ -114,7 +114,7 @@ class Problem(Struct, frozen=True, kw_only=True):
     text: str
 
 
-class LastWord(Struct, frozen=True, kw_only=True):
+class JournalEntry(Struct, frozen=True, kw_only=True):
     """One entry of the journal of an agent that does not answer."""
 
     time: str
@@ -126,7 +126,7 @@ class LastWord(Struct, frozen=True, kw_only=True):
     text: str
 
 
-class Survey(Struct, frozen=True, kw_only=True):
+class ClusterStatus(Struct, frozen=True, kw_only=True):
     """The whole cluster, as seen from one place at one moment."""
 
     schema: int = SCHEMA
@@ -151,7 +151,7 @@ class Survey(Struct, frozen=True, kw_only=True):
     groups: tuple[GroupRow, ...] = ()
     requests: tuple[str, ...] = ()
     """What operators asked for and is not done."""
-    last_words: tuple[LastWord, ...] = ()
+    last_words: tuple[JournalEntry, ...] = ()
     """Of the agent on this node if it does not answer, oldest first; empty without a journal."""
     notes: tuple[str, ...] = ()
     """What is good to know, and no problem by itself."""

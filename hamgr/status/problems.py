@@ -26,7 +26,6 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from hamgr.cli.layout import span
 from hamgr.control import AgentStatus
 from hamgr.engine.eligibility import WAITS
 from hamgr.engine.fencing import NOT_FENCED
@@ -36,7 +35,8 @@ from hamgr.model.spec import ClusterSpec, GroupSpec
 from hamgr.model.timing import Timing
 from hamgr.model.types import MILLISECOND, NodeName
 from hamgr.ports import FenceTest
-from hamgr.status.model import Answer, GroupRow, NodeRow, Problem, VipRow, Wire
+from hamgr.status.formatting import format_duration
+from hamgr.status.model import GroupRow, NodeRow, ProbeReply, ProbeResult, Problem, VipRow
 
 
 def degraded(text: str) -> Problem:
@@ -77,7 +77,7 @@ def wire_problems(group: GroupRow, vip: VipRow, asker: NodeName) -> Iterator[Pro
         yield from _single(group, vip, others[0])
 
 
-def _single(group: GroupRow, vip: VipRow, answer: Answer) -> Iterator[Problem]:
+def _single(group: GroupRow, vip: VipRow, answer: ProbeReply) -> Iterator[Problem]:
     where = f"active on {', '.join(group.active)}" if group.active else "active nowhere"
     if not answer.node:
         yield degraded(
@@ -212,7 +212,7 @@ def heard_elsewhere(status: AgentStatus, snapshot: Snapshot) -> dict[NodeName, N
     }
 
 
-def seen_from_here(status: AgentStatus, wires: Mapping[str, Wire]) -> dict[str, Wire]:
+def seen_from_here(status: AgentStatus, wires: Mapping[str, ProbeResult]) -> dict[str, ProbeResult]:
     """Return the answers on the wire, but for a silence that only says that this node is deaf.
 
     Where nobody is heard on the ring in whose network an address is, no answer could arrive.
@@ -220,7 +220,7 @@ def seen_from_here(status: AgentStatus, wires: Mapping[str, Wire]) -> dict[str, 
     return {address: _from_here(status, address, wire) for address, wire in wires.items()}
 
 
-def _from_here(status: AgentStatus, address: str, wire: Wire) -> Wire:
+def _from_here(status: AgentStatus, address: str, wire: ProbeResult) -> ProbeResult:
     network, dark = ip_interface(address).network, _dark(status)
     for ring, own in enumerate(status.rings.get(status.node, ()), 1):
         if (
@@ -230,7 +230,7 @@ def _from_here(status: AgentStatus, address: str, wire: Wire) -> Wire:
             and dark
             and all(ring in rings for rings in dark.values())
         ):
-            return Wire(
+            return ProbeResult(
                 asked=False,
                 why=f"cannot tell from {status.node}, which hears nobody on "
                 f"ring {ring}, in that network",
@@ -484,8 +484,8 @@ def _due(
     for node in concerned:
         if node.fence_test_age_s is not None and node.fence_test_age_s > every_s:
             yield (
-                f"whether {node.name} can be fenced was tested {span(node.fence_test_age_s)} "
-                f"ago, longer than test_every ({span(every_s)}): {_REMEDY}"
+                f"whether {node.name} can be fenced was tested {format_duration(node.fence_test_age_s)} "
+                f"ago, longer than test_every ({format_duration(every_s)}): {_REMEDY}"
             )
 
 

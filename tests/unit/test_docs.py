@@ -206,14 +206,14 @@ def test_every_field_of_the_json_of_status_is_explained_and_no_other() -> None:
         for depth in range(3)
     }
     assert told == {
-        0: set(model.Survey.__struct_fields__),
+        0: set(model.ClusterStatus.__struct_fields__),
         1: {*model.NodeRow.__struct_fields__, *model.GroupRow.__struct_fields__},
         2: set(model.VipRow.__struct_fields__),
     }
     inner = {
-        "wire": {*model.Wire.__struct_fields__, *model.Answer.__struct_fields__},
+        "wire": {*model.ProbeResult.__struct_fields__, *model.ProbeReply.__struct_fields__},
         "problems": set(model.Problem.__struct_fields__),
-        "last_words": set(model.LastWord.__struct_fields__),
+        "last_words": set(model.JournalEntry.__struct_fields__),
     }
     for field, fields in inner.items():
         (row,) = [

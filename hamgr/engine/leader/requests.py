@@ -250,7 +250,7 @@ def _takes_back(draft: Draft, group: GroupPlan) -> str:
         return f"{owner} to take it back"
     return (
         f"{owner} to take it back, which is not heard; if it is down for certain, say so: "
-        "`hamgr maintenance off --owner-is-down`"
+        "`hamgr maintenance off --holder-is-down`"
     )
 
 

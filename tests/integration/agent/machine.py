@@ -183,7 +183,7 @@ class Machine:
         )
 
     def status(self) -> dict[str, Any]:
-        answer: dict[str, Any] = agent.first(self.run_dir, {"do": "status"})["status"]
+        answer: dict[str, Any] = agent.call(self.run_dir, {"do": "status"})["status"]
         return answer
 
     def phase(self) -> str:

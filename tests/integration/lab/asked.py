@@ -4,7 +4,7 @@ theirs first has to start a Python. The words are the same."""
 from threading import Thread
 from typing import Any
 
-from hamgr.cli.operate import new_id
+from hamgr.cli.operate import new_request_id
 from hamgr.lab import control
 from hamgr.lab.lab import Lab
 from tests.integration.lab.five import wait
@@ -38,7 +38,7 @@ def wait_told_out(lab: Lab, node: str, group: str, silent: str) -> None:
 
 def hand_over(lab: Lab, group: str, target: str) -> None:
     """Ask for a switchover, and do not wait for its end."""
-    request = {"id": new_id(), "kind": "switchover", "group": group, "node": target}
+    request = {"id": new_request_id(), "kind": "switchover", "group": group, "node": target}
     Thread(
         target=ask, args=(lab, target, {"do": "request", "request": request, "within_s": 1.0})
     ).start()

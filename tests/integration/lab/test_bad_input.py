@@ -204,7 +204,7 @@ def test_without_zookeeper_an_agent_starts_says_so_and_the_client_is_served_on(
     finally:
         lab.zookeeper_up()
     lab.wait_settled()
-    assert survey(lab, node)["verdict"] == "healthy"
+    assert survey(lab, node)["health"] == "healthy"
     noticed_nothing(scene, serving)
 
 
@@ -225,7 +225,7 @@ def test_a_full_disk_under_the_state_directory_is_told_and_nothing_moves() -> No
         )
         scene.look_on(3)
         nobody_was_accused(scene)
-        assert survey(lab, serving)["verdict"] == "healthy"
+        assert survey(lab, serving)["health"] == "healthy"
         noticed_nothing(scene, serving)
         with settled(lab) as later:
             target = operate(later, serving, "switchover", GROUP)

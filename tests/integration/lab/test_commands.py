@@ -91,7 +91,7 @@ def fault(lab: Lab, *words: str) -> str:
 def test_exec_runs_a_command_there_and_passes_its_end_on(lab: Lab) -> None:
     name = lab.spec.name
     shown = json.loads(said(name, "exec", "n2", "--", "hamgr", "status", "--json"))
-    assert (shown["node"], shown["verdict"]) == ("n2", "healthy")
+    assert (shown["node"], shown["health"]) == ("n2", "healthy")
     assert hamgr_lab(name, "exec", CLIENT, "--", "sh", "-c", "exit 7").returncode == 7
     assert hamgr_lab(name, "exec", "n1", "--", "sh", "-c", "kill -9 $$").returncode == 128 + 9
     nowhere = hamgr_lab(name, "exec", "n9", "--", "true")

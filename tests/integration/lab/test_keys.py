@@ -101,7 +101,7 @@ def test_a_key_is_replaced_step_by_step_and_no_heartbeat_is_missed(
                     )
                 )
             assert words[0] == "drop" or said.endswith(" on each of them\n") and "now: " in said
-            assert [survey(lab, node)["verdict"] for node in lab.nodes] == ["healthy"] * 3
+            assert [survey(lab, node)["health"] for node in lab.nodes] == ["healthy"] * 3
         assert {tuple(map(fingerprint, read_keys(key_file(lab, node)))) for node in lab.nodes} == {
             (new,)
         }

@@ -65,7 +65,7 @@ def rebuilt(lab: Lab, scene: Scene) -> None:
     lab.wait_settled()
     assert scene.plan["holder"] == before, "under its own epoch, as before"
     assert scene.plan["heir"]["epoch"] > before["epoch"]
-    wait(lambda: status(lab)["verdict"] == "healthy")
+    wait(lambda: status(lab)["health"] == "healthy")
 
 
 def test_data_that_is_lost_moves_nothing_and_is_written_anew(lab: Lab) -> None:

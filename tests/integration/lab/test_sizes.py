@@ -76,5 +76,5 @@ def test_with_two_nodes_and_a_witness_the_other_takes_over_as_fast() -> None:
 def test_eight_nodes_settle_of_which_the_last_does_not_vote() -> None:
     with raised("eight", nodes=8) as lab:
         shown = json.loads(lab.hamgr("n8", "status", "--json").stdout)
-    assert (shown["verdict"], shown["voters"], shown["voters_heard"]) == ("healthy", 7, 7)
+    assert (shown["health"], shown["voters"], shown["voters_reachable"]) == ("healthy", 7, 7)
     assert [node["name"] for node in shown["nodes"] if not node["voter"]] == ["n8"]

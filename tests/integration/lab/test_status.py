@@ -28,12 +28,12 @@ WITHOUT_RINGS = """
 import json, msgspec
 from pathlib import Path
 from hamgr.agent.facts import AgentStatus
-from hamgr.cli.client import first
-from hamgr.cli.probing import wire_truth
-answer = first(Path({run_dir!r}), {{"do": "status"}})
+from hamgr.client.agent import call
+from hamgr.client.addresses import probe_vips
+answer = call(Path({run_dir!r}), {{"do": "status"}})
 status = msgspec.convert(answer["status"], type=AgentStatus)
 beside = msgspec.structs.replace(status, rings={{}})  # the VIPs are on a network that is no ring
-print(json.dumps({{address: wire.node for address, wire in wire_truth(beside).items()}}))
+print(json.dumps({{address: wire.node for address, wire in probe_vips(beside).items()}}))
 """
 
 
@@ -99,7 +99,7 @@ def test_the_owner_is_known_by_its_mac_on_every_node(lab: Lab, owner: str) -> No
     for node in lab.nodes:
         code, survey = status(lab, node)
         assert (code, survey["problems"]) == (0, [])
-        wires = [vip["wire"] for vip in survey["groups"][0]["vips"]]
+        wires = [vip["probe"] for vip in survey["groups"][0]["vips"]]
         wanted = [] if node == owner else [{"mac": mac(lab, owner), "node": owner}]
         assert [wire["answers"] for wire in wires] == [wanted, wanted]
 
@@ -124,7 +124,7 @@ def test_the_owner_is_known_on_a_network_that_is_no_ring_too(lab: Lab, owner: st
 def test_two_who_answer_are_a_failure(lab: Lab, owner: str) -> None:
     with stranger(lab, f"{VIP}/32", f"{VIP6}/128") as unknown:
         code, survey = status(lab, another_than(lab, owner))
-        assert (code, survey["verdict"]) == (2, "failed")
+        assert (code, survey["health"]) == (2, "failed")
         for address in (f"{VIP}/24", f"{VIP6}/64"):
             assert any(
                 f"{first} and {second} answer for {address}: only one may" in texts(survey)
@@ -151,7 +151,7 @@ def test_a_stranger_alone_on_the_wire_is_not_taken_for_the_owner(lab: Lab, owner
             code, survey = status(lab, another_than(lab, owner))
     finally:
         lab.output(owner, ["nft", "delete table netdev dumb"])
-    assert (code, survey["verdict"]) == (1, "degraded")
+    assert (code, survey["health"]) == (1, "degraded")
     assert (
         f"{unknown} answers for {VIP}/24, and no node is known to have this MAC ({GROUP} is "
         f"active on {owner}): find that machine"
@@ -164,7 +164,7 @@ def test_a_vip_on_a_node_without_an_agent_is_said_loudly(lab: Lab, owner: str) -
     try:
         code, survey = status(lab, node)
         rows = survey["groups"][0]["vips"]
-        assert [(row["kernel"], row["wire"]["node"]) for row in rows] == [(False, owner)] * 2
+        assert [(row["kernel"], row["probe"]["node"]) for row in rows] == [(False, owner)] * 2
         lab.output(node, ["ip", "address", "add", f"{VIP}/32", "dev", RING])
         code, survey = status(lab, node)
         assert (code, survey["source"]) == (2, "zookeeper")

@@ -272,11 +272,11 @@ def test_the_last_words_of_an_agent_that_was_killed(node):
     text = node.do("/opt/hamgr/bin/hamgr", "status", check=False)
     assert "last words of the agent here" in text
     survey = json.loads(node.do("/opt/hamgr/bin/hamgr", "status", "--json", check=False))
-    words = [(word["level"], word["by"], word["text"]) for word in survey["last_words"]]
+    words = [(word["level"], word["by"], word["text"]) for word in survey["recent_logs"]]
     assert words[-1] == ("warning", "systemd", "hamgr.service: Failed with result 'signal'.")
     assert ("error", "hamgr", "a disk\nis on fire") in words
     assert all(word[2] != "not root" for word in words) and len(words) <= 6
-    assert all(word["time"] in text for word in survey["last_words"])
+    assert all(word["time"] in text for word in survey["recent_logs"])
     verdict = text.index(f"{survey['verdict']}:\n")
     assert text.index("a disk") < text.index("Failed with result") < verdict
 

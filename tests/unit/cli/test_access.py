@@ -111,10 +111,10 @@ def test_a_lab_is_secure_when_asked_to_be(
 )
 def test_status_says_who_refuses_this_node(refusal: str, why: str, problem: str) -> None:
     view = cluster.status(cluster.snapshot(zookeeper=False, zookeeper_why="not connected"))
-    survey = build.status_from_agent(replace(view, zookeeper_trouble=refusal), {})
-    assert survey.zookeeper == f"down ({why})"
-    assert f"zookeeper down ({why})   heartbeats" in render.text(survey, 200)
+    cluster_status = build.status_from_agent(replace(view, zookeeper_trouble=refusal), {})
+    assert cluster_status.zookeeper == f"down ({why})"
+    assert f"zookeeper down ({why})   heartbeats" in render.text(cluster_status, 200)
     assert (
         f"{problem}: nothing stops for that, and a fit heir can take over once, but "
         "nothing can be planned"
-    ) in [found.text for found in survey.problems]
+    ) in [found.text for found in cluster_status.problems]

@@ -94,7 +94,7 @@ def test_without_zookeeper_it_names_what_can_be_read(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def down(*_: object) -> None:
-        raise zookeeper.ZooKeeperDown("ZooKeeper cannot be asked: nobody there")
+        raise zookeeper.ZooKeeperUnavailable("ZooKeeper cannot be asked: nobody there")
 
     monkeypatch.setattr(zookeeper, "history", down)
     (tmp_path / "hamgr.toml").write_text(GOOD)

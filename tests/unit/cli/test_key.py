@@ -189,16 +189,16 @@ def test_show_tells_file_and_nodes_apart(machine: Machine) -> None:
 
 def test_status_shows_the_keys_of_each_node_and_names_who_is_left_behind() -> None:
     keys = {"n1": USED, "n2": USED, "n3": BEFORE}
-    survey = build.status_from_agent(cluster.status(keys=keys), {})
+    cluster_status = build.status_from_agent(cluster.status(keys=keys), {})
     text = (
         f"n3 lacks key {NEW_ID}, with which n1 and n2 sign, and drops what comes from there: "
         "run `hamgr key add` on n3"
     )
-    assert text in [problem.text for problem in survey.problems]
-    assert survey.verdict == "degraded"
-    shown = render.text(survey)
+    assert text in [problem.text for problem in cluster_status.problems]
+    assert cluster_status.verdict == "degraded"
+    shown = render.text(cluster_status)
     assert f"{NEW_ID} +{OLD_ID}  " in shown and f"  {OLD_ID}  " in shown
-    assert {row.name: row.keys for row in survey.nodes} == keys
+    assert {row.name: row.keys for row in cluster_status.nodes} == keys
 
 
 @pytest.mark.parametrize(

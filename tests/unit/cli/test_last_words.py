@@ -15,25 +15,25 @@ from msgspec.structs import replace
 
 from hamgr.cli import render
 from hamgr.cli.status import status as command
-from hamgr.client.journal import last_words
+from hamgr.client.journal import recent_logs
 from hamgr.status import build
-from hamgr.status.model import LastWord
+from hamgr.status.model import JournalEntry
 
 LAST_WORDS = (
-    LastWord(
+    JournalEntry(
         time="2026-11-23T11:03:58.420+00:00",
         level="warning",
         by="hamgr",
         text="crm: n1: blocked\x1b[2J",
     ),
-    LastWord(time="2026-11-23T11:03:59.001+00:00", level="", by="systemd", text="Failed\nmore"),
+    JournalEntry(time="2026-11-23T11:03:59.001+00:00", level="", by="systemd", text="Failed\nmore"),
 )
 
 
 def test_last_words_stand_before_the_verdict_one_line_each() -> None:
-    survey = replace(build.nothing("crm", ["no agent runs here"]), last_words=LAST_WORDS)
+    cluster_status = replace(build.nothing("crm", ["no agent runs here"]), last_words=LAST_WORDS)
     assert (
-        render.text(survey)
+        render.text(cluster_status)
         == """\
 cluster crm
 asked: nobody answers
@@ -51,9 +51,9 @@ unknown:
 def test_without_library_or_journal_there_are_no_last_words(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
-    assert last_words(tmp_path) == () == last_words(tmp_path / "none")
+    assert recent_logs(tmp_path) == () == recent_logs(tmp_path / "none")
     monkeypatch.setitem(sys.modules, "systemd.journal", None)
-    assert last_words() == ()
+    assert recent_logs() == ()
 
 
 def test_a_journal_that_hangs_costs_a_moment(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -66,7 +66,7 @@ def test_a_journal_that_hangs_costs_a_moment(monkeypatch: pytest.MonkeyPatch) ->
 
     monkeypatch.setitem(sys.modules, "systemd.journal", types.SimpleNamespace(Reader=hang))
     try:
-        assert last_words(patience_s=0.05) == ()
+        assert recent_logs(patience_s=0.05) == ()
     finally:
         go.set()
 

@@ -136,10 +136,10 @@ def test_a_wrong_command_line_looks_like_no_state_of_the_cluster(argv: list[str]
 def test_a_bug_looks_like_no_state_of_the_cluster(monkeypatch: pytest.MonkeyPatch) -> None:
     """The bug is planted: none is known."""
 
-    def survey(*_: object) -> None:
+    def cluster_status(*_: object) -> None:
         raise AssertionError("planted")
 
-    monkeypatch.setattr("hamgr.cli.status.take", survey)
+    monkeypatch.setattr("hamgr.cli.status.take", cluster_status)
     result = CliRunner().invoke(main, ["status"])
     assert result.exit_code == 70
     assert "AssertionError: planted" in result.output

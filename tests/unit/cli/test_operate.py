@@ -158,7 +158,7 @@ def test_a_script_is_told_which_groups_stay(agent: Agent) -> None:
         (maintenance, ["on"], {"kind": "maintenance-on", "group": "", "confirmed": False}),
         (
             maintenance,
-            ["off", "--group", "crm", "--owner-is-down"],
+            ["off", "--group", "crm", "--holder-is-down"],
             {"kind": "maintenance-off", "group": "crm", "confirmed": True},
         ),
     ],
@@ -179,7 +179,7 @@ def test_the_request(
         (switchover, ["crm"], "crm is stopped where it runs and started on its heir"),
         (standby, ["n2"], "Every group that runs on n2 is moved"),
         (maintenance, ["on"], "no group is taken over when its node dies"),
-        (maintenance, ["off", "--owner-is-down"], "two will be active"),
+        (maintenance, ["off", "--holder-is-down"], "two will be active"),
     ],
 )
 def test_what_can_hurt_is_not_done_unasked(
@@ -256,9 +256,9 @@ def test_json_is_one_object_also_when_nobody_can_be_asked(agent: Agent) -> None:
 
 def test_an_option_that_would_mean_nothing_is_refused(agent: Agent) -> None:
     run_dir = agent(lines(DONE))
-    code, output = run(maintenance, run_dir, "on", "--owner-is-down", "--yes")
+    code, output = run(maintenance, run_dir, "on", "--holder-is-down", "--yes")
     assert code != 0
-    assert "--owner-is-down goes with `maintenance off` alone: leave it out" in output
+    assert "--holder-is-down goes with `maintenance off` alone: leave it out" in output
     assert not (run_dir / "asked").exists()
 
 

@@ -3,9 +3,10 @@
 import pytest
 from msgspec.structs import replace
 
-from hamgr.cli import layout, render
+from hamgr.cli import render
 from hamgr.model.types import Maintenance
 from hamgr.status import build
+from hamgr.status.formatting import format_duration
 from tests.unit.status import cluster
 from tests.unit.status.cluster import plan, snapshot
 
@@ -50,4 +51,4 @@ def test_an_owner_says_for_how_long_it_is_that_and_not_its_predecessor(why: str,
     ],
 )
 def test_lengths_of_time(seconds: float | None, words: str) -> None:
-    assert layout.span(seconds) == words
+    assert format_duration(seconds) == words

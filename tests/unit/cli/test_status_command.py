@@ -67,7 +67,7 @@ def test_an_agent_that_died_is_told_from_none(tmp_path: Path) -> None:
     with socket.socket(socket.AF_UNIX) as dead:
         dead.bind(str(tmp_path / client.SOCKET))
     with pytest.raises(client.AgentDown, match="the agent here is dead"):
-        client.first(tmp_path, {"do": "status"})
+        client.call(tmp_path, {"do": "status"})
 
 
 def test_an_agent_that_hangs_is_told_within_bounds(tmp_path: Path) -> None:
@@ -75,7 +75,7 @@ def test_an_agent_that_hangs_is_told_within_bounds(tmp_path: Path) -> None:
         hung.bind(str(tmp_path / client.SOCKET))
         hung.listen()
         with pytest.raises(client.AgentDown, match="does not answer within"):
-            list(client.ask(tmp_path, {"do": "status"}, answer_s=0.05))
+            list(client.stream(tmp_path, {"do": "status"}, answer_s=0.05))
 
 
 def test_status_imports_nothing_heavy_when_the_agent_answers(

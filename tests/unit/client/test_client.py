@@ -40,7 +40,7 @@ def test_an_answer_that_cannot_be_read_is_told(
     """After an upgrade, say, when the agent has not been restarted yet."""
 
     def visit(*_: object) -> None:
-        raise zookeeper.ZooKeeperDown("ZooKeeper cannot be asked")
+        raise zookeeper.ZooKeeperUnavailable("ZooKeeper cannot be asked")
 
     monkeypatch.setattr(zookeeper, "_visit", visit)
     file = tmp_path / "hamgr.toml"

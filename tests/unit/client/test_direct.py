@@ -66,8 +66,8 @@ def test_what_cannot_be_read_is_not_taken_for_what_is_not_there(
 def test_over_what_cannot_be_read_nothing_is_applied(said: Said) -> None:
     assert GIVEN is not None
     said(config=NEWER)
-    with pytest.raises(zookeeper.ZooKeeperDown, match="a newer version of hamgr wrote it"):
-        zookeeper.apply(GIVEN, Config(revision=10, document=GOOD))
+    with pytest.raises(zookeeper.ZooKeeperUnavailable, match="a newer version of hamgr wrote it"):
+        zookeeper.write_config(GIVEN, Config(revision=10, document=GOOD))
 
 
 @pytest.mark.parametrize("session", [b"", b"[]", b'{"macs": 7}', b'{"macs": null}'], ids=str)

@@ -15,16 +15,16 @@ from hamgr.model.records import GroupPlan, Right
 from hamgr.model.spec import MANDATORY, GroupSpec, ServiceSpec, Tie
 from hamgr.model.types import SECOND, Maintenance, Role
 from hamgr.status import build
-from hamgr.status.model import EXIT, Answer, Wire
+from hamgr.status.model import EXIT, ProbeReply, ProbeResult
 from tests.unit.status import cluster
 from tests.unit.status.cluster import group, peer, plan, snapshot
 
 OWNER = GroupWord("crm", 7, 0, True, True)
 OTHER = Right(node="n3", incarnation=2, round=1, epoch=8)
 HERE = Right(node="n2", incarnation=2, round=1, epoch=8)
-ANSWER = Answer(mac="02:00:00:00:00:01", node="n1")
+ANSWER = ProbeReply(mac="02:00:00:00:00:01", node="n1")
 N1 = {
-    vip.address: Wire(asked=True, mac=ANSWER.mac, node="n1", answers=(ANSWER,))
+    vip.address: ProbeResult(asked=True, mac=ANSWER.mac, node="n1", answers=(ANSWER,))
     for vip in cluster.VIPS
 }
 

@@ -11,7 +11,7 @@ from hamgr.model.spec import DeviceSpec
 from hamgr.ports import FenceTest
 from hamgr.status import build
 from hamgr.status import build as from_records
-from hamgr.status.model import Survey
+from hamgr.status.model import ClusterStatus
 from tests.unit.status import cluster
 
 DAY_S = 86400
@@ -37,7 +37,7 @@ def spec(required: bool = True) -> Any:
 
 def by_agent(
     tests: dict[str, FenceTest | None], *, required: bool = True, every_s: float = MONTH_S
-) -> Survey:
+) -> ClusterStatus:
     return build.status_from_agent(
         cluster.status(
             spec=spec(required), fence_tests=tests, fence_test_every_s=every_s, wall_clock=NOW
@@ -48,7 +48,7 @@ def by_agent(
 
 def by_zookeeper(
     tests: dict[str, FenceTest | None], *, required: bool = True, every_s: float = MONTH_S
-) -> Survey:
+) -> ClusterStatus:
     told = from_records.Tests(last=tests, every_s=every_s, now=NOW)
     return from_records.status_from_records(
         spec(required),
@@ -67,18 +67,18 @@ def by_zookeeper(
 SOURCES = pytest.mark.parametrize("source", [by_agent, by_zookeeper])
 
 
-def said(survey: Survey) -> list[str]:
-    return [one.text for one in survey.problems if "can be fenced" in one.text]
+def said(cluster_status: ClusterStatus) -> list[str]:
+    return [one.text for one in cluster_status.problems if "can be fenced" in one.text]
 
 
-def notes(survey: Survey) -> list[str]:
-    return [note for note in survey.notes if "can be fenced" in note]
+def notes(cluster_status: ClusterStatus) -> list[str]:
+    return [note for note in cluster_status.notes if "can be fenced" in note]
 
 
 @SOURCES
 def test_each_node_shows_its_last_success(source: Any) -> None:
-    survey = source({"n1": TEST, "n2": None})
-    n1, n2, n3 = msgspec.to_builtins(survey.nodes)
+    cluster_status = source({"n1": TEST, "n2": None})
+    n1, n2, n3 = msgspec.to_builtins(cluster_status.nodes)
     assert (n1["fence_devices"], n1["fence_tested"], n1["fence_test_age_s"]) == (
         ("ipmi", "pdu"),
         True,
@@ -123,16 +123,16 @@ def test_without_devices_there_is_no_such_column() -> None:
 
 @SOURCES
 def test_what_a_group_rests_on_is_a_problem(source: Any) -> None:
-    survey = source({"n1": None, "n2": None})
-    assert said(survey) == [f"whether n1, n2 {NEVER}, and crm would wait for it: {REMEDY}"]
-    assert (survey.verdict != "healthy", notes(survey)) == (True, [])
+    cluster_status = source({"n1": None, "n2": None})
+    assert said(cluster_status) == [f"whether n1, n2 {NEVER}, and crm would wait for it: {REMEDY}"]
+    assert (cluster_status.verdict != "healthy", notes(cluster_status)) == (True, [])
 
 
 @SOURCES
 def test_what_nothing_rests_on_is_a_note(source: Any) -> None:
-    survey = source({"n1": None, "n2": OLD}, required=False)
-    assert said(survey) == []
-    assert notes(survey) == [
+    cluster_status = source({"n1": None, "n2": OLD}, required=False)
+    assert said(cluster_status) == []
+    assert notes(cluster_status) == [
         f"whether n1 {NEVER}: {REMEDY}",
         f"whether n2 can be fenced was tested 60d00h ago, longer than test_every (30d00h): "
         f"{REMEDY}",
@@ -148,8 +148,8 @@ def test_a_node_that_runs_no_such_group_is_a_note_only() -> None:
         fence_tests={"n1": TEST, "n2": TEST, "n3": None},
         fence_test_every_s=MONTH_S,
     )
-    survey = build.status_from_agent(status, {})
-    assert (said(survey), notes(survey)) == ([], [f"whether n3 {NEVER}: {REMEDY}"])
+    cluster_status = build.status_from_agent(status, {})
+    assert (said(cluster_status), notes(cluster_status)) == ([], [f"whether n3 {NEVER}: {REMEDY}"])
 
 
 @SOURCES
@@ -161,8 +161,8 @@ def test_a_node_that_runs_no_such_group_is_a_note_only() -> None:
 def test_otherwise_nothing_is_said(
     source: Any, tests: dict[str, FenceTest | None], every_s: float
 ) -> None:
-    survey = source(tests, every_s=every_s)
-    assert (said(survey), notes(survey)) == ([], [])
+    cluster_status = source(tests, every_s=every_s)
+    assert (said(cluster_status), notes(cluster_status)) == ([], [])
 
 
 def test_the_age_is_judged_to_the_day() -> None:

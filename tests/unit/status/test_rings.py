@@ -5,13 +5,14 @@ import pytest
 from hamgr.engine.inspect import PeerView
 from hamgr.model.types import MILLISECOND, SECOND
 from hamgr.status import build
-from hamgr.status.model import Answer, Survey, Wire
+from hamgr.status.model import ClusterStatus, ProbeReply, ProbeResult
 from tests.unit.status import cluster
 from tests.unit.status.cluster import peer, snapshot
 
-N1 = Answer(mac="02:00:00:00:00:01", node="n1")
+N1 = ProbeReply(mac="02:00:00:00:00:01", node="n1")
 FROM_N1 = {
-    vip.address: Wire(asked=True, mac=N1.mac, node="n1", answers=(N1,)) for vip in cluster.VIPS
+    vip.address: ProbeResult(asked=True, mac=N1.mac, node="n1", answers=(N1,))
+    for vip in cluster.VIPS
 }
 SOON, LONG_AGO = 31 * MILLISECOND, 42 * SECOND
 
@@ -32,21 +33,21 @@ def test_a_ring_on_which_a_node_that_is_up_is_silent_is_a_problem(
     rings: tuple[int, ...], other: tuple[int, ...], told: str
 ) -> None:
     view = snapshot(peers=(peer("n1", rings_ago=rings), peer("n3", rings_ago=other)))
-    survey = build.status_from_agent(cluster.status(view), FROM_N1)
-    assert survey.verdict == "degraded"
-    assert [one.text.startswith(told) for one in survey.problems] == [True]
+    cluster_status = build.status_from_agent(cluster.status(view), FROM_N1)
+    assert cluster_status.verdict == "degraded"
+    assert [one.text.startswith(told) for one in cluster_status.problems] == [True]
 
 
 def test_a_node_that_hears_nobody_in_the_network_of_a_vip_cannot_tell_who_has_it() -> None:
     cut = {"rings_ago": (LONG_AGO, SOON)}
-    vips = FROM_N1 | {"10.0.0.100/24": Wire(asked=True)}
+    vips = FROM_N1 | {"10.0.0.100/24": ProbeResult(asked=True)}
 
-    def asked(*peers: PeerView) -> Survey:
+    def asked(*peers: PeerView) -> ClusterStatus:
         return build.status_from_agent(cluster.status(snapshot(peers=peers)), vips)
 
-    survey = asked(peer("n1", **cut), peer("n3", **cut))
-    assert survey.verdict == "degraded"
-    assert survey.problems[0].text == (
+    cluster_status = asked(peer("n1", **cut), peer("n3", **cut))
+    assert cluster_status.verdict == "degraded"
+    assert cluster_status.problems[0].text == (
         "nobody knows who answers for 10.0.0.100/24: cannot tell from n2, which hears nobody on "
         "ring 1, in that network"
     )
@@ -59,8 +60,8 @@ def test_a_node_that_another_one_hears_is_not_called_down_nor_what_it_runs() -> 
     view = snapshot(
         peers=(peer("n1", heard_ago=LONG_AGO, words=()), peer("n3", credits=("n1", "n2")))
     )
-    survey = build.status_from_agent(cluster.status(view), FROM_N1)
-    assert (survey.verdict, [one.text for one in survey.problems]) == (
+    cluster_status = build.status_from_agent(cluster.status(view), FROM_N1)
+    assert (cluster_status.verdict, [one.text for one in cluster_status.problems]) == (
         "degraded",
         ["n1 is not heard from n2, and n3 hears it: look at the links between them"],
     )

@@ -18,22 +18,22 @@ from hamgr.model.types import MILLISECOND, SECOND, Maintenance, SeatState
 from hamgr.status import build
 from hamgr.status import build as from_records
 from hamgr.status.build import Here
-from hamgr.status.model import EXIT, Answer, Survey, VipRow, Wire
+from hamgr.status.model import EXIT, ClusterStatus, ProbeReply, ProbeResult, VipRow
 from tests.unit.status import cluster
 from tests.unit.status.cluster import group, on_the_owner, peer, plan, seat, snapshot
 
 
-def heard(*answers: tuple[str, str]) -> dict[str, Wire]:
+def heard(*answers: tuple[str, str]) -> dict[str, ProbeResult]:
     """These answered for each address: MAC and node."""
-    every = tuple(Answer(mac=mac, node=node) for mac, node in answers)
+    every = tuple(ProbeReply(mac=mac, node=node) for mac, node in answers)
     return {
-        vip.address: Wire(asked=True, mac=every[0].mac, node=every[0].node, answers=every)
+        vip.address: ProbeResult(asked=True, mac=every[0].mac, node=every[0].node, answers=every)
         for vip in cluster.VIPS
     }
 
 
 FROM_N1 = heard(("02:00:00:00:00:01", "n1"))
-SILENT = {vip.address: Wire(asked=True) for vip in cluster.VIPS}
+SILENT = {vip.address: ProbeResult(asked=True) for vip in cluster.VIPS}
 
 HEALTHY = """\
 cluster crm   leader n1 (term 3)   zookeeper connected   heartbeats 3/3 voters   \
@@ -104,7 +104,7 @@ unknown:
 """
 
 
-def from_zookeeper(**changes: Any) -> Survey:
+def from_zookeeper(**changes: Any) -> ClusterStatus:
     records: dict[str, Any] = {
         "root": Root(cluster_id="5f3a"),
         "leader": Leader(term=3, node="n1"),
@@ -122,8 +122,8 @@ def from_zookeeper(**changes: Any) -> Survey:
     )
 
 
-def texts(survey: Survey) -> list[str]:
-    return [problem.text for problem in survey.problems]
+def texts(cluster_status: ClusterStatus) -> list[str]:
+    return [problem.text for problem in cluster_status.problems]
 
 
 @pytest.mark.parametrize(
@@ -136,8 +136,8 @@ def texts(survey: Survey) -> list[str]:
     ],
     ids=["healthy", "degraded", "from-zookeeper", "nothing"],
 )
-def test_the_text(survey: Survey, text: str) -> None:
-    assert render.text(survey) == text
+def test_the_text(cluster_status: ClusterStatus, text: str) -> None:
+    assert render.text(cluster_status) == text
 
 
 def test_the_json_keeps_its_schema() -> None:
@@ -147,8 +147,8 @@ def test_the_json_keeps_its_schema() -> None:
         "fence_test": None,
         "fence_test_age_s": None,
     }
-    survey = msgspec.to_builtins(build.status_from_agent(cluster.status(), FROM_N1))
-    assert survey == {
+    cluster_status = msgspec.to_builtins(build.status_from_agent(cluster.status(), FROM_N1))
+    assert cluster_status == {
         "schema": 1,
         "source": "agent",
         "asked": "the agent on n2 (process 812, SCHED_RR 40, memory locked, at worst 6 ms late)",
@@ -345,7 +345,9 @@ WORD = GroupWord("crm", 8, 0, True, True)
         (
             cluster.status(),
             {
-                vip.address: Wire(asked=False, why="cannot ask on eth0: Operation not permitted")
+                vip.address: ProbeResult(
+                    asked=False, why="cannot ask on eth0: Operation not permitted"
+                )
                 for vip in cluster.VIPS
             },
             "degraded",
@@ -486,11 +488,11 @@ WORD = GroupWord("crm", 8, 0, True, True)
     ],
 )
 def test_what_is_wrong_is_said(
-    answer: AgentStatus, wire: dict[str, Wire], verdict: str, text: str
+    answer: AgentStatus, wire: dict[str, ProbeResult], verdict: str, text: str
 ) -> None:
-    survey = build.status_from_agent(answer, wire)
-    assert text in texts(survey)
-    assert survey.verdict == verdict
+    cluster_status = build.status_from_agent(answer, wire)
+    assert text in texts(cluster_status)
+    assert cluster_status.verdict == verdict
 
 
 @pytest.mark.parametrize(
@@ -500,12 +502,17 @@ def test_what_is_wrong_is_said(
         (on_the_owner(), heard(("02:00:00:00:01:02", "n2"))),
         (
             cluster.status(addresses=tuple(replace(vip, interface="") for vip in cluster.VIPS)),
-            {vip.address: Wire(asked=False, why=addresses.NO_INTERFACE) for vip in cluster.VIPS},
+            {
+                vip.address: ProbeResult(asked=False, why=addresses.NO_INTERFACE)
+                for vip in cluster.VIPS
+            },
         ),
     ],
     ids=["two-interfaces-of-the-owner", "our-own-other-interface", "a-node-beside-the-network"],
 )
-def test_what_is_no_disagreement_on_the_wire(answer: AgentStatus, wire: dict[str, Wire]) -> None:
+def test_what_is_no_disagreement_on_the_wire(
+    answer: AgentStatus, wire: dict[str, ProbeResult]
+) -> None:
     assert [text for text in texts(build.status_from_agent(answer, wire)) if "answer" in text] == []
 
 
@@ -519,14 +526,14 @@ def test_a_heir_that_took_over_before_the_leader_wrote_it_down_is_no_disagreemen
         with_vips(cluster.status(view), present=True),
         layers={"crm": ("deadline", "switch", "lifetime")},
     )
-    survey = build.status_from_agent(answer, SILENT)
-    assert survey.verdict == "degraded"
-    assert survey.groups[0].active == ("n2",)
+    cluster_status = build.status_from_agent(answer, SILENT)
+    assert cluster_status.verdict == "degraded"
+    assert cluster_status.groups[0].active == ("n2",)
 
 
 def test_the_word_of_a_node_that_lapsed_does_not_count() -> None:
-    survey = build.status_from_agent(other(peers=(peer("n1", lapsed=True), peer("n3"))), {})
-    assert survey.groups[0].active == ()
+    cluster_status = build.status_from_agent(other(peers=(peer("n1", lapsed=True), peer("n3"))), {})
+    assert cluster_status.groups[0].active == ()
 
 
 @pytest.mark.parametrize(
@@ -606,15 +613,15 @@ def test_an_agent_that_still_starts_cannot_tell() -> None:
             cluster.status().process, phase="starting", why="cannot remove leftovers: busy"
         ),
     )
-    survey = build.status_from_agent(starting, {})
-    assert (survey.verdict, EXIT[survey.verdict]) == ("unknown", 3)
-    assert "cannot remove leftovers: busy" in render.text(survey)
+    cluster_status = build.status_from_agent(starting, {})
+    assert (cluster_status.verdict, EXIT[cluster_status.verdict]) == ("unknown", 3)
+    assert "cannot remove leftovers: busy" in render.text(cluster_status)
 
 
 def test_zookeeper_alone_shows_a_holder_that_looks_dead() -> None:
-    survey = from_zookeeper(sessions=())
-    assert "crm is planned on n1, which does not look alive from ZooKeeper" in texts(survey)
-    assert survey.verdict == "failed"
+    cluster_status = from_zookeeper(sessions=())
+    assert "crm is planned on n1, which does not look alive from ZooKeeper" in texts(cluster_status)
+    assert cluster_status.verdict == "failed"
 
 
 def here(
@@ -622,7 +629,7 @@ def here(
     *,
     deserted: bool = True,
     lifetime_s: int | None = 2,
-    answers: tuple[Answer, ...] = (),
+    answers: tuple[ProbeReply, ...] = (),
 ) -> Here:
     row = VipRow(
         address="10.0.0.100/24",
@@ -630,12 +637,12 @@ def here(
         kernel=present,
         interface="eth0",
         lifetime_s=lifetime_s,
-        wire=Wire(asked=True, answers=answers),
+        wire=ProbeResult(asked=True, answers=answers),
     )
     return Here(node="n2", deserted=deserted, vips={row.address: row}).told({"m1": "n1"})
 
 
-ANSWER = Answer(mac="m1")
+ANSWER = ProbeReply(mac="m1")
 
 
 @pytest.mark.parametrize(
@@ -676,7 +683,7 @@ ANSWER = Answer(mac="m1")
             "nobody answers for 10.0.0.100/24 on the wire",
         ),
         (
-            from_zookeeper(here=here(False, answers=(Answer(mac="m9"),))),
+            from_zookeeper(here=here(False, answers=(ProbeReply(mac="m9"),))),
             "degraded",
             "m9 answers for 10.0.0.100/24, and no node is known to have this MAC (crm is active on n1): "
             "find that machine",
@@ -692,7 +699,7 @@ ANSWER = Answer(mac="m1")
                 "crm",
                 ["?"],
                 {"crm": ("10.0.0.100/24",)},
-                here(False, answers=(ANSWER, Answer(mac="m9"))),
+                here(False, answers=(ANSWER, ProbeReply(mac="m9"))),
             ),
             "failed",
             "n1 and m9 answer for 10.0.0.100/24: only one may",
@@ -700,10 +707,10 @@ ANSWER = Answer(mac="m1")
     ],
 )
 def test_without_an_agent_kernel_and_wire_are_compared_too(
-    survey: Survey, verdict: str, text: str
+    cluster_status: ClusterStatus, verdict: str, text: str
 ) -> None:
-    assert text in texts(survey)
-    assert survey.verdict == verdict
+    assert text in texts(cluster_status)
+    assert cluster_status.verdict == verdict
 
 
 def test_without_an_agent_kernel_and_wire_are_shown() -> None:
@@ -717,5 +724,5 @@ def test_without_an_agent_kernel_and_wire_are_shown() -> None:
 
 
 def test_an_agent_that_this_user_may_not_ask_is_not_called_down() -> None:
-    survey = from_zookeeper(here=here(True, deserted=False))
-    assert [text for text in texts(survey) if "no agent answers" in text] == []
+    cluster_status = from_zookeeper(here=here(True, deserted=False))
+    assert [text for text in texts(cluster_status) if "no agent answers" in text] == []

@@ -14,7 +14,7 @@ from hamgr.model.spec import GroupSpec
 from hamgr.model.types import MILLISECOND, SECOND
 from hamgr.status import build
 from hamgr.status import build as from_records
-from hamgr.status.model import Answer, Survey, Wire
+from hamgr.status.model import ClusterStatus, ProbeReply, ProbeResult
 from tests.unit.status import cluster
 from tests.unit.status.cluster import group, peer, plan, seat, snapshot
 
@@ -22,9 +22,10 @@ SPEC = replace(
     cluster.SPEC,
     groups=(*cluster.SPEC.groups, GroupSpec(name="lb", nodes=("n1", "n2"), everywhere=True)),
 )
-N1 = Answer(mac="02:00:00:00:00:01", node="n1")
+N1 = ProbeReply(mac="02:00:00:00:00:01", node="n1")
 ANSWERED = {
-    vip.address: Wire(asked=True, mac=N1.mac, node=N1.node, answers=(N1,)) for vip in cluster.VIPS
+    vip.address: ProbeResult(asked=True, mac=N1.mac, node=N1.node, answers=(N1,))
+    for vip in cluster.VIPS
 }
 ROW = "lb     everywhere  n1, n2  -     -      -                 -          -     -"
 
@@ -49,12 +50,12 @@ def answer(there: PeerView, view: GroupView) -> AgentStatus:
     return cluster.status(snapshot(peers=(there, peer("n3")), groups=(group(), view)), spec=SPEC)
 
 
-def survey(there: PeerView, view: GroupView) -> Survey:
+def cluster_status(there: PeerView, view: GroupView) -> ClusterStatus:
     return build.status_from_agent(answer(there, view), ANSWERED)
 
 
 def test_where_it_runs_is_shown_and_nothing_is_missing() -> None:
-    found = survey(n1(), here())
+    found = cluster_status(n1(), here())
     assert (found.verdict, found.problems) == ("healthy", ())
     text = render.text(found)
     assert ROW in text.splitlines() and "lb: wherever it can" in text.splitlines()
@@ -63,7 +64,7 @@ def test_where_it_runs_is_shown_and_nothing_is_missing() -> None:
 
 
 def test_it_outlives_a_lease() -> None:
-    assert survey(n1(lapsed=True), here()).groups[1].active == ("n1", "n2")
+    assert cluster_status(n1(lapsed=True), here()).groups[1].active == ("n1", "n2")
 
 
 @pytest.mark.parametrize(
@@ -96,7 +97,7 @@ def test_it_outlives_a_lease() -> None:
 def test_where_it_does_not_run_is_said(
     there: PeerView, view: GroupView, active: tuple[str, ...], verdict: str, text: str
 ) -> None:
-    found = survey(there, view)
+    found = cluster_status(there, view)
     assert found.groups[1].active == active
     assert found.verdict == verdict and text in [problem.text for problem in found.problems]
 

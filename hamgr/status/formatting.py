@@ -1,0 +1,23 @@
+"""Text helpers shared by problem messages and command output."""
+
+
+def format_duration(seconds: float | None) -> str:
+    """Format a duration as 31 ms, 4.2 s, 12m05s, 3h07m or 2d04h; None becomes "-"."""
+    if seconds is None:
+        return "-"
+    if seconds < 1:
+        return f"{seconds * 1000:.0f} ms"
+    if seconds < 60:
+        return f"{seconds:.1f} s"
+    minutes, rest = divmod(int(seconds), 60)
+    if minutes < 60:
+        return f"{minutes}m{rest:02}s"
+    hours, minutes = divmod(minutes, 60)
+    if hours < 24:
+        return f"{hours}h{minutes:02}m"
+    return f"{hours // 24}d{hours % 24:02}h"
+
+
+def plural(count: int, noun: str) -> str:
+    """Return a count followed by a regular noun: "1 node", "2 nodes"."""
+    return f"{count} {noun}{'' if count == 1 else 's'}"
