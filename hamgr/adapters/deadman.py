@@ -223,7 +223,7 @@ class SwitchProcess:
         page = os.memfd_create("hamgr-switch")
         os.ftruncate(page, deadman.PAGE)
         self._words = memoryview(mmap.mmap(page, deadman.PAGE)).cast("q")
-        mount = cgroup.mount()
+        mount = cgroup.mount_point()
         self._shared = (
             page,
             lock_fd,

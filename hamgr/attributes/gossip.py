@@ -21,8 +21,8 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from hamgr.attributes.records import By, Said
-from hamgr.attributes.replication import Key, SharedAttributes
+from hamgr.attributes.records import Stamp, StampedValue
+from hamgr.attributes.replication import AttributeKey, SharedAttributes
 from hamgr.attributes.store import Lifetime
 from hamgr.model import heartbeat as room
 from hamgr.model.events import Event, HeartbeatReceived
@@ -30,26 +30,26 @@ from hamgr.model.heartbeat import Echo, Heartbeat, Note
 from hamgr.model.types import MILLISECOND, SECOND, Instant, NodeName
 from hamgr.ports import Post
 
-PATIENCE = 500 * MILLISECOND
+ZK_WRITE_GRACE = 500 * MILLISECOND
 """ZooKeeper has so long to take a value, if both use it: it takes most within a tenth of that."""
-FRESH = SECOND
+ECHO_AGE_MAX = SECOND
 """An echo must not be older: a datagram that was held back says what was true then."""
 LIST_BYTES = 2
 """A list of more than 15 takes so many more than an empty one (msgpack)."""
-NEVER_SET = By(0, "")
+NEVER_SET = Stamp(0, "")
 
 
 class _Carried(NamedTuple):
     """What a heartbeat echoed and carried."""
 
     echo: Echo
-    told: list[tuple[Key, By]]
+    told: list[tuple[AttributeKey, Stamp]]
 
 
 class _Peer:
     def __init__(self, incarnation: int = 0) -> None:
         self.incarnation = incarnation
-        self.heard: dict[Key, By] = {}
+        self.heard: dict[AttributeKey, Stamp] = {}
         """The newest that it surely knows of each name."""
         self.carried: dict[Instant, _Carried] = {}
         """Of the last heartbeats to it, by their time."""
@@ -57,13 +57,13 @@ class _Peer:
         """From where to go on with what does not fit into one heartbeat."""
         self.is_deaf = False
         """Whether it does not read ZooKeeper, by its last word."""
-        self.lacks: dict[Key, Said] = {}
+        self.lacks: dict[AttributeKey, StampedValue] = {}
         """What it has to know, and may not."""
         self.asked = -1, False
         """When that was found out: how much had changed here by then, and whether it was deaf."""
 
 
-class Notes:
+class AttributeGossip:
     """The notes that one node sends and hears."""
 
     def __init__(self, node: NodeName, attributes: SharedAttributes) -> None:
@@ -78,10 +78,10 @@ class Notes:
         time = self._attributes.time(heartbeat.sent)
         heartbeat = replace(heartbeat, boot=self._attributes.boot, time=time)
         if heartbeat.lapsed and not self._lapsed:  # what we thought of others is void
-            self._attributes.take_scores_back()
+            self._attributes.discard_peer_scores()
         self._lapsed = heartbeat.lapsed
         peer = self._peers[to]
-        for sent in [sent for sent in peer.carried if self._now - sent > FRESH]:
+        for sent in [sent for sent in peer.carried if self._now - sent > ECHO_AGE_MAX]:
             del peer.carried[sent]
         if peer.asked != (asked := (self._attributes.changes, peer.is_deaf)):
             peer.asked, peer.lacks = asked, dict(self._known(peer.is_deaf))
@@ -92,11 +92,11 @@ class Notes:
             for key, said in peer.lacks.items()
             if peer.heard.get(key, NEVER_SET) < said.by
         }
-        patience = PATIENCE if heartbeat.sound and not peer.is_deaf else 0
+        patience = ZK_WRITE_GRACE if heartbeat.sound and not peer.is_deaf else 0
         due = [(key, said) for key, said in peer.lacks.items() if time - said.by.time >= patience]
         return self._with_notes(to, heartbeat, due) if due else heartbeat
 
-    def _known(self, is_deaf: bool) -> Iterator[tuple[Key, Said]]:
+    def _known(self, is_deaf: bool) -> Iterator[tuple[AttributeKey, StampedValue]]:
         """Yield what a node does not read in ZooKeeper; what is not there, others can bring there."""
         if not is_deaf:
             yield from self._attributes.unwritten().items()
@@ -106,9 +106,9 @@ class Notes:
                 yield (record, lifetime, name), said
 
     def _with_notes(
-        self, to: NodeName, heartbeat: Heartbeat, due: list[tuple[Key, Said]]
+        self, to: NodeName, heartbeat: Heartbeat, due: list[tuple[AttributeKey, StampedValue]]
     ) -> Heartbeat:
-        peer, notes, told = self._peers[to], list[Note](), list[tuple[Key, By]]()
+        peer, notes, told = self._peers[to], list[Note](), list[tuple[AttributeKey, Stamp]]()
         left = room.BODY_MAX - room.size(heartbeat) - LIST_BYTES
         first = peer.next % len(due)
         for key, said in (*due[first:], *due[:first]):
@@ -123,7 +123,7 @@ class Notes:
             peer.carried[heartbeat.sent] = _Carried(heartbeat.echo, told)
         return replace(heartbeat, notes=tuple(notes))
 
-    def _note(self, to: NodeName, key: Key, said: Said) -> Note:
+    def _note(self, to: NodeName, key: AttributeKey, said: StampedValue) -> Note:
         whose, lifetime, name = key
         return Note(
             said.by.time,
@@ -134,7 +134,7 @@ class Notes:
             lifetime is Lifetime.FOREVER,
         )
 
-    def hearing(self, post: Post) -> Post:
+    def intercept(self, post: Post) -> Post:
         """Return what looks at each heartbeat that is posted, and posts it on."""
 
         def heard(event: Event) -> None:
@@ -146,30 +146,34 @@ class Notes:
 
     def _hear(self, heartbeat: Heartbeat) -> None:
         sender, echo = heartbeat.sender, heartbeat.echo
-        self._attributes.hear_time(heartbeat.time)
-        self._attributes.has_booted(sender, heartbeat.boot, heartbeat.incarnation)
+        self._attributes.observe_time(heartbeat.time)
+        self._attributes.observe_boot(sender, heartbeat.boot, heartbeat.incarnation)
         if heartbeat.incarnation > self._peers[sender].incarnation:  # it may have forgotten
             self._peers[sender] = _Peer(heartbeat.incarnation)
         peer = self._peers[sender]
         # What does not echo this life of ours, and just now, may be a replay.
-        if echo is None or echo.incarnation != self._incarnation or self._now - echo.sent > FRESH:
+        if (
+            echo is None
+            or echo.incarnation != self._incarnation
+            or self._now - echo.sent > ECHO_AGE_MAX
+        ):
             return
         peer.is_deaf = not heartbeat.sound
         carried = peer.carried.pop(echo.sent, None)
         # By the line above it counted there only if that was as fresh, by the same clock.
-        if carried is not None and heartbeat.sent - carried.echo.sent <= FRESH:
+        if carried is not None and heartbeat.sent - carried.echo.sent <= ECHO_AGE_MAX:
             self._knows(peer, carried.told)
         told = [self._told(sender, note) for note in heartbeat.notes]
         self._attributes.take(sender, told)
         self._knows(peer, [(key, said.by) for key, said in told])
 
-    def _told(self, sender: NodeName, note: Note) -> tuple[Key, Said]:
+    def _told(self, sender: NodeName, note: Note) -> tuple[AttributeKey, StampedValue]:
         lifetime = Lifetime.FOREVER if note.forever else Lifetime.REBOOT
         return (
             (note.of or self._node, lifetime, note.name),
-            Said(note.value, By(note.time, note.by or sender)),
+            StampedValue(note.value, Stamp(note.time, note.by or sender)),
         )
 
-    def _knows(self, peer: _Peer, told: list[tuple[Key, By]]) -> None:
+    def _knows(self, peer: _Peer, told: list[tuple[AttributeKey, Stamp]]) -> None:
         for key, by in told:
             peer.heard[key] = max(by, peer.heard.get(key, NEVER_SET))

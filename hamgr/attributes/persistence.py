@@ -17,7 +17,7 @@ from typing import Any, NamedTuple
 import msgspec
 from msgspec import Struct, field
 
-from hamgr.attributes.records import Said
+from hamgr.attributes.records import StampedValue
 from hamgr.attributes.store import Lifetime
 
 log = logging.getLogger(__name__)
@@ -41,7 +41,7 @@ class Boot(NamedTuple):
     """The boot before: an old record may still speak of it."""
 
 
-class Kept(Struct, frozen=True, kw_only=True):
+class SavedAttributes(Struct, frozen=True, kw_only=True):
     """The file."""
 
     boot: str = ""
@@ -50,7 +50,7 @@ class Kept(Struct, frozen=True, kw_only=True):
     """The boot that each node was last known to be in."""
     records: Mapping[str, dict[str, Any]] = field(default_factory=dict)
     """As they were in ZooKeeper when they were read last."""
-    pending: tuple[tuple[str, Lifetime, str, Said], ...] = ()
+    pending: tuple[tuple[str, Lifetime, str, StampedValue], ...] = ()
     """Record, lifetime, name and value of what has not come there yet."""
     time: int = 0
     """By the clock that all nodes share, and how far that was ahead of this machine's."""
@@ -59,32 +59,32 @@ class Kept(Struct, frozen=True, kw_only=True):
     """What hamgr keeps of this node alone, and of this boot."""
 
 
-class Keeping:
+class AttributeFile:
     """Reads and writes the file of one node."""
 
     def __init__(self, state_dir: Path) -> None:
         self._path = state_dir / FILE
         self._thread = ThreadPoolExecutor(1, thread_name_prefix="hamgr-attributes")
         self._due: asyncio.TimerHandle | None = None
-        self._collect: Callable[[], Kept] | None = None
+        self._collect: Callable[[], SavedAttributes] | None = None
         self._writing: Future[None] | None = None
         """The last write that was handed over; they are done in order."""
         self._said = ""
         self._closed = False
 
-    def load(self) -> Kept:
+    def load(self) -> SavedAttributes:
         """Return what was kept; nothing if there is no such file, or none that can be read."""
         try:
-            return msgspec.json.decode(self._path.read_bytes(), type=Kept)
+            return msgspec.json.decode(self._path.read_bytes(), type=SavedAttributes)
         except FileNotFoundError:
-            return Kept()
+            return SavedAttributes()
         except (OSError, msgspec.DecodeError, UnicodeDecodeError) as error:
             log.warning(
                 "%s is left aside, attributes are read from ZooKeeper alone: %s", self._path, error
             )
-            return Kept()
+            return SavedAttributes()
 
-    def keep(self, collect: Callable[[], Kept]) -> None:
+    def keep(self, collect: Callable[[], SavedAttributes]) -> None:
         """Write soon what is to be kept then."""
         self._collect = collect
         if self._due is None and not self._closed:
@@ -122,7 +122,7 @@ class Keeping:
                 log.error("attributes are not kept on disk: %s", error)
 
 
-def boot_of(run_dir: Path, machine: str) -> str:
+def boot_id(run_dir: Path, machine: str) -> str:
     """Return a name for this boot of the node; the same until it is booted again. Raises OSError.
 
     `machine`: the kernel's name for it. That is not enough where nodes share a kernel, and the file

@@ -16,7 +16,7 @@ import msgspec
 from msgspec import Struct, field
 from msgspec.structs import replace
 
-from hamgr.attributes.store import AttributeRefused, Lifetime
+from hamgr.attributes.store import InvalidAttributeError, Lifetime
 
 FORMAT = 1
 NAME_BYTES_MAX = 255
@@ -34,7 +34,7 @@ TIME_MAX = 1 << 60
 """36 years in nanoseconds. What a record says beyond that is no time of ours."""
 
 
-class By(NamedTuple):
+class Stamp(NamedTuple):
     """When a value was set, and who did it: the greater one is the later."""
 
     time: int
@@ -42,35 +42,37 @@ class By(NamedTuple):
     node: str
 
 
-class Said(NamedTuple):
+class StampedValue(NamedTuple):
     """A value that was set."""
 
     value: str | None
     """None: it was deleted."""
-    by: By
+    by: Stamp
 
 
-Change = Mapping[tuple[Lifetime, str], Said]
+Updates = Mapping[tuple[Lifetime, str], StampedValue]
 """New values by lifetime and name."""
 
 
-class Values(Struct, frozen=True, kw_only=True):
+class AttributeRecord(Struct, frozen=True, kw_only=True):
     """What is set; an instance is never changed."""
 
     forever: Mapping[str, str] = field(default_factory=dict)
     reboot: Mapping[str, str] = field(default_factory=dict)
     boot: str = ""
-    by: Mapping[Lifetime, Mapping[str, By]] = field(default_factory=dict)
+    by: Mapping[Lifetime, Mapping[str, Stamp]] = field(default_factory=dict)
     extra: Mapping[str, Any] = field(default_factory=dict)
 
     def of(self, lifetime: Lifetime) -> Mapping[str, str]:
         """Return the values of one lifetime by name."""
         return self.forever if lifetime is Lifetime.FOREVER else self.reboot
 
-    def said(self) -> dict[tuple[Lifetime, str], Said]:
+    def said(self) -> dict[tuple[Lifetime, str], StampedValue]:
         """Return every value, and what was deleted lately."""
         return {
-            (lifetime, name): Said(self.of(lifetime).get(name), known.get(name, By(0, "")))
+            (lifetime, name): StampedValue(
+                self.of(lifetime).get(name), known.get(name, Stamp(0, ""))
+            )
             for lifetime in Lifetime
             for known in (self.by.get(lifetime, {}),)
             for name in {**self.of(lifetime), **known}
@@ -81,12 +83,12 @@ class Values(Struct, frozen=True, kw_only=True):
         return bool(self.forever or self.reboot)
 
 
-EMPTY = Values()
+EMPTY = AttributeRecord()
 
 
-def changed(values: Values, change: Change) -> Values:
+def apply_updates(values: AttributeRecord, change: Updates) -> AttributeRecord:
     """Return the values with what is news of this; the same instance if nothing is."""
-    news = {key: said for key, said in change.items() if is_news(values, key, said)}
+    news = {key: said for key, said in change.items() if is_newer(values, key, said)}
     if not news:
         return values
     after = {lifetime: dict(values.of(lifetime)) for lifetime in Lifetime}
@@ -103,34 +105,36 @@ def changed(values: Values, change: Change) -> Values:
     return replace(values, forever=after[Lifetime.FOREVER], reboot=after[Lifetime.REBOOT], by=by)
 
 
-def is_news(values: Values, key: tuple[Lifetime, str], said: Said) -> bool:
+def is_newer(values: AttributeRecord, key: tuple[Lifetime, str], said: StampedValue) -> bool:
     """Tell whether this was set later than what is there."""
     lifetime, name = key
     there, known = values.of(lifetime), values.by.get(lifetime, {})
     if name in known or name in there:
-        return said.by > known.get(name, By(0, ""))
+        return said.by > known.get(name, Stamp(0, ""))
     # It may have been deleted before so many others that nobody knows of that any more.
     deleted = [by for one, by in known.items() if one not in there]
     return len(deleted) < DELETED_MAX or said.by > min(deleted)
 
 
-def check(name: str, value: str | None, values: Values) -> None:
+def check_limits(name: str, value: str | None, values: AttributeRecord) -> None:
     """Raise AttributeRefused where these values, with this one in it, are too much."""
     if not name or len(name.encode()) > NAME_BYTES_MAX:
-        raise AttributeRefused(f"the name of an attribute has 1 to {NAME_BYTES_MAX} bytes")
+        raise InvalidAttributeError(f"the name of an attribute has 1 to {NAME_BYTES_MAX} bytes")
     if value is None:
         return
     if len(value.encode()) > VALUE_BYTES_MAX:
-        raise AttributeRefused(f"the value of an attribute has at most {VALUE_BYTES_MAX} bytes")
+        raise InvalidAttributeError(
+            f"the value of an attribute has at most {VALUE_BYTES_MAX} bytes"
+        )
     if len(values.forever) + len(values.reboot) > NAMES_MAX:
-        raise AttributeRefused(f"a node has at most {NAMES_MAX} attributes")
-    if len(encoded(values)) > RECORD_BYTES_MAX:
-        raise AttributeRefused(
+        raise InvalidAttributeError(f"a node has at most {NAMES_MAX} attributes")
+    if len(encode_record(values)) > RECORD_BYTES_MAX:
+        raise InvalidAttributeError(
             f"the attributes of a node take at most {RECORD_BYTES_MAX >> 10} KiB in all"
         )
 
 
-def encoded(values: Values) -> bytes:
+def encode_record(values: AttributeRecord) -> bytes:
     """Return the record."""
     return msgspec.json.encode(
         {
@@ -144,7 +148,7 @@ def encoded(values: Values) -> bytes:
     )
 
 
-def decoded(data: bytes) -> Values:
+def decode_record(data: bytes) -> AttributeRecord:
     """Return what a record says. Raises msgspec.MsgspecError if it is none, or a newer one."""
     try:
         raw = msgspec.json.decode(data, type=dict[str, Any])
@@ -155,7 +159,7 @@ def decoded(data: bytes) -> Values:
     known: dict[str, Any] = {
         key: raw.pop(key) for key in ("forever", "reboot", "boot", "by") if key in raw
     }
-    values = msgspec.convert({**known, "extra": raw}, type=Values)
+    values = msgspec.convert({**known, "extra": raw}, type=AttributeRecord)
     return replace(
         values,
         by={

@@ -18,21 +18,21 @@ from collections.abc import Callable, Iterable, Mapping
 import msgspec
 from msgspec.structs import replace
 
-from hamgr.attributes.persistence import Boot, Keeping, Kept
+from hamgr.attributes.persistence import AttributeFile, Boot, SavedAttributes
 from hamgr.attributes.records import (
     EMPTY,
     TIME_MAX,
-    By,
-    Change,
-    Said,
-    Values,
-    changed,
-    check,
-    decoded,
-    encoded,
-    is_news,
+    AttributeRecord,
+    Stamp,
+    StampedValue,
+    Updates,
+    apply_updates,
+    check_limits,
+    decode_record,
+    encode_record,
+    is_newer,
 )
-from hamgr.attributes.store import CLUSTER, SCORE_PREFIX, AttributeRefused, Lifetime, Listener
+from hamgr.attributes.store import CLUSTER, SCORE_PREFIX, InvalidAttributeError, Lifetime, Listener
 from hamgr.model.types import SECOND, Instant, NodeName
 
 log = logging.getLogger(__name__)
@@ -40,17 +40,19 @@ log = logging.getLogger(__name__)
 CLUSTER_RECORD = "@cluster"
 """The record of the cluster's own values: no node can have this name."""
 
-Key = tuple[str, Lifetime, str]
+AttributeKey = tuple[str, Lifetime, str]
 """The record, lifetime and name of a value."""
 
-Given = Mapping[NodeName, Mapping[str, str]]
+ConfiguredAttributes = Mapping[NodeName, Mapping[str, str]]
 """The nodes of the document, each with the attributes that it gives them."""
 
 
 class SharedAttributes:
     """Implements Attributes, and owns the records (`adapters.zookeeper.board.Owner`)."""
 
-    def __init__(self, node: NodeName, given: Given, boot: str, keeping: Keeping) -> None:
+    def __init__(
+        self, node: NodeName, given: ConfiguredAttributes, boot: str, keeping: AttributeFile
+    ) -> None:
         """`boot` names the boot of this machine, also to agents that were before."""
         self._node, self._given, self.boot = node, given, boot
         self._keeping = keeping
@@ -68,7 +70,7 @@ class SharedAttributes:
             for name, raw in kept.records.items()
             if (values := _readable(name, msgspec.json.encode(raw))) is not None
         }
-        self._pending: dict[str, dict[tuple[Lifetime, str], Said]] = {}
+        self._pending: dict[str, dict[tuple[Lifetime, str], StampedValue]] = {}
         for record, lifetime, name, said in kept.pending:
             if same or lifetime is Lifetime.FOREVER:
                 self._pending.setdefault(record, {})[lifetime, name] = said
@@ -104,8 +106,11 @@ class SharedAttributes:
             self._mark(name, value)
         else:
             record = _record(node)
-            stored, said = self.stored(record), Said(value, By(self._time + 1, self._node))
-            check(name, value, changed(stored, {(lifetime, name): said}))
+            stored, said = (
+                self.stored(record),
+                StampedValue(value, Stamp(self._time + 1, self._node)),
+            )
+            check_limits(name, value, apply_updates(stored, {(lifetime, name): said}))
             if stored.of(lifetime).get(name) == value:
                 return
             self._time += 1
@@ -114,7 +119,7 @@ class SharedAttributes:
         self._keep()
         self._tell(before)
 
-    def holders(self, name: str, lifetime: Lifetime) -> tuple[NodeName, ...]:
+    def nodes_with(self, name: str, lifetime: Lifetime) -> tuple[NodeName, ...]:
         """Return the nodes that have a value of this name, sorted."""
         return tuple(sorted(node for node in self._given if name in self._visible(node, lifetime)))
 
@@ -161,12 +166,12 @@ class SharedAttributes:
             self._keep()
         return self._time
 
-    def hear_time(self, time: int) -> None:
+    def observe_time(self, time: int) -> None:
         """Take in the time by another node's word: the fastest clock counts for all."""
         if time < TIME_MAX:
             self._time = max(self._time, time)
 
-    def unwritten(self) -> dict[Key, Said]:
+    def unwritten(self) -> dict[AttributeKey, StampedValue]:
         """Return what was set, here or by others, and is not in ZooKeeper yet."""
         return {
             (record, *key): said
@@ -174,17 +179,17 @@ class SharedAttributes:
             for key, said in change.items()
         }
 
-    def owed(self) -> tuple[tuple[Key, Said], ...]:
+    def unpublished(self) -> tuple[tuple[AttributeKey, StampedValue], ...]:
         """Return what was set of other nodes, and they may not know yet."""
         return tuple(one for one in self.unwritten().items() if one[0][0] != self._node)
 
-    def stored(self, record: str) -> Values:
+    def stored(self, record: str) -> AttributeRecord:
         """Return what this node knows of a record, with what is on its way there."""
-        return changed(
+        return apply_updates(
             self._settled(record, self._read.get(record, EMPTY)), self._pending.get(record, {})
         )
 
-    def take_scores_back(self) -> None:
+    def discard_peer_scores(self) -> None:
         """Forget the promotion scores that other nodes were given here, and ZooKeeper has not."""
         left = {
             record: {
@@ -200,7 +205,7 @@ class SharedAttributes:
             self._pending = {record: change for record, change in left.items() if change}
             self._keep()
 
-    def has_booted(self, node: NodeName, boot: str, incarnation: int = 0) -> None:
+    def observe_boot(self, node: NodeName, boot: str, incarnation: int = 0) -> None:
         """Take in the boot that a node is in: what was set for its last one is void."""
         before = self._boots.get(node, Boot("", 0, 0))
         if boot in ("", before.name, before.former) or 0 < incarnation < before.incarnation:
@@ -214,33 +219,33 @@ class SharedAttributes:
                 self._pending[node] = left
         self._keep()
 
-    def take(self, sender: NodeName, told: Iterable[tuple[Key, Said]]) -> None:
+    def take(self, sender: NodeName, told: Iterable[tuple[AttributeKey, StampedValue]]) -> None:
         """Take over what another node says was set, here or there, and accepted."""
         news = [
             ((record, lifetime, name), said)
             for (record, lifetime, name), said in told
             if (record in self._given or record == CLUSTER_RECORD)
             and not (record != sender and self._is_void(record, lifetime, said))
-            and is_news(self.stored(record), (lifetime, name), said)
+            and is_newer(self.stored(record), (lifetime, name), said)
         ]
         if not news:
             return
         before = self._seen()
         for (record, lifetime, name), said in news:
-            self.hear_time(said.by.time)
+            self.observe_time(said.by.time)
             self._pending.setdefault(record, {})[lifetime, name] = said
             self.publish(record)
         self._keep()
         self._tell(before)
 
-    def _is_void(self, record: str, lifetime: Lifetime, said: Said) -> bool:
+    def _is_void(self, record: str, lifetime: Lifetime, said: StampedValue) -> bool:
         """Tell whether a value was set for an earlier boot of its node's machine."""
         boot = self._boots.get(record)
         return lifetime is Lifetime.REBOOT and boot is not None and said.by.time <= boot.time
 
     # ---- the document
 
-    def configure(self, given: Given) -> None:
+    def configure(self, given: ConfiguredAttributes) -> None:
         """Go by the nodes and attributes of another document."""
         before = self._seen()
         self._given = given
@@ -264,17 +269,17 @@ class SharedAttributes:
         before, known = self._seen(), self._read.get(name, EMPTY)
         self._read[name] = values
         if name not in (self._node, *self.heard()):
-            self.has_booted(name, values.boot)
-        self.hear_time(max((said.by.time for said in values.said().values()), default=0))
+            self.observe_boot(name, values.boot)
+        self.observe_time(max((said.by.time for said in values.said().values()), default=0))
         settled = self._settled(name, values)
         mine = {**self._lost(name, known, values), **self._pending.pop(name, {})}
-        if left := {key: said for key, said in mine.items() if is_news(settled, key, said)}:
+        if left := {key: said for key, said in mine.items() if is_newer(settled, key, said)}:
             self._pending[name] = left
         if values != known:
             self._keep()
             self._tell(before)
 
-    def _lost(self, name: str, known: Values, values: Values) -> Change:
+    def _lost(self, name: str, known: AttributeRecord, values: AttributeRecord) -> Updates:
         """Return what was in a record, and may be lost: ZooKeeper's data was wiped, or is an old
         copy now. Any node can give it back."""
         if name not in self._given and name != CLUSTER_RECORD:
@@ -289,18 +294,18 @@ class SharedAttributes:
     def merged(self, name: str, data: bytes | None) -> bytes | None:
         """Return what a record shall be, given what it is; None: leave it."""
         try:
-            there = decoded(data) if data else EMPTY
+            there = decode_record(data) if data else EMPTY
         except msgspec.MsgspecError:
             return None  # said when it was read
-        wanted = changed(self._settled(name, there), self._pending.get(name, {}))
+        wanted = apply_updates(self._settled(name, there), self._pending.get(name, {}))
         if wanted == there:
             return None
         wanted = replace(wanted, boot=self._boot_heard(name) or wanted.boot)
-        return encoded(wanted)
+        return encode_record(wanted)
 
     # ----
 
-    def _settled(self, name: str, values: Values) -> Values:
+    def _settled(self, name: str, values: AttributeRecord) -> AttributeRecord:
         """Return a record as it stands in the present boot of its node, as far as that is known."""
         boot = self._boot_heard(name)
         if (
@@ -335,7 +340,7 @@ class SharedAttributes:
 
     def _check_node(self, node: NodeName) -> None:
         if node != CLUSTER and node not in self._given:
-            raise AttributeRefused(f"no node is named {node!r}")
+            raise InvalidAttributeError(f"no node is named {node!r}")
 
     def _is_mark(self, node: NodeName, name: str, lifetime: Lifetime) -> bool:
         return node == self._node and lifetime is Lifetime.REBOOT and name in self._marks
@@ -366,14 +371,14 @@ class SharedAttributes:
         self.changes += 1
         self._kept_ahead = self._ahead
         self._keeping.keep(
-            lambda: Kept(
+            lambda: SavedAttributes(
                 boot=self.boot,
                 boots=self._boots,
                 marks=self._marks,
                 time=self._time,
                 ahead=self._ahead,
                 records={
-                    name: msgspec.json.decode(encoded(values))
+                    name: msgspec.json.decode(encode_record(values))
                     for name, values in self._read.items()
                     if values
                 },
@@ -382,9 +387,9 @@ class SharedAttributes:
         )
 
 
-def _readable(name: str, data: bytes) -> Values | None:
+def _readable(name: str, data: bytes) -> AttributeRecord | None:
     try:
-        return decoded(data)
+        return decode_record(data)
     except msgspec.MsgspecError as error:
         log.error("the attributes of %s cannot be read: %s", name, error)
         return None

@@ -24,7 +24,7 @@ Listener = Callable[[NodeName, str, str | None], None]
 """Is told the node, the name and the value of an attribute that changed; None: it is gone."""
 
 
-class AttributeRefused(ValueError):
+class InvalidAttributeError(ValueError):
     """A value cannot be set; the message says why."""
 
 
@@ -58,13 +58,13 @@ class Attributes(Protocol):
         nodes share.
         """
 
-    def holders(self, name: str, lifetime: Lifetime) -> tuple[NodeName, ...]:
+    def nodes_with(self, name: str, lifetime: Lifetime) -> tuple[NodeName, ...]:
         """Return the nodes that have a value of this name, sorted."""
 
     def of(self, node: NodeName) -> dict[str, str]:
         """Return every value of a node by name; where there are two, that of this boot."""
 
-    def owed(self) -> tuple[object, ...]:
+    def unpublished(self) -> tuple[object, ...]:
         """Return what was set of other nodes, and they may not know yet."""
 
     def listen(self, changed: Listener) -> None:
@@ -103,7 +103,7 @@ class LocalAttributes:
         for changed in self._listeners:
             changed(node, name, value)
 
-    def holders(self, name: str, lifetime: Lifetime) -> tuple[NodeName, ...]:
+    def nodes_with(self, name: str, lifetime: Lifetime) -> tuple[NodeName, ...]:
         """Return the nodes that have a value of this name, sorted."""
         return tuple(sorted(node for node, one in self._values[lifetime] if one == name))
 
@@ -116,7 +116,7 @@ class LocalAttributes:
             if whose == node
         }
 
-    def owed(self) -> tuple[object, ...]:
+    def unpublished(self) -> tuple[object, ...]:
         """Return nothing: there is nobody else."""
         return ()
 
@@ -125,7 +125,7 @@ class LocalAttributes:
         self._listeners.append(changed)
 
 
-def score(value: str) -> int:
+def parse_score(value: str) -> int:
     """Return a score as agents write it: "100", "-INFINITY", "+INFINITY". Raises ValueError."""
     sign = -1 if value.startswith("-") else 1
     digits = value.lstrip("+-").strip()

@@ -30,8 +30,8 @@ from hamgr.agent.answers import Answers
 from hamgr.agent.cleanup import Sweep, feeding, longest_chain
 from hamgr.agent.dispatch import Ports
 from hamgr.agent.outside import About, Candidate, Outside
-from hamgr.attributes.gossip import Notes
-from hamgr.attributes.persistence import boot_of
+from hamgr.attributes.gossip import AttributeGossip
+from hamgr.attributes.persistence import boot_id
 from hamgr.attributes.replication import SharedAttributes
 from hamgr.config.diff import groups_exempt_from_cleanup, missing_maintenance_items
 from hamgr.config.keys import read_keys, sign_config
@@ -41,7 +41,7 @@ from hamgr.config.wiring import configured_devices, fence_device_digests, zookee
 from hamgr.control import KernelAddress
 from hamgr.daemon.reload import Prospect, Standpoint, rings, vips
 from hamgr.daemon.startup import Place
-from hamgr.drivers.ocf.peers import Peers, alone
+from hamgr.drivers.ocf.peers import ClusterTopology, single_node_topology
 from hamgr.drivers.registry import Drivers, picture, shared_attributes
 from hamgr.engine.engine import Engine
 from hamgr.model.codec import Wire
@@ -158,9 +158,9 @@ class _Parts:
         self._garbage = Garbage()
         self._wire = _wire(document)
         attributes = _attributes(place)
-        notes = Notes(place.node, attributes)
+        notes = AttributeGossip(place.node, attributes)
         self._transport = UdpTransport(
-            place.node, rings(document), document.heartbeat.port, self._wire, notes.hearing(post)
+            place.node, rings(document), document.heartbeat.port, self._wire, notes.intercept(post)
         )
         self._transport.add = notes.add
         self._addresses = _addresses(self._wide, post, self._interfaces_changed)
@@ -206,10 +206,12 @@ class _Parts:
     def show_cluster(self, fed: Callable[[], Engine | None]) -> None:
         """Have resource agents see the cluster as the engine does, while there is one."""
 
-        def look() -> Peers:
+        def look() -> ClusterTopology:
             engine = fed()
             return (
-                alone(self._place.node) if engine is None else picture(engine, time.monotonic_ns())
+                single_node_topology(self._place.node)
+                if engine is None
+                else picture(engine, time.monotonic_ns())
             )
 
         self._drivers.see(look)
@@ -368,9 +370,9 @@ class _Parts:
             renewal_s=document.address.renew_interval / SECOND,
         )
 
-    def _keep(self, config: Config, alone: bool) -> None:
+    def _keep(self, config: Config, single_node_topology: bool) -> None:
         kept = self._store.configuration()
-        former = () if alone else tuple(dict.fromkeys((*kept.former, self._text)))
+        former = () if single_node_topology else tuple(dict.fromkeys((*kept.former, self._text)))
         self._store.keep_configuration(Configuration(config.revision, config.document, former))
 
     def _enter(self, prospect: Candidate) -> None:
@@ -451,7 +453,7 @@ def _news(reading: ParseResult, config: Path, used: Document) -> list[str]:
 
 def _attributes(place: Place) -> SharedAttributes:
     found = shared_attributes(
-        place.node, place.document, boot_of(place.run_dir, this_boot()), place.state_dir
+        place.node, place.document, boot_id(place.run_dir, this_boot()), place.state_dir
     )
     found.time(time.monotonic_ns())  # for what is set before the first heartbeat
     return found

@@ -20,7 +20,7 @@ from functools import partial
 from pathlib import Path
 from typing import NamedTuple
 
-from hamgr.adapters.process.client import UPWARD, Ended, Runs
+from hamgr.adapters.process.client import STARTING_ACTIONS, CommandResult, CommandRunner
 from hamgr.model.effects import RunService
 from hamgr.model.events import ServiceAnswered, ServiceScored
 from hamgr.model.types import SECOND, Found, GroupName, NodeName, ServiceName
@@ -39,7 +39,7 @@ class Action(NamedTuple):
     """start, stop, promote, demote or monitor."""
 
 
-class Hooks:
+class HookDriver:
     """Runs the commands of every service whose driver is "hook"."""
 
     def __init__(
@@ -55,7 +55,7 @@ class Hooks:
         self._node = node
         self._commands = dict(commands)
         self._post = post
-        self._runs = Runs(home)
+        self._runs = CommandRunner(home)
         self._numbers: dict[int, int] = {}
         """By run of a RunService: the number of its command."""
 
@@ -77,10 +77,10 @@ class Hooks:
             return
         self._numbers[effect.run] = self._runs.start(
             command,
-            facts(self._cluster, self._node, effect),
+            action_environment(self._cluster, self._node, effect),
             effect.timeout / SECOND,
             partial(self._ended, effect),
-            group=effect.group if effect.action in UPWARD else "",
+            group=effect.group if effect.action in STARTING_ACTIONS else "",
         )
 
     def cancel(self, run: int) -> None:
@@ -92,7 +92,7 @@ class Hooks:
         """Kill whatever still runs; it is answered for as failed."""
         await self._runs.close()
 
-    def _ended(self, effect: RunService, ended: Ended) -> None:
+    def _ended(self, effect: RunService, ended: CommandResult) -> None:
         del self._numbers[effect.run]
         absent = ended.is_absent and effect.action not in ("probe", "monitor")
         self._answer(effect, ended.ok, ended.why, Found.ABSENT if absent else None)
@@ -119,7 +119,7 @@ class Hooks:
         )
 
 
-def facts(cluster: str, node: NodeName, effect: RunService) -> dict[str, str]:
+def action_environment(cluster: str, node: NodeName, effect: RunService) -> dict[str, str]:
     """Return what a command is told of its action, as environment."""
     found = {
         "CLUSTER": cluster,

@@ -7,18 +7,18 @@ from pathlib import Path
 from typing import Protocol
 
 from hamgr.adapters.process import cgroup
-from hamgr.adapters.process.client import below
-from hamgr.attributes.persistence import Keeping
-from hamgr.attributes.replication import Given, SharedAttributes
+from hamgr.adapters.process.client import cgroup_name
+from hamgr.attributes.persistence import AttributeFile
+from hamgr.attributes.replication import ConfiguredAttributes, SharedAttributes
 from hamgr.attributes.store import Lifetime
 from hamgr.config.schema import COMMANDS, Document, Service
 from hamgr.config.specs import OCF_MONITOR
 from hamgr.control import AskAttributes, Attribute
-from hamgr.drivers.hook import Action, Hooks
-from hamgr.drivers.ocf.agent import Agent
-from hamgr.drivers.ocf.driver import OcfAgents
-from hamgr.drivers.ocf.peers import Peers, Replicas
-from hamgr.drivers.systemd import Units
+from hamgr.drivers.hook import Action, HookDriver
+from hamgr.drivers.ocf.agent import ResourceAgent
+from hamgr.drivers.ocf.driver import OcfDriver
+from hamgr.drivers.ocf.peers import ClusterTopology, ServiceLocations
+from hamgr.drivers.systemd import SystemdDriver
 from hamgr.engine.engine import Engine
 from hamgr.engine.view import Knowledge
 from hamgr.model.effects import RunService, TellReplicas
@@ -61,13 +61,13 @@ class Drivers:
         """state_dir: where programs may run, for the commands that resource agents call."""
         self._post = post
         cluster = document.cluster.name
-        mount = cgroup.mount()
+        mount = cgroup.mount_point()
         self._has_control_groups = mount is not None
-        home = mount / cgroup.own() if mount is not None else None
-        self._hooks = Hooks(cluster, node, _commands(document), self._took, home)
-        self._units = Units(units(document), self._took)
+        home = mount / cgroup.current() if mount is not None else None
+        self._hooks = HookDriver(cluster, node, _commands(document), self._took, home)
+        self._units = SystemdDriver(units(document), self._took)
         self._attributes = attributes
-        self._agents = OcfAgents(
+        self._agents = OcfDriver(
             cluster,
             node,
             agents(document),
@@ -132,12 +132,12 @@ class Drivers:
     def control_groups(self, group: GroupName) -> tuple[str, ...]:
         """Return what holds the processes of a group's services, below the directory of all."""
         ours = any(key[0] == group and driver != "systemd" for key, driver in self._of.items())
-        found = [f"{cgroup.own()}/{below(group)}".lstrip("/")] if ours else []
+        found = [f"{cgroup.current()}/{cgroup_name(group)}".lstrip("/")] if ours else []
         return (*found, *self._units.control_groups(group)) if self._has_control_groups else ()
 
     def kill(self, group: GroupName) -> None:
         """End all processes of a group's services."""
-        mount = cgroup.mount()
+        mount = cgroup.mount_point()
         for lever in (mount / path / "cgroup.kill" for path in self.control_groups(group) if mount):
             if lever.exists():
                 log.warning(
@@ -145,7 +145,7 @@ class Drivers:
                 )
                 lever.write_text("1")
 
-    def see(self, look: Callable[[], Peers]) -> None:
+    def see(self, look: Callable[[], ClusterTopology]) -> None:
         """Have resource agents see the cluster as this tells it, whenever they ask."""
         self._agents.see(look)
         self._attributes.online = lambda: look().online
@@ -162,10 +162,10 @@ class Drivers:
         await self._attributes.close()
 
 
-def picture(engine: Engine, now: Instant) -> Peers:
+def picture(engine: Engine, now: Instant) -> ClusterTopology:
     """Return what resource agents may know of the cluster, by what this node's engine knows."""
     knowledge, nodes = engine.knowledge, engine.knowledge.spec.nodes
-    return Peers(
+    return ClusterTopology(
         nodes=tuple(node.name for node in nodes),
         quorate=engine.seat.holds(now),
         online=tuple(node.name for node in nodes if _lives(knowledge, node.name, now)),
@@ -192,7 +192,9 @@ def _lives(knowledge: Knowledge, node: NodeName, now: Instant) -> bool:
     )
 
 
-def _replicas(engine: Engine, name: GroupName, service: ServiceName, now: Instant) -> Replicas:
+def _replicas(
+    engine: Engine, name: GroupName, service: ServiceName, now: Instant
+) -> ServiceLocations:
     """Return where a service runs, by the word of each node, or else by the plan."""
     knowledge = engine.knowledge
     group = knowledge.spec.group(name)
@@ -202,7 +204,7 @@ def _replicas(engine: Engine, name: GroupName, service: ServiceName, now: Instan
         else None
     )
     if group is None or spec is None:
-        return Replicas()
+        return ServiceLocations()
     holder = knowledge.planned.get(name, UNPLANNED).holder
     says = {
         node: _says(engine, node, name, now) for node in group.nodes if _lives(knowledge, node, now)
@@ -213,7 +215,7 @@ def _replicas(engine: Engine, name: GroupName, service: ServiceName, now: Instan
         if epoch and holder is not None and node == holder.node
     )
     resting = tuple(node for node, (_, fit) in says.items() if fit and node not in active)
-    return Replicas(
+    return ServiceLocations(
         possible=len(group.nodes),
         promoted=active if spec.promotable else (),
         unpromoted=resting if spec.promotable or group.everywhere else active,
@@ -239,10 +241,10 @@ def shared_attributes(
     node: NodeName, document: Document, boot: str, state_dir: Path
 ) -> SharedAttributes:
     """Return the attributes of all nodes, as far as this one knows."""
-    return SharedAttributes(node, given(document), boot, Keeping(state_dir))
+    return SharedAttributes(node, given(document), boot, AttributeFile(state_dir))
 
 
-def given(document: Document) -> Given:
+def given(document: Document) -> ConfiguredAttributes:
     """Return the nodes, each with the attributes that the document gives it."""
     return {name: node.attributes for name, node in document.node.items()}
 
@@ -265,10 +267,10 @@ def units(document: Document) -> dict[Key, str]:
     }
 
 
-def agents(document: Document) -> dict[Key, Agent]:
+def agents(document: Document) -> dict[Key, ResourceAgent]:
     """Return the resource agent of each service that has one."""
     return {
-        key: Agent(
+        key: ResourceAgent(
             name=service.agent,
             parameters=service.parameters,
             promotable=service.promotable,

@@ -35,7 +35,7 @@ log=$1; shift
 
 def mount() -> Path:
     """Return where all of them are. Raises LabError."""
-    found = cgroup.mount()
+    found = cgroup.mount_point()
     if found is None:
         raise LabError("no cgroup2 is mounted: the lab needs it to end a node at one instant")
     return found

@@ -17,7 +17,7 @@ from hamgr.cli.main import main
 from hamgr.config import schema
 from hamgr.config.load import digest, parse
 from hamgr.doctor.registry import CHECKS, name_of
-from hamgr.drivers.hook import facts
+from hamgr.drivers.hook import action_environment
 from hamgr.engine.fencing import HINDERS
 from hamgr.lab import own, secured
 from hamgr.model.effects import RunService
@@ -291,7 +291,7 @@ def test_the_hook_that_counts_misses_fails_at_the_third(tmp_path: Path) -> None:
 
 def test_the_variables_of_hooks_are_explained_and_no_others() -> None:
     effect = RunService(run=1, group="g", service="s", action="promote", epoch=1, timeout=SECOND)
-    real = set(facts("c", "n", effect))
+    real = set(action_environment("c", "n", effect))
     page = (ROOT / "docs/configuration.md").read_text()
     rows = [line.split("|")[1] for line in page.splitlines() if line.startswith("| `HAMGR_")]
     assert {variable for row in rows for variable in re.findall(r"HAMGR_\w+", row)} == real

@@ -17,7 +17,7 @@ from typing import NamedTuple
 from hamgr.adapters.fence.device import Device
 from hamgr.adapters.fence.output import words
 from hamgr.adapters.fence.secrets import Secrets
-from hamgr.adapters.process.client import Ended, Runs
+from hamgr.adapters.process.client import CommandResult, CommandRunner
 from hamgr.model.effects import RunDevice
 from hamgr.model.events import DeviceAnswered
 from hamgr.model.types import SECOND, DeviceName, Power
@@ -45,7 +45,7 @@ class Devices:
         """Read nothing yet, start nothing yet."""
         self._devices = {device.name: device for device in devices}
         self._post = post
-        self._runs = Runs()
+        self._runs = CommandRunner()
         self._secrets = Secrets()
         self._delayed: dict[int, tuple[RunDevice, asyncio.TimerHandle]] = {}
         self._waiting: dict[DeviceName, deque[Order]] = {}
@@ -162,10 +162,12 @@ class Devices:
     def _read(self, order: Order, times_given_up: int, faults: tuple[str, ...]) -> None:
         secrets = self._secrets.of(order.device)
         if times_given_up != self._times_given_up:
-            self._ended(order, (), Ended(None, GIVEN_UP))
+            self._ended(order, (), CommandResult(None, GIVEN_UP))
         elif secrets is None:
             ours = [fault for fault in faults if f" {order.device.name}: " in fault]
-            self._ended(order, (), Ended(None, "; ".join(ours) or "its secrets are not known"))
+            self._ended(
+                order, (), CommandResult(None, "; ".join(ours) or "its secrets are not known")
+            )
         else:
             self._ask(order, secrets)
 
@@ -180,7 +182,7 @@ class Devices:
             whole=True,
         )
 
-    def _ended(self, order: Order, secrets: tuple[str, ...], ended: Ended) -> None:
+    def _ended(self, order: Order, secrets: tuple[str, ...], ended: CommandResult) -> None:
         effect, device = order
         self._numbers.pop(effect.run, None)
         power, ok = Power.UNKNOWN, ended.ok
@@ -194,7 +196,7 @@ class Devices:
         self._post(DeviceAnswered(run=effect.run, ok=ok, power=power, why=why))
 
 
-def _power(ended: Ended) -> Power:
+def _power(ended: CommandResult) -> Power:
     if ended.ok:
         return Power.ON
     return Power.OFF if ended.code == OFF and not ended.ending else Power.UNKNOWN

@@ -6,7 +6,7 @@ import shlex
 from collections.abc import Iterable
 from urllib.parse import quote, quote_plus
 
-from hamgr.adapters.process.client import WORDS_MAX, Ended
+from hamgr.adapters.process.client import SUMMARY_CHARS_MAX, CommandResult
 
 MASK = "***"
 _LOG = re.compile(r"^\d{4}-\d\d-\d\d \d\d:\d\d:\d\d,\d+ (?:[A-Z]+: )?")
@@ -18,10 +18,10 @@ _TAIL_FULL = 4000
 NOT_INSTALLED = "install its package (Debian: fence-agents)"
 
 
-def words(ended: Ended, secrets: Iterable[str], *, well: bool) -> str:
+def words(ended: CommandResult, secrets: Iterable[str], *, well: bool) -> str:
     """Return the last line that says something, and how the program ended if not well."""
     said = last_line(masked(ended.tail, tuple(secrets)))
-    if ended.unstarted:
+    if ended.exec_failed:
         return f"{said}; {NOT_INSTALLED}" if "/fence_" in said else said
     return said if well else ": ".join(filter(None, (ended.how, said)))
 
@@ -33,7 +33,11 @@ def last_line(text: str) -> str:
         for line in text.splitlines()
     )
     return next(
-        (line[:WORDS_MAX] for line in reversed([*lines]) if any(char.isalnum() for char in line)),
+        (
+            line[:SUMMARY_CHARS_MAX]
+            for line in reversed([*lines])
+            if any(char.isalnum() for char in line)
+        ),
         "",
     )
 

@@ -12,7 +12,7 @@ _CREDENTIALS = struct.Struct("3i")
 """Process, user and group of SO_PEERCRED (unix(7))."""
 
 
-def mount() -> Path | None:
+def mount_point() -> Path | None:
     """Return where they are mounted; None if they are not."""
     for line in Path("/proc/self/mountinfo").read_text().splitlines():
         fields, _, rest = line.partition(" - ")
@@ -21,13 +21,13 @@ def mount() -> Path | None:
     return None
 
 
-def own() -> str:
+def current() -> str:
     """Return the path, from there, of the one that this process is in, or the agent is or was in:
     systemd runs the ExecStopPost= of a delegated unit in one below that, ".control"."""
     return _of("self").removesuffix("/.control")
 
 
-def of_units(systemd: Path) -> str:
+def systemd_root(systemd: Path) -> str:
     """Return the path of the one that all units of a systemd are below, whose directory is
     `systemd`, such as /run/systemd. Raises OSError.
 

@@ -22,18 +22,18 @@ from hamgr.model.types import GroupName
 
 log = logging.getLogger(__name__)
 
-PATIENCE_S = 2 * runner.GRACE_S + 2.0
+REPLY_TIMEOUT_S = 2 * runner.GRACE_S + 2.0
 """How long after a command's timeout its answer may take, before the runner counts as hung."""
-WORDS_MAX = 300
+SUMMARY_CHARS_MAX = 300
 """Characters of a command's output that are told."""
-UPWARD = ("start", "promote")
+STARTING_ACTIONS = ("start", "promote")
 """The actions that leave something running."""
 _ABSENT = tuple(map(os.strerror, (errno.ENOENT, errno.ENOTDIR, errno.EACCES, errno.ENOEXEC)))
-LINES_MAX = 4
+SUMMARY_LINES_MAX = 4
 """Lines of a command's output that are told."""
 
 
-class Ended(NamedTuple):
+class CommandResult(NamedTuple):
     """How a command ended."""
 
     code: int | None
@@ -49,27 +49,27 @@ class Ended(NamedTuple):
         return self.code == 0 and not self.ending
 
     @property
-    def unstarted(self) -> bool:
+    def exec_failed(self) -> bool:
         """Whether there was no such command, or none that can be run."""
-        return self.code == runner.NOT_STARTED and self.tail.startswith(runner.NO_START)
+        return self.code == runner.NOT_STARTED and self.tail.startswith(runner.EXEC_FAILED_PREFIX)
 
     @property
     def is_absent(self) -> bool:
         """Whether it was not there to be run, and will not be in a moment."""
-        return self.unstarted and self.tail.endswith(_ABSENT)
+        return self.exec_failed and self.tail.endswith(_ABSENT)
 
     @property
-    def words(self) -> str:
+    def summary(self) -> str:
         """Its last lines, on one line."""
-        lines = map(str.strip, self.tail.split("\n")[-LINES_MAX:])
-        return " / ".join(filter(None, lines))[-WORDS_MAX:]
+        lines = map(str.strip, self.tail.split("\n")[-SUMMARY_LINES_MAX:])
+        return " / ".join(filter(None, lines))[-SUMMARY_CHARS_MAX:]
 
     @property
     def why(self) -> str:
         """Return how it went, in words: "exit status 3: no such table"."""
-        if self.ok or self.unstarted:
-            return self.words
-        return ": ".join(filter(None, (self.how, self.words)))
+        if self.ok or self.exec_failed:
+            return self.summary
+        return ": ".join(filter(None, (self.how, self.summary)))
 
     @property
     def how(self) -> str:
@@ -89,15 +89,15 @@ def signal_name(number: int) -> str:
         return f"signal {number}"
 
 
-Done = Callable[[Ended], None]
+ResultCallback = Callable[[CommandResult], None]
 
 
-def below(group: GroupName) -> str:
+def cgroup_name(group: GroupName) -> str:
     """Return the name of the control group that holds what is started for a group's services."""
     return f"group-{group}"
 
 
-class Runs:
+class CommandRunner:
     """Starts commands, and says of each how it ended: exactly once, in the loop's thread."""
 
     def __init__(self, home: Path | None = None) -> None:
@@ -105,7 +105,7 @@ class Runs:
         self.home = home
         self.process: subprocess.Popen[bytes] | None = None
         self._numbers = 0
-        self._running: dict[int, tuple[Done, asyncio.TimerHandle]] = {}
+        self._running: dict[int, tuple[ResultCallback, asyncio.TimerHandle]] = {}
         self._socket: socket.socket | None = None
 
     def open(self) -> None:
@@ -118,7 +118,7 @@ class Runs:
         argv: Sequence[str],
         env: Mapping[str, str],
         timeout_s: float,
-        done: Done,
+        done: ResultCallback,
         *,
         to_read: str = "",
         whole: bool = False,
@@ -141,13 +141,15 @@ class Runs:
                     "env": env,
                     "input": to_read,
                     "whole": whole,
-                    "cgroup": str(self.home / below(group)) if self.home and group else "",
+                    "cgroup": str(self.home / cgroup_name(group)) if self.home and group else "",
                 }
             )
         except OSError as error:
-            loop.call_soon(done, Ended(None, f"{runner.NO_START}{argv[0]}: {error}"))
+            loop.call_soon(
+                done, CommandResult(None, f"{runner.EXEC_FAILED_PREFIX}{argv[0]}: {error}")
+            )
             return self._numbers
-        timer = loop.call_later(timeout_s + PATIENCE_S, self._overdue, self._numbers)
+        timer = loop.call_later(timeout_s + REPLY_TIMEOUT_S, self._overdue, self._numbers)
         self._running[self._numbers] = (done, timer)
         return self._numbers
 
@@ -204,12 +206,12 @@ class Runs:
         answer = json.loads(packet)
         done, timer = self._running.pop(answer["run"])
         timer.cancel()
-        done(Ended(answer["code"], answer["ending"], answer["tail"]))
+        done(CommandResult(answer["code"], answer["ending"], answer["tail"]))
 
     def _overdue(self, number: int) -> None:
         """Wait once more: if it was we who stood still, the answer has yet to be read."""
         timer = asyncio.get_running_loop().call_later(
-            PATIENCE_S, self._lost, "the runner of commands hangs"
+            REPLY_TIMEOUT_S, self._lost, "the runner of commands hangs"
         )
         self._running[number] = (self._running[number][0], timer)
 
@@ -222,7 +224,7 @@ class Runs:
         lost, self._running = self._running, {}
         for done, timer in lost.values():
             timer.cancel()
-            done(Ended(None, why))
+            done(CommandResult(None, why))
         if lost:
             log.warning("%d commands are given up: %s", len(lost), why)
 

@@ -44,7 +44,7 @@ PACKET_MAX = 256 * 1024
 """Bytes. More than a socket takes at once, so no packet is cut."""
 NOT_STARTED = 127
 """Exit status of a child that could not become the hook, as of a shell."""
-NO_START = "cannot run "
+EXEC_FAILED_PREFIX = "cannot run "
 """How the last words of such a child begin: a command may also exit with this status itself."""
 _SOFT_LIMITS = {
     resource.RLIMIT_RTPRIO: 0,
@@ -56,7 +56,7 @@ _OWN_SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP)
 """Ignored here: the agent says when to end, also while it shuts down and still needs hooks."""
 
 
-class Run:
+class Child:
     """One hook, from its start until it is answered for."""
 
     def __init__(
@@ -124,7 +124,7 @@ class Run:
             os.killpg(self.pid, number)
 
 
-class Runner:
+class RunnerProcess:
     """Serves one agent, until it hangs up."""
 
     def __init__(self, agent: socket.socket) -> None:
@@ -132,7 +132,7 @@ class Runner:
         self._agent = agent
         self._selector = selectors.DefaultSelector()
         self._selector.register(agent, selectors.EVENT_READ, self._read_request)
-        self._runs: dict[int, Run] = {}
+        self._runs: dict[int, Child] = {}
         self._serving = True
 
     def serve(self) -> None:
@@ -175,23 +175,23 @@ class Runner:
             _become(request["argv"], {**_inherited(), **request["env"]}, to_read, theirs)
         os.close(theirs)
         os.close(to_read)
-        run = Run(request["run"], request["timeout"], pid, output, request.get("whole", False))
+        run = Child(request["run"], request["timeout"], pid, output, request.get("whole", False))
         self._runs[run.number] = run
         self._selector.register(run.process, selectors.EVENT_READ, lambda: self._ended(run))
         self._selector.register(output, selectors.EVENT_READ, lambda: self._drain(run))
 
-    def _ended(self, run: Run) -> None:
+    def _ended(self, run: Child) -> None:
         self._selector.unregister(run.process)
         self._answer(run, run.reap())
 
-    def _drain(self, run: Run) -> None:
+    def _drain(self, run: Child) -> None:
         """Go on reading after the hook has ended: what it left behind may still be writing."""
         if run.output is not None and not run.drain():
             self._selector.unregister(run.output)
             os.close(run.output)
             run.output = None
 
-    def _answer(self, run: Run, code: int | None) -> None:
+    def _answer(self, run: Child, code: int | None) -> None:
         if self._runs.pop(run.number, None) is not None:
             answer = {
                 "run": run.number,
@@ -258,9 +258,9 @@ def _become(argv: list[str], env: dict[str, str], to_read: int, output: int) -> 
             adjust.write("0")  # the agent and this runner may be spared, a hook is not
         os.execvpe(argv[0], argv, env)
     except OSError as error:
-        os.write(2, f"{NO_START}{argv[0]}: {error.strerror}".encode())
+        os.write(2, f"{EXEC_FAILED_PREFIX}{argv[0]}: {error.strerror}".encode())
     except ValueError as error:
-        os.write(2, f"{NO_START}{argv[0]!r}: {error}".encode())
+        os.write(2, f"{EXEC_FAILED_PREFIX}{argv[0]!r}: {error}".encode())
     finally:
         os._exit(NOT_STARTED)
 
@@ -288,4 +288,4 @@ def _settle_down() -> None:
 
 if __name__ == "__main__":
     _settle_down()
-    Runner(socket.socket(fileno=int(sys.argv[1]))).serve()
+    RunnerProcess(socket.socket(fileno=int(sys.argv[1]))).serve()

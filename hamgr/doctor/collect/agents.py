@@ -5,19 +5,24 @@ from collections.abc import Iterator, Mapping
 
 from hamgr.config.schema import Service
 from hamgr.doctor.facts import Misfit, ResourceAgents, ServiceAgent
-from hamgr.drivers.ocf.agent import Agent
-from hamgr.drivers.ocf.catalogue import AgentUnknownError, Catalogue
-from hamgr.drivers.ocf.checks import Fault, check, clashes
-from hamgr.drivers.ocf.metadata import Metadata
+from hamgr.drivers.ocf.agent import ResourceAgent
+from hamgr.drivers.ocf.catalogue import AgentCatalogue, AgentUnknownError
+from hamgr.drivers.ocf.checks import Mismatch, check, clashes
+from hamgr.drivers.ocf.metadata import AgentMetadata
 from hamgr.drivers.registry import Key
 from hamgr.model.types import Duration
 
 
 def resource_agents(
-    services: Mapping[Key, Service], agents: Mapping[Key, Agent], catalogue: Catalogue | None = None
+    services: Mapping[Key, Service],
+    agents: Mapping[Key, ResourceAgent],
+    catalogue: AgentCatalogue | None = None,
 ) -> ResourceAgents:
     """Ask each agent what it takes, and compare; `services` and `agents` by the same keys."""
-    catalogue, known = catalogue or Catalogue(), dict[Key, tuple[Agent, Metadata]]()
+    catalogue, known = (
+        catalogue or AgentCatalogue(),
+        dict[Key, tuple[ResourceAgent, AgentMetadata]](),
+    )
     misfits: dict[Key, list[Misfit]] = defaultdict(list)
     for key, agent in agents.items():
         try:
@@ -44,11 +49,13 @@ def resource_agents(
     )
 
 
-def _misfits(faults: tuple[Fault, ...], *, severe: bool = True) -> list[Misfit]:
+def _misfits(faults: tuple[Mismatch, ...], *, severe: bool = True) -> list[Misfit]:
     return [Misfit(key=one.key, text=one.text, severe=severe) for one in faults]
 
 
-def _clashes(known: Mapping[Key, tuple[Agent, Metadata]]) -> Iterator[tuple[Key, Misfit]]:
+def _clashes(
+    known: Mapping[Key, tuple[ResourceAgent, AgentMetadata]],
+) -> Iterator[tuple[Key, Misfit]]:
     """Yield the services that cannot run beside another."""
     named = {f"{group}/{service}": (group, service) for group, service in known}
     for fault in clashes({name: known[key] for name, key in named.items()}):

@@ -1,25 +1,25 @@
 """The driver "ocf": resource agents of the Open Cluster Framework, as Pacemaker runs them."""
 
 from hamgr.attributes.store import Attributes, LocalAttributes
-from hamgr.drivers.ocf.agent import Agent, instance, name_fault
-from hamgr.drivers.ocf.catalogue import AgentUnknownError, Catalogue
-from hamgr.drivers.ocf.checks import Checked, Fault, check, clashes
-from hamgr.drivers.ocf.driver import OcfAgents
-from hamgr.drivers.ocf.peers import Peers, Replicas
+from hamgr.drivers.ocf.agent import ResourceAgent, instance_name, name_error
+from hamgr.drivers.ocf.catalogue import AgentCatalogue, AgentUnknownError
+from hamgr.drivers.ocf.checks import CheckResult, Mismatch, check, clashes
+from hamgr.drivers.ocf.driver import OcfDriver
+from hamgr.drivers.ocf.peers import ClusterTopology, ServiceLocations
 
 __all__ = [
-    "Agent",
+    "ResourceAgent",
     "AgentUnknownError",
     "Attributes",
-    "Catalogue",
-    "Checked",
-    "Fault",
+    "AgentCatalogue",
+    "CheckResult",
+    "Mismatch",
     "LocalAttributes",
-    "OcfAgents",
-    "Peers",
-    "Replicas",
+    "OcfDriver",
+    "ClusterTopology",
+    "ServiceLocations",
     "check",
     "clashes",
-    "instance",
-    "name_fault",
+    "instance_name",
+    "name_error",
 ]

@@ -12,7 +12,7 @@ OCF_ROOT = Path("/usr/lib/ocf")
 _NAME = re.compile(r"ocf:(?P<provider>[A-Za-z0-9][\w.-]*):(?P<type>[A-Za-z0-9][\w.-]*)")
 
 
-class Agent(Struct, frozen=True, kw_only=True):
+class ResourceAgent(Struct, frozen=True, kw_only=True):
     """One service's resource agent."""
 
     name: str
@@ -44,14 +44,14 @@ class Agent(Struct, frozen=True, kw_only=True):
         return root / "resource.d" / self.provider / self.type
 
 
-def name_fault(name: str) -> str:
+def name_error(name: str) -> str:
     """Return what is wrong with an agent's name, in words; empty if nothing."""
     if _NAME.fullmatch(name):
         return ""
     return f'{name!r} names no resource agent: write "ocf:PROVIDER:TYPE", as "ocf:heartbeat:nginx"'
 
 
-def instance(group: GroupName, service: ServiceName) -> str:
+def instance_name(group: GroupName, service: ServiceName) -> str:
     """Return OCF_RESOURCE_INSTANCE: the name by which agents call their files and attributes.
 
     One name for the whole cluster, of characters that agents use in file names, shell variables'

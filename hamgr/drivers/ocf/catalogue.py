@@ -4,8 +4,8 @@ import subprocess
 from difflib import get_close_matches
 from pathlib import Path
 
-from hamgr.drivers.ocf.agent import OCF_ROOT, Agent, name_fault
-from hamgr.drivers.ocf.metadata import Metadata, MetadataError, parse
+from hamgr.drivers.ocf.agent import OCF_ROOT, ResourceAgent, name_error
+from hamgr.drivers.ocf.metadata import AgentMetadata, MetadataError, parse
 
 WITHIN_S = 20.0
 """Agents advise 5 s for this; some ask the tools that they drive, on a machine that starts up."""
@@ -16,12 +16,12 @@ class AgentUnknownError(Exception):
     """An agent is not installed, or does not say what it is; says why, and the remedy."""
 
 
-class Catalogue:
+class AgentCatalogue:
     """The agents below one OCF_ROOT."""
 
     def __init__(self, root: Path = OCF_ROOT, within_s: float = WITHIN_S) -> None:
         self._root, self._within_s = root, within_s
-        self._asked: dict[tuple[Path, int], Metadata] = {}
+        self._asked: dict[tuple[Path, int], AgentMetadata] = {}
 
     def names(self) -> tuple[str, ...]:
         """Return the names of all agents that are installed, sorted."""
@@ -32,11 +32,11 @@ class Catalogue:
         )
         return tuple(sorted(f"ocf:{path.parent.name}:{path.name}" for path in files))
 
-    def metadata(self, name: str) -> Metadata:
+    def metadata(self, name: str) -> AgentMetadata:
         """Return an agent's meta-data. Raises AgentUnknownError."""
-        if fault := name_fault(name):
+        if fault := name_error(name):
             raise AgentUnknownError(fault)
-        agent = Agent(name=name)
+        agent = ResourceAgent(name=name)
         path = agent.path(self._root)
         try:
             key = (path, path.stat().st_mtime_ns)
@@ -60,7 +60,7 @@ class Catalogue:
             return f"did you mean {close[0]}?"
         return "install its package (Debian: resource-agents, pacemaker-resource-agents)"
 
-    def _ask(self, agent: Agent, path: Path) -> str:
+    def _ask(self, agent: ResourceAgent, path: Path) -> str:
         """An agent that fails may still have printed what is asked for, so its status is nothing.
 
         Its own environment, since what agents print depends on it (defaults of parameters).

@@ -5,8 +5,8 @@ from collections.abc import Iterator, Mapping
 from difflib import get_close_matches
 from typing import NamedTuple
 
-from hamgr.drivers.ocf.agent import Agent
-from hamgr.drivers.ocf.metadata import Metadata, Parameter
+from hamgr.drivers.ocf.agent import ResourceAgent
+from hamgr.drivers.ocf.metadata import AgentMetadata, Parameter
 from hamgr.model.types import SECOND, Duration
 
 _BOOLEAN = frozenset({"yes", "true", "1", "ja", "on", "no", "false", "0", "off"})
@@ -17,7 +17,7 @@ _COMMON = frozenset({"trace_ra", "trace_dir", "trace_file", "OCF_CHECK_LEVEL"})
 """Read by ocf-shellfuncs on behalf of every agent, and in no meta-data."""
 
 
-class Fault(NamedTuple):
+class Mismatch(NamedTuple):
     """What is wrong, or likely not meant, and the remedy."""
 
     key: str
@@ -25,17 +25,19 @@ class Fault(NamedTuple):
     text: str
 
 
-class Checked(NamedTuple):
+class CheckResult(NamedTuple):
     """All that was found."""
 
-    faults: tuple[Fault, ...]
+    faults: tuple[Mismatch, ...]
     """The service cannot work like this."""
-    warnings: tuple[Fault, ...]
+    warnings: tuple[Mismatch, ...]
 
 
-def check(agent: Agent, metadata: Metadata, timeouts: Mapping[str, Duration]) -> Checked:
+def check(
+    agent: ResourceAgent, metadata: AgentMetadata, timeouts: Mapping[str, Duration]
+) -> CheckResult:
     """Check one service; `timeouts` by action, for those that are configured."""
-    return Checked(
+    return CheckResult(
         (
             *_unknown(agent, metadata),
             *_missing(agent, metadata),
@@ -46,7 +48,7 @@ def check(agent: Agent, metadata: Metadata, timeouts: Mapping[str, Duration]) ->
     )
 
 
-def clashes(services: Mapping[str, tuple[Agent, Metadata]]) -> Iterator[Fault]:
+def clashes(services: Mapping[str, tuple[ResourceAgent, AgentMetadata]]) -> Iterator[Mismatch]:
     """Yield, of services by name, those that have all values of a unique group in common.
 
     Source: OCF resource agent API 1.1, `unique-group`: two services must differ in one of them.
@@ -60,7 +62,7 @@ def clashes(services: Mapping[str, tuple[Agent, Metadata]]) -> Iterator[Fault]:
                 continue
             other = taken.setdefault((agent.name, values), service)
             if other != service:
-                yield Fault(
+                yield Mismatch(
                     f"{service}.{_key(names[0])}",
                     f"{other} has the same "
                     f"{' and '.join(names)}: only one of them can run, change one",
@@ -71,7 +73,7 @@ def _key(name: str) -> str:
     return f"parameters.{name}"
 
 
-def _unknown(agent: Agent, metadata: Metadata) -> Iterator[Fault]:
+def _unknown(agent: ResourceAgent, metadata: AgentMetadata) -> Iterator[Mismatch]:
     known = [parameter.name for parameter in metadata.parameters]
     for name in agent.parameters:
         if name not in known and name not in _COMMON:
@@ -83,10 +85,10 @@ def _unknown(agent: Agent, metadata: Metadata) -> Iterator[Fault]:
                 if known
                 else "it takes none"
             )
-            yield Fault(_key(name), f"{agent.name} has no such parameter: {remedy}")
+            yield Mismatch(_key(name), f"{agent.name} has no such parameter: {remedy}")
 
 
-def _missing(agent: Agent, metadata: Metadata) -> Iterator[Fault]:
+def _missing(agent: ResourceAgent, metadata: AgentMetadata) -> Iterator[Mismatch]:
     """A required one that has a default may be left out: agents fill it in (pgsql, nfsserver)."""
     for parameter in metadata.parameters:
         if (
@@ -95,14 +97,16 @@ def _missing(agent: Agent, metadata: Metadata) -> Iterator[Fault]:
             and not agent.parameters.get(parameter.name)
         ):
             about = f" ({parameter.about})" if parameter.about else ""
-            yield Fault(_key(parameter.name), f"{agent.name} needs this parameter{about}: add it")
+            yield Mismatch(
+                _key(parameter.name), f"{agent.name} needs this parameter{about}: add it"
+            )
 
 
-def _mistyped(agent: Agent, metadata: Metadata) -> Iterator[Fault]:
+def _mistyped(agent: ResourceAgent, metadata: AgentMetadata) -> Iterator[Mismatch]:
     for name, value in agent.parameters.items():
         parameter = metadata.parameter(name)
         if parameter is not None and value and (wanted := _wanted(parameter, value)):
-            yield Fault(_key(name), f"{value!r} is not {wanted}, which {agent.name} takes here")
+            yield Mismatch(_key(name), f"{value!r} is not {wanted}, which {agent.name} takes here")
 
 
 def _wanted(parameter: Parameter, value: str) -> str:
@@ -119,35 +123,37 @@ def _wanted(parameter: Parameter, value: str) -> str:
     return ""
 
 
-def _roles(agent: Agent, metadata: Metadata) -> Iterator[Fault]:
+def _roles(agent: ResourceAgent, metadata: AgentMetadata) -> Iterator[Mismatch]:
     if agent.promotable and not metadata.promotable:
-        yield Fault(
+        yield Mismatch(
             "promotable", f"{agent.name} has no actions promote and demote: leave promotable out"
         )
     if agent.notify and not metadata.offers("notify"):
-        yield Fault("notify", f"{agent.name} has no action notify: leave notify out")
+        yield Mismatch("notify", f"{agent.name} has no action notify: leave notify out")
 
 
-def _deprecated(agent: Agent, metadata: Metadata) -> Iterator[Fault]:
+def _deprecated(agent: ResourceAgent, metadata: AgentMetadata) -> Iterator[Mismatch]:
     if metadata.deprecated:
-        yield Fault(
+        yield Mismatch(
             "agent",
             f"{agent.name} calls itself deprecated: see its documentation for what replaces it",
         )
     for parameter in metadata.parameters:
         if parameter.deprecated and parameter.name in agent.parameters:
-            yield Fault(
+            yield Mismatch(
                 _key(parameter.name),
                 f"{agent.name} calls this parameter deprecated: see "
                 "its documentation for what replaces it",
             )
 
 
-def _hasty(agent: Agent, metadata: Metadata, timeouts: Mapping[str, Duration]) -> Iterator[Fault]:
+def _hasty(
+    agent: ResourceAgent, metadata: AgentMetadata, timeouts: Mapping[str, Duration]
+) -> Iterator[Mismatch]:
     for action, timeout in timeouts.items():
         advised = metadata.advised_timeout(action)
         if timeout < advised:
-            yield Fault(
+            yield Mismatch(
                 action,
                 f"a timeout of {timeout / SECOND:g} s is less than the "
                 f"{advised / SECOND:g} s that {agent.name} advises: make it "

@@ -14,15 +14,15 @@ from hamgr.attributes.store import (
     CLUSTER,
     INFINITY,
     SCORE_PREFIX,
-    AttributeRefused,
     Attributes,
+    InvalidAttributeError,
     Lifetime,
 )
 from hamgr.drivers.ocf import options
-from hamgr.drivers.ocf.agent import instance
+from hamgr.drivers.ocf.agent import instance_name
 from hamgr.drivers.ocf.crm_mon import Agents, xml
 from hamgr.drivers.ocf.environment import FEATURE_SET
-from hamgr.drivers.ocf.peers import Peers, node_id
+from hamgr.drivers.ocf.peers import ClusterTopology, node_id
 from hamgr.model.types import NodeName
 
 OK, UNSUPPORTED, USAGE, NO_SUCH = 0, 3, 64, 105
@@ -49,7 +49,7 @@ CIBADMIN = options.table("query,Q xpath=,A verbose,V version,$")
 _NVPAIR = re.compile(r"//nvpair\[@name=(['\"])(?P<name>[^'\"]+)\1\]$")
 
 
-class Answer(NamedTuple):
+class CommandOutput(NamedTuple):
     """What a command prints, and its exit status."""
 
     code: int = OK
@@ -57,7 +57,7 @@ class Answer(NamedTuple):
     err: str = ""
 
 
-class Asked(NamedTuple):
+class Invocation(NamedTuple):
     """A command's options: the last of each counts, as in GLib."""
 
     given: dict[str, str]
@@ -73,19 +73,19 @@ class Asked(NamedTuple):
         return self.given.get(key, default)
 
 
-class Desk:
+class CommandHandler:
     """Answers for one node."""
 
     def __init__(
         self,
         node: NodeName,
         attributes: Attributes,
-        peers: Callable[[], Peers],
+        peers: Callable[[], ClusterTopology],
         agents: Callable[[], Agents],
     ) -> None:
         self._node, self._attributes = node, attributes
         self._peers, self._agents = peers, agents
-        self.commands: dict[str, Callable[[tuple[str, ...], str], Answer]] = {
+        self.commands: dict[str, Callable[[tuple[str, ...], str], CommandOutput]] = {
             "crm_attribute": self._serve(ATTRIBUTE, self._crm_attribute),
             "crm_master": self._serve(ATTRIBUTE, self._crm_master),
             "attrd_updater": self._serve(UPDATER, self._attrd_updater),
@@ -97,41 +97,45 @@ class Desk:
             **{name: self._refuse(instead) for name, instead in _REFUSED.items()},
         }
 
-    def answer(self, resource: str, name: str, arguments: tuple[str, ...]) -> Answer:
+    def answer(self, resource: str, name: str, arguments: tuple[str, ...]) -> CommandOutput:
         """Answer one command; whatever is wrong with it is said in words."""
         if name not in self.commands:
-            return Answer(USAGE, "", f"{name}: hamgr serves no such command\n")
+            return CommandOutput(USAGE, "", f"{name}: hamgr serves no such command\n")
         try:
             code, out, err = self.commands[name](arguments, resource)
         except options.UsageError as error:
             code, out, err = USAGE, "", f"{error}: hamgr serves no such option"
-        except AttributeRefused as error:
+        except InvalidAttributeError as error:
             code, out, err = USAGE, "", str(error)
-        return Answer(code, out, f"{name}: {err}\n" if err else "")
+        return CommandOutput(code, out, f"{name}: {err}\n" if err else "")
 
     def _serve(
-        self, known: options.Table, served: Callable[[Asked], Answer]
-    ) -> Callable[[tuple[str, ...], str], Answer]:
-        def answer(arguments: tuple[str, ...], resource: str) -> Answer:
-            asked = Asked({one.key: one.value for one in options.read(known, arguments)}, resource)
+        self, known: options.Table, served: Callable[[Invocation], CommandOutput]
+    ) -> Callable[[tuple[str, ...], str], CommandOutput]:
+        def answer(arguments: tuple[str, ...], resource: str) -> CommandOutput:
+            asked = Invocation(
+                {one.key: one.value for one in options.read(known, arguments)}, resource
+            )
             if asked.has("version") and served != self._pacemakerd:
                 return self._pacemakerd(asked)
             return served(asked)
 
         return answer
 
-    def _refuse(self, instead: str) -> Callable[[tuple[str, ...], str], Answer]:
-        return lambda arguments, resource: Answer(UNSUPPORTED, "", instead)
+    def _refuse(self, instead: str) -> Callable[[tuple[str, ...], str], CommandOutput]:
+        return lambda arguments, resource: CommandOutput(UNSUPPORTED, "", instead)
 
-    def _crm_master(self, asked: Asked) -> Answer:
+    def _crm_master(self, asked: Invocation) -> CommandOutput:
         """Is `crm_attribute --promotion`, with the resource as an option of its own."""
         promotion = asked.get("resource") or asked.resource
-        return self._crm_attribute(Asked({**asked.given, "promotion": promotion}, asked.resource))
+        return self._crm_attribute(
+            Invocation({**asked.given, "promotion": promotion}, asked.resource)
+        )
 
-    def _crm_attribute(self, asked: Asked) -> Answer:
+    def _crm_attribute(self, asked: Invocation) -> CommandOutput:
         name = _attribute_name(asked)
         if not name or asked.has("pattern") or asked.has("utilization"):
-            return Answer(
+            return CommandOutput(
                 USAGE,
                 "",
                 "hamgr serves --name and --promotion only: it has no "
@@ -139,7 +143,7 @@ class Desk:
             )
         lifetime, node = self._scope(asked)
         if name == "standby" and asked.has("update"):
-            return Answer(
+            return CommandOutput(
                 UNSUPPORTED, "", "no agent can put a node in standby; use `hamgr standby NODE`"
             )
         if asked.has("update"):
@@ -148,9 +152,9 @@ class Desk:
             self._attributes.set(node, name, None, lifetime)
         else:
             return self._value(asked, node, name, lifetime)
-        return Answer()
+        return CommandOutput()
 
-    def _scope(self, asked: Asked) -> tuple[Lifetime, NodeName]:
+    def _scope(self, asked: Invocation) -> tuple[Lifetime, NodeName]:
         """Return where a value lives, as crm_attribute chooses: promotion scores until a reboot,
         what names neither a node nor a lifetime in the options of the cluster."""
         kind, lifetime = asked.get("type"), asked.get("lifetime")
@@ -163,34 +167,42 @@ class Desk:
             return Lifetime.FOREVER, node
         return Lifetime.FOREVER, CLUSTER
 
-    def _value(self, asked: Asked, node: NodeName, name: str, lifetime: Lifetime) -> Answer:
+    def _value(
+        self, asked: Invocation, node: NodeName, name: str, lifetime: Lifetime
+    ) -> CommandOutput:
         value = self._attributes.get(node, name, lifetime)
         if value is None and not asked.has("default"):
-            return Answer(NO_SUCH, "", "Error performing operation: No such device or address")
+            return CommandOutput(
+                NO_SUCH, "", "Error performing operation: No such device or address"
+            )
         shown = asked.get("default") if value is None else value
         scope = {CLUSTER: "crm_config"}.get(
             node, "status" if lifetime is Lifetime.REBOOT else "nodes"
         )
         quiet = asked.has("quiet")
-        return Answer(OK, f"{shown}\n" if quiet else f"scope={scope}  name={name} value={shown}\n")
+        return CommandOutput(
+            OK, f"{shown}\n" if quiet else f"scope={scope}  name={name} value={shown}\n"
+        )
 
-    def _attrd_updater(self, asked: Asked) -> Answer:
+    def _attrd_updater(self, asked: Invocation) -> CommandOutput:
         """Values are set at once: a --delay has no effect. So has --private, which keeps a value
         out of Pacemaker's information base, but not from the other nodes."""
         name, node = asked.get("name"), asked.get("node") or self._node
         if not name:
-            return Answer(USAGE, "", "--name is needed")
+            return CommandOutput(USAGE, "", "--name is needed")
         if asked.has("query"):
-            nodes = self._attributes.holders(name, Lifetime.REBOOT) if asked.has("all") else (node,)
+            nodes = (
+                self._attributes.nodes_with(name, Lifetime.REBOOT) if asked.has("all") else (node,)
+            )
             return self._values(name, nodes)
         if not asked.has("update") and not asked.has("delete"):
-            return Answer(USAGE, "", "one of --update, --delete and --query is needed")
+            return CommandOutput(USAGE, "", "one of --update, --delete and --query is needed")
         self._attributes.set(
             node, name, None if asked.has("delete") else asked.get("update"), Lifetime.REBOOT
         )
-        return Answer()
+        return CommandOutput()
 
-    def _values(self, name: str, nodes: tuple[NodeName, ...]) -> Answer:
+    def _values(self, name: str, nodes: tuple[NodeName, ...]) -> CommandOutput:
         values = [(node, self._attributes.get(node, name, Lifetime.REBOOT)) for node in nodes]
         lines = [
             f'name="{name}" host="{node}" value="{value}"\n'
@@ -198,17 +210,19 @@ class Desk:
             if value is not None
         ]
         if not lines:
-            return Answer(NO_SUCH, "", f"Could not query value of {name}: attribute does not exist")
-        return Answer(OK, "".join(lines))
+            return CommandOutput(
+                NO_SUCH, "", f"Could not query value of {name}: attribute does not exist"
+            )
+        return CommandOutput(OK, "".join(lines))
 
-    def _crm_node(self, asked: Asked) -> Answer:
+    def _crm_node(self, asked: Invocation) -> CommandOutput:
         """Of several questions, the last is answered: `crm_node -l -p` gives the partition."""
         peers, question = self._peers(), next(reversed(asked.given), "")
         match question:
             case "name":
-                return Answer(OK, f"{self._node}\n")
+                return CommandOutput(OK, f"{self._node}\n")
             case "list":
-                return Answer(
+                return CommandOutput(
                     OK,
                     "".join(
                         f"{node_id(peers, node)} {node} "
@@ -217,48 +231,50 @@ class Desk:
                     ),
                 )
             case "partition":
-                return Answer(OK, " ".join(peers.online) + "\n")
+                return CommandOutput(OK, " ".join(peers.online) + "\n")
             case "quorum":
-                return Answer(OK, f"{int(peers.quorate)}\n")
+                return CommandOutput(OK, f"{int(peers.quorate)}\n")
             case "cluster-id":
-                return Answer(OK, f"{node_id(peers, self._node)}\n")
+                return CommandOutput(OK, f"{node_id(peers, self._node)}\n")
             case "name-for-id":
                 named = {str(node_id(peers, node)): node for node in peers.nodes}
                 if node := named.get(asked.get(question)):
-                    return Answer(OK, f"{node}\n")
-                return Answer(NO_SUCH, "", f"no node has the id {asked.get(question)}")
-        return Answer(USAGE, "", "one of -n, -l, -p, -q, -i and -N is needed")
+                    return CommandOutput(OK, f"{node}\n")
+                return CommandOutput(NO_SUCH, "", f"no node has the id {asked.get(question)}")
+        return CommandOutput(USAGE, "", "one of -n, -l, -p, -q, -i and -N is needed")
 
-    def _crm_mon(self, asked: Asked) -> Answer:
+    def _crm_mon(self, asked: Invocation) -> CommandOutput:
         if not asked.has("as-xml") and asked.get("output-as") != "xml":
-            return Answer(UNSUPPORTED, "", "hamgr prints XML only; people use `hamgr status`")
-        return Answer(OK, xml(self._peers(), self._agents(), "crm_mon -1 --output-as=xml"))
+            return CommandOutput(
+                UNSUPPORTED, "", "hamgr prints XML only; people use `hamgr status`"
+            )
+        return CommandOutput(OK, xml(self._peers(), self._agents(), "crm_mon -1 --output-as=xml"))
 
-    def _crm_resource(self, asked: Asked) -> Answer:
+    def _crm_resource(self, asked: Invocation) -> CommandOutput:
         name = asked.get("resource") or asked.resource
         if asked.has("ban"):
             # pgsql bans a node whose data is newer than the new primary's, and tries for a day.
             node = asked.get("node") or self._node
             self._attributes.set(node, SCORE_PREFIX + name, f"-{INFINITY}", Lifetime.REBOOT)
-            return Answer()
+            return CommandOutput()
         if asked.has("locate"):
             return self._located(name, asked.has("quiet"))
-        return Answer(UNSUPPORTED, "", "hamgr serves --locate and --ban only")
+        return CommandOutput(UNSUPPORTED, "", "hamgr serves --locate and --ban only")
 
-    def _located(self, name: str, quiet: bool) -> Answer:
+    def _located(self, name: str, quiet: bool) -> CommandOutput:
         replicas = next(
             (
                 self._peers().of(*key)
                 for key in self._agents()
-                if instance(*key) == name.partition(":")[0]
+                if instance_name(*key) == name.partition(":")[0]
             ),
             None,
         )
         if replicas is None:
-            return Answer(NO_SUCH, "", f"resource {name} is not known")
+            return CommandOutput(NO_SUCH, "", f"resource {name} is not known")
         if not replicas.active:
-            return Answer(OK, "", f"resource {name} is NOT running")
-        return Answer(
+            return CommandOutput(OK, "", f"resource {name} is NOT running")
+        return CommandOutput(
             OK,
             "".join(
                 f"{node}\n"
@@ -269,18 +285,18 @@ class Desk:
             ),
         )
 
-    def _cibadmin(self, asked: Asked) -> Answer:
+    def _cibadmin(self, asked: Invocation) -> CommandOutput:
         """Of the information base, rabbitmq-cluster asks for one attribute of every node."""
         match = _NVPAIR.search(asked.get("xpath"))
         if match is None:
-            return Answer(
+            return CommandOutput(
                 UNSUPPORTED,
                 "",
                 "hamgr has no cluster information base; it serves "
                 "--query --xpath \"...//nvpair[@name='NAME']\" only",
             )
         name, online = match["name"], self._peers().online
-        nodes = self._attributes.holders(name, Lifetime.REBOOT)
+        nodes = self._attributes.nodes_with(name, Lifetime.REBOOT)
         if "@crmd='online'" in asked.get("xpath"):
             nodes = tuple(node for node in nodes if node in online)
         values = [self._attributes.get(node, name, Lifetime.REBOOT) or "" for node in nodes]
@@ -290,13 +306,15 @@ class Desk:
             for node, value in zip(nodes, values, strict=True)
         ]
         if not lines:
-            return Answer(NO_SUCH, "", "Call cib_query failed (-6): No such device or address")
-        return Answer(OK, "<xpath-query>\n" + "".join(lines) + "</xpath-query>\n")
+            return CommandOutput(
+                NO_SUCH, "", "Call cib_query failed (-6): No such device or address"
+            )
+        return CommandOutput(OK, "<xpath-query>\n" + "".join(lines) + "</xpath-query>\n")
 
-    def _pacemakerd(self, asked: Asked) -> Answer:
+    def _pacemakerd(self, asked: Invocation) -> CommandOutput:
         if not asked.has("version"):
-            return Answer(UNSUPPORTED, "", "hamgr runs instead of Pacemaker")
-        return Answer(
+            return CommandOutput(UNSUPPORTED, "", "hamgr runs instead of Pacemaker")
+        return CommandOutput(
             OK, f"Pacemaker {VERSION}\n(answered by hamgr, with feature set {FEATURE_SET})\n"
         )
 
@@ -310,7 +328,7 @@ _REFUSED = {
 }
 
 
-def _attribute_name(asked: Asked) -> str:
+def _attribute_name(asked: Invocation) -> str:
     """Return the attribute that is meant: for promotion scores, of the resource that asks."""
     if asked.has("promotion"):
         resource = asked.get("promotion") or asked.resource

@@ -8,14 +8,14 @@ redis, galera), or by xmllint (galera, rabbitmq-cluster).
 from collections.abc import Iterator, Mapping
 from xml.sax.saxutils import quoteattr
 
-from hamgr.drivers.ocf.agent import Agent, instance
-from hamgr.drivers.ocf.peers import Peers, Replicas, node_id
+from hamgr.drivers.ocf.agent import ResourceAgent, instance_name
+from hamgr.drivers.ocf.peers import ClusterTopology, ServiceLocations, node_id
 from hamgr.model.types import GroupName, NodeName, ServiceName
 
-Agents = Mapping[tuple[GroupName, ServiceName], Agent]
+Agents = Mapping[tuple[GroupName, ServiceName], ResourceAgent]
 
 
-def xml(peers: Peers, agents: Agents, command: str) -> str:
+def xml(peers: ClusterTopology, agents: Agents, command: str) -> str:
     """Return the document for `--output-as=xml`, and, with other words around it, `--as-xml`."""
     return "\n".join(
         (
@@ -36,7 +36,7 @@ def xml(peers: Peers, agents: Agents, command: str) -> str:
     )
 
 
-def _node(peers: Peers, name: NodeName) -> str:
+def _node(peers: ClusterTopology, name: NodeName) -> str:
     online = name in peers.online
     return (
         f'    <node name={quoteattr(name)} id="{node_id(peers, name)}" '
@@ -46,9 +46,9 @@ def _node(peers: Peers, name: NodeName) -> str:
     )
 
 
-def _resources(peers: Peers, agents: Agents) -> Iterator[str]:
+def _resources(peers: ClusterTopology, agents: Agents) -> Iterator[str]:
     for (group, service), agent in agents.items():
-        name, replicas = instance(group, service), peers.of(group, service)
+        name, replicas = instance_name(group, service), peers.of(group, service)
         if agent.promotable:
             yield f'    <clone id={quoteattr(name + "-clone")} multi_state="true" unique="false">'
         yield from _replicas(name, agent, peers, replicas)
@@ -56,7 +56,9 @@ def _resources(peers: Peers, agents: Agents) -> Iterator[str]:
             yield "    </clone>"
 
 
-def _replicas(name: str, agent: Agent, peers: Peers, replicas: Replicas) -> Iterator[str]:
+def _replicas(
+    name: str, agent: ResourceAgent, peers: ClusterTopology, replicas: ServiceLocations
+) -> Iterator[str]:
     lower = "Unpromoted" if agent.promotable else "Started"
     roles = [
         *((node, "Promoted") for node in replicas.promoted),
@@ -72,7 +74,7 @@ def _replicas(name: str, agent: Agent, peers: Peers, replicas: Replicas) -> Iter
         yield f'{_resource(name, agent, "Stopped")} nodes_running_on="0"/>'
 
 
-def _resource(name: str, agent: Agent, role: str) -> str:
+def _resource(name: str, agent: ResourceAgent, role: str) -> str:
     return (
         f"      <resource id={quoteattr(name)} resource_agent={quoteattr(agent.name)} "
         f'role="{role}" active="{_bool(role != "Stopped")}" orphaned="false" '

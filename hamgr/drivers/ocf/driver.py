@@ -21,17 +21,29 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
-from hamgr.adapters.process.client import UPWARD, Ended, Runs
-from hamgr.attributes.store import CLUSTER, INFINITY, SCORE_PREFIX, Attributes, Lifetime, score
-from hamgr.drivers.hook import facts
-from hamgr.drivers.ocf.agent import OCF_ROOT, Agent, instance
-from hamgr.drivers.ocf.commands import Desk
-from hamgr.drivers.ocf.environment import RSCTMP, Call, Place, environment
-from hamgr.drivers.ocf.notifications import PROMOTED, TELL_S, Marks, Telling
-from hamgr.drivers.ocf.peers import Peers, Replicas, alone
-from hamgr.drivers.ocf.results import Verdict, verdict
-from hamgr.drivers.ocf.shims import Shims
-from hamgr.drivers.ocf.started import Started
+from hamgr.adapters.process.client import STARTING_ACTIONS, CommandResult, CommandRunner
+from hamgr.attributes.store import (
+    CLUSTER,
+    INFINITY,
+    SCORE_PREFIX,
+    Attributes,
+    Lifetime,
+    parse_score,
+)
+from hamgr.drivers.hook import action_environment
+from hamgr.drivers.ocf.agent import OCF_ROOT, ResourceAgent, instance_name
+from hamgr.drivers.ocf.commands import CommandHandler
+from hamgr.drivers.ocf.environment import RSCTMP, AgentCall, NodePaths, environment
+from hamgr.drivers.ocf.notifications import (
+    NOTIFY_TIMEOUT_S,
+    PROMOTED,
+    NotificationMarkers,
+    NotificationQueue,
+)
+from hamgr.drivers.ocf.peers import ClusterTopology, ServiceLocations, single_node_topology
+from hamgr.drivers.ocf.results import Verdict, interpret
+from hamgr.drivers.ocf.shims import ShimServer
+from hamgr.drivers.ocf.started import StartParameters
 from hamgr.model.effects import RunService, TellReplicas
 from hamgr.model.events import AttributeChanged, ServiceAnswered, ServiceScored
 from hamgr.model.types import SECOND, Found, GroupName, NodeName, ServiceName
@@ -47,19 +59,19 @@ _BECOMES = {
     "promote": Found.PROMOTED,
     "stop": Found.STOPPED,
 }
-MAKE_WAY_S = 2.0
+PREEMPT_AFTER_S = 2.0
 """How long an action that changes something waits for a notification of others. One that only looks
 has half of its time for that, since what a notification began is better brought to its end."""
 
 
-class OcfAgents:
+class OcfDriver:
     """Runs the resource agents of every service whose driver is "ocf"."""
 
     def __init__(
         self,
         cluster: str,
         node: NodeName,
-        agents: Mapping[Key, Agent],
+        agents: Mapping[Key, ResourceAgent],
         post: Post,
         *,
         directory: Path,
@@ -74,7 +86,7 @@ class OcfAgents:
         self._cluster, self._node, self._post = cluster, node, post
         self._agents = dict(agents)
         self._attributes = attributes
-        self._look: Callable[[], Peers] = lambda: alone(node)
+        self._look: Callable[[], ClusterTopology] = lambda: single_node_topology(node)
         self._here: dict[Key, Found] = {}
         """What this node's own actions found last: newer than what others say of it."""
         self._unable: dict[Key, str] = {}
@@ -84,29 +96,31 @@ class OcfAgents:
         """By run of a RunService: the number of the command that runs for it."""
         self._given_up: dict[int, str] = {}
         """By run: why no further command may be started for it."""
-        self._marks = Marks(node, attributes)
-        self._started = Started(directory)
+        self._marks = NotificationMarkers(node, attributes)
+        self._started = StartParameters(directory)
         self._in_vain: dict[str, Mapping[str, str]] = {}
         """With which new parameters a service was looked for that runs by others. A monitor does
         not do so again: some agents take that for a probe, and say what is so at a start."""
-        self._telling = Telling(self._tell_replica, self._end_telling, self._marks.ready)
+        self._telling = NotificationQueue(self._tell_replica, self._end_telling, self._marks.ready)
         self._told: dict[Key, int] = {}
         """By service: the number of the notification of others that runs for it."""
-        self._runs = Runs(home)
-        self._shims = Shims(
-            directory, Desk(node, attributes, self._picture, lambda: self._agents), attributes.owed
+        self._runs = CommandRunner(home)
+        self._shims = ShimServer(
+            directory,
+            CommandHandler(node, attributes, self._picture, lambda: self._agents),
+            attributes.unpublished,
         )
-        self._place = Place(node, self._shims.commands, self._shims.socket, root)
+        self._place = NodePaths(node, self._shims.commands, self._shims.socket, root)
         attributes.listen(self._attribute_changed)
 
-    def configure(self, agents: Mapping[Key, Agent]) -> None:
+    def configure(self, agents: Mapping[Key, ResourceAgent]) -> None:
         """Use these agents from the next action on. Start anew if there were none before.
 
         What runs, and is found only with its former parameters, goes by those until it is stopped.
         """
         self._agents = dict(agents)
 
-    def see(self, look: Callable[[], Peers]) -> None:
+    def see(self, look: Callable[[], ClusterTopology]) -> None:
         """Ask this for a picture of the cluster whenever agents are told of it, or ask."""
         self._look = look
 
@@ -161,7 +175,7 @@ class OcfAgents:
         await asyncio.gather(*self._tasks.values())
         await self._shims.close()
 
-    async def _carry_out(self, effect: RunService, agent: Agent) -> None:
+    async def _carry_out(self, effect: RunService, agent: ResourceAgent) -> None:
         """Run one action and answer, whatever happens: the engine waits for it."""
         key = (effect.group, effect.service)
         try:
@@ -176,14 +190,14 @@ class OcfAgents:
         self._given_up.pop(effect.run, None)
         self._answer(effect, judged)
 
-    async def _act(self, effect: RunService, agent: Agent) -> Verdict:
+    async def _act(self, effect: RunService, agent: ResourceAgent) -> Verdict:
         """Run one action, and what is told before and after it."""
         deadline = asyncio.get_running_loop().time() + effect.timeout / SECOND
         half = effect.timeout / SECOND / 2
         looks, key = effect.action in ("probe", "monitor"), (effect.group, effect.service)
-        await self._telling.make_way(key, half if looks else min(half, MAKE_WAY_S), looks)
+        await self._telling.make_way(key, half if looks else min(half, PREEMPT_AFTER_S), looks)
         if effect.action == "start":
-            await self._started.note(instance(*key), agent.parameters)
+            await self._started.note(instance_name(*key), agent.parameters)
         else:
             agent = await self._as_started(effect, agent, deadline)
         if effect.action == "promote":
@@ -194,21 +208,23 @@ class OcfAgents:
         if told and effect.action in _TOLD_BEFORE:
             await self._notify(effect, agent, "pre", deadline)
         ended = await self._call(effect, self._call_of(effect, agent), deadline)
-        judged = verdict(effect.action, ended, agent.promotable, effect.active)
+        judged = interpret(effect.action, ended, agent.promotable, effect.active)
         if told and judged.ok and effect.action in _TOLD_AFTER:
             await self._notify(effect, agent, "post", deadline)
         if told and judged.ok and effect.action == "promote":
             self._marks.promoted(key, effect.epoch)
         if judged.ok and effect.action == "stop":
-            await self._started.note(instance(*key), None)
+            await self._started.note(instance_name(*key), None)
         return judged
 
-    async def _as_started(self, effect: RunService, agent: Agent, deadline: float) -> Agent:
+    async def _as_started(
+        self, effect: RunService, agent: ResourceAgent, deadline: float
+    ) -> ResourceAgent:
         """Return an agent with the parameters that find what runs: they may have changed since.
 
         The former ones are forgotten only if others find it, or if it is certainly stopped.
         """
-        name = instance(effect.group, effect.service)
+        name = instance_name(effect.group, effect.service)
         former = self._started.get(name)
         if former is None or former == agent.parameters:
             return agent
@@ -216,35 +232,39 @@ class OcfAgents:
         if effect.action == "monitor" and self._in_vain.get(name) == agent.parameters:
             return before
         for one in (agent, before):
-            ended = await self._call(effect, Call(one, name, "monitor", effect.timeout), deadline)
-            found.append(verdict("probe", ended, agent.promotable, effect.active).found)
+            ended = await self._call(
+                effect, AgentCall(one, name, "monitor", effect.timeout), deadline
+            )
+            found.append(interpret("probe", ended, agent.promotable, effect.active).found)
         if found[0] not in (Found.STARTED, Found.PROMOTED) and found[1] is not Found.STOPPED:
             self._in_vain[name] = agent.parameters
             return before
         await self._started.note(name, agent.parameters if found[0] is not Found.STOPPED else None)
         return agent
 
-    def _call_of(self, effect: RunService, agent: Agent) -> Call:
+    def _call_of(self, effect: RunService, agent: ResourceAgent) -> AgentCall:
         """hamgr's probe is a monitor that does not recur."""
         action = "monitor" if effect.action == "probe" else effect.action
-        return Call(
+        return AgentCall(
             agent,
-            instance(effect.group, effect.service),
+            instance_name(effect.group, effect.service),
             action,
             effect.timeout,
             agent.interval if effect.action == "monitor" else 0,
         )
 
-    async def _notify(self, effect: RunService, agent: Agent, kind: str, deadline: float) -> None:
+    async def _notify(
+        self, effect: RunService, agent: ResourceAgent, kind: str, deadline: float
+    ) -> None:
         """Tell the agent. Before the action, half of the time is left to the action itself.
 
         That it fails changes nothing, as with Pacemaker: it must not, says the API.
         """
         now = asyncio.get_running_loop().time()
         until = now + (deadline - now) / 2 if kind == "pre" else deadline
-        call = Call(
+        call = AgentCall(
             agent,
-            instance(effect.group, effect.service),
+            instance_name(effect.group, effect.service),
             "notify",
             round((until - now) * SECOND),
             notify=(kind, effect.action),
@@ -260,9 +280,9 @@ class OcfAgents:
                 ended.why,
             )
 
-    async def _call(self, effect: RunService, call: Call, deadline: float) -> Ended:
+    async def _call(self, effect: RunService, call: AgentCall, deadline: float) -> CommandResult:
         if effect.run in self._given_up:
-            return Ended(None, self._given_up[effect.run])
+            return CommandResult(None, self._given_up[effect.run])
         peers = self._picture()
         self._numbers[effect.run], ended = self._start(
             effect, call, deadline, peers, peers.of(effect.group, effect.service)
@@ -277,19 +297,24 @@ class OcfAgents:
         )
 
     def _start(
-        self, effect: RunService, call: Call, deadline: float, peers: Peers, replicas: Replicas
-    ) -> "tuple[int, asyncio.Future[Ended]]":
+        self,
+        effect: RunService,
+        call: AgentCall,
+        deadline: float,
+        peers: ClusterTopology,
+        replicas: ServiceLocations,
+    ) -> "tuple[int, asyncio.Future[CommandResult]]":
         loop = asyncio.get_running_loop()
-        ended: asyncio.Future[Ended] = loop.create_future()
+        ended: asyncio.Future[CommandResult] = loop.create_future()
         number = self._runs.start(
             (str(call.agent.path(self._place.root)), call.action),
             {
-                **facts(self._cluster, self._node, effect),
+                **action_environment(self._cluster, self._node, effect),
                 **environment(call, self._place, peers, replicas),
             },
             max(0.0, round(deadline - loop.time(), 2)),
             partial(_settle, ended),
-            group=effect.group if call.action in UPWARD else "",
+            group=effect.group if call.action in STARTING_ACTIONS else "",
         )
         return number, ended
 
@@ -298,7 +323,7 @@ class OcfAgents:
         agent = self._agents.get(key)
         if agent is None or self._here.get(key) is not Found.STARTED:
             return
-        until = asyncio.get_running_loop().time() + TELL_S
+        until = asyncio.get_running_loop().time() + NOTIFY_TIMEOUT_S
         for kind in ("pre", "post") if effect.action == "promote" else ("post",):
             self._told[key], ended = self._start_telling(key, agent, effect, kind, until)
             end = await ended
@@ -317,15 +342,15 @@ class OcfAgents:
                 self._marks.told(key, effect)
 
     def _start_telling(
-        self, key: Key, agent: Agent, effect: TellReplicas, kind: str, until: float
-    ) -> "tuple[int, asyncio.Future[Ended]]":
+        self, key: Key, agent: ResourceAgent, effect: TellReplicas, kind: str, until: float
+    ) -> "tuple[int, asyncio.Future[CommandResult]]":
         """The lists of replicas are as they were before the change, as with Pacemaker."""
         was = Found.STARTED if effect.action == "promote" else Found.PROMOTED
-        call = Call(
+        call = AgentCall(
             agent,
-            instance(*key),
+            instance_name(*key),
             "notify",
-            round(TELL_S * SECOND),
+            round(NOTIFY_TIMEOUT_S * SECOND),
             notify=(kind, effect.action),
             subject=effect.node,
         )
@@ -364,7 +389,7 @@ class OcfAgents:
         if before != self._unable.get(key, ""):
             self._post_score(key)
 
-    def _picture(self) -> Peers:
+    def _picture(self) -> ClusterTopology:
         """The cluster, with this node as its own actions found it."""
         peers = self._look()
         return replace(
@@ -373,14 +398,14 @@ class OcfAgents:
 
     def _attribute_changed(self, node: NodeName, name: str, value: str | None) -> None:
         for key in self._agents if node == CLUSTER else ():
-            if name == instance(*key) + PROMOTED:
+            if name == instance_name(*key) + PROMOTED:
                 self._telling.news(key)
         if node != self._node:
             return
         if not name.startswith(SCORE_PREFIX):
             self._post(AttributeChanged(name=name, value=value))
         for key in self._agents:
-            if name == SCORE_PREFIX + instance(*key):
+            if name == SCORE_PREFIX + instance_name(*key):
                 self._post_score(key)
 
     def _post_score(self, key: Key) -> None:
@@ -394,16 +419,16 @@ class OcfAgents:
         points, why = self._score(key, agent)
         self._post(ServiceScored(group=key[0], service=key[1], score=points, why=why))
 
-    def _score(self, key: Key, agent: Agent) -> tuple[int, str]:
+    def _score(self, key: Key, agent: ResourceAgent) -> tuple[int, str]:
         if key in self._unable:
             return -INFINITY, self._unable[key]
-        name = SCORE_PREFIX + instance(*key)
+        name = SCORE_PREFIX + instance_name(*key)
         values = (self._attributes.get(self._node, name, lifetime) for lifetime in Lifetime)
         value = next((value for value in values if value is not None), None)
         if value is None:
             return (-1, "its agent has set none") if agent.promotable else (0, "")
         try:
-            return score(value), ""
+            return parse_score(value), ""
         except ValueError:
             return -INFINITY, f"promotion score {value!r} is no number"
 
@@ -426,12 +451,12 @@ def _make_rsctmp() -> None:
     Path(RSCTMP).mkdir(mode=0o1755, parents=True, exist_ok=True)
 
 
-def _settle(future: "asyncio.Future[Ended]", ended: Ended) -> None:
+def _settle(future: "asyncio.Future[CommandResult]", ended: CommandResult) -> None:
     if not future.done():
         future.set_result(ended)
 
 
-def _with(replicas: Replicas, node: NodeName, found: Found | None) -> Replicas:
+def _with(replicas: ServiceLocations, node: NodeName, found: Found | None) -> ServiceLocations:
     """Return where a service runs, with one node as it was found."""
     if found is None:
         return replicas

@@ -11,8 +11,8 @@ from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import NamedTuple
 
-from hamgr.drivers.ocf.agent import OCF_ROOT, Agent
-from hamgr.drivers.ocf.peers import Peers, Replicas, node_id
+from hamgr.drivers.ocf.agent import OCF_ROOT, ResourceAgent
+from hamgr.drivers.ocf.peers import ClusterTopology, ServiceLocations, node_id
 from hamgr.model.types import MILLISECOND, Duration, NodeName
 
 FEATURE_SET = "3.16.1"
@@ -30,7 +30,7 @@ _DONE = {"start": "running", "stop": "stopped", "promote": "promoted", "demote":
 """Every change of a replica, and what Pacemaker calls it afterwards."""
 
 
-class Place(NamedTuple):
+class NodePaths(NamedTuple):
     """What is the same for every agent of a node."""
 
     node: NodeName
@@ -40,10 +40,10 @@ class Place(NamedTuple):
     root: Path = OCF_ROOT
 
 
-class Call(NamedTuple):
+class AgentCall(NamedTuple):
     """One call of an agent."""
 
-    agent: Agent
+    agent: ResourceAgent
     instance: str
     action: str
     """As the agent is told: start, stop, promote, demote, monitor or notify."""
@@ -56,7 +56,9 @@ class Call(NamedTuple):
     """notify: on which node that is; empty: on this one."""
 
 
-def environment(call: Call, place: Place, peers: Peers, replicas: Replicas) -> dict[str, str]:
+def environment(
+    call: AgentCall, place: NodePaths, peers: ClusterTopology, replicas: ServiceLocations
+) -> dict[str, str]:
     """Return every variable that a call is given."""
     found = {
         **_standard(call, place),
@@ -72,7 +74,7 @@ def environment(call: Call, place: Place, peers: Peers, replicas: Replicas) -> d
     return {name: value.replace("\0", "") for name, value in found.items()}
 
 
-def _standard(call: Call, place: Place) -> Mapping[str, str]:
+def _standard(call: AgentCall, place: NodePaths) -> Mapping[str, str]:
     """Some agents find their commands by HA_SBIN_DIR, others by PATH: ours come first in both.
 
     Agents log to stderr when no facility and no file is given; then their words are told. What is
@@ -101,7 +103,7 @@ def _standard(call: Call, place: Place) -> Mapping[str, str]:
 
 
 def _meta(
-    call: Call, node: NodeName, peers: Peers, replicas: Replicas
+    call: AgentCall, node: NodeName, peers: ClusterTopology, replicas: ServiceLocations
 ) -> Iterator[tuple[str, str]]:
     yield "timeout", _milliseconds(call.timeout)
     yield "interval", _milliseconds(call.interval)
@@ -114,7 +116,7 @@ def _meta(
         yield from _replicas(call, node, peers, replicas)
 
 
-def _clone(agent: Agent, possible: int) -> Iterator[tuple[str, str]]:
+def _clone(agent: ResourceAgent, possible: int) -> Iterator[tuple[str, str]]:
     """What runs on every node is what Pacemaker calls an anonymous clone, promotable or not.
 
     Agents go by it: Filesystem refuses to mount on several nodes what only one may write to.
@@ -133,7 +135,7 @@ def _clone(agent: Agent, possible: int) -> Iterator[tuple[str, str]]:
 
 
 def _replicas(
-    call: Call, node: NodeName, peers: Peers, replicas: Replicas
+    call: AgentCall, node: NodeName, peers: ClusterTopology, replicas: ServiceLocations
 ) -> Iterator[tuple[str, str]]:
     """What an agent is told of all replicas: as they were before the change, also after it."""
     kind, operation = call.notify

@@ -68,7 +68,7 @@ class Operation(Struct, frozen=True, kw_only=True):
     """OCF_CHECK_LEVEL of a monitor: how thorough it is."""
 
 
-class Metadata(Struct, frozen=True, kw_only=True):
+class AgentMetadata(Struct, frozen=True, kw_only=True):
     """All that an agent says of itself."""
 
     name: str
@@ -97,12 +97,12 @@ class Metadata(Struct, frozen=True, kw_only=True):
         return max((one.timeout for one in self.operations if one.name == action), default=0)
 
 
-def parse(text: str) -> Metadata:
+def parse(text: str) -> AgentMetadata:
     """Return what meta-data says, whatever is printed around it. Raises MetadataError."""
     root = _root(text)
     if not (name := root.get("name", "").strip()):
         raise MetadataError("its meta-data names no agent")
-    return Metadata(
+    return AgentMetadata(
         name=name,
         version=_version(root),
         about=_text(root, "shortdesc"),

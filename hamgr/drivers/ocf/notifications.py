@@ -26,18 +26,18 @@ from collections import Counter, defaultdict, deque
 from collections.abc import Callable, Coroutine
 from typing import NamedTuple
 
-from hamgr.attributes.store import CLUSTER, AttributeRefused, Attributes, Lifetime
-from hamgr.drivers.ocf.agent import instance
+from hamgr.attributes.store import CLUSTER, Attributes, InvalidAttributeError, Lifetime
+from hamgr.drivers.ocf.agent import instance_name
 from hamgr.model.effects import TellReplicas
 from hamgr.model.types import Epoch, GroupName, NodeName, ServiceName
 
 log = logging.getLogger(__name__)
 
 Key = tuple[GroupName, ServiceName]
-PROMOTED, TOLD = "-promoted", "-told"
+PROMOTED, NOTIFIED = "-promoted", "-told"
 
 
-class Marks:
+class NotificationMarkers:
     """The marks of one node's services."""
 
     def __init__(self, node: NodeName, attributes: Attributes) -> None:
@@ -48,18 +48,20 @@ class Marks:
     def promoted(self, key: Key, epoch: Epoch) -> None:
         """A service was promoted here."""
         self._began.pop(key, None)
-        self._set(CLUSTER, instance(*key) + PROMOTED, str(epoch), Lifetime.FOREVER)
+        self._set(CLUSTER, instance_name(*key) + PROMOTED, str(epoch), Lifetime.FOREVER)
 
     def started(self, key: Key, primaries: tuple[NodeName, ...]) -> None:
         """A service is started here, and told of these primaries."""
         self._began[key] = primaries
-        self._set(self._node, instance(*key) + TOLD, None, Lifetime.REBOOT)
+        self._set(self._node, instance_name(*key) + NOTIFIED, None, Lifetime.REBOOT)
 
     def told(self, key: Key, effect: TellReplicas) -> None:
         """A service here was told of a promotion, or demotion."""
         self._began.pop(key, None)
         if effect.action == "promote":
-            self._set(self._node, instance(*key) + TOLD, str(effect.epoch), Lifetime.REBOOT)
+            self._set(
+                self._node, instance_name(*key) + NOTIFIED, str(effect.epoch), Lifetime.REBOOT
+            )
 
     def knows(self, key: Key, effect: TellReplicas) -> bool:
         """Whether a service here knows of this already."""
@@ -67,12 +69,14 @@ class Marks:
             return False
         if effect.node in self._began.get(key, ()):
             self.told(key, effect)
-        return effect.epoch <= self._epoch(self._node, instance(*key) + TOLD, Lifetime.REBOOT)
+        return effect.epoch <= self._epoch(
+            self._node, instance_name(*key) + NOTIFIED, Lifetime.REBOOT
+        )
 
     def ready(self, key: Key, effect: TellReplicas) -> bool:
         """Whether what the primary left for its replicas has come."""
         return effect.action != "promote" or effect.epoch <= self._epoch(
-            CLUSTER, instance(*key) + PROMOTED, Lifetime.FOREVER
+            CLUSTER, instance_name(*key) + PROMOTED, Lifetime.FOREVER
         )
 
     def _epoch(self, node: NodeName, name: str, lifetime: Lifetime) -> Epoch:
@@ -82,13 +86,13 @@ class Marks:
     def _set(self, node: NodeName, name: str, value: str | None, lifetime: Lifetime) -> None:
         try:
             self._attributes.set(node, name, value, lifetime, private=node == self._node)
-        except AttributeRefused as error:
+        except InvalidAttributeError as error:
             log.warning("%s is not set: %s", name, error)
 
 
 WAITING_MAX = 4
 """Of a service: what is older than these says nothing any more (promote, demote, by turns)."""
-TELL_S = 90.0
+NOTIFY_TIMEOUT_S = 90.0
 """How long it may take until a service has been told: what most agents advise for notify."""
 READY_S = 10.0
 """How long the primary's own words are waited for: longer than ZooKeeper is away when one of its
@@ -100,7 +104,7 @@ class _Told(NamedTuple):
     since: float
 
 
-class Telling:
+class NotificationQueue:
     """Runs the notifications of every service, one at a time."""
 
     def __init__(
@@ -164,7 +168,7 @@ class Telling:
         if running.done():
             return
         cut = self._last[key]
-        if looks and _now() < cut.since + TELL_S:
+        if looks and _now() < cut.since + NOTIFY_TIMEOUT_S:
             self._waiting[key].appendleft(cut)
         self._end(key)
         await asyncio.wait((running,))

@@ -10,7 +10,7 @@ from msgspec import Struct
 from hamgr.model.types import GroupName, NodeName, ServiceName
 
 
-class Replicas(Struct, frozen=True, kw_only=True):
+class ServiceLocations(Struct, frozen=True, kw_only=True):
     """On which nodes one service runs, each in the order of the group's nodes."""
 
     promoted: tuple[NodeName, ...] = ()
@@ -25,11 +25,11 @@ class Replicas(Struct, frozen=True, kw_only=True):
         return (*self.promoted, *self.unpromoted)
 
 
-def _nowhere(group: GroupName, service: ServiceName) -> Replicas:
-    return Replicas()
+def _nowhere(group: GroupName, service: ServiceName) -> ServiceLocations:
+    return ServiceLocations()
 
 
-class Peers(Struct, frozen=True, kw_only=True):
+class ClusterTopology(Struct, frozen=True, kw_only=True):
     """The nodes, and what runs where."""
 
     nodes: tuple[NodeName, ...]
@@ -40,16 +40,16 @@ class Peers(Struct, frozen=True, kw_only=True):
     """Which this node itself hears."""
     quorate: bool = True
     """Whether this node may lead, or follow a leader: what Pacemaker calls quorum."""
-    of: Callable[[GroupName, ServiceName], Replicas] = _nowhere
+    of: Callable[[GroupName, ServiceName], ServiceLocations] = _nowhere
     """Where a service runs; nowhere, if nothing is known. Found when it is asked for: each action
     asks for its own service alone."""
 
 
-def alone(node: NodeName) -> Peers:
+def single_node_topology(node: NodeName) -> ClusterTopology:
     """Return the picture of a node that knows of itself only."""
-    return Peers(nodes=(node,), online=(node,))
+    return ClusterTopology(nodes=(node,), online=(node,))
 
 
-def node_id(peers: Peers, node: NodeName) -> int:
+def node_id(peers: ClusterTopology, node: NodeName) -> int:
     """Return a node's number, from 1: some agents make keys of it (sg_persist); 0 if unknown."""
     return peers.nodes.index(node) + 1 if node in peers.nodes else 0

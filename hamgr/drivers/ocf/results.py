@@ -6,14 +6,14 @@ resource agent API 1.1, section 3.5.
 
 from typing import NamedTuple
 
-from hamgr.adapters.process.client import LINES_MAX, WORDS_MAX, Ended
+from hamgr.adapters.process.client import SUMMARY_CHARS_MAX, SUMMARY_LINES_MAX, CommandResult
 from hamgr.drivers.ocf.environment import REASON_PREFIX
 from hamgr.model.types import Found
 
 OK, GENERIC, ARGS, UNIMPLEMENTED, PERM, INSTALLED, CONFIGURED, NOT_RUNNING = range(8)
 PROMOTED, FAILED_PROMOTED = 8, 9
 DEGRADED, DEGRADED_PROMOTED = 190, 191
-WORDS = {
+DESCRIPTIONS = {
     OK: "running",
     GENERIC: "failed",
     ARGS: "cannot work with these parameters here",
@@ -61,11 +61,11 @@ class Verdict(NamedTuple):
     """probe: nothing runs here, and nothing can."""
 
 
-def verdict(action: str, ended: Ended, promotable: bool, active: bool) -> Verdict:
+def interpret(action: str, ended: CommandResult, promotable: bool, active: bool) -> Verdict:
     """Judge an action's end; `action` is hamgr's, with probe and monitor apart."""
-    if ended.unstarted:
+    if ended.exec_failed:
         # Pacemaker's executor says the same of an agent that is not there.
-        ended = Ended(INSTALLED, "", ended.tail)
+        ended = CommandResult(INSTALLED, "", ended.tail)
     if ended.ending or ended.code is None or ended.code < 0:
         return Verdict(False, why=_told(ended.how, ended))
     match action:
@@ -75,30 +75,36 @@ def verdict(action: str, ended: Ended, promotable: bool, active: bool) -> Verdic
             return _monitored(ended.code, ended, promotable, active)
     ok = ended.code in _DONE[action]
     found = Found.ABSENT if ended.code in _NOT_HERE else Found.UNKNOWN
-    return Verdict(ok, found, _told("" if ended.code == OK else named(ended.code), ended))
+    return Verdict(ok, found, _told("" if ended.code == OK else describe_code(ended.code), ended))
 
 
-def named(code: int) -> str:
+def describe_code(code: int) -> str:
     """Return an exit status in words, with its number."""
-    return f"{WORDS[code]} (exit status {code})" if code in WORDS else f"exit status {code}"
+    return (
+        f"{DESCRIPTIONS[code]} (exit status {code})"
+        if code in DESCRIPTIONS
+        else f"exit status {code}"
+    )
 
 
-def _probed(code: int, ended: Ended, promotable: bool) -> Verdict:
+def _probed(code: int, ended: CommandResult, promotable: bool) -> Verdict:
     if code in _CANNOT_RUN_HERE:
-        return Verdict(True, Found.STOPPED, _told(named(code), ended), unable=True)
+        return Verdict(True, Found.STOPPED, _told(describe_code(code), ended), unable=True)
     found = _found(code, promotable)
     quiet = code in (OK, NOT_RUNNING, PROMOTED)
-    return Verdict(found is not Found.FAILED, found, "" if quiet else _told(named(code), ended))
+    return Verdict(
+        found is not Found.FAILED, found, "" if quiet else _told(describe_code(code), ended)
+    )
 
 
-def _monitored(code: int, ended: Ended, promotable: bool, active: bool) -> Verdict:
+def _monitored(code: int, ended: CommandResult, promotable: bool, active: bool) -> Verdict:
     if code == UNIMPLEMENTED:
         # Pacemaker: a recurring action that is not implemented causes no recovery.
-        return Verdict(True, Found.UNKNOWN, _told(named(code), ended))
+        return Verdict(True, Found.UNKNOWN, _told(describe_code(code), ended))
     found = _found(code, promotable)
     wanted = Found.PROMOTED if promotable and active else Found.STARTED
     if found is wanted:
-        return Verdict(True, found, _told(named(code), ended) if code in _FINE_BUT else "")
+        return Verdict(True, found, _told(describe_code(code), ended) if code in _FINE_BUT else "")
     return Verdict(False, found, _told(_wrong(found, code), ended))
 
 
@@ -108,7 +114,7 @@ def _wrong(found: Found, code: int) -> str:
             return "runs, but is not promoted"
         case Found.PROMOTED:
             return "is promoted, and should not be"
-    return named(code)
+    return describe_code(code)
 
 
 def _found(code: int, promotable: bool) -> Found:
@@ -116,12 +122,12 @@ def _found(code: int, promotable: bool) -> Found:
     return Found.STARTED if found is Found.PROMOTED and not promotable else found
 
 
-def _told(how: str, ended: Ended) -> str:
+def _told(how: str, ended: CommandResult) -> str:
     """Add to what happened what the agent says of it, or else its last lines."""
-    return ": ".join(filter(None, (how, complaint(ended.tail) or ended.words)))
+    return ": ".join(filter(None, (how, error_summary(ended.tail) or ended.summary)))
 
 
-def complaint(output: str) -> str:
+def error_summary(output: str) -> str:
     """Return the last lines in which an agent says what is wrong, each once; empty if in none.
 
     Agents give the reason for a failure in a line with a prefix (ocf_exit_reason), and log errors
@@ -132,4 +138,4 @@ def complaint(output: str) -> str:
         for line in output.splitlines()
         if line.startswith((REASON_PREFIX, "ERROR:"))
     ]
-    return " / ".join(dict.fromkeys(filter(None, lines[-LINES_MAX:])))[-WORDS_MAX:]
+    return " / ".join(dict.fromkeys(filter(None, lines[-SUMMARY_LINES_MAX:])))[-SUMMARY_CHARS_MAX:]

@@ -14,24 +14,24 @@ from collections.abc import Callable, Iterable
 from pathlib import Path
 
 from hamgr.drivers.ocf import shim
-from hamgr.drivers.ocf.commands import USAGE, Answer, Desk
+from hamgr.drivers.ocf.commands import USAGE, CommandHandler, CommandOutput
 
 COMMANDS, SOCKET = "bin", "shims.sock"
-QUESTION_MAX = 64 << 10
+REQUEST_BYTES_MAX = 64 << 10
 """Bytes of a question: values that agents leave for each other are short."""
-TAKE_S = 5.0
+REQUEST_TIMEOUT_S = 5.0
 """How long a shim may take to ask, and to take its answer; then it is cut off."""
-OWED_S, LOOK_S = 0.5, 0.01
+PUBLISH_WAIT_S, LOOK_S = 0.5, 0.01
 """For so long at most an agent waits until others can know what it says of them: a database lets
 commits go that one replica lacks as soon as it has said so. And how often that is looked at."""
 
 log = logging.getLogger(__name__)
 
 
-class Shims:
+class ShimServer:
     """Serves the shims of one node."""
 
-    def __init__(self, directory: Path, desk: Desk, owed: Callable[[], object]) -> None:
+    def __init__(self, directory: Path, desk: CommandHandler, owed: Callable[[], object]) -> None:
         """owed: what was set of other nodes, and they may not know yet."""
         self.commands, self.socket = directory / COMMANDS, directory / SOCKET
         self._desk, self._owed = desk, owed
@@ -58,7 +58,7 @@ class Shims:
 
     async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         try:
-            async with asyncio.timeout(TAKE_S):
+            async with asyncio.timeout(REQUEST_TIMEOUT_S):
                 question = await _question(reader)
                 before = self._owed()
                 answer = self._answer(question)
@@ -75,14 +75,14 @@ class Shims:
             writer.close()
 
     async def _until_told(self) -> None:
-        for _ in range(round(OWED_S / LOOK_S)):
+        for _ in range(round(PUBLISH_WAIT_S / LOOK_S)):
             if not self._owed():
                 return
             await asyncio.sleep(LOOK_S)
 
-    def _answer(self, question: bytes) -> Answer:
-        if len(question) > QUESTION_MAX:
-            return Answer(USAGE, "", f"a command has at most {QUESTION_MAX} bytes\n")
+    def _answer(self, question: bytes) -> CommandOutput:
+        if len(question) > REQUEST_BYTES_MAX:
+            return CommandOutput(USAGE, "", f"a command has at most {REQUEST_BYTES_MAX} bytes\n")
         resource, *words = question.decode(errors="replace").split("\0")
         return self._desk.answer(resource, "".join(words[:1]), tuple(words[1:]))
 
@@ -90,12 +90,12 @@ class Shims:
 async def _question(reader: asyncio.StreamReader) -> bytes:
     """Return what is asked, a byte more than is allowed at most."""
     question = b""
-    while len(question) <= QUESTION_MAX and (part := await reader.read(QUESTION_MAX)):
+    while len(question) <= REQUEST_BYTES_MAX and (part := await reader.read(REQUEST_BYTES_MAX)):
         question += part
     return question
 
 
-def _encoded(answer: Answer) -> bytes:
+def _encoded(answer: CommandOutput) -> bytes:
     out = answer.out.encode()
     return f"{answer.code}\n{len(out)}\n".encode() + out + answer.err.encode()
 

@@ -19,7 +19,7 @@ FILE = "started.json"
 Parameters = Mapping[str, str]
 
 
-class Started:
+class StartParameters:
     """The parameters of what was started here, by the name that agents know a service by."""
 
     def __init__(self, directory: Path) -> None:

@@ -5,6 +5,6 @@ puts systemd's states into words, `guard` keeps systemd from acting on its own, 
 systemd as it is reached over the system bus, `bus` the connection.
 """
 
-from hamgr.drivers.systemd.units import Units
+from hamgr.drivers.systemd.units import SystemdDriver
 
-__all__ = ["Units"]
+__all__ = ["SystemdDriver"]

@@ -22,7 +22,7 @@ from dbus_fast import Message, MessageFlag, MessageType
 from dbus_fast.aio import MessageBus
 from dbus_fast.errors import DBusFastError
 
-from hamgr.drivers.systemd.errors import Lost, Refused
+from hamgr.drivers.systemd.errors import CallFailedError, ConnectionLostError
 
 log = logging.getLogger(__name__)
 
@@ -59,7 +59,7 @@ class Bus:
         address: str,
         heard: Callable[[Message], None],
         came: Callable[[], Awaitable[None]],
-        lost: Callable[[Lost], None],
+        lost: Callable[[ConnectionLostError], None],
     ) -> None:
         """address is a D-Bus address, "" that of the system bus (DBUS_SYSTEM_BUS_ADDRESS, or where
         the D-Bus specification has it); heard is called for each signal, came
@@ -102,7 +102,7 @@ class Bus:
     async def there(self) -> None:
         """Wait until systemd can be reached. Raises Refused if there is no bus at all."""
         if self.absent:
-            raise Refused(self.trouble)
+            raise CallFailedError(self.trouble)
         await self._there.wait()
 
     def drop(self, why: str) -> None:
@@ -135,15 +135,15 @@ class Bus:
                 )
             )
         except (OSError, EOFError, DBusFastError) as error:
-            raise Lost("the system bus hung up") from error
+            raise ConnectionLostError("the system bus hung up") from error
         assert reply is not None
         if reply.message_type is not MessageType.ERROR:
             return list(reply.body)
         text = str(reply.body[0]) if reply.body else str(reply.error_name)
         if reply.error_name in _GONE:
             self.drop(f"systemd is not on the system bus: {text}")
-            raise Lost(self._why)
-        raise Refused(text.rstrip("."), str(reply.error_name))
+            raise ConnectionLostError(self._why)
+        raise CallFailedError(text.rstrip("."), str(reply.error_name))
 
     def send(self, member: str, signature: str, *body: object) -> None:
         """Call a method of the manager whose answer nobody waits for; lost if nobody is there."""
@@ -170,7 +170,7 @@ class Bus:
     def _connected(self) -> MessageBus:
         # A message to a connection that is over would be answered by nobody, ever.
         if self._bus is None or not self._bus.connected:
-            raise Lost(self.trouble or "the connection to the system bus broke")
+            raise ConnectionLostError(self.trouble or "the connection to the system bus broke")
         return self._bus
 
     async def _keep(self) -> None:
@@ -183,7 +183,13 @@ class Bus:
                 self._say("", absent=False)
                 delay = RETRY_MIN_S
                 await self._stay(self._bus)
-            except (OSError, EOFError, DBusFastError, Lost, Refused) as error:
+            except (
+                OSError,
+                EOFError,
+                DBusFastError,
+                ConnectionLostError,
+                CallFailedError,
+            ) as error:
                 self._say(self._words(error), absent=isinstance(error, FileNotFoundError))
             finally:
                 self._over()
@@ -208,7 +214,7 @@ class Bus:
         self._why = "the system bus hung up"
         self._there.set()
         await _gone(bus)
-        raise Lost(self._why)
+        raise ConnectionLostError(self._why)
 
     def _take(self, message: Message) -> None:
         if message.message_type is not MessageType.SIGNAL:
@@ -225,7 +231,7 @@ class Bus:
         self._there.clear()
         self.drop("")
         self._bus = None
-        self._lost(Lost(self.trouble))
+        self._lost(ConnectionLostError(self.trouble))
         self._tried.set()
 
     def _say(self, trouble: str, *, absent: bool) -> None:

@@ -32,7 +32,7 @@ AGENT = "hamgr.service"
 """The unit that the agent runs in."""
 
 
-class Guard:
+class DropIns:
     """The drop-ins."""
 
     def __init__(self, directory: Path) -> None:

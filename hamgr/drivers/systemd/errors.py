@@ -1,11 +1,11 @@
 """What can become of a call to systemd other than an answer."""
 
 
-class Lost(Exception):
+class ConnectionLostError(Exception):
     """The connection broke before an answer came. The text says why, in words."""
 
 
-class Refused(Exception):
+class CallFailedError(Exception):
     """systemd, or the bus, said no. The text is its own sentence."""
 
     def __init__(self, text: str, name: str = "") -> None:

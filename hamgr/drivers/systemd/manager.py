@@ -12,14 +12,14 @@ from typing import Any, NamedTuple
 from dbus_fast import Message
 
 from hamgr.drivers.systemd.bus import MANAGER, MANAGER_PATH, PROPERTIES, SYSTEMD, Bus
-from hamgr.drivers.systemd.errors import Lost, Refused
+from hamgr.drivers.systemd.errors import CallFailedError, ConnectionLostError
 
 UNIT = "org.freedesktop.systemd1.Unit"
 NO_SUCH_UNIT = "org.freedesktop.systemd1.NoSuchUnit"
 SERVICE = "org.freedesktop.systemd1.Service"
 
 
-class Seen(NamedTuple):
+class UnitStatus(NamedTuple):
     """One unit, as ListUnitsByNames has it."""
 
     name: str
@@ -74,14 +74,14 @@ class Manager:
         self._waiting = 0
         self._jobs: dict[str, asyncio.Future[str]] = {}
 
-    async def look(self, unit: str) -> Seen:
+    async def look(self, unit: str) -> UnitStatus:
         """Return the state of a unit, which is loaded for it. Raises Refused and Lost."""
         [listed] = await self.bus.call("ListUnitsByNames", "as", [unit])
         if not listed:
-            raise Refused(f"{unit} is no name of a unit")
-        return Seen(*listed[0])
+            raise CallFailedError(f"{unit} is no name of a unit")
+        return UnitStatus(*listed[0])
 
-    async def details(self, seen: Seen) -> dict[str, Any]:
+    async def details(self, seen: UnitStatus) -> dict[str, Any]:
         """Return those properties that a look does not have. Raises Refused and Lost."""
         wanted = {"InvocationID": UNIT}
         if seen.name.endswith(".service"):
@@ -105,7 +105,7 @@ class Manager:
         )
         return variant.value
 
-    async def follow(self, seen: Seen, on: bool = True) -> None:
+    async def follow(self, seen: UnitStatus, on: bool = True) -> None:
         """Have the signals of a unit delivered, or no more. Raises Refused and Lost."""
         await self.bus.match(
             f"sender='{SYSTEMD}',path='{seen.path}',interface='{PROPERTIES}',"
@@ -135,7 +135,7 @@ class Manager:
         Lost."""
         try:
             [listed] = await self.bus.call("GetUnitProcesses", "s", unit)
-        except Refused as error:
+        except CallFailedError as error:
             if error.name == NO_SUCH_UNIT:  # unloaded, as systemd does only without processes
                 return []
             raise
@@ -169,7 +169,7 @@ class Manager:
         await self.bus.call("Subscribe")
         await self._came()
 
-    def _lost(self, why: Lost) -> None:
+    def _lost(self, why: ConnectionLostError) -> None:
         jobs, self._jobs = self._jobs, {}
         for job in jobs.values():
             if not job.done():

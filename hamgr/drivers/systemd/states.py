@@ -54,7 +54,7 @@ _BY_PROCESS = {"exit-code": (CLD_EXITED,), "signal": (CLD_KILLED,), "core-dump":
 """Results that some process of the unit has caused, and how the main one ends if it was that."""
 
 
-class End(NamedTuple):
+class ExitInfo(NamedTuple):
     """How the main process of a service ended, and what systemd thinks of it."""
 
     result: str = "success"
@@ -65,12 +65,12 @@ class End(NamedTuple):
     """ExecMainStatus: an exit status or a signal."""
 
 
-def found(active: str) -> Found:
+def service_state(active: str) -> Found:
     """Return what an ActiveState comes to."""
     return _FOUND.get(active, Found.FAILED)
 
 
-def process(end: End) -> str:
+def describe_exit(end: ExitInfo) -> str:
     """Say how the main process ended; nothing if it did not, or there was none."""
     if end.code == CLD_EXITED:
         why = _PROGRAM.get(end.status)
@@ -81,17 +81,17 @@ def process(end: End) -> str:
     return ""
 
 
-def failure(end: End) -> str:
+def describe_failure(end: ExitInfo) -> str:
     """Say why a unit failed; nothing if it did not."""
     if end.result == "success":
         return ""
     if end.result in _BY_PROCESS:
         if end.code in _BY_PROCESS[end.result] and end.status:
-            return process(end)
+            return describe_exit(end)
         return "a command like ExecStartPre= failed"
     return _RESULTS.get(end.result, end.result)
 
 
-def job(result: str) -> str:
+def describe_job_result(result: str) -> str:
     """Say what became of a job that was not done."""
     return JOBS.get(result, result)

@@ -10,16 +10,16 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from hamgr.adapters.process import cgroup
 from hamgr.drivers.systemd import states
-from hamgr.drivers.systemd.dropin import AGENT, DIRECTORY, FILE, Guard
-from hamgr.drivers.systemd.errors import Lost, Refused
-from hamgr.drivers.systemd.watched import Watched
+from hamgr.drivers.systemd.dropin import AGENT, DIRECTORY, FILE, DropIns
+from hamgr.drivers.systemd.errors import CallFailedError, ConnectionLostError
+from hamgr.drivers.systemd.watched import WatchedUnit
 from hamgr.model.effects import RunService
 from hamgr.model.events import ServiceAnswered, ServiceChanged
 from hamgr.model.types import SECOND, Found, GroupName, ServiceName
 from hamgr.ports import Post
 
 if TYPE_CHECKING:
-    from hamgr.drivers.systemd.manager import Manager, Seen
+    from hamgr.drivers.systemd.manager import Manager, UnitStatus
 
 log = logging.getLogger(__name__)
 
@@ -42,10 +42,10 @@ class Verdict(NamedTuple):
     found: Found = Found.UNKNOWN
 
 
-Act = Callable[[RunService, Watched], Awaitable[Verdict]]
+Act = Callable[[RunService, WatchedUnit], Awaitable[Verdict]]
 
 
-class Units:
+class SystemdDriver:
     """Starts, stops and watches the unit of every service whose driver is "systemd"."""
 
     def __init__(
@@ -63,8 +63,8 @@ class Units:
         """
         self._post, self._address = post, address
         self._units: dict[tuple[GroupName, ServiceName], str] = {}
-        self._watched: dict[str, Watched] = {}
-        self._guard = Guard(directory)
+        self._watched: dict[str, WatchedUnit] = {}
+        self._guard = DropIns(directory)
         self._manager: Manager | None = None
         self._runs: dict[int, asyncio.Task[Verdict]] = {}
         self._ended_by: dict[int, str] = {}
@@ -86,7 +86,8 @@ class Units:
         self._units = dict(units)
         gone = [unit for name, unit in self._watched.items() if name not in units.values()]
         self._watched = {
-            name: self._watched.get(name) or Watched(name) for name in dict.fromkeys(units.values())
+            name: self._watched.get(name) or WatchedUnit(name)
+            for name in dict.fromkeys(units.values())
         }
         if gone:
             task = asyncio.get_running_loop().create_task(self._release(gone))
@@ -117,7 +118,11 @@ class Units:
         try:
             async with asyncio.timeout(SETTLE_S):
                 await self._settle()
-        except (Lost, Refused, TimeoutError):  # then all is begun anew, with a line in the log
+        except (
+            ConnectionLostError,
+            CallFailedError,
+            TimeoutError,
+        ):  # then all is begun anew, with a line in the log
             self._manager.bus.drop("systemd refuses to show its units")
 
     def run(self, effect: RunService) -> None:
@@ -164,32 +169,32 @@ class Units:
             silent = unit.state if effect.action in _CHANGING else "systemd does not answer"
             why = self._manager.bus.trouble or silent
             return Verdict(False, f"no answer in {effect.timeout / SECOND:g} s: {why}")
-        except Refused as error:
+        except CallFailedError as error:
             return Verdict(False, str(error))
 
-    async def _until_answered(self, act: Act, effect: RunService, unit: Watched) -> Verdict:
+    async def _until_answered(self, act: Act, effect: RunService, unit: WatchedUnit) -> Verdict:
         """Begin an action again if the connection breaks: systemd merges its job with the one that
         goes on, so that this is found again."""
         while True:
             await self._systemd.bus.there()
             try:
                 return await act(effect, unit)
-            except Lost:
+            except ConnectionLostError:
                 await asyncio.sleep(AGAIN_S)
 
-    async def _start(self, effect: RunService, unit: Watched) -> Verdict:
+    async def _start(self, effect: RunService, unit: WatchedUnit) -> Verdict:
         seen = await self._look(unit)
         if seen.load != "loaded":
             return Verdict(False, f"{unit.name} is {seen.load}", Found.ABSENT)
         before = unit.invocation
         result = await self._systemd.do("StartUnit", unit.name, unit.queued, MODE)
         seen = await self._look(unit)
-        found = states.found(seen.active)
+        found = states.service_state(seen.active)
         if found is Found.STARTED:
             return Verdict(True, found=found)
         return Verdict(False, _why_not(seen, unit, result, unit.invocation != before), found)
 
-    async def _stop(self, effect: RunService, unit: Watched) -> Verdict:
+    async def _stop(self, effect: RunService, unit: WatchedUnit) -> Verdict:
         seen = await self._look(unit)
         if seen.load == "loaded" or not seen.at_rest:
             await self._systemd.do("StopUnit", unit.name, unit.queued, await self._stop_mode())
@@ -197,31 +202,33 @@ class Units:
         seen = await self._look(unit)
         if not seen.at_rest:
             job = f", with a {seen.job_type} job" if seen.job else ""
-            return Verdict(False, f"it is still {seen.words}{job}", states.found(seen.active))
+            return Verdict(
+                False, f"it is still {seen.words}{job}", states.service_state(seen.active)
+            )
         if left:
             return Verdict(False, _leftovers(seen, left), Found.FAILED)
         return Verdict(True, found=Found.STOPPED)
 
-    async def _monitor(self, effect: RunService, unit: Watched) -> Verdict:
+    async def _monitor(self, effect: RunService, unit: WatchedUnit) -> Verdict:
         seen = await self._look(unit)
-        found = states.found(seen.active)
+        found = states.service_state(seen.active)
         if found is Found.STARTED:
             return Verdict(True, found=found)
         return Verdict(
             not effect.active, ": ".join(filter(None, (seen.words, unit.failure))), found
         )
 
-    async def _probe(self, effect: RunService, unit: Watched) -> Verdict:
+    async def _probe(self, effect: RunService, unit: WatchedUnit) -> Verdict:
         left = await self._systemd.processes(unit.name)
         seen = await self._look(unit)
-        found = states.found(seen.active)
+        found = states.service_state(seen.active)
         if left and seen.at_rest:
             return Verdict(True, _leftovers(seen, left), Found.FAILED)
         return Verdict(True, "" if found is Found.STARTED else seen.words, found)
 
     # ---- what is known of units
 
-    async def _look(self, unit: Watched) -> "Seen":
+    async def _look(self, unit: WatchedUnit) -> "UnitStatus":
         """Return the state of a unit, no older than any signal of it so far."""
         while True:
             heard = unit.heard
@@ -238,7 +245,7 @@ class Units:
                 )
                 return seen
 
-    async def _follow(self, unit: Watched) -> None:
+    async def _follow(self, unit: WatchedUnit) -> None:
         """Have its signals from now on, and know what they would have told so far."""
         seen = await self._systemd.look(unit.name)
         await self._systemd.follow(seen)
@@ -262,7 +269,7 @@ class Units:
                 if "ActiveState" in properties:  # the second of two signals: all is told
                     self._judge(unit)
 
-    def _judge(self, unit: Watched) -> None:
+    def _judge(self, unit: WatchedUnit) -> None:
         if change := unit.change():
             for (group, service), name in self._units.items():
                 if name == unit.name:
@@ -273,7 +280,7 @@ class Units:
                     )
 
     @contextmanager
-    def _ours(self, unit: Watched) -> Iterator[None]:
+    def _ours(self, unit: WatchedUnit) -> Iterator[None]:
         """What happens to the unit is our doing, and answered for: an action looks at it last."""
         unit.ours += 1
         try:
@@ -294,7 +301,7 @@ class Units:
         for unit in self._watched.values():
             unit.path, unit.unheard = "", True
         try:
-            self._above = cgroup.of_units(self._directory)
+            self._above = cgroup.systemd_root(self._directory)
         except OSError as error:
             self._above = None
             log.warning(
@@ -313,7 +320,7 @@ class Units:
             for unit in new:
                 try:
                     await self._follow(unit)
-                except Refused as error:
+                except CallFailedError as error:
                     log.warning("the unit %s cannot be watched: %s", unit.name, error)
 
     async def _put_guards(self, units: list[str]) -> None:
@@ -327,14 +334,14 @@ class Units:
         if any([await self._guarded(unit) is False for unit in put]):
             try:
                 await self._systemd.reload()
-            except Refused as error:
+            except CallFailedError as error:
                 log.warning("systemd does not read hamgr's drop-ins: %s", error)
 
     async def _guarded(self, unit: str) -> bool | None:
         """Tell whether systemd goes by the drop-in of a unit; None: it has no unit by that name."""
         try:
             seen = await self._systemd.look(unit)
-        except Refused:  # told of when it is to be followed
+        except CallFailedError:  # told of when it is to be followed
             return None
         if seen.load != "loaded":
             return None
@@ -360,7 +367,7 @@ class Units:
                     await self._systemd.reload()
                 self._lifted = True
 
-    async def _release(self, units: list[Watched]) -> None:
+    async def _release(self, units: list[WatchedUnit]) -> None:
         """Leave units alone that are no longer ours."""
         taken = [unit.name for unit in units if self._guard.take(unit.name)]
         if self._manager is None:
@@ -370,7 +377,7 @@ class Units:
                 await self._systemd.follow(await self._systemd.look(unit.name), on=False)
             if any([await self._guarded(name) for name in taken]):
                 await self._systemd.reload()
-        except (Lost, Refused) as error:
+        except (ConnectionLostError, CallFailedError) as error:
             log.warning(
                 "systemd goes by hamgr's drop-in of %s until it reads its files anew: %s",
                 ", ".join(taken),
@@ -409,15 +416,15 @@ class Units:
         )
 
 
-def _why_not(seen: "Seen", unit: Watched, result: str, tried: bool) -> str:
+def _why_not(seen: "UnitStatus", unit: WatchedUnit, result: str, tried: bool) -> str:
     """Say why a unit is not active after a start, by the job's result and what is known of it."""
     if result == "failed" and not tried:
         # Its Result may still be that of the start before (seen with systemd 252).
         return "systemd did not try: it was started too often in a short time (StartLimitBurst=)"
     if result == "failed":
-        return ": ".join(filter(None, (states.job(result), unit.failure)))
+        return ": ".join(filter(None, (states.describe_job_result(result), unit.failure)))
     if result != "done":
-        return states.job(result)
+        return states.describe_job_result(result)
     if seen.active != "inactive":
         return ": ".join(filter(None, (f"it is {seen.words}", unit.failure)))
     if not unit.condition_met:
@@ -428,7 +435,7 @@ def _why_not(seen: "Seen", unit: Watched, result: str, tried: bool) -> str:
     )
 
 
-def _leftovers(seen: "Seen", left: list[str]) -> str:
+def _leftovers(seen: "UnitStatus", left: list[str]) -> str:
     """Say what a unit has left behind that systemd calls stopped."""
     more = f" and {len(left) - 1} more" if len(left) > 1 else ""
     return (

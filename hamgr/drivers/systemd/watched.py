@@ -10,18 +10,18 @@ from collections.abc import Mapping
 from typing import Any, NamedTuple
 
 from hamgr.drivers.systemd import states
-from hamgr.drivers.systemd.states import End
+from hamgr.drivers.systemd.states import ExitInfo
 from hamgr.model.types import Found
 
 
-class Change(NamedTuple):
+class UnitChange(NamedTuple):
     """In which state a unit is now, and why."""
 
     found: Found
     why: str
 
 
-class Watched:
+class WatchedUnit:
     """One unit, by its signals."""
 
     def __init__(self, name: str) -> None:
@@ -45,7 +45,7 @@ class Watched:
         self._active = ""
         self._sub = ""
         self._restarts = 0
-        self._end = End()
+        self._end = ExitInfo()
         self._job = 0
         self._touched = 0
         """The newest job that anybody queued since the last judgement."""
@@ -70,7 +70,7 @@ class Watched:
     @property
     def found(self) -> Found:
         """What its state comes to."""
-        return states.found(self._active)
+        return states.service_state(self._active)
 
     @property
     def state(self) -> str:
@@ -80,7 +80,7 @@ class Watched:
     @property
     def failure(self) -> str:
         """Why it failed; empty if it did not."""
-        return states.failure(self._end)
+        return states.describe_failure(self._end)
 
     def queued(self, job: int) -> None:
         """Note that this job is ours."""
@@ -94,7 +94,7 @@ class Watched:
         self.condition_met = properties.get("ConditionResult", self.condition_met)
         self.slice = properties.get("Slice", self.slice)
         self._restarts = properties.get("NRestarts", self._restarts)
-        self._end = End(
+        self._end = ExitInfo(
             properties.get("Result", self._end.result),
             properties.get("ExecMainCode", self._end.code),
             properties.get("ExecMainStatus", self._end.status),
@@ -109,13 +109,13 @@ class Watched:
         self._touched = 0
         self.unheard = False
 
-    def change(self) -> Change | None:
+    def change(self) -> UnitChange | None:
         """Return what has to be told, once."""
         if self._told is None or self.ours or self._job:
             return None
         why = self._reason() if self._differs() else ""
         self.settle()
-        return Change(self.found, why) if why else None
+        return UnitChange(self.found, why) if why else None
 
     def _differs(self) -> bool:
         assert self._told is not None
@@ -132,7 +132,7 @@ class Watched:
                 return "stopped while hamgr could not hear of it"
             if self._touched:
                 return f"stopped by {self._whose()}"
-            ended = states.process(self._end)
+            ended = states.describe_exit(self._end)
             return f"it ended by itself: {ended}" if ended else "it ended by itself"
         why = self.failure or self.state
         return f"{why}, in a job of {self._whose()}" if self._touched else why

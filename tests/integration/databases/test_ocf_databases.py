@@ -16,7 +16,7 @@ from pathlib import Path
 import pytest
 
 from hamgr.attributes.store import Lifetime
-from hamgr.drivers.ocf import Agent, LocalAttributes, Peers, Replicas
+from hamgr.drivers.ocf import ClusterTopology, LocalAttributes, ResourceAgent, ServiceLocations
 from hamgr.model.types import Found
 from tests.integration.ocf.ocf_service import INSTANCE, Service, serve, service
 from tests.support.netns import PATIENCE_S, eventually
@@ -96,8 +96,8 @@ def configured(path: Path) -> None:
     )
 
 
-def pgsql(path: Path, **parameters: str) -> Agent:
-    return Agent(
+def pgsql(path: Path, **parameters: str) -> ResourceAgent:
+    return ResourceAgent(
         name="ocf:heartbeat:pgsql",
         promotable="rep_mode" in parameters,
         notify="rep_mode" in parameters,
@@ -147,12 +147,12 @@ def test_postgresql_lives_and_its_death_is_noticed(folder: Path) -> None:
     serve(folder, pgsql(path), then)
 
 
-def picture(*, promoted: tuple[str, ...], unpromoted: tuple[str, ...]) -> Peers:
+def picture(*, promoted: tuple[str, ...], unpromoted: tuple[str, ...]) -> ClusterTopology:
     online = tuple(sorted((*promoted, *unpromoted)))
-    return Peers(
+    return ClusterTopology(
         nodes=("n1", "n2"),
         online=online,
-        of=lambda *_: Replicas(promoted=promoted, unpromoted=unpromoted),
+        of=lambda *_: ServiceLocations(promoted=promoted, unpromoted=unpromoted),
     )
 
 
@@ -234,7 +234,7 @@ def test_postgresql_without_its_data_says_why(folder: Path) -> None:
 # ---- MariaDB
 
 
-def mariadb(folder: Path) -> Agent:
+def mariadb(folder: Path) -> ResourceAgent:
     """As nobody: the user mysql comes with a package that is not needed here."""
     path = folder / "maria"
     path.mkdir()
@@ -257,7 +257,7 @@ def mariadb(folder: Path) -> Agent:
         f"init-file={path}/first\n"
     )
     (path / "first").write_text("create database if not exists kept;\n")  # has a GTID then
-    return Agent(
+    return ResourceAgent(
         name="ocf:heartbeat:mariadb",
         promotable=True,
         notify=True,

@@ -26,7 +26,7 @@ class Service:
 
     def __init__(self) -> None:
         self.group = f"hamgr-test-{uuid4().hex[:8]}"
-        self.path = cgroup.mount() / self.group
+        self.path = cgroup.mount_point() / self.group
         self.below = self.path / "workers"
         self.below.mkdir(parents=True)
         self.process = subprocess.Popen(

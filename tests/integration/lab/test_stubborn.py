@@ -96,7 +96,7 @@ def test_so_is_a_unit_that_nobody_is_left_to_stop() -> None:
 def _processes(lab: Lab, node: str) -> list[Path]:
     """Where the kernel lists the processes of the unit on a node."""
     return [
-        *Path(str(cgroup.mount()), "hamgr-lab", lab.spec.name, node).glob(
+        *Path(str(cgroup.mount_point()), "hamgr-lab", lab.spec.name, node).glob(
             "**/stubborn.service/cgroup.procs"
         )
     ]

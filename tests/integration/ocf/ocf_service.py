@@ -10,7 +10,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
 from pathlib import Path
 
-from hamgr.drivers.ocf import Agent, LocalAttributes, OcfAgents
+from hamgr.drivers.ocf import LocalAttributes, OcfDriver, ResourceAgent
 from hamgr.drivers.ocf.agent import OCF_ROOT
 from hamgr.model.effects import RunService
 from hamgr.model.events import AttributeChanged, Event, ServiceAnswered, ServiceScored
@@ -28,7 +28,7 @@ class Service:
     def __init__(
         self,
         folder: Path,
-        agent: Agent,
+        agent: ResourceAgent,
         root: Path = OCF_ROOT,
         node: str = NODE,
         attributes: LocalAttributes | None = None,
@@ -37,7 +37,7 @@ class Service:
         self.answers: asyncio.Queue[ServiceAnswered] = asyncio.Queue()
         self.scores: list[ServiceScored] = []
         self.commands = folder / "ocf" / "bin"
-        self.driver = OcfAgents(
+        self.driver = OcfDriver(
             "test",
             node,
             {(GROUP, SERVICE): agent},
@@ -108,7 +108,7 @@ class Service:
 @asynccontextmanager
 async def service(
     folder: Path,
-    agent: Agent,
+    agent: ResourceAgent,
     root: Path = OCF_ROOT,
     node: str = NODE,
     attributes: LocalAttributes | None = None,
@@ -123,7 +123,10 @@ async def service(
 
 
 def serve(
-    folder: Path, agent: Agent, then: Callable[[Service], Awaitable[None]], root: Path = OCF_ROOT
+    folder: Path,
+    agent: ResourceAgent,
+    then: Callable[[Service], Awaitable[None]],
+    root: Path = OCF_ROOT,
 ) -> None:
     """Run a story about one service."""
 

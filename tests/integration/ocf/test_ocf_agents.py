@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from hamgr.drivers.ocf import Agent
+from hamgr.drivers.ocf import ResourceAgent
 from hamgr.model.types import SECOND, Found
 from tests.integration.ocf.ocf_service import Service, serve
 from tests.support.netns import Segment, eventually
@@ -19,8 +19,8 @@ pytestmark = pytest.mark.real
 VIP = "10.0.0.100"
 
 
-def dummy(tmp_path: Path, **parameters: str) -> Agent:
-    return Agent(
+def dummy(tmp_path: Path, **parameters: str) -> ResourceAgent:
+    return ResourceAgent(
         name="ocf:pacemaker:Dummy", parameters={"state": str(tmp_path / "state"), **parameters}
     )
 
@@ -83,7 +83,7 @@ def test_a_file_system_for_one_node_is_not_mounted_everywhere(tmp_path: Path) ->
     (tmp_path / "disk").touch()
     serve(
         tmp_path,
-        Agent(
+        ResourceAgent(
             name="ocf:heartbeat:Filesystem",
             everywhere=True,
             parameters={
@@ -119,7 +119,7 @@ def test_stateful_is_promoted_and_demoted_and_scores_itself(tmp_path: Path) -> N
 
     serve(
         tmp_path,
-        Agent(
+        ResourceAgent(
             name="ocf:pacemaker:Stateful",
             promotable=True,
             notify=True,
@@ -152,7 +152,11 @@ def lan() -> Iterator[Segment]:
 
 def on_node(lan: Segment, tmp_path: Path, parameters: dict[str, str], then) -> None:
     lan.call(
-        "n1", serve, tmp_path, Agent(name="ocf:heartbeat:IPaddr2", parameters=parameters), then
+        "n1",
+        serve,
+        tmp_path,
+        ResourceAgent(name="ocf:heartbeat:IPaddr2", parameters=parameters),
+        then,
     )
 
 
@@ -228,18 +232,18 @@ frontend web
 """
 
 
-def nginx(tmp_path: Path) -> Agent:
+def nginx(tmp_path: Path) -> ResourceAgent:
     (tmp_path / "conf").write_text(NGINX.format(tmp_path))
-    return Agent(
+    return ResourceAgent(
         name="ocf:heartbeat:nginx",
         parameters={"configfile": str(tmp_path / "conf"), "httpd": "/usr/sbin/nginx"},
     )
 
 
-def haproxy(tmp_path: Path) -> Agent:
+def haproxy(tmp_path: Path) -> ResourceAgent:
     """Debian has no agent for it: "anything" runs whatever stays in the foreground."""
     (tmp_path / "conf").write_text(HAPROXY.format(tmp_path))
-    return Agent(
+    return ResourceAgent(
         name="ocf:heartbeat:anything",
         parameters={
             "binfile": "/usr/sbin/haproxy",
@@ -291,7 +295,7 @@ def test_a_server_that_is_not_installed_cannot_run_here(tmp_path: Path) -> None:
 
     serve(
         tmp_path,
-        Agent(
+        ResourceAgent(
             name="ocf:heartbeat:nginx",
             parameters={"httpd": "/usr/sbin/none", "configfile": "/nonexistent"},
         ),

@@ -7,8 +7,8 @@ import pytest
 
 from hamgr.drivers.ocf import LocalAttributes, commands
 from hamgr.drivers.ocf.agent import OCF_ROOT
-from hamgr.drivers.ocf.commands import Desk
-from hamgr.drivers.ocf.peers import alone
+from hamgr.drivers.ocf.commands import CommandHandler
+from hamgr.drivers.ocf.peers import single_node_topology
 
 pytestmark = pytest.mark.real
 
@@ -85,7 +85,7 @@ def test_an_option_that_is_not_served_is_seen() -> None:
 
 
 def test_every_command_is_explained() -> None:
-    desk = Desk("n1", LocalAttributes(), lambda: alone("n1"), dict)
+    desk = CommandHandler("n1", LocalAttributes(), lambda: single_node_topology("n1"), dict)
     rows = [line.split("|")[1] for line in PAGE.read_text().splitlines() if line.startswith("| `")]
     told = {word for row in rows for word in re.findall(r"`(\w+)`", row)}
     assert set(desk.commands) <= told

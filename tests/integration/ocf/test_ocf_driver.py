@@ -6,10 +6,10 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from hamgr.adapters.process.client import Ended
+from hamgr.adapters.process.client import CommandResult
 from hamgr.attributes.store import Lifetime
-from hamgr.drivers.ocf import Agent, Peers, Replicas
-from hamgr.drivers.ocf.results import verdict
+from hamgr.drivers.ocf import ClusterTopology, ResourceAgent, ServiceLocations
+from hamgr.drivers.ocf.results import interpret
 from hamgr.drivers.registry import agents
 from hamgr.model.types import MILLISECOND, SECOND, Found
 from tests.integration.ocf.ocf_service import GROUP, NODE, SERVICE, Service, serve, write_agent
@@ -19,8 +19,8 @@ from tests.unit.drivers.test_hook import dies, running, written
 
 pytestmark = pytest.mark.real
 
-THING = Agent(name="ocf:test:thing")
-PROMOTABLE = Agent(name="ocf:test:thing", promotable=True, notify=True)
+THING = ResourceAgent(name="ocf:test:thing")
+PROMOTABLE = ResourceAgent(name="ocf:test:thing", promotable=True, notify=True)
 HANGS = "trap '' TERM; echo $$ >{0}/pid; while :; do sleep 1; done"
 
 
@@ -46,7 +46,7 @@ HANGS = "trap '' TERM; echo $$ >{0}/pid; while :; do sleep 1; done"
     ],
 )
 def test_a_probe_finds(code: int, ok: bool, found: Found, why: str) -> None:
-    told = verdict("probe", Ended(code, "", "slow\n"), promotable=True, active=False)
+    told = interpret("probe", CommandResult(code, "", "slow\n"), promotable=True, active=False)
     assert (told.ok, told.found, told.why) == (ok, found, why)
     assert told.unable is (code in (2, 5))
 
@@ -77,7 +77,7 @@ def test_a_probe_finds(code: int, ok: bool, found: Found, why: str) -> None:
 def test_a_monitor_is_content(
     code: int, active: bool, promotable: bool, ok: bool, found: Found, why: str
 ) -> None:
-    told = verdict("monitor", Ended(code, "", "x"), promotable, active)
+    told = interpret("monitor", CommandResult(code, "", "x"), promotable, active)
     assert (told.ok, told.found, told.why) == (ok, found, why)
 
 
@@ -87,18 +87,18 @@ def test_a_monitor_is_content(
 )
 def test_actions_are_done(action: str, done: set[int]) -> None:
     codes = (*range(10), 190, 191, 255)
-    assert {code for code in codes if verdict(action, Ended(code), True, True).ok} == done
+    assert {code for code in codes if interpret(action, CommandResult(code), True, True).ok} == done
 
 
 @pytest.mark.parametrize("action", ["start", "promote", "stop"])
 def test_some_ends_say_that_trying_again_is_no_use(action: str) -> None:
-    ends = {code: verdict(action, Ended(code), True, True).found for code in range(10)}
+    ends = {code: interpret(action, CommandResult(code), True, True).found for code in range(10)}
     assert {code for code, found in ends.items() if found is Found.ABSENT} == {2, 3, 4, 5, 6}
 
 
 def test_the_agents_own_reason_is_told() -> None:
     output = "INFO: starting\nocf-exit-reason:no x\nERROR: no x\nERROR: no y\nINFO: bye\n"
-    told = verdict("start", Ended(5, "", output), False, True)
+    told = interpret("start", CommandResult(5, "", output), False, True)
     assert told.why == "not installed here (exit status 5): no x / no y"
 
 
@@ -106,7 +106,7 @@ def test_the_agents_own_reason_is_told() -> None:
 
 
 def environment(
-    tmp_path: Path, agent: Agent, action: str, peers: Peers | None = None
+    tmp_path: Path, agent: ResourceAgent, action: str, peers: ClusterTopology | None = None
 ) -> dict[str, str]:
     """Run an action of an agent that prints its environment."""
     found: dict[str, str] = {}
@@ -125,7 +125,9 @@ def environment(
 def test_it_is_told_who_it_is_and_what_it_shall_do(tmp_path: Path) -> None:
     found = environment(
         tmp_path,
-        Agent(name="ocf:test:thing", parameters={"configfile": "/etc/x y.conf", "port": "80"}),
+        ResourceAgent(
+            name="ocf:test:thing", parameters={"configfile": "/etc/x y.conf", "port": "80"}
+        ),
         "start",
     )
     assert {name: found[name] for name in found if name.startswith("OCF_")} == {
@@ -159,7 +161,7 @@ def test_a_probe_is_a_monitor_that_does_not_recur(
     tmp_path: Path, action: str, interval: str
 ) -> None:
     found = environment(
-        tmp_path, Agent(name="ocf:test:thing", interval=7 * SECOND, check_level=10), action
+        tmp_path, ResourceAgent(name="ocf:test:thing", interval=7 * SECOND, check_level=10), action
     )
     assert found["OCF_RESKEY_CRM_meta_interval"] == interval
     assert found["OCF_RESKEY_CRM_meta_name"] == "monitor" and found["OCF_CHECK_LEVEL"] == "10"
@@ -167,10 +169,10 @@ def test_a_probe_is_a_monitor_that_does_not_recur(
 
 def test_a_promotable_one_counts_the_nodes_of_its_group(tmp_path: Path) -> None:
     """SAPInstance wants two; mariadb waits for all before it elects the first primary."""
-    peers = Peers(
+    peers = ClusterTopology(
         nodes=("n1", "n2", "n3", "n4"),
         online=("n1", "n2", "n3", "n4"),
-        of=lambda *_: Replicas(possible=2),
+        of=lambda *_: ServiceLocations(possible=2),
     )
     found = environment(tmp_path, PROMOTABLE, "start", peers)
     assert found["OCF_RESKEY_CRM_meta_clone_max"] == "2"
@@ -181,13 +183,13 @@ def test_an_action_looks_at_its_own_service_alone(tmp_path: Path) -> None:
     """A thousand groups fail over at once: none may cost the look at all others."""
     asked: list[tuple[str, str]] = []
 
-    def of(*key: str) -> Replicas:
+    def of(*key: str) -> ServiceLocations:
         asked.append((key[0], key[1]))
-        return Replicas()
+        return ServiceLocations()
 
     async def then(thing: Service) -> None:
         thing.driver.configure({(GROUP, SERVICE): PROMOTABLE, (GROUP, "other"): PROMOTABLE})
-        thing.driver.see(lambda: Peers(nodes=("n1",), online=("n1",), of=of))
+        thing.driver.see(lambda: ClusterTopology(nodes=("n1",), online=("n1",), of=of))
         assert (await thing.run("start")).ok
 
     serve(tmp_path, PROMOTABLE, then, write_agent(tmp_path, "exit 0"))
@@ -195,8 +197,10 @@ def test_an_action_looks_at_its_own_service_alone(tmp_path: Path) -> None:
 
 
 def test_a_promotable_one_is_told_of_all_replicas(tmp_path: Path) -> None:
-    peers = Peers(
-        nodes=("n1", "n2", "n3"), online=("n1", "n2"), of=lambda *_: Replicas(promoted=("n2",))
+    peers = ClusterTopology(
+        nodes=("n1", "n2", "n3"),
+        online=("n1", "n2"),
+        of=lambda *_: ServiceLocations(promoted=("n2",)),
     )
     found = environment(tmp_path, PROMOTABLE, "start", peers)
     meta = {name.removeprefix("OCF_RESKEY_CRM_meta_"): value for name, value in found.items()}
@@ -216,7 +220,9 @@ def test_a_promotable_one_is_told_of_all_replicas(tmp_path: Path) -> None:
 
 
 def test_one_that_runs_everywhere_is_told_so(tmp_path: Path) -> None:
-    peers = Peers(nodes=("n1", "n2", "n3"), online=("n1", "n2"), of=lambda *_: Replicas())
+    peers = ClusterTopology(
+        nodes=("n1", "n2", "n3"), online=("n1", "n2"), of=lambda *_: ServiceLocations()
+    )
     found = environment(tmp_path, replace(THING, everywhere=True), "start", peers)
     meta = {name.removeprefix("OCF_RESKEY_CRM_meta_"): value for name, value in found.items()}
     assert (meta["clone_max"], meta["clone_node_max"], meta["notify"]) == ("3", "1", "false")
@@ -249,7 +255,7 @@ case $1 in notify) exit 1;; esac
 exit 0"""
 
 
-def order(tmp_path: Path, agent: Agent, *actions: str) -> list[str]:
+def order(tmp_path: Path, agent: ResourceAgent, *actions: str) -> list[str]:
     """Return what is called, line by line."""
 
     async def then(thing: Service) -> None:
@@ -278,7 +284,7 @@ def test_it_is_told_before_and_after_its_own_changes(tmp_path: Path) -> None:
 
 
 def test_without_notify_it_is_told_nothing(tmp_path: Path) -> None:
-    quiet = Agent(name="ocf:test:thing", promotable=True)
+    quiet = ResourceAgent(name="ocf:test:thing", promotable=True)
     assert order(tmp_path, quiet, "start", "promote") == ["start", "promote"]
 
 
@@ -433,7 +439,7 @@ def test_a_mistake_of_the_drivers_own_is_answered_for(tmp_path: Path) -> None:
     wrong: dict[str, str] = {"port": 80}  # type: ignore[dict-item]
     serve(
         tmp_path,
-        Agent(name="ocf:test:thing", parameters=wrong),
+        ResourceAgent(name="ocf:test:thing", parameters=wrong),
         then,
         write_agent(tmp_path, "exit 0"),
     )

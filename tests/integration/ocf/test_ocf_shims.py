@@ -8,17 +8,17 @@ from xml.etree import ElementTree
 
 import pytest
 
-from hamgr.attributes.store import Lifetime, LocalAttributes, score
-from hamgr.drivers.ocf import Agent, Peers, Replicas
+from hamgr.attributes.store import Lifetime, LocalAttributes, parse_score
+from hamgr.drivers.ocf import ClusterTopology, ResourceAgent, ServiceLocations
 from hamgr.drivers.ocf.options import Option, UsageError, read, table
 from tests.integration.ocf.ocf_service import GROUP, SERVICE, Service, serve, write_agent
 
 pytestmark = pytest.mark.real
 
-PEERS = Peers(
+PEERS = ClusterTopology(
     nodes=("n1", "n2", "n3"),
     online=("n1", "n2"),
-    of=lambda *_: Replicas(promoted=("n2",), unpromoted=("n1",)),
+    of=lambda *_: ServiceLocations(promoted=("n2",), unpromoted=("n1",)),
 )
 NOSUCH = "crm_attribute: Error performing operation: No such device or address\n"
 
@@ -30,7 +30,7 @@ def asked(tmp_path: Path, then: Callable[[Service], Awaitable[None]]) -> None:
 
     serve(
         tmp_path,
-        Agent(name="ocf:test:thing", promotable=True),
+        ResourceAgent(name="ocf:test:thing", promotable=True),
         story,
         write_agent(tmp_path, "exit 0"),
     )
@@ -219,7 +219,7 @@ def test_a_ban_is_the_lowest_score(tmp_path: Path) -> None:
     ],
 )
 def test_scores_are_read_as_agents_write_them(text: str, points: int) -> None:
-    assert score(text) == points
+    assert parse_score(text) == points
 
 
 # ---- the cluster
@@ -404,4 +404,4 @@ def test_listeners_hear_of_changes_only() -> None:
     attributes.set("n1", "a", None, Lifetime.REBOOT)
     attributes.set("n1", "a", None, Lifetime.REBOOT)
     assert heard == [("n1", "a", "1"), ("n2", "a", "2"), ("n1", "a", None)]
-    assert attributes.holders("a", Lifetime.REBOOT) == ("n2",)
+    assert attributes.nodes_with("a", Lifetime.REBOOT) == ("n2",)

@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from hamgr.drivers.ocf import Agent
+from hamgr.drivers.ocf import ResourceAgent
 from hamgr.model.types import Found
 from tests.integration.ocf.ocf_service import GROUP, SERVICE, Service, serve, write_agent
 
@@ -21,8 +21,8 @@ monitor)
 esac"""
 
 
-def thing(path: Path, colour: str = "red") -> Agent:
-    return Agent(name="ocf:test:thing", parameters={"file": f"{path}", "colour": colour})
+def thing(path: Path, colour: str = "red") -> ResourceAgent:
+    return ResourceAgent(name="ocf:test:thing", parameters={"file": f"{path}", "colour": colour})
 
 
 @pytest.mark.parametrize("restarted", [False, True], ids=["", "after a restart of the agent"])

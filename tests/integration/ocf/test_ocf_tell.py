@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from hamgr.attributes.store import CLUSTER, Lifetime
-from hamgr.drivers.ocf import Agent, Peers, Replicas, notifications
+from hamgr.drivers.ocf import ClusterTopology, ResourceAgent, ServiceLocations, notifications
 from hamgr.model.effects import TellReplicas
 from hamgr.model.types import SECOND
 from tests.integration.ocf import ocf_service
@@ -33,7 +33,7 @@ def told(
 
 
 def serve(
-    folder: Path, agent: Agent, then: Callable[[Service], Awaitable[None]], root: Path
+    folder: Path, agent: ResourceAgent, then: Callable[[Service], Awaitable[None]], root: Path
 ) -> None:
     """Run a story about a service, on a node that hears from ZooKeeper at once."""
 
@@ -51,10 +51,10 @@ def promoted(thing: Service, epoch: int) -> None:
 
 def see(thing: Service) -> None:
     thing.driver.see(
-        lambda: Peers(
+        lambda: ClusterTopology(
             nodes=("n1", "n2", "n3"),
             online=("n1", "n2", "n3"),
-            of=lambda *_: Replicas(promoted=("n2",), unpromoted=("n1", "n3")),
+            of=lambda *_: ServiceLocations(promoted=("n2",), unpromoted=("n1", "n3")),
         )
     )
 
@@ -101,12 +101,12 @@ def test_a_replica_learns_who_was_promoted_and_who_demoted(tmp_path: Path) -> No
         ((), PROMOTABLE),
         (("start", "promote"), PROMOTABLE),
         (("start", "stop"), PROMOTABLE),
-        (("start",), Agent(name="ocf:test:thing", promotable=True)),
-        (("start",), Agent(name="ocf:test:thing", notify=True)),
+        (("start",), ResourceAgent(name="ocf:test:thing", promotable=True)),
+        (("start",), ResourceAgent(name="ocf:test:thing", notify=True)),
     ],
 )
 def test_what_does_not_rest_here_or_asks_for_nothing_is_told_nothing(
-    tmp_path: Path, before: tuple[str, ...], agent: Agent
+    tmp_path: Path, before: tuple[str, ...], agent: ResourceAgent
 ) -> None:
     async def then(thing: Service) -> None:
         for action in before:
@@ -182,7 +182,9 @@ def test_an_action_that_would_wait_too_long_ends_it(
 ) -> None:
     async def then(thing: Service) -> None:
         await held_up(thing, tmp_path)
-        thing.driver.configure({(GROUP, SERVICE): Agent(name="ocf:test:thing", promotable=True)})
+        thing.driver.configure(
+            {(GROUP, SERVICE): ResourceAgent(name="ocf:test:thing", promotable=True)}
+        )
         assert (await thing.run(action, 4 * SECOND, active=False)).ok
         assert (await lines(tmp_path / "calls", 6))[2:] == [
             "notify begins",

@@ -16,7 +16,7 @@ from pathlib import Path
 
 from hamgr.adapters.deadman import Promise, SwitchProcess
 from hamgr.adapters.process import cgroup
-from hamgr.adapters.process.client import Runs, below
+from hamgr.adapters.process.client import CommandRunner, cgroup_name
 from hamgr.adapters.runtime.lock import RunLock
 from hamgr.adapters.runtime.realtime import become_realtime
 from hamgr.adapters.systemd import Notifier, log_handler
@@ -44,7 +44,7 @@ async def agent() -> None:
     lock.take()
     lock.end_old_switch()
     logger.info("%s", become_realtime())
-    promise = Promise(200_000_000, (f"{cgroup.own()}/{below('crm')}",))
+    promise = Promise(200_000_000, (f"{cgroup.current()}/{cgroup_name('crm')}",))
     switch = SwitchProcess(
         ["crm"],
         lambda event: None,
@@ -52,9 +52,9 @@ async def agent() -> None:
         lock_fd=lock.fileno(),
         promise=lambda group: promise,
     )
-    mount = cgroup.mount()
+    mount = cgroup.mount_point()
     assert mount is not None
-    runs = Runs(mount / cgroup.own())
+    runs = CommandRunner(mount / cgroup.current())
     switch.load("crm", (deletion(VIP, "eth0"),))
     await switch.start()
     switch.set_deadline(time.monotonic_ns() + 280_000_000, 0, False)

@@ -16,7 +16,7 @@ pytestmark = [pytest.mark.real, pytest.mark.skipif(os.geteuid() != 0, reason="ne
 @pytest.mark.parametrize("below", ["", ".control"], ids=["agent", "ExecStopPost="])
 def test_an_agents_control_group_is_the_same_after_its_end(below: str) -> None:
     """systemd runs what comes after a delegated unit's main process in a group below the unit's."""
-    mount = cgroup.mount()
+    mount = cgroup.mount_point()
     assert mount is not None
     unit = mount / f"hamgr-test-{uuid4().hex[:8]}"
     group = unit / below
@@ -60,7 +60,7 @@ def test_unit_control_groups_are_found_next_to_init_scope(
     tmp_path: Path, same_namespace: bool
 ) -> None:
     """On an ordinary host, systemd runs in /init.scope, directly below the root control group."""
-    mount = cgroup.mount()
+    mount = cgroup.mount_point()
     assert mount is not None
     root = mount / f"hamgr-test-{uuid4().hex[:8]}"
     scope = root / "init.scope"

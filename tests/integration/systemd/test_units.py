@@ -47,7 +47,7 @@ def test_the_control_groups_of_units_are_known_before_they_run(node):
 
     async def then(one: Driver) -> None:
         for unit, path in zip(("simple", "many@a"), one.units.control_groups("g"), strict=True):
-            there = Path(str(cgroup.mount())) / path / "cgroup.procs"
+            there = Path(str(cgroup.mount_point())) / path / "cgroup.procs"
             assert not there.exists()
             await one.run("start", unit)
             assert there.read_text()

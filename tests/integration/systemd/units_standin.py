@@ -10,7 +10,7 @@ import signal
 import sys
 
 from hamgr.adapters.systemd import Notifier, log_handler
-from hamgr.drivers.systemd import Units
+from hamgr.drivers.systemd import SystemdDriver
 from hamgr.model.effects import RunService
 from hamgr.model.events import Event
 from hamgr.model.types import SECOND
@@ -21,7 +21,7 @@ logger = logging.getLogger("standin")
 async def agent() -> None:
     notifier, told, over = Notifier(), asyncio.Queue[Event](), asyncio.Event()
     asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, over.set)
-    units = Units({("g", "app"): "app.service"}, told.put_nowait)
+    units = SystemdDriver({("g", "app"): "app.service"}, told.put_nowait)
     await units.start()
     await act(units, told, "start")
     notifier.tell("READY=1")
@@ -30,7 +30,7 @@ async def agent() -> None:
     await units.close()
 
 
-async def act(units: Units, told: "asyncio.Queue[Event]", action: str) -> None:
+async def act(units: SystemdDriver, told: "asyncio.Queue[Event]", action: str) -> None:
     units.run(
         RunService(run=1, group="g", service="app", action=action, epoch=1, timeout=10 * SECOND)
     )

@@ -4,7 +4,7 @@ from random import Random
 
 from msgspec.structs import replace
 
-from hamgr.attributes.gossip import PATIENCE, Notes
+from hamgr.attributes.gossip import ZK_WRITE_GRACE, AttributeGossip
 from hamgr.model.events import HeartbeatReceived
 from hamgr.model.heartbeat import Echo, Heartbeat
 from hamgr.model.types import MILLISECOND, SECOND, Instant
@@ -14,7 +14,7 @@ from tests.unit.attributes.sharing import Node, Records
 BEAT = 100 * MILLISECOND
 NOTICED = 2 * SECOND
 """How long a node takes ZooKeeper for connected after that was cut."""
-SOON = (PATIENCE + NOTICED) // BEAT + 2
+SOON = (ZK_WRITE_GRACE + NOTICED) // BEAT + 2
 """Beats after which a value has come, whoever lacks ZooKeeper."""
 
 
@@ -36,8 +36,8 @@ class Member:
         name, disk = self.attributes.name, self.attributes.disk
         self.attributes = Node(name, disk, boot=f"boot-{self.boots}")
         self.incarnation += 1
-        self.notes = Notes(name, self.attributes)
-        self.post = self.notes.hearing(lambda event: None)
+        self.notes = AttributeGossip(name, self.attributes)
+        self.post = self.notes.intercept(lambda event: None)
         self.heard: dict[str, Echo] = {}
 
 

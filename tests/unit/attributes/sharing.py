@@ -4,24 +4,24 @@ from collections.abc import Callable
 
 import msgspec
 
-from hamgr.attributes.persistence import Kept
-from hamgr.attributes.replication import Given, SharedAttributes
+from hamgr.attributes.persistence import SavedAttributes
+from hamgr.attributes.replication import ConfiguredAttributes, SharedAttributes
 from hamgr.attributes.store import Lifetime
 
 REBOOT, FOREVER = Lifetime.REBOOT, Lifetime.FOREVER
-GIVEN: Given = {"n1": {"disk": "ssd"}, "n2": {}, "n3": {}}
+GIVEN: ConfiguredAttributes = {"n1": {"disk": "ssd"}, "n2": {}, "n3": {}}
 
 
 class Disk:
     """In place of a node's file."""
 
     def __init__(self) -> None:
-        self.data = msgspec.json.encode(Kept())
+        self.data = msgspec.json.encode(SavedAttributes())
 
-    def load(self) -> Kept:
-        return msgspec.json.decode(self.data, type=Kept)
+    def load(self) -> SavedAttributes:
+        return msgspec.json.decode(self.data, type=SavedAttributes)
 
-    def keep(self, collect: Callable[[], Kept]) -> None:
+    def keep(self, collect: Callable[[], SavedAttributes]) -> None:
         self.data = msgspec.json.encode(collect())
 
     async def close(self) -> None:
@@ -32,7 +32,11 @@ class Node(SharedAttributes):
     """One node, that hears all; what its listeners are told."""
 
     def __init__(
-        self, name: str, disk: Disk | None = None, boot: str = "monday", given: Given = GIVEN
+        self,
+        name: str,
+        disk: Disk | None = None,
+        boot: str = "monday",
+        given: ConfiguredAttributes = GIVEN,
     ) -> None:
         self.name, self.disk = name, disk or Disk()
         super().__init__(name, given, f"{name}.{boot}", self.disk)  # type: ignore[arg-type]

@@ -8,12 +8,12 @@ from unittest.mock import ANY
 import pytest
 
 from hamgr.attributes import persistence
-from hamgr.attributes.persistence import FILE, Keeping, boot_of
-from hamgr.attributes.records import DELETED_MAX, TIME_MAX, decoded
+from hamgr.attributes.persistence import FILE, AttributeFile, boot_id
+from hamgr.attributes.records import DELETED_MAX, TIME_MAX, decode_record
 from hamgr.attributes.replication import CLUSTER_RECORD, SharedAttributes
-from hamgr.attributes.store import CLUSTER, AttributeRefused
-from hamgr.drivers.ocf.commands import Desk
-from hamgr.drivers.ocf.peers import alone
+from hamgr.attributes.store import CLUSTER, InvalidAttributeError
+from hamgr.drivers.ocf.commands import CommandHandler
+from hamgr.drivers.ocf.peers import single_node_topology
 from tests.unit.attributes.sharing import FOREVER, GIVEN, REBOOT, Node, Records
 
 
@@ -28,7 +28,7 @@ def test_what_one_node_sets_of_another_all_of_them_read() -> None:
         assert node.get("n2", "master-crm-db", REBOOT) == "100"
         assert node.get("n2", "crm-db-data-status", FOREVER) == "STREAMING|ASYNC"
         assert node.get(CLUSTER, "info", FOREVER) == "n1"
-        assert node.holders("master-crm-db", REBOOT) == ("n2",)
+        assert node.nodes_with("master-crm-db", REBOOT) == ("n2",)
     assert n2.told == [("crm-db-data-status", "STREAMING|ASYNC"), ("master-crm-db", "100")]
     assert n1.told == n3.told == [], "only the node itself is told of its own"
     assert n1.heard_of_cluster == n3.heard_of_cluster == [("info", "n1")]
@@ -56,7 +56,7 @@ def test_what_two_nodes_set_meanwhile_is_merged_and_the_last_word_counts() -> No
     n1.set("n3", "a", "by n1", FOREVER)
     n2.set("n3", "b", "by n2", FOREVER)
     n2.set("n3", "both", "by n2", FOREVER)
-    n1.hear_time(n2.time(0))
+    n1.observe_time(n2.time(0))
     n1.set("n3", "both", "by n1", FOREVER)
     zoo.carry(n2)
     zoo.carry(n1, n2)
@@ -102,7 +102,7 @@ def test_values_of_a_boot_are_hidden_while_their_node_is_not_heard() -> None:
     n2.set("n2", "status", "DISCONNECT", FOREVER)
     zoo.carry(n1, n2)
     n1.up.discard("n2")
-    assert n1.get("n2", "location", REBOOT) is None and n1.holders("location", REBOOT) == ()
+    assert n1.get("n2", "location", REBOOT) is None and n1.nodes_with("location", REBOOT) == ()
     assert n1.of("n2") == {"status": "DISCONNECT"}
     n1.set("n2", "score", "-1", REBOOT)
     n1.up.add("n2")
@@ -115,7 +115,7 @@ def test_what_others_set_before_a_node_has_a_record_it_takes_for_its_own() -> No
     zoo.carry(n1)
     zoo.carry(n2, n1)
     assert n2.of("n2") == {"score": "100"}
-    assert decoded(zoo.data["n2"]).boot == "n2.monday", "so that it goes with the next boot"
+    assert decode_record(zoo.data["n2"]).boot == "n2.monday", "so that it goes with the next boot"
 
 
 def test_marks_stay_here_and_go_with_the_boot_or_when_they_are_deleted() -> None:
@@ -135,7 +135,7 @@ def test_marks_stay_here_and_go_with_the_boot_or_when_they_are_deleted() -> None
 def test_what_an_agent_calls_private_all_of_them_read_and_it_goes_with_the_boot() -> None:
     """ocf:heartbeat:mariadb chooses its primary by such values of all nodes."""
     zoo, n1, n2 = Records(), Node("n1"), Node("n2")
-    desk = Desk("n1", n1, lambda: alone("n1"), dict)
+    desk = CommandHandler("n1", n1, lambda: single_node_topology("n1"), dict)
     assert desk.answer("crm-db", "attrd_updater", ("-p", "-n", "gtid", "-U", "0-1-7")).code == 0
     zoo.carry(n1, n2)
     assert n2.get("n1", "gtid", REBOOT) == "0-1-7"
@@ -257,7 +257,7 @@ def test_names_that_are_gone_take_no_room() -> None:
 )
 def test_what_is_too_much_is_refused(node: str, name: str, value: str, why: str) -> None:
     n1 = Node("n1")
-    with pytest.raises(AttributeRefused, match=why):
+    with pytest.raises(InvalidAttributeError, match=why):
         n1.set(node, name, value, REBOOT)
     assert n1.names() == ("n1", CLUSTER_RECORD) and n1.of("n1") == {"disk": "ssd"}
 
@@ -273,7 +273,7 @@ def test_so_is_too_much_in_all(count: int, size: int, why: str) -> None:
     n1 = Node("n1")
     for number in range(count):
         n1.set("n1", f"a{number}", "x" * size, REBOOT)
-    with pytest.raises(AttributeRefused, match=why):
+    with pytest.raises(InvalidAttributeError, match=why):
         n1.set("n1", "more", "x" * size, REBOOT)
     n1.set("n1", "a0", "y", REBOOT)
     n1.set("n2", "more", "x" * size, REBOOT)
@@ -281,7 +281,7 @@ def test_so_is_too_much_in_all(count: int, size: int, why: str) -> None:
 
 def test_the_file_is_written_once_for_all_and_read_again(tmp_path: Path) -> None:
     async def story() -> None:
-        n1 = SharedAttributes("n1", GIVEN, "monday", Keeping(tmp_path))
+        n1 = SharedAttributes("n1", GIVEN, "monday", AttributeFile(tmp_path))
         for number in range(100):
             n1.set("n2", "waits", str(number), FOREVER)
             n1.set("n1", "hidden", str(number), REBOOT, private=True)
@@ -290,7 +290,7 @@ def test_the_file_is_written_once_for_all_and_read_again(tmp_path: Path) -> None
 
     asyncio.run(story())
     assert (tmp_path / FILE).stat().st_mode & 0o777 == 0o600
-    again = SharedAttributes("n1", GIVEN, "monday", Keeping(tmp_path))
+    again = SharedAttributes("n1", GIVEN, "monday", AttributeFile(tmp_path))
     assert again.get("n2", "waits", FOREVER) == again.get("n1", "hidden", REBOOT) == "99"
 
 
@@ -299,7 +299,9 @@ def test_a_file_that_cannot_be_read_is_left_aside(
     tmp_path: Path, text: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     (tmp_path / FILE).write_text(text)
-    assert SharedAttributes("n1", GIVEN, "monday", Keeping(tmp_path)).of("n1") == {"disk": "ssd"}
+    assert SharedAttributes("n1", GIVEN, "monday", AttributeFile(tmp_path)).of("n1") == {
+        "disk": "ssd"
+    }
     assert caplog.text
 
 
@@ -307,7 +309,7 @@ def test_a_disk_that_is_full_is_told_of_once(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     async def story() -> None:
-        n1 = SharedAttributes("n1", GIVEN, "monday", Keeping(tmp_path / "missing"))
+        n1 = SharedAttributes("n1", GIVEN, "monday", AttributeFile(tmp_path / "missing"))
         for value in "123":
             n1.set("n1", "a", value, FOREVER)
             await asyncio.sleep(persistence.WAIT_S * 1.5)
@@ -318,7 +320,7 @@ def test_a_disk_that_is_full_is_told_of_once(
 
 
 def test_a_boot_has_one_name_and_the_next_another(tmp_path: Path) -> None:
-    name = boot_of(tmp_path, "kernel")
-    assert name == boot_of(tmp_path, "kernel")
+    name = boot_id(tmp_path, "kernel")
+    assert name == boot_id(tmp_path, "kernel")
     (tmp_path / persistence.BOOT).unlink()
-    assert name not in (boot_of(tmp_path, "kernel"), boot_of(tmp_path, "another"))
+    assert name not in (boot_id(tmp_path, "kernel"), boot_id(tmp_path, "another"))

@@ -4,7 +4,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from hamgr.attributes.gossip import Notes
+from hamgr.attributes.gossip import AttributeGossip
 from hamgr.attributes.store import INFINITY
 from hamgr.model import heartbeat
 from hamgr.model.events import HeartbeatReceived
@@ -244,7 +244,7 @@ def test_a_datagram_that_is_played_back_counts_no_more(later: int) -> None:
         cluster.now += later
     else:
         cluster.members["n2"].restart()
-    cluster.members["n1"].notes = Notes("n1", Node("n1"))
+    cluster.members["n1"].notes = AttributeGossip("n1", Node("n1"))
     cluster.beat()
     cluster.members["n2"].post(HeartbeatReceived(heartbeat=old))
     assert cluster["n2"].get("n2", SCORE, REBOOT) == "-1"

@@ -3,7 +3,7 @@
 import pytest
 
 from hamgr.config.load import parse
-from hamgr.drivers.ocf.agent import instance
+from hamgr.drivers.ocf.agent import instance_name
 from tests.unit.config.files import GOOD, changed, faults, reading
 
 NODES = 'nodes = ["n1", "n2"]'
@@ -238,4 +238,4 @@ def test_services_that_agents_could_not_tell_apart_are_a_fault() -> None:
     assert faulty("b-c", "d") == []
     (fault,) = faulty("b-c", "c")
     assert fault[1] == "group.a-b.service[0].name"
-    assert f"{instance('a-b', 'c')} to resource agents" in fault[2]
+    assert f"{instance_name('a-b', 'c')} to resource agents" in fault[2]

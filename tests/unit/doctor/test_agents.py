@@ -7,7 +7,7 @@ from hamgr.config.load import parse
 from hamgr.doctor.collect import gather
 from hamgr.doctor.collect.agents import resource_agents
 from hamgr.doctor.facts import Here, Misfit, ResourceAgents
-from hamgr.drivers.ocf import Catalogue
+from hamgr.drivers.ocf import AgentCatalogue
 from hamgr.drivers.registry import agents, services
 from tests.integration.ocf.ocf_service import write_agent
 from tests.unit.config.files import GOOD
@@ -50,7 +50,9 @@ def service(of: str, name: str, agent: str = "thing", **parameters: str) -> str:
 
 def asked(tmp_path: Path, *texts: str) -> dict[str, tuple[Misfit, ...]]:
     file = document(*texts)
-    found = resource_agents(services(file), agents(file), Catalogue(write_agent(tmp_path, AGENT)))
+    found = resource_agents(
+        services(file), agents(file), AgentCatalogue(write_agent(tmp_path, AGENT))
+    )
     return {f"{one.group}/{one.service}": one.misfits for one in found.services}
 
 

@@ -14,7 +14,7 @@ import pytest
 
 from hamgr.adapters.process import cgroup
 from hamgr.adapters.process import client as runs
-from hamgr.drivers.hook import Action, Hooks
+from hamgr.drivers.hook import Action, HookDriver
 from hamgr.model.effects import RunService
 from hamgr.model.events import Event, ServiceAnswered, ServiceScored
 from hamgr.model.types import MILLISECOND, SECOND
@@ -28,7 +28,7 @@ class Driver:
     def __init__(self, script: str | tuple[str, ...], home: Path | None = None) -> None:
         argv = ("/bin/sh", "-c", script) if isinstance(script, str) else script
         self.told: asyncio.Queue[Event] = asyncio.Queue()
-        self.hooks = Hooks(
+        self.hooks = HookDriver(
             "crm",
             "n1",
             {Action("g", "app", "promote"): argv, Action("g", "db", "monitor"): argv},
@@ -109,7 +109,7 @@ async def written(path: Path) -> str:
 
 
 def test_what_a_hook_starts_is_in_the_control_group_of_its_group(tmp_path: Path) -> None:
-    home = cgroup.mount() / f"hamgr-test-{tmp_path.name}"
+    home = cgroup.mount_point() / f"hamgr-test-{tmp_path.name}"
     home.mkdir()
 
     async def story() -> None:
@@ -416,7 +416,7 @@ def test_an_agent_that_was_frozen_does_not_blame_the_runner(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """What rested well was restarted when it went on (bug)."""
-    monkeypatch.setattr(runs, "PATIENCE_S", 0.5)
+    monkeypatch.setattr(runs, "REPLY_TIMEOUT_S", 0.5)
 
     async def then(driver: Driver) -> None:
         for _ in range(5):

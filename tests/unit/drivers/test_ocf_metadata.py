@@ -4,8 +4,8 @@ from pathlib import Path
 
 import pytest
 
-from hamgr.drivers.ocf import Agent, AgentUnknownError, Catalogue, check, clashes
-from hamgr.drivers.ocf.metadata import Metadata, MetadataError, duration, parse
+from hamgr.drivers.ocf import AgentCatalogue, AgentUnknownError, ResourceAgent, check, clashes
+from hamgr.drivers.ocf.metadata import AgentMetadata, MetadataError, duration, parse
 from hamgr.model.types import MILLISECOND, SECOND
 from tests.integration.ocf.ocf_service import write_agent
 
@@ -131,8 +131,8 @@ def test_times_are_read_as_agents_write_them(text: str, span: int) -> None:
 # ---- how a service is configured
 
 
-def faults(parameters: dict[str, str], metadata: Metadata, **how: bool) -> list[str]:
-    found = check(Agent(name="ocf:test:old", parameters=parameters, **how), metadata, {})
+def faults(parameters: dict[str, str], metadata: AgentMetadata, **how: bool) -> list[str]:
+    found = check(ResourceAgent(name="ocf:test:old", parameters=parameters, **how), metadata, {})
     return [f"{fault.key}: {fault.text}" for fault in found.faults]
 
 
@@ -188,7 +188,7 @@ def test_roles_that_an_agent_does_not_have_are_told() -> None:
 
 def test_short_timeouts_and_deprecated_things_are_warned_of() -> None:
     old = check(
-        Agent(name="ocf:test:old", parameters={"config": "/x"}),
+        ResourceAgent(name="ocf:test:old", parameters={"config": "/x"}),
         parse(OLD),
         {"start": 30 * SECOND, "stop": SECOND},
     )
@@ -199,15 +199,15 @@ def test_short_timeouts_and_deprecated_things_are_warned_of() -> None:
             "longer, or be sure that this is enough",
         )
     ]
-    new = check(Agent(name="ocf:test:new", parameters={"wait": "1"}), parse(NEW), {})
+    new = check(ResourceAgent(name="ocf:test:new", parameters={"wait": "1"}), parse(NEW), {})
     assert [one.key for one in new.warnings] == ["agent", "parameters.wait"]
 
 
 def test_services_that_are_in_each_others_way_are_told() -> None:
-    def services(*places: tuple[str, str]) -> dict[str, tuple[Agent, Metadata]]:
+    def services(*places: tuple[str, str]) -> dict[str, tuple[ResourceAgent, AgentMetadata]]:
         return {
             f"s{number}": (
-                Agent(name="ocf:test:new", parameters={"mode": mode, "wait": wait}),
+                ResourceAgent(name="ocf:test:new", parameters={"mode": mode, "wait": wait}),
                 parse(NEW),
             )
             for number, (mode, wait) in enumerate(places)
@@ -217,7 +217,7 @@ def test_services_that_are_in_each_others_way_are_told() -> None:
     assert [
         f"{one.key}: {one.text}" for one in clashes(services(("fast", "1"), ("fast", "1")))
     ] == ["s1.parameters.mode: s0 has the same mode and wait: only one of them can run, change one"]
-    nothing = (Agent(name="ocf:test:new"), parse(NEW))
+    nothing = (ResourceAgent(name="ocf:test:new"), parse(NEW))
     assert list(clashes({"a": nothing, "b": nothing})) == []
 
 
@@ -226,7 +226,7 @@ def test_services_that_are_in_each_others_way_are_told() -> None:
 
 def test_an_agent_is_asked_once_until_it_changes(tmp_path: Path) -> None:
     root = write_agent(tmp_path, f"echo asked >>{tmp_path}/asked; cat <<'E'\n{OLD}\nE\nexit 1")
-    catalogue = Catalogue(root)
+    catalogue = AgentCatalogue(root)
     assert catalogue.names() == ("ocf:test:thing",)
     for _ in range(3):
         assert catalogue.metadata("ocf:test:thing").name == "old"
@@ -267,14 +267,14 @@ def test_an_agent_is_asked_once_until_it_changes(tmp_path: Path) -> None:
 def test_who_does_not_answer_is_told(tmp_path: Path, name: str, script: str, why: str) -> None:
     root = write_agent(tmp_path, script)
     with pytest.raises(AgentUnknownError) as error:
-        Catalogue(root, within_s=0.2).metadata(name)
+        AgentCatalogue(root, within_s=0.2).metadata(name)
     assert str(error.value).startswith(why.format(root))
 
 
 @pytest.mark.real
 def test_every_agent_of_debian_says_what_it_takes() -> None:
     """154 with resource-agents 4.12 and pacemaker-resource-agents 2.1.5."""
-    catalogue = Catalogue()
+    catalogue = AgentCatalogue()
     found = {name: catalogue.metadata(name) for name in catalogue.names()}
     assert len(found) >= 150
     assert all(one.offers("start") and one.offers("stop") for one in found.values())

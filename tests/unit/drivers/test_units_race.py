@@ -8,10 +8,10 @@ from typing import Any
 import pytest
 from dbus_fast import Message, MessageType
 
-from hamgr.drivers.systemd import Units
+from hamgr.drivers.systemd import SystemdDriver
 from hamgr.drivers.systemd.bus import DAEMON, DAEMON_PATH, SYSTEMD, Bus
-from hamgr.drivers.systemd.errors import Refused
-from hamgr.drivers.systemd.manager import Manager, Seen
+from hamgr.drivers.systemd.errors import CallFailedError
+from hamgr.drivers.systemd.manager import Manager, UnitStatus
 from hamgr.model.effects import RunService
 from hamgr.model.events import Event, ServiceAnswered
 from hamgr.model.types import SECOND, Found
@@ -36,18 +36,18 @@ class Slow:
         queued(1)
         return "done"
 
-    async def look(self, unit: str) -> Seen:
+    async def look(self, unit: str) -> UnitStatus:
         state = self._answers.pop(0)
         if state == "active":
             self._fails()
-        return Seen(unit, "", "loaded", state, "x", "", PATH, 0, "", "/")
+        return UnitStatus(unit, "", "loaded", state, "x", "", PATH, 0, "", "/")
 
 
 def test_a_failure_that_overtakes_the_look_after_a_start_is_seen(tmp_path: Path) -> None:
     told: list[Event] = []
 
     async def story() -> None:
-        units = Units({("g", "app"): "app.service"}, told.append, directory=tmp_path)
+        units = SystemdDriver({("g", "app"): "app.service"}, told.append, directory=tmp_path)
         units._watched["app.service"].path = PATH
         manager: Any = Slow(lambda: units._changed(PATH, FAILED))
         units._manager = manager
@@ -104,11 +104,11 @@ def test_who_may_not_see_processes_does_not_take_them_for_none(
     monkeypatch: pytest.MonkeyPatch, name: str, told: object
 ) -> None:
     async def refused(*_: object) -> list[object]:
-        raise Refused("Access denied", name)
+        raise CallFailedError("Access denied", name)
 
     manager = Manager("", changed=print, came=asyncio.Event().wait)
     monkeypatch.setattr(manager.bus, "call", refused)
     try:
         assert asyncio.run(manager.processes("app.service")) == told
-    except Refused as error:
+    except CallFailedError as error:
         assert str(error) == told

@@ -10,8 +10,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from hamgr.drivers.systemd import states
-from hamgr.drivers.systemd.states import End
-from hamgr.drivers.systemd.watched import Watched
+from hamgr.drivers.systemd.states import ExitInfo
+from hamgr.drivers.systemd.watched import WatchedUnit
 from hamgr.model.types import Found
 
 FIRST, SECOND = b"first", b"second"
@@ -32,33 +32,33 @@ FIRST, SECOND = b"first", b"second"
     ],
 )
 def test_a_state_comes_to(active: str, found: Found) -> None:
-    assert states.found(active) is found
+    assert states.service_state(active) is found
 
 
 @pytest.mark.parametrize(
     ("end", "why"),
     [
-        (End(), ""),
-        (End("success", 1, 0), ""),
-        (End("exit-code", 1, 3), "exit status 3"),
-        (End("exit-code", 1, 203), "exit status 203: its program cannot be executed"),
-        (End("exit-code", 0, 0), "a command like ExecStartPre= failed"),
-        (End("exit-code", 2, 15), "a command like ExecStartPre= failed"),
-        (End("signal", 2, 9), "killed by SIGKILL"),
-        (End("signal", 2, 200), "killed by signal 200"),
-        (End("core-dump", 3, 6), "killed by SIGABRT, with a core dump"),
-        (End("oom-kill", 2, 9), "killed since memory was out"),
-        (End("watchdog", 3, 6), "its watchdog was not fed in time (WatchdogSec=)"),
-        (End("invented", 1, 1), "invented"),
+        (ExitInfo(), ""),
+        (ExitInfo("success", 1, 0), ""),
+        (ExitInfo("exit-code", 1, 3), "exit status 3"),
+        (ExitInfo("exit-code", 1, 203), "exit status 203: its program cannot be executed"),
+        (ExitInfo("exit-code", 0, 0), "a command like ExecStartPre= failed"),
+        (ExitInfo("exit-code", 2, 15), "a command like ExecStartPre= failed"),
+        (ExitInfo("signal", 2, 9), "killed by SIGKILL"),
+        (ExitInfo("signal", 2, 200), "killed by signal 200"),
+        (ExitInfo("core-dump", 3, 6), "killed by SIGABRT, with a core dump"),
+        (ExitInfo("oom-kill", 2, 9), "killed since memory was out"),
+        (ExitInfo("watchdog", 3, 6), "its watchdog was not fed in time (WatchdogSec=)"),
+        (ExitInfo("invented", 1, 1), "invented"),
     ],
 )
-def test_a_failure_is_told_in_words(end: End, why: str) -> None:
-    assert states.failure(end) == why
+def test_a_failure_is_told_in_words(end: ExitInfo, why: str) -> None:
+    assert states.describe_failure(end) == why
 
 
 def test_every_result_has_words() -> None:
-    assert states.job("canceled") == "its job was cancelled"
-    assert states.job("invented") == "invented"
+    assert states.describe_job_result("canceled") == "its job was cancelled"
+    assert states.describe_job_result("invented") == "invented"
 
 
 def unit(active: str = "active", invocation: bytes = FIRST, **more: Any) -> dict[str, Any]:
@@ -81,7 +81,7 @@ def service(
 
 
 def changes(*signals: dict[str, Any], before: dict[str, Any] | None = None) -> list[Any]:
-    watched = Watched("x.service")
+    watched = WatchedUnit("x.service")
     watched.take(service() | (before or unit()))
     watched.settle()
     told = []
@@ -187,7 +187,7 @@ def test_what_was_told_last_is_so_whatever_happened(signals: list[dict[str, Any]
         else [(Found.STARTED, "")]
     )
     last = signals[-1]["ActiveState"] if signals else "active"
-    assert told[-1][0] is states.found(last)
+    assert told[-1][0] is states.service_state(last)
     for (before, _), (after, why) in pairwise(told):
         assert why
         assert before is not after or "start" in why
@@ -203,13 +203,13 @@ def test_a_start_by_somebody_else_is_told() -> None:
 
 
 def test_nothing_is_told_of_a_unit_that_was_never_looked_at() -> None:
-    watched = Watched("x.service")
+    watched = WatchedUnit("x.service")
     watched.take(unit("failed"))
     assert watched.change() is None
 
 
 def test_our_own_action_accounts_for_its_changes_and_for_no_later_one() -> None:
-    watched = Watched("x.service")
+    watched = WatchedUnit("x.service")
     watched.take(unit("inactive"))
     watched.settle()
     watched.ours += 1
