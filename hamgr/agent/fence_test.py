@@ -321,7 +321,7 @@ def _refuse_cycle(engine: Engine, node: NodeName, now: Instant) -> None:
             f"{node} is no member now: a cycle begins with one that is, so that "
             "it can be seen to go, and to come back"
         )
-    if engine.activity.fencing.ends_all(node, now):
+    if engine.controller.fencing.would_halt_cluster(node, now):
         raise ConnectionError(
             f"there would be no majority without {node}, and every group would "
             "stop until it is back: wait for the other nodes"

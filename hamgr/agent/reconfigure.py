@@ -20,7 +20,7 @@ from hamgr.agent.answers import Answers
 from hamgr.agent.disk import Disk
 from hamgr.agent.outside import Candidate
 from hamgr.agent.tasks import watched
-from hamgr.engine.eligibility import clears
+from hamgr.engine.eligibility import has_orphans
 from hamgr.engine.engine import Engine
 from hamgr.model.effects import Op, Write
 from hamgr.model.events import ConfigurationApplied, Event, RecordRead, WriteAnswered
@@ -175,11 +175,11 @@ class Applying:
             record is not None
             and not self._former
             and ((record.revision, record.digest) == (own.revision, own.digest))
-            and (engine is None or engine.activity.is_current)
+            and (engine is None or engine.controller.is_config_checked)
         )
 
     async def _look(self, engine: Engine) -> None:
-        if self._former and not clears(engine.activity.groups):
+        if self._former and not has_orphans(engine.controller.groups):
             try:
                 await self._forget_former()
             except OSError as error:
@@ -197,7 +197,7 @@ class Applying:
         elif not self._refused(record):
             await self._take(record, engine)
         refused = record.digest if self.refusal is not None and record is not None else ""
-        if not engine.activity.is_current or engine.knowledge.refused != refused:
+        if not engine.controller.is_config_checked or engine.knowledge.refused != refused:
             self._parts.post(
                 ConfigurationApplied(
                     spec=engine.knowledge.spec, digest=self.own.digest, refused=refused
@@ -256,7 +256,7 @@ class Applying:
         plan = engine.knowledge.plan
         going = [
             name
-            for name, rights in engine.activity.groups.items()
+            for name, rights in engine.controller.groups.items()
             if rights.local.is_active and spec.group(name) is None
         ]
         heirs = [

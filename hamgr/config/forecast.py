@@ -9,7 +9,7 @@ from msgspec import Struct
 from hamgr.config.diff import removed_services, voters
 from hamgr.config.schema import COMMANDS, Document, Group, Service
 from hamgr.config.specs import group_spec
-from hamgr.engine.eligibility import lacking
+from hamgr.engine.eligibility import unmet_attribute_rule
 from hamgr.engine.leader.inputs import policy_of
 from hamgr.model.records import GroupPlan, Plan
 from hamgr.model.timing import Timing
@@ -161,7 +161,9 @@ def _lacks(document: Document, name: GroupName, attributes: Attributes) -> dict[
     """Return what each node lacks that a group needs, in words."""
     group = document.group[name]
     found = {
-        node: lacking(group.needs, {**document.node[node].attributes, **attributes[node]})
+        node: unmet_attribute_rule(
+            group.needs, {**document.node[node].attributes, **attributes[node]}
+        )
         for node in group.nodes
         if node in attributes
     }

@@ -34,7 +34,7 @@ from hamgr.config.schema import (
     WatchdogSettings,
 )
 from hamgr.config.specs import group_spec
-from hamgr.engine.eligibility import COMPARE, number
+from hamgr.engine.eligibility import COMPARISONS, parse_number
 from hamgr.engine.leader.inputs import policy_of
 from hamgr.model.heartbeat import BODY_MAX, ROOM_MIN, VOTERS_MAX, WHY_MAX, frame_bytes
 from hamgr.model.records import GroupPlan, Plan, Right, Voters
@@ -684,8 +684,8 @@ def _group(document: Document, group: Group, path: KeyPath, issues: Issues) -> N
     for key, possible in _CHOICES.items():
         choice(possible, getattr(group, key), (*path, key), issues)
     for name, need in group.needs.items():
-        sign = next((sign for sign in COMPARE if need.startswith(sign)), "")
-        if sign and number(need[len(sign) :]) is None:
+        sign = next((sign for sign in COMPARISONS if need.startswith(sign)), "")
+        if sign and parse_number(need[len(sign) :]) is None:
             issues.error(
                 (*path, "needs", name),
                 f'"{need}" is never met: after {sign} comes a number, such as "{sign} 100"',

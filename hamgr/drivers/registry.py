@@ -226,8 +226,8 @@ def _says(engine: Engine, node: NodeName, group: GroupName, now: Instant) -> tup
     """Return under which epoch a node has a group active (0: it has not), and whether it is fit."""
     knowledge = engine.knowledge
     if node == engine.node:
-        rights = engine.activity.groups.get(group)
-        return (rights.local.epoch, rights.is_fit(now)) if rights is not None else (0, True)
+        rights = engine.controller.groups.get(group)
+        return (rights.local.epoch, rights.is_eligible(now)) if rights is not None else (0, True)
     said = knowledge.liveness.says(node, now)
     if said is not None:
         word = said.word(group)

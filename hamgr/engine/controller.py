@@ -13,18 +13,29 @@ from collections.abc import Callable, Iterable, Mapping
 from msgspec.structs import replace
 
 from hamgr.engine import eligibility, grants
-from hamgr.engine.eligibility import hindrance, keeps_away, leaves_along
-from hamgr.engine.fencing import NOT_FENCED, Doubts, Fencing, Wants, want_as_voter, want_stuck
+from hamgr.engine.eligibility import (
+    colocation_step_down_reason,
+    must_stop_nonexclusive,
+    start_wait_reason,
+)
+from hamgr.engine.fencing import (
+    NOT_FENCED,
+    FenceIntents,
+    Fencing,
+    UncleanGrants,
+    request_as_voter,
+    request_for_stop_failures,
+)
 from hamgr.engine.grants import (
     HANDS_OVER,
-    RELEASES_MAX,
-    GroupRights,
-    forfeit,
-    grant,
-    is_ready,
-    may_release,
-    must_stop,
-    own_rights,
+    MAX_STEP_DOWNS,
+    ManagedGroup,
+    abandon_unusable_grants,
+    find_activation,
+    is_successor_ready,
+    may_step_down,
+    own_grants,
+    stop_reason,
 )
 from hamgr.engine.group import LocalGroup
 from hamgr.engine.lease import HOLDING, SeatKeeper, Standing
@@ -48,41 +59,43 @@ GroupEvent = (
 )
 
 
-class Activity:
+class GroupController:
     """The groups of this node, driven by its rights."""
 
     def __init__(self, knowledge: Knowledge, seat: SeatKeeper, number: Callable[[], int]) -> None:
         self._knowledge = knowledge
         self._seat = seat
         self._number = number
-        self.groups: dict[GroupName, GroupRights] = {}
+        self.groups: dict[GroupName, ManagedGroup] = {}
         self.fencing = Fencing(knowledge, number)
-        self._wants: Wants = {}
+        self._intents: FenceIntents = {}
         """Whom to cut off, gathered anew at each decision."""
-        self._news = False
+        self._changed = False
         self._dependents: dict[GroupName, list[GroupName]] = {}
         """Which groups require each one."""
         self._cleared: deque[str] = deque(maxlen=100)
         """Requests to forget failures that were done here: more than stay in ZooKeeper."""
         self.configure(0)
-        self.is_current = not knowledge.digest
+        self.is_config_checked = not knowledge.digest
         """The agent has compared its file with what is applied: till then nothing starts by it."""
 
-    def exclusive(self) -> bool:
+    def has_exclusive_groups(self) -> bool:
         """Tell whether anything exclusive is active that a lapse must stop."""
-        return any(one.local.is_active and not one.maintained for one in self.groups.values())
+        return any(
+            one.local.is_active and not one.maintenance_epoch for one in self.groups.values()
+        )
 
-    def has_rest(self) -> bool:
+    def has_nonexclusive_services(self) -> bool:
         """Tell whether replicas, or what runs everywhere, still run here or are being stopped."""
-        return any(one.has_rest() for one in self.groups.values())
+        return any(one.has_nonexclusive_services() for one in self.groups.values())
 
-    def may_end_round(self) -> bool:
+    def may_end_generation(self) -> bool:
         """Tell whether this node may give its round up: nothing is active on it (rule 19)."""
         return self._seat.standing in HOLDING and not any(
             one.local.is_active for one in self.groups.values()
         )
 
-    def may_reclaim(self) -> bool:
+    def may_acquire_zk_lease(self) -> bool:
         """Tell whether the plan lets us claim in our present round (rule 19)."""
         plan = self._knowledge.plan
         if plan is None or plan.renew != self._knowledge.node:
@@ -90,36 +103,39 @@ class Activity:
         return not any(
             group.heir is not None or group.leaving
             for group in plan.groups.values()
-            if own_rights(self._knowledge, group)
+            if own_grants(self._knowledge, group)
         )
 
-    def is_calm(self) -> bool:
+    def is_steady(self) -> bool:
         """Tell whether every group is wholly up or down here, and fit."""
         return all(
             one.local.phase in (Phase.ACTIVE, Phase.INACTIVE)
             and not one.keeping
-            and not one.condition_why
-            and not one.local.released_unfit
+            and not one.condition_failure
+            and not one.local.failure_reason
             for one in self.groups.values()
         )
 
-    def take_news(self) -> bool:
+    def take_changed(self) -> bool:
         """Tell, once, whether something changed that others must know at once."""
-        news, self._news = self._news, False
+        news, self._changed = self._changed, False
         return news
 
     def wake(self) -> Instant:
         """Return when `act` has something to do without any event."""
         times = [
-            min(one.local.wake(), one.again_at)
+            min(one.local.wake(), one.retry_at)
             for one in self.groups.values()
-            if not one.maintained and not one.local.held
+            if not one.maintenance_epoch and not one.local.held
         ]
         return min(
             (
                 *times,
                 self.fencing.wake,
-                *(min(one.doubts.wake, one.unfit_until or NEVER) for one in self.groups.values()),
+                *(
+                    min(one.unclean.wake, one.backoff_until or NEVER)
+                    for one in self.groups.values()
+                ),
             )
         )
 
@@ -128,7 +144,7 @@ class Activity:
         for name, epoch in in_place.items():
             if name in self.groups:
                 self.groups[name].local.adopt(epoch, now)
-                self.groups[name].maintained = epoch
+                self.groups[name].maintenance_epoch = epoch
 
     def configure(self, now: Instant) -> None:
         """Go by the present file: a group that it does not give us is given up in order; what is
@@ -144,46 +160,50 @@ class Activity:
                 self._dependents.setdefault(name, []).append(spec.name)
         for name, spec in ours.items():
             if name not in self.groups:
-                self.groups[name] = GroupRights(LocalGroup(spec, self._number))
+                self.groups[name] = ManagedGroup(LocalGroup(spec, self._number))
         for name, rights in self.groups.items():
             spec = ours.get(name) or replace(rights.local.spec, nodes=())
             failed = {one.spec.name for one in rights.local.services if one.is_over_limit}
             if failed and not failed.intersection([one.name for one in spec.services]):
                 # What failed here has gone.
-                rights.unfit_until, rights.setbacks, rights.releases = 0, set(), []
-                rights.local.released_unfit = ""
+                rights.backoff_until, rights.failed_epochs, rights.step_downs = 0, set(), []
+                rights.local.failure_reason = ""
             rights.local.configure(spec, now)
-            rights.height = self._height(name)
-        self._news = self.is_current = True
+            rights.dependency_depth = self._dependency_depth(name)
+        self._changed = self.is_config_checked = True
 
-    def _height(self, name: GroupName) -> int:
-        return max((1 + self._height(one) for one in self._dependents.get(name, ())), default=0)
+    def _dependency_depth(self, name: GroupName) -> int:
+        return max(
+            (1 + self._dependency_depth(one) for one in self._dependents.get(name, ())), default=0
+        )
 
-    def take_in(self, event: GroupEvent, now: Instant) -> list[Effect]:
+    def handle(self, event: GroupEvent, now: Instant) -> list[Effect]:
         """Take in what happened to one group: past the lease it goes no further up (rule 4)."""
         rights = self.groups.get(event.group)
         if rights is None:
             return []
-        lapsed = rights.local.is_active and not rights.maintained and not self._seat.holds(now)
+        lapsed = (
+            rights.local.is_active and not rights.maintenance_epoch and not self._seat.holds(now)
+        )
         stopped = self._keep_or_stop(rights, self._plan(rights.name), now, False) if lapsed else []
-        return [*stopped, *self._take_in(rights, event, now)]
+        return [*stopped, *self._dispatch(rights, event, now)]
 
-    def _take_in(self, rights: GroupRights, event: GroupEvent, now: Instant) -> list[Effect]:
+    def _dispatch(self, rights: ManagedGroup, event: GroupEvent, now: Instant) -> list[Effect]:
         match event:
             case ev.AddressesClaimed():
-                armed = grants.armed_again(rights, event)
-                return rights.local.addresses_claimed(event, now) if armed is None else armed
+                armed = grants.on_addresses_unpinned(rights, event)
+                return rights.local.addresses_added(event, now) if armed is None else armed
             case ev.AddressesWithdrawn():
-                return rights.local.addresses_withdrawn(event, now)
+                return rights.local.addresses_removed(event, now)
             case ev.ServiceAnswered():
                 return rights.local.service_answered(event, now)
             case ev.ServiceChanged():
-                held = rights.maintained or rights.local.held
+                held = rights.maintenance_epoch or rights.local.held
                 return [] if held else rights.local.service_changed(event, now)
             case ev.ServiceScored():
                 for one in rights.local.services:
                     if one.spec.name == event.service:
-                        one.score, one.score_why = event.score, event.why
+                        one.score, one.score_reason = event.score, event.why
                 return []
             case ev.ConditionChanged():
                 return self._condition_changed(rights, event)
@@ -191,59 +211,62 @@ class Activity:
                 reason = Reason.RIVAL if event.what == "rival" else Reason.ADDRESS_RESTORED
                 return [self._report(rights, reason, why=event.detail)]
             case ev.MaintenanceKept():
-                self._news = True
-                return grants.kept(rights, event)
+                self._changed = True
+                return grants.on_maintenance_saved(rights, event)
 
-    def _condition_changed(self, rights: GroupRights, event: ev.ConditionChanged) -> list[Effect]:
+    def _condition_changed(self, rights: ManagedGroup, event: ev.ConditionChanged) -> list[Effect]:
         why = "" if event.ok else event.why or "its conditions fail"
-        if why == rights.condition_why:
+        if why == rights.condition_failure:
             return []
-        rights.condition_why, self._news = why, True
+        rights.condition_failure, self._changed = why, True
         reason = Reason.CONDITION_LOST if why else Reason.CONDITION_BACK
         return [self._report(rights, reason, why=why)]
 
     def act(self, now: Instant, stopping: bool) -> list[Effect]:
         """Start what may run, stop what must not, say what is done."""
-        self._adopt_renewed_round()
-        self._decline()
+        self._adopt_generation_bump()
+        self._add_unconfigured_groups()
         effects: list[Effect] = []
-        self._wants = {}
-        stuck = any(one.local.stuck for one in self.groups.values())
+        self._intents = {}
+        stuck = any(one.local.stop_failure for one in self.groups.values())
         groups = list(self.groups.values())
         if self._dependents:  # who requires another one stops before it, maybe in the same instant
-            groups.sort(key=lambda one: one.height)
+            groups.sort(key=lambda one: one.dependency_depth)
         for rights in groups:
             plan = self._plan(rights.name)
-            away = keeps_away(rights, self.groups, self._knowledge, now, stopping=stopping)
-            self._host(rights, plan, away)
-            eligibility.weigh(rights, self.groups, self._knowledge, now)
-            if not rights.maintained and (plan is not None or not rights.local.held):
+            away = must_stop_nonexclusive(
+                rights, self.groups, self._knowledge, now, stopping=stopping
+            )
+            self._update_hosting(rights, plan, away)
+            eligibility.update_backoff(rights, self.groups, self._knowledge, now)
+            if not rights.maintenance_epoch and (plan is not None or not rights.local.held):
                 effects += rights.local.tick(now)
-            effects += grants.follow(rights, plan, self._knowledge, self._seat, now)
+            effects += grants.advance_maintenance(rights, plan, self._knowledge, self._seat, now)
             if plan is not None:
-                forfeit(rights, plan, self._knowledge, self._seat)
+                abandon_unusable_grants(rights, plan, self._knowledge, self._seat)
             if rights.local.is_active:
                 effects += self._keep_or_stop(rights, plan, now, stopping)
             elif plan is not None and not stopping:
                 effects += self._start_if_granted(rights, plan, now)
-                rights.doubted = rights.doubted or self._not_fenced(rights, plan)
+                rights.stop_wait = rights.stop_wait or self._fence_failure(rights, plan)
             if plan is not None and not stopping:
-                want_stuck(
-                    self._wants,
+                request_for_stop_failures(
+                    self._intents,
                     rights.name,
                     plan,
                     self.fencing,
                     self._knowledge,
                     now,
-                    so_are_we=stuck,
+                    own_stop_failed=stuck,
                 )
             heir = plan.heir if plan is not None else None
-            self._news |= rights.is_news(now) | (
-                not rights.maintained and rights.settle(heir, self._knowledge, now)
+            self._changed |= rights.is_news(now) | (
+                not rights.maintenance_epoch
+                and rights.release_abandoned(heir, self._knowledge, now)
             )
         return [*effects, *self._fence(now, stuck), *self._clear_failures(now)]
 
-    def _not_fenced(self, rights: GroupRights, plan: GroupPlan) -> str:
+    def _fence_failure(self, rights: ManagedGroup, plan: GroupPlan) -> str:
         """Say which node we fail to cut off, so that a group stays down, or nothing."""
         left = plan.unverified if plan.holder is None else ()
         for right in (plan.holder, *plan.leaving, *left):
@@ -251,11 +274,11 @@ class Activity:
                 right is not None
                 and not rights.local.is_active
                 and (
-                    self.fencing.hindrance(right.node)
+                    self.fencing.obstacle(right.node)
                     and (right in left or is_stuck(right, rights.name, self._knowledge))
                 )
             ):
-                return self.fencing.told(f"{right.node} {NOT_FENCED}")
+                return self.fencing.with_obstacle(f"{right.node} {NOT_FENCED}")
         return ""
 
     def _fence(self, now: Instant, stuck: bool) -> list[Effect]:
@@ -265,19 +288,21 @@ class Activity:
             seat.standing is not Standing.CLAIMED and self._knowledge.blocked(node, seat.life, now)
         )
         if may:
-            want_as_voter(self._wants, self._knowledge, self.fencing, now, so_are_we=stuck)
-        effects = self.fencing.act(self._wants if may else {}, now)
-        self._news |= self.fencing.take_news()
+            request_as_voter(
+                self._intents, self._knowledge, self.fencing, now, own_stop_failed=stuck
+            )
+        effects = self.fencing.act(self._intents if may else {}, now)
+        self._changed |= self.fencing.take_changed()
         return effects
 
-    def _host(self, rights: GroupRights, plan: GroupPlan | None, leaves: bool) -> None:
+    def _update_hosting(self, rights: ManagedGroup, plan: GroupPlan | None, leaves: bool) -> None:
         """Say what may rest here: nothing in standby, and in maintenance all stays as it is."""
         rights.local.hold(
             not rights.local.is_active
             and (plan is None or plan.maintenance in (Maintenance.ON, Maintenance.ENDING)),
-            grants.is_to_end(rights, plan, self._knowledge),
+            grants.is_maintenance_end_requested(rights, plan, self._knowledge),
         )
-        rights.local.hosting = not (leaves or rights.declined)
+        rights.local.hosting = not (leaves or rights.is_unconfigured)
 
     def _clear_failures(self, now: Instant) -> list[Effect]:
         """Do what operators asked of this node, once each: also what is answered already, since
@@ -290,25 +315,25 @@ class Activity:
             self._cleared.append(name)
             for rights in self.groups.values():
                 if request.group in ("", rights.name):
-                    rights.unfit_until, rights.setbacks, rights.releases = 0, set(), []
-                    effects += rights.local.clear(bool(rights.maintained), now)
+                    rights.backoff_until, rights.failed_epochs, rights.step_downs = 0, set(), []
+                    effects += rights.local.clear(bool(rights.maintenance_epoch), now)
         return effects
 
     def _plan(self, name: GroupName) -> GroupPlan | None:
         plan = self._knowledge.plan
-        return plan.groups.get(name, UNPLANNED) if plan and self.is_current else None
+        return plan.groups.get(name, UNPLANNED) if plan and self.is_config_checked else None
 
-    def _decline(self) -> None:
+    def _add_unconfigured_groups(self) -> None:
         """Stand in for groups that our file does not give us, and a leader by its own file did.
 
         Nothing of them runs here in this incarnation: all that is said of them is `done`.
         """
         for name, group in self._knowledge.planned.items():
-            if name not in self.groups and own_rights(self._knowledge, group):
+            if name not in self.groups and own_grants(self._knowledge, group):
                 nowhere = GroupSpec(name=name, nodes=())
-                self.groups[name] = GroupRights(LocalGroup(nowhere, self._number))
+                self.groups[name] = ManagedGroup(LocalGroup(nowhere, self._number))
 
-    def _adopt_renewed_round(self) -> None:
+    def _adopt_generation_bump(self) -> None:
         """Go on in the round that the leader gave us, once seat and plan both say so (rule 19)."""
         round_ = self._seat.renewed_to() if self._seat.standing is Standing.CLAIMED else 0
         plan = self._knowledge.plan
@@ -318,129 +343,140 @@ class Activity:
         if any(
             right.life == self._seat.life
             for group in plan.groups.values()
-            for right in own_rights(self._knowledge, group)
+            for right in own_grants(self._knowledge, group)
         ):
             return
         self._seat.adopt(round_)
-        self._news = True
+        self._changed = True
 
     def _keep_or_stop(
-        self, rights: GroupRights, plan: GroupPlan | None, now: Instant, stopping: bool
+        self, rights: ManagedGroup, plan: GroupPlan | None, now: Instant, stopping: bool
     ) -> list[Effect]:
         local = rights.local
-        why, planned = self._why_stop(rights, plan, now, stopping)
-        if planned and self._is_needed(rights.name, now, stopping):
+        why, planned = self._stop_reason(rights, plan, now, stopping)
+        if planned and self._has_stopping_dependent(rights.name, now, stopping):
             return []
-        release = "" if why or plan is None else self._release(rights, plan, now)
+        release = "" if why or plan is None else self._step_down_reason(rights, plan, now)
         if not why and not release:
             return []
-        rights.give_up(local.epoch)
+        rights.abandon(local.epoch)
         heir = plan.heir.node if plan is not None and plan.heir is not None else ""
         effects = local.stop(Occasion(why or release, planned, self._knowledge.node, heir), now)
         if release:
-            rights.releases = [now, *rights.releases][:RELEASES_MAX]
-            rights.failed_here(release, now, is_tied=self._knowledge.spec.is_tied(rights.name))
+            rights.step_downs = [now, *rights.step_downs][:MAX_STEP_DOWNS]
+            rights.start_backoff(release, now, is_tied=self._knowledge.spec.is_tied(rights.name))
             effects.append(self._report(rights, Reason.RELEASED, why=release))
         return effects
 
-    def _why_stop(
-        self, rights: GroupRights, plan: GroupPlan | None, now: Instant, stopping: bool
+    def _stop_reason(
+        self, rights: ManagedGroup, plan: GroupPlan | None, now: Instant, stopping: bool
     ) -> tuple[str, bool]:
         """Say why an active group must stop, or nothing; and whether somebody wants it so."""
-        why = must_stop(rights, plan, self._knowledge, self._seat, now)
-        if rights.given_up >= rights.local.epoch and not why:
+        why = stop_reason(rights, plan, self._knowledge, self._seat, now)
+        if rights.abandoned >= rights.local.epoch and not why:
             # Given up already: a restart that was under way becomes a stop.
             return "its right is given up", False
-        if not why and stopping and not rights.maintained:
+        if not why and stopping and not rights.maintenance_epoch:
             return "the agent stops", True
         return why, why == HANDS_OVER
 
-    def _is_needed(self, name: GroupName, now: Instant, stopping: bool) -> bool:
+    def _has_stopping_dependent(self, name: GroupName, now: Instant, stopping: bool) -> bool:
         """Tell whether a group that requires this one is active here, and has yet to stop as well:
         what is started last stops first."""
         others = (self.groups.get(other) for other in self._dependents.get(name, ()))
         return any(
             one is not None
             and one.local.is_active
-            and self._why_stop(one, self._plan(one.name), now, stopping)[0]
+            and self._stop_reason(one, self._plan(one.name), now, stopping)[0]
             for one in others
         )
 
-    def _release(self, rights: GroupRights, plan: GroupPlan, now: Instant) -> str:
+    def _step_down_reason(self, rights: ManagedGroup, plan: GroupPlan, now: Instant) -> str:
         """Say why the holder releases of its own accord, or nothing (rule 12).
 
         Who must be with another group leaves after it; else the leader moves both. And for one that
         must be apart from another the leader may have to make room first.
         """
         knowledge = self._knowledge
-        along, spec = leaves_along(rights, self.groups, knowledge, now), knowledge.spec
-        why = along or rights.wants_release()
-        if not why or rights.maintained:
+        along, spec = (
+            colocation_step_down_reason(rights, self.groups, knowledge, now),
+            knowledge.spec,
+        )
+        why = along or rights.step_down_reason()
+        if not why or rights.maintenance_epoch:
             return ""
         if (along or not spec.follows(rights.local.spec)) and (
-            may_release(rights, plan, knowledge, now)
+            may_step_down(rights, plan, knowledge, now)
         ):
             return why
         is_tied, left = spec.is_tied(rights.name), knowledge.voters_left(now)
-        if rights.local.released_unfit and (is_tied or not knowledge.electorate.is_majority(left)):
-            rights.failed_here(why, now, is_tied=is_tied)  # there is no heir: the leader moves it
+        if rights.local.failure_reason and (is_tied or not knowledge.electorate.is_majority(left)):
+            rights.start_backoff(why, now, is_tied=is_tied)  # there is no heir: the leader moves it
         return ""
 
-    def _start_if_granted(self, rights: GroupRights, plan: GroupPlan, now: Instant) -> list[Effect]:
-        granted = grant(rights, plan, self._knowledge, self._seat, now)
+    def _start_if_granted(
+        self, rights: ManagedGroup, plan: GroupPlan, now: Instant
+    ) -> list[Effect]:
+        granted = find_activation(rights, plan, self._knowledge, self._seat, now)
         if granted is None:
-            rights.waits_for = rights.doubted = ""
-            if plan.heir is None or plan.heir not in own_rights(self._knowledge, plan):
-                rights.doubts = Doubts()
+            rights.wait_reason = rights.stop_wait = ""
+            if plan.heir is None or plan.heir not in own_grants(self._knowledge, plan):
+                rights.unclean = UncleanGrants()
             return []
         spec = rights.local.spec
-        effects, doubted = rights.doubts.resolve(
-            spec, granted.doubts, self._knowledge, self._wants, now
+        effects, doubted = rights.unclean.resolve(
+            spec, granted.unclean, self._knowledge, self._intents, now
         )
-        rights.doubted = self.fencing.told(doubted)
+        rights.stop_wait = self.fencing.with_obstacle(doubted)
         effects += self._wait_for_others(rights, plan.heir is None, now)
         heir = plan.heir if plan.heir != granted.right else None
         if (
             heir is not None
-            and rights.hesitation(last=False)
+            and rights.start_refusal(last=False)
             and (
                 not self._knowledge.spec.follows(spec)
-                and is_ready(heir, rights.name, self._knowledge, now)
+                and is_successor_ready(heir, rights.name, self._knowledge, now)
             )
         ):
-            rights.give_up(granted.right.epoch)  # to the heir, as in rule 12
-        if doubted or rights.waits_for:
+            rights.abandon(granted.right.epoch)  # to the heir, as in rule 12
+        if doubted or rights.wait_reason:
             return effects
-        rights.doubts = Doubts()
+        rights.unclean = UncleanGrants()
         self._knowledge.heard_epoch(rights.name, granted.right.epoch)
-        self._news = True
-        started = rights.local.start(granted.right.epoch, granted.occasion, granted.probe, now)
+        self._changed = True
+        started = rights.local.start(granted.right.epoch, granted.cause, granted.probe, now)
         return [*effects, *started]
 
-    def _wait_for_others(self, rights: GroupRights, last: bool, now: Instant) -> list[Effect]:
+    def _wait_for_others(self, rights: ManagedGroup, last: bool, now: Instant) -> list[Effect]:
         """Start beside, and after, the other groups that the file wants it to; if it may at all."""
         spec = rights.local.spec
-        why = rights.hesitation(last) or hindrance(spec, self.groups, self._knowledge, now)
-        before, rights.waits_for = rights.waits_for, why
+        why = rights.start_refusal(last) or start_wait_reason(
+            spec, self.groups, self._knowledge, now
+        )
+        before, rights.wait_reason = rights.wait_reason, why
         return (
             [self._report(rights, Reason.WAITS_FOR_GROUP, why=why)] if why != before and why else []
         )
 
-    def _report(self, rights: GroupRights, reason: Reason, **facts: str | int) -> Report:
+    def _report(self, rights: ManagedGroup, reason: Reason, **facts: str | int) -> Report:
         return Report(reason=reason, group=rights.name, node=self._knowledge.node, facts=facts)
 
 
-def tell(groups: Iterable[GroupRights], knowledge: Knowledge) -> list[TellReplicas]:
+def replica_notifications(
+    groups: Iterable[ManagedGroup], knowledge: Knowledge
+) -> list[TellReplicas]:
     """Return what to tell the replicas here since it was last asked: once they run."""
     return [
         told
         for rights in groups
         if rights.name in knowledge.planned and rights.local.hosting and not rights.local.held
-        for told in _tell(rights, knowledge.planned[rights.name], knowledge)
+        for told in _notifications_for_group(rights, knowledge.planned[rights.name], knowledge)
     ]
 
 
-def _tell(rights: GroupRights, plan: GroupPlan, knowledge: Knowledge) -> list[TellReplicas]:
+def _notifications_for_group(
+    rights: ManagedGroup, plan: GroupPlan, knowledge: Knowledge
+) -> list[TellReplicas]:
     replicas = [one for one in rights.local.services if one.spec.promotable]
     if rights.local.is_active:
         rights.primary = None
@@ -450,7 +486,7 @@ def _tell(rights: GroupRights, plan: GroupPlan, knowledge: Knowledge) -> list[Te
         or not all(one.is_in(Role.STARTED) for one in replicas)
     ):
         return []
-    mine, known = own_rights(knowledge, plan), rights.primary
+    mine, known = own_grants(knowledge, plan), rights.primary
     told = []
     word = knowledge.word(known, rights.name) if known is not None else None
     if known is not None and word is not None and word.epoch != known.epoch <= word.done:

@@ -16,7 +16,7 @@ What a node says of a group that does not go on by itself there, or takes its ti
 
 from collections.abc import Callable, Mapping
 
-from hamgr.engine.grants import RELEASE_WINDOW, ROOM_AGAIN, GroupRights, may_release
+from hamgr.engine.grants import BACKOFF_BASE, STEP_DOWN_WINDOW, ManagedGroup, may_step_down
 from hamgr.engine.group import LocalGroup
 from hamgr.engine.service import LocalService
 from hamgr.engine.view import Knowledge
@@ -34,30 +34,32 @@ from hamgr.model.types import (
     Role,
 )
 
-Groups = Mapping[GroupName, GroupRights]
+Groups = Mapping[GroupName, ManagedGroup]
 
 
-def hindrance(spec: GroupSpec, ours: Groups, knowledge: Knowledge, now: Instant) -> str:
+def start_wait_reason(spec: GroupSpec, groups: Groups, knowledge: Knowledge, now: Instant) -> str:
     """Say which group keeps another from starting here, or nothing.
 
     `requires`, and `with` one that runs everywhere: those first, as Pacemaker's mandatory ordering
     of starts (Pacemaker Explained, "Specifying the Order"); `apart`: not beside it.
     """
     for foe in knowledge.spec.foes.get(spec.name, ()):
-        if foe in ours and _is_here(ours[foe]):
+        if foe in groups and _may_run_here(groups[foe]):
             return f"{foe} is active here, and must be apart from it"
     for name in spec.requires:
-        if not is_up(name, ours, knowledge, now):
+        if not is_up(name, groups, knowledge, now):
             return f"{name} is not active"
     for one in knowledge.spec.targets(spec):
         if (one.everywhere or one.name in spec.requires) and not (
-            one.name in ours and ours[one.name].is_up()
+            one.name in groups and groups[one.name].is_up()
         ):
             return f"{one.name} is not active on {knowledge.node}"
     return ""
 
 
-def leaves_along(rights: GroupRights, ours: Groups, knowledge: Knowledge, now: Instant) -> str:
+def colocation_step_down_reason(
+    rights: ManagedGroup, groups: Groups, knowledge: Knowledge, now: Instant
+) -> str:
     """Say with which group a healthy one leaves this node, or nothing: after one that it must be
     with, and, if no leader can tell us to, for one that must be with it, or without one that runs
     everywhere but not here (rule 12). They have one heir."""
@@ -68,10 +70,10 @@ def leaves_along(rights: GroupRights, ours: Groups, knowledge: Knowledge, now: I
         and (knowledge.liveness.hears_us(knowledge.leader.node, now))
     )
     heir = planned.get(rights.name, UNPLANNED).heir
-    if not is_led and not file.follows(spec) and (lacks := _let_down_by(spec, ours, file, now)):
+    if not is_led and not file.follows(spec) and (lacks := _missing_clone(spec, groups, file, now)):
         return f"{lacks}, which it must be with, is down here"
     for name in file.near(spec):
-        one, plan = ours.get(name), planned.get(name, UNPLANNED)
+        one, plan = groups.get(name), planned.get(name, UNPLANNED)
         heirs = [right and right.node for right in (heir, plan.heir)]
         if (
             one is None
@@ -81,31 +83,31 @@ def leaves_along(rights: GroupRights, ours: Groups, knowledge: Knowledge, now: I
         ):
             continue
         if name not in file.led.get(rights.name, ()):
-            if one.given_up >= plan.holder.epoch:
+            if one.abandoned >= plan.holder.epoch:
                 return f"{name}, which it must be with, has left"
         elif not is_led and (
             one.local.spec.priority >= spec.priority
-            and may_release(one, plan, knowledge, now)
-            and (one.wants_release() or _let_down_by(one.local.spec, ours, file, now))
+            and may_step_down(one, plan, knowledge, now)
+            and (one.step_down_reason() or _missing_clone(one.local.spec, groups, file, now))
         ):
             return f"{name}, which must be with it, has to leave"
     return ""
 
 
-def _let_down_by(spec: GroupSpec, ours: Groups, file: ClusterSpec, now: Instant) -> GroupName:
+def _missing_clone(spec: GroupSpec, groups: Groups, file: ClusterSpec, now: Instant) -> GroupName:
     """Return what runs everywhere, and a group must be with, but is down here; or nothing."""
     return next(
         (
             one.name
             for one in file.targets(spec)
-            if one.everywhere and not (one.name in ours and ours[one.name].is_fit(now))
+            if one.everywhere and not (one.name in groups and groups[one.name].is_eligible(now))
         ),
         "",
     )
 
 
-def keeps_away(
-    rights: GroupRights, ours: Groups, knowledge: Knowledge, now: Instant, *, stopping: bool
+def must_stop_nonexclusive(
+    rights: ManagedGroup, groups: Groups, knowledge: Knowledge, now: Instant, *, stopping: bool
 ) -> bool:
     """Tell whether nothing of a group rests here: in standby, and where it runs everywhere also as
     its own conditions fail, unless it is up nowhere else, or for the sake of other groups.
@@ -117,54 +119,61 @@ def keeps_away(
     if not spec.everywhere:
         return empties
     if not any(
-        one.known and (one.acting or one.role is not Role.STOPPED) for one in rights.local.services
+        one.known and (one.action or one.role is not Role.STOPPED) for one in rights.local.services
     ):
         return (
             empties
             or bool(
-                rights.condition_why or rights.gate_why or hindrance(spec, ours, knowledge, now)
+                rights.condition_failure
+                or rights.attribute_failure
+                or start_wait_reason(spec, groups, knowledge, now)
             )
-            or _gives_way(rights, ours, knowledge, now)
+            or _clone_violates_constraint(rights, groups, knowledge, now)
         )
-    if _is_leaned_on(spec, ours, empties, stopping):
+    if _has_active_dependent(spec, groups, empties, stopping):
         return False
-    unfit = bool(rights.condition_why or rights.gate_why) or knowledge.is_drained()
+    unfit = bool(rights.condition_failure or rights.attribute_failure) or knowledge.is_drained()
     return (
         stopping
-        or (unfit and not _is_last(spec, knowledge, now))
-        or (_gives_way(rights, ours, knowledge, now))
+        or (unfit and not _is_last_instance(spec, knowledge, now))
+        or (_clone_violates_constraint(rights, groups, knowledge, now))
     )
 
 
-def _gives_way(rights: GroupRights, ours: Groups, knowledge: Knowledge, now: Instant) -> bool:
+def _clone_violates_constraint(
+    rights: ManagedGroup, groups: Groups, knowledge: Knowledge, now: Instant
+) -> bool:
     """Tell whether other groups have it that one which runs everywhere does not do so here."""
     spec = rights.local.spec
     for name in knowledge.spec.foes.get(rights.name, ()):
-        foe = ours.get(name)
+        foe = groups.get(name)
         if foe is not None and foe.local.spec.everywhere:
-            if foe.is_fit(now) and (-foe.local.spec.priority, name) < (-spec.priority, spec.name):
+            if foe.is_eligible(now) and (-foe.local.spec.priority, name) < (
+                -spec.priority,
+                spec.name,
+            ):
                 return True
-        elif _is_ours(name, ours, knowledge):
+        elif _is_assigned_here(name, groups, knowledge):
             return True
-    return bool(_let_down_by(spec, ours, knowledge.spec, now)) or any(
-        not _is_ours(target.name, ours, knowledge)
+    return bool(_missing_clone(spec, groups, knowledge.spec, now)) or any(
+        not _is_assigned_here(target.name, groups, knowledge)
         for target in knowledge.spec.targets(spec)
         if not target.everywhere
     )
 
 
-def _is_leaned_on(spec: GroupSpec, ours: Groups, empties: bool, stopping: bool) -> bool:
+def _has_active_dependent(spec: GroupSpec, groups: Groups, empties: bool, stopping: bool) -> bool:
     """Tell whether one that must be with a group is active here: it leaves first, unless it is left
     in place. So does one that requires it, where the whole node is emptied."""
     return any(
         (empties and spec.name in one.local.spec.requires)
         or any(tie.mandatory and tie.group == spec.name for tie in one.local.spec.beside)
-        for one in ours.values()
-        if one.local.is_active and not (stopping and one.maintained)
+        for one in groups.values()
+        if one.local.is_active and not (stopping and one.maintenance_epoch)
     )
 
 
-def _is_last(spec: GroupSpec, knowledge: Knowledge, now: Instant) -> bool:
+def _is_last_instance(spec: GroupSpec, knowledge: Knowledge, now: Instant) -> bool:
     """Tell whether a group is up on no node that can have it, by our file, and is not in standby:
     what is there stays there."""
     plan = knowledge.plan
@@ -179,26 +188,26 @@ def _is_last(spec: GroupSpec, knowledge: Knowledge, now: Instant) -> bool:
     )
 
 
-def _is_ours(name: GroupName, ours: Groups, knowledge: Knowledge) -> bool:
+def _is_assigned_here(name: GroupName, groups: Groups, knowledge: Knowledge) -> bool:
     """Tell whether a group is active here, or is to be: without ZooKeeper a plan is of the past."""
-    one, holder = ours.get(name), knowledge.planned.get(name, UNPLANNED).holder
+    one, holder = groups.get(name), knowledge.planned.get(name, UNPLANNED).holder
     return one is not None and (
         one.local.is_active
-        or (holder is not None and holder.node == knowledge.node and one.given_up < holder.epoch)
+        or (holder is not None and holder.node == knowledge.node and one.abandoned < holder.epoch)
     )
 
 
-def _is_here(rights: GroupRights) -> bool:
+def _may_run_here(rights: ManagedGroup) -> bool:
     """Tell whether a group runs here, or may do so."""
     return rights.local.is_active or (
         rights.local.spec.everywhere
-        and any(one.acting or one.role is not Role.STOPPED for one in rights.local.services)
+        and any(one.action or one.role is not Role.STOPPED for one in rights.local.services)
     )
 
 
-def is_up(name: GroupName, ours: Groups, knowledge: Knowledge, now: Instant) -> bool:
+def is_up(name: GroupName, groups: Groups, knowledge: Knowledge, now: Instant) -> bool:
     """Tell whether a group is completely started somewhere, by the newest word of who is heard."""
-    if name in ours and ours[name].is_up():
+    if name in groups and groups[name].is_up():
         return True
     spec, plan = knowledge.spec.group(name), knowledge.plan
     if spec is None or plan is None:
@@ -222,46 +231,53 @@ def is_up(name: GroupName, ours: Groups, knowledge: Knowledge, now: Instant) -> 
     return False
 
 
-def weigh(rights: GroupRights, ours: Groups, knowledge: Knowledge, now: Instant) -> None:
+def update_backoff(
+    rights: ManagedGroup, groups: Groups, knowledge: Knowledge, now: Instant
+) -> None:
     """Give this node another chance with a group, take it back, or forget that it failed here."""
     if rights.local.phase is Phase.ACTIVE:
-        rights.unfit_until = 0
-        if now >= rights.local.active_since + ROOM_AGAIN:
-            rights.setbacks.clear()
-    services, barred = rights.local.services, now < rights.unfit_until
+        rights.backoff_until = 0
+        if now >= rights.local.active_since + BACKOFF_BASE:
+            rights.failed_epochs.clear()
+    services, barred = rights.local.services, now < rights.backoff_until
     if not barred and not any([one.start_at for one in services]):
-        rights.again_at, rights.has_chance = NEVER, False
+        rights.retry_at, rights.may_retry = NEVER, False
         return
     holder = knowledge.planned.get(rights.name, UNPLANNED).holder
     word = knowledge.word(holder, rights.name) if holder is not None else None
     fails = bool(holder and word and word.epoch == holder.epoch and (word.failed or not word.fit))
-    is_down = fails or not is_up(rights.name, ours, knowledge, now)
+    is_down = fails or not is_up(rights.name, groups, knowledge, now)
     if not is_down or not (fails or holder is None):
-        rights.again_at, rights.has_chance = NEVER, False
+        rights.retry_at, rights.may_retry = NEVER, False
         if is_down and barred and holder and knowledge.liveness.is_heard(holder.node, now):
             # Another node is at it: nothing ages before that has worked, or failed as well.
-            rights.unfit_until = max(rights.unfit_until, now + RESTART_PAUSE)
+            rights.backoff_until = max(rights.backoff_until, now + RESTART_PAUSE)
         return
-    if now >= rights.again_at:
+    if now >= rights.retry_at:
         # It costs others nothing; or, once as its failures have aged, those alone that go along.
         spec, led = rights.local.spec, {*knowledge.spec.led.get(rights.name, ())}
-        up = {name for name in knowledge.spec.near(spec) if is_up(name, ours, knowledge, now)}
-        rights.again_at, rights.has_chance = (
+        up = {name for name in knowledge.spec.near(spec) if is_up(name, groups, knowledge, now)}
+        rights.retry_at, rights.may_retry = (
             NEVER,
-            not hindrance(spec, ours, knowledge, now)
+            not start_wait_reason(spec, groups, knowledge, now)
             and (
-                not up or (up <= led and len(rights.setbacks) < 2 and now >= rights.fit_again_at())
+                not up
+                or (
+                    up <= led
+                    and len(rights.failed_epochs) < 2
+                    and now >= rights.failures_expire_at()
+                )
             ),
         )
         for one in services:
             one.start_at = min(one.start_at, now)
     # Whoever has tried more often waits longer: others have not had their turn.
-    turns = sum(now - at < RELEASE_WINDOW for at in rights.releases)
-    rights.again_at = min(rights.again_at, now + RESTART_PAUSE * max(turns, 1))
+    turns = sum(now - at < STEP_DOWN_WINDOW for at in rights.step_downs)
+    rights.retry_at = min(rights.retry_at, now + RESTART_PAUSE * max(turns, 1))
 
 
-HEALTH, RED = "#health", "red"
-COMPARE: dict[str, Callable[[float, float], bool]] = {
+HEALTH_PREFIX, RED = "#health", "red"
+COMPARISONS: dict[str, Callable[[float, float], bool]] = {
     ">=": lambda is_, wants: is_ >= wants,
     "<=": lambda is_, wants: is_ <= wants,
     ">": lambda is_, wants: is_ > wants,
@@ -269,30 +285,32 @@ COMPARE: dict[str, Callable[[float, float], bool]] = {
 }
 
 
-class Gates:
+class NodeAttributes:
     """The attributes of this node: those of the file, and what was set since."""
 
     def __init__(self, knowledge: Knowledge, groups: Groups) -> None:
         self._knowledge, self._groups = knowledge, groups
         self._changed: dict[str, str | None] = {}
-        self.weigh()
+        self.evaluate()
 
     def change(self, name: str, value: str | None) -> None:
         """Take in another value; None: what the file says counts no more."""
         self._changed[name] = value
-        self.weigh()
+        self.evaluate()
 
-    def weigh(self) -> None:
+    def evaluate(self) -> None:
         """Note anew for each group what keeps it from this node, and what adds to its score."""
         node = self._knowledge.spec.node(self._knowledge.node)
         merged = {**(node.attributes if node is not None else {}), **self._changed}
         known = {name: value for name, value in merged.items() if value is not None}
         for rights in self._groups.values():
-            rights.gate_why = illness(known) or lacking(rights.local.spec.needs, known)
-            rights.health = health(known)
+            rights.attribute_failure = red_health_attribute(known) or unmet_attribute_rule(
+                rights.local.spec.needs, known
+            )
+            rights.health = health_score(known)
 
 
-def lacking(needs: Mapping[str, str], attributes: Mapping[str, str]) -> str:
+def unmet_attribute_rule(needs: Mapping[str, str], attributes: Mapping[str, str]) -> str:
     """Say what of the needs of a group a node does not have, or nothing.
 
     A need is a text that the attribute must be, or `!=` and one that it must not be, or `>=`, `<=`,
@@ -309,14 +327,14 @@ def lacking(needs: Mapping[str, str], attributes: Mapping[str, str]) -> str:
 def _meets(value: str | None, need: str) -> bool:
     if need.startswith("!="):
         return value != need[2:].strip()
-    for sign, compares in COMPARE.items():
+    for sign, compares in COMPARISONS.items():
         if need.startswith(sign):
-            is_, wants = number(value or ""), number(need[len(sign) :])
+            is_, wants = parse_number(value or ""), parse_number(need[len(sign) :])
             return is_ is not None and wants is not None and compares(is_, wants)
     return value == need
 
 
-def number(text: str) -> float | None:
+def parse_number(text: str) -> float | None:
     """Return the number that a text is, or None."""
     try:
         found = float(text)
@@ -325,21 +343,23 @@ def number(text: str) -> float | None:
     return found if found == found else None  # but for "nan"
 
 
-def illness(attributes: Mapping[str, str]) -> str:
+def red_health_attribute(attributes: Mapping[str, str]) -> str:
     """Say which judgement of health is red, or nothing."""
     return next(
         (
             f"{name} is red"
             for name, value in attributes.items()
-            if name.startswith(HEALTH) and value == RED
+            if name.startswith(HEALTH_PREFIX) and value == RED
         ),
         "",
     )
 
 
-def health(attributes: Mapping[str, str]) -> int:
+def health_score(attributes: Mapping[str, str]) -> int:
     """Return what a node's health adds to its score for every group."""
-    found = [number(value) for name, value in attributes.items() if name.startswith(HEALTH)]
+    found = [
+        parse_number(value) for name, value in attributes.items() if name.startswith(HEALTH_PREFIX)
+    ]
     return sum(int(max(FORBIDDEN, min(one, MANDATORY))) for one in found if one is not None)
 
 
@@ -363,24 +383,28 @@ _ACTED = {
 }
 
 
-def clears(groups: Groups) -> bool:
+def has_orphans(groups: Groups) -> bool:
     """Tell whether anything that the configuration has no more is still to be stopped here, or to
     be looked for: of a group that goes also what rests."""
     return any(
-        (rights.declined and rights.local.is_active)
+        (rights.is_unconfigured and rights.local.is_active)
         or any(
-            one.gone or (rights.declined and not one.is_in(Role.STOPPED))
+            one.is_orphan or (rights.is_unconfigured and not one.is_in(Role.STOPPED))
             for one in rights.local.services
         )
         for rights in groups.values()
     )
 
 
-def stray(local: LocalGroup) -> str:
+def unexpected_instance(local: LocalGroup) -> str:
     """Say what does here what only the active node may do, and is not being taken down: it was
     found as maintenance is to end (rule 22), or does not stop."""
     for one in local.services if not (local.is_active or local.spec.everywhere) else ():
-        if one.known and one.role > one.rests_in(hosting=True, everywhere=False) and not one.gone:
+        if (
+            one.known
+            and one.role > one.inactive_role(hosting=True, everywhere=False)
+            and not one.is_orphan
+        ):
             if local.searched and one.sure:
                 return f"{STRAY}{one.spec.name} is {one.state}"
             if one.retry_at and not local.held:
@@ -388,13 +412,13 @@ def stray(local: LocalGroup) -> str:
     return ""
 
 
-def is_unsearched(local: LocalGroup) -> bool:
+def is_probe_pending(local: LocalGroup) -> bool:
     """Tell whether something may have been started here in maintenance, as far as drivers tell."""
     return (
         local.held
         and not local.spec.everywhere
         and (
-            bool(stray(local))
+            bool(unexpected_instance(local))
             or any(
                 [one.spec.tells and not (local.searched and one.known) for one in local.services]
             )
@@ -402,41 +426,43 @@ def is_unsearched(local: LocalGroup) -> bool:
     )
 
 
-def note_progress(rights: GroupRights, now: Instant) -> None:
+def note_progress(rights: ManagedGroup, now: Instant) -> None:
     """Remember since when the present step of a group is under way."""
     local = rights.local
     step = (
         ()
         if local.phase in (Phase.INACTIVE, Phase.ACTIVE)
-        else (local.phase, local.addresses, *(one.acting for one in local.services))
+        else (local.phase, local.addresses, *(one.action for one in local.services))
     )
     if step != rights.under_way[0]:
         rights.under_way = step, now
 
 
-def trouble(rights: GroupRights, now: Instant) -> str:
+def group_problem(rights: ManagedGroup, now: Instant) -> str:
     """Say what is wrong with a group on this node, or nothing."""
-    if rights.waits_for or rights.doubted:
-        return f"{WAITS}{rights.waits_for or rights.doubted}"
-    local, step, since = rights.local, _step(rights.local), rights.under_way[1]
+    if rights.wait_reason or rights.stop_wait:
+        return f"{WAITS}{rights.wait_reason or rights.stop_wait}"
+    local, step, since = rights.local, _step_in_progress(rights.local), rights.under_way[1]
     failed = ""
     for one in local.services if local.is_active else ():
-        if one.blocked and (not local.stuck or one.spec.on_failure is OnFailure.FENCE):
-            state = "is blocked" if not local.stuck else "asks for its node to be fenced"
+        if one.blocked and (not local.stop_failure or one.spec.on_failure is OnFailure.FENCE):
+            state = "is blocked" if not local.stop_failure else "asks for its node to be fenced"
             return f"{one.spec.name} {state}: {one.why}"
         if one.why and not one.sure:
-            failed = failed or _failed(one, local)
+            failed = failed or _service_problem(one, local)
     if local.phase in (Phase.STARTING, Phase.STOPPING):
-        failed = local.stuck or local.released_unfit or failed
+        failed = local.stop_failure or local.failure_reason or failed
     slow = [words for age, words in SLOW.items() if step and now - since >= age]
-    takes = f"{step}, for more than {slow[-1]}" if slow and not local.stuck else ""
+    takes = f"{step}, for more than {slow[-1]}" if slow and not local.stop_failure else ""
     return "; ".join(filter(None, (failed, takes)))
 
 
-def _failed(service: LocalService, local: LocalGroup) -> str:
-    if not service.gone:
+def _service_problem(service: LocalService, local: LocalGroup) -> str:
+    if not service.is_orphan:
         return f"{service.spec.name} failed: {service.why}"
-    new = ", ".join(one.spec.name for one in local.services if one.is_extra and not one.gone)
+    new = ", ".join(
+        one.spec.name for one in local.services if one.is_optional and not one.is_orphan
+    )
     waits = f"; {new} waits for that" if new else ""
     return (
         f"{service.spec.name} is in the configuration no more, and does not stop: "
@@ -444,15 +470,17 @@ def _failed(service: LocalService, local: LocalGroup) -> str:
     )
 
 
-def _step(local: LocalGroup) -> str:
+def _step_in_progress(local: LocalGroup) -> str:
     """Say which step of a start or a stop is under way, or nothing."""
     if local.phase not in (Phase.STARTING, Phase.STOPPING):
         return ""
     for one in local.services:
-        if one.acting:
-            return f"{one.spec.name} is being {_ACTED[one.acting]}"
+        if one.action:
+            return f"{one.spec.name} is being {_ACTED[one.action]}"
     if local.phase is Phase.STARTING:  # or it pauses before the next attempt
-        claims = local.spec.has_addresses and all(one.is_in(one.top) for one in local.services)
+        claims = local.spec.has_addresses and all(
+            one.is_in(one.active_role) for one in local.services
+        )
         return "its addresses are being claimed" if claims else ""
     return "its addresses are being withdrawn" if local.addresses != "absent" else ""
 
@@ -469,26 +497,26 @@ def would_wait(spec: GroupSpec, groups: Groups, file: ClusterSpec) -> bool:
     )
 
 
-def failed_lately(rights: GroupRights, now: Instant) -> bool:
+def is_last_resort_only(rights: ManagedGroup, now: Instant) -> bool:
     """Tell whether a node is not fit for one reason alone: a service failed beyond its limit; or
     fails so where it has the group."""
     local = rights.local
-    if local.is_active and local.released_unfit:
+    if local.is_active and local.failure_reason:
         return True
-    if rights.condition_why or rights.gate_why or rights.declined:
+    if rights.condition_failure or rights.attribute_failure or rights.is_unconfigured:
         return False
     if local.spec.everywhere:
         return any(one.has_failed or one.blocked for one in local.services)
-    return now < rights.unfit_until and not rights.weakness()
+    return now < rights.backoff_until and not rights.service_ineligibility()
 
 
-def comes(rights: GroupRights) -> bool:
+def is_replica_starting(rights: ManagedGroup) -> bool:
     """Tell whether only a replica that is being started, the first time, makes a node unfit."""
     services = rights.local.services
     other = (
         rights.local.is_active
-        or rights.condition_why
-        or rights.gate_why
-        or any(one.blocked or (one.failed_at and not one.has_worked) for one in services)
+        or rights.condition_failure
+        or rights.attribute_failure
+        or any(one.blocked or (one.failure_times and not one.has_worked) for one in services)
     )
     return not other and any(one.spec.promotable and not one.is_ready for one in services)

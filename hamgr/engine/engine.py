@@ -8,7 +8,7 @@ execution. Nothing here reads a clock: `now` is nanoseconds of the node's CLOCK_
 
 from collections.abc import Mapping
 
-from hamgr.engine.controller import Activity, tell
+from hamgr.engine.controller import GroupController, replica_notifications
 from hamgr.engine.leader.leader import Leadership
 from hamgr.engine.lease import HOLDING, LEAVE_PATIENCE, HeadStart, Scars, SeatKeeper, Standing
 from hamgr.engine.sender import (
@@ -61,9 +61,9 @@ class Engine:
         fresh = fresh_cluster_id or f"{spec.name}-{node}-{incarnation}-{now}"
         self.leadership = Leadership(self.knowledge, self._number, fresh)
         self.head_start = HeadStart(self.knowledge)
-        self.activity = Activity(self.knowledge, self.seat, self._number)
-        self.voice = Voice(self.knowledge, self.seat, self.activity, version)
-        self.activity.adopt(in_place or {}, now)
+        self.controller = GroupController(self.knowledge, self.seat, self._number)
+        self.voice = Voice(self.knowledge, self.seat, self.controller, version)
+        self.controller.adopt(in_place or {}, now)
         self._now: Instant = now
         self._beat = Beat(now)
         self._next_extra: Instant = NEVER
@@ -124,7 +124,7 @@ class Engine:
             *silent,
             self.seat.wake(),
             self.leadership.wake(),
-            self.activity.wake(),
+            self.controller.wake(),
             self._stop_by,
         )
         # What was due by the last call has had its chance, and waits for an event now.
@@ -136,7 +136,9 @@ class Engine:
         Most are such: the credit and the echo that they bring only put off what is due.
         """
         return (
-            self.seat.standing is Standing.MEMBER and not self.stopping and self.activity.is_calm()
+            self.seat.standing is Standing.MEMBER
+            and not self.stopping
+            and self.controller.is_steady()
         )
 
     def _check_lease(self, now: Instant, effects: list[fx.Effect]) -> None:
@@ -164,46 +166,46 @@ class Engine:
             case ev.ZooKeeperChanged(connected=connected):
                 self._zookeeper_changed(connected, effects)
             case ev.DeviceAnswered():
-                self.activity.fencing.answered(event)
+                self.controller.fencing.answered(event)
             case ev.DeadlineSet(serial=serial):
                 self.seat.deadline_set(serial)
             case ev.AttributeChanged(name=name, value=value):
-                self.voice.gates.change(name, value)
+                self.voice.attributes.change(name, value)
             case ev.StopAsked(why=why):
                 self._stop(why or "told to stop", now)
             case ev.ConfigurationApplied(spec=spec, digest=digest, refused=refused):
                 self.knowledge.configure(spec, digest, refused, now)
-                self.activity.configure(now)
-                self.voice.gates.weigh()
+                self.controller.configure(now)
+                self.voice.attributes.evaluate()
                 effects += [] if refused else [self._report(Reason.CONFIGURED, digest=digest)]
             case _:
-                effects += self.activity.take_in(event, now)
+                effects += self.controller.handle(event, now)
 
     def _decide(self, now: Instant, effects: list[fx.Effect]) -> None:
         knowledge, seat = self.knowledge, self.seat
         if knowledge.votes:
             self._accuse(now, effects)
         self._scars.look_at_plans(now)
-        effects += self.activity.act(now, bool(self.stopping))
-        effects += tell(self.activity.groups.values(), knowledge)
-        if self.activity.take_news():
+        effects += self.controller.act(now, bool(self.stopping))
+        effects += replica_notifications(self.controller.groups.values(), knowledge)
+        if self.controller.take_changed():
             self._say_now = self._changed = True
-        if seat.standing is Standing.LAPSED and not self.activity.exclusive():
+        if seat.standing is Standing.LAPSED and not self.controller.has_exclusive_groups():
             seat.stopped()
-        if seat.over and not self.activity.exclusive():
+        if seat.over and not self.controller.has_exclusive_groups():
             self._begin_new_life(effects)
             return
         if self.stopping:
             self._leave(now, effects)
-        elif self.activity.may_end_round():
+        elif self.controller.may_end_generation():
             self._heal_scar(now, effects)
         vacate = self.leadership.vacate_op() if self.stopping else None
         effects += self.head_start.look(seat.standing is Standing.JOINING, now)
-        may_claim = not self.activity.exclusive() and not self.head_start.to
+        may_claim = not self.controller.has_exclusive_groups() and not self.head_start.to
         effects += self.seat.act(
             now,
             may_claim=may_claim,
-            may_reclaim=self.activity.may_reclaim(),
+            may_reclaim=self.controller.may_acquire_zk_lease(),
             vacate=vacate,
             serial=self._number,
         )
@@ -237,7 +239,7 @@ class Engine:
         if not any(isinstance(effect, fx.SetDeadline) for effect in effects):
             # Whatever is armed is so with the lease that it rests on; and with nothing to withdraw
             # any more, a lowered one comes after disarming.
-            at = 0 if deadline > before or self.activity.exclusive() else len(effects)
+            at = 0 if deadline > before or self.controller.has_exclusive_groups() else len(effects)
             effects.insert(at, fx.SetDeadline(deadline=deadline, serial=self._number()))
 
     def _heard(
@@ -415,7 +417,7 @@ class Engine:
         else:
             return
         self.seat.stopped()
-        effects += self.activity.act(now, False)
+        effects += self.controller.act(now, False)
 
     def _begin_new_life(self, effects: list[fx.Effect]) -> None:
         self._ended = True
@@ -433,7 +435,7 @@ class Engine:
     def _leave(self, now: Instant, effects: list[fx.Effect]) -> None:
         """Rule 21: hand over, say done, stop crediting, write `left`, go."""
         seat = self.seat
-        if self.activity.exclusive():
+        if self.controller.has_exclusive_groups():
             self._stop_by = max(self._stop_by, now + self.knowledge.timing.interval)
             self._plan(now, effects)
             return
@@ -444,7 +446,7 @@ class Engine:
         if seat.standing is not Standing.LEFT:
             seat.leave(self.stopping)
             self._say_now = True
-        if self.activity.has_rest():
+        if self.controller.has_nonexclusive_services():
             return
         if now >= self._stop_by or (seat.has_left and not is_awaited(self.knowledge, now)):
             self._ended = True

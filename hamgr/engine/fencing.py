@@ -53,11 +53,11 @@ from hamgr.model.types import (
     SeatState,
 )
 
-FORGOTTEN: Duration = 5 * SECOND
+POWER_ON_TAKEOVER_DELAY: Duration = 5 * SECOND
 """Between the end of a life that was to switch a node on, and another one's turn to do it."""
 
 
-class Order(NamedTuple):
+class DeviceCommand(NamedTuple):
     """What a device is to do."""
 
     device: DeviceSpec
@@ -66,7 +66,7 @@ class Order(NamedTuple):
     """Of the job, or of switching a node on again; NEVER: at nothing but a guess, and only once."""
 
 
-class Restoring:
+class PowerOn:
     """The nodes that this one is switching on."""
 
     def __init__(self, knowledge: Knowledge, run: Callable[[], int]) -> None:
@@ -74,49 +74,53 @@ class Restoring:
         self._run = run
         self.nodes: dict[NodeName, Life] = {}
         """Of which devices are still to answer, with the life that was cut off."""
-        self._asked: dict[int, tuple[NodeName, Order]] = {}
+        self._pending: dict[int, tuple[NodeName, DeviceCommand]] = {}
         """What devices are doing, by run: also an `off` that is late."""
-        self._forgotten_since: dict[NodeName, Instant] = {}
+        self._orphaned_since: dict[NodeName, Instant] = {}
         self.wake: Instant = NEVER
 
     def begin(
-        self, node: NodeName, life: Life, late: dict[int, Order], orders: Iterable[Order]
+        self,
+        node: NodeName,
+        life: Life,
+        late: dict[int, DeviceCommand],
+        orders: Iterable[DeviceCommand],
     ) -> list[Effect]:
         """Give these orders, and wait for what devices are late with."""
         self.nodes[node] = life
-        self._asked |= {run: (node, order) for run, order in late.items()}
-        return self._settle(node, sum([self._on(node, order) for order in orders], []))
+        self._pending |= {run: (node, order) for run, order in late.items()}
+        return self._forget_if_done(node, sum([self._on(node, order) for order in orders], []))
 
     def answered(self, event: DeviceAnswered) -> list[Effect] | None:
         """Take in what a device did; None: it was not asked here.
 
         Who is late with `off` has cut the node off once more.
         """
-        if event.run not in self._asked:
+        if event.run not in self._pending:
             return None
-        node, (device, action, attempt) = self._asked.pop(event.run)
+        node, (device, action, attempt) = self._pending.pop(event.run)
         effects: list[Effect] = []
         if action != "on":
             if action == "off" and event.ok and device.reboot:
-                effects = self._on(node, Order(device, "on", 1))
+                effects = self._on(node, DeviceCommand(device, "on", 1))
         elif not event.ok and attempt <= device.retries:
-            effects = self._on(node, Order(device, "on", attempt + 1))
+            effects = self._on(node, DeviceCommand(device, "on", attempt + 1))
         elif not event.ok and attempt != NEVER:
             effects = [self._failed(node, device, event.why)]
-        return self._settle(node, effects)
+        return self._forget_if_done(node, effects)
 
     def take_over(self, wanted_off: Collection[NodeName], now: Instant) -> list[Effect]:
         """Switch on who is forgotten, unless it is back, left to somebody, or has no device."""
         self.wake, effects = NEVER, list[Effect]()
         forgotten = {
             node: work
-            for node, work in _forgotten(self._knowledge, now).items()
+            for node, work in _orphaned_power_ons(self._knowledge, now).items()
             if node not in wanted_off
         }
-        self._forgotten_since = {node: self._forgotten_since.get(node, now) for node in forgotten}
-        for node, since in self._forgotten_since.items():
+        self._orphaned_since = {node: self._orphaned_since.get(node, now) for node in forgotten}
+        for node, since in self._orphaned_since.items():
             devices = [one for one in self._knowledge.spec.devices if node in one.nodes]
-            due = since + FORGOTTEN * (1 + turn(node, self._knowledge, now))
+            due = since + POWER_ON_TAKEOVER_DELAY * (1 + fencing_rank(node, self._knowledge, now))
             if self._knowledge.liveness.is_heard(node, now):
                 # What a device was told by whoever is gone it may still do.
                 due = max(due, since + max([one.timeout for one in devices], default=0))
@@ -141,17 +145,20 @@ class Restoring:
                     )
                 )
                 effects += self.begin(
-                    node, forgotten[node].life, {}, [Order(device, "on", 1) for device in devices]
+                    node,
+                    forgotten[node].life,
+                    {},
+                    [DeviceCommand(device, "on", 1) for device in devices],
                 )
         return effects
 
-    def _on(self, node: NodeName, order: Order) -> list[Effect]:
+    def _on(self, node: NodeName, order: DeviceCommand) -> list[Effect]:
         device = order.device
         if said_down(node, self.nodes[node], self._knowledge):
             why = "it was not asked to, as somebody may be at it"
             return [] if order.attempt == NEVER else [self._failed(node, device, why)]
         run = self._run()
-        self._asked[run] = node, order
+        self._pending[run] = node, order
         return [
             RunDevice(run=run, device=device.name, node=node, action="on", timeout=device.timeout)
         ]
@@ -163,14 +170,14 @@ class Restoring:
             facts={"peer": node, "why": why, "device": device.name},
         )
 
-    def _settle(self, node: NodeName, effects: list[Effect]) -> list[Effect]:
+    def _forget_if_done(self, node: NodeName, effects: list[Effect]) -> list[Effect]:
         """Speak no more of a node once no device is to answer."""
-        if not any(node == asked for asked, _ in self._asked.values()):
+        if not any(node == asked for asked, _ in self._pending.values()):
             del self.nodes[node]
         return effects
 
 
-def unfinished(knowledge: Knowledge, now: Instant) -> dict[NodeName, Work]:
+def pending_power_ons(knowledge: Knowledge, now: Instant) -> dict[NodeName, Work]:
     """Return who is to be switched on again, with whoever is at it, or was when its life ended."""
     noted = knowledge.plan.fences if knowledge.plan is not None else {}
     works = {
@@ -197,26 +204,26 @@ def _is_done(node: NodeName, work: Work, knowledge: Knowledge, now: Instant) -> 
     )
 
 
-def _forgotten(knowledge: Knowledge, now: Instant) -> dict[NodeName, Work]:
+def _orphaned_power_ons(knowledge: Knowledge, now: Instant) -> dict[NodeName, Work]:
     """Return whom nobody switches on any more: the life of whoever was at it is over."""
     # Who reads no requests may miss that somebody is at a node: others know better, if there are.
     if knowledge.unsound() and any(said.sound for said in knowledge.liveness.heard(now)):
         return {}
     return {
         node: work
-        for node, work in unfinished(knowledge, now).items()
-        if node != knowledge.node and not _lives(work, knowledge, now)
+        for node, work in pending_power_ons(knowledge, now).items()
+        if node != knowledge.node and not _is_fencer_alive(work, knowledge, now)
     }
 
 
-def _lives(work: Work, knowledge: Knowledge, now: Instant) -> bool:
+def _is_fencer_alive(work: Work, knowledge: Knowledge, now: Instant) -> bool:
     if work.by == knowledge.node:
         return work.incarnation == knowledge.incarnation
     said = knowledge.liveness.says(work.by, now)
     return said is not None and said.incarnation == work.incarnation
 
 
-def turn(node: NodeName, knowledge: Knowledge, now: Instant, last: NodeName = "") -> int:
+def fencing_rank(node: NodeName, knowledge: Knowledge, now: Instant, last: NodeName = "") -> int:
     """Return how many others come before us at a node's power: voters that are heard, in order,
     from the one that follows whoever was the last at it; then who has no vote."""
     ring = [*knowledge.voters.names, ""]
@@ -228,7 +235,7 @@ def turn(node: NodeName, knowledge: Knowledge, now: Instant, last: NodeName = ""
 
 FENCE_RETRY: Duration = 5 * SECOND
 """Between two attempts of which every level failed."""
-OTHERS_DEVICES: Duration = 35 * SECOND // 10
+DEVICE_SETTLE_TIME: Duration = 35 * SECOND // 10
 """Before we begin after another one: what it told a device that was late may still be done, and
 would cut the node off once more when we have switched it on. Less than `FENCE_RETRY`."""
 HINDERS = {
@@ -238,31 +245,31 @@ HINDERS = {
 }
 
 
-class Want(Struct):
+class FenceIntent(Struct):
     """That a node be cut off."""
 
     life: Life
-    ours: bool
+    is_first: bool
     """We are the one who does it, unless we do not come to it."""
     why: str
-    after: Duration = 0
+    delay: Duration = 0
     """So long it has to be wanted first: a machine that was paused wakes to old words (rule 11)."""
-    is_order: bool = False
+    is_manual: bool = False
     """An operator wants it: however often the node was cut off."""
 
 
-class Turn(Struct):
+class FenceTurn(Struct):
     """When it is our turn to cut off a node that is wanted off."""
 
     urgency: tuple[bool, bool]
     """Whether it is ours to do it, and whether an operator wants it."""
     since: Instant
     """Since when that is so, and nobody else is at it."""
-    last: NodeName = ""
+    last_fencer: NodeName = ""
     """Who was the last at it, we included: the turn is the next one's."""
 
 
-class Job(Struct):
+class FenceJob(Struct):
     """A node that is being cut off by us, or between two attempts."""
 
     life: Life
@@ -270,20 +277,20 @@ class Job(Struct):
     attempt: int = 0
     level: int = 0
     """0 between two attempts."""
-    chosen: dict[int, list[DeviceName]] = field(default_factory=dict)
+    level_devices: dict[int, list[DeviceName]] = field(default_factory=dict)
     """The devices of each level that this attempt came to, whatever the file has by now."""
-    asked: dict[int, Order] = field(default_factory=dict)
+    pending: dict[int, DeviceCommand] = field(default_factory=dict)
     """What devices are doing, by run: also those of a level that has failed."""
     failures: dict[DeviceName, int] = field(default_factory=dict)
     """Of this attempt, by device."""
-    off: list[DeviceName] = field(default_factory=list)
+    confirmed: list[DeviceName] = field(default_factory=list)
     """Devices whose part is done, in this attempt."""
-    cut: dict[DeviceName, tuple[DeviceSpec, bool]] = field(default_factory=dict)
+    powered_off: dict[DeviceName, tuple[DeviceSpec, bool]] = field(default_factory=dict)
     """Devices that were told `off`, and whether they say that they did it: one that has failed may
     have done it all the same. All of them are told `on` in the end."""
-    failed: str = ""
+    last_error: str = ""
     """What the last device said when every level had failed: told until it works."""
-    again_at: Instant = 0
+    retry_at: Instant = 0
 
 
 class Fencing:
@@ -292,13 +299,13 @@ class Fencing:
     def __init__(self, knowledge: Knowledge, number: Callable[[], int]) -> None:
         self._knowledge = knowledge
         self._number = number
-        self.jobs: dict[NodeName, Job] = {}
-        self._turns: dict[NodeName, Turn] = {}
-        self._told: dict[NodeName, Reason] = {}
+        self.jobs: dict[NodeName, FenceJob] = {}
+        self._turns: dict[NodeName, FenceTurn] = {}
+        self._obstacles: dict[NodeName, Reason] = {}
         """What was reported of a node that waits."""
-        self._restoring = Restoring(knowledge, self._run)
-        self._answers: list[DeviceAnswered] = []
-        self._news = False
+        self._power_on = PowerOn(knowledge, self._run)
+        self._results: list[DeviceAnswered] = []
+        self._changed = False
         self.wake: Instant = NEVER
 
     def devices(self, node: NodeName) -> list[DeviceSpec]:
@@ -306,7 +313,7 @@ class Fencing:
         found = [one for one in self._knowledge.spec.devices if node in one.nodes]
         return sorted(found, key=lambda one: one.level)
 
-    def words(self) -> tuple[FenceWord, ...]:
+    def reports(self) -> tuple[FenceWord, ...]:
         """Return what others must know: whom we are at, and whom a device of ours has confirmed."""
         plan, fenced = self._knowledge.plan, self._knowledge.fenced
         noted = plan.fences if plan is not None else {}
@@ -315,80 +322,86 @@ class Fencing:
         ]
         after = [
             FenceWord(node, *life, fenced.has_ended(node, life), True)
-            for node, life in self._restoring.nodes.items()
+            for node, life in self._power_on.nodes.items()
         ]
         done = [
             FenceWord(node, *life, True)
             for node, life in fenced.ended.items()
-            if node not in self._restoring.nodes and (node not in noted or noted[node].life < life)
+            if node not in self._power_on.nodes and (node not in noted or noted[node].life < life)
         ]
         return (*at_it, *after, *done)[:FENCES_MAX]
 
-    def told(self, waits_for: str) -> str:
+    def with_obstacle(self, waits_for: str) -> str:
         """Return what a group waits for, with what keeps the node that it names from being
         fenced."""
-        why = self.hindrance(waits_for.partition(" ")[0])
+        why = self.obstacle(waits_for.partition(" ")[0])
         return f"{waits_for}: {why}" if why else waits_for
 
-    def hindrance(self, node: NodeName) -> str:
+    def obstacle(self, node: NodeName) -> str:
         """Say what keeps us from cutting off a node that we want cut off, or nothing."""
-        if node in self._told:
-            return HINDERS[self._told[node]]
-        return self.jobs[node].failed if node in self.jobs else ""
+        if node in self._obstacles:
+            return HINDERS[self._obstacles[node]]
+        return self.jobs[node].last_error if node in self.jobs else ""
 
-    def take_news(self) -> bool:
+    def take_changed(self) -> bool:
         """Tell, once, whether others must know at once what we fence, or have fenced."""
-        news, self._news = self._news, False
+        news, self._changed = self._changed, False
         return news
 
     def answered(self, event: DeviceAnswered) -> None:
         """A device said something: it is gone by that once it is known who is still wanted."""
-        self._answers.append(event)
+        self._results.append(event)
 
-    def act(self, wants: dict[NodeName, Want], now: Instant) -> list[Effect]:
+    def act(self, intents: dict[NodeName, FenceIntent], now: Instant) -> list[Effect]:
         """Begin what is ours to do, leave off what nobody wants any more, and switch on who was
         forgotten."""
         self.wake, effects = NEVER, list[Effect]()
-        wants = {
+        intents = {
             node: want
-            for node, want in wants.items()
+            for node, want in intents.items()
             if not self._knowledge.is_fenced(node, want.life)
         }
-        for known in (self._turns, self._told):
-            for node in [node for node in known if node not in wants]:
+        for known in (self._turns, self._obstacles):
+            for node in [node for node in known if node not in intents]:
                 del known[node]
         for node, job in tuple(self.jobs.items()):
-            before, job.wanted = job.wanted, node in wants
+            before, job.wanted = job.wanted, node in intents
             if before and not job.wanted:
-                effects += self._call_off(job) or self._leave_off(node, job)
-        answers, self._answers = self._answers, []
+                effects += self._cancel_commands(job) or self._finish_cancelled(node, job)
+        answers, self._results = self._results, []
         for event in answers:
-            effects += self._take(event, now)
-        for node, want in wants.items():
-            if node in self.jobs and self.jobs[node].asked and self.jobs[node].level:
+            effects += self._handle_result(event, now)
+        for node, want in intents.items():
+            if node in self.jobs and self.jobs[node].pending and self.jobs[node].level:
                 continue
             if not self._knowledge.is_fenced(node, want.life):
                 effects += self._begin(node, want, now)
-        effects += self._restoring.take_over(self.jobs, now)
-        self._knowledge.fenced.hear(self._knowledge.node, self._knowledge.incarnation, self.words())
-        self.wake = min(self.wake, self._restoring.wake)
+        effects += self._power_on.take_over(self.jobs, now)
+        self._knowledge.fenced.hear(
+            self._knowledge.node, self._knowledge.incarnation, self.reports()
+        )
+        self.wake = min(self.wake, self._power_on.wake)
         return effects
 
-    def _begin(self, node: NodeName, want: Want, now: Instant) -> list[Effect]:
+    def _begin(self, node: NodeName, want: FenceIntent, now: Instant) -> list[Effect]:
         if not self.devices(node):
-            return self._tell(node, Reason.WAITS_FOR_WORD)
-        urgency = want.ours, want.is_order
-        ours = self._turns.setdefault(node, Turn(urgency, now))
-        other = self._who_is_at(node, now)
-        if other or self._who_is_at(self._knowledge.node, now):
-            ours.urgency, ours.since, ours.last = urgency, now + OTHERS_DEVICES, other or ours.last
+            return self._report_obstacle(node, Reason.WAITS_FOR_WORD)
+        urgency = want.is_first, want.is_manual
+        ours = self._turns.setdefault(node, FenceTurn(urgency, now))
+        other = self._other_fencer(node, now)
+        if other or self._other_fencer(self._knowledge.node, now):
+            ours.urgency, ours.since, ours.last_fencer = (
+                urgency,
+                now + DEVICE_SETTLE_TIME,
+                other or ours.last_fencer,
+            )
             return []
         if ours.urgency != urgency:
             ours.urgency, ours.since = urgency, max(ours.since, now)
         said, plans = self._knowledge.liveness.says(node, now), self._knowledge.planned.values()
-        if self._is_needed(node, now) or (
-            not want.is_order
-            and self.ends_all(node, now)
+        if self._is_needed_voter(node, now) or (
+            not want.is_manual
+            and self.would_halt_cluster(node, now)
             and (
                 (said is not None and not said.sound)
                 or any(one.holder and one.holder.node == self._knowledge.node for one in plans)
@@ -396,41 +409,42 @@ class Fencing:
         ):
             ours.since = now
             self.wake = min(self.wake, now + self._knowledge.timing.interval)
-            return self._tell(node, Reason.FENCE_DEFERRED)
-        job, due = self.jobs.get(node), ours.since + want.after
-        if ours.last or not want.ours:
+            return self._report_obstacle(node, Reason.FENCE_DEFERRED)
+        job, due = self.jobs.get(node), ours.since + want.delay
+        if ours.last_fencer or not want.is_first:
             due += self._knowledge.timing.detection * (
-                turn(node, self._knowledge, now, ours.last) + (0 if ours.last else 1)
+                fencing_rank(node, self._knowledge, now, ours.last_fencer)
+                + (0 if ours.last_fencer else 1)
             )
         if job is not None:
-            due = max(due, job.again_at)
+            due = max(due, job.retry_at)
         if now < due:
             self.wake = min(self.wake, due)
             return []
         limit, plan = self._knowledge.spec.fences_per_hour, self._knowledge.plan
         if (
-            not want.is_order
+            not want.is_manual
             and plan is not None
             and node in plan.fences
             and (plan.fences[node].times >= limit)
         ):
-            return self._tell(node, Reason.FENCE_CAPPED, limit=limit)
+            return self._report_obstacle(node, Reason.FENCE_CAPPED, limit=limit)
         if job is None:
-            self.jobs[node] = job = Job(want.life)
+            self.jobs[node] = job = FenceJob(want.life)
         job.life, job.attempt = max(job.life, want.life), job.attempt + 1
-        job.level, job.chosen, job.off, job.failures = 0, {}, [], {}
-        self._told.pop(node, None)
+        job.level, job.level_devices, job.confirmed, job.failures = 0, {}, [], {}
+        self._obstacles.pop(node, None)
         return self._next_level(node, job, now, want.why)
 
-    def _is_needed(self, node: NodeName, now: Instant) -> bool:
+    def _is_needed_voter(self, node: NodeName, now: Instant) -> bool:
         """Tell whether fewer than half of the voters would be left, to declare this one dead and to
         go on. Of two none is needed, as the other goes on by its claim (rule 13)."""
-        counted, vote = self._knowledge.voters_left(now), self._vote(now)
+        counted, vote = self._knowledge.voters_left(now), self._effective_voters(now)
         return len(counted) > 2 and node in vote and len(vote) - 1 < (len(counted) + 1) // 2
 
-    def ends_all(self, node: NodeName, now: Instant) -> bool:
+    def would_halt_cluster(self, node: NodeName, now: Instant) -> bool:
         """Tell whether nobody could go on without a node, on credits or on a claim (rule 13)."""
-        knowledge, vote = self._knowledge, self._vote(now)
+        knowledge, vote = self._knowledge, self._effective_voters(now)
         if node not in vote or knowledge.electorate.is_majority({*vote} - {node}):
             return False
         servers = knowledge.spec.servers
@@ -442,7 +456,7 @@ class Fencing:
         ]
         return bool(knowledge.unsound() or (servers and len(left) <= len(servers) // 2))
 
-    def _vote(self, now: Instant) -> list[NodeName]:
+    def _effective_voters(self, now: Instant) -> list[NodeName]:
         """Return the voters that count: whoever is being cut off is missing, until its seat says
         dead; and without ZooKeeper who has no lease credits nobody."""
         knowledge = self._knowledge
@@ -453,13 +467,13 @@ class Fencing:
             or (
                 (said := knowledge.liveness.says(name, now)) is not None
                 and not (knowledge.unsound() and said.lapsed)
-                and not self._who_is_at(name, now)
+                and not self._other_fencer(name, now)
                 and not knowledge.is_fenced(name, said.life)
                 and not (name in self.jobs and self.jobs[name].level)
             )
         ]
 
-    def _who_is_at(self, node: NodeName, now: Instant) -> NodeName:
+    def _other_fencer(self, node: NodeName, now: Instant) -> NodeName:
         """Return which other one is cutting a node off, or nothing."""
         return next(
             (
@@ -471,27 +485,31 @@ class Fencing:
             "",
         )
 
-    def _next_level(self, node: NodeName, job: Job, now: Instant, why: str) -> list[Effect]:
+    def _next_level(self, node: NodeName, job: FenceJob, now: Instant, why: str) -> list[Effect]:
         levels = [one.level for one in self.devices(node) if one.level > job.level]
-        self._news = True
+        self._changed = True
         if not levels:
-            job.level, job.failed, job.again_at = 0, why, now + FENCE_RETRY
-            self.wake = min(self.wake, job.again_at)
-            ours = self._turns.setdefault(node, Turn((False, False), now))  # wanted anew meanwhile
-            ours.since, ours.last = now + OTHERS_DEVICES, self._knowledge.node
+            job.level, job.last_error, job.retry_at = 0, why, now + FENCE_RETRY
+            self.wake = min(self.wake, job.retry_at)
+            ours = self._turns.setdefault(
+                node, FenceTurn((False, False), now)
+            )  # wanted anew meanwhile
+            ours.since, ours.last_fencer = now + DEVICE_SETTLE_TIME, self._knowledge.node
             return [self._report(Reason.FENCE_FAILED, node, why=why)]
         job.level = levels[0]
         chosen = [one for one in self.devices(node) if one.level == job.level]
-        job.chosen[job.level] = [one.name for one in chosen]
+        job.level_devices[job.level] = [one.name for one in chosen]
         told = self._report(
             Reason.FENCES, node, why=why, devices=" and ".join(one.name for one in chosen)
         )
-        return [told, *(self._ask(node, job, one, "off") for one in chosen)]
+        return [told, *(self._send_command(node, job, one, "off") for one in chosen)]
 
-    def _ask(self, node: NodeName, job: Job, device: DeviceSpec, action: str) -> Effect:
+    def _send_command(
+        self, node: NodeName, job: FenceJob, device: DeviceSpec, action: str
+    ) -> Effect:
         first = action == "off" and device.name not in job.failures
         run = self._run()
-        job.asked[run] = Order(device, action, job.attempt)
+        job.pending[run] = DeviceCommand(device, action, job.attempt)
         return RunDevice(
             run=run,
             device=device.name,
@@ -502,32 +520,42 @@ class Fencing:
             delay_max=device.delay_max if first else 0,
         )
 
-    def _take(self, event: DeviceAnswered, now: Instant) -> list[Effect]:
-        restored = self._restoring.answered(event)
+    def _handle_result(self, event: DeviceAnswered, now: Instant) -> list[Effect]:
+        restored = self._power_on.answered(event)
         if restored is not None:
-            self._news = True
+            self._changed = True
             return restored
         for node, job in self.jobs.items():
-            if event.run in job.asked:
-                return self._go_on(node, job, job.asked.pop(event.run), event, now)
+            if event.run in job.pending:
+                return self._advance_job(node, job, job.pending.pop(event.run), event, now)
         return []
 
-    def _go_on(
-        self, node: NodeName, job: Job, order: Order, event: DeviceAnswered, now: Instant
+    def _advance_job(
+        self,
+        node: NodeName,
+        job: FenceJob,
+        order: DeviceCommand,
+        event: DeviceAnswered,
+        now: Instant,
     ) -> list[Effect]:
         device, action, attempt = order
         if event.called_off:
             return (
-                [self._ask(node, job, device, "off")] if job.wanted else self._leave_off(node, job)
+                [self._send_command(node, job, device, "off")]
+                if job.wanted
+                else self._finish_cancelled(node, job)
             )
         if action == "off":
-            job.cut[device.name] = device, event.ok or job.cut.get(device.name, (device, False))[1]
+            job.powered_off[device.name] = (
+                device,
+                event.ok or job.powered_off.get(device.name, (device, False))[1],
+            )
             if event.ok and device.tells:
-                return [self._ask(node, job, device, "status")]
+                return [self._send_command(node, job, device, "status")]
         if event.ok and (action == "off" or event.power is Power.OFF):
-            return self._is_off(node, job, device)
+            return self._device_confirmed(node, job, device)
         if not job.wanted:
-            return self._leave_off(node, job)
+            return self._finish_cancelled(node, job)
         if attempt < job.attempt or device.level != job.level:
             return []  # others are asked by now
         why = f"{device.name}: " + (
@@ -535,39 +563,41 @@ class Fencing:
         )
         job.failures[device.name] = job.failures.get(device.name, 0) + 1
         if job.failures[device.name] <= device.retries:
-            return [self._ask(node, job, device, "off")]
+            return [self._send_command(node, job, device, "off")]
         return self._next_level(node, job, now, why)
 
-    def _is_off(self, node: NodeName, job: Job, device: DeviceSpec) -> list[Effect]:
+    def _device_confirmed(self, node: NodeName, job: FenceJob, device: DeviceSpec) -> list[Effect]:
         """A device has done its part; the node is off once all of one level have."""
-        job.off.append(device.name)
-        level = job.chosen.get(device.level, [])
-        if not level or not all(name in job.off for name in level):
-            return [] if job.wanted else self._leave_off(node, job)
+        job.confirmed.append(device.name)
+        level = job.level_devices.get(device.level, [])
+        if not level or not all(name in job.confirmed for name in level):
+            return [] if job.wanted else self._finish_cancelled(node, job)
         peer = self._knowledge.liveness.peers.get(node)
         self._knowledge.fenced.end(node, max(job.life, peer.known if peer else job.life))
-        self._news = True
+        self._changed = True
         told = self._report(Reason.FENCED, node, devices=" and ".join(level))
-        return [told, *self._call_off(job), *self._switch_on(node, job)]
+        return [told, *self._cancel_commands(job), *self._start_power_on(node, job)]
 
-    def _call_off(self, job: Job) -> list[Effect]:
+    def _cancel_commands(self, job: FenceJob) -> list[Effect]:
         """Have devices not begin what they have yet to begin; each answers all the same."""
-        return [CancelDevice(run=run) for run, order in job.asked.items() if order.action == "off"]
+        return [
+            CancelDevice(run=run) for run, order in job.pending.items() if order.action == "off"
+        ]
 
-    def _leave_off(self, node: NodeName, job: Job) -> list[Effect]:
+    def _finish_cancelled(self, node: NodeName, job: FenceJob) -> list[Effect]:
         """Nobody wants it any more: once no device is at it, what one has cut is put right."""
-        return [] if job.asked else self._switch_on(node, job)
+        return [] if job.pending else self._start_power_on(node, job)
 
-    def _switch_on(self, node: NodeName, job: Job) -> list[Effect]:
+    def _start_power_on(self, node: NodeName, job: FenceJob) -> list[Effect]:
         del self.jobs[node]
         life = max(job.life, self._knowledge.fenced.ended.get(node, job.life))
-        return self._restoring.begin(
+        return self._power_on.begin(
             node,
             life,
-            job.asked,
+            job.pending,
             [
-                Order(device, "on", 1 if is_cut else NEVER)
-                for device, is_cut in job.cut.values()
+                DeviceCommand(device, "on", 1 if is_cut else NEVER)
+                for device, is_cut in job.powered_off.values()
                 if device.reboot
             ],
         )
@@ -576,38 +606,45 @@ class Fencing:
         """Return a number of which no other life knows: devices are slower than lives are short."""
         return (self._knowledge.incarnation << 32) + self._number()
 
-    def _tell(self, node: NodeName, reason: Reason, **facts: str | int) -> list[Effect]:
-        if self._told.get(node) is reason:
+    def _report_obstacle(self, node: NodeName, reason: Reason, **facts: str | int) -> list[Effect]:
+        if self._obstacles.get(node) is reason:
             return []
-        self._told[node] = reason
+        self._obstacles[node] = reason
         return [self._report(reason, node, **facts)]
 
     def _report(self, reason: Reason, node: NodeName, **facts: str | int) -> Report:
         return Report(reason=reason, node=self._knowledge.node, facts={"peer": node, **facts})
 
 
-Wants = dict[NodeName, Want]
+FenceIntents = dict[NodeName, FenceIntent]
 
 
 def want(
-    wants: Wants, right: Right, why: str, after: Duration, knowledge: Knowledge, now: Instant
+    intents: FenceIntents,
+    right: Right,
+    why: str,
+    after: Duration,
+    knowledge: Knowledge,
+    now: Instant,
 ) -> None:
     """Want the node of a right cut off, if that is still so after a while."""
-    known = wants.get(right.node)
+    known = intents.get(right.node)
     if known is None:
-        wants[right.node] = Want(right.life, is_first(right.node, knowledge, now), why, after)
+        intents[right.node] = FenceIntent(
+            right.life, is_first_fencer(right.node, knowledge, now), why, after
+        )
     else:
-        known.life, known.after = max(known.life, right.life), min(known.after, after)
-        known.ours |= is_first(right.node, knowledge, now)
+        known.life, known.delay = max(known.life, right.life), min(known.delay, after)
+        known.is_first |= is_first_fencer(right.node, knowledge, now)
 
 
-def is_first(node: NodeName, knowledge: Knowledge, now: Instant) -> bool:
+def is_first_fencer(node: NodeName, knowledge: Knowledge, now: Instant) -> bool:
     """Tell whether we are the first of those who take over from a node, in the plan's order; where
     these may not hear each other, the first voter that is heard."""
     if knowledge.spec.is_sparse:
-        return who_fences(node, knowledge, now) == knowledge.node
+        return first_fencing_voter(node, knowledge, now) == knowledge.node
     for name, group in knowledge.planned.items():
-        successor = _successor(name, group, node, knowledge)
+        successor = _next_holder(name, group, node, knowledge)
         if successor == knowledge.node:
             return True
         said = knowledge.liveness.says(successor, now)
@@ -616,7 +653,9 @@ def is_first(node: NodeName, knowledge: Knowledge, now: Instant) -> bool:
     return True
 
 
-def _successor(name: GroupName, group: GroupPlan, node: NodeName, knowledge: Knowledge) -> NodeName:
+def _next_holder(
+    name: GroupName, group: GroupPlan, node: NodeName, knowledge: Knowledge
+) -> NodeName:
     """Return who takes a group over from a node once that is fenced; nothing if nobody waits."""
     spec, holder, heir = knowledge.spec.group(name), group.holder, group.heir
     owned = [
@@ -634,15 +673,15 @@ def _successor(name: GroupName, group: GroupPlan, node: NodeName, knowledge: Kno
     return follows.node if follows is not None and follows.node != node else ""
 
 
-def want_stuck(
-    wants: Wants,
+def request_for_stop_failures(
+    intents: FenceIntents,
     name: GroupName,
     group: GroupPlan,
     fencing: Fencing,
     knowledge: Knowledge,
     now: Instant,
     *,
-    so_are_we: bool,
+    own_stop_failed: bool,
 ) -> None:
     """Want cut off whoever says that it cannot get rid of a group that is ours, or is ours next.
 
@@ -654,22 +693,22 @@ def want_stuck(
         if right is None or word is None or not word.stuck or word.epoch != right.epoch:
             continue
         speaks = knowledge.liveness.is_heard(right.node, now) or (
-            right.node in fencing.jobs and _is_our_doing(right, knowledge, now)
+            right.node in fencing.jobs and _is_silence_from_fencing(right, knowledge, now)
         )
         if (
             speaks
             and group.maintenance is Maintenance.OFF
             and fencing.devices(right.node)
-            and (_successor(name, group, right.node, knowledge) == knowledge.node)
+            and (_next_holder(name, group, right.node, knowledge) == knowledge.node)
         ):
             # Of several that are stuck one at a time, by name: each may cost the majority.
             before = sum(
                 said.sender < right.node and any(word.stuck for word in said.groups)
                 for said in knowledge.liveness.heard(now)
             )
-            halves = 2 + 2 * before + 3 * (so_are_we and right.node < knowledge.node)
+            halves = 2 + 2 * before + 3 * (own_stop_failed and right.node < knowledge.node)
             want(
-                wants,
+                intents,
                 right,
                 f"it cannot get rid of {name}: {word.why}",
                 halves * knowledge.timing.detection // 2,
@@ -678,7 +717,7 @@ def want_stuck(
             )
 
 
-def _is_our_doing(right: Right, knowledge: Knowledge, now: Instant) -> bool:
+def _is_silence_from_fencing(right: Right, knowledge: Knowledge, now: Instant) -> bool:
     """Tell whether the silence of a node that we are cutting off is no end of its trouble: others
     do not hear it either, or have yet to notice."""
     peer = knowledge.liveness.peers.get(right.node)
@@ -687,25 +726,32 @@ def _is_our_doing(right: Right, knowledge: Knowledge, now: Instant) -> bool:
     )
 
 
-def want_as_voter(
-    wants: Wants, knowledge: Knowledge, fencing: Fencing, now: Instant, *, so_are_we: bool
+def request_as_voter(
+    intents: FenceIntents,
+    knowledge: Knowledge,
+    fencing: Fencing,
+    now: Instant,
+    *,
+    own_stop_failed: bool,
 ) -> None:
     """Want cut off whom operators want cut off, and whoever keeps groups of others down.
 
     `so_are_we`: one who keeps a group itself leaves that to others.
     """
     if knowledge.node in knowledge.voters.names:
-        _want_asked_for(wants, knowledge, now)
-        if not so_are_we:
-            _want_left_over(wants, knowledge, fencing, now)
+        _request_for_operator(intents, knowledge, now)
+        if not own_stop_failed:
+            _request_as_fallback(intents, knowledge, fencing, now)
 
 
-def _want_left_over(wants: Wants, knowledge: Knowledge, fencing: Fencing, now: Instant) -> None:
+def _request_as_fallback(
+    intents: FenceIntents, knowledge: Knowledge, fencing: Fencing, now: Instant
+) -> None:
     """Whoever is to take a group cuts its former owners off, unless its devices fail for it, and
     not for us: we begin if nobody has been at it for a while."""
     able = {node for device in knowledge.spec.devices for node in device.nodes} - {
         knowledge.node,
-        *wants,
+        *intents,
     }
     for spec in knowledge.spec.groups if knowledge.plan is not None else ():
         group = knowledge.planned.get(spec.name, UNPLANNED)
@@ -719,10 +765,10 @@ def _want_left_over(wants: Wants, knowledge: Knowledge, fencing: Fencing, now: I
             if (
                 right is not None
                 and right.node in able
-                and _keeps(right, spec, group, knowledge, fencing, now)
+                and _keeps_group_down(right, spec, group, knowledge, fencing, now)
             ):
-                first = knowledge.spec.is_sparse and is_first(right.node, knowledge, now)
-                wants[right.node] = Want(
+                first = knowledge.spec.is_sparse and is_first_fencer(right.node, knowledge, now)
+                intents[right.node] = FenceIntent(
                     right.life,
                     first,
                     f"{spec.name} may still run there",
@@ -730,7 +776,7 @@ def _want_left_over(wants: Wants, knowledge: Knowledge, fencing: Fencing, now: I
                 )
 
 
-def _keeps(
+def _keeps_group_down(
     right: Right,
     spec: GroupSpec,
     group: GroupPlan,
@@ -744,7 +790,7 @@ def _keeps(
         return False
     if not knowledge.liveness.is_heard(right.node, now):
         is_out = right in group.unverified or (
-            right.node in fencing.jobs and _is_our_doing(right, knowledge, now)
+            right.node in fencing.jobs and _is_silence_from_fencing(right, knowledge, now)
         )
         return is_out and (spec.fencing_required or is_stuck(right, spec.name, knowledge))
     word, said = knowledge.word(right, spec.name), knowledge.liveness.says(right.node, now)
@@ -761,12 +807,12 @@ def _keeps(
             not is_named
             or (said is not None and said.lapsed)
             or group.handover
-            or _successor(spec.name, group, right.node, knowledge)
+            or _next_holder(spec.name, group, right.node, knowledge)
         )
     )
 
 
-def _want_asked_for(wants: Wants, knowledge: Knowledge, now: Instant) -> None:
+def _request_for_operator(intents: FenceIntents, knowledge: Knowledge, now: Instant) -> None:
     """Want cut off whom operators want cut off: that very life, by the first voter heard.
 
     Not by who would not read that the order was refused meanwhile; and of two who are to be cut off
@@ -786,17 +832,18 @@ def _want_asked_for(wants: Wants, knowledge: Knowledge, now: Instant) -> None:
     for node in ordered:
         if node == knowledge.node:
             continue
-        first = who_fences(node, knowledge, now) == knowledge.node
+        first = first_fencing_voter(node, knowledge, now) == knowledge.node
         # The order for us, given at the same time, may be read a moment later.
         timing, is_later = knowledge.timing, knowledge.node in ordered and node < knowledge.node
         waits = 3 * timing.detection if is_later else timing.interval
-        wanted = wants.setdefault(
-            node, Want(knowledge.seats[node].seat.life, first, "an operator asked for it", waits)
+        wanted = intents.setdefault(
+            node,
+            FenceIntent(knowledge.seats[node].seat.life, first, "an operator asked for it", waits),
         )
-        wanted.is_order = True
+        wanted.is_manual = True
 
 
-def who_fences(node: NodeName, knowledge: Knowledge, now: Instant) -> NodeName:
+def first_fencing_voter(node: NodeName, knowledge: Knowledge, now: Instant) -> NodeName:
     """Return the first voter heard, which cuts off whom an operator wants cut off; or nothing."""
     return next(
         (
@@ -813,7 +860,7 @@ NOT_FENCED = "is not fenced"
 """What is said of a node that a group waits for."""
 
 
-class Doubts:
+class UncleanGrants:
     """Of one group: earlier rights that are out without their owners' word."""
 
     def __init__(self) -> None:
@@ -827,7 +874,7 @@ class Doubts:
         spec: GroupSpec,
         doubted: tuple[Right, ...],
         knowledge: Knowledge,
-        wants: Wants,
+        intents: FenceIntents,
         now: Instant,
     ) -> tuple[list[Effect], str]:
         """Wait for `stop_within`, or for a fence: what to tell of it, and what it waits for."""
@@ -842,11 +889,15 @@ class Doubts:
             dead = seen and seen.seat.state is SeatState.DEAD and seen.seat.life >= right.life
             since = self._since.setdefault(right.epoch, seen.since if seen and dead else now)
             stuck = is_stuck(right, spec.name, knowledge)
-            if spec.fencing_required and not stuck and _stops(right, spec.name, knowledge, now):
+            if (
+                spec.fencing_required
+                and not stuck
+                and _is_still_stopping(right, spec.name, knowledge, now)
+            ):
                 waits_for = waits_for or f"{right.node} has yet to stop"
             elif spec.fencing_required or stuck:
                 want(
-                    wants,
+                    intents,
                     right,
                     f"{spec.name} may still run there",
                     knowledge.timing.interval,
@@ -878,7 +929,7 @@ class Doubts:
         return effects, waits_for
 
 
-def _stops(right: Right, group: GroupName, knowledge: Knowledge, now: Instant) -> bool:
+def _is_still_stopping(right: Right, group: GroupName, knowledge: Knowledge, now: Instant) -> bool:
     """Tell whether an owner that was silent is heard again and is still stopping: whoever runs our
     code says so when it has stopped, or that it cannot. Its power need not go for that."""
     word = knowledge.word(right, group)

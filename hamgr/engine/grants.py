@@ -12,7 +12,7 @@ Off: lifetimes and switch first, then forgotten on disk; only then does the hear
 
 from typing import NamedTuple
 
-from hamgr.engine.fencing import Doubts
+from hamgr.engine.fencing import UncleanGrants
 from hamgr.engine.group import LocalGroup
 from hamgr.engine.lease import SeatKeeper, Standing
 from hamgr.engine.service import LocalService
@@ -34,10 +34,10 @@ from hamgr.model.types import (
     Role,
 )
 
-RELEASES_MAX, RELEASE_WINDOW = 5, 60 * SECOND
+MAX_STEP_DOWNS, STEP_DOWN_WINDOW = 5, 60 * SECOND
 """A holder releases of its own accord at most so often in this time (rule 12): links may flap."""
 
-ROOM_AGAIN, DOUBLED_MAX = 600 * SECOND, 6
+BACKOFF_BASE, MAX_BACKOFF_DOUBLINGS = 600 * SECOND, 6
 """Who failed beyond its limit is to be moved there again so late, if that costs something that
 works: others that make room or go with it, or itself, where it fails back. Each time it fails there
 again that is doubled, to ten hours."""
@@ -45,49 +45,49 @@ again that is doubled, to ten hours."""
 HANDS_OVER = "told to hand over"
 
 
-class Grant(NamedTuple):
+class Activation(NamedTuple):
     """A right that may be used now."""
 
     right: Right
-    occasion: Occasion
+    cause: Occasion
     probe: str
     """How the address is to be probed for a conflict."""
-    doubts: tuple[Right, ...] = ()
+    unclean: tuple[Right, ...] = ()
     """Earlier rights that are out without their owners' word: rules 13 and 14 apply."""
 
 
-class GroupRights:
+class ManagedGroup:
     """The rights of this node in one group."""
 
     def __init__(self, local: LocalGroup) -> None:
         self.local = local
-        self.given_up: Epoch = 0
-        self.done: Epoch = 0
-        self.condition_why = ""
+        self.abandoned: Epoch = 0
+        self.released: Epoch = 0
+        self.condition_failure = ""
         """Why this node's own conditions for the group fail; empty while they hold."""
-        self.unfit_until: Instant = 0
+        self.backoff_until: Instant = 0
         """A service failed here beyond its limit: not again before then."""
-        self.unfit_why = ""
-        self.setbacks = set[Epoch]()
+        self.backoff_reason = ""
+        self.failed_epochs = set[Epoch]()
         """Epochs under which it failed here, and others had to move, since it worked for long."""
-        self.again_at, self.has_chance = NEVER, False
+        self.retry_at, self.may_retry = NEVER, False
         """When it gets another chance all the same, and whether it has: see `chances`."""
-        self.gate_why = ""
+        self.attribute_failure = ""
         """What of its attributes keeps this node from the group."""
         self.health = 0
         """What this node's health adds to its score."""
-        self.waits_for = ""
+        self.wait_reason = ""
         """What of other groups keeps this one from starting here, though its right is granted."""
         self.primary: Right | None = None
         """Under which right others have promoted their replicas, as ours were told."""
-        self.doubts, self.doubted = Doubts(), ""
+        self.unclean, self.stop_wait = UncleanGrants(), ""
         """Of whom it is not certain yet that it does not run there."""
-        self.releases: list[Instant] = []
-        self.maintained: Epoch = 0
+        self.step_downs: list[Instant] = []
+        self.maintenance_epoch: Epoch = 0
         """The epoch that maintenance keeps in place here; 0 outside of maintenance."""
         self.keeping = False
         """A step into or out of maintenance is under way on this node."""
-        self.height = 0
+        self.dependency_depth = 0
         """How many groups require this one, each the next: they are started after it."""
         self.told = (True, False)
         """Whether this node is fit, and the group up here if it is required: as others knew it."""
@@ -100,36 +100,36 @@ class GroupRights:
         return self.local.spec.name
 
     @property
-    def declined(self) -> bool:
+    def is_unconfigured(self) -> bool:
         """Tell whether the file of this node does not give it the group."""
         return not self.local.spec.nodes
 
-    def is_fit(self, now: Instant) -> bool:
+    def is_eligible(self, now: Instant) -> bool:
         """Tell whether this node's own conditions for the group hold."""
-        return not self.unfitness(now)
+        return not self.ineligibility(now)
 
-    def unfitness(self, now: Instant) -> str:
+    def ineligibility(self, now: Instant) -> str:
         """Say which of this node's own conditions for the group fails, or nothing."""
-        if self.declined:
+        if self.is_unconfigured:
             return "the file of this node does not give it the group"
         return (
-            self.condition_why
-            or self.gate_why
-            or self.weakness()
-            or (self.unfit_why if now < self.unfit_until and not self.has_chance else "")
+            self.condition_failure
+            or self.attribute_failure
+            or self.service_ineligibility()
+            or (self.backoff_reason if now < self.backoff_until and not self.may_retry else "")
         )
 
-    def wants_release(self) -> str:
+    def step_down_reason(self) -> str:
         """Say why the group shall leave this node, or nothing (rule 12)."""
-        why = self.condition_why or self.gate_why or self.local.released_unfit
-        return why or (self.bad_score() if self.local.is_active else "")
+        why = self.condition_failure or self.attribute_failure or self.local.failure_reason
+        return why or (self.negative_score() if self.local.is_active else "")
 
-    def weakness(self) -> str:
+    def service_ineligibility(self) -> str:
         """Say why this node would do badly as the active one, by what rests here; or nothing."""
         for one in self.local.services if not self.local.is_active else ():
             if self.local.held and one.spec.promotable and one.spec.tells and one.known:
                 return f"{one.spec.name} is not looked at in maintenance"
-            if one.does_not_stop and (self.local.spec.everywhere or one.spec.promotable):
+            if one.is_stop_failing and (self.local.spec.everywhere or one.spec.promotable):
                 return f"{one.spec.name} does not stop: {one.why}"
             if (
                 one.has_failed or one.blocked
@@ -137,20 +137,24 @@ class GroupRights:
                 else (one.spec.promotable and not one.is_ready)
             ):
                 if one.is_in(Role.STARTED) and not one.has_failed:
-                    return self.bad_score() or f"{one.spec.name} was not looked at yet"
+                    return self.negative_score() or f"{one.spec.name} was not looked at yet"
                 state = "failed" if one.has_failed or one.state == "failed" else f"is {one.state}"
                 return f"{one.spec.name} {state}" + (f": {one.why}" if one.why else "")
-        return self.bad_score()
+        return self.negative_score()
 
-    def hesitation(self, last: bool) -> str:
+    def start_refusal(self, last: bool) -> str:
         """Say why this node does not use its right to start the group, or nothing (rule 10)."""
-        return self.bad_score() if last else self.condition_why or self.gate_why or self.weakness()
+        return (
+            self.negative_score()
+            if last
+            else self.condition_failure or self.attribute_failure or self.service_ineligibility()
+        )
 
-    def bad_score(self) -> str:
+    def negative_score(self) -> str:
         """Say which service wants to be active on another node, or nothing."""
-        for one in self._judges():
+        for one in self._scored_services():
             if one.score < 0:
-                why = f": {one.score_why}" if one.score_why else ""
+                why = f": {one.score_reason}" if one.score_reason else ""
                 return f"{one.spec.name} gives this node a score of {one.score}{why}"
         return ""
 
@@ -158,30 +162,37 @@ class GroupRights:
         """Tell whether all of it is started here, as the active node's or as rests here."""
         if not self.local.spec.everywhere:
             return self.local.phase is Phase.ACTIVE
-        kept = [one for one in self.local.services if not one.is_extra]
-        return all(one.blocked or one.is_in(one.top) for one in kept or self.local.services)
+        on_maintenance_saved = [one for one in self.local.services if not one.is_optional]
+        return all(
+            one.blocked or one.is_in(one.active_role)
+            for one in on_maintenance_saved or self.local.services
+        )
 
-    def failed_here(self, why: str, now: Instant, *, is_tied: bool) -> None:
+    def start_backoff(self, why: str, now: Instant, *, is_tied: bool) -> None:
         """Remember that this node is a last resort, until its failures have aged at least.
 
         `is_tied`: other groups make room for this one, or go with it.
         """
-        costs = self.local.released_unfit and (is_tied or self.local.spec.failback is not None)
-        self.setbacks |= {self.local.epoch} if costs else set()
-        again = now + (ROOM_AGAIN << min(len(self.setbacks) - 1, DOUBLED_MAX)) if costs else 0
-        until = max(self.unfit_until, self.fit_again_at(), again)
-        self.unfit_until, self.unfit_why = until, self.local.released_unfit or why
+        costs = self.local.failure_reason and (is_tied or self.local.spec.failback is not None)
+        self.failed_epochs |= {self.local.epoch} if costs else set()
+        again = (
+            now + (BACKOFF_BASE << min(len(self.failed_epochs) - 1, MAX_BACKOFF_DOUBLINGS))
+            if costs
+            else 0
+        )
+        until = max(self.backoff_until, self.failures_expire_at(), again)
+        self.backoff_until, self.backoff_reason = until, self.local.failure_reason or why
 
-    def fit_again_at(self) -> Instant:
+    def failures_expire_at(self) -> Instant:
         """Return when the failures that made this node unfit will have aged."""
-        return max((one.aged_at() for one in self.local.services), default=0)
+        return max((one.failures_expire_at() for one in self.local.services), default=0)
 
     @property
     def score(self) -> int:
         """Return how well this node would do, by the word of its services and its health."""
-        return self.health + sum(one.score for one in self._judges())
+        return self.health + sum(one.score for one in self._scored_services())
 
-    def _judges(self) -> list[LocalService]:
+    def _scored_services(self) -> list[LocalService]:
         """Return the services whose scores count: not of those that the group goes on without; a
         restart on the spot takes its own back, and in a start a replica has one that is still to be
         promoted."""
@@ -189,17 +200,17 @@ class GroupRights:
         return [
             one
             for one in self.local.services
-            if self.local.mended is None
-            and not one.is_extra
+            if self.local.recovering is None
+            and not one.is_optional
             and (not starts or (one.spec.promotable and one.is_ready))
         ]
 
-    def has_rest(self) -> bool:
+    def has_nonexclusive_services(self) -> bool:
         """Tell whether anything may still run here, or is being stopped, that we may stop."""
         return (
             not self.local.held
-            and not self.maintained
-            and any(one.acting or one.role is not Role.STOPPED for one in self.local.services)
+            and not self.maintenance_epoch
+            and any(one.action or one.role is not Role.STOPPED for one in self.local.services)
         )
 
     def is_news(self, now: Instant) -> bool:
@@ -208,28 +219,31 @@ class GroupRights:
 
         All else can wait for the next heartbeat: of a thousand groups each comes up on its own.
         """
-        before, self.told = self.told, (self.is_fit(now), self.height > 0 and self.is_up())
+        before, self.told = (
+            self.told,
+            (self.is_eligible(now), self.dependency_depth > 0 and self.is_up()),
+        )
         return before != self.told
 
-    def give_up(self, epoch: Epoch) -> None:
+    def abandon(self, epoch: Epoch) -> None:
         """Never use a right up to this epoch (again)."""
-        self.given_up = max(self.given_up, epoch)
+        self.abandoned = max(self.abandoned, epoch)
 
-    def settle(self, heir: Right | None, knowledge: Knowledge, now: Instant) -> bool:
+    def release_abandoned(self, heir: Right | None, knowledge: Knowledge, now: Instant) -> bool:
         """Say `done` for what is given up and verified to be stopped; True if that is news."""
         if self.local.is_active:
             # A later right may be given up while an earlier one is in use, and the other way
             # round: only what lies below the epoch in use is certainly over.
-            settled = min(self.given_up, self.local.epoch - 1)
+            settled = min(self.abandoned, self.local.epoch - 1)
         else:
-            settled = self.given_up
-        if settled <= self.done or (heir is not None and is_helpless(heir, knowledge, now)):
+            settled = self.abandoned
+        if settled <= self.released or (heir is not None and is_stranded(heir, knowledge, now)):
             return False
-        self.done = settled
+        self.released = settled
         return True
 
 
-def is_helpless(heir: Right, knowledge: Knowledge, now: Instant) -> bool:
+def is_stranded(heir: Right, knowledge: Knowledge, now: Instant) -> bool:
     """Tell whether an heir is silent that has no lease without our credits.
 
     Nobody says `done` to it, or names it holder, before it is heard again or dead: who never had a
@@ -237,16 +251,16 @@ def is_helpless(heir: Right, knowledge: Knowledge, now: Instant) -> bool:
     """
     peer = knowledge.liveness.peers.get(heir.node)
     silent = peer is not None and now - (peer.heard_at or 0) > 3 * knowledge.timing.interval // 2
-    return silent and _gives_the_majority(knowledge.node, knowledge, now)
+    return silent and _is_needed_for_quorum(knowledge.node, knowledge, now)
 
 
-def _gives_the_majority(voter: NodeName, knowledge: Knowledge, now: Instant) -> bool:
+def _is_needed_for_quorum(voter: NodeName, knowledge: Knowledge, now: Instant) -> bool:
     """Tell whether nobody has a lease by credits without those of this voter."""
     others = {*knowledge.voters_left(now)} - {voter}
     return voter in knowledge.voters.voting and not knowledge.electorate.is_majority(others)
 
 
-def own_rights(knowledge: Knowledge, plan: GroupPlan) -> list[Right]:
+def own_grants(knowledge: Knowledge, plan: GroupPlan) -> list[Right]:
     """Return the rights of this node's incarnation in a group."""
     return [
         right
@@ -255,7 +269,9 @@ def own_rights(knowledge: Knowledge, plan: GroupPlan) -> list[Right]:
     ]
 
 
-def forfeit(rights: GroupRights, plan: GroupPlan, knowledge: Knowledge, seat: SeatKeeper) -> None:
+def abandon_unusable_grants(
+    rights: ManagedGroup, plan: GroupPlan, knowledge: Knowledge, seat: SeatKeeper
+) -> None:
     """Give up each right that names a round that is over (rules 4, 5), or leaves (rules 11, 18)."""
     if plan.maintenance is Maintenance.ON:
         return
@@ -265,9 +281,9 @@ def forfeit(rights: GroupRights, plan: GroupPlan, knowledge: Knowledge, seat: Se
             and plan.holder.node == knowledge.node
             and (not rights.local.is_active)
         ):
-            rights.give_up(plan.holder.epoch)
+            rights.abandon(plan.holder.epoch)
         return
-    for right in own_rights(knowledge, plan):
+    for right in own_grants(knowledge, plan):
         unused = not rights.local.is_active or rights.local.epoch != right.epoch
         # Others wait for this word: also of an heir that cannot run it, nor read that it is out.
         told = (
@@ -275,16 +291,16 @@ def forfeit(rights: GroupRights, plan: GroupPlan, knowledge: Knowledge, seat: Se
             or (plan.handover and right == plan.holder)
             or (
                 right == plan.heir
-                and (knowledge.missed if rights.condition_why else knowledge.behind)
+                and (knowledge.missed if rights.condition_failure else knowledge.behind)
             )
         )
-        if (told and unused) or rights.declined or seat.has_ended(right.life):
-            rights.give_up(right.epoch)
+        if (told and unused) or rights.is_unconfigured or seat.has_ended(right.life):
+            rights.abandon(right.epoch)
 
 
-def grant(
-    rights: GroupRights, plan: GroupPlan, knowledge: Knowledge, seat: SeatKeeper, now: Instant
-) -> Grant | None:
+def find_activation(
+    rights: ManagedGroup, plan: GroupPlan, knowledge: Knowledge, seat: SeatKeeper, now: Instant
+) -> Activation | None:
     """Return the right that this node may become active under now (rule 10)."""
     if not seat.holds(now) or plan.maintenance in (Maintenance.ON, Maintenance.ENDING):
         return None
@@ -294,48 +310,48 @@ def grant(
     doubts = (*plan.unverified, *without_right(rights.name, knowledge, now))
     if (
         holder is not None
-        and _mine(holder, knowledge, seat)
-        and (_usable(rights, holder, knowledge))
+        and _names_own_lease(holder, knowledge, seat)
+        and (_is_usable(rights, holder, knowledge))
     ):
         if plan.handover:
             return None
         why = "" if " heir" in plan.why else plan.why  # which may have been named meanwhile
-        occasion = Occasion(why or "holder by plan", target=holder.node)
+        cause = Occasion(why or "holder by plan", target=holder.node)
         # The first owner ever probes before it claims; later the former one is known to be out.
         probe = "before" if holder.epoch == 1 else "beside"
-        return Grant(holder, occasion, probe, doubts)
+        return Activation(holder, cause, probe, doubts)
     if (
         heir is None
         or holder is None
-        or not _mine(heir, knowledge, seat)
-        or (not _usable(rights, heir, knowledge) or not seat.is_member())
+        or not _names_own_lease(heir, knowledge, seat)
+        or (not _is_usable(rights, heir, knowledge) or not seat.is_member())
     ):
         return None
     # Where we live by its credits, it may have kept its word to itself: see `is_helpless`.
     if knowledge.said_done(holder, rights.name) and (
         knowledge.said_done(holder, rights.name, aloud=True)
-        or not _gives_the_majority(holder.node, knowledge, now)
+        or not _is_needed_for_quorum(holder.node, knowledge, now)
     ):
-        occasion = Occasion(
+        cause = Occasion(
             f"{holder.node} released", planned=plan.handover, origin=holder.node, target=heir.node
         )
-        return Grant(heir, occasion, "none", doubts)
+        return Activation(heir, cause, "none", doubts)
     accusers = knowledge.blocked(holder.node, holder.life, now)
     if accusers:
         why = f"{holder.node} is blocked, accused by {', '.join(accusers)}"
-        occasion = Occasion(why, origin=holder.node, target=heir.node)
-        return Grant(heir, occasion, "beside", (*doubts, holder))
+        cause = Occasion(why, origin=holder.node, target=heir.node)
+        return Activation(heir, cause, "beside", (*doubts, holder))
     return None
 
 
-def _mine(right: Right, knowledge: Knowledge, seat: SeatKeeper) -> bool:
+def _names_own_lease(right: Right, knowledge: Knowledge, seat: SeatKeeper) -> bool:
     return right.node == knowledge.node and right.life == seat.life
 
 
-def _usable(rights: GroupRights, right: Right, knowledge: Knowledge) -> bool:
+def _is_usable(rights: ManagedGroup, right: Right, knowledge: Knowledge) -> bool:
     return (
-        right.epoch > rights.done
-        and right.epoch > rights.given_up
+        right.epoch > rights.released
+        and right.epoch > rights.abandoned
         and knowledge.epochs.get(rights.name, 0) <= right.epoch
         and all(
             word.epoch < right.epoch  # else another node is active under this, or a later
@@ -344,8 +360,8 @@ def _usable(rights: GroupRights, right: Right, knowledge: Knowledge) -> bool:
     )
 
 
-def must_stop(
-    rights: GroupRights,
+def stop_reason(
+    rights: ManagedGroup,
     plan: GroupPlan | None,
     knowledge: Knowledge,
     seat: SeatKeeper,
@@ -353,7 +369,7 @@ def must_stop(
 ) -> str:
     """Say why an active group must stop here, or nothing if it may go on (rule 11)."""
     epoch = rights.local.epoch
-    if rights.maintained:
+    if rights.maintenance_epoch:
         return ""
     if not seat.holds(now):
         return "the lease ran out"
@@ -362,7 +378,7 @@ def must_stop(
     if plan.maintenance is Maintenance.ENDING:
         # The plan may still name the incarnation that entered maintenance (rule 22).
         return ""
-    if not any(right.epoch == epoch for right in own_rights(knowledge, plan)):
+    if not any(right.epoch == epoch for right in own_grants(knowledge, plan)):
         return "the plan names this right no more"
     if plan.handover and plan.holder is not None and plan.holder.epoch == epoch:
         return HANDS_OVER
@@ -379,20 +395,22 @@ def must_stop(
     return ""
 
 
-def may_release(rights: GroupRights, plan: GroupPlan, knowledge: Knowledge, now: Instant) -> bool:
+def may_step_down(
+    rights: ManagedGroup, plan: GroupPlan, knowledge: Knowledge, now: Instant
+) -> bool:
     """Tell whether a holder that must leave may release to an heir that is ready (rule 12); to any
     fit node where it missed who is heir."""
     holder, heir = plan.holder, plan.heir
     if holder is None or holder.epoch != rights.local.epoch:
         return False
-    if len(rights.releases) == RELEASES_MAX and now - rights.releases[-1] < RELEASE_WINDOW:
+    if len(rights.step_downs) == MAX_STEP_DOWNS and now - rights.step_downs[-1] < STEP_DOWN_WINDOW:
         return False
     heard = [
         said
         for said in knowledge.liveness.heard(now)
-        if not rights.gate_why or said.config == knowledge.digest
+        if not rights.attribute_failure or said.config == knowledge.digest
     ]  # knows what our file needs
-    if heir is not None and is_ready(heir, rights.name, knowledge, now):
+    if heir is not None and is_successor_ready(heir, rights.name, knowledge, now):
         return any(said.sender == heir.node for said in heard)
     return knowledge.missed and any(
         said.sound
@@ -403,7 +421,7 @@ def may_release(rights: GroupRights, plan: GroupPlan, knowledge: Knowledge, now:
     )
 
 
-def is_ready(heir: Right, group: GroupName, knowledge: Knowledge, now: Instant) -> bool:
+def is_successor_ready(heir: Right, group: GroupName, knowledge: Knowledge, now: Instant) -> bool:
     """Tell whether an heir would take over at once, by its own word (rule 12)."""
     word, said = knowledge.word(heir, group), knowledge.liveness.says(heir.node, now)
     return bool(
@@ -417,8 +435,8 @@ def is_ready(heir: Right, group: GroupName, knowledge: Knowledge, now: Instant) 
     )
 
 
-def follow(
-    rights: GroupRights,
+def advance_maintenance(
+    rights: ManagedGroup,
     plan: GroupPlan | None,
     knowledge: Knowledge,
     seat: SeatKeeper,
@@ -429,14 +447,14 @@ def follow(
     if plan is None or not local.is_active or rights.keeping:
         return []
     owner = holder is not None and holder.node == knowledge.node and holder.epoch == local.epoch
-    if plan.maintenance is Maintenance.ON and owner and not rights.maintained:
+    if plan.maintenance is Maintenance.ON and owner and not rights.maintenance_epoch:
         if local.phase is not Phase.ACTIVE:
-            if local.released_unfit:  # it does not start: what is tried now is in somebody's way
-                rights.give_up(local.epoch)
+            if local.failure_reason:  # it does not start: what is tried now is in somebody's way
+                rights.abandon(local.epoch)
             return []
         rights.keeping = True
         return [KeepMaintenance(group=rights.name, epoch=local.epoch, on=True)]
-    if not rights.maintained:
+    if not rights.maintenance_epoch:
         return []
     ends = plan.maintenance is Maintenance.ENDING and owner and seat.holds(now)
     # Or the plan has moved on without us, by an operator's word: what is here must stop.
@@ -448,7 +466,9 @@ def follow(
     return [*local.arm(), KeepMaintenance(group=rights.name, epoch=local.epoch, on=False)]
 
 
-def is_to_end(rights: GroupRights, plan: GroupPlan | None, knowledge: Knowledge) -> bool:
+def is_maintenance_end_requested(
+    rights: ManagedGroup, plan: GroupPlan | None, knowledge: Knowledge
+) -> bool:
     """Tell whether somebody asks for its end: who is not the owner looks what runs there first."""
     return (
         plan is not None
@@ -467,17 +487,17 @@ def is_to_end(rights: GroupRights, plan: GroupPlan | None, knowledge: Knowledge)
     )
 
 
-def armed_again(rights: GroupRights, event: AddressesClaimed) -> list[Effect] | None:
+def on_addresses_unpinned(rights: ManagedGroup, event: AddressesClaimed) -> list[Effect] | None:
     """The addresses have lifetimes again, or were not there: forget maintenance on disk. None: the
     answer belongs to a claim, and not to TightenAddresses."""
-    if not (rights.maintained and rights.keeping and event.epoch == rights.local.epoch):
+    if not (rights.maintenance_epoch and rights.keeping and event.epoch == rights.local.epoch):
         return None
     if not event.ok:
-        rights.give_up(rights.local.epoch)
+        rights.abandon(rights.local.epoch)
     return [KeepMaintenance(group=rights.name, epoch=rights.local.epoch, on=False)]
 
 
-def kept(rights: GroupRights, event: MaintenanceKept) -> list[Effect]:
+def on_maintenance_saved(rights: ManagedGroup, event: MaintenanceKept) -> list[Effect]:
     """The disk knows: go on."""
     if not rights.keeping:
         return []
@@ -487,13 +507,13 @@ def kept(rights: GroupRights, event: MaintenanceKept) -> list[Effect]:
         return [KeepMaintenance(group=rights.name, epoch=0, on=False)]
     rights.keeping = False
     if event.on:
-        rights.maintained = local.epoch
+        rights.maintenance_epoch = local.epoch
         return [
-            *local.loosen(),
+            *local.disarm(),
             LoosenAddresses(group=rights.name),
             Report(reason=Reason.MAINTENANCE_ON, group=rights.name),
         ]
-    if not rights.maintained:
+    if not rights.maintenance_epoch:
         return []
-    rights.maintained = 0
+    rights.maintenance_epoch = 0
     return [Report(reason=Reason.MAINTENANCE_OFF, group=rights.name)]

@@ -15,7 +15,7 @@ runs everywhere. It needs no right, no lease and no switch, and outlives them.
 
 from collections.abc import Callable
 
-from hamgr.engine.service import LocalService, Monitors, next_step, services_of
+from hamgr.engine.service import LocalService, MonitorSchedule, merge_services, next_step
 from hamgr.model import effects as fx
 from hamgr.model.events import AddressesClaimed, AddressesWithdrawn, ServiceAnswered, ServiceChanged
 from hamgr.model.reasons import Reason
@@ -47,21 +47,21 @@ class LocalGroup:
         self.phase = Phase.INACTIVE
         self.epoch: Epoch = 0
         """The epoch in use; 0 when inactive."""
-        self.occasion, self.armed = Occasion(""), False
+        self.cause, self.armed = Occasion(""), False
         self.addresses = "absent"
         """absent, claiming, present, withdrawing."""
         self.active_since: Instant = 0
         """0 until all of it has worked here, under the epoch in use."""
-        self.released_unfit = self.stuck = ""
+        self.failure_reason = self.stop_failure = ""
         """Why the group shall leave this node: a failure beyond the limit (rule 12). Why this node
         cannot get rid of it, and is to be fenced (rule 13)."""
         self.hosting = self.held = self.searched = False
         """What rests may run here: no standby, no end of the agent. Nothing of it is touched:
         maintenance, or no plan was read yet. It is probed all the same: maintenance is to end."""
-        self.services = services_of(spec)
+        self.services = merge_services(spec)
         self._run: tuple[int, LocalService] | None = None  # the action under way
-        self._monitors, self._retry_at, self._probe = Monitors(), NEVER, "before"
-        self.mended: LocalService | None = None  # it goes down with all after it, and up again
+        self._monitors, self._retry_at, self._probe = MonitorSchedule(), NEVER, "before"
+        self.recovering: LocalService | None = None  # it goes down with all after it, and up again
 
     @property
     def is_active(self) -> bool:
@@ -71,31 +71,31 @@ class LocalGroup:
     @property
     def is_ending(self) -> bool:
         """Tell whether all of it stops, and does not come up again by itself."""
-        return self.phase is Phase.STOPPING and self.mended is None
+        return self.phase is Phase.STOPPING and self.recovering is None
 
     def wake(self) -> Instant:
         """Return when `tick` has something to do."""
         looks = self._monitors.wake() if self.phase in _STEADY else NEVER
-        again = [one.retry() for one in self.services] if not self.is_active else ()
+        again = [one.next_retry() for one in self.services] if not self.is_active else ()
         return min(self._retry_at, looks, *again, NEVER)
 
-    def start(self, epoch: Epoch, occasion: Occasion, probe: str, now: Instant) -> list[fx.Effect]:
+    def start(self, epoch: Epoch, cause: Occasion, probe: str, now: Instant) -> list[fx.Effect]:
         """Become active under this epoch."""
         assert self.phase is Phase.INACTIVE and epoch > 0
-        self.phase, self.epoch, self.occasion, self.active_since = (
+        self.phase, self.epoch, self.cause, self.active_since = (
             Phase.STARTING,
             epoch,
-            occasion,
+            cause,
             0,
         )
-        self._probe, self.mended, self.released_unfit, self.stuck = probe, None, "", ""
+        self._probe, self.recovering, self.failure_reason, self.stop_failure = probe, None, "", ""
         self._monitors.forget()
         for service in self.services:
-            service.blocked, service.is_extra, service.start_at = False, service.gone, 0
+            service.blocked, service.is_optional, service.start_at = False, service.is_orphan, 0
         return [
             *self.arm(),
-            *self._go_up(now),
-            self._report(Reason.STARTING, epoch=epoch, why=occasion.why),
+            *self._advance_start(now),
+            self._report(Reason.STARTING, epoch=epoch, why=cause.why),
         ]
 
     def adopt(self, epoch: Epoch, now: Instant) -> None:
@@ -104,41 +104,41 @@ class LocalGroup:
         self.phase, self.epoch = Phase.ACTIVE, epoch
         self.addresses = "present" if self.spec.has_addresses else "absent"
         for service in self.services:
-            service.take_over(service.top)
+            service.assume_role(service.active_role)
         self._become_active(now)
 
-    def stop(self, occasion: Occasion, now: Instant) -> list[fx.Effect]:
+    def stop(self, cause: Occasion, now: Instant) -> list[fx.Effect]:
         """Stop all of it; also in the middle of a start or a restart."""
         assert self.is_active
         if self.is_ending:
             return []
-        self.phase, self.occasion, self.mended = Phase.STOPPING, occasion, None
-        report = self._report(Reason.STOPPING, epoch=self.epoch, why=occasion.why)
-        steps = [*self._go_down(now), *self._cancel_runs()]
+        self.phase, self.cause, self.recovering = Phase.STOPPING, cause, None
+        report = self._report(Reason.STOPPING, epoch=self.epoch, why=cause.why)
+        steps = [*self._advance_stop(now), *self._cancel_runs()]
         return [*steps, report] if self.is_active else [report, *steps]
 
     def configure(self, spec: GroupSpec, now: Instant) -> None:
         """Go by another configuration from now on, without touching what stays. What has gone is
         ours to stop until that is verified, what is new is started beside the rest."""
         self.spec = spec
-        self.services = services_of(spec, self.services, self.phase is Phase.ACTIVE)
+        self.services = merge_services(spec, self.services, self.phase is Phase.ACTIVE)
         if self.is_active:
             self._retry_at = now
-        self.stuck *= self._is_stuck()
+        self.stop_failure *= self._stop_failure_applies()
         for one in self.services:
-            if not self._monitors.goes_on(one):
-                self._monitors.watch(one, now)
+            if not self._monitors.is_running(one):
+                self._monitors.schedule(one, now)
 
     def _cancel_runs(self) -> list[fx.Effect]:
         runs = self._monitors.runs
-        if self._run is not None and self._run[1].acting in _UPWARD:
+        if self._run is not None and self._run[1].action in _UPWARD:
             runs.append(self._run[0])
         return [fx.CancelService(run=run) for run in runs]
 
-    def loosen(self) -> list[fx.Effect]:
+    def disarm(self) -> list[fx.Effect]:
         """Disarm the switch: all is down, or in maintenance (rule 22). Monitors are due then."""
         self.armed = False
-        self._monitors.make_due()
+        self._monitors.repeat_running()
         return [fx.DisarmSwitch(group=self.spec.name)]
 
     def arm(self) -> list[fx.Effect]:
@@ -146,32 +146,32 @@ class LocalGroup:
         at: what ended meanwhile was not told (rule 22)."""
         self.armed = True
         for service in self.services:
-            self._monitors.look_now(service)
+            self._monitors.schedule_now(service)
         return [fx.ArmSwitch(group=self.spec.name)]
 
-    def _go_on(self, now: Instant) -> list[fx.Effect]:
+    def _advance(self, now: Instant) -> list[fx.Effect]:
         """Take the next step, whichever way this group is going."""
         if self.phase is Phase.INACTIVE:
-            return self._rest(now)
-        return self._go_down(now) if self.phase is Phase.STOPPING else self._go_up(now)
+            return self._advance_inactive(now)
+        return self._advance_stop(now) if self.phase is Phase.STOPPING else self._advance_start(now)
 
-    def _go_up(self, now: Instant) -> list[fx.Effect]:
+    def _advance_start(self, now: Instant) -> list[fx.Effect]:
         """Also of an active group: what the configuration has no more goes, what is new comes."""
         assert self.phase in _UP
         if self._run is not None or self.addresses in ("claiming", "withdrawing"):
             return []
         wants, has = self.spec.has_addresses, self.addresses == "present"
         if has and not wants:
-            return self._withdraw()
+            return self._remove_addresses()
         if step := next_step(
             self.services,
-            lambda one: Role.STOPPED if one.gone else one.top,
-            lambda one, _: now >= one.retry_at or not one.is_extra,
+            lambda one: Role.STOPPED if one.is_orphan else one.active_role,
+            lambda one, _: now >= one.retry_at or not one.is_optional,
         ):
             return [self._act(*step)]
         later = [one.retry_at for one in self.services if one.retry_at > now]
         self._retry_at = min([self._retry_at, *later])
-        self.services = [service for service in self.services if not service.is_over]
+        self.services = [service for service in self.services if not service.is_removable]
         if wants and not has:
             self.addresses = "claiming"
             return [fx.ClaimAddresses(group=self.spec.name, epoch=self.epoch, probe=self._probe)]
@@ -182,91 +182,95 @@ class LocalGroup:
         return [self._report(Reason.ACTIVE, epoch=self.epoch)]
 
     def _become_active(self, now: Instant) -> None:
-        self.active_since, self.released_unfit = now, ""
-        self._monitors.begin_anew(self.services, now)
+        self.active_since, self.failure_reason = now, ""
+        self._monitors.restart(self.services, now)
 
-    def _go_down(self, now: Instant) -> list[fx.Effect]:
+    def _advance_stop(self, now: Instant) -> list[fx.Effect]:
         assert self.phase is Phase.STOPPING
         if self.addresses in ("claiming", "present"):
-            return self._withdraw()
+            return self._remove_addresses()
         if self.addresses == "withdrawing" or self._run is not None:
             return []
-        for service in reversed(self.services[self._first_down() :]):
-            to = service.goes_down_to(again=service is self.mended)
-            if not (service.is_extra and self.mended) and (action := service.step(to)):
+        for service in reversed(self.services[self._first_to_stop() :]):
+            to = service.stop_target(again=service is self.recovering)
+            if not (service.is_optional and self.recovering) and (action := service.step(to)):
                 return [self._act(service, action)]
-        return self._all_down(now)
+        return self._finish_stop(now)
 
-    def _first_down(self) -> int:
+    def _first_to_stop(self) -> int:
         """Return from which service on all go down: what comes before one that failed stays."""
-        return self.services.index(self.mended) if self.mended in self.services else 0
+        return self.services.index(self.recovering) if self.recovering in self.services else 0
 
-    def _withdraw(self) -> list[fx.Effect]:
+    def _remove_addresses(self) -> list[fx.Effect]:
         self.addresses = "withdrawing"
         return [fx.WithdrawAddresses(group=self.spec.name, epoch=self.epoch)]
 
-    def _all_down(self, now: Instant) -> list[fx.Effect]:
-        self.stuck = ""
-        if self.mended is not None:
-            self.mended, self.phase, self._probe = None, Phase.STARTING, "none"
-            if self.released_unfit:
+    def _finish_stop(self, now: Instant) -> list[fx.Effect]:
+        self.stop_failure = ""
+        if self.recovering is not None:
+            self.recovering, self.phase, self._probe = None, Phase.STARTING, "none"
+            if self.failure_reason:
                 self._retry_at = now + RESTART_PAUSE
                 return []
-            return self._go_up(now)
+            return self._advance_start(now)
         report = self._report(Reason.STOPPED, epoch=self.epoch)
         self.phase, self.epoch, self._retry_at = Phase.INACTIVE, 0, NEVER
-        self._monitors.begin_anew(self.services, now)
+        self._monitors.restart(self.services, now)
         for service in self.services:
             service.has_worked = True  # what is not tried ages
-        return [*self.loosen(), report]
+        return [*self.disarm(), report]
 
-    def addresses_claimed(self, event: AddressesClaimed, now: Instant) -> list[fx.Effect]:
+    def addresses_added(self, event: AddressesClaimed, now: Instant) -> list[fx.Effect]:
         """Go on after a claim, or try it again later if another machine answers."""
         if event.epoch != self.epoch or self.addresses != "claiming":
             return []
         if event.ok:
             self.addresses = "present"
-            return self._go_on(now)
+            return self._advance(now)
         self.addresses, self._retry_at = "absent", now + CLAIM_RETRY
         return [self._report(Reason.START_FAILED, what="the addresses", why=event.why)]
 
-    def addresses_withdrawn(self, event: AddressesWithdrawn, now: Instant) -> list[fx.Effect]:
+    def addresses_removed(self, event: AddressesWithdrawn, now: Instant) -> list[fx.Effect]:
         """Go on after a verified withdrawal, or try it again."""
         if event.epoch != self.epoch or self.addresses != "withdrawing":
             return []
         if event.ok:
             self.addresses = "absent"
-            return self._go_on(now)
+            return self._advance(now)
         self.addresses, self._retry_at = "present", now + STOP_RETRY
-        return self._note_stuck(f"the addresses stay: {event.why}", "the addresses", event.why)
+        return self._record_stop_failure(
+            f"the addresses stay: {event.why}", "the addresses", event.why
+        )
 
     def service_answered(self, event: ServiceAnswered, now: Instant) -> list[fx.Effect]:
         """Go on after an action of a service."""
         if (seen := self._monitors.ended(event.run)) is not None:
-            ignored = self.phase not in _STEADY or seen.gone or seen.acting or not seen.role
-            effects = [] if ignored or seen.is_known(event.ok) else self._failed(seen, event, now)
-            self._monitors.watch(seen, now)
+            ignored = self.phase not in _STEADY or seen.is_orphan or seen.action or not seen.role
+            effects = (
+                [] if ignored or seen.is_known(event.ok) else self._handle_failure(seen, event, now)
+            )
+            self._monitors.schedule(seen, now)
             return effects
         if self._run is None or self._run[0] != event.run:
             return []
-        service, action, self._run = self._run[1], self._run[1].acting, None
+        service, action, self._run = self._run[1], self._run[1].action, None
         ok = service.end(event.ok, event.why, event.found)
         if self.phase in _STEADY:
-            self._monitors.watch(service, now)
+            self._monitors.schedule(service, now)
         if action == "probe" and self.phase is Phase.INACTIVE:
             return []  # whether it may rest here depends on what was found
         if ok or action == "probe" or (action in _UPWARD and self.phase is Phase.STOPPING):
-            rests = not self.is_active and service.is_in(self._rests_in(service))
+            rests = not self.is_active and service.is_in(self._inactive_role(service))
             told = self._report(Reason.RESTS, what=service.spec.name, state=service.state)
-            return [*([told] if rests else []), *self._go_on(now)]
+            return [*([told] if rests else []), *self._advance(now)]
         if action not in _UPWARD:
             return self._stop_failed(service, action, event.why, now)
         report = self._report(Reason.START_FAILED, what=service.spec.name, why=event.why)
-        if self.phase is Phase.ACTIVE or service.is_extra:  # the rest works without it
+        if self.phase is Phase.ACTIVE or service.is_optional:  # the rest works without it
             self._retry_at = service.retry_at = now + RESTART_PAUSE
-            service.is_extra = True
-            return [report, *self._go_on(now)]
-        return [report, *self._failed(service, event, now)]
+            service.is_optional = True
+            return [report, *self._advance(now)]
+        return [report, *self._handle_failure(service, event, now)]
 
     def _stop_failed(
         self, service: LocalService, action: str, why: str, now: Instant
@@ -274,54 +278,66 @@ class LocalGroup:
         """Try it again later; what cannot be demoted may be stopped at once."""
         name = service.spec.name
         if action == "demote" and "stop" in service.spec.actions:
-            return [self._report(Reason.STOP_FAILED, what=name, why=why), *self._go_on(now)]
+            return [self._report(Reason.STOP_FAILED, what=name, why=why), *self._advance(now)]
         again = self.phase is not Phase.STOPPING and service.retry_at > 0
         self._retry_at = service.retry_at = now + STOP_RETRY
-        told = [] if again else self._note_stuck(f"{name} does not stop: {why}", name, why)
-        return [*told, *(self._go_up(now) if service.is_extra and self.phase in _UP else [])]
+        told = [] if again else self._record_stop_failure(f"{name} does not stop: {why}", name, why)
+        return [
+            *told,
+            *(self._advance_start(now) if service.is_optional and self.phase in _UP else []),
+        ]
 
-    def _note_stuck(self, stuck: str, what: str, why: str) -> list[fx.Effect]:
+    def _record_stop_failure(self, stuck: str, what: str, why: str) -> list[fx.Effect]:
         """Say it once. What the file has no more may take its time: nobody waits for that."""
-        told, self.stuck = self.stuck, stuck if self.phase is Phase.STOPPING else self.stuck
+        told, self.stop_failure = (
+            self.stop_failure,
+            stuck if self.phase is Phase.STOPPING else self.stop_failure,
+        )
         reason = Reason.STOP_FAILED if self.phase is Phase.STOPPING else Reason.STOP_REPEATED
         return [self._report(reason, what=what, why=why)] if stuck != told else []
 
     def service_changed(self, event: ServiceChanged, now: Instant) -> list[fx.Effect]:
         """Go by what a driver noticed without being asked."""
         service = next((one for one in self.services if one.spec.name == event.service), None)
-        if service is None or not service.known or service.acting or service.gone:
+        if service is None or not service.known or service.action or service.is_orphan:
             return []
         runs = event.found in (Found.STARTED, Found.PROMOTED)
-        stays = self.services.index(service) < self._first_down()
+        stays = self.services.index(service) < self._first_to_stop()
         if (
             not runs
             and service.sure
             and service.role is not Role.STOPPED
             and (self.phase is not Phase.STOPPING or stays)
         ):
-            return self._failed(service, event, now)
-        if runs and not self.is_active and not service.rests_in(self.hosting, self.spec.everywhere):
-            service.take_over(Role.PROMOTED if event.found is Found.PROMOTED else Role.STARTED)
+            return self._handle_failure(service, event, now)
+        if (
+            runs
+            and not self.is_active
+            and not service.inactive_role(self.hosting, self.spec.everywhere)
+        ):
+            service.assume_role(Role.PROMOTED if event.found is Found.PROMOTED else Role.STARTED)
             return [
                 self._report(Reason.INTRUDER, what=service.spec.name, why=event.why),
-                *self._rest(now),
+                *self._advance_inactive(now),
             ]
         return []
 
-    def _failed(
+    def _handle_failure(
         self, service: LocalService, event: ServiceAnswered | ServiceChanged, now: Instant
     ) -> list[fx.Effect]:
         """Mend it on the spot, up to the limit in the window; beyond it goes by its word."""
-        count, spec, why = service.failed(now), service.spec, event.why
+        count, spec, why = service.record_failure(now), service.spec, event.why
         report = self._report(
-            Reason.SERVICE_FAILED, what=spec.name, why=why, count=count, limit=service.mended_here
+            Reason.SERVICE_FAILED, what=spec.name, why=why, count=count, limit=service.restart_limit
         )
         if spec.on_failure is OnFailure.IGNORE:
-            service.take_over(service.role)
+            service.assume_role(service.role)
             service.why = why
-            return [report, *self._go_on(now)]
-        service.broke(why, event.found)
-        if service.is_extra and self.phase is Phase.ACTIVE:  # only watched, and never seen to work
+            return [report, *self._advance(now)]
+        service.mark_failed(why, event.found)
+        if (
+            service.is_optional and self.phase is Phase.ACTIVE
+        ):  # only watched, and never seen to work
             service.start_at = now
             return [report]
         # A start that fails leaves nothing that works: the group goes elsewhere.
@@ -331,61 +347,66 @@ class LocalGroup:
             and (service.is_left_alone(self.is_active))
         ):
             if spec.on_failure is OnFailure.FENCE:
-                self.stuck = f"{spec.name} failed: {why}"
-            return [report, self._report(Reason.BLOCKED, what=spec.name), *self._go_on(now)]
+                self.stop_failure = f"{spec.name} failed: {why}"
+            return [report, self._report(Reason.BLOCKED, what=spec.name), *self._advance(now)]
         if self.phase is Phase.INACTIVE:
-            service.start_at = service.aged_at()
+            service.start_at = service.failures_expire_at()
             self._monitors.drop(service)
-            return [report, *self._rest(now)]
+            return [report, *self._advance_inactive(now)]
         if service.is_over_limit:
-            self.released_unfit = f"{spec.name} failed {count} time{'s'[count == 1 :]}: {why}"
-        self.phase, self.mended = Phase.STOPPING, service
+            self.failure_reason = f"{spec.name} failed {count} time{'s'[count == 1 :]}: {why}"
+        self.phase, self.recovering = Phase.STOPPING, service
         self._monitors.forget()
-        return [report, *self._go_down(now), *self._cancel_runs()]
+        return [report, *self._advance_stop(now), *self._cancel_runs()]
 
-    def clear(self, maintained: bool, now: Instant) -> list[fx.Effect]:
+    def clear(self, in_maintenance: bool, now: Instant) -> list[fx.Effect]:
         """An operator has seen to what failed: forget it, and try again what was given up."""
         blocked = [one for one in self.services if one.blocked]
         for service in self.services:
             service.clear()
-        self.released_unfit, self.stuck = "", self.stuck * self._is_stuck()
-        if maintained or self.held:
+        self.failure_reason, self.stop_failure = (
+            "",
+            self.stop_failure * self._stop_failure_applies(),
+        )
+        if in_maintenance or self.held:
             for service in blocked:  # trusted, and looked at when maintenance ends
-                service.take_over(service.role)
-                self._monitors.watch(service, now)
+                service.assume_role(service.role)
+                self._monitors.schedule(service, now)
             return []
         if not blocked or not self.is_active or self.is_ending:
-            return self._go_on(now)
-        self.mended = next(one for one in self.services if one in blocked or one is self.mended)
+            return self._advance(now)
+        self.recovering = next(
+            one for one in self.services if one in blocked or one is self.recovering
+        )
         self.phase = Phase.STOPPING
-        return self._go_down(now)
+        return self._advance_stop(now)
 
-    def _is_stuck(self) -> bool:
+    def _stop_failure_applies(self) -> bool:
         """Tell whether what was said against this node still holds."""
         return self.phase is Phase.STOPPING or any(
-            one.blocked and one.spec.on_failure is OnFailure.FENCE and not one.gone
+            one.blocked and one.spec.on_failure is OnFailure.FENCE and not one.is_orphan
             for one in self.services
         )
 
     def hold(self, held: bool, searched: bool) -> None:
         """Touch nothing that rests here from now on, or go on: by what is found then."""
         if held and not self.held:
-            self._monitors.make_due()
+            self._monitors.repeat_running()
         anew = (self.held and not held) or (searched and not self.searched)
         for one in self.services if anew and not self.is_active else ():
             one.known &= not one.spec.tells
         self.held, self.searched = held, searched
 
-    def _rests_in(self, service: LocalService) -> Role:
+    def _inactive_role(self, service: LocalService) -> Role:
         """Of a group that runs everywhere, what has failed goes down with all after it."""
         falls = self.spec.everywhere and any(
-            [one.is_to_mend for one in self.services[: self.services.index(service) + 1]]
+            [one.needs_recovery for one in self.services[: self.services.index(service) + 1]]
         )
-        return service.rests_in(self.hosting and not falls, self.spec.everywhere)
+        return service.inactive_role(self.hosting and not falls, self.spec.everywhere)
 
-    def _rest(self, now: Instant) -> list[fx.Effect]:
+    def _advance_inactive(self, now: Instant) -> list[fx.Effect]:
         """Bring what rests here to where it shall be, each service in its turn."""
-        self.services = [one for one in self.services if not one.is_over]
+        self.services = [one for one in self.services if not one.is_removable]
         free = [
             one
             for one in self.services
@@ -393,7 +414,7 @@ class LocalGroup:
             or (not one.known and (self.spec.everywhere or (self.searched and one.spec.tells)))
         ]
         if self._run is not None or not (
-            step := next_step(free, self._rests_in, lambda one, act: one.is_due(act, now))
+            step := next_step(free, self._inactive_role, lambda one, act: one.is_due(act, now))
         ):
             return []
         self._monitors.drop(step[0])
@@ -404,9 +425,9 @@ class LocalGroup:
         effects: list[fx.Effect] = []
         if now >= self._retry_at or self.phase is Phase.INACTIVE:
             self._retry_at = NEVER
-            effects += self._go_on(now)
+            effects += self._advance(now)
         for service in self.services if self.phase in _STEADY and not self.held else ():
-            if now >= self._monitors.due(service, now) and not service.acting:
+            if now >= self._monitors.due(service, now) and not service.action:
                 effect = self._run_effect(service, "monitor")
                 self._monitors.began(effect.run, service)
                 effects.append(effect)
@@ -420,7 +441,7 @@ class LocalGroup:
         return effect
 
     def _run_effect(self, service: LocalService, action: str) -> fx.RunService:
-        occasion = self.occasion
+        cause = self.cause
         return fx.RunService(
             run=self._number(),
             group=self.spec.name,
@@ -429,10 +450,10 @@ class LocalGroup:
             epoch=self.epoch,
             timeout=service.spec.timeout(action),
             active=self.is_active or self.spec.everywhere,
-            origin=occasion.origin,
-            target=occasion.target,
-            reason=occasion.why,
-            planned=occasion.planned,
+            origin=cause.origin,
+            target=cause.target,
+            reason=cause.why,
+            planned=cause.planned,
         )
 
     def _report(self, reason: Reason, **facts: str | int) -> fx.Report:

@@ -10,9 +10,9 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from hamgr.engine.detector import Peer
-from hamgr.engine.eligibility import WAITS, clears, failed_lately, trouble
+from hamgr.engine.eligibility import WAITS, group_problem, has_orphans, is_last_resort_only
 from hamgr.engine.engine import Engine
-from hamgr.engine.grants import GroupRights
+from hamgr.engine.grants import ManagedGroup
 from hamgr.engine.leader.election import hears_majority
 from hamgr.engine.leader.inputs import (
     NOT_HEARD,
@@ -163,10 +163,12 @@ def snapshot(engine: Engine, now: Instant) -> Snapshot:
         peers=tuple(
             _peer(peer, knowledge, seat, voice, now) for peer in knowledge.liveness.peers.values()
         ),
-        groups=tuple(_group(rights, knowledge, now) for rights in engine.activity.groups.values()),
+        groups=tuple(
+            _group(rights, knowledge, now) for rights in engine.controller.groups.values()
+        ),
         requests=tuple(request for request, _ in knowledge.requests.values()),
         stopping=bool(engine.stopping),
-        clears=clears(engine.activity.groups),
+        clears=has_orphans(engine.controller.groups),
     )
 
 
@@ -203,7 +205,7 @@ def _peer(
     )
 
 
-def _group(rights: GroupRights, knowledge: Knowledge, now: Instant) -> GroupView:
+def _group(rights: ManagedGroup, knowledge: Knowledge, now: Instant) -> GroupView:
     local = rights.local
     plan = knowledge.plan.groups.get(rights.name) if knowledge.plan is not None else None
     role = "none"
@@ -213,20 +215,20 @@ def _group(rights: GroupRights, knowledge: Knowledge, now: Instant) -> GroupView
                 role = name
         if role == "none" and any(right.node == knowledge.node for right in plan.leaving):
             role = "leaving"
-    unfit = rights.unfitness(now)
+    unfit = rights.ineligibility(now)
     return GroupView(
         name=rights.name,
         role=role,
         phase=local.phase.value,
         epoch=local.epoch,
-        done=rights.done,
+        done=rights.released,
         fit=not unfit,
         unfit_why=unfit,
-        failed_lately=failed_lately(rights, now),
+        failed_lately=is_last_resort_only(rights, now),
         armed=local.armed,
-        maintenance=bool(rights.maintained),
-        why=local.occasion.why,
-        trouble=trouble(rights, now),
+        maintenance=bool(rights.maintenance_epoch),
+        why=local.cause.why,
+        trouble=group_problem(rights, now),
         up=rights.is_up(),
         active_for=now - local.active_since if local.phase.value == "active" else None,
         services=tuple(
@@ -284,16 +286,16 @@ def explained(engine: Engine, group: GroupName, node: NodeName, now: Instant) ->
     account = replace(account, spot=replace(account.spot, heirs=heirs))
     doubts = (halts,) if halts else (*_knows_better(engine, says), *_late(engine, group, says))
     troubles = {
-        one.name: trouble
+        one.name: group_problem
         for one in knowledge.spec.nodes
-        if (trouble := _trouble(group, says(one.name)))
+        if (group_problem := _trouble(group, says(one.name)))
     }
     more = _goes_back(engine, places, group, node or heir, now) | _ails(group, planned, says)
     if node:
         if not (because := _on_its_way(account, planned, node, says)):
             starts = node in account.spot.nodes and node not in account.up
-            trouble = troubles.pop(node, "") if starts else ""
-            because = why_not(account, node, trouble.removeprefix(WAITS))
+            group_problem = troubles.pop(node, "") if starts else ""
+            because = why_not(account, node, group_problem.removeprefix(WAITS))
             if halts and starts:
                 because = f"{group} is not on {node}: {halts}"
         return Explanation(
@@ -434,7 +436,7 @@ def _late(engine: Engine, group: GroupName, says: Says) -> Iterator[str]:
 
 
 def _by_node(troubles: dict[NodeName, str]) -> list[str]:
-    return [f"{node}: {trouble}" for node, trouble in troubles.items()]
+    return [f"{node}: {group_problem}" for node, group_problem in troubles.items()]
 
 
 def _on_its_way(account: Account, planned: GroupPlan, node: NodeName, says: Says) -> str:

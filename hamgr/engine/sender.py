@@ -7,20 +7,20 @@ What this node says: the heartbeat, and which heartbeats of others it credits (r
 
 from msgspec.structs import replace
 
-from hamgr.engine.controller import Activity
+from hamgr.engine.controller import GroupController
 from hamgr.engine.detector import Liveness, Peer
 from hamgr.engine.eligibility import (
-    Gates,
-    clears,
-    comes,
-    failed_lately,
-    is_unsearched,
+    NodeAttributes,
+    group_problem,
+    has_orphans,
+    is_last_resort_only,
+    is_probe_pending,
+    is_replica_starting,
     note_progress,
-    stray,
-    trouble,
+    unexpected_instance,
     would_wait,
 )
-from hamgr.engine.grants import GroupRights, own_rights
+from hamgr.engine.grants import ManagedGroup, own_grants
 from hamgr.engine.lease import HOLDING, SeatKeeper
 from hamgr.engine.view import Knowledge
 from hamgr.model.effects import SendHeartbeat
@@ -42,7 +42,7 @@ def partners(knowledge: Knowledge) -> set[NodeName]:
     """Return who has rights in groups in which we have some (rule 12), or which those require, or
     which require those (rule 10)."""
     planned = knowledge.planned
-    ours = [name for name, group in planned.items() if own_rights(knowledge, group)]
+    ours = [name for name, group in planned.items() if own_grants(knowledge, group)]
     near = dict.fromkeys(ours)
     for spec in knowledge.spec.groups if ours else ():
         if spec.name in ours:
@@ -56,7 +56,7 @@ def is_awaited(knowledge: Knowledge, now: Instant) -> bool:
     """Tell whether an heir of ours is still to take over, so that we may not leave yet."""
     for name, group in knowledge.planned.items():
         holder, heir = group.holder, group.heir
-        if holder is None or heir is None or holder not in own_rights(knowledge, group):
+        if holder is None or heir is None or holder not in own_grants(knowledge, group):
             continue
         word = knowledge.word(heir, name)
         if (word is None or word.epoch != heir.epoch) and (
@@ -138,12 +138,12 @@ class Voice:
     """Composes heartbeats; remembers only their numbers, and the attributes of this node."""
 
     def __init__(
-        self, knowledge: Knowledge, seat: SeatKeeper, activity: Activity, version: str
+        self, knowledge: Knowledge, seat: SeatKeeper, controller: GroupController, version: str
     ) -> None:
         self._knowledge = knowledge
         self._seat = seat
-        self._groups, self._fencing = activity.groups, activity.fencing
-        self.gates = Gates(knowledge, activity.groups)
+        self._groups, self._fencing = controller.groups, controller.fencing
+        self.attributes = NodeAttributes(knowledge, controller.groups)
         self._version = version
         self._sequences: dict[NodeName, int] = {}
         self.leaving = False
@@ -254,8 +254,8 @@ class Voice:
             scars=self.scars(now),
             sound=not knowledge.unsound(),
             leaving=self.leaving,
-            fences=self._fencing.words(),
-            clears=clears(self._groups),
+            fences=self._fencing.reports(),
+            clears=has_orphans(self._groups),
         )
 
     def _words(self, now: Instant) -> tuple[GroupWord, ...]:
@@ -265,28 +265,28 @@ class Voice:
             if (word := self._word(rights, now)) is not None
         )
 
-    def _word(self, rights: GroupRights, now: Instant) -> GroupWord | None:
+    def _word(self, rights: ManagedGroup, now: Instant) -> GroupWord | None:
         note_progress(rights, now)
-        local, why = rights.local, rights.unfitness(now)
+        local, why = rights.local, rights.ineligibility(now)
         plan = self._knowledge.plan
         group = plan.groups.get(rights.name) if plan is not None else None
-        found = stray(local)
+        found = unexpected_instance(local)
         unsearched = (
-            group is not None and group.maintenance is Maintenance.ON and (is_unsearched(local))
+            group is not None and group.maintenance is Maintenance.ON and (is_probe_pending(local))
         )
         speaks = (
             local.is_active
-            or rights.done
+            or rights.released
             or why
             or rights.score
             or local.spec.everywhere
             or found
             or unsearched
         )
-        if not speaks and (group is None or not own_rights(self._knowledge, group)):
+        if not speaks and (group is None or not own_grants(self._knowledge, group)):
             return None
         heir = group.heir if group is not None and not local.is_active else None
-        waits = rights.waits_for or (
+        waits = rights.wait_reason or (
             heir is not None
             and heir.node == self._knowledge.node
             and (would_wait(local.spec, self._groups, self._knowledge.spec))
@@ -294,16 +294,16 @@ class Voice:
         return GroupWord(
             rights.name,
             local.epoch,
-            rights.done,
+            rights.released,
             not why,
             local.armed and not rights.keeping,
             rights.is_up(),
-            failed_lately(rights, now),
+            is_last_resort_only(rights, now),
             rights.score,
             (found or _in_words(rights, why, now)).encode()[:WHY_MAX].decode(errors="ignore"),
             bool(waits) or unsearched,
-            bool(local.stuck),
-            comes(rights),
+            bool(local.stop_failure),
+            is_replica_starting(rights),
         )
 
     def _epochs(self) -> tuple[tuple[GroupName, Epoch], ...]:
@@ -335,7 +335,7 @@ def standing_accusations(liveness: Liveness) -> tuple[Accusation, ...]:
     )
 
 
-def _in_words(rights: GroupRights, why: str, now: Instant) -> str:
+def _in_words(rights: ManagedGroup, why: str, now: Instant) -> str:
     """What keeps a group down now counts before what made this node unfit for it."""
-    is_kept_down = rights.local.stuck or rights.doubted
-    return trouble(rights, now) if is_kept_down or not why else why
+    is_kept_down = rights.local.stop_failure or rights.stop_wait
+    return group_problem(rights, now) if is_kept_down or not why else why

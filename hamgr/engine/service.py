@@ -50,17 +50,17 @@ class LocalService:
         self.sure = True
         """It certainly is in that role, and works."""
         self.known = known
-        self.acting = ""
+        self.action = ""
         """The action under way, other than a monitor."""
         self.why = ""
         """What was last said against it."""
-        self.gone = self.is_extra = False
+        self.is_orphan = self.is_optional = False
         """The file has it no more. Its group goes on without it: it is gone, or has yet to work."""
         self.blocked = False
         """It failed beyond its limit, and waits for an operator."""
-        self.score, self.score_why = 0, ""
+        self.score, self.score_reason = 0, ""
         """How well this node would do as its active one, by its own word."""
-        self.failed_at: list[Instant] = []
+        self.failure_times: list[Instant] = []
         """Within the window, oldest first."""
         self.retry_at: Instant = 0
         """A stop that failed is tried again then."""
@@ -73,32 +73,34 @@ class LocalService:
         """Since it last failed: by its monitor, if it has one."""
 
     @property
-    def top(self) -> Role:
+    def active_role(self) -> Role:
         """Return the role that it has where its group is active."""
         return Role.PROMOTED if "promote" in self.spec.actions else Role.STARTED
 
     @property
-    def _first_up(self) -> str:
+    def _start_action(self) -> str:
         """Return the action that sets it going; nothing if it is only watched."""
         return next((action for action in _UP.values() if action in self.spec.actions), "")
 
     @property
     def state(self) -> str:
         """Return in a word what it does, or is."""
-        if self.acting:
-            return _DOING[self.acting]
+        if self.action:
+            return _DOING[self.action]
         if not self.known:
             return "unknown"
         if self.blocked:
             return "blocked"
         if not self.sure:
             return "failed"
-        bare = self.role is Role.STARTED is not self.top and "start" not in self.spec.actions
+        bare = (
+            self.role is Role.STARTED is not self.active_role and "start" not in self.spec.actions
+        )
         return "stopped" if bare else self.role.name.lower()
 
     def is_in(self, role: Role) -> bool:
         """Tell whether it certainly is in this role, and nothing is under way."""
-        return self.known and self.sure and not self.acting and self.role is role
+        return self.known and self.sure and not self.action and self.role is role
 
     @property
     def is_ready(self) -> bool:
@@ -120,13 +122,13 @@ class LocalService:
             if action in self.spec.actions:
                 return action
             self._reached(_REACHES[action])
-            if up and self.role is self.top:  # no action will say that it works again
+            if up and self.role is self.active_role:  # no action will say that it works again
                 self.why = ""
         return ""
 
     def begin(self, action: str) -> None:
         """An action is under way."""
-        self.acting = action
+        self.action = action
         self._was_seen &= action not in ("start", "demote")
         if action != "probe":
             self.sure = False
@@ -134,11 +136,15 @@ class LocalService:
 
     def end(self, ok: bool, why: str, found: Found) -> bool:
         """The action is over; tell whether it is done, or nothing was to be done (rule 12)."""
-        action, self.acting = self.acting, ""
-        ok |= found is Found.ABSENT and self._absent == self._first_up and action in _DOWN.values()
+        action, self.action = self.action, ""
+        ok |= (
+            found is Found.ABSENT
+            and self._absent == self._start_action
+            and action in _DOWN.values()
+        )
         if action == "probe":
             self.known, self.sure = True, ok and found in _FOUND
-            self.role = _FOUND[found] if self.sure else self.top
+            self.role = _FOUND[found] if self.sure else self.active_role
             self._was_seen = self.sure
             self.retry_at *= not self.sure
             self._absent *= self.role is Role.STOPPED
@@ -157,61 +163,67 @@ class LocalService:
         self.retry_at = 0
         self.has_worked |= works and not self.spec.monitor_interval
         self._absent *= not works
-        self.is_extra &= self.gone or not (works and (role is self.top or self.spec.promotable))
+        self.is_optional &= self.is_orphan or not (
+            works and (role is self.active_role or self.spec.promotable)
+        )
         # It does again, where it had been given up; or was only watched, and will be anew.
-        if self.start_at and (works or (role is Role.STOPPED and not self._first_up)):
-            self.failed_at, self.start_at = [], 0
+        if self.start_at and (works or (role is Role.STOPPED and not self._start_action)):
+            self.failure_times, self.start_at = [], 0
 
-    def take_over(self, role: Role) -> None:
+    def assume_role(self, role: Role) -> None:
         """It was found, or left, in this role."""
         self.known = self._was_seen = True
         self._reached(role, works=role is not Role.STOPPED)
 
-    def broke(self, why: str, found: Found) -> None:
+    def mark_failed(self, why: str, found: Found) -> None:
         """It does not work any more, whatever is left of it: a primary that was found, perhaps."""
         self.sure, self.why, self.role = False, why, max(self.role, _FOUND.get(found, self.role))
 
-    def failed(self, now: Instant) -> int:
+    def record_failure(self, now: Instant) -> int:
         """Count a failure; return how many there are within the window. Those before it do not age
         while it does not work: what hangs takes its time to fail."""
         if not self.has_worked:
-            self.failed_at = [now] * len(self.failed_at)
+            self.failure_times = [now] * len(self.failure_times)
         self.has_worked = False
-        self.failed_at = [at for at in self.failed_at if now - at < self.spec.window] + [now]
-        return len(self.failed_at)
+        self.failure_times = [at for at in self.failure_times if now - at < self.spec.window] + [
+            now
+        ]
+        return len(self.failure_times)
 
     def failures(self, now: Instant) -> int:
         """Return how many there are within the window."""
-        return sum(now - at < self.spec.window for at in self.failed_at)
+        return sum(now - at < self.spec.window for at in self.failure_times)
 
     @property
-    def mended_here(self) -> int:
+    def restart_limit(self) -> int:
         """How many failures are mended on the spot: none if what it needs is not here."""
         return 0 if self._absent else self.spec.restarts
 
     @property
     def is_over_limit(self) -> bool:
         """Tell whether it has failed more often than is mended here."""
-        return len(self.failed_at) > self.mended_here
+        return len(self.failure_times) > self.restart_limit
 
     @property
     def has_failed(self) -> bool:
         """Tell whether it is down for more failures than are mended here, or for a failed stop."""
         given_up = self.is_over_limit and self.spec.on_failure is not OnFailure.IGNORE
-        return self.does_not_stop or (
-            self.known and given_up and not self.blocked and not self.is_in(self.top)
+        return self.is_stop_failing or (
+            self.known and given_up and not self.blocked and not self.is_in(self.active_role)
         )
 
     @property
-    def does_not_stop(self) -> bool:
+    def is_stop_failing(self) -> bool:
         """Tell whether a stop has failed for which others wait, where its group is not active."""
-        return self.retry_at > 0 and not self.is_extra
+        return self.retry_at > 0 and not self.is_optional
 
     @property
-    def is_to_mend(self) -> bool:
+    def needs_recovery(self) -> bool:
         """Tell whether it is in doubt, and has to go down for what comes after it to go on."""
         return bool(
-            self.known and not (self.sure or self.is_extra or self.blocked) and self._first_up
+            self.known
+            and not (self.sure or self.is_optional or self.blocked)
+            and self._start_action
         )
 
     def is_left_alone(self, active: bool) -> bool:
@@ -221,62 +233,62 @@ class LocalService:
         )
         return self.blocked
 
-    def aged_at(self) -> Instant:
+    def failures_expire_at(self) -> Instant:
         """Return when it may be tried here again that failed beyond its limit; 0 if it did not."""
-        return self.failed_at[-1] + self.spec.window if self.is_over_limit else 0
+        return self.failure_times[-1] + self.spec.window if self.is_over_limit else 0
 
-    def rests_in(self, hosting: bool, everywhere: bool) -> Role:
+    def inactive_role(self, hosting: bool, everywhere: bool) -> Role:
         """Return in which role it is where its group is not active."""
-        if not hosting or self.gone:
+        if not hosting or self.is_orphan:
             return Role.STOPPED
         if everywhere:
-            return self.top
+            return self.active_role
         return Role.STARTED if self.spec.promotable else Role.STOPPED
 
-    def goes_down_to(self, again: bool) -> Role:
+    def stop_target(self, again: bool) -> Role:
         """Return in which role it ends as its group stops, or for once to be started again.
 
         Never up: one that could not be demoted was stopped.
         """
-        rests = self.spec.promotable and not self.gone and not again
+        rests = self.spec.promotable and not self.is_orphan and not again
         return min(Role.STARTED if rests else Role.STOPPED, self.role)
 
     @property
-    def is_over(self) -> bool:
+    def is_removable(self) -> bool:
         """Tell whether the configuration has it no more, and it is stopped."""
-        return self.gone and self.is_in(Role.STOPPED)
+        return self.is_orphan and self.is_in(Role.STOPPED)
 
-    def is_left(self, to: Role) -> bool:
+    def is_unmanaged(self, to: Role) -> bool:
         """Tell whether it is not touched: it is blocked, or was given up and can only be watched,
         and need not be stopped."""
-        return (self.blocked or self._is_watched) and to is not Role.STOPPED
+        return (self.blocked or self._awaits_external_start) and to is not Role.STOPPED
 
     @property
-    def _is_watched(self) -> bool:
+    def _awaits_external_start(self) -> bool:
         """Tell whether it was given up, and whoever starts it is not us."""
-        return self.start_at > 0 and not self._first_up
+        return self.start_at > 0 and not self._start_action
 
     def is_known(self, ok: bool) -> bool:
         """Take in what a monitor found; tell whether that is no new failure."""
         self.has_worked |= ok
-        self.is_extra &= not ok
+        self.is_optional &= not ok
         self._was_seen = True
-        if ok and self._is_watched:
-            self.take_over(self.role)
+        if ok and self._awaits_external_start:
+            self.assume_role(self.role)
         return ok or self.start_at > 0
 
     def clear(self) -> None:
         """An operator has seen to it: forget its failures."""
-        self.failed_at, self.blocked, self.why = [], False, ""
+        self.failure_times, self.blocked, self.why = [], False, ""
         self.retry_at = self.start_at = 0
 
     def is_due(self, action: str, now: Instant) -> bool:
         """Tell whether the next action need not wait any more."""
         return now >= (self.start_at if action in _UP.values() else self.retry_at)
 
-    def retry(self) -> Instant:
+    def next_retry(self) -> Instant:
         """Return when something shall be tried again; NEVER if nothing waits for that."""
-        return self.retry_at or (self.start_at if self._first_up else 0) or NEVER
+        return self.retry_at or (self.start_at if self._start_action else 0) or NEVER
 
 
 def next_step(
@@ -294,40 +306,40 @@ def next_step(
     for line in (down, services):
         for one in line:
             if (
-                one.is_left(to := goal(one))
-                or (extras_wait and one.is_extra)
+                one.is_unmanaged(to := goal(one))
+                or (extras_wait and one.is_optional)
                 or (to is Role.STOPPED and line is not down)
                 or not (action := one.step(to))
             ):
                 continue
             if is_due(one, action):
                 return one, action
-            if not one.is_extra:
+            if not one.is_optional:
                 break
             extras_wait = True
     return None
 
 
-def services_of(
+def merge_services(
     spec: GroupSpec, known: Iterable[LocalService] = (), is_up: bool = False
 ) -> list[LocalService]:
     """Return the services of a group, of which some are known; last come those that it has no more,
     as long as they are not stopped."""
     before, found = {one.spec.name: one for one in known}, []
-    changes = is_up or any([one.acting or one.role is not Role.STOPPED for one in before.values()])
+    changes = is_up or any([one.action or one.role is not Role.STOPPED for one in before.values()])
     for service in spec.services:
         one = before.pop(service.name, None)
-        if one is None or one.gone:  # new, or back: as it was, or on its way down
+        if one is None or one.is_orphan:  # new, or back: as it was, or on its way down
             one = one or LocalService(service, known=not (service.promotable or spec.everywhere))
-            one.is_extra = changes and not one.is_in(one.top)
-        one.spec, one.gone = service, False
+            one.is_optional = changes and not one.is_in(one.active_role)
+        one.spec, one.is_orphan = service, False
         found.append(one)
     for one in before.values():
-        one.gone = one.is_extra = True
+        one.is_orphan = one.is_optional = True
     return [*found, *before.values()]
 
 
-class Monitors:
+class MonitorSchedule:
     """At most one look at each service at a time."""
 
     def __init__(self) -> None:
@@ -340,36 +352,38 @@ class Monitors:
         """Return the numbers of those under way."""
         return list(self._running)
 
-    def watch(self, service: LocalService, now: Instant) -> None:
+    def schedule(self, service: LocalService, now: Instant) -> None:
         """Look at a service an interval from now, if it runs and is looked at at all; at a replica
         at once that nobody has looked at: by that it is an heir."""
         interval = service.spec.monitor_interval
-        runs = (service.sure or service.is_left(service.role)) and service.role is not Role.STOPPED
-        if interval and runs and not service.gone and not service.blocked:
+        runs = (
+            service.sure or service.is_unmanaged(service.role)
+        ) and service.role is not Role.STOPPED
+        if interval and runs and not service.is_orphan and not service.blocked:
             new = service.spec.promotable and service.is_in(Role.STARTED) and not service.is_ready
             self._due[service.spec.name] = now if new else now + interval
         else:
             self._due.pop(service.spec.name, None)
 
-    def begin_anew(self, services: Iterable[LocalService], now: Instant) -> None:
+    def restart(self, services: Iterable[LocalService], now: Instant) -> None:
         """Look at these from now on, and at nothing else."""
         self.forget()
         for service in services:
-            self.watch(service, now)
+            self.schedule(service, now)
 
-    def look_now(self, service: LocalService) -> None:
+    def schedule_now(self, service: LocalService) -> None:
         """Look at a service at once that can be told, also if it is not looked at by itself."""
-        if service.spec.tells and service.sure and not self.goes_on(service):
+        if service.spec.tells and service.sure and not self.is_running(service):
             self._due[service.spec.name] = 0
 
-    def goes_on(self, service: LocalService) -> bool:
+    def is_running(self, service: LocalService) -> bool:
         """Tell whether a look at a service is under way."""
         return self._due.get(service.spec.name) == NEVER
 
     def due(self, service: LocalService, now: Instant) -> Instant:
         """Return when a service is to be looked at; NEVER if it is not, or just being."""
         if service.spec.name not in self._due:  # it may have come up without any action
-            self.watch(service, now)
+            self.schedule(service, now)
         return self._due.get(service.spec.name, NEVER)
 
     def wake(self) -> Instant:
@@ -395,7 +409,7 @@ class Monitors:
         self._due.clear()
         self._running.clear()
 
-    def make_due(self) -> None:
+    def repeat_running(self) -> None:
         """Look again, as soon as that is possible, at what is being looked at now."""
         self._due |= {service.spec.name: 0 for service in self._running.values()}
         self._running.clear()

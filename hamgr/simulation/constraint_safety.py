@@ -66,7 +66,7 @@ class TieConduct:
         assert host.agent is not None
         for name in group.requires:
             lately = self._world.now - self._said_up.get(name, -BELIEVED_FOR) < BELIEVED_FOR
-            ours = host.agent.engine.activity.groups.get(name)
+            ours = host.agent.engine.controller.groups.get(name)
             if not lately and (ours is None or not ours.is_up()):
                 self._violate(
                     "too soon",

@@ -73,7 +73,7 @@ class Following:
         if engine is None or engine.knowledge.unsound():
             self._look_in(LOOK_AGAIN)
         elif kept is not None and kept.revision >= record.revision:
-            if not engine.activity.is_current:
+            if not engine.controller.is_config_checked:
                 self._enter(engine.knowledge.spec, kept.digest)
         elif host.disk.full or not self._is_usable(spec_of(record)):
             self._look_in(REFUSED_FOR)
@@ -106,7 +106,7 @@ class Following:
         spec = spec_of(record)
         return [
             name
-            for name, rights in self._agent.engine.activity.groups.items()
+            for name, rights in self._agent.engine.controller.groups.items()
             if rights.local.is_active and spec.group(name) is None
         ]
 

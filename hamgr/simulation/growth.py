@@ -100,7 +100,7 @@ def _in_engine(host: "Host", plan: Plan | None) -> Iterator[str]:
         yield f"{name} goes by plan {knowledge.revision}, not {plan.revision}"
     if engine.seat.standing not in (Standing.MEMBER, Standing.CLAIMED):
         yield f"{name} is {engine.seat.standing.value}"
-    for rights in engine.activity.groups.values():
+    for rights in engine.controller.groups.values():
         if rights.keeping:
             yield f"{name} is still in a step of the maintenance of {rights.name}"
     for path, size in _sizes(engine, name, {}):

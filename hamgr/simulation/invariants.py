@@ -146,7 +146,7 @@ class Watch:
     def _told_after_waking(self, host: "Host", heartbeat: Heartbeat) -> None:
         """Rule 11: who hears of a higher epoch stops, though its clock calls the lease valid."""
         for word in heartbeat.groups:
-            rights = host.agent.engine.activity.groups.get(word.group) if host.agent else None
+            rights = host.agent.engine.controller.groups.get(word.group) if host.agent else None
             if rights is None or not 0 < rights.local.epoch < word.epoch:
                 continue
             if self._stop_within[word.group] == 0 and (host.name, word.group) not in self._told:

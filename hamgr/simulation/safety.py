@@ -169,7 +169,7 @@ class Conduct:
     def cutting_off(self, host: "Host", node: NodeName) -> None:
         """A device that was asked by a host begins, at last: somebody must still want it."""
         assert host.agent is not None
-        job = host.agent.engine.activity.fencing.jobs.get(node)
+        job = host.agent.engine.controller.fencing.jobs.get(node)
         if job is None or not job.wanted:
             self._violate("fence", f"{node} is cut off, and {host.name} does not want it any more")
 
@@ -177,7 +177,7 @@ class Conduct:
         """Nobody begins to cut a node off of which it hears that another is at it."""
         assert host.agent is not None
         engine = host.agent.engine
-        job = engine.activity.fencing.jobs.get(node)
+        job = engine.controller.fencing.jobs.get(node)
         if job is None or job.failures:
             return
         for said in engine.knowledge.liveness.heard(host.clock.now()):
@@ -194,7 +194,7 @@ class Conduct:
         want that get it; and who is frozen amid its own fence is cut off as anybody is.)"""
         other = self._world.hosts[node].agent
         job = (
-            other.engine.activity.fencing.jobs.get(host.name)
+            other.engine.controller.fencing.jobs.get(host.name)
             if other is not None and other.able and other.engine is not None
             else None
         )
@@ -294,7 +294,7 @@ def _asks_for_it(host: "Host") -> bool:
     """Tell whether a node says that it cannot get rid of a group."""
     engine = host.agent.engine if host.agent is not None else None
     return engine is not None and any(
-        rights.local.stuck for rights in engine.activity.groups.values()
+        rights.local.stop_failure for rights in engine.controller.groups.values()
     )
 
 

@@ -172,8 +172,8 @@ class ServiceConduct:
     def _is_given_up(self, group: GroupName, right: Right) -> bool:
         """Tell whether a node leaves a right alone, of which no plan says so yet."""
         agent = self._world.hosts[right.node].agent
-        rights = agent.engine.activity.groups.get(group) if agent and agent.engine else None
-        return rights is not None and rights.given_up >= right.epoch
+        rights = agent.engine.controller.groups.get(group) if agent and agent.engine else None
+        return rights is not None and rights.abandoned >= right.epoch
 
     def _is_kept_away(self, group: GroupSpec, node: NodeName, plan: Plan | None) -> bool:
         """Tell whether a node belongs to a group that must be apart from one that is everywhere,

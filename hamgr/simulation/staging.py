@@ -153,10 +153,10 @@ def _make_unfit(world: Calm) -> None:
         if host is None or host.agent is None or host.agent.engine is None:
             continue
         if unfit.failed:
-            rights = host.agent.engine.activity.groups.get(unfit.group)
+            rights = host.agent.engine.controller.groups.get(unfit.group)
             if rights is not None:
-                rights.unfit_until = host.clock.now() + UNFIT_FOR
-                rights.unfit_why = unfit.why or "a service failed here beyond its limit"
+                rights.backoff_until = host.clock.now() + UNFIT_FOR
+                rights.backoff_reason = unfit.why or "a service failed here beyond its limit"
         else:
             host.agent.post(ConditionChanged(group=unfit.group, ok=False, why=unfit.why))
     world.scheduler.run_until(world.now + SECOND)

@@ -133,7 +133,7 @@ class Victim(Receiver):
         self._begin(script)
         self._version = 1000
         self._armed = {
-            name for name, rights in self.engine.activity.groups.items() if rights.local.armed
+            name for name, rights in self.engine.controller.groups.items() if rights.local.armed
         }
 
     def step(self) -> None:

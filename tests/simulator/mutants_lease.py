@@ -193,7 +193,7 @@ def lapse_is_not_final(stack: ExitStack) -> None:
         self._say_now |= held and not holds
 
     put(stack, Engine, "_check_lease", check)
-    put(stack, grants, "_usable", lambda own, right, knowledge: True)
+    put(stack, grants, "_is_usable", lambda own, right, knowledge: True)
 
 
 def claim_dated_from_answer(stack: ExitStack) -> None:
@@ -256,12 +256,12 @@ def claim_renewed_by_reading(stack: ExitStack) -> None:
 def done_when_stopping_begins(stack: ExitStack) -> None:
     """(r) Rule 11."""
 
-    def settle(self: Any, *_: Any) -> bool:
-        news = self.given_up > self.done
-        self.done = max(self.done, self.given_up)
+    def release_abandoned(self: Any, *_: Any) -> bool:
+        news = self.abandoned > self.done
+        self.done = max(self.done, self.abandoned)
         return bool(news)
 
-    put(stack, grants.GroupRights, "settle", settle)
+    put(stack, grants.ManagedGroup, "release_abandoned", release_abandoned)
 
 
 def renewed_for_one_group(stack: ExitStack) -> None:
@@ -305,7 +305,7 @@ def acts_on_its_old_round(stack: ExitStack) -> None:
     put(
         stack,
         grants,
-        "_mine",
+        "_names_own_lease",
         lambda right, knowledge, keeper: (
             right.node == knowledge.node and right.incarnation == knowledge.incarnation
         ),

@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from hamgr.engine import controller, fencing, grants, group, view
 from hamgr.engine import grants as rights
 from hamgr.engine.detector import Liveness
-from hamgr.engine.fencing import Doubts, Fencing, Want
+from hamgr.engine.fencing import FenceIntent, Fencing, UncleanGrants
 from hamgr.engine.leader import draft, inputs, planner, requests
 from hamgr.engine.leader import inputs as situation
 from hamgr.engine.leader import leader as leadership
@@ -81,14 +81,14 @@ def no_room_for_drift(stack: ExitStack) -> None:
 
 def woken_goes_on(stack: ExitStack) -> None:
     """(w) Who hears a higher epoch, or its own round blocked, goes on (rule 11)."""
-    right = rights.must_stop
+    right = rights.stop_reason
 
-    def must_stop(*args: Any) -> str:
+    def stop_reason(*args: Any) -> str:
         why = right(*args)
         heard = why.endswith("is in use") or why.startswith("own round is blocked")
         return "" if heard else why
 
-    put(stack, controller, "must_stop", must_stop)
+    put(stack, controller, "stop_reason", stop_reason)
 
 
 def lateness_not_forgiven(stack: ExitStack) -> None:
@@ -153,54 +153,54 @@ def standby_overlooked(stack: ExitStack) -> None:
 
 def fence_not_awaited(stack: ExitStack) -> None:
     """Whoever may take over does so beside the fence (rule 13)."""
-    right = Doubts.resolve
+    right = UncleanGrants.resolve
 
     def resolve(self: Any, spec: GroupSpec, *rest: Any) -> tuple[list[Effect], str]:
         effects, waits = right(self, spec, *rest)
         return effects, "" if spec.fencing_required else waits
 
-    put(stack, Doubts, "resolve", resolve)
+    put(stack, UncleanGrants, "resolve", resolve)
 
 
 def stop_within_not_awaited(stack: ExitStack) -> None:
     """Whoever may take over does so at once, whatever runs on elsewhere (rule 14)."""
-    right = Doubts.resolve
+    right = UncleanGrants.resolve
 
     def resolve(self: Any, spec: GroupSpec, *rest: Any) -> tuple[list[Effect], str]:
         effects, waits = right(self, spec, *rest)
         return effects, waits if spec.fencing_required else ""
 
-    put(stack, Doubts, "resolve", resolve)
+    put(stack, UncleanGrants, "resolve", resolve)
 
 
 def fenced_by_all(stack: ExitStack) -> None:
     """Everybody who waits for a fence begins it (rule 13)."""
 
-    def is_first(*_: Any) -> bool:
+    def is_first_fencer(*_: Any) -> bool:
         return True
 
     def who_is_at(*_: Any) -> str:
         return ""
 
-    put(stack, fencing, "is_first", is_first)
-    put(stack, Fencing, "_who_is_at", who_is_at)
+    put(stack, fencing, "is_first_fencer", is_first_fencer)
+    put(stack, Fencing, "_other_fencer", who_is_at)
 
 
 def fenced_in_a_duel(stack: ExitStack) -> None:
     """Whoever is being cut off, or should be, cuts off the other one all the same (rule 13)."""
-    right, wants = Fencing._who_is_at, fencing.want_stuck
+    right, wants = Fencing._other_fencer, fencing.request_for_stop_failures
 
     def who_is_at(self: Any, node: str, now: Instant) -> str:
         return "" if node == self._knowledge.node else right(self, node, now)
 
-    def want_stuck(found: Any, *rest: Any, so_are_we: bool) -> None:
-        wants(found, *rest, so_are_we=False)
+    def request_for_stop_failures(found: Any, *rest: Any, own_stop_failed: bool) -> None:
+        wants(found, *rest, own_stop_failed=False)
         for want in found.values():
-            want.after = 0
+            want.delay = 0
 
-    put(stack, Fencing, "_who_is_at", who_is_at)
-    put(stack, Fencing, "_is_needed", lambda *_: False)
-    put(stack, controller, "want_stuck", want_stuck)
+    put(stack, Fencing, "_other_fencer", who_is_at)
+    put(stack, Fencing, "_is_needed_voter", lambda *_: False)
+    put(stack, controller, "request_for_stop_failures", request_for_stop_failures)
 
 
 def fence_not_called_off(stack: ExitStack) -> None:
@@ -209,7 +209,7 @@ def fence_not_called_off(stack: ExitStack) -> None:
     def call_off(*_: Any) -> list[Effect]:
         return []
 
-    put(stack, Fencing, "_call_off", call_off)
+    put(stack, Fencing, "_cancel_commands", call_off)
 
 
 def fenced_without_a_lease(stack: ExitStack) -> None:
@@ -218,11 +218,11 @@ def fenced_without_a_lease(stack: ExitStack) -> None:
     def fence(self: Any, now: Instant, *_: Any) -> list[Effect]:
         for peer in self._knowledge.liveness.peers.values():
             if peer.is_accused and self.fencing.devices(peer.node):
-                self._wants.setdefault(peer.node, Want(peer.known, True, "it is silent"))
-        effects: list[Effect] = self.fencing.act(self._wants, now)
+                self._intents.setdefault(peer.node, FenceIntent(peer.known, True, "it is silent"))
+        effects: list[Effect] = self.fencing.act(self._intents, now)
         return effects
 
-    put(stack, controller.Activity, "_fence", fence)
+    put(stack, controller.GroupController, "_fence", fence)
 
 
 def fenced_on_own_accusation(stack: ExitStack) -> None:
@@ -248,7 +248,7 @@ def failed_stop_taken_for_done(stack: ExitStack) -> None:
 
 def group_forgotten_with_its_file(stack: ExitStack) -> None:
     """A group that goes from the file goes from mind, and runs on (rule 17)."""
-    right = controller.Activity.configure
+    right = controller.GroupController.configure
 
     def configure(self: Any, now: Instant) -> None:
         names = [spec.name for spec in self._knowledge.spec.groups]
@@ -256,7 +256,7 @@ def group_forgotten_with_its_file(stack: ExitStack) -> None:
             del self.groups[name]
         right(self, now)
 
-    put(stack, controller.Activity, "configure", configure)
+    put(stack, controller.GroupController, "configure", configure)
 
 
 def voters_change_at_once(stack: ExitStack) -> None:
@@ -303,27 +303,27 @@ def unknown_fields_dropped(stack: ExitStack) -> None:
 
 def lapse_stops_what_is_maintained(stack: ExitStack) -> None:
     """A lapse stops what is in maintenance (rule 22)."""
-    right = rights.must_stop
+    right = rights.stop_reason
 
-    def must_stop(own: Any, *args: Any) -> str:
-        maintained, own.maintained = own.maintained, 0
+    def stop_reason(own: Any, *args: Any) -> str:
+        maintained, own.maintenance_epoch = own.maintenance_epoch, 0
         try:
             return right(own, *args)
         finally:
-            own.maintained = maintained
+            own.maintenance_epoch = maintained
 
-    put(stack, controller, "must_stop", must_stop)
+    put(stack, controller, "stop_reason", stop_reason)
 
 
 def maintenance_before_it_is_kept(stack: ExitStack) -> None:
     """The switch is disarmed before the disk knows why (rule 22)."""
-    right = grants.follow
+    right = grants.advance_maintenance
 
-    def follow(own: Any, *args: Any) -> list[Effect]:
+    def advance_maintenance(own: Any, *args: Any) -> list[Effect]:
         effects = right(own, *args)
         if any(isinstance(one, KeepMaintenance) and one.on for one in effects):
-            own.keeping, own.maintained = False, own.local.epoch
-            effects += [*own.local.loosen(), LoosenAddresses(group=own.name)]
+            own.keeping, own.maintenance_epoch = False, own.local.epoch
+            effects += [*own.local.disarm(), LoosenAddresses(group=own.name)]
         return effects
 
-    put(stack, grants, "follow", follow)
+    put(stack, grants, "advance_maintenance", advance_maintenance)

@@ -6,7 +6,7 @@ from typing import Any
 from hamgr.engine import controller, eligibility, group
 from hamgr.engine import grants as rights
 from hamgr.engine.lease import HOLDING
-from hamgr.engine.service import LocalService, services_of
+from hamgr.engine.service import LocalService, merge_services
 from hamgr.model.effects import Effect
 from hamgr.model.spec import GroupSpec
 from hamgr.model.types import Instant, Role
@@ -15,12 +15,12 @@ from tests.simulator.mutants_lease import put
 
 def started_in_reverse(stack: ExitStack) -> None:
     """What comes last in a group is started first."""
-    _reversed(stack, "_go_up")
+    _reversed(stack, "_advance_start")
 
 
 def stopped_in_order(stack: ExitStack) -> None:
     """What is started first is stopped first."""
-    _reversed(stack, "_go_down")
+    _reversed(stack, "_advance_stop")
 
 
 def _reversed(stack: ExitStack, name: str) -> None:
@@ -37,32 +37,32 @@ def _reversed(stack: ExitStack, name: str) -> None:
 
 def mended_alone(stack: ExitStack) -> None:
     """What fails of a group that runs everywhere is stopped under those that come after it."""
-    put(stack, LocalService, "is_to_mend", False)
+    put(stack, LocalService, "needs_recovery", False)
 
 
 def broken_replica_inherits(stack: ExitStack) -> None:
     """Nobody asks whether a node's replica works before it is named heir."""
 
-    def weakness(self: Any) -> str:
+    def service_ineligibility(self: Any) -> str:
         return ""
 
-    put(stack, rights.GroupRights, "weakness", weakness)
+    put(stack, rights.ManagedGroup, "service_ineligibility", service_ineligibility)
 
 
 def lapse_stops_what_rests(stack: ExitStack) -> None:
     """Without a lease nothing may rest."""
-    right = controller.Activity._host
+    right = controller.GroupController._update_hosting
 
     def host(self: Any, rights: Any, plan: Any, stopping: bool) -> None:
         right(self, rights, plan, stopping)
         rights.local.hosting &= self._seat.standing in HOLDING
 
-    put(stack, controller.Activity, "_host", host)
+    put(stack, controller.GroupController, "_update_hosting", host)
 
 
 def nothing_is_probed(stack: ExitStack) -> None:
     """A new agent takes for stopped what it has not started."""
-    right = services_of
+    right = merge_services
 
     def all_known(*of: Any) -> list[LocalService]:
         found = right(*of)
@@ -73,7 +73,7 @@ def nothing_is_probed(stack: ExitStack) -> None:
     def hold(self: Any, held: bool, searched: bool) -> None:
         self.held, self.searched = held, searched
 
-    put(stack, group, "services_of", all_known)
+    put(stack, group, "merge_services", all_known)
     put(stack, group.LocalGroup, "hold", hold)
 
 
@@ -88,29 +88,29 @@ def required_not_awaited(stack: ExitStack) -> None:
 
 def apart_not_looked_at(stack: ExitStack) -> None:
     """An heir does not look which other groups it has taken over already."""
-    right = eligibility.hindrance
+    right = eligibility.start_wait_reason
 
-    def hindrance(spec: GroupSpec, *rest: Any) -> str:
+    def start_wait_reason(spec: GroupSpec, *rest: Any) -> str:
         why = right(spec, *rest)
         return "" if "apart" in why else why
 
-    put(stack, controller, "hindrance", hindrance)
+    put(stack, controller, "start_wait_reason", start_wait_reason)
 
 
 def started_on_the_way_down(stack: ExitStack) -> None:
     """A replica that had to be stopped is started again before the group is down."""
 
-    def goes_down_to(self: LocalService, again: bool) -> Role:
-        rests = self.spec.promotable and not self.gone and not again
+    def stop_target(self: LocalService, again: bool) -> Role:
+        rests = self.spec.promotable and not self.is_orphan and not again
         return Role.STARTED if rests else Role.STOPPED
 
-    put(stack, LocalService, "goes_down_to", goes_down_to)
+    put(stack, LocalService, "stop_target", stop_target)
 
 
 def forgotten_with_its_lines(stack: ExitStack) -> None:
     """What a file names no more runs on, and nobody remembers it."""
 
     def in_file(*of: Any) -> list[LocalService]:
-        return [service for service in services_of(*of) if not service.gone]
+        return [service for service in merge_services(*of) if not service.is_orphan]
 
-    put(stack, group, "services_of", in_file)
+    put(stack, group, "merge_services", in_file)

@@ -5,7 +5,7 @@ Whom fencing has ended, by the plan: for its limit, and for a clean start (rule 
 
 from msgspec.structs import replace
 
-from hamgr.engine.fencing import unfinished
+from hamgr.engine.fencing import pending_power_ons
 from hamgr.engine.leader.inputs import Places, blocked_for_plan, claimed_until, ended_by_seat
 from hamgr.engine.view import Knowledge
 from hamgr.model.heartbeat import GroupWord, Heartbeat
@@ -222,12 +222,12 @@ class Fences:
                 draft.lines.append(f"{node} was fenced an hour ago: that counts no more")
             there = knowledge.liveness.says(node, draft.now)
             is_back = there is not None and there.life > noted.life
-            if noted.by and (is_back or node not in unfinished(knowledge, draft.now)):
+            if noted.by and (is_back or node not in pending_power_ons(knowledge, draft.now)):
                 _set(draft, node, replace(draft.plan.fences[node], by="", by_incarnation=0))
                 draft.lines.append(f"{node} is back" if is_back else f"fencing {node} is over")
 
     def _add(self, draft: Draft, node: NodeName, life: Life, times: int) -> None:
-        work = unfinished(draft.knowledge, draft.now).get(node)
+        work = pending_power_ons(draft.knowledge, draft.now).get(node)
         _set(
             draft,
             node,

@@ -10,7 +10,7 @@ from collections.abc import Collection
 
 from msgspec.structs import replace
 
-from hamgr.engine.grants import is_helpless
+from hamgr.engine.grants import is_stranded
 from hamgr.engine.leader.draft import Draft
 from hamgr.engine.leader.inputs import (
     IN_STANDBY,
@@ -276,7 +276,7 @@ def _drop_out(draft: Draft, spec: GroupSpec, group: GroupPlan) -> GroupPlan:
         or (heir is None and group.leaving)
     ):
         return group
-    if heir is not None and is_helpless(heir, draft.knowledge, draft.now):
+    if heir is not None and is_stranded(heir, draft.knowledge, draft.now):
         draft.wake_at(draft.now + draft.knowledge.timing.interval)
         return group
     word = draft.word(heir, spec.name) if heir is not None else None
@@ -301,7 +301,7 @@ def _had_no_reason(draft: Draft, spec: GroupSpec, group: GroupPlan) -> bool:
         and (
             (holder.node, holder.incarnation) == (own.sender, own.incarnation)
             and not draft.is_done(holder, spec.name)
-            and is_helpless(heir, draft.knowledge, draft.now)
+            and is_stranded(heir, draft.knowledge, draft.now)
         )
     )
 

@@ -2,7 +2,7 @@
 
 from msgspec.structs import replace
 
-from hamgr.engine.grants import RELEASE_WINDOW, RELEASES_MAX
+from hamgr.engine.grants import MAX_STEP_DOWNS, STEP_DOWN_WINDOW
 from hamgr.engine.leader.draft import Draft
 from hamgr.engine.leader.inputs import FitSince, is_cut_off, node_unfitness
 from hamgr.engine.leader.planner import (
@@ -145,10 +145,10 @@ class Moves:
             or (not draft.has_read(group.holder.node))
         ):
             return
-        if len(stops) == RELEASES_MAX and draft.now < stops[-1] + RELEASE_WINDOW:
-            draft.wake_at(stops[-1] + RELEASE_WINDOW)
+        if len(stops) == MAX_STEP_DOWNS and draft.now < stops[-1] + STEP_DOWN_WINDOW:
+            draft.wake_at(stops[-1] + STEP_DOWN_WINDOW)
             return
-        self._stops[spec.name] = [draft.now, *stops][:RELEASES_MAX]
+        self._stops[spec.name] = [draft.now, *stops][:MAX_STEP_DOWNS]
         account = draft.places.account(spec.name)
         assert account is not None
         draft.set_group(

@@ -12,7 +12,7 @@ from collections.abc import Iterator
 from msgspec import Struct, field
 from msgspec.structs import replace
 
-from hamgr.engine.fencing import who_fences
+from hamgr.engine.fencing import first_fencing_voter
 from hamgr.engine.leader.draft import LIVING, Draft, has_to_wait
 from hamgr.engine.leader.election import hears_majority, silent_and_said_down
 from hamgr.engine.leader.inputs import CUT_OFF, being_cut_off
@@ -38,7 +38,7 @@ class Wishes(Struct):
     """For each open request, what it waits for."""
     maintenance: set[GroupName] = field(default_factory=set)
     """Groups that shall be in maintenance."""
-    given_up: set[GroupName] = field(default_factory=set)
+    abandoned: set[GroupName] = field(default_factory=set)
     """Groups of a request for that which was refused just now."""
     voters: bool = False
     """The voters shall change."""
@@ -177,7 +177,7 @@ def leave_half_way(draft: Draft, wishes: Wishes) -> None:
                 "does not enter maintenance after all",
             )
         elif (
-            name in wishes.given_up
+            name in wishes.abandoned
             and group.maintenance is Maintenance.ON
             and (_armed(draft, group, name) is not False)
         ):
@@ -436,7 +436,7 @@ def _refuse(draft: Draft, request: Request, wishes: Wishes, why: str) -> None:
     elif request.kind == "maintenance-on":
         names = {request.group} if request.group else set(draft.plan.groups)
         wishes.maintenance -= names
-        wishes.given_up |= names
+        wishes.abandoned |= names
 
 
 def _replaces(later: Request, earlier: Request) -> bool:
@@ -649,7 +649,7 @@ def _fence(draft: Draft, request: Request, wishes: Wishes) -> None:
                 f"{node} is cut off already, and has not been back since: see what is wrong there",
             )
         draft.requests[request.id] = replace(request, round=life.round)
-    by = who_fences(node, knowledge, draft.now)
+    by = first_fencing_voter(node, knowledge, draft.now)
     wishes.waits[request.id] = f"{node} to be cut off by " + (
         f"{by}, whose log says what its devices say" if by else "another voter: none is heard"
     )

@@ -256,7 +256,7 @@ class Seen(NamedTuple):
 
     meanwhile: list[int]
     """Versions that it read, when it asked after the others had written."""
-    given_up: list[bool]
+    abandoned: list[bool]
     """Connected or not, until the server had given its clients up."""
     then: list[int]
     """Versions, when all was well again."""

@@ -12,7 +12,7 @@ from hamgr.agent import reconfigure as module
 from hamgr.agent.answers import Answers
 from hamgr.agent.disk import Disk
 from hamgr.agent.reconfigure import Applying, Parts
-from hamgr.engine.eligibility import clears
+from hamgr.engine.eligibility import has_orphans
 from hamgr.model.effects import Write
 from hamgr.model.events import ConfigurationApplied, Event, RecordRead, WriteAnswered
 from hamgr.model.records import CONFIG, PLAN, Config
@@ -143,7 +143,7 @@ def test_the_former_one_is_kept_while_something_of_it_runs(monkeypatch: pytest.M
     going = SimpleNamespace(declined=True, local=SimpleNamespace(is_active=True, services=[]))
 
     async def story(stage: Stage) -> None:
-        stage.engine.activity.groups["web"] = going
+        stage.engine.controller.groups["web"] = going
         stage.reads(config(5))
         await settles()
         assert stage.done[-1] == "tell new"
@@ -163,9 +163,11 @@ def test_drivers_know_a_group_that_was_removed_until_its_last_service_is_stopped
     ):
         story.run(line)
     engines = story.cluster.engines.values()
-    assert all(clears(engine.activity.groups) for engine in engines), "one of two has stopped"
+    assert all(has_orphans(engine.controller.groups) for engine in engines), (
+        "one of two has stopped"
+    )
     story.run("advance 1s")
-    assert not any(clears(engine.activity.groups) for engine in engines)
+    assert not any(has_orphans(engine.controller.groups) for engine in engines)
 
 
 @pytest.mark.parametrize(("applied", "told"), [(OWN, "old"), (config(5), "new"), (None, "old")])
@@ -176,7 +178,7 @@ def test_a_new_engine_hears_which_document_counts_before_anything_starts_by_its_
     one of them was promoted (bug)."""
 
     async def story(stage: Stage) -> None:
-        stage.engine.activity.is_current = False
+        stage.engine.controller.is_config_checked = False
         stage.knowledge.spec, stage.knowledge.unsound = SPEC, lambda: "not read yet"
         stage.reads(applied)
         await settles()
@@ -196,7 +198,7 @@ def test_what_goes_waits_until_the_heir_knows(monkeypatch: pytest.MonkeyPatch) -
     async def story(stage: Stage) -> None:
         stage.knowledge.plan = SimpleNamespace(groups={"web": group})
         stage.knowledge.liveness.peers["n2"] = heir
-        stage.engine.activity.groups["web"] = SimpleNamespace(
+        stage.engine.controller.groups["web"] = SimpleNamespace(
             declined=False, local=SimpleNamespace(is_active=True, services=[])
         )
         stage.reads(config(5))

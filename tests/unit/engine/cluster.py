@@ -181,7 +181,7 @@ class Cluster:
         self.hand(node, ZooKeeperChanged(connected=True))
         for path in self._paths():
             self.hand(node, self._read(path))
-        if node in self.engines and not self.engines[node].activity.is_current:
+        if node in self.engines and not self.engines[node].controller.is_config_checked:
             self.configure(self.spec, [node])
 
     def disconnect(self, node: str) -> None:

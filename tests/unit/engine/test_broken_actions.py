@@ -41,7 +41,7 @@ def is_served(cluster: Cluster) -> bool:
     owners = [
         node
         for node, engine in cluster.engines.items()
-        if engine.activity.groups["crm"].local.addresses == "present"
+        if engine.controller.groups["crm"].local.addresses == "present"
     ]
     places = [
         (group, acting(cluster, group.name, service))

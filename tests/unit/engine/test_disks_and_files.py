@@ -161,4 +161,4 @@ def test_a_leader_record_that_is_written_while_the_root_goes_is_nobodys() -> Non
         del cluster.tree[path]
         cluster.publish(path)
         cluster.advance(wait)
-    assert cluster.engines["n1"].activity.groups["crm"].local.is_active
+    assert cluster.engines["n1"].controller.groups["crm"].local.is_active

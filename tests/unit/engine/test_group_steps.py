@@ -113,12 +113,12 @@ class Twin:
                     self.up.remove("address")
                 claimed = AddressesClaimed(group="g", epoch=epoch, ok=ok)
                 self.answered.append(claimed)
-                self.take(self.group.addresses_claimed(claimed, self.now))
+                self.take(self.group.addresses_added(claimed, self.now))
             case WithdrawAddresses(epoch=epoch):
                 if ok and "address" in self.up:
                     self.up.remove("address")
                 withdrawn = AddressesWithdrawn(group="g", epoch=epoch, ok=ok)
-                self.take(self.group.addresses_withdrawn(withdrawn, self.now))
+                self.take(self.group.addresses_removed(withdrawn, self.now))
 
     def late(self) -> None:
         """The newest answer comes a second time, if that can be told from a first one."""
@@ -128,7 +128,7 @@ class Twin:
             case ServiceAnswered() as event:
                 self.take(self.group.service_answered(event, self.now))
             case AddressesClaimed() as claimed if claimed.epoch != self.group.epoch:
-                self.take(self.group.addresses_claimed(claimed, self.now))
+                self.take(self.group.addresses_added(claimed, self.now))
 
     def time(self) -> None:
         self.now += 10 * SECOND

@@ -42,7 +42,7 @@ def test_a_minute_of_20_percent_loss_moves_nothing(seed: int) -> None:
     before = len(cluster.lines)
     cluster.advance(60 * SECOND)
     assert [line for line in cluster.lines[before:] if "stops" in line or "lapse" in line] == []
-    assert cluster.engines["n1"].activity.groups["crm"].local.is_active
+    assert cluster.engines["n1"].controller.groups["crm"].local.is_active
 
 
 def test_one_lost_heartbeat_has_all_beat_faster_for_a_while_and_then_no_more() -> None:

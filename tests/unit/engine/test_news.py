@@ -19,7 +19,7 @@ def test_groups_that_come_up_one_by_one_are_not_told_of_one_by_one() -> None:
     assert all(
         group.is_up()
         for engine in cluster.engines.values()
-        for group in engine.activity.groups.values()
+        for group in engine.controller.groups.values()
         if group.local.is_active
     )
     assert sum(cluster.sent.values()) < 3 * GROUPS * 2

@@ -64,7 +64,7 @@ def test_credits_to_another_node_keep_no_isolated_holder_active(
             [
                 node
                 for node, engine in cluster.engines.items()
-                if engine.activity.groups["crm"].local.is_active
+                if engine.controller.groups["crm"].local.is_active
             ]
         )
     assert cluster.taken == 0

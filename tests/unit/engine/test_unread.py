@@ -30,5 +30,5 @@ def test_a_round_that_an_unread_plan_may_name_ends_and_another_node_gets_the_gro
     cluster.advance(SECOND)
     cluster.crash("n1")
     cluster.advance(8 * SECOND)
-    assert cluster.engines["n3"].activity.groups["crm"].local.is_active
-    assert not cluster.engines["n2"].activity.groups["crm"].local.is_active
+    assert cluster.engines["n3"].controller.groups["crm"].local.is_active
+    assert not cluster.engines["n2"].controller.groups["crm"].local.is_active

@@ -6,8 +6,8 @@ import pytest
 from msgspec.structs import replace
 
 from hamgr.control import AgentStatus
-from hamgr.engine.eligibility import lacking
-from hamgr.engine.grants import GroupRights
+from hamgr.engine.eligibility import unmet_attribute_rule
+from hamgr.engine.grants import ManagedGroup
 from hamgr.engine.group import LocalGroup
 from hamgr.engine.inspect import GroupView, PeerView, ServiceView
 from hamgr.model.heartbeat import GroupWord
@@ -29,16 +29,16 @@ N1 = {
 }
 
 
-def weakness(score: int) -> str:
+def service_ineligibility(score: int) -> str:
     """Return what the engine says of a replica with this score."""
     spec = ServiceSpec(name="db", actions=("start", "promote", "demote", "stop"), promotable=True)
-    rights = GroupRights(
+    rights = ManagedGroup(
         LocalGroup(GroupSpec(name="crm", nodes=("n1",), services=(spec,)), lambda: 1)
     )
     [service] = rights.local.services
     service.take_over(Role.STARTED)
     service.score = score
-    return rights.weakness()
+    return rights.service_ineligibility()
 
 
 def replica(**changes: Any) -> GroupView:
@@ -46,7 +46,7 @@ def replica(**changes: Any) -> GroupView:
     kept = {
         "role": "none",
         "fit": False,
-        "unfit_why": weakness(-1000000),
+        "unfit_why": service_ineligibility(-1000000),
         "services": (
             ServiceView(name="db", state="started"),
             ServiceView(name="app", state="stopped"),
@@ -72,7 +72,7 @@ def test_a_replica_whose_score_is_low_is_no_trouble_while_another_is_heir() -> N
 
 
 def test_a_node_without_what_a_group_needs_is_no_trouble_while_another_is_heir() -> None:
-    why = lacking({"disk": "ssd"}, {})
+    why = unmet_attribute_rule({"disk": "ssd"}, {})
     here = replica(unfit_why=why, services=())
     shown = build.status_from_agent(seen(here), N1)
     assert (shown.notes, shown.verdict) == ((f"n2 is not fit to be heir of crm: {why}",), "healthy")
@@ -151,10 +151,10 @@ def elsewhere(why: str, heir: Right | None) -> AgentStatus:
     ("why", "heir", "told"),
     [
         ("db failed 2 times: exit status 1", OTHER, True),
-        (weakness(-1), OTHER, False),
-        (weakness(-1), None, True),
-        (lacking({"disk": "ssd"}, {}), OTHER, False),
-        (lacking({"disk": "ssd"}, {}), None, True),
+        (service_ineligibility(-1), OTHER, False),
+        (service_ineligibility(-1), None, True),
+        (unmet_attribute_rule({"disk": "ssd"}, {}), OTHER, False),
+        (unmet_attribute_rule({"disk": "ssd"}, {}), None, True),
         ("waits: n2 is not fenced yet", OTHER, False),
     ],
     ids=["failed", "kept-back", "no-heir", "lacks", "lacks-and-no-heir", "waits"],
