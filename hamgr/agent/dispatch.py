@@ -30,7 +30,7 @@ from hamgr.model.effects import (
     Write,
 )
 from hamgr.model.events import DeadlineSet, Event, MaintenanceKept, ServiceAnswered, WriteAnswered
-from hamgr.model.reasons import Reason
+from hamgr.model.reasons import Code
 from hamgr.ports import (
     Addresses,
     Coordinator,
@@ -47,32 +47,32 @@ logger = logging.getLogger("hamgr.engine")
 
 _ALARMING = frozenset(
     {
-        Reason.LAPSED,
-        Reason.NEW_LIFE,
-        Reason.ACCUSED,
-        Reason.LOOP_LATE,
-        Reason.ZOOKEEPER_DOWN,
-        Reason.FOREIGN_DATA,
-        Reason.SERVICE_FAILED,
-        Reason.RIVAL,
-        Reason.ADDRESS_RESTORED,
-        Reason.CONDITION_LOST,
-        Reason.RELEASED,
-        Reason.WAITS_FOR_FENCE,
-        Reason.WAITS_STOP_WITHIN,
-        Reason.SCARRED,
+        Code.LEASE_EXPIRED,
+        Code.NEW_INCARNATION,
+        Code.SUSPECTED,
+        Code.LOOP_LATE,
+        Code.ZOOKEEPER_DOWN,
+        Code.ZOOKEEPER_DATA_UNUSABLE,
+        Code.SERVICE_FAILED,
+        Code.ADDRESS_CONFLICT,
+        Code.ADDRESS_RESTORED,
+        Code.INELIGIBLE,
+        Code.STEPPING_DOWN,
+        Code.WAITING_FOR_FENCING,
+        Code.WAITING_FOR_STOP,
+        Code.REFUTING,
     }
 )
 _FAILED = frozenset(
     {
-        Reason.STOP_REPEATED,
-        Reason.STOP_FAILED,
-        Reason.START_FAILED,
-        Reason.FENCE_FAILED,
-        Reason.FENCE_CAPPED,
-        Reason.WAITS_FOR_WORD,
-        Reason.NOT_SWITCHED_ON,
-        Reason.PLANNING_FAILED,
+        Code.STOP_RETRIED,
+        Code.STOP_FAILED,
+        Code.START_FAILED,
+        Code.FENCE_FAILED,
+        Code.FENCE_LIMIT_REACHED,
+        Code.FENCE_NO_DEVICE,
+        Code.POWER_ON_FAILED,
+        Code.PLANNING_FAILED,
     }
 )
 

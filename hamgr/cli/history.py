@@ -11,7 +11,7 @@ import msgspec
 
 from hamgr.cli.layout import printable
 from hamgr.cli.options import config_option
-from hamgr.model.reasons import Reason
+from hamgr.model.reasons import Code
 
 SCHEMA = 1
 STATE_DIR = Path("/var/lib/hamgr")
@@ -120,7 +120,7 @@ def _sentence(report: dict[str, Any]) -> str:
     """Return a report in words; its reason is recorded as the sentence, facts left open."""
     subject = ": ".join(part for part in (report["group"], report["node"]) if part)
     try:
-        words = Reason(report["reason"]).sentence(report["facts"])
+        words = Code(report["reason"]).sentence(report["facts"])
     except ValueError:
         words = f"{report['reason']} {report['facts']}"  # worded so by another version
     return f"{subject}: {words}" if subject else words

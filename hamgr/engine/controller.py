@@ -42,7 +42,7 @@ from hamgr.engine.lease import HOLDING, SeatKeeper, Standing
 from hamgr.engine.view import Knowledge, is_stuck
 from hamgr.model import events as ev
 from hamgr.model.effects import Effect, Report, TellReplicas
-from hamgr.model.reasons import Reason
+from hamgr.model.reasons import Code
 from hamgr.model.records import UNPLANNED, GroupPlan
 from hamgr.model.spec import GroupSpec
 from hamgr.model.types import NEVER, Epoch, GroupName, Instant, Maintenance, Occasion, Phase, Role
@@ -208,7 +208,7 @@ class GroupController:
             case ev.ConditionChanged():
                 return self._condition_changed(rights, event)
             case ev.AddressesDisturbed():
-                reason = Reason.RIVAL if event.what == "rival" else Reason.ADDRESS_RESTORED
+                reason = Code.ADDRESS_CONFLICT if event.what == "rival" else Code.ADDRESS_RESTORED
                 return [self._report(rights, reason, why=event.detail)]
             case ev.MaintenanceKept():
                 self._changed = True
@@ -219,7 +219,7 @@ class GroupController:
         if why == rights.condition_failure:
             return []
         rights.condition_failure, self._changed = why, True
-        reason = Reason.CONDITION_LOST if why else Reason.CONDITION_BACK
+        reason = Code.INELIGIBLE if why else Code.ELIGIBLE
         return [self._report(rights, reason, why=why)]
 
     def act(self, now: Instant, stopping: bool) -> list[Effect]:
@@ -365,7 +365,7 @@ class GroupController:
         if release:
             rights.step_downs = [now, *rights.step_downs][:MAX_STEP_DOWNS]
             rights.start_backoff(release, now, is_tied=self._knowledge.spec.is_tied(rights.name))
-            effects.append(self._report(rights, Reason.RELEASED, why=release))
+            effects.append(self._report(rights, Code.STEPPING_DOWN, why=release))
         return effects
 
     def _stop_reason(
@@ -454,11 +454,9 @@ class GroupController:
             spec, self.groups, self._knowledge, now
         )
         before, rights.wait_reason = rights.wait_reason, why
-        return (
-            [self._report(rights, Reason.WAITS_FOR_GROUP, why=why)] if why != before and why else []
-        )
+        return [self._report(rights, Code.START_DELAYED, why=why)] if why != before and why else []
 
-    def _report(self, rights: ManagedGroup, reason: Reason, **facts: str | int) -> Report:
+    def _report(self, rights: ManagedGroup, reason: Code, **facts: str | int) -> Report:
         return Report(reason=reason, group=rights.name, node=self._knowledge.node, facts=facts)
 
 

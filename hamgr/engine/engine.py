@@ -24,7 +24,7 @@ from hamgr.engine.view import Knowledge
 from hamgr.model import effects as fx
 from hamgr.model import events as ev
 from hamgr.model.heartbeat import Heartbeat
-from hamgr.model.reasons import Reason
+from hamgr.model.reasons import Code
 from hamgr.model.records import PLAN, Plan, seat_path
 from hamgr.model.spec import ClusterSpec
 from hamgr.model.types import MILLISECOND, NEVER, Duration, Epoch, Instant, NodeName, SeatState
@@ -153,7 +153,7 @@ class Engine:
     def _end_round(self, why: str, effects: list[fx.Effect]) -> None:
         self.seat.lapse()
         self._say_now = True
-        effects.append(self._report(Reason.LAPSED, round=self.seat.round, why=why))
+        effects.append(self._report(Code.LEASE_EXPIRED, round=self.seat.round, why=why))
 
     def _take_in(self, event: ev.News, now: Instant, effects: list[fx.Effect]) -> None:
         match event:
@@ -177,7 +177,7 @@ class Engine:
                 self.knowledge.configure(spec, digest, refused, now)
                 self.controller.configure(now)
                 self.voice.attributes.evaluate()
-                effects += [] if refused else [self._report(Reason.CONFIGURED, digest=digest)]
+                effects += [] if refused else [self._report(Code.CONFIGURED, digest=digest)]
             case _:
                 effects += self.controller.handle(event, now)
 
@@ -256,7 +256,9 @@ class Engine:
         assert peer.heartbeat is not None
         heartbeat = peer.heartbeat
         if before is None or before.incarnation != heartbeat.incarnation:
-            report = self._report(Reason.HEARD, peer=peer.node, incarnation=heartbeat.incarnation)
+            report = self._report(
+                Code.PEER_REACHABLE, peer=peer.node, incarnation=heartbeat.incarnation
+            )
             effects.append(report)
         self._changed |= (
             doubtful
@@ -267,7 +269,7 @@ class Engine:
         known = before.accusations if before is not None else ()
         effects += [
             self._report(
-                Reason.ACCUSED_BY,
+                Code.PEER_SUSPECTS,
                 peer=peer.node,
                 accused=one.node,
                 incarnation=one.incarnation,
@@ -326,7 +328,7 @@ class Engine:
         unsound = knowledge.unsound()
         suspect = unsound not in ("", "not connected", "not read yet")
         if suspect and unsound != was_unsound:
-            effects.append(self._report(Reason.FOREIGN_DATA, why=unsound))
+            effects.append(self._report(Code.ZOOKEEPER_DATA_UNUSABLE, why=unsound))
         self._keep_facts(effects)
 
     def _plan_taken(self, now: Instant) -> None:
@@ -363,7 +365,7 @@ class Engine:
     def _report_standing(self, before: Standing, effects: list[fx.Effect]) -> None:
         after = self.seat.standing
         self._say_now |= after is not before
-        told = {Standing.CLAIMED: Reason.CLAIMED, Standing.MEMBER: Reason.BECAME_MEMBER}
+        told = {Standing.CLAIMED: Code.ZK_LEASE_ACQUIRED, Standing.MEMBER: Code.ONLINE}
         if after is not before and after in told:
             effects.append(self._report(told[after], round=self.seat.round))
 
@@ -372,7 +374,7 @@ class Engine:
         self.knowledge.liveness.forgive(lateness + MILLISECOND)
         self.voice.lateness = lateness
         if lateness >= self.knowledge.timing.interval:
-            effects.append(self._report(Reason.LOOP_LATE, late_ms=lateness // MILLISECOND))
+            effects.append(self._report(Code.LOOP_LATE, late_ms=lateness // MILLISECOND))
 
     def _zookeeper_changed(self, connected: bool, effects: list[fx.Effect]) -> None:
         if connected == self.knowledge.connected:
@@ -380,7 +382,7 @@ class Engine:
         self.knowledge.connected = connected
         self.seat.disconnected()
         self.leadership.disconnected()
-        effects.append(self._report(Reason.ZOOKEEPER_UP if connected else Reason.ZOOKEEPER_DOWN))
+        effects.append(self._report(Code.ZOOKEEPER_UP if connected else Code.ZOOKEEPER_DOWN))
 
     def _accuse(self, now: Instant, effects: list[fx.Effect]) -> None:
         """Rule 8: accuse the silent, and tell everyone at once."""
@@ -394,7 +396,7 @@ class Engine:
             silence = now - (heard_at if heard_at is not None else self.knowledge.started)
             effects.append(
                 self._report(
-                    Reason.ACCUSED,
+                    Code.SUSPECTED,
                     peer=one.node,
                     round=one.round,
                     incarnation=one.incarnation,
@@ -410,7 +412,7 @@ class Engine:
         """
         scars = self.voice.scars(now)
         if self._scars.may_heal(scars, now):
-            effects.append(self._report(Reason.SCARRED, accusers=", ".join(scars)))
+            effects.append(self._report(Code.REFUTING, accusers=", ".join(scars)))
             self._end_round("accused, but heard", effects)
         elif self.knowledge.behind and self._scars.is_one_too_many(now):
             self._end_round("a later plan cannot be read", effects)
@@ -423,7 +425,7 @@ class Engine:
         self._ended = True
         why, above = self.seat.over, max(self.seat.over_above, self.incarnation)
         effects += [
-            self._report(Reason.NEW_LIFE, why=why),
+            self._report(Code.NEW_INCARNATION, why=why),
             fx.BeginNewLife(incarnation_above=above, why=why),
         ]
 
@@ -451,11 +453,11 @@ class Engine:
         if now >= self._stop_by or (seat.has_left and not is_awaited(self.knowledge, now)):
             self._ended = True
             effects += self.voice.heartbeats(receivers(self.knowledge), now)
-            effects += [self._report(Reason.LEFT, why=self.stopping), fx.Exit()]
+            effects += [self._report(Code.LEFT, why=self.stopping), fx.Exit()]
 
     def _number(self) -> int:
         self._numbers += 1
         return self._numbers
 
-    def _report(self, reason: Reason, **facts: str | int) -> fx.Report:
+    def _report(self, reason: Code, **facts: str | int) -> fx.Report:
         return fx.Report(reason=reason, node=self.node, facts=facts)

@@ -34,7 +34,7 @@ from hamgr.engine.view import Knowledge, Work, is_over, is_stuck, said_down, wit
 from hamgr.model.effects import CancelDevice, Effect, Report, RunDevice
 from hamgr.model.events import DeviceAnswered
 from hamgr.model.heartbeat import FENCES_MAX, FenceWord
-from hamgr.model.reasons import Reason
+from hamgr.model.reasons import Code
 from hamgr.model.records import UNPLANNED, GroupPlan, Right
 from hamgr.model.spec import DeviceSpec, GroupSpec
 from hamgr.model.types import (
@@ -135,7 +135,7 @@ class PowerOn:
             ):
                 effects.append(
                     Report(
-                        reason=Reason.SWITCHES_ON,
+                        reason=Code.POWERING_ON,
                         node=self._knowledge.node,
                         facts={
                             "peer": node,
@@ -165,7 +165,7 @@ class PowerOn:
 
     def _failed(self, node: NodeName, device: DeviceSpec, why: str) -> Report:
         return Report(
-            reason=Reason.NOT_SWITCHED_ON,
+            reason=Code.POWER_ON_FAILED,
             node=self._knowledge.node,
             facts={"peer": node, "why": why, "device": device.name},
         )
@@ -239,9 +239,9 @@ DEVICE_SETTLE_TIME: Duration = 35 * SECOND // 10
 """Before we begin after another one: what it told a device that was late may still be done, and
 would cut the node off once more when we have switched it on. Less than `FENCE_RETRY`."""
 HINDERS = {
-    Reason.WAITS_FOR_WORD: "no device can do it",
-    Reason.FENCE_CAPPED: "it was too often within an hour",
-    Reason.FENCE_DEFERRED: "the majority of the voters would go with it",
+    Code.FENCE_NO_DEVICE: "no device can do it",
+    Code.FENCE_LIMIT_REACHED: "it was too often within an hour",
+    Code.FENCE_DEFERRED: "the majority of the voters would go with it",
 }
 
 
@@ -301,7 +301,7 @@ class Fencing:
         self._number = number
         self.jobs: dict[NodeName, FenceJob] = {}
         self._turns: dict[NodeName, FenceTurn] = {}
-        self._obstacles: dict[NodeName, Reason] = {}
+        self._obstacles: dict[NodeName, Code] = {}
         """What was reported of a node that waits."""
         self._power_on = PowerOn(knowledge, self._run)
         self._results: list[DeviceAnswered] = []
@@ -385,7 +385,7 @@ class Fencing:
 
     def _begin(self, node: NodeName, want: FenceIntent, now: Instant) -> list[Effect]:
         if not self.devices(node):
-            return self._report_obstacle(node, Reason.WAITS_FOR_WORD)
+            return self._report_obstacle(node, Code.FENCE_NO_DEVICE)
         urgency = want.is_first, want.is_manual
         ours = self._turns.setdefault(node, FenceTurn(urgency, now))
         other = self._other_fencer(node, now)
@@ -409,7 +409,7 @@ class Fencing:
         ):
             ours.since = now
             self.wake = min(self.wake, now + self._knowledge.timing.interval)
-            return self._report_obstacle(node, Reason.FENCE_DEFERRED)
+            return self._report_obstacle(node, Code.FENCE_DEFERRED)
         job, due = self.jobs.get(node), ours.since + want.delay
         if ours.last_fencer or not want.is_first:
             due += self._knowledge.timing.detection * (
@@ -428,7 +428,7 @@ class Fencing:
             and node in plan.fences
             and (plan.fences[node].times >= limit)
         ):
-            return self._report_obstacle(node, Reason.FENCE_CAPPED, limit=limit)
+            return self._report_obstacle(node, Code.FENCE_LIMIT_REACHED, limit=limit)
         if job is None:
             self.jobs[node] = job = FenceJob(want.life)
         job.life, job.attempt = max(job.life, want.life), job.attempt + 1
@@ -495,12 +495,12 @@ class Fencing:
                 node, FenceTurn((False, False), now)
             )  # wanted anew meanwhile
             ours.since, ours.last_fencer = now + DEVICE_SETTLE_TIME, self._knowledge.node
-            return [self._report(Reason.FENCE_FAILED, node, why=why)]
+            return [self._report(Code.FENCE_FAILED, node, why=why)]
         job.level = levels[0]
         chosen = [one for one in self.devices(node) if one.level == job.level]
         job.level_devices[job.level] = [one.name for one in chosen]
         told = self._report(
-            Reason.FENCES, node, why=why, devices=" and ".join(one.name for one in chosen)
+            Code.FENCING, node, why=why, devices=" and ".join(one.name for one in chosen)
         )
         return [told, *(self._send_command(node, job, one, "off") for one in chosen)]
 
@@ -575,7 +575,7 @@ class Fencing:
         peer = self._knowledge.liveness.peers.get(node)
         self._knowledge.fenced.end(node, max(job.life, peer.known if peer else job.life))
         self._changed = True
-        told = self._report(Reason.FENCED, node, devices=" and ".join(level))
+        told = self._report(Code.FENCED, node, devices=" and ".join(level))
         return [told, *self._cancel_commands(job), *self._start_power_on(node, job)]
 
     def _cancel_commands(self, job: FenceJob) -> list[Effect]:
@@ -606,13 +606,13 @@ class Fencing:
         """Return a number of which no other life knows: devices are slower than lives are short."""
         return (self._knowledge.incarnation << 32) + self._number()
 
-    def _report_obstacle(self, node: NodeName, reason: Reason, **facts: str | int) -> list[Effect]:
+    def _report_obstacle(self, node: NodeName, reason: Code, **facts: str | int) -> list[Effect]:
         if self._obstacles.get(node) is reason:
             return []
         self._obstacles[node] = reason
         return [self._report(reason, node, **facts)]
 
-    def _report(self, reason: Reason, node: NodeName, **facts: str | int) -> Report:
+    def _report(self, reason: Code, node: NodeName, **facts: str | int) -> Report:
         return Report(reason=reason, node=self._knowledge.node, facts={"peer": node, **facts})
 
 
@@ -905,7 +905,7 @@ class UncleanGrants:
                     now,
                 )
                 effects += (
-                    [_report(spec, knowledge, Reason.WAITS_FOR_FENCE, peer=right.node)]
+                    [_report(spec, knowledge, Code.WAITING_FOR_FENCING, peer=right.node)]
                     if news
                     else []
                 )
@@ -917,7 +917,7 @@ class UncleanGrants:
                         _report(
                             spec,
                             knowledge,
-                            Reason.WAITS_STOP_WITHIN,
+                            Code.WAITING_FOR_STOP,
                             peer=right.node,
                             wait_ms=spec.stop_within // MILLISECOND,
                         )
@@ -940,5 +940,5 @@ def _is_still_stopping(right: Right, group: GroupName, knowledge: Knowledge, now
     )
 
 
-def _report(spec: GroupSpec, knowledge: Knowledge, reason: Reason, **facts: str | int) -> Report:
+def _report(spec: GroupSpec, knowledge: Knowledge, reason: Code, **facts: str | int) -> Report:
     return Report(reason=reason, group=spec.name, node=knowledge.node, facts=facts)

@@ -19,7 +19,7 @@ from hamgr.engine.service import LocalService
 from hamgr.engine.view import Knowledge, without_right
 from hamgr.model.effects import Effect, KeepMaintenance, LoosenAddresses, Report, TightenAddresses
 from hamgr.model.events import AddressesClaimed, MaintenanceKept
-from hamgr.model.reasons import Reason
+from hamgr.model.reasons import Code
 from hamgr.model.records import GroupPlan, Right
 from hamgr.model.types import (
     NEVER,
@@ -511,9 +511,9 @@ def on_maintenance_saved(rights: ManagedGroup, event: MaintenanceKept) -> list[E
         return [
             *local.disarm(),
             LoosenAddresses(group=rights.name),
-            Report(reason=Reason.MAINTENANCE_ON, group=rights.name),
+            Report(reason=Code.MAINTENANCE_ON, group=rights.name),
         ]
     if not rights.maintenance_epoch:
         return []
     rights.maintenance_epoch = 0
-    return [Report(reason=Reason.MAINTENANCE_OFF, group=rights.name)]
+    return [Report(reason=Code.MAINTENANCE_OFF, group=rights.name)]

@@ -18,7 +18,7 @@ from collections.abc import Callable
 from hamgr.engine.service import LocalService, MonitorSchedule, merge_services, next_step
 from hamgr.model import effects as fx
 from hamgr.model.events import AddressesClaimed, AddressesWithdrawn, ServiceAnswered, ServiceChanged
-from hamgr.model.reasons import Reason
+from hamgr.model.reasons import Code
 from hamgr.model.spec import GroupSpec
 from hamgr.model.types import (
     CLAIM_RETRY,
@@ -95,7 +95,7 @@ class LocalGroup:
         return [
             *self.arm(),
             *self._advance_start(now),
-            self._report(Reason.STARTING, epoch=epoch, why=cause.why),
+            self._report(Code.STARTING, epoch=epoch, why=cause.why),
         ]
 
     def adopt(self, epoch: Epoch, now: Instant) -> None:
@@ -113,7 +113,7 @@ class LocalGroup:
         if self.is_ending:
             return []
         self.phase, self.cause, self.recovering = Phase.STOPPING, cause, None
-        report = self._report(Reason.STOPPING, epoch=self.epoch, why=cause.why)
+        report = self._report(Code.STOPPING, epoch=self.epoch, why=cause.why)
         steps = [*self._advance_stop(now), *self._cancel_runs()]
         return [*steps, report] if self.is_active else [report, *steps]
 
@@ -179,7 +179,7 @@ class LocalGroup:
             return []
         self.phase = Phase.ACTIVE
         self._become_active(now)
-        return [self._report(Reason.ACTIVE, epoch=self.epoch)]
+        return [self._report(Code.ACTIVE, epoch=self.epoch)]
 
     def _become_active(self, now: Instant) -> None:
         self.active_since, self.failure_reason = now, ""
@@ -213,7 +213,7 @@ class LocalGroup:
                 self._retry_at = now + RESTART_PAUSE
                 return []
             return self._advance_start(now)
-        report = self._report(Reason.STOPPED, epoch=self.epoch)
+        report = self._report(Code.STOPPED, epoch=self.epoch)
         self.phase, self.epoch, self._retry_at = Phase.INACTIVE, 0, NEVER
         self._monitors.restart(self.services, now)
         for service in self.services:
@@ -228,7 +228,7 @@ class LocalGroup:
             self.addresses = "present"
             return self._advance(now)
         self.addresses, self._retry_at = "absent", now + CLAIM_RETRY
-        return [self._report(Reason.START_FAILED, what="the addresses", why=event.why)]
+        return [self._report(Code.START_FAILED, what="the addresses", why=event.why)]
 
     def addresses_removed(self, event: AddressesWithdrawn, now: Instant) -> list[fx.Effect]:
         """Go on after a verified withdrawal, or try it again."""
@@ -261,11 +261,11 @@ class LocalGroup:
             return []  # whether it may rest here depends on what was found
         if ok or action == "probe" or (action in _UPWARD and self.phase is Phase.STOPPING):
             rests = not self.is_active and service.is_in(self._inactive_role(service))
-            told = self._report(Reason.RESTS, what=service.spec.name, state=service.state)
+            told = self._report(Code.SERVICE_STATE, what=service.spec.name, state=service.state)
             return [*([told] if rests else []), *self._advance(now)]
         if action not in _UPWARD:
             return self._stop_failed(service, action, event.why, now)
-        report = self._report(Reason.START_FAILED, what=service.spec.name, why=event.why)
+        report = self._report(Code.START_FAILED, what=service.spec.name, why=event.why)
         if self.phase is Phase.ACTIVE or service.is_optional:  # the rest works without it
             self._retry_at = service.retry_at = now + RESTART_PAUSE
             service.is_optional = True
@@ -278,7 +278,7 @@ class LocalGroup:
         """Try it again later; what cannot be demoted may be stopped at once."""
         name = service.spec.name
         if action == "demote" and "stop" in service.spec.actions:
-            return [self._report(Reason.STOP_FAILED, what=name, why=why), *self._advance(now)]
+            return [self._report(Code.STOP_FAILED, what=name, why=why), *self._advance(now)]
         again = self.phase is not Phase.STOPPING and service.retry_at > 0
         self._retry_at = service.retry_at = now + STOP_RETRY
         told = [] if again else self._record_stop_failure(f"{name} does not stop: {why}", name, why)
@@ -293,7 +293,7 @@ class LocalGroup:
             self.stop_failure,
             stuck if self.phase is Phase.STOPPING else self.stop_failure,
         )
-        reason = Reason.STOP_FAILED if self.phase is Phase.STOPPING else Reason.STOP_REPEATED
+        reason = Code.STOP_FAILED if self.phase is Phase.STOPPING else Code.STOP_RETRIED
         return [self._report(reason, what=what, why=why)] if stuck != told else []
 
     def service_changed(self, event: ServiceChanged, now: Instant) -> list[fx.Effect]:
@@ -317,7 +317,7 @@ class LocalGroup:
         ):
             service.assume_role(Role.PROMOTED if event.found is Found.PROMOTED else Role.STARTED)
             return [
-                self._report(Reason.INTRUDER, what=service.spec.name, why=event.why),
+                self._report(Code.UNEXPECTED_INSTANCE, what=service.spec.name, why=event.why),
                 *self._advance_inactive(now),
             ]
         return []
@@ -328,7 +328,7 @@ class LocalGroup:
         """Mend it on the spot, up to the limit in the window; beyond it goes by its word."""
         count, spec, why = service.record_failure(now), service.spec, event.why
         report = self._report(
-            Reason.SERVICE_FAILED, what=spec.name, why=why, count=count, limit=service.restart_limit
+            Code.SERVICE_FAILED, what=spec.name, why=why, count=count, limit=service.restart_limit
         )
         if spec.on_failure is OnFailure.IGNORE:
             service.assume_role(service.role)
@@ -348,7 +348,7 @@ class LocalGroup:
         ):
             if spec.on_failure is OnFailure.FENCE:
                 self.stop_failure = f"{spec.name} failed: {why}"
-            return [report, self._report(Reason.BLOCKED, what=spec.name), *self._advance(now)]
+            return [report, self._report(Code.BLOCKED, what=spec.name), *self._advance(now)]
         if self.phase is Phase.INACTIVE:
             service.start_at = service.failures_expire_at()
             self._monitors.drop(service)
@@ -456,5 +456,5 @@ class LocalGroup:
             planned=cause.planned,
         )
 
-    def _report(self, reason: Reason, **facts: str | int) -> fx.Report:
+    def _report(self, reason: Code, **facts: str | int) -> fx.Report:
         return fx.Report(reason=reason, group=self.spec.name, facts=facts)

@@ -31,7 +31,7 @@ from hamgr.engine.detector import Electorate
 from hamgr.engine.view import Knowledge, is_over, said_down
 from hamgr.model.effects import Effect, Op, Read, Report, SetDeadline, Write
 from hamgr.model.heartbeat import Heartbeat
-from hamgr.model.reasons import Reason
+from hamgr.model.reasons import Code
 from hamgr.model.records import PLAN, UNPLANNED, Seat, seat_path
 from hamgr.model.types import (
     MILLISECOND,
@@ -606,7 +606,7 @@ class HeadStart:
             self.to, self.until = other, now + delay
             return [
                 Report(
-                    reason=Reason.HEAD_START,
+                    reason=Code.PRIORITY_DELAY,
                     node=self._knowledge.node,
                     facts={"peer": other, "wait_ms": delay // MILLISECOND},
                 )

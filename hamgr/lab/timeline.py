@@ -27,30 +27,30 @@ from msgspec import Struct
 
 from hamgr.lab.probe import Gap
 from hamgr.lab.watch import Tenure
-from hamgr.model.reasons import Reason
+from hamgr.model.reasons import Code
 from hamgr.model.types import MILLISECOND, Duration, Instant
 
 Entries = list[dict[str, Any]]
 """The newest entries of one agent's flight recorder, as its control socket gives them."""
-_ACCUSATIONS = (Reason.ACCUSED, Reason.ACCUSED_BY)
+_ACCUSATIONS = (Code.SUSPECTED, Code.PEER_SUSPECTS)
 _TOLD = (
     *_ACCUSATIONS,
-    Reason.LAPSED,
-    Reason.RELEASED,
-    Reason.STOPPING,
-    Reason.STOPPED,
-    Reason.STARTING,
-    Reason.ACTIVE,
-    Reason.LEADING,
-    Reason.PLANNED,
-    Reason.ZOOKEEPER_DOWN,
-    Reason.ZOOKEEPER_UP,
-    Reason.WAITS_FOR_FENCE,
-    Reason.FENCES,
-    Reason.FENCED,
-    Reason.FENCE_FAILED,
-    Reason.SWITCHES_ON,
-    Reason.NOT_SWITCHED_ON,
+    Code.LEASE_EXPIRED,
+    Code.STEPPING_DOWN,
+    Code.STOPPING,
+    Code.STOPPED,
+    Code.STARTING,
+    Code.ACTIVE,
+    Code.ELECTED,
+    Code.PLAN_WRITTEN,
+    Code.ZOOKEEPER_DOWN,
+    Code.ZOOKEEPER_UP,
+    Code.WAITING_FOR_FENCING,
+    Code.FENCING,
+    Code.FENCED,
+    Code.FENCE_FAILED,
+    Code.POWERING_ON,
+    Code.POWER_ON_FAILED,
 )
 _WORTH_A_LINE_MS = 2.0
 """The watcher looks each millisecond, so as much as this tells of a machine too busy to let it."""
@@ -96,7 +96,7 @@ class Told(Struct, frozen=True):
     at: Instant
     node: str
     group: str
-    reason: Reason
+    reason: Code
     facts: dict[str, Any]
 
 
@@ -108,7 +108,7 @@ def passage(
 ) -> Passage:
     """Put together how the VIP passed in this gap; `cause` is what was done, and when."""
     told = [one for one in reports(recorders) if min(gap.start, cause[0]) <= one.at <= gap.end]
-    starts = [one.at for one in told if one.node == gap.after and one.reason is Reason.STARTING]
+    starts = [one.at for one in told if one.node == gap.after and one.reason is Code.STARTING]
     address = arrival(gap, tenures, starts[-1] if starts else gap.start)
     moments = [
         (gap.start, gap.before, "last reply"),
@@ -174,7 +174,7 @@ def _until_start(gap: Gap, told: list[Told], start: Instant) -> dict[str, Instan
     stopped = [
         one.at
         for one in told
-        if one.node == gap.before and one.reason is Reason.STOPPED and one.at <= start
+        if one.node == gap.before and one.reason is Code.STOPPED and one.at <= start
     ]
     return {"stop": stopped[-1], "word": start} if stopped else {}
 

@@ -3,7 +3,7 @@
 from msgspec import Struct, field
 
 from hamgr.model.heartbeat import Heartbeat
-from hamgr.model.reasons import Reason
+from hamgr.model.reasons import Code
 from hamgr.model.records import Record
 from hamgr.model.types import DeviceName, Duration, Epoch, GroupName, Instant, NodeName, ServiceName
 
@@ -169,7 +169,7 @@ class CancelDevice(Struct, frozen=True, kw_only=True):
 class Report(Struct, frozen=True, kw_only=True):
     """One line for people: what changed, and why."""
 
-    reason: Reason
+    reason: Code
     group: GroupName = ""
     node: NodeName = ""
     facts: dict[str, str | int] = field(default_factory=dict)

@@ -6,26 +6,26 @@ Where an error of ours was raised, in a few words: for logs and findings.
 from enum import Enum
 
 
-class Reason(str, Enum):
+class Code(str, Enum):
     """A kind of change; its value is the sentence, with the facts of the Report filled in."""
 
-    CLAIMED = "claimed its seat in round {round}"
-    BECAME_MEMBER = "lives on credits in round {round}"
-    LAPSED = "lease ran out in round {round}: {why}"
-    NEW_LIFE = "this incarnation is over: {why}"
+    ZK_LEASE_ACQUIRED = "claimed its seat in round {round}"
+    ONLINE = "lives on credits in round {round}"
+    LEASE_EXPIRED = "lease ran out in round {round}: {why}"
+    NEW_INCARNATION = "this incarnation is over: {why}"
     LEFT = "left the cluster: {why}"
 
-    HEARD = "{peer} is heard (incarnation {incarnation})"
-    ACCUSED = "accused {peer} (life {incarnation}.{round}): silent for {silence_ms} ms"
-    ACCUSED_BY = "{peer} accuses {accused} (life {incarnation}.{round})"
+    PEER_REACHABLE = "{peer} is heard (incarnation {incarnation})"
+    SUSPECTED = "accused {peer} (life {incarnation}.{round}): silent for {silence_ms} ms"
+    PEER_SUSPECTS = "{peer} accuses {accused} (life {incarnation}.{round})"
     LOOP_LATE = "own loop was {late_ms} ms late"
 
     ZOOKEEPER_UP = "connected to ZooKeeper"
     ZOOKEEPER_DOWN = "lost ZooKeeper; nothing moves or stops for that alone"
-    FOREIGN_DATA = "ZooKeeper's data is not this cluster's: {why}"
+    ZOOKEEPER_DATA_UNUSABLE = "ZooKeeper's data is not this cluster's: {why}"
     CONFIGURED = "goes by configuration {digest} from now on"
-    LEADING = "took the lead in term {term}: {why}"
-    PLANNED = "plan {revision}: {why}"
+    ELECTED = "took the lead in term {term}: {why}"
+    PLAN_WRITTEN = "plan {revision}: {why}"
     PLANNING_FAILED = "leads no more for a minute, and stops nothing: a bug of hamgr: {why}"
 
     STARTING = "starts under epoch {epoch}: {why}"
@@ -33,34 +33,36 @@ class Reason(str, Enum):
     STOPPING = "stops epoch {epoch}: {why}"
     STOPPED = "stopped epoch {epoch}, verified"
     STOP_FAILED = "could not stop {what}: {why}; not started elsewhere"
-    STOP_REPEATED = "could not stop {what}: {why}; that is tried again"
+    STOP_RETRIED = "could not stop {what}: {why}; that is tried again"
     START_FAILED = "could not start {what}: {why}"
     SERVICE_FAILED = "{what} failed: {why} (failure {count}; {limit} are mended here)"
     BLOCKED = "{what} is left as it is: it failed beyond its limit, and `hamgr clear` ends that"
-    RESTS = "{what} is {state} here"
-    INTRUDER = "{what} runs here without a right, and is stopped: {why}"
-    RIVAL = "another machine answers for an address of ours: {why}"
+    SERVICE_STATE = "{what} is {state} here"
+    UNEXPECTED_INSTANCE = "{what} runs here without a right, and is stopped: {why}"
+    ADDRESS_CONFLICT = "another machine answers for an address of ours: {why}"
     ADDRESS_RESTORED = "an address was removed by something else and put back: {why}"
-    CONDITION_LOST = "cannot run here: {why}"
-    CONDITION_BACK = "can run here again"
-    RELEASED = "released of its own accord: {why}"
-    WAITS_FOR_FENCE = "waits until {peer} is fenced"
-    WAITS_FOR_WORD = "waits until somebody has seen to {peer}: no device can fence it, and \
+    INELIGIBLE = "cannot run here: {why}"
+    ELIGIBLE = "can run here again"
+    STEPPING_DOWN = "released of its own accord: {why}"
+    WAITING_FOR_FENCING = "waits until {peer} is fenced"
+    FENCE_NO_DEVICE = "waits until somebody has seen to {peer}: no device can fence it, and \
 `hamgr fence --confirm {peer}` says that it is down"
-    FENCES = "fences {peer} by {devices}: {why}"
+    FENCING = "fences {peer} by {devices}: {why}"
     FENCED = "{peer} is cut off: {devices} confirmed it"
     FENCE_FAILED = "fencing {peer} failed: {why}; what waits for that stays down"
     FENCE_DEFERRED = "does not fence {peer} yet: the majority of the voters would go with it"
-    FENCE_CAPPED = "does not fence {peer}: it was fenced {limit} times within an hour, which looks \
+    FENCE_LIMIT_REACHED = (
+        "does not fence {peer}: it was fenced {limit} times within an hour, which looks \
 like a loop; see what is wrong there, then say `hamgr fence {peer}`"
-    SWITCHES_ON = "switches {peer} on by {devices}: {by} did not come to it"
-    NOT_SWITCHED_ON = "{device} did not switch {peer} on again: {why}"
-    WAITS_STOP_WITHIN = "waits {wait_ms} ms until {peer} is certainly down"
-    WAITS_FOR_GROUP = "waits before it starts here: {why}"
+    )
+    POWERING_ON = "switches {peer} on by {devices}: {by} did not come to it"
+    POWER_ON_FAILED = "{device} did not switch {peer} on again: {why}"
+    WAITING_FOR_STOP = "waits {wait_ms} ms until {peer} is certainly down"
+    START_DELAYED = "waits before it starts here: {why}"
     MAINTENANCE_ON = "in maintenance: nothing moves, the switch is disarmed"
     MAINTENANCE_OFF = "out of maintenance: guarded again"
-    HEAD_START = "leaves {peer} {wait_ms} ms to stop and to go on: it has more to lose"
-    SCARRED = "accused by {accusers}, but heard: ends its round and claims anew"
+    PRIORITY_DELAY = "leaves {peer} {wait_ms} ms to stop and to go on: it has more to lose"
+    REFUTING = "accused by {accusers}, but heard: ends its round and claims anew"
 
     def sentence(self, facts: dict[str, str | int]) -> str:
         """Return the reason in words; a fact that is missing stands there as a dash."""
@@ -72,7 +74,7 @@ class _Dashes(dict[str, str | int]):
         return "-"
 
 
-def where(error: BaseException) -> str:
+def describe_error(error: BaseException) -> str:
     """Return what an error says, with the innermost place that it comes from."""
     traceback = error.__traceback__
     while traceback is not None and traceback.tb_next is not None:

@@ -13,7 +13,7 @@ from msgspec.structs import replace
 
 from hamgr.model.effects import Report
 from hamgr.model.heartbeat import Heartbeat
-from hamgr.model.reasons import Reason
+from hamgr.model.reasons import Code
 from hamgr.model.spec import ClusterSpec
 from hamgr.model.types import MILLISECOND, SECOND, Duration, GroupName, Instant, NodeName
 from hamgr.simulation.initial_state import Present
@@ -29,7 +29,7 @@ SERVICE_ASSUMED: Duration = SECOND
 """What promoting or demoting takes where it was not measured."""
 TOGETHER: Duration = 30 * MILLISECOND
 """Reports of several nodes for one reason are one step if they come this close to each other."""
-UNTOLD = (Reason.HEARD, Reason.ACCUSED_BY, Reason.LOOP_LATE, Reason.CONFIGURED, Reason.ACTIVE)
+UNTOLD = (Code.PEER_REACHABLE, Code.PEER_SUSPECTS, Code.LOOP_LATE, Code.CONFIGURED, Code.ACTIVE)
 """What people need not read: the observer's own words tell who serves."""
 _OWN_NUMBERS = re.compile(r" \(life \d+\.\d+\)| in (?:round|term) \d+")
 """Lives, rounds and terms are not those of the live cluster; epochs are."""
@@ -171,7 +171,7 @@ class Calm(World):
         facts = {"group": effect.group, "peer": effect.node, **effect.facts}
         text = (
             str(facts.get("why", ""))
-            if effect.reason is Reason.PLANNED
+            if effect.reason is Code.PLAN_WRITTEN
             else effect.reason.sentence(facts)
         )
         alike = (

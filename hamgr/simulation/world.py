@@ -13,7 +13,7 @@ from hamgr.engine.leader import leader
 from hamgr.model import heartbeat
 from hamgr.model.codec import Wire
 from hamgr.model.effects import Report
-from hamgr.model.reasons import Reason, where
+from hamgr.model.reasons import Code, describe_error
 from hamgr.model.spec import ClusterSpec
 from hamgr.model.types import MILLISECOND, SECOND, Duration, Instant, NodeName
 from hamgr.simulation.clock import Livelock, Scheduler
@@ -123,9 +123,9 @@ class World:
         except Livelock as error:
             self.watch.note_violation("livelock", str(error))
         except AssertionError as error:
-            self.watch.note_violation("assertion", where(error))
+            self.watch.note_violation("assertion", describe_error(error))
         except Exception as error:  # whatever an engine raises is a finding, with its place
-            self.watch.note_violation("raised", where(error))
+            self.watch.note_violation("raised", describe_error(error))
         return self.watch.verdict()
 
     def _make_peace(self) -> None:
@@ -145,7 +145,7 @@ class World:
     def report(self, host: Host, effect: Report) -> None:
         """An engine reported something."""
         self.reached[f"reason {effect.reason.name}"] += 1
-        if effect.reason is Reason.PLANNING_FAILED:
+        if effect.reason is Code.PLANNING_FAILED:
             self.watch.note_violation("raised", str(effect.facts["why"]))
         if self.story is not None:
             facts = {"group": effect.group, "peer": effect.node, **effect.facts}

@@ -153,12 +153,12 @@ def report(at_ms: float, reason: str, **facts: Any) -> dict[str, Any]:
 
 
 def test_an_account_takes_the_phases_from_the_recorders() -> None:
-    from hamgr.model.reasons import Reason
+    from hamgr.model.reasons import Code
 
     told = [
-        report(410, Reason.ACCUSED.value, peer="n1", incarnation=1, round=1, silence_ms=350),
-        report(412, Reason.ACCUSED_BY.value, peer="n3", accused="n1", incarnation=1, round=1),
-        report(413, Reason.STARTING.value, epoch=2, why="n1 is blocked"),
+        report(410, Code.SUSPECTED.value, peer="n1", incarnation=1, round=1, silence_ms=350),
+        report(412, Code.PEER_SUSPECTS.value, peer="n3", accused="n1", incarnation=1, round=1),
+        report(413, Code.STARTING.value, epoch=2, why="n1 is blocked"),
     ]
     run = account(SETTING, "node_crash", 0, observed(recorders={"n2": told}))
     assert run.phases == {

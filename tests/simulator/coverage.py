@@ -19,7 +19,7 @@ from typing import Any, NamedTuple
 from unittest.mock import patch
 
 import hamgr
-from hamgr.model.reasons import Reason
+from hamgr.model.reasons import Code
 from hamgr.simulation.faults import KINDS
 from tests.simulator.incidents import INCIDENTS
 
@@ -90,7 +90,7 @@ def table(reached: Counter[str], runs: int) -> list[str]:
     for title, prefix, names in (
         ("kinds of faults", "fault", sorted(KINDS)),
         ("incidents", "incident", sorted(INCIDENTS)),
-        ("reasons", "reason", [reason.name for reason in Reason]),
+        ("reasons", "reason", [reason.name for reason in Code]),
     ):
         counts = {name: reached[f"{prefix} {name}"] for name in names}
         lines += [

@@ -20,7 +20,7 @@ from hamgr.engine.lease import SeatKeeper
 from hamgr.engine.view import Knowledge
 from hamgr.model import records as rec
 from hamgr.model.effects import Effect, Op, Report, Write
-from hamgr.model.reasons import Reason, where
+from hamgr.model.reasons import Code, describe_error
 from hamgr.model.types import (
     NEVER,
     SECOND,
@@ -143,7 +143,7 @@ class Leadership:
             self._led_since, self._nowhere_since = now, {}
             self._taken.append(now)
             return [
-                Report(reason=Reason.LEADING, facts={"term": leader.term, "why": pending.lines[0]})
+                Report(reason=Code.ELECTED, facts={"term": leader.term, "why": pending.lines[0]})
             ]
         return []
 
@@ -153,7 +153,7 @@ class Leadership:
         history = rec.History(revision=plan.revision, by=plan.by, lines=pending.lines)
         path = f"{rec.HISTORY}/{plan.revision}"
         effects: list[Effect] = [
-            Report(reason=Reason.PLANNED, facts={"revision": plan.revision, "why": plan.why}),
+            Report(reason=Code.PLAN_WRITTEN, facts={"revision": plan.revision, "why": plan.why}),
             Write(write=self._number(), ops=(Op(kind="create", path=path, record=history),)),
         ]
         if plan.revision > HISTORY_KEPT:
@@ -172,7 +172,7 @@ class Leadership:
             return self._act(own, seat, now)
         except Exception as error:  # a bug of ours, whatever its kind
             self._broken_until = now + BUG_PAUSE
-            bug = Report(reason=Reason.PLANNING_FAILED, facts={"why": where(error)})
+            bug = Report(reason=Code.PLANNING_FAILED, facts={"why": describe_error(error)})
             return [bug, *self._act(own, seat, now)]
 
     def _act(self, own: Own, seat: SeatKeeper, now: Instant) -> list[Effect]:

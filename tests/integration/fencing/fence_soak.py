@@ -26,7 +26,7 @@ from typing import NamedTuple
 from hamgr.lab.hook import FAIL
 from hamgr.lab.lab import Lab
 from hamgr.lab.spec import LabError
-from hamgr.model.reasons import Reason
+from hamgr.model.reasons import Code
 from hamgr.model.types import MILLISECOND, Instant
 from tests.integration.fencing.fenced import (
     NODES,
@@ -108,16 +108,16 @@ def go_on(room: Room, fault: Fault, since: Instant, owner: str) -> None:
     def taken() -> bool:
         return any(node != owner for node in room.active(_GROUP))
 
-    def told(reason: Reason) -> bool:
+    def told(reason: Code) -> bool:
         return bool(room.told(since, reason))
 
     if fault.fencer_killed:
-        wait(lambda: told(Reason.FENCES), lambda: "nobody fences", _WITHIN_S)
-        fencer = room.told(since, Reason.FENCES)[0].node
+        wait(lambda: told(Code.FENCING), lambda: "nobody fences", _WITHIN_S)
+        fencer = room.told(since, Code.FENCING)[0].node
         with suppress(LabError):  # it has just been cut off itself
             room.lab.kill_agent(fencer)
             start_again(room.lab, fencer)
-    wait(lambda: taken() or told(Reason.FENCE_FAILED), lambda: "nobody took over", _WITHIN_S)
+    wait(lambda: taken() or told(Code.FENCE_FAILED), lambda: "nobody took over", _WITHIN_S)
     room.power.mend()
     wait(taken, lambda: f"nobody took over: {room.active(_GROUP)}", _WITHIN_S)
 

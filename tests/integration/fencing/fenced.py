@@ -20,7 +20,7 @@ from hamgr.lab.lab import Lab
 from hamgr.lab.lines import Lines
 from hamgr.lab.node import AGENT
 from hamgr.lab.timeline import Told, reports
-from hamgr.model.reasons import Reason
+from hamgr.model.reasons import Code
 from hamgr.model.types import Duration, Instant
 from tests.integration.fencing import outlet, power
 from tests.integration.fencing.power import (
@@ -178,7 +178,7 @@ class Chronicle:
         self._thread = threading.Thread(target=self._follow, daemon=True)
         self._thread.start()
 
-    def told(self, since: Instant, *reasons: Reason) -> list[Told]:
+    def told(self, since: Instant, *reasons: Code) -> list[Told]:
         """Return what was reported for these reasons, in order."""
         self._read()
         with self._reading:
@@ -218,7 +218,7 @@ class Room(NamedTuple):
         found = self.scene._replace(group=name).plan["holder"]
         return str(found["node"]) if found else ""
 
-    def told(self, since: Instant, *reasons: Reason) -> list[Told]:
+    def told(self, since: Instant, *reasons: Code) -> list[Told]:
         """Return what agents that answer have reported."""
         return self.chronicle.told(since, *reasons)
 
@@ -240,7 +240,7 @@ class Room(NamedTuple):
         wait(elsewhere, lambda: f"{name} is active on {self.active(name)}", within_s)
         return elsewhere()[0]
 
-    def wait_told(self, since: Instant, reason: Reason, within_s: float = 30.0) -> Told:
+    def wait_told(self, since: Instant, reason: Code, within_s: float = 30.0) -> Told:
         """Wait until an agent has reported this, and return the first report."""
         wait(lambda: self.told(since, reason), lambda: f"nobody said {reason.name}", within_s)
         return self.told(since, reason)[0]
@@ -270,7 +270,7 @@ def heal(lab: Lab, hands: Power) -> None:
 
 def confirmed_first(room: Room, owner: str, since: Instant, *groups: str) -> None:
     """Assert that one node had one fence of the owner confirmed, and groups started only then."""
-    [fenced] = room.told(since, Reason.FENCED)
+    [fenced] = room.told(since, Code.FENCED)
     assert fenced.facts["peer"] == owner
     assert all(did.at < fenced.at for did in room.power.cuts(since))
     for name in groups:
@@ -279,7 +279,7 @@ def confirmed_first(room: Room, owner: str, since: Instant, *groups: str) -> Non
             for run in room.lab.hook_runs()
             if run.begin > since and (run.group, run.action) == (name, "start")
         ]
-        started = [one for one in room.told(since, Reason.STARTING) if one.group == name]
+        started = [one for one in room.told(since, Code.STARTING) if one.group == name]
         assert began and began[0].begin > fenced.at and began[0].node != owner
         assert started and all(one.at > fenced.at for one in started)
 

@@ -11,7 +11,7 @@ import pytest
 from hamgr.adapters.fence import AGENTS
 from hamgr.lab.hook import FAIL
 from hamgr.lab.lab import Lab
-from hamgr.model.reasons import Reason
+from hamgr.model.reasons import Code
 from hamgr.model.types import Instant
 
 pytest.importorskip("pyghmi", reason="the boards need pyghmi")
@@ -105,8 +105,8 @@ def test_two_heirs_of_a_crashed_node_go_by_one_fence(at: Room) -> None:
     since = at.lab.crash("n1")
     assert (at.wait_elsewhere("app", "n1"), at.wait_elsewhere("db", "n1")) == ("n2", "n3")
     confirmed_first(at, "n1", since, "app", "db")
-    assert len(at.told(since, Reason.FENCES)) == 1
-    assert {one.node for one in at.told(since, Reason.WAITS_FOR_FENCE)} == {"n2", "n3"}
+    assert len(at.told(since, Code.FENCING)) == 1
+    assert {one.node for one in at.told(since, Code.WAITING_FOR_FENCING)} == {"n2", "n3"}
     assert at.power.cuts(since) == [], "the board said that it was off already"
     wait_said(at.lab, "n2", "n1 was fenced", "history")
     back(at, "n1", since)
@@ -134,7 +134,7 @@ def test_who_cannot_stop_a_group_is_fenced_and_comes_back_as_a_plain_member(at: 
     operate(at.scene, other(owner), "switchover", "app")
     target = at.wait_elsewhere("app", owner)
     confirmed_first(at, owner, since, "app")
-    why = at.told(since, Reason.FENCES)[0].facts["why"]
+    why = at.told(since, Code.FENCING)[0].facts["why"]
     assert why.startswith("it cannot get rid of app: apps does not stop: exit status 1")
     wait_said(at.lab, target, f"app: {owner} cannot get rid of it", "history")
     at.lab.mend_hooks()
@@ -168,7 +168,7 @@ def test_a_service_that_asks_for_it_has_its_node_fenced(at: Room) -> None:
     (here(at.lab, owner) / "web-webs").unlink()
     target = at.wait_elsewhere("web", owner)
     confirmed_first(at, owner, since, "web")
-    why = at.told(since, Reason.FENCES)[0].facts["why"]
+    why = at.told(since, Code.FENCING)[0].facts["why"]
     assert why.startswith("it cannot get rid of web: webs asks for its node to be fenced")
     wait_said(at.lab, target, f"web: {owner} cannot get rid of it", "history")
     one_owner(at, since)
@@ -181,7 +181,7 @@ def test_where_no_device_answers_only_an_operators_word_releases_a_group(at: Roo
     assert refused.returncode == 1 and f"{owner} is not down" in refused.stdout + refused.stderr
     at.power.network(up=False)
     since = lab.crash(owner)
-    at.wait_told(since, Reason.FENCE_FAILED)
+    at.wait_told(since, Code.FENCE_FAILED)
     wait_said(
         lab, asks, f"if {owner} is switched off, say so: hamgr fence --confirm {owner}", "status"
     )
@@ -192,7 +192,7 @@ def test_where_no_device_answers_only_an_operators_word_releases_a_group(at: Roo
     word = time.monotonic_ns()
     operate(at.scene, asks, "fence", "--confirm", owner)
     target = at.wait_elsewhere("app", owner)
-    assert all(one.at > word for one in at.told(since, Reason.STARTING) if one.group == "app")
+    assert all(one.at > word for one in at.told(since, Code.STARTING) if one.group == "app")
     wait_said(lab, target, f"app: {owner} is down by the word of ", "history")
     one_owner(at, since, owner)
 
@@ -211,9 +211,9 @@ def test_nothing_starts_until_a_device_does_what_it_says(at: Room, how: str) -> 
     at.power.conduct(REFUSES, STRIP)
     at.power.network(up=how != "away")
     since = at.lab.freeze_all(owner)
-    failed = at.wait_told(since, Reason.FENCE_FAILED)
+    failed = at.wait_told(since, Code.FENCE_FAILED)
     assert failed.facts["why"].startswith("strip: ")
-    first, second = at.told(since, Reason.FENCES)[:2]
+    first, second = at.told(since, Code.FENCING)[:2]
     assert (first.facts["devices"], second.facts["devices"]) == (f"ipmi-{owner}", STRIP)
     assert second.facts["why"].startswith(f"ipmi-{owner}: ")
     assert at.active("app") == []
@@ -245,9 +245,9 @@ def test_who_is_off_is_switched_on_though_whoever_cut_it_off_died(at: Room) -> N
     at.power.conduct(KEEPS, f"ipmi-{owner}")
     since = at.lab.freeze_all(owner)
     at.wait_elsewhere("app", owner)
-    fencer = at.told(since, Reason.FENCED)[0].node
+    fencer = at.told(since, Code.FENCED)[0].node
     at.lab.crash(fencer)
-    assert at.wait_told(since, Reason.SWITCHES_ON).facts["peer"] == owner
+    assert at.wait_told(since, Code.POWERING_ON).facts["peer"] == owner
     at.power.mend()
     back(at, owner, since)
     at.wait_elsewhere("app", fencer)
@@ -270,7 +270,7 @@ def test_a_node_that_starts_clean_waits_for_a_word_after_an_operator_had_it_fenc
         operate(at.scene, asks, "fence", owner)
         at.wait_elsewhere("app", owner)
         confirmed_first(at, owner, since, "app")
-        assert at.told(since, Reason.FENCES)[0].facts["why"] == "an operator asked for it"
+        assert at.told(since, Code.FENCING)[0].facts["why"] == "an operator asked for it"
         wait_said(lab, asks, f"{owner} was fenced, and waits for `hamgr resume {owner}`", "history")
         back(at, owner, since)
         wait_said(lab, asks, "in standby", "why-not", "app", owner)

@@ -13,7 +13,7 @@ from hamgr.lab.probe import Probe, Record
 from hamgr.lab.spec import GROUP, LabSpec
 from hamgr.lab.timeline import Told, reports
 from hamgr.lab.watch import Tenure, Watch
-from hamgr.model.reasons import Reason
+from hamgr.model.reasons import Code
 from hamgr.model.types import NEVER, Instant
 from tests.integration.lab.traces import traces
 
@@ -64,7 +64,7 @@ class Scene(NamedTuple):
             self.eyes.wait_owners(vip, [target], SOON_S)
         return target
 
-    def told(self, since: Instant, *reasons: Reason) -> list[Told]:
+    def told(self, since: Instant, *reasons: Code) -> list[Told]:
         """Return what agents that answer have reported, for these reasons, in the last seconds."""
         return [
             one for one in reports(self.lab.recorders()) if one.at > since and one.reason in reasons
@@ -126,14 +126,14 @@ def took_over(scene: Scene, target: str, owner: str, since: Instant, why: str) -
     """Assert that a node started once, and on this evidence about the owner."""
     (start,) = [
         one
-        for one in scene.told(since, Reason.STARTING)
+        for one in scene.told(since, Code.STARTING)
         if (one.node, one.group) == (target, scene.group)
     ]
     assert start.facts["why"].startswith(why.format(owner))
     if why == HANDED_OVER:
         accusers = [
             one.node
-            for one in scene.told(since, Reason.ACCUSED)
+            for one in scene.told(since, Code.SUSPECTED)
             if one.facts["peer"] == owner and one.at < start.at
         ]
         assert accusers == [], "that took over when the owner was silent, not at its word"

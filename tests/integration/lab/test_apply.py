@@ -14,7 +14,7 @@ import pytest
 
 from hamgr.lab.lab import Lab
 from hamgr.lab.spec import LabSpec, vips
-from hamgr.model.reasons import Reason
+from hamgr.model.reasons import Code
 from hamgr.model.types import MILLISECOND
 from tests.integration.lab.scene import (
     HANDED_OVER,
@@ -131,8 +131,8 @@ def test_what_is_new_comes_and_the_rest_notices_nothing(scene: Scene) -> None:
         assert "web goes: it is stopped on n2, and its addresses are withdrawn" in gone
         first.wait_silent(SOON_S)
         second.wait_silent(SOON_S)
-    assert not scene.told(since, Reason.STARTING, Reason.STOPPING, Reason.LAPSED) or {
-        one.group for one in scene.told(since, Reason.STARTING, Reason.STOPPING)
+    assert not scene.told(since, Code.STARTING, Code.STOPPING, Code.LEASE_EXPIRED) or {
+        one.group for one in scene.told(since, Code.STARTING, Code.STOPPING)
     } == {"web"}
     noticed_nothing(scene, owner, since)
 
@@ -199,8 +199,8 @@ def test_times_shrink_and_grow_under_a_client(scene: Scene) -> None:
         scene.look_on(1.0)
     rights = plan(lab)["groups"]["app"]
     chosen = {rights[right]["node"] for right in ("holder", "heir")}
-    assert not [one for one in scene.told(since, Reason.LAPSED) if one.node in chosen]
-    assert not [one for one in scene.told(since, Reason.ACCUSED) if one.facts["peer"] in chosen]
+    assert not [one for one in scene.told(since, Code.LEASE_EXPIRED) if one.node in chosen]
+    assert not [one for one in scene.told(since, Code.SUSPECTED) if one.facts["peer"] in chosen]
     noticed_nothing(scene, owner, since)
 
 

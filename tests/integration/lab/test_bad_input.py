@@ -18,7 +18,7 @@ from hamgr.lab.node import AGENT, Node
 from hamgr.lab.spec import CLIENT, GROUP, address
 from hamgr.model.codec import Wire
 from hamgr.model.heartbeat import Heartbeat
-from hamgr.model.reasons import Reason
+from hamgr.model.reasons import Code
 from tests.integration.lab.apart import raised_apart, small_state_dir, start_apart
 from tests.integration.lab.scene import Scene, another, noticed_nothing, operate, raised, settled
 from tests.integration.lab.test_lab import wait
@@ -82,7 +82,7 @@ def log(lab: Lab, node: str) -> str:
 
 
 def nobody_was_accused(scene: Scene) -> None:
-    assert scene.told(0, Reason.ACCUSED, Reason.LAPSED) == []
+    assert scene.told(0, Code.SUSPECTED, Code.LEASE_EXPIRED) == []
 
 
 def heartbeat(sender: str) -> Heartbeat:

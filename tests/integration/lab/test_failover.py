@@ -16,7 +16,7 @@ import pytest
 from hamgr.lab.lab import Lab
 from hamgr.lab.node import AGENT
 from hamgr.lab.spec import GROUP, VIP, VIP6
-from hamgr.model.reasons import Reason
+from hamgr.model.reasons import Code
 from hamgr.model.types import MILLISECOND, NEVER, SECOND, Instant
 from tests.integration.lab.scene import (
     CUT_OFF,
@@ -53,7 +53,7 @@ def lab() -> Iterator[Lab]:
 
 def evidence(scene: Scene, node: str, since: Instant) -> Instant:
     """Return when a node that has taken over first heard why it may: accusation or `done`."""
-    told = scene.told(since, Reason.ACCUSED, Reason.ACCUSED_BY, Reason.STARTING)
+    told = scene.told(since, Code.SUSPECTED, Code.PEER_SUSPECTS, Code.STARTING)
     return min(one.at for one in told if one.node == node)
 
 

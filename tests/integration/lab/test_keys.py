@@ -16,7 +16,7 @@ from hamgr.lab.document import KEY
 from hamgr.lab.lab import Lab
 from hamgr.lab.node import AGENT
 from hamgr.model.codec import fingerprint
-from hamgr.model.reasons import Reason
+from hamgr.model.reasons import Code
 from tests.integration.lab.apart import own_etc, raised_apart
 from tests.integration.lab.scene import noticed_nothing, settled
 from tests.integration.lab.test_lab import wait
@@ -106,7 +106,7 @@ def test_a_key_is_replaced_step_by_step_and_no_heartbeat_is_missed(
             (new,)
         }
         assert dropped(lab) == before == {}
-        assert scene.told(0, Reason.ACCUSED, Reason.LAPSED) == []
+        assert scene.told(0, Code.SUSPECTED, Code.LEASE_EXPIRED) == []
         noticed_nothing(scene, serving)
 
 

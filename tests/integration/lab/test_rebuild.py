@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from hamgr.lab.lab import Lab
-from hamgr.model.reasons import Reason
+from hamgr.model.reasons import Code
 from hamgr.model.records import EPOCHS_SKIPPED
 from tests.integration.lab.scene import CUT_OFF, Scene, noticed_nothing, raised, settled, took_over
 from tests.integration.lab.test_lab import wait
@@ -75,7 +75,7 @@ def test_data_that_is_lost_moves_nothing_and_is_written_anew(lab: Lab) -> None:
         assert "the cluster's root record is missing" in problems(lab, ASKED)
         assert "until `hamgr rebuild`, on one node, writes it anew" in problems(lab, ASKED)
         rebuilt(lab, scene)
-        assert not scene.told(since, Reason.STARTING, Reason.STOPPING)
+        assert not scene.told(since, Code.STARTING, Code.STOPPING)
         noticed_nothing(scene, owner)
 
 
@@ -118,7 +118,7 @@ def test_a_restored_copy_is_not_believed_and_a_node_that_died_has_to_be_vouched_
         done = lab.hamgr(heir, "rebuild", "--down", third, "--yes")
         assert done.returncode == 0, done.stdout + done.stderr
         lab.heal()
-        assert not scene.told(since, Reason.STARTING, Reason.STOPPING)
+        assert not scene.told(since, Code.STARTING, Code.STOPPING)
         assert scene.client.served_by == heir
         assert scene.shared() == 0
 

@@ -16,7 +16,7 @@ from hamgr.lab.network import ruleset
 from hamgr.lab.probe import Acknowledged, Gap, Record
 from hamgr.lab.spec import GROUP, Faults, LabError, LabSpec, LabState, Owner, load, save
 from hamgr.lab.timeline import lines, passage
-from hamgr.model.reasons import Reason
+from hamgr.model.reasons import Code
 from hamgr.model.types import MILLISECOND, NEVER
 
 
@@ -251,7 +251,7 @@ def test_a_demo_in_which_zookeeper_is_not_missed_says_so(monkeypatch: pytest.Mon
         demo._crash_without_zookeeper(Lab(LabSpec()), mock.create_autospec(probe.Probe), print)
 
 
-def told(at: int, reason: Reason, **facts: object) -> dict[str, object]:
+def told(at: int, reason: Code, **facts: object) -> dict[str, object]:
     return {
         "at": at * MILLISECOND,
         "event": "Tick",
@@ -268,12 +268,12 @@ def test_a_timeline_and_its_phases_add_up_to_the_outage() -> None:
     tenure = watch.Tenure("n2", "10.77.1.100", 1298 * MILLISECOND, NEVER)
     recorders = {
         "n2": [
-            told(500, Reason.ACCUSED, peer="n1", silence_ms=350),
-            told(1290, Reason.ACCUSED, peer="n1", incarnation=1, round=1, silence_ms=350),
-            told(1294, Reason.ACCUSED_BY, peer="n3", accused="n1", incarnation=1, round=1),
-            told(1296, Reason.STARTING, epoch=2, why="n1 is blocked"),
+            told(500, Code.SUSPECTED, peer="n1", silence_ms=350),
+            told(1290, Code.SUSPECTED, peer="n1", incarnation=1, round=1, silence_ms=350),
+            told(1294, Code.PEER_SUSPECTS, peer="n3", accused="n1", incarnation=1, round=1),
+            told(1296, Code.STARTING, epoch=2, why="n1 is blocked"),
         ],
-        "n3": [told(1285, Reason.ACCUSED, peer="n1", incarnation=1, round=1, silence_ms=350)],
+        "n3": [told(1285, Code.SUSPECTED, peer="n1", incarnation=1, round=1, silence_ms=350)],
     }
     passed = passage(gap, [tenure], recorders, (990 * MILLISECOND, "power cut"))
     assert passed.phases == {
@@ -301,7 +301,7 @@ def test_a_timeline_and_its_phases_add_up_to_the_outage() -> None:
 def test_a_switchover_has_a_timeline_and_phases_of_its_own() -> None:
     gap = Gap(1000 * MILLISECOND, 1004 * MILLISECOND, "n1", "n2")
     tenure = watch.Tenure("n2", "10.77.1.100", 1003 * MILLISECOND, NEVER)
-    leaves = [told(1001, Reason.STOPPING, epoch=1, why="handover")]
+    leaves = [told(1001, Code.STOPPING, epoch=1, why="handover")]
     asked = (995 * MILLISECOND, "asked for")
     passed = passage(gap, [], {"n1": leaves}, asked)
     assert passed.phases == {}
@@ -310,8 +310,8 @@ def test_a_switchover_has_a_timeline_and_phases_of_its_own() -> None:
         gap,
         [tenure],
         {
-            "n1": [*leaves, told(1001, Reason.STOPPED, epoch=1)],
-            "n2": [told(1002, Reason.STARTING, epoch=2, why="n1 said done")],
+            "n1": [*leaves, told(1001, Code.STOPPED, epoch=1)],
+            "n2": [told(1002, Code.STARTING, epoch=2, why="n1 said done")],
         },
         asked,
     )
@@ -331,8 +331,8 @@ def test_a_late_watcher_costs_no_phase(
     tenure = watch.Tenure("n2", "10.77.1.100", at, NEVER, at - int(after * MILLISECOND))
     recorders = {
         "n2": [
-            told(1290, Reason.ACCUSED, peer="n1", silence_ms=350),
-            told(1296, Reason.STARTING, epoch=2, why="n1 is blocked"),
+            told(1290, Code.SUSPECTED, peer="n1", silence_ms=350),
+            told(1296, Code.STARTING, epoch=2, why="n1 is blocked"),
         ]
     }
     passed = passage(gap, [tenure], recorders, (990 * MILLISECOND, "power cut"))

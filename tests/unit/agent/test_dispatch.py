@@ -34,7 +34,7 @@ from hamgr.model.effects import (
 )
 from hamgr.model.events import DeadlineSet, Event, MaintenanceKept, ServiceAnswered, WriteAnswered
 from hamgr.model.heartbeat import Heartbeat
-from hamgr.model.reasons import Reason
+from hamgr.model.reasons import Code
 from hamgr.model.types import Outcome
 
 BEAT = Heartbeat(
@@ -105,7 +105,7 @@ TABLE: list[tuple[Effect, list[tuple[Any, ...]]]] = [
     (TOLD, [("services.tell", TOLD)]),
     (KeepFacts(cluster_id="5f3a", revision=7), [("store.keep_facts", "5f3a", 7)]),
     (KeepMaintenance(group="crm", epoch=2, on=True), [("store.keep_maintenance", "crm", 2, True)]),
-    (Report(reason=Reason.CLAIMED, node="n1", facts={"round": 2}), []),
+    (Report(reason=Code.ZK_LEASE_ACQUIRED, node="n1", facts={"round": 2}), []),
     (CUT_OFF, [("devices.run", CUT_OFF)]),
     (CancelDevice(run=5), [("devices.cancel", 5)]),
     (BeginNewLife(incarnation_above=3), []),
@@ -174,7 +174,7 @@ def test_a_life_is_over_when_all_that_it_asked_for_is_answered() -> None:
 
 def test_a_report_is_one_line_with_its_facts(caplog: pytest.LogCaptureFixture) -> None:
     with caplog.at_level("INFO"):
-        performed(Bench(), Report(reason=Reason.ACTIVE, group="crm", node="n1", facts={"epoch": 3}))
+        performed(Bench(), Report(reason=Code.ACTIVE, group="crm", node="n1", facts={"epoch": 3}))
     (line,) = caplog.records
     assert line.getMessage() == "crm: n1: active under epoch 3"
     assert (line.reason, line.facts) == ("ACTIVE", {"epoch": 3})  # type: ignore[attr-defined]

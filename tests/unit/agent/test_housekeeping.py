@@ -11,10 +11,10 @@ from hamgr.agent.housekeeping import COLLECTION, OVERDUE, QUIET, ROOM, Housekeep
 from hamgr.agent.recorder import Recorder, read
 from hamgr.model.effects import Effect, Report, RunService, SetDeadline, Write
 from hamgr.model.events import StopAsked, Tick
-from hamgr.model.reasons import Reason
+from hamgr.model.reasons import Code
 from hamgr.model.types import MILLISECOND, NEVER, SECOND, Instant
 
-ACCUSED = Report(reason=Reason.ACCUSED)
+ACCUSED = Report(reason=Code.SUSPECTED)
 
 
 class House:

@@ -10,7 +10,7 @@ from hamgr.agent import recorder as module
 from hamgr.agent.recorder import Recorder, read, segments
 from hamgr.model.effects import Report, SetDeadline
 from hamgr.model.events import LoopWasLate, StopAsked
-from hamgr.model.reasons import Reason
+from hamgr.model.reasons import Code
 from hamgr.model.types import SECOND
 
 
@@ -37,7 +37,7 @@ def test_an_entry_comes_back_as_it_was(tmp_path: Path) -> None:
         StopAsked(why="SIGTERM"),
         [
             SetDeadline(deadline=9, serial=2),
-            Report(reason=Reason.LEFT, node="n1", facts={"why": "SIGTERM"}),
+            Report(reason=Code.LEFT, node="n1", facts={"why": "SIGTERM"}),
         ],
     )
     recorder.write(recorder.take(8))
@@ -47,7 +47,7 @@ def test_an_entry_comes_back_as_it_was(tmp_path: Path) -> None:
         ("SetDeadline", {"deadline": 9, "serial": 2, "confirm": False}),
         (
             "Report",
-            {"reason": Reason.LEFT.value, "group": "", "node": "n1", "facts": {"why": "SIGTERM"}},
+            {"reason": Code.LEFT.value, "group": "", "node": "n1", "facts": {"why": "SIGTERM"}},
         ),
     )
 

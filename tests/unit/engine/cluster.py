@@ -27,7 +27,7 @@ from hamgr.model.events import (
     WriteAnswered,
     ZooKeeperChanged,
 )
-from hamgr.model.reasons import Reason
+from hamgr.model.reasons import Code
 from hamgr.model.records import LEADER, PLAN, REQUESTS, ROOT, Record, Request, about, seat_path
 from hamgr.model.spec import ClusterSpec, GroupSpec, NodeSpec
 from hamgr.model.types import (
@@ -51,7 +51,7 @@ ACTION_TAKES = 5 * MILLISECOND
 C = TypeVar("C", bound="Cluster")
 
 WIRE = Wire("t", [b"k" * 32])
-QUIET = (Reason.HEARD, Reason.ACCUSED_BY, Reason.ZOOKEEPER_UP, Reason.CONFIGURED)
+QUIET = (Code.PEER_REACHABLE, Code.PEER_SUSPECTS, Code.ZOOKEEPER_UP, Code.CONFIGURED)
 """Reports that would drown a story."""
 
 FOUND = {Role.STOPPED: Found.STOPPED, Role.STARTED: Found.STARTED, Role.PROMOTED: Found.PROMOTED}
@@ -256,7 +256,7 @@ class Cluster:
             case fx.SetDeadline(serial=serial, confirm=True):
                 later(100 * MICROSECOND, DeadlineSet(serial=serial))
             case fx.Report(reason=reason, group=group, facts=facts):
-                assert reason is not Reason.PLANNING_FAILED or self.plans_badly, facts["why"]
+                assert reason is not Code.PLANNING_FAILED or self.plans_badly, facts["why"]
                 if reason not in QUIET:
                     self.say(
                         node,

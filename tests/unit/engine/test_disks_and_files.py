@@ -7,7 +7,7 @@ from hamgr.engine.engine import Engine
 from hamgr.engine.inspect import snapshot
 from hamgr.model.effects import Effect, KeepMaintenance, Report
 from hamgr.model.events import MaintenanceKept, RecordRead, Tick, ZooKeeperChanged
-from hamgr.model.reasons import Reason
+from hamgr.model.reasons import Code
 from hamgr.model.records import (
     LEADER,
     PLAN,
@@ -117,7 +117,7 @@ def _accused_at(engine: Engine, node: str) -> Instant:
         for effect in engine.handle(Tick(), now):
             if (
                 isinstance(effect, Report)
-                and effect.reason is Reason.ACCUSED
+                and effect.reason is Code.SUSPECTED
                 and (effect.facts["peer"] == node)
             ):
                 return now
