@@ -6,14 +6,14 @@ from hamgr.engine.inspect import Snapshot
 from hamgr.model.records import Config, Request
 from hamgr.model.spec import ClusterSpec
 from hamgr.model.types import DeviceName, GroupName, Instant, NodeName
-from hamgr.ports import FenceTest, WatchdogFacts
+from hamgr.ports import FenceTestRecord, WatchdogStatus
 
 SCHEMA = 1
 """Of everything that the control socket says. Fields are added, never changed."""
 
 WATCHDOG = "watchdog"
 """The layer of the kernel's watchdog device."""
-SWITCH, SWITCH_CHILD = "switch", "switch (child)"
+DEADMAN, DEADMAN_CHILD = "deadman", "deadman (child)"
 """The layer of the dead-man's switch. A child of an agent that a service manager runs does not
 cover an agent that is killed: it is killed with what is left of its control group."""
 
@@ -31,7 +31,7 @@ class KernelAddress(Struct, frozen=True, kw_only=True):
     """What is left of its kernel lifetime when present; None is unlimited."""
 
 
-class Process(Struct, frozen=True, kw_only=True):
+class ProcessStatus(Struct, frozen=True, kw_only=True):
     """The agent as a process."""
 
     pid: int
@@ -39,13 +39,13 @@ class Process(Struct, frozen=True, kw_only=True):
     started_ago_s: float
     phase: str
     """starting, running or stopping."""
-    why: str = ""
+    reason: str = ""
     """What a start still waits for."""
     realtime: str = ""
     """The scheduling class, or why there is none."""
     memory_locked: bool = False
-    switch_alive: bool = False
-    switch_ends_with_us: bool = False
+    deadman_alive: bool = False
+    deadman_shares_cgroup: bool = False
     """It is a child of an agent that a service manager runs."""
     worst_lateness_ms: float = 0.0
     collections: tuple[tuple[Instant, Instant], ...] = ()
@@ -69,7 +69,7 @@ class AgentStatus(Struct, frozen=True, kw_only=True):
     """One agent's answer to `status`."""
 
     schema: int = SCHEMA
-    process: Process
+    process: ProcessStatus
     node: NodeName
     spec: ClusterSpec
     """The nodes and groups of the document that it goes by."""
@@ -78,42 +78,46 @@ class AgentStatus(Struct, frozen=True, kw_only=True):
     snapshot: Snapshot | None
     """None while the agent has no engine yet."""
     addresses: tuple[KernelAddress, ...] = ()
-    zookeeper_trouble: str = ""
+    zookeeper_error: str = ""
     """Who of ZooKeeper's servers refuses this node, and why; empty if none does."""
     layers: dict[GroupName, tuple[str, ...]] = field(default_factory=dict)
     """Of the layers that guard a group here, those that are really there."""
-    watchdog: WatchdogFacts = WatchdogFacts()
+    watchdog: WatchdogStatus = WatchdogStatus()
     """The kernel's watchdog device; systemd's watchdog is in `process`."""
     counters: dict[str, dict[str, int]] = field(default_factory=dict)
     keys: dict[NodeName, tuple[str, ...]] = field(default_factory=dict)
     """The fingerprints of each node's keys by its last heartbeat, the one that signs first; a node
     that was never heard is missing."""
-    fence_tests: dict[NodeName, FenceTest | None] = field(default_factory=dict)
+    fence_tests: dict[NodeName, FenceTestRecord | None] = field(default_factory=dict)
     """The last success of each node with fence devices, None: never; missing: not known yet."""
-    fence_test_every_s: float = 0.0
+    fence_test_interval_s: float = 0.0
     """How old it may become; 0: it does not matter."""
     wall_clock: str = ""
     """When this was said, by the clock by which tests of this node are dated: UTC, ISO 8601."""
 
 
-class AskStatus(Struct, frozen=True, tag_field="do", tag="status", forbid_unknown_fields=True):
+class StatusCommand(Struct, frozen=True, tag_field="do", tag="status", forbid_unknown_fields=True):
     """Answered by one line {"status": AgentStatus}."""
 
 
-class AskWatch(Struct, frozen=True, tag_field="do", tag="watch", forbid_unknown_fields=True):
+class WatchCommand(Struct, frozen=True, tag_field="do", tag="watch", forbid_unknown_fields=True):
     """Answered by such a line now and every so often, until the client goes."""
 
     every_ms: int = 1000
 
 
-class AskRequest(Struct, frozen=True, tag_field="do", tag="request", forbid_unknown_fields=True):
+class RequestCommand(
+    Struct, frozen=True, tag_field="do", tag="request", forbid_unknown_fields=True
+):
     """Answered by lines {"progress": text}, then {"answer": Request or null for a timeout}."""
 
     request: Request
     within_s: float = 60.0
 
 
-class AskExplain(Struct, frozen=True, tag_field="do", tag="explain", forbid_unknown_fields=True):
+class ExplainCommand(
+    Struct, frozen=True, tag_field="do", tag="explain", forbid_unknown_fields=True
+):
     """Answered by one line {"explanation": Explanation}."""
 
     group: GroupName
@@ -121,13 +125,13 @@ class AskExplain(Struct, frozen=True, tag_field="do", tag="explain", forbid_unkn
     """Why the group is not there; empty: where it is, and why."""
 
 
-class AskConfiguration(
+class ConfigurationCommand(
     Struct, frozen=True, tag_field="do", tag="configuration", forbid_unknown_fields=True
 ):
     """Answered by {"applied": Config or null, "own": Config, "refused": why it is not used}."""
 
 
-class AskApply(Struct, frozen=True, tag_field="do", tag="apply", forbid_unknown_fields=True):
+class ApplyCommand(Struct, frozen=True, tag_field="do", tag="apply", forbid_unknown_fields=True):
     """Answered by lines {"progress": text}, then {"answer": Config}, as it was written.
 
     Its revision is one more than that of the document whose place it takes.
@@ -136,14 +140,16 @@ class AskApply(Struct, frozen=True, tag_field="do", tag="apply", forbid_unknown_
     config: Config
 
 
-class AskRebuild(Struct, frozen=True, tag_field="do", tag="rebuild", forbid_unknown_fields=True):
+class RebuildCommand(
+    Struct, frozen=True, tag_field="do", tag="rebuild", forbid_unknown_fields=True
+):
     """Answered by lines {"progress": text}, then {"answer": text}."""
 
     down: tuple[NodeName, ...] = ()
     """Nodes that the operator vouches for as powered off."""
 
 
-class AskFenceTest(
+class FenceTestCommand(
     Struct, frozen=True, tag_field="do", tag="fence-test", forbid_unknown_fields=True
 ):
     """Answered by lines {"progress": text}, then {"answer": FenceTested}, or {"error": why it was
@@ -155,7 +161,7 @@ class AskFenceTest(
     within_s: float = 60.0
 
 
-class DeviceTested(Struct, frozen=True, kw_only=True):
+class DeviceTestResult(Struct, frozen=True, kw_only=True):
     """What one fence device answered of one node."""
 
     device: DeviceName
@@ -164,12 +170,12 @@ class DeviceTested(Struct, frozen=True, kw_only=True):
     """passed, failed, or unknown: it did not come to answer."""
     power: str = ""
     """on or off, as it says of the node; empty: it cannot tell, or did not."""
-    says: str
+    detail: str
     """In words."""
     took_s: float
 
 
-class GroupBack(Struct, frozen=True, kw_only=True):
+class GroupRecovery(Struct, frozen=True, kw_only=True):
     """Where a group was active again that the node held which was cut off."""
 
     group: GroupName
@@ -185,12 +191,12 @@ class FenceCycle(Struct, frozen=True, kw_only=True):
 
     off_s: float | None = None
     """Until a device had confirmed that it is off; None: not seen."""
-    groups: tuple[GroupBack, ...] = ()
+    groups: tuple[GroupRecovery, ...] = ()
     back_s: float | None = None
     """Until it was a member again; None: not seen."""
 
 
-class FenceTested(Struct, frozen=True, kw_only=True):
+class FenceTestResult(Struct, frozen=True, kw_only=True):
     """What came of the test of a node's fence devices."""
 
     node: NodeName
@@ -198,8 +204,8 @@ class FenceTested(Struct, frozen=True, kw_only=True):
     """The node that asked them."""
     state: str
     """passed, failed or unknown."""
-    why: str
-    devices: tuple[DeviceTested, ...]
+    reason: str
+    devices: tuple[DeviceTestResult, ...]
     cycle: FenceCycle | None = None
     """None: it was not cut off."""
     recorded: bool = False
@@ -216,7 +222,7 @@ class Attribute(Struct, frozen=True, kw_only=True):
     """reboot, forever, document, or private: hamgr's own, until a reboot, on this node alone."""
 
 
-class AskAttributes(
+class AttributesCommand(
     Struct, frozen=True, tag_field="do", tag="attributes", forbid_unknown_fields=True
 ):
     """Answered by {"attributes": [Attribute, …]}, or by {"error": text} if one cannot be set."""
@@ -231,33 +237,35 @@ class AskAttributes(
     """The value is kept until the node reboots, and not for ever."""
 
 
-class AskStop(Struct, frozen=True, tag_field="do", tag="stop", forbid_unknown_fields=True):
+class StopCommand(Struct, frozen=True, tag_field="do", tag="stop", forbid_unknown_fields=True):
     """The orderly stop. Answered by {"stopping": true} when it has begun."""
 
     why: str = "an operator's word"
 
 
-class AskReload(Struct, frozen=True, tag_field="do", tag="reload", forbid_unknown_fields=True):
+class ReloadCommand(Struct, frozen=True, tag_field="do", tag="reload", forbid_unknown_fields=True):
     """What SIGHUP does. Answered by {"reloaded": [in words what came of it, …]} when it is done."""
 
 
-class AskRecorder(Struct, frozen=True, tag_field="do", tag="recorder", forbid_unknown_fields=True):
+class RecorderCommand(
+    Struct, frozen=True, tag_field="do", tag="recorder", forbid_unknown_fields=True
+):
     """Answered by {"entries": […]}: the newest ones of the flight recorder."""
 
     count: int = 100
 
 
-Ask = (
-    AskStatus
-    | AskWatch
-    | AskRequest
-    | AskConfiguration
-    | AskApply
-    | AskRebuild
-    | AskStop
-    | AskReload
-    | AskRecorder
-    | AskExplain
-    | AskAttributes
-    | AskFenceTest
+ControlCommand = (
+    StatusCommand
+    | WatchCommand
+    | RequestCommand
+    | ConfigurationCommand
+    | ApplyCommand
+    | RebuildCommand
+    | StopCommand
+    | ReloadCommand
+    | RecorderCommand
+    | ExplainCommand
+    | AttributesCommand
+    | FenceTestCommand
 )

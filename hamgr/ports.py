@@ -48,7 +48,7 @@ class Coordinator(Protocol):
         """Read these records again; RecordRead follows for each that can be read."""
 
     @property
-    def trouble(self) -> str:
+    def access_error(self) -> str:
         """In words, who does not let this node in, or write, and why; empty if nobody refuses."""
 
     async def close(self, within_s: float) -> None:
@@ -70,23 +70,23 @@ class Addresses(Protocol):
     def announce_again(self) -> None:
         """Announce what is held anew: after a stall of this process, others may have spoken."""
 
-    def claim(self, group: GroupName, epoch: Epoch, probe: str) -> None:
+    def add(self, group: GroupName, epoch: Epoch, probe: str) -> None:
         """Add and announce; AddressesClaimed follows."""
 
-    def withdraw(self, group: GroupName, epoch: Epoch) -> None:
+    def remove(self, group: GroupName, epoch: Epoch) -> None:
         """Remove, cut local sockets, verify; AddressesWithdrawn follows."""
 
-    def loosen(self, group: GroupName) -> None:
+    def pin(self, group: GroupName) -> None:
         """Make lifetimes unlimited (maintenance); tried again until it works."""
 
-    def tighten(self, group: GroupName, epoch: Epoch) -> None:
+    def unpin(self, group: GroupName, epoch: Epoch) -> None:
         """Give lifetimes again to what is there; AddressesClaimed follows."""
 
     async def close(self) -> None:
         """Close the sockets; addresses in maintenance stay."""
 
 
-class Switch(Protocol):
+class DeadmanPort(Protocol):
     """The dead-man's switch: a second process that withdraws addresses at the deadline."""
 
     async def start(self) -> None:
@@ -105,7 +105,7 @@ class Switch(Protocol):
         """End the process in order: nothing is withdrawn that is disarmed."""
 
 
-class WatchdogFacts(Struct, frozen=True, kw_only=True):
+class WatchdogStatus(Struct, frozen=True, kw_only=True):
     """What status tells of the watchdog device."""
 
     device: str = ""
@@ -116,7 +116,7 @@ class WatchdogFacts(Struct, frozen=True, kw_only=True):
     """As granted; while it is not held, as configured."""
     held: bool = False
     """It is open: without feeding the machine is reset."""
-    trouble: str = ""
+    error: str = ""
     """Why it is not, although it should be."""
 
 
@@ -124,7 +124,7 @@ class Watchdog(Protocol):
     """The kernel's watchdog device: held while something is armed, fed by progress and lease."""
 
     @property
-    def facts(self) -> WatchdogFacts:
+    def status(self) -> WatchdogStatus:
         """What status tells."""
 
     def set_deadline(self, deadline: Instant) -> None:
@@ -139,7 +139,7 @@ class Watchdog(Protocol):
     def progress(self, now: Instant) -> None:
         """Tell that all is handled that came or was due."""
 
-    def swept(self) -> None:
+    def cleanup_done(self) -> None:
         """Tell that nothing exclusive runs here, also of a former life."""
 
     async def close(self) -> None:
@@ -183,14 +183,14 @@ class FenceDevices(Protocol):
     def cancel(self, run: int) -> None:
         """Call off what has not begun, which answers it; what has begun goes on."""
 
-    def give_up(self) -> None:
+    def abort_all(self) -> None:
         """Kill what runs, and drop what waits: whoever asked for it is gone. It is answered."""
 
     async def close(self) -> None:
         """Kill whatever still runs."""
 
 
-class FenceTest(Struct, frozen=True, kw_only=True):
+class FenceTestRecord(Struct, frozen=True, kw_only=True):
     """That the fence devices of a node were tested, and are well (`hamgr fence --test`)."""
 
     at: str
@@ -205,7 +205,7 @@ class FenceTest(Struct, frozen=True, kw_only=True):
     wiring: str = ""
     """A digest of the devices as they were configured; empty: nobody knows."""
 
-    def of(self, wiring: str) -> "FenceTest | None":
+    def if_devices_match(self, wiring: str) -> "FenceTestRecord | None":
         """Return it if it was a test of these devices: it proves nothing of others."""
         return self if self.wiring in ("", wiring) else None
 
@@ -216,10 +216,10 @@ class Store(Protocol):
     def next_incarnation(self, above: int) -> int:
         """Return a new incarnation, greater than any before and `above`, on disk already."""
 
-    def facts(self) -> tuple[str, int]:
+    def revision(self) -> tuple[str, int]:
         """Return the cluster id and plan revision kept, or ("", 0)."""
 
-    def keep_facts(self, cluster_id: str, revision: int) -> None:
+    def save_revision(self, cluster_id: str, revision: int) -> None:
         """Keep them, atomically."""
 
     def maintenance(self) -> Mapping[GroupName, Epoch]:
@@ -229,5 +229,5 @@ class Store(Protocol):
     def rebooted(self) -> bool:
         """Tell whether the machine was booted since a maintenance was kept: nothing runs on."""
 
-    def keep_maintenance(self, group: GroupName, epoch: Epoch, on: bool) -> None:
+    def save_maintenance(self, group: GroupName, epoch: Epoch, on: bool) -> None:
         """Keep it, on disk on return."""

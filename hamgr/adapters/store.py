@@ -70,7 +70,7 @@ def this_boot() -> str:
         return ""
 
 
-def kept_configuration(state_dir: Path) -> Configuration:
+def load_configuration(state_dir: Path) -> Configuration:
     """Return what was kept there; of revision 0 if no document ever was. Raises StoreError."""
     return _read(state_dir / "configuration.json", Configuration, NOT_APPLIED)
 
@@ -105,7 +105,7 @@ class DirectoryStore:
         self._facts = _read(self._dir / "facts.json", Facts, Facts("", 0))
         self._maintenance = _read(self._dir / "maintenance.json", InMaintenance, InMaintenance({}))
         _read(self._dir / "incarnation.json", Incarnation, Incarnation(0))
-        self._configuration = kept_configuration(state_dir)
+        self._configuration = load_configuration(state_dir)
 
     def configure(self, vips: Mapping[GroupName, tuple[str, ...]]) -> None:
         """Keep these addresses with the maintenances that begin from now on."""
@@ -115,7 +115,7 @@ class DirectoryStore:
         """Return what was kept; of revision 0 if no document was ever applied here."""
         return self._configuration
 
-    def keep_configuration(self, kept: Configuration) -> None:
+    def save_configuration(self, kept: Configuration) -> None:
         """Keep it, on disk on return. Raises StoreError."""
         if kept != self._configuration:
             self._keep("configuration.json", kept)
@@ -131,11 +131,11 @@ class DirectoryStore:
         self._keep("incarnation.json", new)
         return new.incarnation
 
-    def facts(self) -> tuple[str, int]:
+    def revision(self) -> tuple[str, int]:
         """Return the cluster id and plan revision kept, or ("", 0)."""
         return self._facts.cluster_id, self._facts.revision
 
-    def keep_facts(self, cluster_id: str, revision: int) -> None:
+    def save_revision(self, cluster_id: str, revision: int) -> None:
         """Keep them, atomically. Raises StoreError."""
         facts = Facts(cluster_id, revision)
         if facts != self._facts:
@@ -151,7 +151,7 @@ class DirectoryStore:
         """Tell whether the machine was booted since a maintenance was kept: nothing runs on."""
         return self._maintenance.boot not in ("", self._boot)
 
-    def keep_maintenance(self, group: GroupName, epoch: Epoch, on: bool) -> None:
+    def save_maintenance(self, group: GroupName, epoch: Epoch, on: bool) -> None:
         """Keep it, on disk on return. Raises StoreError."""
         groups, vips = dict(self._maintenance.groups), dict(self._maintenance.vips)
         if on:

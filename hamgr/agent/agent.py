@@ -15,21 +15,21 @@ from dataclasses import replace
 from functools import partial
 from typing import Any
 
-from hamgr.agent.answers import Answers
-from hamgr.agent.cleanup import Sweep, feeding, in_place, longest_chain
-from hamgr.agent.control import Control, Desk
-from hamgr.agent.disk import Disk
-from hamgr.agent.dispatch import Dispatch, Ports
-from hamgr.agent.fence_test import Proving
+from hamgr.agent.calls import PendingCalls
+from hamgr.agent.cleanup import Cleanup, feeding, in_place, longest_chain
+from hamgr.agent.control import ControlHandlers, ControlServer
+from hamgr.agent.disk import DiskWorker
+from hamgr.agent.dispatch import Dispatcher, Ports
+from hamgr.agent.fence_test import FenceTester
 from hamgr.agent.housekeeping import Housekeeping
-from hamgr.agent.loop import Loop
+from hamgr.agent.loop import EngineLoop
 from hamgr.agent.outside import About, Candidate, Outside
-from hamgr.agent.rebuild import Rebuilding
-from hamgr.agent.reconfigure import Applying, Parts
+from hamgr.agent.rebuild import Rebuilder
+from hamgr.agent.reconfigure import ConfigManager, Parts
 from hamgr.agent.recorder import Recorder
-from hamgr.agent.requests import Requests
+from hamgr.agent.requests import RequestSubmitter
 from hamgr.agent.status import process, status, status_line
-from hamgr.agent.tasks import watched
+from hamgr.agent.tasks import spawn
 from hamgr.control import AgentStatus
 from hamgr.engine.engine import Engine
 from hamgr.engine.inspect import Explanation, explained, snapshot
@@ -69,10 +69,10 @@ class Agent:
     def __init__(self, about: About, ports: Ports, outside: Outside) -> None:
         """Build it in the event loop that it will run in."""
         self._about, self._ports, self._outside = about, ports, outside
-        self._loop = Loop(
+        self._loop = EngineLoop(
             perform=self._perform, record=self._record, failed=self._end, call_at=outside.call_at
         )
-        self._disk = Disk()
+        self._disk = DiskWorker()
         self._recorder = Recorder(about.state_dir)
         self._house = Housekeeping(
             self._recorder,
@@ -86,15 +86,15 @@ class Agent:
         )
         self._loop.idle = self._house.idle
         self._loop.stalled = self._stalled
-        self._answers = Answers()
-        self._dispatch = Dispatch(ports, self._disk, self.post, ended=self._end)
+        self._answers = PendingCalls()
+        self._dispatch = Dispatcher(ports, self._disk, self.post, ended=self._end)
         self._loop.intercept = self._intercept
-        self._requests = Requests(self._answers, ports.coordinator)
-        self._rebuilding = Rebuilding(self.fed, ports.coordinator, self._answers)
-        self._proving = Proving(
+        self._requests = RequestSubmitter(self._answers, ports.coordinator)
+        self._rebuilding = Rebuilder(self.fed, ports.coordinator, self._answers)
+        self._proving = FenceTester(
             self.fed, ports.devices, self._answers, self._requests.ask, outside.fence_passed
         )
-        self._applying = Applying(
+        self._applying = ConfigManager(
             about.applied,
             Parts(
                 engine=self.fed,
@@ -110,9 +110,9 @@ class Agent:
             coordinator=ports.coordinator,
             answers=self._answers,
         )
-        self._control = Control(
+        self._control = ControlServer(
             about.run_dir,
-            Desk(
+            ControlHandlers(
                 status=self._status,
                 ask=self._requests.ask,
                 explain=self._explain,
@@ -175,7 +175,7 @@ class Agent:
             ("listen at the control socket", self._control.start),
             ("open the flight recorder", self._open_recorder),
             ("prepare the addresses", ports.addresses.start),
-            ("start the dead-man's switch", ports.switch.start),
+            ("start the dead-man's switch", ports.deadman.start),
             ("start the runner of services", ports.services.start),
             ("start the runner of fence devices", ports.devices.start),
             ("open the heartbeat rings", ports.transport.start),
@@ -251,7 +251,7 @@ class Agent:
 
     async def _swept(self) -> None:
         ports = self._ports
-        sweep = Sweep(
+        sweep = Cleanup(
             self._about.node,
             self._about.spec,
             self._about.leftovers,
@@ -261,7 +261,7 @@ class Agent:
             answers=self._answers,
         )
         await feeding(sweep.run(), ports.watchdog)
-        ports.watchdog.swept()
+        ports.watchdog.cleanup_done()
 
     def _enter(self, candidate: Candidate) -> None:
         """Have everything of ours go by another document, but for the engine: what stops meanwhile
@@ -293,7 +293,7 @@ class Agent:
         incarnation = await self._disk.call(
             "keep the incarnation", lambda: store.next_incarnation(self._above)
         )
-        cluster_id, revision = store.facts()
+        cluster_id, revision = store.revision()
         kept = store.maintenance()
         found = in_place(kept, self._outside.kernel(), self._about.spec, rebooted=store.rebooted)
         for group in kept:
@@ -301,7 +301,7 @@ class Agent:
                 # A later start must not take it for left in place (rule 22).
                 await self._disk.call(
                     "forget a maintenance that left nothing in place",
-                    partial(store.keep_maintenance, group, 0, False),
+                    partial(store.save_maintenance, group, 0, False),
                 )
         self._engine = Engine(
             self._about.spec,
@@ -322,7 +322,7 @@ class Agent:
         What it asked of fence devices is given up: it may take minutes, and whom another life
         wants cut off, that one says.
         """
-        self._ports.devices.give_up()
+        self._ports.devices.abort_all()
         if self._dispatch.outstanding:
             emptied = asyncio.Event()
             self._dispatch.outstanding.emptied = emptied.set
@@ -332,7 +332,7 @@ class Agent:
         logger.critical(
             "a bug of hamgr: %r: everything exclusive is stopped", error, exc_info=error
         )
-        await self._ports.switch.close()
+        await self._ports.deadman.close()
         try:
             async with asyncio.timeout((GRACE + longest_chain(self._about.leftovers)) / SECOND):
                 await self._swept()
@@ -347,7 +347,7 @@ class Agent:
         await ports.services.close()
         await ports.devices.close()
         await ports.transport.close()
-        await ports.switch.close()
+        await ports.deadman.close()
         await ports.watchdog.close()
         await ports.addresses.close()
         self._house.flush(time.monotonic_ns())
@@ -396,7 +396,7 @@ class Agent:
         loop = asyncio.get_running_loop()
         for number in (signal.SIGTERM, signal.SIGINT):
             loop.add_signal_handler(number, self._signalled, signal.Signals(number).name)
-        loop.add_signal_handler(signal.SIGHUP, lambda: watched(self._hung_up()))
+        loop.add_signal_handler(signal.SIGHUP, lambda: spawn(self._hung_up()))
 
     async def _hung_up(self) -> None:
         await self._reload()

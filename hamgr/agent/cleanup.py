@@ -5,7 +5,7 @@ import time
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from typing import Protocol
 
-from hamgr.agent.answers import Answers
+from hamgr.agent.calls import PendingCalls
 from hamgr.agent.housekeeping import BIDE, PATIENT
 from hamgr.control import KernelAddress
 from hamgr.model.effects import RunService
@@ -19,7 +19,7 @@ FED_S = 0.2
 REASON = "nothing may be left of a former life"
 
 
-class Sweep:
+class Cleanup:
     """Removes what this node has no right to: everything but what is in maintenance here."""
 
     def __init__(
@@ -31,7 +31,7 @@ class Sweep:
         addresses: Addresses,
         services: Services,
         store: Store,
-        answers: Answers,
+        answers: PendingCalls,
         spared: frozenset[GroupName] = frozenset(),
     ) -> None:
         """leftovers: the same as `spec`, with all that former documents may have left here.

@@ -17,21 +17,21 @@ import msgspec
 
 from hamgr.control import (
     AgentStatus,
-    Ask,
-    AskApply,
-    AskAttributes,
-    AskConfiguration,
-    AskExplain,
-    AskFenceTest,
-    AskRebuild,
-    AskRecorder,
-    AskReload,
-    AskRequest,
-    AskStatus,
-    AskStop,
-    AskWatch,
+    ApplyCommand,
     Attribute,
-    FenceTested,
+    AttributesCommand,
+    ConfigurationCommand,
+    ControlCommand,
+    ExplainCommand,
+    FenceTestCommand,
+    FenceTestResult,
+    RebuildCommand,
+    RecorderCommand,
+    ReloadCommand,
+    RequestCommand,
+    StatusCommand,
+    StopCommand,
+    WatchCommand,
 )
 from hamgr.engine.inspect import Explanation
 from hamgr.model.records import Config, Request
@@ -50,13 +50,13 @@ PROGRESS_MAX = 100
 logger = logging.getLogger("hamgr.control")
 
 
-class Desk(msgspec.Struct, frozen=True, kw_only=True):
+class ControlHandlers(msgspec.Struct, frozen=True, kw_only=True):
     """What the control socket can do, by the functions that do it."""
 
     status: Callable[[], AgentStatus]
     ask: Callable[[Request, Callable[[str], None], float], Awaitable[Request | None]]
     explain: Callable[[GroupName, NodeName], Explanation]
-    attributes: Callable[[AskAttributes], tuple[Attribute, ...]]
+    attributes: Callable[[AttributesCommand], tuple[Attribute, ...]]
     """Raises ValueError with what is wrong."""
     stop: Callable[[str], None]
     reload: Callable[[], Awaitable[tuple[str, ...]]]
@@ -64,13 +64,15 @@ class Desk(msgspec.Struct, frozen=True, kw_only=True):
     configuration: Callable[[], dict[str, Any]]
     apply: Callable[[Config, Callable[[str], None]], Awaitable[Config]]
     rebuild: Callable[[tuple[NodeName, ...], Callable[[str], None]], Awaitable[str]]
-    fence_test: Callable[[AskFenceTest, float, Callable[[str], None]], Awaitable[FenceTested]]
+    fence_test: Callable[
+        [FenceTestCommand, float, Callable[[str], None]], Awaitable[FenceTestResult]
+    ]
 
 
-class Control:
+class ControlServer:
     """Serves the socket."""
 
-    def __init__(self, run_dir: Path, desk: Desk, take_s: float = TAKE_S) -> None:
+    def __init__(self, run_dir: Path, desk: ControlHandlers, take_s: float = TAKE_S) -> None:
         self._path, self._desk, self._take_s = run_dir / SOCKET, desk, take_s
         self._server: asyncio.Server | None = None
         self._clients: set[asyncio.Task[None]] = set()
@@ -126,57 +128,63 @@ class Control:
             if not line:
                 return
             try:
-                ask = msgspec.json.decode(line, type=Ask)
+                ask = msgspec.json.decode(line, type=ControlCommand)
             except msgspec.DecodeError as error:
                 await client.say({"error": f"not a request: {error}"})
                 continue
             await self._answer(ask, reader, client)
 
-    async def _answer(self, ask: Ask, reader: asyncio.StreamReader, client: "_Client") -> None:
+    async def _answer(
+        self, ask: ControlCommand, reader: asyncio.StreamReader, client: "_Client"
+    ) -> None:
         match ask:
-            case AskStatus():
+            case StatusCommand():
                 await client.say({"status": self._desk.status()})
-            case AskWatch():
+            case WatchCommand():
                 await self._watch(ask, reader, client)
-            case AskExplain(group=group, node=node):
+            case ExplainCommand(group=group, node=node):
                 await client.say({"explanation": self._desk.explain(group, node)})
-            case AskConfiguration():
+            case ConfigurationCommand():
                 await client.say(self._desk.configuration())
-            case AskRequest() | AskApply() | AskRebuild() | AskFenceTest():
+            case RequestCommand() | ApplyCommand() | RebuildCommand() | FenceTestCommand():
                 await self._follow(partial(self._carry_out, ask), client)
-            case AskAttributes():
+            case AttributesCommand():
                 await client.say(self._attributes(ask))
-            case AskStop():
+            case StopCommand():
                 self._desk.stop(ask.why)
                 await client.say({"stopping": True})
-            case AskReload():
+            case ReloadCommand():
                 await client.say({"reloaded": await self._desk.reload()})
-            case AskRecorder():
+            case RecorderCommand():
                 await client.say({"entries": self._desk.recorder(ask.count)})
             case _:
                 assert_never(ask)
 
     def _carry_out(
-        self, ask: AskRequest | AskApply | AskRebuild | AskFenceTest, say: Callable[[str], None]
+        self,
+        ask: RequestCommand | ApplyCommand | RebuildCommand | FenceTestCommand,
+        say: Callable[[str], None],
     ) -> Awaitable[Any]:
         """Begin what takes its time, and says what happens meanwhile."""
         match ask:
-            case AskRequest():
+            case RequestCommand():
                 return self._desk.ask(ask.request, say, min(ask.within_s, WITHIN_S_MAX))
-            case AskApply():
+            case ApplyCommand():
                 return self._desk.apply(ask.config, say)
-            case AskRebuild():
+            case RebuildCommand():
                 return self._desk.rebuild(ask.down, say)
-            case AskFenceTest():
+            case FenceTestCommand():
                 return self._desk.fence_test(ask, min(ask.within_s, WITHIN_S_MAX), say)
 
-    def _attributes(self, ask: AskAttributes) -> dict[str, Any]:
+    def _attributes(self, ask: AttributesCommand) -> dict[str, Any]:
         try:
             return {"attributes": self._desk.attributes(ask)}
         except ValueError as error:
             return {"error": str(error)}
 
-    async def _watch(self, ask: AskWatch, reader: asyncio.StreamReader, client: "_Client") -> None:
+    async def _watch(
+        self, ask: WatchCommand, reader: asyncio.StreamReader, client: "_Client"
+    ) -> None:
         pause_s = max(ask.every_ms, WATCH_MS_MIN) / 1000
         while not reader.at_eof():
             await client.say({"status": self._desk.status()})

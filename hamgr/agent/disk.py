@@ -7,7 +7,7 @@ from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from typing import NamedTuple, TypeVar
 
-from hamgr.agent.tasks import watched
+from hamgr.agent.tasks import spawn
 
 RETRY_S = 1.0
 """Between two attempts at a job that failed (a full disk): more often would only fill the log."""
@@ -27,7 +27,7 @@ class Job(NamedTuple):
     retry: bool
 
 
-class Disk:
+class DiskWorker:
     """Runs jobs one after the other."""
 
     def __init__(self, retry_s: float = RETRY_S) -> None:
@@ -56,7 +56,7 @@ class Disk:
         """
         self._jobs.append(Job(what, run, done, retry))
         if self._worker is None or self._worker.done():
-            self._worker = watched(self._work())
+            self._worker = spawn(self._work())
 
     async def call(self, what: str, run: Callable[[], T]) -> T:
         """Run it after all that were submitted before and return its result. Raises OSError."""

@@ -5,7 +5,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import assert_never
 
-from hamgr.agent.disk import Disk
+from hamgr.agent.disk import DiskWorker
 from hamgr.model.effects import (
     ArmSwitch,
     BeginNewLife,
@@ -34,11 +34,11 @@ from hamgr.model.reasons import Code
 from hamgr.ports import (
     Addresses,
     Coordinator,
+    DeadmanPort,
     FenceDevices,
     Post,
     Services,
     Store,
-    Switch,
     Transport,
     Watchdog,
 )
@@ -84,7 +84,7 @@ class Ports:
     transport: Transport
     coordinator: Coordinator
     addresses: Addresses
-    switch: Switch
+    deadman: DeadmanPort
     watchdog: Watchdog
     services: Services
     devices: FenceDevices
@@ -131,13 +131,13 @@ class Outstanding:
             self.emptied()
 
 
-class Dispatch:
+class Dispatcher:
     """Calls the port that an effect is for."""
 
     def __init__(
         self,
         ports: Ports,
-        disk: Disk,
+        disk: DiskWorker,
         post: Post,
         *,
         ended: Callable[[BeginNewLife | Exit], None],
@@ -177,7 +177,7 @@ class Dispatch:
                 assert_never(effect)
 
     def _guard(self, effect: SetDeadline | ArmSwitch | DisarmSwitch) -> None:
-        switch, watchdog = self._ports.switch, self._ports.watchdog
+        switch, watchdog = self._ports.deadman, self._ports.watchdog
         match effect:
             case SetDeadline(deadline=deadline):
                 switch.set_deadline(deadline, effect.serial, effect.confirm)
@@ -206,25 +206,25 @@ class Dispatch:
         addresses = self._ports.addresses
         match effect:
             case ClaimAddresses():
-                addresses.claim(effect.group, effect.epoch, effect.probe)
+                addresses.add(effect.group, effect.epoch, effect.probe)
             case WithdrawAddresses():
-                addresses.withdraw(effect.group, effect.epoch)
+                addresses.remove(effect.group, effect.epoch)
             case LoosenAddresses():
-                addresses.loosen(effect.group)
+                addresses.pin(effect.group)
             case TightenAddresses():
-                addresses.tighten(effect.group, effect.epoch)
+                addresses.unpin(effect.group, effect.epoch)
 
     def _keep(self, effect: KeepFacts | KeepMaintenance) -> None:
         store = self._ports.store
         match effect:
             case KeepFacts(cluster_id=cluster_id, revision=revision):
                 self._disk.submit(
-                    "keep the plan's revision", lambda: store.keep_facts(cluster_id, revision)
+                    "keep the plan's revision", lambda: store.save_revision(cluster_id, revision)
                 )
             case KeepMaintenance(group=group, epoch=epoch, on=on):
                 self._disk.submit(
                     f"keep the maintenance of {group}",
-                    lambda: store.keep_maintenance(group, epoch, on),
+                    lambda: store.save_maintenance(group, epoch, on),
                     lambda: self._post(MaintenanceKept(group=group, on=on)),
                 )
 

@@ -12,8 +12,14 @@ from datetime import UTC, datetime
 
 from msgspec.structs import replace
 
-from hamgr.agent.answers import Answers
-from hamgr.control import AskFenceTest, DeviceTested, FenceCycle, FenceTested, GroupBack
+from hamgr.agent.calls import PendingCalls
+from hamgr.control import (
+    DeviceTestResult,
+    FenceCycle,
+    FenceTestCommand,
+    FenceTestResult,
+    GroupRecovery,
+)
 from hamgr.engine.engine import Engine
 from hamgr.model.effects import RunDevice
 from hamgr.model.events import DeviceAnswered
@@ -21,22 +27,22 @@ from hamgr.model.heartbeat import Heartbeat
 from hamgr.model.records import Request
 from hamgr.model.spec import DeviceSpec
 from hamgr.model.types import SECOND, GroupName, Instant, Maintenance, NodeName, Power, SeatState
-from hamgr.ports import FenceDevices, FenceTest
+from hamgr.ports import FenceDevices, FenceTestRecord
 
 Say = Callable[[str], None]
 Ask = Callable[[Request, Say, float], Awaitable[Request | None]]
 
 
-class Proving:
+class FenceTester:
     """What this node's control socket is asked for."""
 
     def __init__(
         self,
         engine: Callable[[], Engine | None],
         devices: FenceDevices,
-        answers: Answers,
+        answers: PendingCalls,
         ask: Ask,
-        passed: Callable[[NodeName, FenceTest], Awaitable[bool]],
+        passed: Callable[[NodeName, FenceTestRecord], Awaitable[bool]],
         clock: Callable[[], Instant] = time.monotonic_ns,
     ) -> None:
         """engine: the one that is fed now, if any. ask: puts a request before the leader.
@@ -52,7 +58,7 @@ class Proving:
             if (engine := self._engine()) is not None:
                 cycle.look(engine, now)
 
-    async def test(self, asked: AskFenceTest, within_s: float, say: Say) -> FenceTested:
+    async def test(self, asked: FenceTestCommand, within_s: float, say: Say) -> FenceTestResult:
         """Test the fence devices of a node, and note it if they are well.
 
         A real cycle has as many seconds, besides.
@@ -72,9 +78,9 @@ class Proving:
             (state for state in ("failed", "unknown") if any(one.state == state for one in tested)),
             "passed",
         )
-        why = "; ".join(f"{one.device}: {one.says}" for one in tested if one.state == state)
-        result = FenceTested(
-            node=node, by=by, state=state, devices=tested, why="" if state == "passed" else why
+        why = "; ".join(f"{one.device}: {one.detail}" for one in tested if one.state == state)
+        result = FenceTestResult(
+            node=node, by=by, state=state, devices=tested, reason="" if state == "passed" else why
         )
         if state == "passed" and asked.cycle is not None:
             result = await self._cut_off(result, asked.cycle, within_s, say)
@@ -105,7 +111,7 @@ class Proving:
 
     async def _test(
         self, node: NodeName, device: DeviceSpec, within_s: float, say: Say
-    ) -> DeviceTested:
+    ) -> DeviceTestResult:
         began, heard = self._clock(), self._hears(node)
         state, power, says = "unknown", Power.UNKNOWN, f"no answer within {within_s:g} s"
         try:
@@ -119,11 +125,11 @@ class Proving:
             pass  # it is busy with something else
         took = (self._clock() - began) / SECOND
         say(f"{device.name}: {_SPELT[state]}{says} ({took:.2f} s)")
-        return DeviceTested(
+        return DeviceTestResult(
             device=device.name,
             level=device.level,
             state=state,
-            says=says,
+            detail=says,
             power="" if power is Power.UNKNOWN else power.value,
             took_s=round(took, 3),
         )
@@ -151,8 +157,8 @@ class Proving:
         return engine is not None and engine.knowledge.liveness.is_heard(node, self._clock())
 
     async def _cut_off(
-        self, tested: FenceTested, request: Request, within_s: float, say: Say
-    ) -> FenceTested:
+        self, tested: FenceTestResult, request: Request, within_s: float, say: Say
+    ) -> FenceTestResult:
         cycle = _Cycle(self._fed(), tested.node, self._clock(), say)
         self._cycles.append(cycle)
         asking = asyncio.ensure_future(self._ask(request, lambda _: None, within_s))
@@ -179,11 +185,11 @@ class Proving:
         state, why = cycle.verdict(within_s)
         return replace(tested, state=state, why=why, cycle=cycle.seen())
 
-    async def _noted(self, result: FenceTested) -> FenceTested:
+    async def _noted(self, result: FenceTestResult) -> FenceTestResult:
         at, cycle = wall_clock(), result.cycle is not None
         recorded = await self._passed(
             result.node,
-            FenceTest(
+            FenceTestRecord(
                 at=at,
                 by=result.by,
                 devices=tuple(one.device for one in result.devices),
@@ -202,8 +208,8 @@ class _Cycle:
         self._node, self._began, self._say = node, began, say
         self._life = knowledge.liveness.peers[node].known
         plan = knowledge.plan
-        self._groups: dict[GroupName, GroupBack] = {
-            name: GroupBack(group=name)
+        self._groups: dict[GroupName, GroupRecovery] = {
+            name: GroupRecovery(group=name)
             for name, group in (plan.groups if plan is not None else {}).items()
             if group.holder is not None and group.holder.node == node
         }
@@ -236,7 +242,7 @@ class _Cycle:
             for name, back in self._groups.items():
                 if back.after_s is None and _is_active(said, name):
                     outage = (now - self._last_word) / SECOND
-                    self._groups[name] = GroupBack(
+                    self._groups[name] = GroupRecovery(
                         group=name,
                         node=said.sender,
                         after_s=round(after, 3),

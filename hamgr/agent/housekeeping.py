@@ -9,7 +9,7 @@ depend on, since a collection would come between the evidence and the address.
 
 from collections.abc import Callable
 
-from hamgr.agent.disk import Disk
+from hamgr.agent.disk import DiskWorker
 from hamgr.agent.recorder import Recorder
 from hamgr.model.effects import (
     Effect,
@@ -52,7 +52,7 @@ class Housekeeping:
     def __init__(
         self,
         recorder: Recorder,
-        disk: Disk,
+        disk: DiskWorker,
         *,
         collect: Callable[[], None],
         awake: Callable[[Instant], None],

@@ -50,7 +50,7 @@ class Timer(Protocol):
         """Forget it."""
 
 
-class Known:
+class ReplayCache:
     """The newest word on each fact that is told only once, for an engine that starts later."""
 
     def __init__(self) -> None:
@@ -79,7 +79,7 @@ class Known:
         return [*self.conditions.values(), *connection, *self.records.values()]
 
 
-class Loop:
+class EngineLoop:
     """The only place where an engine is called."""
 
     def __init__(
@@ -105,7 +105,7 @@ class Loop:
         self._timer: Timer | None = None
         self._armed_for: Instant = NEVER
         self._due: Instant = NEVER
-        self.known = Known()
+        self.known = ReplayCache()
         self.idle: Callable[[Instant, Instant], None] = lambda now, due: None
         """Called with now and the next deadline whenever the engine has nothing left to do."""
         self.stalled: Callable[[Duration], None] = lambda lateness: None

@@ -6,11 +6,11 @@ from pathlib import Path
 from typing import Protocol
 
 from hamgr.agent.loop import Timer
-from hamgr.control import AskAttributes, Attribute, KernelAddress
+from hamgr.control import Attribute, AttributesCommand, KernelAddress
 from hamgr.model.records import Config, Plan
 from hamgr.model.spec import ClusterSpec
 from hamgr.model.types import Duration, Instant, NodeName
-from hamgr.ports import FenceTest
+from hamgr.ports import FenceTestRecord
 
 
 class Candidate(Protocol):
@@ -88,12 +88,12 @@ class Outside:
     came of it. Runs in the disk thread; raises OSError."""
     keys: Callable[[], dict[NodeName, tuple[str, ...]]]
     """The fingerprints of every node's keys, the one that signs first."""
-    attributes: Callable[[AskAttributes], tuple[Attribute, ...]]
+    attributes: Callable[[AttributesCommand], tuple[Attribute, ...]]
     """Changes one attribute of a node, if any is named, and returns all of that node. Raises
     ValueError with what is wrong."""
-    fence_tests: Callable[[], Mapping[NodeName, FenceTest | None]]
+    fence_tests: Callable[[], Mapping[NodeName, FenceTestRecord | None]]
     """The last success of each node's fence devices, None: never; without those not known yet."""
-    fence_passed: Callable[[NodeName, FenceTest], Awaitable[bool]]
+    fence_passed: Callable[[NodeName, FenceTestRecord], Awaitable[bool]]
     """Has every node know of a success; tells whether ZooKeeper has taken it already."""
     fence_test_every: Callable[[], Duration]
     """How old such a success may become; 0: it does not matter."""
@@ -108,8 +108,8 @@ class Outside:
     """It is the agent's own from now on."""
     narrow: Callable[[], Awaitable[None]]
     """Has the adapters forget what only former documents name. Raises OSError."""
-    switch_alive: Callable[[], bool]
-    switch_ends_with_us: Callable[[], bool]
+    deadman_alive: Callable[[], bool]
+    deadman_shares_cgroup: Callable[[], bool]
     """Whether it is in the control group of this process's unit."""
     realtime: str = ""
     """The scheduling class that was got, or why there is none."""

@@ -5,7 +5,7 @@ import secrets
 import time
 from collections.abc import Callable, Sequence
 
-from hamgr.agent.answers import Answers
+from hamgr.agent.calls import PendingCalls
 from hamgr.engine.engine import Engine
 from hamgr.engine.leader.reconfigure import refusal, transaction
 from hamgr.model.effects import Write
@@ -16,11 +16,11 @@ from hamgr.ports import Coordinator
 logger = logging.getLogger("hamgr.agent")
 
 
-class Rebuilding:
+class Rebuilder:
     """What this node's control socket is asked for."""
 
     def __init__(
-        self, engine: Callable[[], Engine | None], coordinator: Coordinator, answers: Answers
+        self, engine: Callable[[], Engine | None], coordinator: Coordinator, answers: PendingCalls
     ) -> None:
         """engine: the one that is fed now, if any."""
         self._engine, self._coordinator, self._answers = engine, coordinator, answers

@@ -16,10 +16,10 @@ from collections.abc import Awaitable, Callable
 
 from msgspec import Struct
 
-from hamgr.agent.answers import Answers
-from hamgr.agent.disk import Disk
+from hamgr.agent.calls import PendingCalls
+from hamgr.agent.disk import DiskWorker
 from hamgr.agent.outside import Candidate
-from hamgr.agent.tasks import watched
+from hamgr.agent.tasks import spawn
 from hamgr.engine.eligibility import has_orphans
 from hamgr.engine.engine import Engine
 from hamgr.model.effects import Op, Write
@@ -66,7 +66,7 @@ class Parts(Struct, frozen=True, kw_only=True):
     post: Callable[[Event], None]
 
 
-class Applying:
+class ConfigManager:
     """Follows the record, in a task of its own."""
 
     def __init__(
@@ -75,9 +75,9 @@ class Applying:
         parts: Parts,
         *,
         former: bool,
-        disk: Disk,
+        disk: DiskWorker,
         coordinator: Coordinator,
-        answers: Answers,
+        answers: PendingCalls,
     ) -> None:
         """own: what the agent has begun with; of revision 0 if it was never applied.
 
@@ -103,7 +103,7 @@ class Applying:
         """Begin to follow, if that has not begun; an engine that is new has yet to hear of it."""
         self._news.set()
         if self._task is None:
-            self._task = watched(self._follow())
+            self._task = spawn(self._follow())
 
     def close(self) -> None:
         """Follow no more."""

@@ -44,7 +44,7 @@ _ARRAY_32 = struct.Struct(">BI")
 logger = logging.getLogger("hamgr.recorder")
 
 
-class Entry(Struct, frozen=True, kw_only=True):
+class RecorderEntry(Struct, frozen=True, kw_only=True):
     """One event and what the engine wanted because of it."""
 
     at: Instant
@@ -160,7 +160,7 @@ def segments(directory: Path) -> tuple[Path, Path]:
 
 def read(
     directory: Path, damaged: Callable[[str], None] = lambda why: None, about: bytes = b""
-) -> Iterator[Entry]:
+) -> Iterator[RecorderEntry]:
     """Yield what a recorder has left in its directory, oldest first.
 
     about: only blocks in which this stands somewhere, which spares decoding all others.
@@ -216,11 +216,11 @@ def _number(body: bytes) -> int:
     return int(clock[2]) if len(clock) > 2 else 0
 
 
-def _entries(body: bytes) -> Iterator[Entry]:
+def _entries(body: bytes) -> Iterator[RecorderEntry]:
     clock, *values = msgspec.msgpack.decode(body)
     offset = clock[1] - clock[0]
     for at, event, fields, effects in values:
-        yield Entry(
+        yield RecorderEntry(
             at=at,
             wall_ns=at + offset,
             event=event,

@@ -3,7 +3,7 @@
 import asyncio
 from collections.abc import Callable
 
-from hamgr.agent.answers import Answers
+from hamgr.agent.calls import PendingCalls
 from hamgr.model.effects import Op, Write
 from hamgr.model.events import Event, RecordRead, WriteAnswered
 from hamgr.model.records import PLAN, REQUESTS, SEATS, Plan, Record, Request, about, seat_path
@@ -18,10 +18,10 @@ AGAIN_S = 0.2
 """Between two attempts to have a request taken whose answer was lost."""
 
 
-class Requests:
+class RequestSubmitter:
     """The requests that came in at this node's control socket."""
 
-    def __init__(self, answers: Answers, coordinator: Coordinator) -> None:
+    def __init__(self, answers: PendingCalls, coordinator: Coordinator) -> None:
         self._answers, self._coordinator = answers, coordinator
         self._followers: list[Callable[[RecordRead], None]] = []
         self._seats: dict[str, Record | None] = {}
@@ -70,7 +70,7 @@ class Requests:
             await asyncio.sleep(AGAIN_S)
             outcome = await self._create(request)
         if outcome in _NOT_TAKEN and not is_lost:
-            refused = self._coordinator.trouble if outcome is Outcome.REFUSED else ""
+            refused = self._coordinator.access_error if outcome is Outcome.REFUSED else ""
             raise ConnectionError(
                 f"ZooKeeper did not take the request: {refused or _NOT_TAKEN[outcome]}"
             )

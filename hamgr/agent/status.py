@@ -7,8 +7,15 @@ from pathlib import Path
 from hamgr.agent.dispatch import Ports
 from hamgr.agent.fence_test import wall_clock
 from hamgr.agent.outside import About, Outside
-from hamgr.agent.reconfigure import Applying
-from hamgr.control import SWITCH, SWITCH_CHILD, WATCHDOG, AgentStatus, KernelAddress, Process
+from hamgr.agent.reconfigure import ConfigManager
+from hamgr.control import (
+    DEADMAN,
+    DEADMAN_CHILD,
+    WATCHDOG,
+    AgentStatus,
+    KernelAddress,
+    ProcessStatus,
+)
 from hamgr.engine.inspect import GroupView, Snapshot
 from hamgr.model.types import MILLISECOND, SECOND, Duration, GroupName
 
@@ -16,25 +23,25 @@ from hamgr.model.types import MILLISECOND, SECOND, Duration, GroupName
 def process(
     about: About,
     outside: Outside,
-    applying: Applying,
+    applying: ConfigManager,
     *,
     started_ago_s: float,
     stopping: bool,
     running: bool,
     why: str,
     worst_lateness: Duration,
-) -> Process:
+) -> ProcessStatus:
     """Return the facts of this process."""
-    return Process(
+    return ProcessStatus(
         pid=os.getpid(),
         version=about.version,
         started_ago_s=round(started_ago_s, 3),
         phase="stopping" if stopping else "running" if running else "starting",
-        why=why,
+        reason=why,
         realtime=outside.realtime,
         memory_locked=outside.memory_locked,
-        switch_alive=outside.switch_alive(),
-        switch_ends_with_us=outside.switch_ends_with_us(),
+        deadman_alive=outside.deadman_alive(),
+        deadman_shares_cgroup=outside.deadman_shares_cgroup(),
         worst_lateness_ms=round(worst_lateness / MILLISECOND, 3),
         collections=outside.collections(),
         watchdog_s=outside.watchdog / SECOND,
@@ -52,33 +59,33 @@ def status(
     outside: Outside,
     ports: Ports,
     *,
-    me: Process,
+    me: ProcessStatus,
     view: Snapshot | None,
     kernel: tuple[KernelAddress, ...],
     lost: int,
 ) -> AgentStatus:
     """Return all that the agent says of itself; `lost`: entries of the flight recorder."""
-    watchdog = ports.watchdog.facts
+    watchdog = ports.watchdog.status
     return AgentStatus(
         process=me,
         node=about.node,
         spec=about.spec,
         rings=about.rings,
         snapshot=view,
-        zookeeper_trouble=ports.coordinator.trouble,
+        zookeeper_error=ports.coordinator.access_error,
         addresses=kernel,
         watchdog=watchdog,
         layers=layers(view, kernel, me, watchdog.held),
         keys=outside.keys(),
         counters={**outside.counters(), "recorder": {"lost": lost}},
         fence_tests=dict(outside.fence_tests()),
-        fence_test_every_s=outside.fence_test_every() / SECOND,
+        fence_test_interval_s=outside.fence_test_every() / SECOND,
         wall_clock=wall_clock(),
     )
 
 
 def layers(
-    snapshot: Snapshot | None, kernel: Iterable[KernelAddress], me: Process, watchdog: bool
+    snapshot: Snapshot | None, kernel: Iterable[KernelAddress], me: ProcessStatus, watchdog: bool
 ) -> dict[GroupName, tuple[str, ...]]:
     """Return which layers guard each group that is active here (PROTOCOL: table).
 
@@ -96,13 +103,13 @@ def layers(
 
 
 def _layers(
-    group: GroupView, present: list[KernelAddress], me: Process, watchdog: bool
+    group: GroupView, present: list[KernelAddress], me: ProcessStatus, watchdog: bool
 ) -> tuple[str, ...]:
     if group.maintenance:
         return ()
     there = (
         ("deadline", True),
-        (SWITCH_CHILD if me.switch_ends_with_us else SWITCH, group.armed and me.switch_alive),
+        (DEADMAN_CHILD if me.deadman_shares_cgroup else DEADMAN, group.armed and me.deadman_alive),
         ("lifetime", bool(present) and all(a.lifetime_s is not None for a in present)),
         (WATCHDOG, group.armed and watchdog),
     )

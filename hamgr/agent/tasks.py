@@ -5,7 +5,7 @@ from collections.abc import Coroutine
 from typing import Any
 
 
-def watched(coroutine: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
+def spawn(coroutine: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
     """Run it in the background; what it raises goes to the loop's exception handler at once."""
     task = asyncio.get_running_loop().create_task(coroutine)
     task.add_done_callback(_surface)

@@ -15,7 +15,7 @@ from hamgr.config.load import (
     local_node_addresses,
 )
 from hamgr.daemon.daemon import cleanup, run
-from hamgr.daemon.startup import find
+from hamgr.daemon.startup import load_startup_config
 from hamgr.options.issues import ConfigError
 from hamgr.options.secrets import SecretFileError
 
@@ -65,7 +65,7 @@ def agent(config: Path, node: str | None, run_dir: Path, state_dir: Path, only_c
     CREDENTIALS_DIRECTORY, as systemd sets them.
     """
     try:
-        place = find(
+        place = load_startup_config(
             config,
             lambda document: identify_node(
                 document, node, host_names(), local_node_addresses(document)

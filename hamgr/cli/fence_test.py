@@ -12,7 +12,7 @@ from click.core import ParameterSource
 from hamgr.cli import operate
 from hamgr.cli.layout import printable, table
 from hamgr.client.agent import AgentDown, AgentRefused, decode, stream
-from hamgr.control import FenceTested
+from hamgr.control import FenceTestResult
 from hamgr.model.records import Request
 from hamgr.status.formatting import format_duration
 
@@ -23,7 +23,7 @@ CYCLE_S = 600.0
 
 
 class _Answer(msgspec.Struct):
-    answer: FenceTested
+    answer: FenceTestResult
 
 
 def run(
@@ -45,7 +45,9 @@ def run(
         )
         if not yes and (why := operate.not_confirmed(warning, as_json, node)):
             _finish(
-                FenceTested(node=node, by="", state="refused", why=why, devices=()), began, as_json
+                FenceTestResult(node=node, by="", state="refused", reason=why, devices=()),
+                began,
+                as_json,
             )
         request = Request(
             id=operate.new_request_id(), kind="fence", node=node, by=operate.operator()
@@ -59,11 +61,11 @@ def run(
     try:
         result = _ask(run_dir, order, timeout + 5, quiet=as_json)
     except (AgentDown, AgentRefused) as error:
-        result = FenceTested(node=node, by="", state="unknown", why=str(error), devices=())
+        result = FenceTestResult(node=node, by="", state="unknown", reason=str(error), devices=())
     _finish(result, began, as_json)
 
 
-def _ask(run_dir: Path, order: dict[str, Any], answer_s: float, *, quiet: bool) -> FenceTested:
+def _ask(run_dir: Path, order: dict[str, Any], answer_s: float, *, quiet: bool) -> FenceTestResult:
     for answer in stream(run_dir, order, answer_s):
         if "answer" in answer:
             return decode(answer, _Answer).answer
@@ -79,7 +81,7 @@ def _is_default(option: str) -> bool:
     )
 
 
-def _finish(result: FenceTested, began: float, as_json: bool) -> NoReturn:
+def _finish(result: FenceTestResult, began: float, as_json: bool) -> NoReturn:
     seconds = round(time.monotonic() - began, 3)
     if as_json:
         click.echo(
@@ -92,11 +94,11 @@ def _finish(result: FenceTested, began: float, as_json: bool) -> NoReturn:
     sys.exit(EXIT[result.state])
 
 
-def _text(result: FenceTested, seconds: float) -> str:
+def _text(result: FenceTestResult, seconds: float) -> str:
     by = f", asked by {result.by}" if result.by else ""
     state = "cannot tell" if result.state == "unknown" else result.state
     what = "fence --test --cycle" if result.cycle is not None else "fence --test"
-    why = f": {result.why}" if result.why else ""
+    why = f": {result.reason}" if result.reason else ""
     late = (
         ""
         if result.recorded or result.state != "passed"
@@ -106,7 +108,7 @@ def _text(result: FenceTested, seconds: float) -> str:
     return f"{_measured(result)}\n{verdict}" if result.cycle is not None else verdict
 
 
-def _measured(result: FenceTested) -> str:
+def _measured(result: FenceTestResult) -> str:
     cycle = result.cycle
     assert cycle is not None, "asked for a cycle that there was"
     groups = [

@@ -25,7 +25,7 @@ from hamgr.client.agent import (
     stream,
 )
 from hamgr.config.schema import Document
-from hamgr.control import Process
+from hamgr.control import ProcessStatus
 from hamgr.model.types import SECOND, GroupName
 from hamgr.status import build
 from hamgr.status import build as from_records
@@ -102,7 +102,7 @@ def _surveyed(answer: dict[str, object]) -> ClusterStatus:
     )
 
 
-def file_notes(agent: Process) -> Iterator[str]:
+def file_notes(agent: ProcessStatus) -> Iterator[str]:
     """Say whether this node's file is another than what its agent goes by."""
     from hamgr.config.load import digest, read
 
@@ -198,7 +198,7 @@ def _tests(document: Document, records: "zookeeper.Records") -> from_records.Tes
     found, devices = records.fence_tests, fence_device_digests(document)
     return from_records.Tests(
         last={
-            name: (test := found.get(name)) and test.of(devices.get(name, ""))
+            name: (test := found.get(name)) and test.if_devices_match(devices.get(name, ""))
             for name in document.node
             if name not in found or found[name] is not None
         },

@@ -160,7 +160,7 @@ class Through:
         config = answer.applied
         snapshot = status.snapshot
         if snapshot is None or snapshot.plan is None or config is None:
-            why = status.process.why or (snapshot.zookeeper_why if snapshot is not None else "")
+            why = status.process.reason or (snapshot.zookeeper_why if snapshot is not None else "")
             raise CannotTell(
                 f"the agent on {status.node} has not read what is applied yet"
                 f"{f': {why}' if why else ''}"

@@ -48,7 +48,7 @@ def take(run_dir: Path, config: Path) -> Present:
         return _from_zookeeper(str(error), config)
     snapshot = status.snapshot
     if snapshot is None or snapshot.plan is None:
-        why = status.process.why or "it has not read the plan yet"
+        why = status.process.reason or "it has not read the plan yet"
         raise CannotTell(
             f"the agent on {status.node} cannot tell the cluster's state: {why}; ask "
             "on another node"

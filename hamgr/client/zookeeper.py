@@ -31,7 +31,7 @@ from hamgr.model.records import (
     seat_path,
 )
 from hamgr.model.types import NodeName
-from hamgr.ports import FenceTest
+from hamgr.ports import FenceTestRecord
 
 POLL_S = 0.2
 T = TypeVar("T")
@@ -54,7 +54,7 @@ class Records(msgspec.Struct, frozen=True, kw_only=True):
     sessions: dict[str, tuple[str, ...]]
     """Nodes whose agents have a session, so were alive a few seconds ago; with the MACs that each
     answers with for VIPs."""
-    fence_tests: dict[NodeName, FenceTest | None] = msgspec.field(default_factory=dict)
+    fence_tests: dict[NodeName, FenceTestRecord | None] = msgspec.field(default_factory=dict)
     """Of each node with a record of one; None: it cannot be read."""
     unreadable: tuple[str, ...] = ()
     """Records that are there and cannot be read, each with the reason."""
@@ -179,7 +179,7 @@ async def _records(tree: Tree) -> Records:
     )
 
 
-def _fence_test(fields: dict[str, Any]) -> FenceTest | None:
+def _fence_test(fields: dict[str, Any]) -> FenceTestRecord | None:
     with contextlib.suppress(msgspec.MsgspecError):
         return record_of(fields)
     return None

@@ -26,8 +26,8 @@ from hamgr.adapters.watchdog.feeder import Settings
 from hamgr.adapters.watchdog.orphan import Leftover
 from hamgr.adapters.zookeeper import ZooKeeper, deadline_for
 from hamgr.agent.agent import GRACE, Agent
-from hamgr.agent.answers import Answers
-from hamgr.agent.cleanup import Sweep, feeding, longest_chain
+from hamgr.agent.calls import PendingCalls
+from hamgr.agent.cleanup import Cleanup, feeding, longest_chain
 from hamgr.agent.dispatch import Ports
 from hamgr.agent.outside import About, Candidate, Outside
 from hamgr.attributes.gossip import AttributeGossip
@@ -40,7 +40,7 @@ from hamgr.config.schema import Document
 from hamgr.config.wiring import configured_devices, fence_device_digests, zookeeper_access
 from hamgr.control import KernelAddress
 from hamgr.daemon.reload import Prospect, Standpoint, rings, vips
-from hamgr.daemon.startup import Place
+from hamgr.daemon.startup import StartupConfig
 from hamgr.drivers.ocf.peers import ClusterTopology, single_node_topology
 from hamgr.drivers.registry import Drivers, picture, shared_attributes
 from hamgr.engine.engine import Engine
@@ -58,7 +58,7 @@ THREAD_TURN_S = 0.0005
 logger = logging.getLogger("hamgr.daemon")
 
 
-def run(place: Place) -> int:
+def run(place: StartupConfig) -> int:
     """Be the agent until told to stop; return the exit status.
 
     Raises AgentRunsError if there is one already, KeyFileError without a usable key, ConfigError
@@ -76,7 +76,7 @@ def run(place: Place) -> int:
     return asyncio.run(_live(place, lock, realtime))
 
 
-def cleanup(place: Place) -> None:
+def cleanup(place: StartupConfig) -> None:
     """Remove what an agent that is gone has left, except what is in maintenance (rule 21).
 
     Raises AgentRunsError while an agent lives, OSError with whatever cannot be removed, and
@@ -91,7 +91,7 @@ def cleanup(place: Place) -> None:
         # The switch goes on meanwhile: it knows by when all has to have stopped (rule 14).
         asyncio.run(_sweep(place, store, Notifier(), leftover))
         lock.end_old_switch(is_clean=True)
-        leftover.swept()
+        leftover.cleanup_done()
         if faults := _not_in_file(place.document, store):
             raise ConfigError(str(place.config), faults)
     finally:
@@ -104,7 +104,7 @@ def log_to_outside() -> None:
     logging.getLogger("kazoo").setLevel(logging.WARNING)
 
 
-async def _live(place: Place, lock: RunLock, realtime: RealTime) -> int:
+async def _live(place: StartupConfig, lock: RunLock, realtime: RealTime) -> int:
     def post(event: Event) -> None:
         agent.post(event)
 
@@ -116,9 +116,9 @@ async def _live(place: Place, lock: RunLock, realtime: RealTime) -> int:
 
 
 async def _sweep(
-    place: Place, store: DirectoryStore, notifier: Notifier, leftover: Leftover
+    place: StartupConfig, store: DirectoryStore, notifier: Notifier, leftover: Leftover
 ) -> None:
-    answers, leftovers = Answers(), cluster_spec(place.wide)
+    answers, leftovers = PendingCalls(), cluster_spec(place.wide)
 
     def post(event: Event) -> None:
         answers.take(event)
@@ -127,7 +127,7 @@ async def _sweep(
     drivers = Drivers(place.node, place.wide, post, _attributes(place), place.state_dir)
     await drivers.start()
     try:
-        sweep = Sweep(
+        sweep = Cleanup(
             place.node,
             cluster_spec(place.document),
             leftovers,
@@ -148,7 +148,7 @@ async def _sweep(
 class _Parts:
     """Every adapter of one agent, and what it shows of them."""
 
-    def __init__(self, place: Place, lock: RunLock, post: Post) -> None:
+    def __init__(self, place: StartupConfig, lock: RunLock, post: Post) -> None:
         document = self._document = place.document
         self._wide, self._text = place.wide, place.text
         cluster = document.cluster
@@ -196,7 +196,7 @@ class _Parts:
             transport=self._transport,
             coordinator=self._coordinator,
             addresses=self._addresses,
-            switch=self._switch,
+            deadman=self._switch,
             watchdog=self._watchdog,
             services=self._drivers,
             devices=self._devices,
@@ -239,8 +239,8 @@ class _Parts:
             keep=self._keep,
             enter=self._enter,
             narrow=self._narrow,
-            switch_alive=lambda: self._switch.alive,
-            switch_ends_with_us=lambda: (
+            deadman_alive=lambda: self._switch.alive,
+            deadman_shares_cgroup=lambda: (
                 self._notifier.managed and self._switch.facts.home == "child"
             ),
             realtime=realtime.scheduling,
@@ -373,7 +373,7 @@ class _Parts:
     def _keep(self, config: Config, single_node_topology: bool) -> None:
         kept = self._store.configuration()
         former = () if single_node_topology else tuple(dict.fromkeys((*kept.former, self._text)))
-        self._store.keep_configuration(Configuration(config.revision, config.document, former))
+        self._store.save_configuration(Configuration(config.revision, config.document, former))
 
     def _enter(self, prospect: Candidate) -> None:
         assert isinstance(prospect, Prospect)
@@ -394,7 +394,7 @@ class _Parts:
         self._switch.configure(tuple(document.group))
 
 
-def _store(place: Place) -> DirectoryStore:
+def _store(place: StartupConfig) -> DirectoryStore:
     return DirectoryStore(place.state_dir, _kept_vips(place.document), boot=this_boot())
 
 
@@ -451,7 +451,7 @@ def _news(reading: ParseResult, config: Path, used: Document) -> list[str]:
     ]
 
 
-def _attributes(place: Place) -> SharedAttributes:
+def _attributes(place: StartupConfig) -> SharedAttributes:
     found = shared_attributes(
         place.node, place.document, boot_id(place.run_dir, this_boot()), place.state_dir
     )
@@ -459,7 +459,7 @@ def _attributes(place: Place) -> SharedAttributes:
     return found
 
 
-def _about(place: Place) -> About:
+def _about(place: StartupConfig) -> About:
     return About(
         node=place.node,
         spec=cluster_spec(place.document),

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from functools import reduce
 from pathlib import Path
 
-from hamgr.adapters.store import Configuration, kept_configuration
+from hamgr.adapters.store import Configuration, load_configuration
 from hamgr.config.diff import merge_configs, requires_cluster_restart
 from hamgr.config.load import ParseResult, parse, read
 from hamgr.config.schema import Document
@@ -17,7 +17,7 @@ logger = logging.getLogger("hamgr.configuration")
 
 
 @dataclass(frozen=True, kw_only=True)
-class Place:
+class StartupConfig:
     """Where an agent lives."""
 
     document: Document
@@ -40,26 +40,26 @@ class Place:
         return reduce(merge_configs, self.former, self.document)
 
 
-def find(
+def load_startup_config(
     config: Path,
     identify_node: Callable[[Document], NodeName],
     run_dir: Path,
     state_dir: Path,
     *,
     files: bool,
-) -> Place:
+) -> StartupConfig:
     """Return the place, with the document that was applied here last, else the file's.
 
     The file's also if it says what no running cluster can take over: that is how such a change is
     made. `files`: look into those that the file names, too. Raises ConfigError if neither can be
     used, OSError if what was kept cannot be read.
     """
-    kept, file = kept_configuration(state_dir), read(config, files=files)
+    kept, file = load_configuration(state_dir), read(config, files=files)
     applied = parse(kept.document) if kept.revision else file
     document, text, revision = _chosen(config, file, applied, kept)
     left = (*kept.former, kept.document) if kept.revision and not revision else kept.former
     former = [parse(old).document for old in left]
-    return Place(
+    return StartupConfig(
         document=document,
         text=text,
         revision=revision,

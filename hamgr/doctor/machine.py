@@ -133,14 +133,14 @@ def real_time(agent: AgentStatus) -> Iterator[Finding]:
 def switch(agent: AgentStatus, home: AgentHome) -> Iterator[Finding]:
     """The switch lives, and outlives whatever ends the agent."""
     me = agent.process
-    if not me.switch_alive:
+    if not me.deadman_alive:
         yield fault(
             "switch",
             "no dead-man's switch runs: an agent that is frozen or killed leaves "
             "its VIPs here until their lifetime ends",
             "the journal of hamgr and hamgr-deadman says why it does not start",
         )
-    elif me.switch_ends_with_us:
+    elif me.deadman_shares_cgroup:
         yield warning(
             "switch",
             f"runs in the control group of {home.unit}, and is killed with it",

@@ -209,7 +209,7 @@ def connected(agent: AgentStatus) -> Iterator[Finding]:
     elif agent.snapshot.zookeeper:
         yield ok(agent.node, "the agent reads and believes it")
     elif agent.process.started_ago_s > agent.spec.timing.claim / SECOND:
-        why = agent.zookeeper_trouble or agent.snapshot.zookeeper_why or "it says no more"
+        why = agent.zookeeper_error or agent.snapshot.zookeeper_why or "it says no more"
         yield fault(
             agent.node,
             f"the agent is without ZooKeeper: {why}",

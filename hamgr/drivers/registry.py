@@ -13,7 +13,7 @@ from hamgr.attributes.replication import ConfiguredAttributes, SharedAttributes
 from hamgr.attributes.store import Lifetime
 from hamgr.config.schema import COMMANDS, Document, Service
 from hamgr.config.specs import OCF_MONITOR
-from hamgr.control import AskAttributes, Attribute
+from hamgr.control import Attribute, AttributesCommand
 from hamgr.drivers.hook import Action, HookDriver
 from hamgr.drivers.ocf.agent import ResourceAgent
 from hamgr.drivers.ocf.driver import OcfDriver
@@ -116,7 +116,7 @@ class Drivers:
         """Post again what a new engine does not know: scores and attributes."""
         self._agents.retell()
 
-    def attributes(self, ask: AskAttributes) -> tuple[Attribute, ...]:
+    def attributes(self, ask: AttributesCommand) -> tuple[Attribute, ...]:
         """Change an attribute, if one is named, and return all of that node.
 
         Raises AttributeRefused.

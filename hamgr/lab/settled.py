@@ -21,10 +21,10 @@ def _obstacles(
         if status is None:
             yield f"{name}: the agent does not answer"
         elif status["snapshot"] is None:
-            yield f"{name}: still starting: {status['process']['why']}"
+            yield f"{name}: still starting: {status['process']['reason']}"
         else:
             snapshots[name] = status["snapshot"]
-            if not status["process"]["switch_alive"]:
+            if not status["process"]["deadman_alive"]:
                 yield f"{name}: has no dead-man's switch"
             yield from _of_node(name, status["snapshot"])
             yield from _of_everywhere(name, status["snapshot"], everywhere)

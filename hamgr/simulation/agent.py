@@ -341,7 +341,7 @@ class Agent:
 
     def _keep_maintenance(self, effect: fx.KeepMaintenance) -> None:
         def write() -> None:
-            self.host.disk.keep_maintenance(effect.group, effect.epoch, effect.on)
+            self.host.disk.save_maintenance(effect.group, effect.epoch, effect.on)
 
         life = self.engine
         self.disk_work.submit(

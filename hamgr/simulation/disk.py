@@ -30,7 +30,7 @@ class Disk:
         self.document: Config | None = None
         """The configuration that was applied last."""
 
-    def keep_maintenance(self, group: GroupName, epoch: Epoch, on: bool) -> None:
+    def save_maintenance(self, group: GroupName, epoch: Epoch, on: bool) -> None:
         """Keep what is in place of a group, or that nothing is any more."""
         self.maintenance.pop(group, None)
         if on:

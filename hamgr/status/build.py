@@ -8,14 +8,14 @@ from collections.abc import Iterator, Mapping, Sequence
 from msgspec import Struct, field
 from msgspec.structs import replace
 
-from hamgr.control import SWITCH, SWITCH_CHILD, AgentStatus
+from hamgr.control import DEADMAN, DEADMAN_CHILD, AgentStatus
 from hamgr.engine.detector import majority
 from hamgr.engine.inspect import GroupView, PeerView, Snapshot
 from hamgr.model.heartbeat import VOTERS_MAX
 from hamgr.model.records import GroupPlan, Leader, Plan, Request, Root, Seat
 from hamgr.model.spec import ClusterSpec, GroupSpec, NodeSpec
 from hamgr.model.types import MILLISECOND, SECOND, GroupName, NodeName, SeatState
-from hamgr.ports import FenceTest, WatchdogFacts
+from hamgr.ports import FenceTestRecord, WatchdogStatus
 from hamgr.status.model import (
     ClusterStatus,
     GroupRow,
@@ -67,7 +67,7 @@ def status_from_agent(status: AgentStatus, wire: Mapping[str, ProbeResult]) -> C
     )
     snapshot = status.snapshot
     if snapshot is None:
-        why = status.process.why or f"the agent on {status.node} is {status.process.phase}"
+        why = status.process.reason or f"the agent on {status.node} is {status.process.phase}"
         return ClusterStatus(
             source="agent",
             asked=asked,
@@ -113,7 +113,7 @@ def status_from_agent(status: AgentStatus, wire: Mapping[str, ProbeResult]) -> C
             *_switch_notes(status),
             *fit_notes(status, groups),
             *drop_notes(status),
-            *due_notes(nodes, status.spec, status.fence_test_every_s),
+            *due_notes(nodes, status.spec, status.fence_test_interval_s),
         ),
         counters=status.counters,
         problems=problems,
@@ -121,12 +121,12 @@ def status_from_agent(status: AgentStatus, wire: Mapping[str, ProbeResult]) -> C
     )
 
 
-def _watchdog(watchdog: WatchdogFacts) -> str:
+def _watchdog(watchdog: WatchdogStatus) -> str:
     """Return what there is of a watchdog, for the line on the agent."""
     if not watchdog.device:
         return ""
     if not watchdog.identity:
-        return f"watchdog {watchdog.device} {'refused' if watchdog.trouble else 'not in use'}, "
+        return f"watchdog {watchdog.device} {'refused' if watchdog.error else 'not in use'}, "
     return (
         f"watchdog {watchdog.identity} {watchdog.timeout_s} s{'' if watchdog.held else ' closed'}, "
     )
@@ -333,11 +333,11 @@ def _guard_heard(status: AgentStatus, snapshot: Snapshot, spec: GroupSpec) -> tu
         for peer in _speaking(status, snapshot)
         for word in peer.words
     )
-    return (SWITCH,) if armed else ()
+    return (DEADMAN,) if armed else ()
 
 
 def _switch_notes(status: AgentStatus) -> Iterator[str]:
-    if status.process.switch_alive and status.process.switch_ends_with_us:
+    if status.process.deadman_alive and status.process.deadman_shares_cgroup:
         yield (
             f"the dead-man's switch of {status.node} is a child of the agent, and is killed "
             "with its control group: enable hamgr-deadman.socket, and restart the agent"
@@ -384,8 +384,8 @@ def _problems(
     yield from differences(status.spec, snapshot.plan)
     yield from drop_problems(status)
     yield from key_problems(status)
-    yield from due_problems(nodes, status.spec, status.fence_test_every_s)
-    if not status.process.switch_alive:
+    yield from due_problems(nodes, status.spec, status.fence_test_interval_s)
+    if not status.process.deadman_alive:
         yield degraded(f"no dead-man's switch runs on {status.node}")
 
 
@@ -429,8 +429,8 @@ _AWAY, _UNREAD = "not connected", "not read yet"
 
 
 def _zookeeper_trouble(status: AgentStatus, snapshot: Snapshot) -> str:
-    if status.zookeeper_trouble:
-        return f"ZooKeeper refuses this node ({status.zookeeper_trouble})"
+    if status.zookeeper_error:
+        return f"ZooKeeper refuses this node ({status.zookeeper_error})"
     if _until_rebuilt(snapshot):
         return f"ZooKeeper's data cannot be built on ({snapshot.zookeeper_why})"
     if snapshot.zookeeper_why == _UNREAD:
@@ -448,7 +448,7 @@ def _until_rebuilt(snapshot: Snapshot) -> str:
 
 
 def _zookeeper(status: AgentStatus, snapshot: Snapshot) -> str:
-    why = status.zookeeper_trouble or snapshot.zookeeper_why
+    why = status.zookeeper_error or snapshot.zookeeper_why
     why = "no server answers" if why == _AWAY else why
     return "connected" if snapshot.zookeeper else f"down ({why})" if why else "down"
 
@@ -484,12 +484,12 @@ def _group_problems(
         and not makes_room(status, snapshot, spec)
     ):
         yield degraded(f"{group.name} has no heir: nobody can take over at once")
-    if here and group.maintenance == "off" and not {SWITCH, SWITCH_CHILD} & {*group.guarded_by}:
+    if here and group.maintenance == "off" and not {DEADMAN, DEADMAN_CHILD} & {*group.guarded_by}:
         yield degraded(f"{group.name} is not guarded by the dead-man's switch")
-    if here and group.maintenance == "off" and status.watchdog.trouble:
+    if here and group.maintenance == "off" and status.watchdog.error:
         yield degraded(
             f"{group.name} is not guarded by the watchdog: {status.watchdog.device} "
-            f"{status.watchdog.trouble}"
+            f"{status.watchdog.error}"
         )
     view = next((view for view in snapshot.groups if view.name == group.name), None)
     if view is not None and (view.phase != "inactive" or spec.everywhere):
@@ -580,7 +580,7 @@ NOWHERE = Here()
 class Tests(Struct, frozen=True, kw_only=True):
     """What is known of tests of fence devices."""
 
-    last: Mapping[NodeName, FenceTest | None] = field(default_factory=dict)
+    last: Mapping[NodeName, FenceTestRecord | None] = field(default_factory=dict)
     """The last success of each node, None: never; missing: not known."""
     every_s: float = 0.0
     """How old it may become; 0: it does not matter."""

@@ -3,7 +3,7 @@
 from msgspec import Struct, field
 
 from hamgr.model.types import DeviceName, Epoch, GroupName, NodeName
-from hamgr.ports import FenceTest
+from hamgr.ports import FenceTestRecord
 
 SCHEMA = 1
 """Fields are added, never renamed, removed or given another meaning without raising this."""
@@ -99,7 +99,7 @@ class NodeRow(Struct, frozen=True, kw_only=True):
     """That can cut it off, by their level."""
     fence_tested: bool | None = None
     """Whether they were ever tested well; None: not known, or there are none."""
-    fence_test: FenceTest | None = None
+    fence_test: FenceTestRecord | None = None
     """The last such test."""
     fence_test_age_s: float | None = None
     """By wall clocks."""

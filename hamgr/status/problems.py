@@ -34,7 +34,7 @@ from hamgr.model.records import Plan
 from hamgr.model.spec import ClusterSpec, GroupSpec
 from hamgr.model.timing import Timing
 from hamgr.model.types import MILLISECOND, NodeName
-from hamgr.ports import FenceTest
+from hamgr.ports import FenceTestRecord
 from hamgr.status.formatting import format_duration
 from hamgr.status.model import GroupRow, NodeRow, ProbeReply, ProbeResult, Problem, VipRow
 
@@ -414,7 +414,7 @@ _REMEDY = "`hamgr fence NODE --test`, on another node, does that"
 def with_tests(
     nodes: Sequence[NodeRow],
     spec: ClusterSpec,
-    tests: Mapping[NodeName, FenceTest | None],
+    tests: Mapping[NodeName, FenceTestRecord | None],
     now: str,
 ) -> tuple[NodeRow, ...]:
     """Return the nodes with what is known of tests; in those, None is never, missing not known.
@@ -436,7 +436,7 @@ def due_notes(nodes: Sequence[NodeRow], spec: ClusterSpec, every_s: float) -> It
 
 
 def _with_test(
-    node: NodeRow, spec: ClusterSpec, tests: Mapping[NodeName, FenceTest | None], now: str
+    node: NodeRow, spec: ClusterSpec, tests: Mapping[NodeName, FenceTestRecord | None], now: str
 ) -> NodeRow:
     devices = tuple(
         one.name

@@ -111,7 +111,7 @@ class Devices:
             answer = DeviceAnswered(run=run, ok=False, why=CALLED_OFF, called_off=True)
             asyncio.get_running_loop().call_soon(self._post, answer)
 
-    def give_up(self) -> None:
+    def abort_all(self) -> None:
         """Kill what runs, and drop what waits: all of it is answered for, as failed."""
         self._times_given_up += 1
         delayed, self._delayed = self._delayed, {}
@@ -129,7 +129,7 @@ class Devices:
 
     async def close(self) -> None:
         """Kill whatever still runs."""
-        self.give_up()
+        self.abort_all()
         await self._runs.close()
 
     def _delay_over(self, order: Order) -> None:

@@ -18,7 +18,7 @@ import msgspec
 from msgspec.structs import replace
 
 from hamgr.model.types import NodeName
-from hamgr.ports import FenceTest
+from hamgr.ports import FenceTestRecord
 
 log = logging.getLogger(__name__)
 
@@ -34,9 +34,9 @@ class ProofRecords:
     def __init__(self, wiring: Mapping[NodeName, str]) -> None:
         """`wiring`: of each node that has fence devices, a digest of how those are configured."""
         self._wiring = wiring
-        self._known: dict[NodeName, FenceTest | None] = {}
+        self._known: dict[NodeName, FenceTestRecord | None] = {}
         """As read; None: there is no record."""
-        self._pending: dict[NodeName, FenceTest] = {}
+        self._pending: dict[NodeName, FenceTestRecord] = {}
         """What is not in ZooKeeper yet."""
         self.publish: Callable[[NodeName], None] = lambda node: None
         """Called with the name of a record that is to be read or written."""
@@ -49,7 +49,7 @@ class ProofRecords:
             if node not in self._known:
                 self.publish(node)
 
-    async def passed(self, node: NodeName, test: FenceTest) -> bool:
+    async def passed(self, node: NodeName, test: FenceTestRecord) -> bool:
         """Note a test that all devices of a node have passed; tell whether ZooKeeper has it."""
         test = self._pending[node] = replace(test, wiring=self._wiring.get(node, ""))
         self.publish(node)
@@ -62,11 +62,11 @@ class ProofRecords:
             return False
         return True
 
-    def last(self) -> dict[NodeName, FenceTest | None]:
+    def last(self) -> dict[NodeName, FenceTestRecord | None]:
         """Return the last success of each node, None: never with its present devices; without those
         not known yet."""
         return {
-            node: test and test.of(self._wiring.get(node, ""))
+            node: test and test.if_devices_match(self._wiring.get(node, ""))
             for node, test in {**self._known, **self._pending}.items()
         }
 
@@ -110,12 +110,12 @@ class ProofRecords:
         return encoded(wanted) if wanted != there else None
 
 
-def encoded(test: FenceTest) -> bytes:
+def encoded(test: FenceTestRecord) -> bytes:
     """Return the record."""
     return msgspec.json.encode({"format": FORMAT, **msgspec.to_builtins(test)})
 
 
-def decoded(data: bytes) -> FenceTest:
+def decoded(data: bytes) -> FenceTestRecord:
     """Return what a record says. Raises msgspec.MsgspecError if it is none, or a newer one."""
     try:
         raw = msgspec.json.decode(data, type=dict[str, Any])
@@ -124,8 +124,8 @@ def decoded(data: bytes) -> FenceTest:
     return record_of(raw)
 
 
-def record_of(fields: dict[str, Any]) -> FenceTest:
+def record_of(fields: dict[str, Any]) -> FenceTestRecord:
     """Return what the fields of a record say. Raises as `decoded`."""
     if fields.get("format", FORMAT) != FORMAT:
         raise msgspec.ValidationError("another version of hamgr wrote it")
-    return msgspec.convert(fields, type=FenceTest)
+    return msgspec.convert(fields, type=FenceTestRecord)

@@ -383,7 +383,7 @@ class Addresses:
         """Add and renew nothing after this instant: the lease deadline, as the switch has it."""
         self._deadline = deadline
 
-    def claim(self, group: GroupName, epoch: Epoch, probe: str) -> None:
+    def add(self, group: GroupName, epoch: Epoch, probe: str) -> None:
         """Add and announce; AddressesClaimed follows. probe: before, beside or none."""
         claimed = self._groups[group]
         claimed.epoch = epoch
@@ -405,7 +405,7 @@ class Addresses:
                     asyncio.get_running_loop().call_later(wait, self._ask, claimed)
                 )
 
-    def withdraw(self, group: GroupName, epoch: Epoch) -> None:
+    def remove(self, group: GroupName, epoch: Epoch) -> None:
         """Remove, verify, post AddressesWithdrawn; then, as an heir waits, cut sockets left."""
         withdrawn = self._groups[group]
         if withdrawn.state is State.PROBING:
@@ -422,7 +422,7 @@ class Addresses:
         self._post(AddressesWithdrawn(group=group, epoch=epoch, ok=not fault, why=fault))
         asyncio.get_running_loop().call_soon(self._kernel.cut, withdrawn.vips)
 
-    def loosen(self, group: GroupName) -> None:
+    def pin(self, group: GroupName) -> None:
         """Make the lifetimes of what is there unlimited, and leave it alone.
 
         What the kernel refuses is tried again at the pace of renewals, and logged.
@@ -431,7 +431,7 @@ class Addresses:
         self._let_go(loosened, State.LOOSE)
         self._loosen(loosened, "")
 
-    def tighten(self, group: GroupName, epoch: Epoch) -> None:
+    def unpin(self, group: GroupName, epoch: Epoch) -> None:
         """Give lifetimes again to what is there; AddressesClaimed follows."""
         tightened = self._groups[group]
         tightened.epoch = epoch
@@ -486,7 +486,7 @@ class Addresses:
         return "; ".join(filter(None, ("the lease ran out while the address was added", left)))
 
     def _loosen(self, group: Group, said: str) -> None:
-        fault = self._kernel.loosen(group.vips)
+        fault = self._kernel.pin(group.vips)
         if fault and fault != said:
             logger.error(
                 "%s: lifetimes cannot be made unlimited for maintenance, trying again: %s",

@@ -87,12 +87,12 @@ class Kernel:
             raise OSError(answer, os.strerror(answer))
         return answer == 0
 
-    def loosen(self, vips: Sequence[Vip]) -> str:
+    def pin(self, vips: Sequence[Vip]) -> str:
         """Make the lifetimes of those that are there unlimited. Returns why not, or ""."""
         try:
             found = self.found(vips)
             there = [vip for vip in vips if self._is_right(vip, found)]
-            answers = self._netlink.apply([self._messages[vip].loosen for vip in there])
+            answers = self._netlink.apply([self._messages[vip].pin for vip in there])
         except OSError as error:
             return f"netlink: {error}"
         return "; ".join(self._faults(there, answers))

@@ -117,7 +117,7 @@ class Messages(NamedTuple):
     """Add it, or renew its lifetime."""
     restore: bytes
     """Add it, only if it is not there (EEXIST)."""
-    loosen: bytes
+    pin: bytes
     """Make its lifetime unlimited."""
     remove: bytes
 
@@ -145,7 +145,7 @@ def messages_for(vip: Vip, place: Place, valid_lft_s: int) -> Messages:
     return Messages(
         hold=_address_message(vip, place, RTM_NEWADDR, add, valid_lft_s),
         restore=_address_message(vip, place, RTM_NEWADDR, NLM_F_CREATE | NLM_F_EXCL, valid_lft_s),
-        loosen=_address_message(vip, place, RTM_NEWADDR, add, UNLIMITED),
+        pin=_address_message(vip, place, RTM_NEWADDR, add, UNLIMITED),
         remove=removal(Presence(vip.packed, place.prefix, place.nic.index)),
     )
 

@@ -27,7 +27,7 @@ from hamgr.adapters.watchdog.feeder import Holder, Settings
 from hamgr.adapters.watchdog.orphan import Leftover
 from hamgr.model.timing import reset_within
 from hamgr.model.types import SECOND, Duration, GroupName, Instant
-from hamgr.ports import WatchdogFacts
+from hamgr.ports import WatchdogStatus
 
 OPENS_WITHIN_S = 0.02
 """So long the first start waits for the device: every driver but those of slow hardware is done."""
@@ -77,15 +77,15 @@ class KernelWatchdog:
             self._open(settings)
 
     @property
-    def facts(self) -> WatchdogFacts:
+    def status(self) -> WatchdogStatus:
         """What status tells."""
         settings, facts = self._settings, self._holder.facts
         if settings is None:
-            return WatchdogFacts()
+            return WatchdogStatus()
         return (
             facts
             if facts.device
-            else WatchdogFacts(device=settings.device, timeout_s=settings.timeout // SECOND)
+            else WatchdogStatus(device=settings.device, timeout_s=settings.timeout // SECOND)
         )
 
     def arm(self, group: GroupName) -> None:
@@ -128,17 +128,17 @@ class KernelWatchdog:
             self._fed, until = now, self.until
             self._holder.submit(lambda: self._holder.feed(until))
 
-    def swept(self) -> None:
+    def cleanup_done(self) -> None:
         """Nothing exclusive runs here, also of a former life."""
         self._armed.clear()
         if self._settings is not None:
             self._holder.submit(self._holder.close)
-        self._leftover.swept()
+        self._leftover.cleanup_done()
 
     async def close(self) -> None:
         """End the thread. What is still armed has the kernel count on."""
         if self._armed and self._holder.facts.held:
-            logger.critical("%s stays open: what it guards may still run", self.facts.device)
+            logger.critical("%s stays open: what it guards may still run", self.status.device)
         await asyncio.to_thread(self._holder.join)
 
     def _open(self, settings: Settings) -> threading.Event:

@@ -19,7 +19,7 @@ from msgspec.structs import replace
 from hamgr.adapters.watchdog.device import Device, Opener
 from hamgr.adapters.watchdog.orphan import Mark
 from hamgr.model.types import SECOND, Duration, Instant
-from hamgr.ports import WatchdogFacts
+from hamgr.ports import WatchdogStatus
 
 CLOSES_WITHIN_S = 1.0
 
@@ -44,7 +44,7 @@ class Holder:
         """By which it is held."""
         self._jobs: queue.SimpleQueue[Callable[[], None] | None] = queue.SimpleQueue()
         self._thread: threading.Thread | None = None
-        self.facts = WatchdogFacts()
+        self.facts = WatchdogStatus()
 
     def start(self) -> None:
         """Start the thread, if it does not run: nothing of this is left for later."""
@@ -121,7 +121,7 @@ class Holder:
             mark.erase()
             raise
         self._held, self._settings = (device, mark), settings
-        self.facts = WatchdogFacts(
+        self.facts = WatchdogStatus(
             device=settings.device, identity=device.identity, timeout_s=granted, held=True
         )
         logger.info(
@@ -132,9 +132,9 @@ class Holder:
         )
 
     def _fails(self, device: str, trouble: str) -> None:
-        if trouble != self.facts.trouble:
+        if trouble != self.facts.error:
             logger.error("%s %s", device, trouble)
-        self.facts = WatchdogFacts(device=device, trouble=trouble)
+        self.facts = WatchdogStatus(device=device, error=trouble)
 
     def _work(self) -> None:
         with suppress(OSError):

@@ -70,7 +70,7 @@ class Leftover:
         except OSError as error:
             self._give_up(error)
 
-    def swept(self) -> None:
+    def cleanup_done(self) -> None:
         """Nothing of ours runs."""
         if not self.name:
             return

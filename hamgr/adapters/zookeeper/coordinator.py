@@ -155,7 +155,7 @@ class ZooKeeper:
             self._boards[folder].touch(name)
 
     @property
-    def trouble(self) -> str:
+    def access_error(self) -> str:
         """In words, who does not let this node in, or write, and why; empty if nobody refuses."""
         if self._permission.why:
             return self._permission.why

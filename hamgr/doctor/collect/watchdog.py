@@ -19,7 +19,7 @@ def watchdog(wanted: WatchdogSettings, agent: AgentStatus | Missing) -> Watchdog
         return WatchdogDevice(device=wanted.device, there=False)
     holder = _holder(wanted.device)
     pid, trouble = (
-        (0, "") if isinstance(agent, Missing) else (agent.process.pid, agent.watchdog.trouble)
+        (0, "") if isinstance(agent, Missing) else (agent.process.pid, agent.watchdog.error)
     )
     return WatchdogDevice(
         device=wanted.device,

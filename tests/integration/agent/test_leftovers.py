@@ -20,7 +20,7 @@ def test_what_was_left_is_gone_before_the_first_heartbeat(machine: Machine) -> N
     assert not machine.has_vip()
     status = machine.status()
     assert status["snapshot"] is None
-    assert "crm/app does not stop" in status["process"]["why"]
+    assert "crm/app does not stop" in status["process"]["reason"]
     assert "READY=1" not in machine.heard
     (machine.folder / "may-stop").touch()
     machine.until_told("READY=1")
@@ -54,7 +54,7 @@ lan.build_frames = wrong
     before = machine.sockets()
     tried(first + 5)
     assert machine.sockets() == before
-    assert machine.status()["process"]["why"] == "cannot prepare the addresses: no frames"
+    assert machine.status()["process"]["reason"] == "cannot prepare the addresses: no frames"
     may.touch()
     machine.until_active()
     machine.stop()
@@ -124,7 +124,7 @@ def test_maintenance_outlives_the_agent_and_a_cleanup(machine: Machine) -> None:
     off = machine.hamgr("maintenance", "off", "--yes", "--run-dir", str(machine.run_dir))
     assert off.returncode == 0, off.stdout + off.stderr
     eventually(
-        lambda: machine.status()["layers"]["crm"] == ["deadline", "switch (child)", "lifetime"]
+        lambda: machine.status()["layers"]["crm"] == ["deadline", "deadman (child)", "lifetime"]
     )
     machine.stop()
     assert not machine.has_vip()

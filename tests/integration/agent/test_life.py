@@ -20,8 +20,8 @@ def test_a_life_from_start_to_orderly_stop(machine: Machine) -> None:
     machine.until_told("WATCHDOG=1")
     assert machine.hooks() == ["demote", "promote 1"]
     status = machine.status()
-    assert status["layers"] == {"crm": ["deadline", "switch (child)", "lifetime"]}
-    assert status["process"]["switch_alive"] and status["process"]["watchdog_s"] == 0.4
+    assert status["layers"] == {"crm": ["deadline", "deadman (child)", "lifetime"]}
+    assert status["process"]["deadman_alive"] and status["process"]["watchdog_s"] == 0.4
     assert machine.stop() == 0
     machine.until_told("STOPPING=1")
     assert not machine.has_vip()

@@ -88,7 +88,7 @@ def test_it_is_held_while_the_group_is_active_and_closed_by_an_orderly_stop(
         "identity": "stand-in",
         "timeout_s": TIMEOUT_S,
         "held": True,
-        "trouble": "",
+        "error": "",
     }
     shown = machine.hamgr("status", "--run-dir", str(machine.run_dir)).stdout
     assert "lifetime, watchdog" in shown and "watchdog stand-in 2 s" in shown

@@ -170,7 +170,7 @@ def test_an_agent_with_a_wrong_password_says_so_and_nothing_moves(scene: Scene) 
 
 def refusal(lab: Lab, node: str) -> str:
     status = lab.nodes[node].status()
-    return status["zookeeper_trouble"] if status is not None else ""
+    return status["zookeeper_error"] if status is not None else ""
 
 
 def test_nothing_listens_without_tls_and_secrets_are_root_s(scene: Scene) -> None:

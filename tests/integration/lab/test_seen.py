@@ -147,7 +147,7 @@ def snapshot(*, switch: bool = True, **changes: object) -> dict[str, object]:
         "plan": {"revision": 3, "groups": {"app": group | dict(changes.pop("app", {}))}},
         "groups": [{"name": "app", "phase": "active"}],
     }
-    return {"process": {"why": "", "switch_alive": switch}, "snapshot": whole | changes}
+    return {"process": {"reason": "", "deadman_alive": switch}, "snapshot": whole | changes}
 
 
 @pytest.mark.parametrize(

@@ -77,7 +77,7 @@ def test_a_process_that_wakes_without_a_lease_puts_nothing_back(lan):
     os.kill(a.process.pid, signal.SIGCONT)
     assert a.silent(within_s=1.2), "a renewal and the removal it has slept through were due"
     assert not lan.has("a", V4[0]) and not lan.has("a", V6[0])
-    a.tell("claim", "g", 2, "none")
+    a.tell("add", "g", 2, "none")
     failed = a.event("AddressesClaimed", ok=False)
     assert "lease" in failed["why"] and not lan.has("a", V4[0])
 
@@ -208,14 +208,14 @@ def test_cleaning_removes_what_the_node_has_no_right_to(lan):
 def test_maintenance_makes_lifetimes_unlimited_and_ends_with_what_is_there(lan):
     a = VipHost(lan, "a", g=[V4, V6])
     a.claim()
-    a.tell("loosen", "g")
+    a.tell("pin", "g")
     shown = lan.ip("a", "address show dev eth0")
     assert "valid_lft 2sec" not in shown and "valid_lft 1sec" not in shown
     os.kill(a.process.pid, signal.SIGKILL)
     a.process.wait()
     restarted = VipHost(lan, "a", g=[V4, V6])
     assert restarted.tell("clean", ["g"]) is None
-    restarted.tell("tighten", "g", 1)
+    restarted.tell("unpin", "g", 1)
     restarted.event("AddressesClaimed", group="g", epoch=1, ok=True)
     assert lan.ip("a", "address show dev eth0").count("valid_lft 2sec") == 2
 
@@ -228,7 +228,7 @@ def test_maintenance_begins_although_the_kernels_socket_fails_once(lan):
     a = VipHost(lan, "a", g=[V4, V6])
     a.claim()
     a.tell("break_socket")
-    assert a.tell("loosen", "g") is None
+    assert a.tell("pin", "g") is None
     eventually(lambda: unlimited(lan, V4) and unlimited(lan, V6))
 
 
@@ -238,10 +238,10 @@ def test_maintenance_begins_when_the_kernel_lets_it_and_not_after_its_end(lan):
         a.claim(group)
     a.tell("may_change_addresses", False)
     for group in "gh":
-        assert a.tell("loosen", group) is None
+        assert a.tell("pin", group) is None
         assert not unlimited(lan, V4) and not unlimited(lan, V6)
     a.tell("may_change_addresses", True)
-    a.tell("tighten", "h", 1)
+    a.tell("unpin", "h", 1)
     a.event("AddressesClaimed", group="h", ok=True)
     eventually(lambda: unlimited(lan, V4))
     assert a.silent(within_s=0.6) and not unlimited(lan, V6)
@@ -250,10 +250,10 @@ def test_maintenance_begins_when_the_kernel_lets_it_and_not_after_its_end(lan):
 def test_maintenance_cannot_end_with_an_address_that_is_gone(lan):
     a = VipHost(lan, "a", g=[V4, V6])
     a.claim()
-    a.tell("loosen", "g")
+    a.tell("pin", "g")
     lan.ip("a", f"address del {V4[0]}/32 dev eth0")
     assert a.silent(within_s=0.3), "in maintenance nothing is put back"
-    a.tell("tighten", "g", 1)
+    a.tell("unpin", "g", 1)
     failed = a.event("AddressesClaimed", ok=False)
     assert V4[0] in failed["why"] and not lan.has("a", V6[0])
 

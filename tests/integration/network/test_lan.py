@@ -39,7 +39,7 @@ def squat(lan: Segment, machine: str, vip) -> None:
 def test_a_conflict_is_found_before_the_claim(lan, vip):
     squat(lan, "b", vip)
     a = VipHost(lan, "a", g=[vip])
-    a.tell("claim", "g", 1, "before")
+    a.tell("add", "g", 1, "before")
     failed = a.event("AddressesClaimed", group="g", epoch=1, ok=False)
     assert lan.mac("b") in failed["why"] and vip[0] in failed["why"]
     assert not lan.has("a", vip[0]) and a.silent(within_s=0.3)
@@ -48,7 +48,7 @@ def test_a_conflict_is_found_before_the_claim(lan, vip):
 def test_a_probe_without_an_answer_ends_in_the_claim(lan, vip):
     a = VipHost(lan, "a", g=[vip])
     begin = time.monotonic()
-    a.tell("claim", "g", 1, "before")
+    a.tell("add", "g", 1, "before")
     assert not lan.has("a", vip[0]), "the wire is asked first"
     claimed = a.event("AddressesClaimed", group="g", epoch=1, ok=True)
     assert claimed["at"] - begin >= 0.24 and lan.has("a", vip[0])
@@ -56,8 +56,8 @@ def test_a_probe_without_an_answer_ends_in_the_claim(lan, vip):
 
 def test_a_probe_can_be_cut_short(lan):
     a = VipHost(lan, "a", g=[V4])
-    a.tell("claim", "g", 1, "before")
-    a.tell("withdraw", "g", 1)
+    a.tell("add", "g", 1, "before")
+    a.tell("remove", "g", 1)
     a.event("AddressesClaimed", epoch=1, ok=False)
     a.event("AddressesWithdrawn", epoch=1, ok=True)
     assert a.silent(within_s=0.5) and not lan.has("a", V4[0])
@@ -66,7 +66,7 @@ def test_a_probe_can_be_cut_short(lan):
 def test_beside_the_claim_a_conflict_is_reported_and_answered(lan, vip):
     squat(lan, "b", vip)
     a = VipHost(lan, "a", g=[vip])
-    a.tell("claim", "g", 1, "beside")
+    a.tell("add", "g", 1, "beside")
     a.event("AddressesClaimed", ok=True)
     rival = a.event("AddressesDisturbed", group="g", what="rival")
     assert lan.mac("b") in rival["detail"] and lan.has("a", vip[0])
@@ -150,7 +150,7 @@ def second_interface(lan: Segment) -> None:
 def test_a_rival_through_ones_own_second_interface_is_none(lan):
     second_interface(lan)
     a = VipHost(lan, "a", g=[V4])
-    a.tell("claim", "g", 1, "beside")
+    a.tell("add", "g", 1, "beside")
     a.event("AddressesClaimed", ok=True)
     assert a.silent(within_s=1.5)
 
@@ -188,7 +188,7 @@ def test_no_interface_in_the_subnet_is_told_with_the_remedy(lan):
     a = VipHost(lan, "a", g=[("192.0.2.100", 24, None)])
     told = a.event("ConditionChanged", group="g", ok=False)
     assert "192.0.2.0/24" in told["why"] and "name the interface" in told["why"]
-    a.tell("claim", "g", 1, "none")
+    a.tell("add", "g", 1, "none")
     assert "192.0.2.0/24" in a.event("AddressesClaimed", ok=False)["why"]
     lan.ip("a", "address add 192.0.2.1/24 dev eth0")
     a.event("interfaces")
@@ -367,6 +367,6 @@ def test_two_hundred_addresses_are_one_batch(lan):
 def test_an_address_that_the_kernel_refuses_leaves_none_of_the_group(lan):
     lan.run("a", "sh", "-c", "echo 1 > /proc/sys/net/ipv6/conf/eth0/disable_ipv6")
     a = VipHost(lan, "a", g=[V4, (V6[0], 64, "eth0")])
-    a.tell("claim", "g", 1, "none")
+    a.tell("add", "g", 1, "none")
     failed = a.event("AddressesClaimed", ok=False)
     assert V6[0] in failed["why"] and not lan.has("a", V4[0])

@@ -98,8 +98,8 @@ async def obey(addresses: Addresses, method: str, *arguments: Any) -> Any:
     if method == "may_change_addresses":
         return set_net_admin(*arguments)
     if method == "reclaim":
-        addresses.withdraw(arguments[0], 1)
-        return addresses.claim(arguments[0], 2, "none")
+        addresses.remove(arguments[0], 1)
+        return addresses.add(arguments[0], 2, "none")
     return getattr(addresses, method)(*arguments)
 
 

@@ -93,7 +93,7 @@ def test_without_the_socket_unit_status_says_that_the_switch_ends_with_the_agent
     node.do("systemctl", "start", "hamgr.service")
     until_active(node)
     said = node.do("/opt/hamgr/bin/hamgr", "status")
-    assert "deadline, switch (child), lifetime" in said
+    assert "deadline, deadman (child), lifetime" in said
     assert "killed with its control group: enable hamgr-deadman.socket" in said
 
 

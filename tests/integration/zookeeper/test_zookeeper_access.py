@@ -99,9 +99,9 @@ async def stranger(
 
 async def trouble(node: Node) -> str:
     async with asyncio.timeout(SOON_S):
-        while not node.zk.trouble:  # noqa: ASYNC110 - nothing tells of it
+        while not node.zk.access_error:  # noqa: ASYNC110 - nothing tells of it
             await asyncio.sleep(0.01)
-    return node.zk.trouble
+    return node.zk.access_error
 
 
 def test_everything_that_is_made_is_writable_by_the_user_alone(
@@ -267,7 +267,7 @@ def test_a_file_that_goes_bad_is_named_and_used_again_when_it_is_mended(
             assert (await trouble(node)).startswith(words.format(file=file, host=server.host))
             shutil.copy(getattr(keys(server), name), file)
             await node.change(up=True)
-            assert node.zk.trouble == ""
+            assert node.zk.access_error == ""
             assert (await node.write(create("", Root(cluster_id="a")))).outcome is DONE
 
     asyncio.run(story())
@@ -321,7 +321,7 @@ def test_a_node_without_the_right_user_is_told_everything_and_writes_nothing(
     async def story() -> None:
         async with nodes([server], "n2", cluster=cluster, access=access(server, **NOBODY)) as (n2,):
             down = await n2.change(up=False)
-            assert n2.zk.trouble == (
+            assert n2.zk.access_error == (
                 "this node may not write there: the records are protected, user and password_file "
                 "must be set in [zookeeper]"
             )
@@ -337,7 +337,7 @@ def test_a_node_without_the_right_user_is_told_everything_and_writes_nothing(
             async with beside(server, **as_user(server)) as zk:
                 await asyncio.to_thread(give, zk, cluster, [make_acl("world", "anyone", all=True)])
             await n2.change(up=True, since=down)
-            assert n2.zk.trouble == ""
+            assert n2.zk.access_error == ""
             assert (await n2.write(lead(4, 1))).outcome is DONE
 
     with caplog.at_level(logging.INFO):
@@ -360,7 +360,7 @@ def test_a_write_that_is_denied_although_the_folders_are_open_is_told_too(
                 )
             assert (await n1.write(lead(2, 0))).outcome is REFUSED
             await n1.change(up=False)
-            assert "the records are not user hamgr's" in n1.zk.trouble
+            assert "the records are not user hamgr's" in n1.zk.access_error
             allowed = create("history/2", History(revision=2, by="n1", lines=("x",)))
             assert (await n1.write(allowed)).outcome is REFUSED, "told to be without ZooKeeper"
 
@@ -421,7 +421,7 @@ def test_a_cluster_in_the_folder_of_another_user_needs_its_root_made_for_it(
         await asyncio.to_thread(other.create, "/hamgr", acl=theirs)
         async with nodes([server], cluster=cluster, access=access(server)) as (n1,):
             down = await n1.change(up=False)
-            assert n1.zk.trouble == (
+            assert n1.zk.access_error == (
                 f"this node may not make /hamgr/{cluster}: /hamgr is another user's, who must make "
                 "it and let user hamgr write there"
             )

@@ -135,17 +135,17 @@ def test_the_last_word_of_each_server_counts_also_that_it_does_not_answer() -> N
 
         async def says(*words: str) -> None:
             async with asyncio.timeout(TIMEOUT_S):
-                while {each for each in possible if each in node.zk.trouble} != set(words):  # noqa: ASYNC110
+                while {each for each in possible if each in node.zk.access_error} != set(words):  # noqa: ASYNC110
                     await asyncio.sleep(0.01)
 
         try:
             doors[0].close()
             await says("it has no quorum", *hosts)
-            assert node.zk.trouble.startswith(hosts[1])
-            assert node.zk.trouble.endswith(f"; no answer from {hosts[0]}")
+            assert node.zk.access_error.startswith(hosts[1])
+            assert node.zk.access_error.endswith(f"; no answer from {hosts[0]}")
             doors[1].close()
             await says()
-            assert node.zk.trouble == ""
+            assert node.zk.access_error == ""
         finally:
             await node.zk.close(2)
 

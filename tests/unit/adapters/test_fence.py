@@ -290,7 +290,7 @@ def test_a_delay_keeps_no_other_node_waiting() -> None:
         delayed = devices.start("off", "n1", delay=1000 * SECOND)
         assert (await devices.ask("off", "n2")).ok
         ((_, timer),) = devices.devices._delayed.values()
-        devices.devices.give_up()
+        devices.devices.abort_all()
         assert timer.cancelled()
         assert (await devices.answer(delayed)).why == GIVEN_UP
 
@@ -333,7 +333,7 @@ def test_what_is_given_up_is_answered_for_once(tmp_path: Path) -> None:
             devices.start("off", "n1", delay=1000 * SECOND),
         ]
         pid = int(await written(tmp_path / "pid"))
-        devices.devices.give_up()
+        devices.devices.abort_all()
         answers = [await devices.answer(run) for run in runs]
         assert [answer.ok for answer in answers] == [False, False, False]
         await dies(pid)

@@ -9,12 +9,12 @@ from msgspec.structs import replace
 
 from hamgr.adapters.fence import ProofRecords, last_tests
 from hamgr.adapters.fence.last_tests import decoded, encoded
-from hamgr.ports import FenceTest
+from hamgr.ports import FenceTestRecord
 from tests.support.coordinator import TIMEOUT_S, Node
 from tests.support.zookeeper import Server, ensemble
 
-TEST = FenceTest(at="2026-11-27T18:02:11+00:00", by="n2", devices=("ipmi",), wiring="a")
-CYCLE = FenceTest(
+TEST = FenceTestRecord(at="2026-11-27T18:02:11+00:00", by="n2", devices=("ipmi",), wiring="a")
+CYCLE = FenceTestRecord(
     at="2026-11-20T18:02:11+00:00",
     by="n3",
     devices=("ipmi",),
@@ -24,7 +24,7 @@ CYCLE = FenceTest(
 )
 
 
-def waits(records: ProofRecords, test: FenceTest) -> None:
+def waits(records: ProofRecords, test: FenceTestRecord) -> None:
     """Note a test of n1 that ZooKeeper does not take."""
 
     async def told() -> None:
@@ -122,7 +122,7 @@ class Follower(ProofRecords):
         super().read(name, data)
         self.news_of_tests.set()
 
-    async def knows(self, node: str, test: FenceTest) -> None:
+    async def knows(self, node: str, test: FenceTestRecord) -> None:
         """Return when this is its last test."""
         async with asyncio.timeout(TIMEOUT_S):
             while self.last().get(node) != test:

@@ -34,22 +34,22 @@ def test_an_incarnation_is_on_disk_before_it_is_used(tmp_path):
 
 def test_facts_and_maintenance_outlive_the_agent(tmp_path):
     store = DirectoryStore(tmp_path)
-    assert (store.facts(), store.maintenance()) == (("", 0), {})
-    store.keep_facts("c0ffee", 17)
-    store.keep_maintenance("crm", 4, True)
-    store.keep_maintenance("web", 9, True)
-    store.keep_maintenance("crm", 4, False)
+    assert (store.revision(), store.maintenance()) == (("", 0), {})
+    store.save_revision("c0ffee", 17)
+    store.save_maintenance("crm", 4, True)
+    store.save_maintenance("web", 9, True)
+    store.save_maintenance("crm", 4, False)
     again = DirectoryStore(tmp_path)
-    assert again.facts() == ("c0ffee", 17)
+    assert again.revision() == ("c0ffee", 17)
     assert again.maintenance() == {"web": 9}
 
 
 def test_with_a_maintenance_the_addresses_are_kept_that_the_group_had(tmp_path):
-    DirectoryStore(tmp_path, {"crm": ("10.0.0.100",)}).keep_maintenance("crm", 4, True)
+    DirectoryStore(tmp_path, {"crm": ("10.0.0.100",)}).save_maintenance("crm", 4, True)
     store = DirectoryStore(tmp_path, {"crm": ("10.0.0.101",), "web": ("10.0.0.102",)})
     assert store.kept_vips() == {"crm": ("10.0.0.100",)}
-    store.keep_maintenance("web", 5, True)
-    store.keep_maintenance("crm", 4, False)
+    store.save_maintenance("web", 5, True)
+    store.save_maintenance("crm", 4, False)
     assert DirectoryStore(tmp_path).kept_vips() == {"web": ("10.0.0.102",)}
 
 
@@ -77,7 +77,7 @@ def test_a_directory_that_cannot_be_made_is_named_with_a_remedy(tmp_path):
 
 def test_a_full_disk_is_told_and_leaves_what_was_kept(tmp_path):
     """A process with RLIMIT_FSIZE 0 cannot write a byte, as on a full disk."""
-    DirectoryStore(tmp_path).keep_facts("c0ffee", 17)
+    DirectoryStore(tmp_path).save_revision("c0ffee", 17)
     program = (
         "import resource, signal, sys; from pathlib import Path\n"
         "from hamgr.adapters.store import DirectoryStore, StoreError\n"
@@ -87,7 +87,7 @@ def test_a_full_disk_is_told_and_leaves_what_was_kept(tmp_path):
         "for write, *what in ((store.keep_facts, 'c0ffee', 18), (store.next_incarnation, 0)):\n"
         "    try: write(*what)\n"
         "    except StoreError as error: print(error)\n"
-        "print(store.facts())\n"
+        "print(store.revision())\n"
     )
     said = subprocess.run(
         [sys.executable, "-c", program, str(tmp_path)],
@@ -99,7 +99,7 @@ def test_a_full_disk_is_told_and_leaves_what_was_kept(tmp_path):
     assert f"cannot write {tmp_path}/facts.json" in said
     assert f"cannot write {tmp_path}/incarnation.json" in said
     assert "('c0ffee', 17)" in said
-    assert DirectoryStore(tmp_path).facts() == ("c0ffee", 17)
+    assert DirectoryStore(tmp_path).revision() == ("c0ffee", 17)
 
 
 def test_a_writer_that_is_killed_leaves_the_old_or_the_new_never_half(tmp_path):
@@ -133,11 +133,11 @@ def test_nobody_else_may_look_into_the_directory(tmp_path):
 
 
 def test_a_boot_in_between_is_noticed(tmp_path):
-    DirectoryStore(tmp_path, boot="one").keep_maintenance("crm", 4, True)
+    DirectoryStore(tmp_path, boot="one").save_maintenance("crm", 4, True)
     assert not DirectoryStore(tmp_path, boot="one").rebooted
     store = DirectoryStore(tmp_path, boot="two")
     assert store.rebooted and store.maintenance() == {"crm": 4}
-    store.keep_maintenance("web", 5, True)
+    store.save_maintenance("web", 5, True)
     assert not store.rebooted
 
 

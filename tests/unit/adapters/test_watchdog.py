@@ -107,14 +107,14 @@ def armed(bench):
 
 def test_it_is_open_before_the_first_start_and_closed_after_the_last_stop(armed) -> None:
     assert armed.kennel.words == ["open /dog", "timeout 10"], "when arm returns"
-    assert armed.dog.facts.held and armed.dog.facts.identity == "stand-in"
+    assert armed.dog.status.held and armed.dog.status.identity == "stand-in"
     assert armed.marked()
     armed.dog.arm("web")
     armed.dog.disarm("crm")
     assert armed.settled() == ["open /dog", "timeout 10"]
     armed.dog.disarm("web")
     assert armed.settled()[2:] == ["V"]
-    assert not armed.dog.facts.held and not armed.marked()
+    assert not armed.dog.status.held and not armed.marked()
 
 
 def test_nothing_is_opened_while_nothing_is_armed(bench) -> None:
@@ -122,7 +122,7 @@ def test_nothing_is_opened_while_nothing_is_armed(bench) -> None:
     made.dog.set_deadline(NOW + SECOND)
     assert not made.fed(after=0)
     assert made.kennel.words == []
-    assert made.dog.facts.device == "/dog" and not made.dog.facts.held
+    assert made.dog.status.device == "/dog" and not made.dog.status.held
 
 
 def test_what_is_armed_again_at_once_is_open_again(armed) -> None:
@@ -222,14 +222,14 @@ def test_a_device_that_cannot_be_had_is_tried_again(bench) -> None:
     made.kennel.refusal = "busy"
     made.dog.arm("crm")
     made.settled()
-    assert made.dog.facts.trouble == "cannot be opened: busy" and not made.dog.facts.held
+    assert made.dog.status.error == "cannot be opened: busy" and not made.dog.status.held
     assert not made.marked()
     made.kennel.refusal = ""
     made.fed(after=SECOND - 1)
     assert made.kennel.words == []
     made.fed(after=1)
     assert made.kennel.words == ["open /dog", "timeout 10"]
-    assert made.dog.facts.held and not made.dog.facts.trouble
+    assert made.dog.status.held and not made.dog.status.error
 
 
 def test_a_driver_that_grants_more_is_not_used(bench) -> None:
@@ -237,7 +237,7 @@ def test_a_driver_that_grants_more_is_not_used(bench) -> None:
     made.kennel.granted = 16
     made.dog.arm("crm")
     assert made.settled() == ["open /dog", "timeout 10", "V"]
-    assert made.dog.facts.trouble == "cannot be opened: it grants 16 s, not 10"
+    assert made.dog.status.error == "cannot be opened: it grants 16 s, not 10"
     assert not made.marked()
 
 
@@ -245,7 +245,7 @@ def test_one_that_cannot_be_fed_any_more_is_opened_anew(armed) -> None:
     armed.kennel.sick = True
     armed.fed(after=TIMEOUT)
     assert armed.kennel.words[2:] == ["close"], "without the magic: something may still run"
-    assert armed.dog.facts.trouble == "cannot be fed: gone"
+    assert armed.dog.status.error == "cannot be fed: gone"
     armed.fed(after=TIMEOUT)
     assert armed.kennel.words[3:] == ["open /dog", "timeout 10"]
 
@@ -256,7 +256,7 @@ def test_other_settings_count_at_once(armed) -> None:
     assert armed.settled()[2:] == ["V", "open /dog", "timeout 20", "V", "open /cat", "timeout 20"]
     armed.dog.configure(None, {})
     assert armed.settled()[8:] == ["V"]
-    assert armed.dog.facts.device == ""
+    assert armed.dog.status.device == ""
 
 
 def test_an_end_with_something_armed_leaves_it_counting(armed) -> None:
@@ -266,7 +266,7 @@ def test_an_end_with_something_armed_leaves_it_counting(armed) -> None:
 
 
 def test_a_sweep_closes_it(armed) -> None:
-    armed.dog.swept()
+    armed.dog.cleanup_done()
     assert armed.settled()[2:] == ["V"]
     assert not armed.marked()
     assert not armed.fed(after=TIMEOUT)
@@ -283,10 +283,10 @@ def left(armed, after: int = 0) -> tuple[Leftover, Kennel]:
 
 def test_a_cleanup_closes_what_an_agent_left_counting(armed) -> None:
     leftover, kennel = left(armed)
-    leftover.swept()
-    leftover.swept()
+    leftover.cleanup_done()
+    leftover.cleanup_done()
     assert kennel.words == ["open /dog", "V"]
-    Leftover(armed.folder, kennel.open).swept()
+    Leftover(armed.folder, kennel.open).cleanup_done()
     assert kennel.words == ["open /dog", "V"], "once"
 
 
@@ -297,7 +297,7 @@ def test_a_cleanup_feeds_it_as_long_as_the_agent_might_have(armed) -> None:
     for now in (NOW + EVERY, NOW + 2 * EVERY - 1, NOW + 2 * EVERY, end - 1, end):
         leftover.progress(now)
     assert kennel.words == ["open /dog", "feed", "feed", "feed"]
-    leftover.swept()
+    leftover.cleanup_done()
     assert kennel.words[4:] == ["V"]
 
 
@@ -313,17 +313,17 @@ def test_a_start_feeds_and_closes_what_an_agent_left_counting(armed, bench) -> N
     left(armed)
     later = bench(crm=PROMISE)
     later.dog.progress(NOW + EVERY)
-    later.dog.swept()
+    later.dog.cleanup_done()
     assert later.settled() == ["open /dog", "feed", "V"]
 
 
-@pytest.mark.parametrize("first", ["progress", "swept"])
+@pytest.mark.parametrize("first", ["progress", "cleanup_done"])
 def test_what_is_in_other_hands_is_left_there(armed, first: str) -> None:
     leftover, kennel = left(armed)
     kennel.refusal = "busy"
     if first == "progress":
         leftover.progress(NOW + EVERY)
-    leftover.swept()
+    leftover.cleanup_done()
     assert kennel.words == [] and not armed.marked()
 
 

@@ -9,9 +9,9 @@ from typing import Any
 import pytest
 
 from hamgr.agent import reconfigure as module
-from hamgr.agent.answers import Answers
-from hamgr.agent.disk import Disk
-from hamgr.agent.reconfigure import Applying, Parts
+from hamgr.agent.calls import PendingCalls
+from hamgr.agent.disk import DiskWorker
+from hamgr.agent.reconfigure import ConfigManager, Parts
 from hamgr.engine.eligibility import has_orphans
 from hamgr.model.effects import Write
 from hamgr.model.events import ConfigurationApplied, Event, RecordRead, WriteAnswered
@@ -39,9 +39,9 @@ class Stage:
             activity=SimpleNamespace(groups={}, is_current=True),
         )
         self.written: list[Write] = []
-        self.answers, self.disk = Answers(), Disk()
+        self.answers, self.disk = PendingCalls(), DiskWorker()
         self.disk.start()
-        self.applying = Applying(
+        self.applying = ConfigManager(
             own,
             Parts(
                 engine=lambda: self.engine,

@@ -9,8 +9,8 @@ import pytest
 from msgspec.structs import replace
 
 from hamgr.agent import cleanup
-from hamgr.agent.answers import Answers
-from hamgr.agent.cleanup import Sweep
+from hamgr.agent.calls import PendingCalls
+from hamgr.agent.cleanup import Cleanup
 from hamgr.model.effects import RunService
 from hamgr.model.events import ServiceAnswered
 from hamgr.model.spec import ClusterSpec, GroupSpec, ServiceSpec
@@ -73,8 +73,14 @@ def test_systemd_is_asked_to_wait_for_as_long_as_it_may_take_and_no_longer(
 
     async def clean() -> None:
         stuck = cast(Any, Stuck())
-        sweep = Sweep(
-            "n1", _spec(), _spec(), addresses=stuck, services=stuck, store=stuck, answers=Answers()
+        sweep = Cleanup(
+            "n1",
+            _spec(),
+            _spec(),
+            addresses=stuck,
+            services=stuck,
+            store=stuck,
+            answers=PendingCalls(),
         )
 
         def tell(word: str) -> None:
@@ -94,12 +100,14 @@ def test_systemd_is_asked_to_wait_for_as_long_as_it_may_take_and_no_longer(
     assert told == ["EXTEND_TIMEOUT_USEC=10000000"] * times
 
 
-async def _sweep(services: object, answers: Answers, now: ClusterSpec, before: ClusterSpec) -> None:
+async def _sweep(
+    services: object, answers: PendingCalls, now: ClusterSpec, before: ClusterSpec
+) -> None:
     """Sweep a node that has these services, and no addresses."""
     empty = Stuck()
     empty.clean = lambda keep: asyncio.sleep(0)  # type: ignore[method-assign]
     async with asyncio.timeout(60):
-        await Sweep(
+        await Cleanup(
             "n1",
             now,
             before,
@@ -113,7 +121,7 @@ async def _sweep(services: object, answers: Answers, now: ClusterSpec, before: C
 class Gone:
     """A service whose commands are not on this node; a probe may have found it all the same."""
 
-    def __init__(self, answers: Answers) -> None:
+    def __init__(self, answers: PendingCalls) -> None:
         self.answers, self.killed = answers, list[str]()
 
     def run(self, effect: RunService) -> None:
@@ -145,7 +153,7 @@ def test_a_command_that_is_not_on_the_node_keeps_it_out_only_if_there_is_somethi
         services=(ServiceSpec(name="db", actions=("start", "stop"), tells=tells),),
     )
 
-    services = Gone(answers := Answers())
+    services = Gone(answers := PendingCalls())
     with (
         pytest.raises(OSError, match="crm/db does not stop: no such file")
         if tells
@@ -158,7 +166,7 @@ def test_a_command_that_is_not_on_the_node_keeps_it_out_only_if_there_is_somethi
 class Stubborn:
     """A service that stops only once it was killed: before, a stop fails, or hangs."""
 
-    def __init__(self, answers: Answers, hangs: bool) -> None:
+    def __init__(self, answers: PendingCalls, hangs: bool) -> None:
         self.answers, self.hangs, self.killed = answers, hangs, asyncio.Event()
         self.waiting: list[asyncio.Task[None]] = []
 
@@ -194,7 +202,7 @@ def test_what_does_not_stop_is_killed_before_others_start_it(hangs: bool) -> Non
     )
 
     async def clean(group: GroupSpec) -> None:
-        answers = Answers()
+        answers = PendingCalls()
         await _sweep(Stubborn(answers, hangs), answers, _spec(group), _spec(group))
 
     asyncio.run(clean(group))
@@ -206,7 +214,7 @@ def test_what_does_not_stop_is_killed_before_others_start_it(hangs: bool) -> Non
 class Told:
     """Services that run, and stop as they are told."""
 
-    def __init__(self, answers: Answers) -> None:
+    def __init__(self, answers: PendingCalls) -> None:
         self.answers, self.told = answers, list[str]()
 
     def run(self, effect: RunService) -> None:
@@ -244,7 +252,7 @@ def test_what_rests_goes_on_unless_the_file_has_it_no_more() -> None:
     now = GroupSpec(name="crm", nodes=("n1",), services=(replica("db"),))
     before = replace(now, services=(replica("db"), replica("pg")))
 
-    services = Told(answers := Answers())
+    services = Told(answers := PendingCalls())
     asyncio.run(
         _sweep(
             services,

@@ -11,14 +11,21 @@ from typing import Any
 import pytest
 
 from hamgr.agent import control as module
-from hamgr.agent.control import CLIENTS_MAX, LINE_BYTES_MAX, Control, Desk
-from hamgr.control import AgentStatus, AskAttributes, AskFenceTest, Attribute, FenceTested, Process
+from hamgr.agent.control import CLIENTS_MAX, LINE_BYTES_MAX, ControlHandlers, ControlServer
+from hamgr.control import (
+    AgentStatus,
+    Attribute,
+    AttributesCommand,
+    FenceTestCommand,
+    FenceTestResult,
+    ProcessStatus,
+)
 from hamgr.engine.inspect import Explanation
 from hamgr.model.records import Config, Request
 from hamgr.model.spec import ClusterSpec, NodeSpec
 
 STATUS = AgentStatus(
-    process=Process(pid=1, version="0", started_ago_s=1.0, phase="running"),
+    process=ProcessStatus(pid=1, version="0", started_ago_s=1.0, phase="running"),
     node="n1",
     spec=ClusterSpec(name="crm", nodes=(NodeSpec(name="n1"),)),
     rings={},
@@ -52,23 +59,25 @@ async def rebuilds(down: tuple[str, ...], progress: Callable[[str], None]) -> st
 
 
 async def fences_on_trial(
-    ask: AskFenceTest, within_s: float, progress: Callable[[str], None]
-) -> FenceTested:
+    ask: FenceTestCommand, within_s: float, progress: Callable[[str], None]
+) -> FenceTestResult:
     if ask.node == "n1":
         raise ConnectionError("n1 does not cut itself off")
     progress("ipmi: n2 is on")
-    return FenceTested(node=ask.node, by="n1", state="passed", why=f"{within_s:g} s", devices=())
+    return FenceTestResult(
+        node=ask.node, by="n1", state="passed", reason=f"{within_s:g} s", devices=()
+    )
 
 
-def attributes(ask: AskAttributes) -> tuple[Attribute, ...]:
+def attributes(ask: AttributesCommand) -> tuple[Attribute, ...]:
     if ask.node != "n1":
         raise ValueError(f"no node is named {ask.node!r}")
     value = "old" if ask.value is None else ask.value
     return (Attribute(name="disk", value=value, kept="reboot" if ask.reboot else "forever"),)
 
 
-def desk(**parts: Any) -> Desk:
-    return Desk(
+def desk(**parts: Any) -> ControlHandlers:
+    return ControlHandlers(
         **{
             "explain": lambda group, node: Explanation(lines=(group, node)),
             "status": lambda: STATUS,
@@ -112,12 +121,12 @@ class Client:
 
 def served(
     run_dir: Path,
-    story: Callable[[Control], Awaitable[None]],
+    story: Callable[[ControlServer], Awaitable[None]],
     take_s: float = module.TAKE_S,
     **parts: Any,
 ) -> None:
     async def run() -> None:
-        control = Control(run_dir, desk(**parts), take_s)
+        control = ControlServer(run_dir, desk(**parts), take_s)
         await control.start()
         try:
             async with asyncio.timeout(30):
@@ -129,7 +138,7 @@ def served(
 
 
 def test_status(tmp_path: Path) -> None:
-    async def story(control: Control) -> None:
+    async def story(control: ControlServer) -> None:
         async with Client(tmp_path) as client:
             answer = await client.ask({"do": "status"})
             assert answer["status"]["schema"] == 1
@@ -139,7 +148,7 @@ def test_status(tmp_path: Path) -> None:
 
 
 def test_only_root_may_ask(tmp_path: Path) -> None:
-    async def story(control: Control) -> None:
+    async def story(control: ControlServer) -> None:
         assert stat.S_IMODE((tmp_path / module.SOCKET).stat().st_mode) == 0o600
 
     served(tmp_path, story)
@@ -149,7 +158,7 @@ def test_only_root_may_ask(tmp_path: Path) -> None:
 def test_a_socket_left_by_a_killed_agent_is_no_obstacle(tmp_path: Path) -> None:
     (tmp_path / module.SOCKET).touch()
 
-    async def story(control: Control) -> None:
+    async def story(control: ControlServer) -> None:
         async with Client(tmp_path) as client:
             assert "status" in await client.ask({"do": "status"})
 
@@ -157,7 +166,7 @@ def test_a_socket_left_by_a_killed_agent_is_no_obstacle(tmp_path: Path) -> None:
 
 
 def test_watch_goes_on_until_the_client_goes(tmp_path: Path) -> None:
-    async def story(control: Control) -> None:
+    async def story(control: ControlServer) -> None:
         async with Client(tmp_path) as client:
             await client.send({"do": "watch", "every_ms": 1})
             for _ in range(3):
@@ -167,7 +176,7 @@ def test_watch_goes_on_until_the_client_goes(tmp_path: Path) -> None:
 
 
 def test_a_request_is_followed_to_its_end(tmp_path: Path) -> None:
-    async def story(control: Control) -> None:
+    async def story(control: ControlServer) -> None:
         async with Client(tmp_path) as client:
             assert await client.ask(ORDER) == {"progress": "before the leader"}
             answer = (await client.answer())["answer"]
@@ -180,7 +189,7 @@ def test_a_request_without_zookeeper_says_so(tmp_path: Path) -> None:
     async def down(*_: Any) -> Request | None:
         raise ConnectionError("ZooKeeper did not take the request")
 
-    async def story(control: Control) -> None:
+    async def story(control: ControlServer) -> None:
         async with Client(tmp_path) as client:
             assert await client.ask(ORDER) == {"error": "ZooKeeper did not take the request"}
             assert "status" in await client.ask({"do": "status"}), "the client may go on"
@@ -189,7 +198,7 @@ def test_a_request_without_zookeeper_says_so(tmp_path: Path) -> None:
 
 
 def test_a_test_of_fence_devices_is_followed_or_refused_in_words(tmp_path: Path) -> None:
-    async def story(control: Control) -> None:
+    async def story(control: ControlServer) -> None:
         async with Client(tmp_path) as client:
             order = {"do": "fence-test", "node": "n2", "within_s": 1e9}
             assert await client.ask(order) == {"progress": "ipmi: n2 is on"}
@@ -207,7 +216,7 @@ def test_a_test_of_fence_devices_is_followed_or_refused_in_words(tmp_path: Path)
 
 
 def test_a_rebuild_is_followed_or_refused_in_words(tmp_path: Path) -> None:
-    async def story(control: Control) -> None:
+    async def story(control: ControlServer) -> None:
         async with Client(tmp_path) as client:
             assert await client.ask({"do": "rebuild", "down": ["n3"]}) == {
                 "progress": "ZooKeeper is asked"
@@ -221,7 +230,7 @@ def test_a_rebuild_is_followed_or_refused_in_words(tmp_path: Path) -> None:
 def test_stop(tmp_path: Path) -> None:
     words: list[str] = []
 
-    async def story(control: Control) -> None:
+    async def story(control: ControlServer) -> None:
         async with Client(tmp_path) as client:
             assert await client.ask({"do": "stop", "why": "maintenance"}) == {"stopping": True}
 
@@ -230,7 +239,7 @@ def test_stop(tmp_path: Path) -> None:
 
 
 def test_a_reload_is_answered_in_words_when_it_is_done(tmp_path: Path) -> None:
-    async def story(control: Control) -> None:
+    async def story(control: ControlServer) -> None:
         async with Client(tmp_path) as client:
             assert await client.ask({"do": "reload"}) == {
                 "reloaded": ["hamgr.toml has not changed"]
@@ -240,7 +249,7 @@ def test_a_reload_is_answered_in_words_when_it_is_done(tmp_path: Path) -> None:
 
 
 def test_attributes_are_shown_set_or_refused_in_words(tmp_path: Path) -> None:
-    async def story(control: Control) -> None:
+    async def story(control: ControlServer) -> None:
         async with Client(tmp_path) as client:
             disk = {"name": "disk", "value": "old", "kept": "forever"}
             assert await client.ask({"do": "attributes", "node": "n1"}) == {"attributes": [disk]}
@@ -255,7 +264,7 @@ def test_attributes_are_shown_set_or_refused_in_words(tmp_path: Path) -> None:
 
 
 def test_the_recorder_s_tail(tmp_path: Path) -> None:
-    async def story(control: Control) -> None:
+    async def story(control: ControlServer) -> None:
         async with Client(tmp_path) as client:
             assert await client.ask({"do": "recorder", "count": 2}) == {
                 "entries": [{"at": 1}, {"at": 1}]
@@ -278,7 +287,7 @@ def test_the_recorder_s_tail(tmp_path: Path) -> None:
     ],
 )
 def test_what_is_no_request_is_answered_in_words(tmp_path: Path, line: bytes) -> None:
-    async def story(control: Control) -> None:
+    async def story(control: ControlServer) -> None:
         async with Client(tmp_path) as client:
             assert (await client.ask(line))["error"].startswith("not a request: ")
             assert "status" in await client.ask({"do": "status"}), "the client may go on"
@@ -287,7 +296,7 @@ def test_what_is_no_request_is_answered_in_words(tmp_path: Path, line: bytes) ->
 
 
 def test_a_line_without_an_end_is_refused(tmp_path: Path) -> None:
-    async def story(control: Control) -> None:
+    async def story(control: ControlServer) -> None:
         async with Client(tmp_path) as client:
             answer = await client.ask(b"x" * (LINE_BYTES_MAX + 1))
             assert answer == {"error": f"a request has at most {LINE_BYTES_MAX} bytes"}
@@ -297,7 +306,7 @@ def test_a_line_without_an_end_is_refused(tmp_path: Path) -> None:
 
 
 def test_too_many_clients_are_turned_away(tmp_path: Path) -> None:
-    async def story(control: Control) -> None:
+    async def story(control: ControlServer) -> None:
         clients = [await Client(tmp_path).__aenter__() for _ in range(CLIENTS_MAX)]
         for client in clients:
             assert "status" in await client.ask({"do": "status"})
@@ -310,7 +319,7 @@ def test_too_many_clients_are_turned_away(tmp_path: Path) -> None:
 
 
 def test_a_client_that_takes_no_answer_is_cut_off(tmp_path: Path) -> None:
-    async def story(control: Control) -> None:
+    async def story(control: ControlServer) -> None:
         cut_off = asyncio.Event()
         watcher = logging.Handler()
         watcher.emit = lambda record: cut_off.set()  # type: ignore[method-assign]

@@ -5,7 +5,7 @@ import threading
 
 import pytest
 
-from hamgr.agent.disk import Disk
+from hamgr.agent.disk import DiskWorker
 
 
 def test_jobs_run_in_their_order_and_report_in_the_loop_s_thread() -> None:
@@ -13,7 +13,7 @@ def test_jobs_run_in_their_order_and_report_in_the_loop_s_thread() -> None:
     main = threading.current_thread()
 
     async def story() -> None:
-        disk = Disk()
+        disk = DiskWorker()
         disk.start()
         for number in range(5):
             disk.submit(
@@ -37,7 +37,7 @@ def test_a_job_that_fails_is_tried_again_before_the_next(caplog: pytest.LogCaptu
             raise OSError(28, "No space left on device")
 
     async def story() -> None:
-        disk = Disk(retry_s=0.001)
+        disk = DiskWorker(retry_s=0.001)
         disk.start()
         disk.submit("keep the maintenance of crm", fails_twice)
         await disk.call("go on", lambda: ran.append("second"))
@@ -55,7 +55,7 @@ def test_what_is_not_worth_a_retry_does_not_hold_up_the_next() -> None:
         raise OSError("full")
 
     async def story() -> str:
-        disk = Disk(retry_s=3600)
+        disk = DiskWorker(retry_s=3600)
         disk.start()
         disk.submit("write the flight recorder", fails, retry=False)
         result = await disk.call("go on", lambda: "done")
@@ -70,7 +70,7 @@ def test_a_call_raises_what_the_disk_says() -> None:
         raise OSError("full")
 
     async def story() -> None:
-        disk = Disk()
+        disk = DiskWorker()
         disk.start()
         with pytest.raises(OSError, match="full"):
             await disk.call("keep the incarnation", fails)
@@ -83,7 +83,7 @@ def test_the_loop_runs_on_while_the_disk_hangs() -> None:
     hangs = threading.Event()
 
     async def story() -> bool:
-        disk = Disk()
+        disk = DiskWorker()
         disk.start()
         disk.submit("hang", lambda: hangs.wait(10) and None)
         turned = asyncio.Event()

@@ -7,8 +7,8 @@ from typing import Any, get_args
 
 import pytest
 
-from hamgr.agent.disk import Disk
-from hamgr.agent.dispatch import Dispatch, Ports
+from hamgr.agent.disk import DiskWorker
+from hamgr.agent.dispatch import Dispatcher, Ports
 from hamgr.model.effects import (
     ArmSwitch,
     BeginNewLife,
@@ -71,9 +71,9 @@ class Bench:
         self.calls: list[tuple[Any, ...]] = []
         self.posted: list[Event] = []
         self.ended: list[Effect] = []
-        self.disk = Disk()
+        self.disk = DiskWorker()
         ports: Any = {name: Port(self.calls, name) for name in Ports.__dataclass_fields__}
-        self.dispatch = Dispatch(
+        self.dispatch = Dispatcher(
             Ports(**ports), self.disk, self.posted.append, ended=self.ended.append
         )
 
@@ -86,25 +86,25 @@ TABLE: list[tuple[Effect, list[tuple[Any, ...]]]] = [
     (
         SetDeadline(deadline=9, serial=3, confirm=True),
         [
-            ("switch.set_deadline", 9, 3, True),
+            ("deadman.set_deadline", 9, 3, True),
             ("watchdog.set_deadline", 9),
             ("addresses.hold_until", 9),
         ],
     ),
-    (ArmSwitch(group="crm"), [("switch.arm", "crm"), ("watchdog.arm", "crm")]),
-    (DisarmSwitch(group="crm"), [("switch.disarm", "crm"), ("watchdog.disarm", "crm")]),
+    (ArmSwitch(group="crm"), [("deadman.arm", "crm"), ("watchdog.arm", "crm")]),
+    (DisarmSwitch(group="crm"), [("deadman.disarm", "crm"), ("watchdog.disarm", "crm")]),
     (
         ClaimAddresses(group="crm", epoch=2, probe="beside"),
-        [("addresses.claim", "crm", 2, "beside")],
+        [("addresses.add", "crm", 2, "beside")],
     ),
-    (WithdrawAddresses(group="crm", epoch=2), [("addresses.withdraw", "crm", 2)]),
-    (LoosenAddresses(group="crm"), [("addresses.loosen", "crm")]),
-    (TightenAddresses(group="crm", epoch=2), [("addresses.tighten", "crm", 2)]),
+    (WithdrawAddresses(group="crm", epoch=2), [("addresses.remove", "crm", 2)]),
+    (LoosenAddresses(group="crm"), [("addresses.pin", "crm")]),
+    (TightenAddresses(group="crm", epoch=2), [("addresses.unpin", "crm", 2)]),
     (RUN, [("services.run", RUN)]),
     (CancelService(run=5), [("services.cancel", 5)]),
     (TOLD, [("services.tell", TOLD)]),
-    (KeepFacts(cluster_id="5f3a", revision=7), [("store.keep_facts", "5f3a", 7)]),
-    (KeepMaintenance(group="crm", epoch=2, on=True), [("store.keep_maintenance", "crm", 2, True)]),
+    (KeepFacts(cluster_id="5f3a", revision=7), [("store.save_revision", "5f3a", 7)]),
+    (KeepMaintenance(group="crm", epoch=2, on=True), [("store.save_maintenance", "crm", 2, True)]),
     (Report(reason=Code.ZK_LEASE_ACQUIRED, node="n1", facts={"round": 2}), []),
     (CUT_OFF, [("devices.run", CUT_OFF)]),
     (CancelDevice(run=5), [("devices.cancel", 5)]),

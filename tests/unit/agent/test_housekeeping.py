@@ -6,7 +6,7 @@ from pathlib import Path
 from hypothesis import given
 from hypothesis import strategies as st
 
-from hamgr.agent.disk import Disk
+from hamgr.agent.disk import DiskWorker
 from hamgr.agent.housekeeping import COLLECTION, OVERDUE, QUIET, ROOM, Housekeeping
 from hamgr.agent.recorder import Recorder, read
 from hamgr.model.effects import Effect, Report, RunService, SetDeadline, Write
@@ -24,7 +24,7 @@ class House:
         self.told: list[str] = []
         self.woken: list[Instant] = []
         self.line = "member in round 1"
-        self.recorder, self.disk = Recorder(directory), Disk()
+        self.recorder, self.disk = Recorder(directory), DiskWorker()
         self.house = Housekeeping(
             self.recorder,
             self.disk,
@@ -138,7 +138,7 @@ def test_the_status_is_told_when_it_changes() -> None:
 
 
 def test_the_recorder_is_flushed_once_at_a_time_and_loses_nothing(tmp_path: Path) -> None:
-    recorder, disk = Recorder(tmp_path), Disk()
+    recorder, disk = Recorder(tmp_path), DiskWorker()
     recorder.open()
     house = Housekeeping(
         recorder,

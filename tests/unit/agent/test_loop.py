@@ -3,7 +3,7 @@ number and not a sleep."""
 
 from collections.abc import Callable
 
-from hamgr.agent.loop import LATE, Loop
+from hamgr.agent.loop import LATE, EngineLoop
 from hamgr.engine.inspect import Snapshot
 from hamgr.model.effects import Effect, Read
 from hamgr.model.events import (
@@ -43,7 +43,7 @@ class World:
         self.recorded: list[Event] = []
         self.timers: list[Timer] = []
         self.due: Instant = NEVER
-        self.loop = Loop(
+        self.loop = EngineLoop(
             perform=self.perform,
             failed=self.errors.append,
             call_at=self.call_at,

@@ -7,15 +7,15 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from hamgr.agent.answers import Answers
-from hamgr.agent.fence_test import Proving
-from hamgr.control import AskFenceTest, FenceTested
+from hamgr.agent.calls import PendingCalls
+from hamgr.agent.fence_test import FenceTester
+from hamgr.control import FenceTestCommand, FenceTestResult
 from hamgr.model.effects import RunDevice
 from hamgr.model.events import DeviceAnswered
 from hamgr.model.records import REQUESTS, Request
 from hamgr.model.spec import DeviceSpec, GroupSpec, ServiceSpec
 from hamgr.model.types import MILLISECOND, SECOND, Power
-from hamgr.ports import FenceTest
+from hamgr.ports import FenceTestRecord
 from tests.unit.engine.cluster import SPEC, Cluster, settled
 
 IPMI = DeviceSpec(name="ipmi", nodes=("n1", "n2", "n3"), timeout=10 * SECOND)
@@ -38,10 +38,10 @@ class Story:
         self.given: dict[str, DeviceAnswered | None] = dict(answers)
         self.asked: list[str] = []
         self.said: list[str] = []
-        self.tests: dict[str, FenceTest] = {}
-        self._answers = Answers()
+        self.tests: dict[str, FenceTestRecord] = {}
+        self._answers = PendingCalls()
         self._devices: Any = self
-        self.proving = Proving(
+        self.proving = FenceTester(
             lambda: self.cluster.engines.get("n2"),
             self._devices,
             self._answers,
@@ -60,7 +60,7 @@ class Story:
         if answer is not None:
             self._answers.take(replace(answer, run=effect.run))
 
-    async def _passed(self, node: str, test: FenceTest) -> bool:
+    async def _passed(self, node: str, test: FenceTestRecord) -> bool:
         self.tests[node] = test
         return True
 
@@ -79,12 +79,14 @@ class Story:
         cycle: Request | None = None,
         within_s: float = 60.0,
         meanwhile: Callable[[Cluster], None] = lambda _: None,
-    ) -> FenceTested:
+    ) -> FenceTestResult:
         """Test a node's devices; virtual time passes meanwhile."""
 
-        async def told() -> FenceTested:
+        async def told() -> FenceTestResult:
             testing = asyncio.ensure_future(
-                self.proving.test(AskFenceTest(node=node, cycle=cycle), within_s, self.said.append)
+                self.proving.test(
+                    FenceTestCommand(node=node, cycle=cycle), within_s, self.said.append
+                )
             )
             while not testing.done():
                 self.cluster.advance(MILLISECOND)
@@ -105,10 +107,12 @@ def booting(cluster: Cluster) -> None:
 def test_every_device_of_the_node_is_asked_and_nothing_is_switched() -> None:
     story = Story(IPMI, PDU, replace(IPMI, name="other", nodes=("n3",)))
     result = story.test()
-    assert (result.state, result.why, result.by, result.cycle) == ("passed", "", "n2", None)
+    assert (result.state, result.reason, result.by, result.cycle) == ("passed", "", "n2", None)
     assert result.recorded
     assert sorted(story.asked) == ["ipmi monitor n1", "ipmi status n1", "pdu monitor n1"]
-    assert [(one.device, one.level, one.state, one.power, one.says) for one in result.devices] == [
+    assert [
+        (one.device, one.level, one.state, one.power, one.detail) for one in result.devices
+    ] == [
         ("ipmi", 1, "passed", "on", "n1 is on"),
         ("pdu", 2, "passed", "", "answers; it cannot tell who is on (status = false)"),
     ]
@@ -158,7 +162,7 @@ def test_one_that_is_not_well_is_said_and_nothing_is_noted(
 ) -> None:
     story = Story(IPMI, PDU, **answers)
     result = story.test(within_s=0.05, cycle=REQUEST)
-    assert (result.state, result.why) == (state, why)
+    assert (result.state, result.reason) == (state, why)
     assert (story.tests, result.cycle) == ({}, None)
     assert f"{REQUESTS}/7" not in story.cluster.tree, "what does not answer is not tried in earnest"
 
@@ -168,7 +172,7 @@ def test_one_that_is_off_may_be_said_to_be_off() -> None:
     story.cluster.crash("n1")
     story.cluster.advance(SECOND)
     result = story.test()
-    assert (result.state, result.devices[0].says) == ("passed", "n1 is off")
+    assert (result.state, result.devices[0].detail) == ("passed", "n1 is off")
 
 
 def test_two_actions_fit_into_the_time_that_there_is() -> None:
@@ -249,7 +253,7 @@ def test_a_group_that_starts_slowly_is_waited_for() -> None:
 def test_a_node_that_does_not_come_back_leaves_the_question_open() -> None:
     story = Story(IPMI)
     result = story.test(cycle=REQUEST, within_s=0.3)
-    assert (result.state, result.why) == (
+    assert (result.state, result.reason) == (
         "unknown",
         "it was cut off, but n1 is not a member again after 0.3 s",
     )
@@ -260,7 +264,7 @@ def test_a_node_that_does_not_come_back_leaves_the_question_open() -> None:
 def test_what_the_leader_refuses_is_not_proven() -> None:
     story = Story(IPMI)
     result = story.test(cycle=replace(REQUEST, node="n9"))
-    assert (result.state, result.why) == ("failed", "there is no node 'n9'")
+    assert (result.state, result.reason) == ("failed", "there is no node 'n9'")
     assert story.tests == {}
 
 
@@ -268,7 +272,7 @@ def test_a_device_that_only_says_so_has_failed() -> None:
     story = Story(IPMI)
     story.cluster.devices.faults.add(("ipmi", "lies"))
     result = story.test(cycle=REQUEST, within_s=0.2)
-    assert (result.state, result.why) == (
+    assert (result.state, result.reason) == (
         "failed",
         "no device has confirmed within 0.2 s that n1 is off; see `hamgr status`",
     )
@@ -278,7 +282,7 @@ def test_a_device_that_is_wired_to_another_machine_has_failed() -> None:
     story = Story(IPMI)
     story.cluster.devices.faults.add(("ipmi", "fools"))
     result = story.test(cycle=REQUEST)
-    assert (result.state, result.why) == (
+    assert (result.state, result.reason) == (
         "failed",
         "n1 lives on, and a device says that it is off: it is wired to another machine, "
         "or switches nothing",

@@ -5,8 +5,8 @@ from typing import Any
 
 import pytest
 
-from hamgr.agent.answers import Answers
-from hamgr.agent.rebuild import Rebuilding
+from hamgr.agent.calls import PendingCalls
+from hamgr.agent.rebuild import Rebuilder
 from hamgr.engine.engine import Engine
 from hamgr.model.effects import Write
 from hamgr.model.events import WriteAnswered
@@ -18,7 +18,7 @@ from tests.unit.engine.cluster import SPEC, Cluster, settled
 class Server:
     """A coordinator that answers every write alike."""
 
-    def __init__(self, answers: Answers, outcome: Outcome) -> None:
+    def __init__(self, answers: PendingCalls, outcome: Outcome) -> None:
         self._answers, self._outcome = answers, outcome
         self.written: list[Write] = []
 
@@ -48,9 +48,9 @@ def asked(
     said: list[str] = []
 
     async def story() -> tuple[str, list[Write]]:
-        answers = Answers()
+        answers = PendingCalls()
         server: Any = Server(answers, outcome)
-        rebuilding = Rebuilding(lambda: engine, server, answers)
+        rebuilding = Rebuilder(lambda: engine, server, answers)
         try:
             return await rebuilding.rebuild(down, said.append), server.written
         except ConnectionError as error:

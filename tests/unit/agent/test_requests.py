@@ -5,8 +5,8 @@ import asyncio
 import pytest
 
 from hamgr.agent import requests
-from hamgr.agent.answers import Answers
-from hamgr.agent.requests import Requests
+from hamgr.agent.calls import PendingCalls
+from hamgr.agent.requests import RequestSubmitter
 from hamgr.model.effects import Write
 from hamgr.model.events import RecordRead, WriteAnswered
 from hamgr.model.records import Request
@@ -20,7 +20,7 @@ class Server:
 
     trouble = ""
 
-    def __init__(self, answers: Answers, *outcomes: Outcome) -> None:
+    def __init__(self, answers: PendingCalls, *outcomes: Outcome) -> None:
         self.answers, self.outcomes, self.written = answers, list(outcomes), list[Write]()
 
     def write(self, effect: Write) -> None:
@@ -35,9 +35,9 @@ def ask(*outcomes: Outcome, within_s: float = 5.0) -> tuple[Request | None, Serv
     """Return the answer to a request that the leader carries out as soon as it is there."""
 
     async def story() -> tuple[Request | None, Server, list[str]]:
-        answers, told = Answers(), list[str]()
+        answers, told = PendingCalls(), list[str]()
         server = Server(answers, *outcomes)
-        asked = Requests(answers, server)  # type: ignore[arg-type]
+        asked = RequestSubmitter(answers, server)  # type: ignore[arg-type]
 
         def say(text: str) -> None:
             told.append(text)

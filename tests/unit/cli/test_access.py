@@ -111,7 +111,7 @@ def test_a_lab_is_secure_when_asked_to_be(
 )
 def test_status_says_who_refuses_this_node(refusal: str, why: str, problem: str) -> None:
     view = cluster.status(cluster.snapshot(zookeeper=False, zookeeper_why="not connected"))
-    cluster_status = build.status_from_agent(replace(view, zookeeper_trouble=refusal), {})
+    cluster_status = build.status_from_agent(replace(view, zookeeper_error=refusal), {})
     assert cluster_status.zookeeper == f"down ({why})"
     assert f"zookeeper down ({why})   heartbeats" in render.text(cluster_status, 200)
     assert (

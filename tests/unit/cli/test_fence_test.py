@@ -17,18 +17,18 @@ DEVICE = {
     "level": 1,
     "state": "passed",
     "power": "on",
-    "says": "n1 is on",
+    "detail": "n1 is on",
     "took_s": 0.256,
 }
 PASSED = {
     "node": "n1",
     "by": "n2",
     "state": "passed",
-    "why": "",
+    "reason": "",
     "devices": [DEVICE],
     "recorded": True,
 }
-FAILED = {**PASSED, "state": "failed", "why": "ipmi-n1: no answer in 3 s", "recorded": False}
+FAILED = {**PASSED, "state": "failed", "reason": "ipmi-n1: no answer in 3 s", "recorded": False}
 CYCLE = {
     "off_s": 0.362,
     "back_s": 6.62,
@@ -82,7 +82,7 @@ def test_what_cannot_be_tested_here_is_no_failure(agent: Agent, as_json: tuple[s
     assert code == 3
     if as_json:
         told = json.loads(output)
-        assert (told["state"], told["why"]) == ("unknown", "n1 does not cut itself off")
+        assert (told["state"], told["reason"]) == ("unknown", "n1 does not cut itself off")
     else:
         assert output == "fence --test n1: cannot tell: n1 does not cut itself off (N s)\n"
 
@@ -98,7 +98,7 @@ def test_an_agent_that_goes_away_is_said(agent: Agent) -> None:
 
 
 def test_a_cycle_is_measured(agent: Agent) -> None:
-    result = {**PASSED, "cycle": CYCLE, "state": "unknown", "why": "app is active nowhere"}
+    result = {**PASSED, "cycle": CYCLE, "state": "unknown", "reason": "app is active nowhere"}
     run_dir = agent(answer(result))
     code, output = run(fence, run_dir, "n1", "--test", "--cycle", "--yes")
     assert code == 3
@@ -150,7 +150,7 @@ def test_where_nobody_sits_a_cycle_is_not_begun(agent: Agent) -> None:
     )
     assert found.exit_code == 1 and not (run_dir / "asked").exists()
     told = json.loads(found.stdout)
-    assert (told["state"], told["why"]) == ("refused", operate.NOBODY_TO_ASK)
+    assert (told["state"], told["reason"]) == ("refused", operate.NOBODY_TO_ASK)
 
 
 @pytest.mark.parametrize("options", [["--cycle"], ["--test", "--confirm"]])

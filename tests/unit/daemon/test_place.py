@@ -36,6 +36,8 @@ def test_the_file_counts_only_where_no_running_cluster_could_take_it_over(
     group of another name (bug)."""
     config = tmp_path / "hamgr.toml"
     config.write_text(file)
-    DirectoryStore(tmp_path, {}, boot="monday").keep_configuration(Configuration(3, APPLIED, ()))
-    found = startup.find(config, lambda document: "n1", tmp_path, tmp_path, files=False)
+    DirectoryStore(tmp_path, {}, boot="monday").save_configuration(Configuration(3, APPLIED, ()))
+    found = startup.load_startup_config(
+        config, lambda document: "n1", tmp_path, tmp_path, files=False
+    )
     assert (found.revision, found.text) == ((3, APPLIED) if counts == "applied" else (0, file))

@@ -126,7 +126,7 @@ CASES: list[tuple[str, dict[str, Any], Severity, str, str]] = [
     ),
     (
         "agent answers",
-        {"agent": replace(process(why="cannot remove leftovers"), snapshot=None)},
+        {"agent": replace(process(reason="cannot remove leftovers"), snapshot=None)},
         FAULT,
         "n2",
         "has no engine yet: cannot remove leftovers",
@@ -508,7 +508,7 @@ CASES: list[tuple[str, dict[str, Any], Severity, str, str]] = [
         {
             "agent": replace(
                 view(zookeeper=False, zookeeper_why="not connected"),
-                zookeeper_trouble="a:1 does not let user hamgr in",
+                zookeeper_error="a:1 does not let user hamgr in",
             )
         },
         FAULT,
@@ -619,10 +619,10 @@ CASES: list[tuple[str, dict[str, Any], Severity, str, str]] = [
         "not one whose kernel does",
     ),
     ("watchdog", {"watchdog": WatchdogDevice(device="")}, NOTE, "watchdog", "none is configured"),
-    ("switch", {"agent": process(switch_alive=False)}, FAULT, "switch", "no dead-man's switch"),
+    ("switch", {"agent": process(deadman_alive=False)}, FAULT, "switch", "no dead-man's switch"),
     (
         "switch",
-        {"agent": process(switch_ends_with_us=True)},
+        {"agent": process(deadman_shares_cgroup=True)},
         WARNING,
         "switch",
         "runs in the control group of hamgr.service",

@@ -4,7 +4,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from hamgr.control import AgentStatus, KernelAddress, Process
+from hamgr.control import AgentStatus, KernelAddress, ProcessStatus
 from hamgr.engine.inspect import GroupView, PeerView, Snapshot
 from hamgr.model.heartbeat import GroupWord
 from hamgr.model.records import GroupPlan, Leader, Plan, Right, Seat, Voters
@@ -97,7 +97,7 @@ def snapshot(**changes: Any) -> Snapshot:
 
 def status(view: Snapshot | None = None, **changes: Any) -> AgentStatus:
     answer = AgentStatus(
-        process=Process(
+        process=ProcessStatus(
             pid=812,
             version="0.1.0",
             started_ago_s=86400.0,
@@ -105,7 +105,7 @@ def status(view: Snapshot | None = None, **changes: Any) -> AgentStatus:
             realtime="SCHED_RR 40",
             memory_locked=True,
             worst_lateness_ms=6.3,
-            switch_alive=True,
+            deadman_alive=True,
             config_digest="0123456789abcdef",
         ),
         node="n2",
@@ -151,5 +151,5 @@ def on_the_owner(maintenance: Maintenance = Maintenance.OFF) -> AgentStatus:
     return status(
         view,
         addresses=tuple(replace(vip, present=True, lifetime_s=2) for vip in VIPS),
-        layers={"crm": ("deadline", "switch", "lifetime")},
+        layers={"crm": ("deadline", "deadman", "lifetime")},
     )

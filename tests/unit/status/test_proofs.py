@@ -8,7 +8,7 @@ from msgspec.structs import replace
 
 from hamgr.cli import render
 from hamgr.model.spec import DeviceSpec
-from hamgr.ports import FenceTest
+from hamgr.ports import FenceTestRecord
 from hamgr.status import build
 from hamgr.status import build as from_records
 from hamgr.status.model import ClusterStatus
@@ -17,7 +17,7 @@ from tests.unit.status import cluster
 DAY_S = 86400
 MONTH_S = 30.0 * DAY_S
 NOW = "2026-11-30T12:00:00+00:00"
-TEST = FenceTest(at="2026-11-27T12:00:00+00:00", by="n2", devices=("ipmi",))
+TEST = FenceTestRecord(at="2026-11-27T12:00:00+00:00", by="n2", devices=("ipmi",))
 OLD = replace(TEST, at="2026-10-01T12:00:00+00:00", cycle=True)
 DEVICES = (
     DeviceSpec(name="pdu", nodes=("n1",), level=2),
@@ -36,18 +36,18 @@ def spec(required: bool = True) -> Any:
 
 
 def by_agent(
-    tests: dict[str, FenceTest | None], *, required: bool = True, every_s: float = MONTH_S
+    tests: dict[str, FenceTestRecord | None], *, required: bool = True, every_s: float = MONTH_S
 ) -> ClusterStatus:
     return build.status_from_agent(
         cluster.status(
-            spec=spec(required), fence_tests=tests, fence_test_every_s=every_s, wall_clock=NOW
+            spec=spec(required), fence_tests=tests, fence_test_interval_s=every_s, wall_clock=NOW
         ),
         {},
     )
 
 
 def by_zookeeper(
-    tests: dict[str, FenceTest | None], *, required: bool = True, every_s: float = MONTH_S
+    tests: dict[str, FenceTestRecord | None], *, required: bool = True, every_s: float = MONTH_S
 ) -> ClusterStatus:
     told = from_records.Tests(last=tests, every_s=every_s, now=NOW)
     return from_records.status_from_records(
@@ -109,7 +109,7 @@ def test_each_node_shows_its_last_success(source: Any) -> None:
     ],
 )
 def test_the_table_has_a_column_for_it(
-    source: Any, test: dict[str, FenceTest | None], word: str
+    source: Any, test: dict[str, FenceTestRecord | None], word: str
 ) -> None:
     head, n1, _, n3 = render.text(source(test)).split("\n\n")[1].splitlines()
     column = head.index("FENCE TEST")
@@ -146,7 +146,7 @@ def test_a_node_that_runs_no_such_group_is_a_note_only() -> None:
         spec=replace(spec(), devices=three),
         wall_clock=NOW,
         fence_tests={"n1": TEST, "n2": TEST, "n3": None},
-        fence_test_every_s=MONTH_S,
+        fence_test_interval_s=MONTH_S,
     )
     cluster_status = build.status_from_agent(status, {})
     assert (said(cluster_status), notes(cluster_status)) == ([], [f"whether n3 {NEVER}: {REMEDY}"])
@@ -159,7 +159,7 @@ def test_a_node_that_runs_no_such_group_is_a_note_only() -> None:
     ids=["new enough", "not known", "not to be reminded"],
 )
 def test_otherwise_nothing_is_said(
-    source: Any, tests: dict[str, FenceTest | None], every_s: float
+    source: Any, tests: dict[str, FenceTestRecord | None], every_s: float
 ) -> None:
     cluster_status = source(tests, every_s=every_s)
     assert (said(cluster_status), notes(cluster_status)) == ([], [])

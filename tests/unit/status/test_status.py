@@ -234,7 +234,7 @@ def test_the_json_keeps_its_schema() -> None:
                 "maintenance": "off",
                 "handover": False,
                 "everywhere": False,
-                "guarded_by": ("switch",),
+                "guarded_by": ("deadman",),
                 "why": "n2 is heir, epoch 8",
                 "vips": tuple(
                     {
@@ -480,7 +480,7 @@ WORD = GroupWord("crm", 8, 0, True, True)
             "crm is not guarded by the dead-man's switch",
         ),
         (
-            cluster.status(process=replace(cluster.status().process, switch_alive=False)),
+            cluster.status(process=replace(cluster.status().process, deadman_alive=False)),
             FROM_N1,
             "degraded",
             "no dead-man's switch runs on n2",
@@ -524,7 +524,7 @@ def test_a_heir_that_took_over_before_the_leader_wrote_it_down_is_no_disagreemen
     )
     answer = replace(
         with_vips(cluster.status(view), present=True),
-        layers={"crm": ("deadline", "switch", "lifetime")},
+        layers={"crm": ("deadline", "deadman", "lifetime")},
     )
     cluster_status = build.status_from_agent(answer, SILENT)
     assert cluster_status.verdict == "degraded"
@@ -556,12 +556,12 @@ def test_the_word_for_a_node(changes: dict[str, Any], state: str) -> None:
 
 
 def test_a_switch_that_ends_with_its_agent_is_a_guard_and_said_to_be_a_child() -> None:
-    process = replace(cluster.status().process, switch_ends_with_us=True)
+    process = replace(cluster.status().process, deadman_shares_cgroup=True)
     answer = replace(
-        on_the_owner(), process=process, layers={"crm": ("deadline", "switch (child)", "lifetime")}
+        on_the_owner(), process=process, layers={"crm": ("deadline", "deadman (child)", "lifetime")}
     )
     shown = build.status_from_agent(answer, SILENT)
-    assert shown.groups[0].guarded_by == ("deadline", "switch (child)", "lifetime")
+    assert shown.groups[0].guarded_by == ("deadline", "deadman (child)", "lifetime")
     assert not [text for text in texts(shown) if "switch" in text]
     assert shown.notes == (
         "the dead-man's switch of n2 is a child of the agent, and is killed "

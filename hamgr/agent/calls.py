@@ -11,7 +11,7 @@ from hamgr.model.events import DeviceAnswered, Event, ServiceAnswered, WriteAnsw
 Answer = WriteAnswered | ServiceAnswered | DeviceAnswered
 
 
-class Answers:
+class PendingCalls:
     """Hands each answer to who waits for it."""
 
     def __init__(self) -> None:
