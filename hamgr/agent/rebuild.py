@@ -7,7 +7,7 @@ from collections.abc import Callable, Sequence
 
 from hamgr.agent.calls import PendingCalls
 from hamgr.engine.engine import Engine
-from hamgr.engine.leader.reconfigure import refusal, transaction
+from hamgr.engine.leader.reconfigure import rebuild_refusal, rebuild_transaction
 from hamgr.model.effects import Write
 from hamgr.model.events import WriteAnswered
 from hamgr.model.types import NodeName, Outcome
@@ -35,10 +35,10 @@ class Rebuilder:
         if engine is None:
             raise ConnectionError("this node is just beginning a new life: ask again in a moment")
         knowledge = engine.knowledge
-        if why := refusal(knowledge, tuple(down), time.monotonic_ns()):
+        if why := rebuild_refusal(knowledge, tuple(down), time.monotonic_ns()):
             raise ConnectionError(why)
         number, answer = self._answers.expect()
-        ops, said = transaction(knowledge, secrets.token_hex(16), tuple(down))
+        ops, said = rebuild_transaction(knowledge, secrets.token_hex(16), tuple(down))
         progress(f"{said}: ZooKeeper is asked to take it")
         self._coordinator.write(Write(write=number, ops=ops))
         event = await answer

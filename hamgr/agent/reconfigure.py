@@ -203,7 +203,7 @@ class ConfigManager:
                     spec=engine.knowledge.spec, digest=self.own.digest, refused=refused
                 )
             )
-        if is_old and engine.leadership.leads and own.document:
+        if is_old and engine.leadership.is_leader and own.document:
             await self._publish(self._read.version)
 
     def _refused(self, record: Config) -> bool:

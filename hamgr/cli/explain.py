@@ -65,11 +65,11 @@ def _say(group: str, node: str, as_json: bool, run_dir: Path) -> None:
                     "asked_for": node,
                     "lines": said.lines,
                     "now": said.now,
-                    "account": said.account,
+                    "decision": said.decision,
                 }
             ).decode()
         )
     else:
         for line in said.lines:
             click.echo(printable(line))
-    sys.exit(EXPLAINED if said.account is not None else UNKNOWN_GROUP)
+    sys.exit(EXPLAINED if said.decision is not None else UNKNOWN_GROUP)

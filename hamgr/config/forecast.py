@@ -10,11 +10,10 @@ from hamgr.config.diff import removed_services, voters
 from hamgr.config.schema import COMMANDS, Document, Group, Service
 from hamgr.config.specs import group_spec
 from hamgr.engine.eligibility import unmet_attribute_rule
-from hamgr.engine.leader.inputs import policy_of
 from hamgr.model.records import GroupPlan, Plan
 from hamgr.model.timing import Timing
 from hamgr.model.types import MILLISECOND, NEVER, GroupName, NodeName
-from hamgr.placement.model import Bar, GroupState, NodeState, Situation
+from hamgr.placement.model import Ban, GroupState, NodeState, PlacementInput
 from hamgr.placement.scheduler import place
 
 READ_AT_STARTUP = {
@@ -131,12 +130,14 @@ def _places(
         name: group.holder.node for name, group in plan.groups.items() if group.holder is not None
     }
     there = place(
-        Situation(
+        PlacementInput(
             now=0,
-            policies=tuple(policy_of(group_spec(*one)) for one in document.group.items()),
+            specs=tuple(group_spec(*one) for one in document.group.items()),
             nodes={
                 name: NodeState(
-                    bar=None if name in able else Bar("not there", stays=name in plan.standby)
+                    ban=None
+                    if name in able
+                    else Ban("not there", spares_running=name in plan.standby)
                 )
                 for name in document.node
             },
@@ -144,9 +145,9 @@ def _places(
                 name: GroupState(
                     holder=holders.get(name, ""),
                     up=tuple(filter(None, [holders.get(name)])),
-                    fit_since=dict.fromkeys(able, -NEVER if in_the_end else 0),
-                    bars={
-                        node: Bar(why, stays=True)
+                    eligible_since=dict.fromkeys(able, -NEVER if in_the_end else 0),
+                    bans={
+                        node: Ban(why, spares_running=True)
                         for node, why in _lacks(document, name, attributes).items()
                     },
                 )
@@ -154,7 +155,7 @@ def _places(
             },
         )
     )
-    return {name: spot.nodes for name, spot in there.spots.items()}
+    return {name: assignment.nodes for name, assignment in there.assignments.items()}
 
 
 def _lacks(document: Document, name: GroupName, attributes: Attributes) -> dict[NodeName, str]:

@@ -35,7 +35,6 @@ from hamgr.config.schema import (
 )
 from hamgr.config.specs import group_spec
 from hamgr.engine.eligibility import COMPARISONS, parse_number
-from hamgr.engine.leader.inputs import policy_of
 from hamgr.model.heartbeat import BODY_MAX, ROOM_MIN, VOTERS_MAX, WHY_MAX, frame_bytes
 from hamgr.model.records import GroupPlan, Plan, Right, Voters
 from hamgr.model.timing import Timing, reset_within, timing_faults
@@ -661,11 +660,11 @@ def check_policies(document: Document, issues: Issues) -> None:
     if issues.lost_item(("group",)):
         return
     wrong = (
-        validate.name_faults
+        validate.find_reference_errors
         if issues.rejected_below(("group",)) or any(key.startswith(nodes) for key in told)
-        else validate.faults
+        else validate.find_errors
     )
-    for fault in wrong(policy_of(group_spec(*one)) for one in groups.items()):
+    for fault in wrong(group_spec(*one) for one in groups.items()):
         path: KeyPath = ("group", fault.group, fault.key)
         if dotted(path) not in told:
             issues.error(path, fault.text)

@@ -199,7 +199,7 @@ class Engine:
             self._leave(now, effects)
         elif self.controller.may_end_generation():
             self._heal_scar(now, effects)
-        vacate = self.leadership.vacate_op() if self.stopping else None
+        vacate = self.leadership.resign_op() if self.stopping else None
         effects += self.head_start.look(seat.standing is Standing.JOINING, now)
         may_claim = not self.controller.has_exclusive_groups() and not self.head_start.to
         effects += self.seat.act(
@@ -319,7 +319,7 @@ class Engine:
             self.seat.seat_read(now)
         if knowledge.begins_anew():
             self.seat.forget()
-            self.leadership.begin_anew(now)
+            self.leadership.on_rebuild(now)
             effects.append(fx.Read(paths=()))
         if news:
             self.leadership.record_read()

@@ -13,19 +13,19 @@ from hamgr.engine.detector import Peer
 from hamgr.engine.eligibility import WAITS, group_problem, has_orphans, is_last_resort_only
 from hamgr.engine.engine import Engine
 from hamgr.engine.grants import ManagedGroup
-from hamgr.engine.leader.election import hears_majority
+from hamgr.engine.leader.election import is_majority_reachable
 from hamgr.engine.leader.inputs import (
     NOT_HEARD,
-    FitSince,
-    Places,
-    Says,
-    ailment,
-    as_it_goes,
+    EligibleSince,
+    HeartbeatLookup,
+    Placer,
+    effective_plan,
+    has_quorum_without_holder,
     is_last_resort,
-    outlives,
-    own_unfitness,
+    reported_ineligibility,
+    reported_problem,
 )
-from hamgr.engine.leader.planner import REPLICAS_MAX, starting
+from hamgr.engine.leader.planner import REPLICA_WAIT_MAX, nodes_with_starting_replica
 from hamgr.engine.lease import SeatKeeper
 from hamgr.engine.sender import Voice
 from hamgr.engine.view import Knowledge
@@ -42,7 +42,7 @@ from hamgr.model.types import (
     ServiceName,
 )
 from hamgr.placement.explain import explain, headline, why_not
-from hamgr.placement.model import Account
+from hamgr.placement.model import Decision
 
 
 class PeerView(Struct, frozen=True, kw_only=True):
@@ -155,7 +155,7 @@ def snapshot(engine: Engine, now: Instant) -> Snapshot:
         zookeeper=not knowledge.unsound(),
         zookeeper_why=knowledge.unsound(),
         leader=knowledge.leader,
-        leading=engine.leadership.leads,
+        leading=engine.leadership.is_leader,
         plan=knowledge.plan,
         seats={node: seen.seat for node, seen in knowledge.seats.items()},
         voters=knowledge.voters.names,
@@ -245,7 +245,7 @@ class Explanation(Struct, frozen=True, kw_only=True):
 
     lines: tuple[str, ...]
     """For people."""
-    account: Account | None = None
+    decision: Decision | None = None
     """How its place was decided; None: there is no such group."""
     now: tuple[str, ...] = ()
     """What is so of it now, beside its place."""
@@ -268,92 +268,101 @@ def explained(engine: Engine, group: GroupName, node: NodeName, now: Instant) ->
 
     if knowledge.plan is None and any(one.revision for one in knowledge.liveness.heard(now)):
         return Explanation(lines=(f"{engine.node} has yet to read the plan: ask another node",))
-    plan = as_it_goes(knowledge, says, now)
-    places = Places(knowledge, lambda: plan, says, now)
-    places.wanted = {
+    plan = effective_plan(knowledge, says, now)
+    placer = Placer(knowledge, lambda: plan, says, now)
+    placer.requested = {
         name: one.heir.node
         for name, one in (plan.groups.items() if plan is not None else ())
         if one.handover and one.heir is not None
     }
-    account = _account(engine, places, group, now)
-    if account is None:
+    decision = _account(engine, placer, group, now)
+    if decision is None:
         return Explanation(lines=(f"there is no group {group!r}",))
     planned = plan.groups.get(group, UNPLANNED) if plan is not None else UNPLANNED
     heir = planned.heir.node if planned.heir is not None else ""
     halts = _halts(engine, says, now)
-    moves = not account.everywhere and account.spot.node != account.holder
-    heirs = _heirs(account, heir, moves, halts, knowledge, says)
-    account = replace(account, spot=replace(account.spot, heirs=heirs))
+    moves = not decision.everywhere and decision.assignment.node != decision.holder
+    heirs = _heirs(decision, heir, moves, halts, knowledge, says)
+    decision = replace(decision, assignment=replace(decision.assignment, successors=heirs))
     doubts = (halts,) if halts else (*_knows_better(engine, says), *_late(engine, group, says))
     troubles = {
         one.name: group_problem
         for one in knowledge.spec.nodes
         if (group_problem := _trouble(group, says(one.name)))
     }
-    more = _goes_back(engine, places, group, node or heir, now) | _ails(group, planned, says)
+    more = _goes_back(engine, placer, group, node or heir, now) | _ails(group, planned, says)
     if node:
-        if not (because := _on_its_way(account, planned, node, says)):
-            starts = node in account.spot.nodes and node not in account.up
+        if not (because := _on_its_way(decision, planned, node, says)):
+            starts = node in decision.assignment.nodes and node not in decision.up
             group_problem = troubles.pop(node, "") if starts else ""
-            because = why_not(account, node, group_problem.removeprefix(WAITS))
+            because = why_not(decision, node, group_problem.removeprefix(WAITS))
             if halts and starts:
                 because = f"{group} is not on {node}: {halts}"
         return Explanation(
             lines=(because, *(one for one in doubts if one not in because), *_by_node(troubles)),
-            account=account,
+            decision=decision,
             **more,
         )
     now_so = (*doubts, *_now(group, planned, says), *_by_node(troubles))
     lines = (
-        _headline(account, planned, bool(halts and moves)),
-        *explain(account)[1:],
-        *_no_heir(account, knowledge, places),
+        _headline(decision, planned, bool(halts and moves)),
+        *explain(decision)[1:],
+        *_no_heir(decision, knowledge, placer),
     )
-    return Explanation(lines=(*now_so, *lines), account=account, now=now_so, **more)
+    return Explanation(lines=(*now_so, *lines), decision=decision, now=now_so, **more)
 
 
-def _headline(account: Account, planned: GroupPlan, halts: bool) -> str:
+def _headline(decision: Decision, planned: GroupPlan, halts: bool) -> str:
     """Say what becomes of a group, whatever its place says if nobody moves it, or somebody does."""
     if (
-        account.everywhere
-        and not account.spot.nodes
-        and any(one.bar is not None and one.bar.why == NOT_HEARD for one in account.candidates)
+        decision.everywhere
+        and not decision.assignment.nodes
+        and any(one.ban is not None and one.ban.why == NOT_HEARD for one in decision.candidates)
     ):
-        return f"{account.group} runs on no node that is heard"
+        return f"{decision.group} runs on no node that is heard"
     if halts:
-        stays = f"stays on {account.holder}" if account.up else "runs nowhere"
-        return f"{account.group} {stays} until then"
-    if planned.handover and account.holder in account.spot.nodes:
+        stays = f"stays on {decision.holder}" if decision.up else "runs nowhere"
+        return f"{decision.group} {stays} until then"
+    if planned.handover and decision.holder in decision.assignment.nodes:
         to = planned.heir.node if planned.heir is not None else "another node"
-        return f"{account.group} is on its way to {to}"
-    return headline(account)
+        return f"{decision.group} is on its way to {to}"
+    return headline(decision)
 
 
 def _heirs(
-    account: Account, heir: NodeName, moves: bool, halts: str, knowledge: Knowledge, says: Says
+    decision: Decision,
+    heir: NodeName,
+    moves: bool,
+    halts: str,
+    knowledge: Knowledge,
+    says: HeartbeatLookup,
 ) -> tuple[NodeName, ...]:
     """Return who would take a group over, one after the other: first whoever is heir, if it can
     live on without the holder; and where nobody decides, none else."""
-    said, ranked = says(heir), account.spot.heirs
-    able = not moves and said is not None and _would_take_over(account.group, said)
-    alone = said is not None and not outlives(said, account.holder, knowledge, says)
+    said, ranked = says(heir), decision.assignment.successors
+    able = not moves and said is not None and _would_take_over(decision.group, said)
+    alone = said is not None and not has_quorum_without_holder(
+        said, decision.holder, knowledge, says
+    )
     first = (heir,) if able and not alone and (halts or heir in ranked) else ()
     if not (first or halts or alone):
         return ranked
     return (*first, *(() if halts else (one for one in ranked if one != heir)))
 
 
-def _no_heir(account: Account, knowledge: Knowledge, places: Places) -> Iterator[str]:
+def _no_heir(decision: Decision, knowledge: Knowledge, placer: Placer) -> Iterator[str]:
     """Yield what the table does not show: who keeps a node that is not barred from being heir."""
-    spot = account.spot
-    if account.everywhere or not spot.node or spot.heirs:
+    assignment = decision.assignment
+    if decision.everywhere or not assignment.node or assignment.successors:
         return
-    able = [one.node for one in account.candidates if one.bar is None and one.node != spot.node]
-    for foe in knowledge.spec.foes.get(account.group, ()):
+    able = [
+        one.node for one in decision.candidates if one.ban is None and one.node != assignment.node
+    ]
+    for foe in knowledge.spec.foes.get(decision.group, ()):
         yield from (
             f"{node} could not take over at once: {foe}, which must be apart, has it"
             for node in able
-            if node in places.spot(foe).nodes
+            if node in placer.assignment(foe).nodes
         )
 
 
@@ -361,22 +370,22 @@ def _would_take_over(group: GroupName, said: Heartbeat) -> bool:
     """Tell whether an heir would use its right, by its own word (rule 10)."""
     word = said.word(group)
     waits = word is not None and word.waits
-    return not waits and (not own_unfitness(word) or is_last_resort(word))
+    return not waits and (not reported_ineligibility(word) or is_last_resort(word))
 
 
-def _account(engine: Engine, places: Places, group: GroupName, now: Instant) -> Account | None:
+def _account(engine: Engine, placer: Placer, group: GroupName, now: Instant) -> Decision | None:
     """Return how a group comes to its place. The leader alone counts since when nodes are fit, for
     failback; others see what it does: where that was long enough, the group would have moved."""
-    if not engine.leadership.leads:
-        places.fit_since = _for_long(engine, now)
-        account = places.account(group)
-        if account is None or account.holder in account.spot.nodes:
-            return account
-    places.fit_since = engine.leadership.fit_since if engine.leadership.leads else {}
-    return places.account(group)
+    if not engine.leadership.is_leader:
+        placer.eligible_since = _for_long(engine, now)
+        decision = placer.decision(group)
+        if decision is None or decision.holder in decision.assignment.nodes:
+            return decision
+    placer.eligible_since = engine.leadership.eligible_since if engine.leadership.is_leader else {}
+    return placer.decision(group)
 
 
-def _for_long(engine: Engine, now: Instant) -> FitSince:
+def _for_long(engine: Engine, now: Instant) -> EligibleSince:
     return {
         (spec.name, node): now - (spec.failback or 0)
         for spec in engine.knowledge.spec.groups
@@ -384,21 +393,21 @@ def _for_long(engine: Engine, now: Instant) -> FitSince:
     }
 
 
-def _ails(group: GroupName, planned: GroupPlan, says: Says) -> dict[str, Any]:
+def _ails(group: GroupName, planned: GroupPlan, says: HeartbeatLookup) -> dict[str, Any]:
     """Return what of a group does not go on where it runs."""
     said = says(planned.holder.node) if planned.holder is not None else None
-    return {"ails": ailment(said.word(group) if said is not None else None)}
+    return {"ails": reported_problem(said.word(group) if said is not None else None)}
 
 
 def _goes_back(
-    engine: Engine, places: Places, group: GroupName, node: NodeName, now: Instant
+    engine: Engine, placer: Placer, group: GroupName, node: NodeName, now: Instant
 ) -> dict[str, Any]:
     """Return what failback would do to a group that an operator has moved to this node."""
     spec = engine.knowledge.spec.group(group)
     if spec is None or spec.failback is None or not node:
         return {}
-    places.decide_anew({**places.wanted, group: node}, _for_long(engine, now))
-    there = places.spot(group).node
+    placer.reset({**placer.requested, group: node}, _for_long(engine, now))
+    there = placer.assignment(group).node
     return {"goes_back": there if there != node else "", "failback_s": spec.failback / SECOND}
 
 
@@ -410,7 +419,7 @@ def _trouble(group: GroupName, said: Heartbeat | None) -> str:
     return word.why or ("its start or stop is under way" if word.epoch and not word.up else "")
 
 
-def _late(engine: Engine, group: GroupName, says: Says) -> Iterator[str]:
+def _late(engine: Engine, group: GroupName, says: HeartbeatLookup) -> Iterator[str]:
     """Yield what a group that is nowhere waits for, though a node could have it: also where another
     group does, which it must be with or apart from."""
     file, plan = engine.knowledge.spec, engine.knowledge.plan
@@ -427,11 +436,11 @@ def _late(engine: Engine, group: GroupName, says: Says) -> Iterator[str]:
         if (
             spec is not None
             and not is_up
-            and (late := starting(spec, engine.knowledge, says, plan.standby))
+            and (late := nodes_with_starting_replica(spec, engine.knowledge, says, plan.standby))
         ):
             yield (
                 f"{name} waits for its replica on {', '.join(late)}, which is being started and "
-                f"may be the best one; {REPLICAS_MAX // SECOND} s at most"
+                f"may be the best one; {REPLICA_WAIT_MAX // SECOND} s at most"
             )
 
 
@@ -439,22 +448,24 @@ def _by_node(troubles: dict[NodeName, str]) -> list[str]:
     return [f"{node}: {group_problem}" for node, group_problem in troubles.items()]
 
 
-def _on_its_way(account: Account, planned: GroupPlan, node: NodeName, says: Says) -> str:
+def _on_its_way(
+    decision: Decision, planned: GroupPlan, node: NodeName, says: HeartbeatLookup
+) -> str:
     """Say why a group that is handed over is not there yet, or is not to stay; or nothing."""
     holder, heir = planned.holder, planned.heir
     if holder is None or heir is None or not planned.handover:
         return ""
     if node == heir.node:
         return (
-            f"{account.group} is on its way to {node}: {holder.node} "
-            f"{', and '.join(_hand_over(account.group, planned, says))}"
+            f"{decision.group} is on its way to {node}: {holder.node} "
+            f"{', and '.join(_hand_over(decision.group, planned, says))}"
         )
-    if any(one.node == node and one.bar is None for one in account.candidates):
-        return f"{account.group} is not to be on {node}: it is on its way to {heir.node}"
+    if any(one.node == node and one.ban is None for one in decision.candidates):
+        return f"{decision.group} is not to be on {node}: it is on its way to {heir.node}"
     return ""
 
 
-def _hand_over(group: GroupName, planned: GroupPlan, says: Says) -> tuple[str, str]:
+def _hand_over(group: GroupName, planned: GroupPlan, says: HeartbeatLookup) -> tuple[str, str]:
     """Return what the holder does that shall hand over, and what it has yet to do."""
     assert planned.holder is not None
     said = says(planned.holder.node)
@@ -467,7 +478,7 @@ def _hand_over(group: GroupName, planned: GroupPlan, says: Says) -> tuple[str, s
     )
 
 
-def _halts(engine: Engine, says: Says, now: Instant) -> str:
+def _halts(engine: Engine, says: HeartbeatLookup, now: Instant) -> str:
     """Say why nobody can decide anything now, or nothing."""
     knowledge, leader = engine.knowledge, engine.knowledge.leader
     if engine.head_start.to:
@@ -478,7 +489,7 @@ def _halts(engine: Engine, says: Says, now: Instant) -> str:
         )
     node = leader.node if leader is not None else ""
     is_here = node in ("", engine.node)
-    if (is_here or says(node) is None) and not hears_majority(knowledge, now):
+    if (is_here or says(node) is None) and not is_majority_reachable(knowledge, now):
         names = knowledge.voters.names
         heard = sum(says(name) is not None for name in names)
         return (
@@ -496,7 +507,7 @@ def _halts(engine: Engine, says: Says, now: Instant) -> str:
     )
 
 
-def _knows_better(engine: Engine, says: Says) -> Iterator[str]:
+def _knows_better(engine: Engine, says: HeartbeatLookup) -> Iterator[str]:
     """Yield what keeps this node from knowing what will be decided."""
     leader = engine.knowledge.leader
     if engine.knowledge.unsound():
@@ -508,7 +519,7 @@ def _knows_better(engine: Engine, says: Says) -> Iterator[str]:
         )
 
 
-def _is_gone_from(holder: Right, group: GroupName, says: Says) -> bool:
+def _is_gone_from(holder: Right, group: GroupName, says: HeartbeatLookup) -> bool:
     """Tell whether a group in maintenance is not in place: the machine was switched off since."""
     said = says(holder.node)
     word = said.word(group) if said is not None else None
@@ -519,7 +530,7 @@ def _is_gone_from(holder: Right, group: GroupName, says: Says) -> bool:
     )
 
 
-def _now(group: GroupName, planned: GroupPlan, says: Says) -> Iterator[str]:
+def _now(group: GroupName, planned: GroupPlan, says: HeartbeatLookup) -> Iterator[str]:
     holder, heir = planned.holder, planned.heir
     if planned.maintenance is not Maintenance.OFF:
         state = planned.maintenance

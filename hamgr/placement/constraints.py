@@ -9,13 +9,13 @@ from msgspec.structs import replace
 
 from hamgr.model.spec import FORBIDDEN, MANDATORY, ClusterSpec, GroupSpec, Tie
 from hamgr.model.types import GroupName, NodeName
-from hamgr.placement.model import NOWHERE, Bar, GroupState, Policy, Situation
+from hamgr.placement.model import UNPLACED, Ban, GroupState, PlacementInput
 
 
 class Ties:
     """Every tie between groups that are configured, as both ends see it."""
 
-    def __init__(self, policies: dict[GroupName, Policy]) -> None:
+    def __init__(self, specs: dict[GroupName, GroupSpec]) -> None:
         self.followers: dict[GroupName, list[GroupName]] = {}
         """Who must be beside a group; not those that follow them."""
         self.admirers: dict[GroupName, list[Tie]] = {}
@@ -28,18 +28,18 @@ class Ties:
         """Groups that are tied, directly or through others, have the same number; others none."""
         self._wishful: dict[GroupName, bool] = {}
         self._near: dict[GroupName, list[GroupName]] = {}
-        for name in sorted(policies):
-            self._note_beside(policies[name], policies)
-        self._note_apart(policies)
+        for name in sorted(specs):
+            self._note_beside(specs[name], specs)
+        self._note_apart(specs)
         self._number_circles()
 
     def wishes(self, name: GroupName) -> bool:
         """Tell whether a group's score has parts that come from other groups."""
         return name in self._wishful
 
-    def _note_beside(self, policy: Policy, policies: dict[GroupName, Policy]) -> None:
+    def _note_beside(self, policy: GroupSpec, specs: dict[GroupName, GroupSpec]) -> None:
         for tie in policy.beside:
-            if tie.group not in policies:
+            if tie.group not in specs:
                 continue
             self._join(policy.name, tie.group)
             if tie.mandatory:
@@ -48,12 +48,12 @@ class Ties:
                 self.admirers.setdefault(tie.group, []).append(Tie(policy.name, tie.score))
                 self._wishful[policy.name] = self._wishful[tie.group] = True
 
-    def _note_apart(self, policies: dict[GroupName, Policy]) -> None:
+    def _note_apart(self, specs: dict[GroupName, GroupSpec]) -> None:
         """Where both say how much they want to be apart, the stronger wish counts."""
         scores: dict[GroupName, dict[GroupName, int]] = {}
-        for name in sorted(policies):
-            for tie in policies[name].apart:
-                if tie.group in policies and tie.group != name:
+        for name in sorted(specs):
+            for tie in specs[name].apart:
+                if tie.group in specs and tie.group != name:
                     self._join(name, tie.group)
                     for one, other in ((name, tie.group), (tie.group, name)):
                         of_one = scores.setdefault(one, {})
@@ -91,7 +91,7 @@ def may_be_moved(file: ClusterSpec, group: GroupSpec) -> bool:
     )
 
 
-NEVER_THERE = Bar("its preference says never")
+NEVER_THERE = Ban("its preference says never")
 IN_A_CIRCLE = "must be placed after this one, in a circle"
 NO, LAST_RESORT, YES = 0, 1, 2
 """How well a node can have a group."""
@@ -102,23 +102,23 @@ Spots = tuple[NodeName, ...]
 class Terms:
     """The policies in the order of decisions, and the spots that are decided so far."""
 
-    def __init__(self, situation: Situation) -> None:
+    def __init__(self, situation: PlacementInput) -> None:
         self.foreseen: dict[GroupName, Spots] = {}
         """Where groups that are not decided yet are thought to be: where they are, or where they
         were to be when all were decided before."""
         self.situation = situation
         self.states = situation.groups
         self.nodes = situation.nodes
-        as_given = {policy.name: policy for policy in situation.policies}
-        self.policies = as_important(as_given)
+        as_given = {policy.name: policy for policy in situation.specs}
+        self.specs = as_important(as_given)
         self._priorities = {name: policy.priority for name, policy in as_given.items()}
-        self.order = decision_order(self.policies)
+        self.order = decision_order(self.specs)
         self.position = {name: number for number, name in enumerate(self.order)}
-        self.spots: dict[GroupName, Spots] = {}
+        self.assignments: dict[GroupName, Spots] = {}
         """What is decided."""
         self.awaited: dict[GroupName, list[NodeName]] = {}
         """Nodes to which groups go, away from one in standby, as soon as they can."""
-        self.ties = Ties(self.policies)
+        self.ties = Ties(self.specs)
         for foes in self.ties.foes.values():
             foes.sort(key=self.position.__getitem__)  # the more important first
         self._fitness: dict[tuple[GroupName, NodeName], int] = {}
@@ -128,20 +128,20 @@ class Terms:
 
     def state(self, name: GroupName) -> GroupState:
         """Return what is so of a group."""
-        return self.states.get(name, NOWHERE)
+        return self.states.get(name, UNPLACED)
 
     def is_tied(self, name: GroupName) -> bool:
         """Tell whether another group has a say in where this one goes."""
         return name in self.ties.circles
 
-    def targets(self, policy: Policy, *, everywhere: bool) -> list[GroupName]:
+    def targets(self, policy: GroupSpec, *, everywhere: bool) -> list[GroupName]:
         """Return the groups, of one mode, that a group must be beside."""
         return [
             tie.group
             for tie in policy.beside
             if tie.mandatory
-            and tie.group in self.policies
-            and self.policies[tie.group].everywhere is everywhere
+            and tie.group in self.specs
+            and self.specs[tie.group].everywhere is everywhere
         ]
 
     def is_outweighed(self, follower: GroupName, target: GroupName) -> bool:
@@ -151,25 +151,25 @@ class Terms:
 
     def decide(self, name: GroupName, nodes: Spots) -> None:
         """Fix the spot of a group."""
-        self.spots[name] = nodes
+        self.assignments[name] = nodes
         if self._fitness and self.is_tied(name):
             self._fitness.clear()
 
-    def bar(self, policy: Policy, node: NodeName) -> Bar | None:
+    def ban(self, policy: GroupSpec, node: NodeName) -> Ban | None:
         """Return what keeps a group from a node by all that is decided so far."""
         own = self.own_bar(policy, node)
         if own is not None and not own.last_resort:
             return own
         return self._tie_bar(policy, node) or own
 
-    def own_bar(self, policy: Policy, node: NodeName) -> Bar | None:
+    def own_bar(self, policy: GroupSpec, node: NodeName) -> Ban | None:
         """Return what keeps a group from a node, whatever becomes of other groups."""
         return self._own_bar(policy, self.state(policy.name), node)
 
-    def _own_bar(self, policy: Policy, state: GroupState, node: NodeName) -> Bar | None:
+    def _own_bar(self, policy: GroupSpec, state: GroupState, node: NodeName) -> Ban | None:
         there = self.nodes.get(node)
-        of_node = there.bar if there is not None else None
-        if of_node is not None and of_node.passes and node in state.up:
+        of_node = there.ban if there is not None else None
+        if of_node is not None and of_node.transient and node in state.up:
             of_node = None  # it goes on there meanwhile
         if of_node is not None:
             of_node = _as_met(of_node, state, node)
@@ -177,56 +177,56 @@ class Terms:
                 return of_node
         if policy.prefer.get(node, 0) <= FORBIDDEN:
             return NEVER_THERE
-        of_group = state.bars.get(node)
+        of_group = state.bans.get(node)
         if of_group is not None:
             of_group = _as_met(of_group, state, node)
             if not of_group.last_resort:
                 return of_group
         score = state.scores.get(node, 0)
         if score < 0:
-            return Bar(f"its services score {score} there")
+            return Ban(f"its services score {score} there")
         return of_group or of_node
 
-    def _tie_bar(self, policy: Policy, node: NodeName) -> Bar | None:
+    def _tie_bar(self, policy: GroupSpec, node: NodeName) -> Ban | None:
         for tie in policy.beside:
             if not tie.mandatory:
                 continue
-            if tie.group not in self.policies:
-                return Bar(f"{tie.group}, which it must be with, is not configured")
-            spot = self.spots.get(tie.group)
-            if spot is not None and node not in spot:
-                return Bar(_elsewhere(tie.group, spot))
-            if spot is None and self.position[tie.group] >= self.position[policy.name]:
-                return Bar(f"{tie.group} {IN_A_CIRCLE}")
+            if tie.group not in self.specs:
+                return Ban(f"{tie.group}, which it must be with, is not configured")
+            assignment = self.assignments.get(tie.group)
+            if assignment is not None and node not in assignment:
+                return Ban(_elsewhere(tie.group, assignment))
+            if assignment is None and self.position[tie.group] >= self.position[policy.name]:
+                return Ban(f"{tie.group} {IN_A_CIRCLE}")
         return self._foe_bar(policy, node) if policy.name in self.ties.foes else None
 
-    def _foe_bar(self, policy: Policy, node: NodeName) -> Bar | None:
+    def _foe_bar(self, policy: GroupSpec, node: NodeName) -> Ban | None:
         for foe in self.ties.foes[policy.name]:
-            spot = self.spots.get(foe)
-            if spot is None:
+            assignment = self.assignments.get(foe)
+            if assignment is None:
                 if (
                     node in self.foreseen[foe]
                     and node != self.state(policy.name).holder
                     and self.holds_out(foe, node, policy.name, policy.priority)
                 ):
-                    return Bar(
+                    return Ban(
                         f"{foe}, which it must be apart from, is to be there and can run "
                         "nowhere else"
                     )
-            elif node in spot:
+            elif node in assignment:
                 is_up = node in self.state(foe).up
-                return Bar(
+                return Ban(
                     f"{foe}, which it must be apart from, {'is' if is_up else 'is to be'} there"
                 )
             elif node in self.awaited.get(foe, ()) and node != self.state(policy.name).holder:
-                return Bar(f"{foe}, which it must be apart from, is about to go there")
+                return Ban(f"{foe}, which it must be apart from, is about to go there")
         return None
 
     def holds_out(self, foe: GroupName, node: NodeName, name: GroupName, priority: int) -> bool:
         """Tell whether a group that is not decided yet does not leave a node for another one of
         this priority: it is as important, does not wait for that one, and cannot make room.
         Everywhere is more than one node."""
-        policy = self.policies[foe]
+        policy = self.specs[foe]
         waits = not self.state(foe).up and self._needs(policy, name)
         return (
             policy.priority >= priority
@@ -236,20 +236,20 @@ class Terms:
             and not self.can_make_room(policy, {node: name}, priority)
         )
 
-    def _needs(self, policy: Policy, name: GroupName) -> bool:
+    def _needs(self, policy: GroupSpec, name: GroupName) -> bool:
         """Tell whether a group cannot be started before another one has a node: it requires that
         one, or must be with it, directly or through others."""
         found, queue = {policy.name: True}, [policy]
         while queue:
             one = queue.pop()
             for other in (*one.requires, *self.targets(one, everywhere=False)):
-                if other in self.policies and other not in found:
+                if other in self.specs and other not in found:
                     found[other] = True
-                    queue.append(self.policies[other])
+                    queue.append(self.specs[other])
         return name in found
 
     def can_make_room(
-        self, policy: Policy, taken: dict[NodeName, GroupName], priority: int
+        self, policy: GroupSpec, taken: dict[NodeName, GroupName], priority: int
     ) -> bool:
         """Tell whether a group has another node than those that are taken, so that nobody would
         have to stop who is of this priority."""
@@ -257,7 +257,7 @@ class Terms:
 
     def _can_leave(
         self,
-        policy: Policy,
+        policy: GroupSpec,
         taken: dict[NodeName, GroupName],
         asked: dict[GroupName, bool],
         priority: int,
@@ -274,12 +274,12 @@ class Terms:
             if taker in foes or taker == policy.name or self.fitness(policy.name, node) == NO:
                 continue
             there = [
-                self.policies[foe]
+                self.specs[foe]
                 for foe in foes
-                if foe not in self.spots
+                if foe not in self.assignments
                 and foe not in taken.values()
                 and self.expects(foe, node)
-                and self.policies[foe].priority >= priority
+                and self.specs[foe].priority >= priority
             ]
             if all(
                 foe.name not in asked
@@ -289,22 +289,22 @@ class Terms:
                 return True
         return False
 
-    def waits(self, policy: Policy, nodes: Spots, *, soon: bool = True) -> str:
+    def waits(self, policy: GroupSpec, nodes: Spots, *, soon: bool = True) -> str:
         """Say what keeps a group from being started on some nodes though it may be there: what it
         requires is active nowhere, or what it must be with is not active there; or nothing.
 
         `soon`: also for what it requires and can be active soon.
         """
         for required in policy.requires:
-            if required not in self.policies:
+            if required not in self.specs:
                 return f"{required} is not configured"
             if not self.state(required).up:
                 nowhere = not (
-                    self.spots[required]
-                    if required in self.spots
+                    self.assignments[required]
+                    if required in self.assignments
                     else [
                         node
-                        for node in self.policies[required].nodes
+                        for node in self.specs[required].nodes
                         if self.fitness(required, node) != NO
                     ]
                 )
@@ -322,10 +322,10 @@ class Terms:
         known = self._fitness.get((name, node))
         if known is None:
             self._fitness[name, node] = YES  # as long as the question leads back to itself
-            known = self._fitness[name, node] = self._find_fitness(self.policies[name], node)
+            known = self._fitness[name, node] = self._find_fitness(self.specs[name], node)
         return known
 
-    def only_node(self, policy: Policy) -> NodeName:
+    def only_node(self, policy: GroupSpec) -> NodeName:
         """Return the node that can have a group if there is just one, else nothing; a last resort
         counts if there is no other, and so does a node that is about to be able."""
         fitness = {node: self.fitness(policy.name, node) for node in policy.nodes}
@@ -333,22 +333,23 @@ class Terms:
         able = [
             node
             for node, one in fitness.items()
-            if one == best != NO or ((bar := self.own_bar(policy, node)) is not None and bar.passes)
+            if one == best != NO
+            or ((ban := self.own_bar(policy, node)) is not None and ban.transient)
         ]
         return able[0] if len(able) == 1 else ""
 
-    def _find_fitness(self, policy: Policy, node: NodeName) -> int:
-        if policy.name in self.spots:
-            return YES if node in self.spots[policy.name] else NO
+    def _find_fitness(self, policy: GroupSpec, node: NodeName) -> int:
+        if policy.name in self.assignments:
+            return YES if node in self.assignments[policy.name] else NO
         if node not in policy.nodes:
             return NO
-        fitness = fitness_by(self.bar(policy, node))
+        fitness = fitness_by(self.ban(policy, node))
         for tie in policy.beside:
-            if fitness and tie.mandatory and tie.group not in self.spots:
+            if fitness and tie.mandatory and tie.group not in self.assignments:
                 fitness = min(fitness, self.fitness(tie.group, node))
         return fitness
 
-    def parts(self, policy: Policy, node: NodeName, beside: Collection[GroupName] = ()) -> Parts:
+    def parts(self, policy: GroupSpec, node: NodeName, beside: Collection[GroupName] = ()) -> Parts:
         """Return what makes a group's own score of a node, in words, zeroes too.
 
         `beside`: who goes where it goes, so that wishes about those do not tell nodes apart.
@@ -371,11 +372,11 @@ class Terms:
                 parts.append((f"apart from {tie.group}", -tie.score))
         return parts
 
-    def score(self, policy: Policy, node: NodeName, beside: Collection[GroupName] = ()) -> int:
+    def score(self, policy: GroupSpec, node: NodeName, beside: Collection[GroupName] = ()) -> int:
         """Return a group's own score of a node: the sum of its parts."""
         if self.ties.wishes(policy.name):
             return sum([value for _, value in self.parts(policy, node, beside)])
-        state, there = self.states.get(policy.name, NOWHERE), self.nodes.get(node)
+        state, there = self.states.get(policy.name, UNPLACED), self.nodes.get(node)
         score = policy.prefer.get(node, 0) + state.scores.get(node, 0)
         if node == state.holder:
             score += policy.stickiness
@@ -383,23 +384,23 @@ class Terms:
 
     def is_at(self, name: GroupName, node: NodeName) -> bool:
         """Tell whether it is decided that a group shall be on a node."""
-        return node in self.spots.get(name, ())
+        return node in self.assignments.get(name, ())
 
     def _could_join(self, name: GroupName, node: NodeName) -> bool:
         """Tell whether a node would fulfil the wish of a group to be with one that is decided
         before it: it runs there and stays, or is free to go there."""
-        if name in self.spots:
+        if name in self.assignments:
             return self.is_at(name, node)
         stays = [there for there in self.foreseen[name] if self.expects(name, there)]
-        if stays and self.policies[name].failback is None:
+        if stays and self.specs[name].failback is None:
             return node in stays
         return self.fitness(name, node) != NO
 
     def expects(self, name: GroupName, node: NodeName) -> bool:
         """Tell whether a group is to be on a node or, while it is not decided, is likely to be."""
-        spot = self.spots.get(name)
-        if spot is not None:
-            return node in spot
+        assignment = self.assignments.get(name)
+        if assignment is not None:
+            return node in assignment
         return node in self.foreseen[name] and self.fitness(name, node) != NO
 
     def begin_again(self) -> bool:
@@ -407,14 +408,16 @@ class Terms:
         circles = self.ties.circles
         changed = {
             circles[name]: True
-            for name, spot in self.spots.items()
-            if name in circles and spot != self.foreseen[name]
+            for name, assignment in self.assignments.items()
+            if name in circles and assignment != self.foreseen[name]
         }
         if not changed:
             return False
-        self.foreseen = self.spots
-        self.spots = {
-            name: spot for name, spot in self.spots.items() if circles.get(name) not in changed
+        self.foreseen = self.assignments
+        self.assignments = {
+            name: assignment
+            for name, assignment in self.assignments.items()
+            if circles.get(name) not in changed
         }
         self._fitness.clear()
         return True
@@ -429,34 +432,34 @@ class Terms:
                 if follower not in found and follower != name:
                     found[follower] = True
                     queue.append(follower)
-        return sorted(found, key=lambda one: (-self.policies[one].priority, self.position[one]))
+        return sorted(found, key=lambda one: (-self.specs[one].priority, self.position[one]))
 
 
-def _as_met(bar: Bar, state: GroupState, node: NodeName) -> Bar:
+def _as_met(ban: Ban, state: GroupState, node: NodeName) -> Ban:
     """Return a bar as a group meets it that is there already, or is not."""
-    if bar.stays and (node == state.holder or node in state.up):
-        return Bar(bar.why, last_resort=True)
-    return bar
+    if ban.spares_running and (node == state.holder or node in state.up):
+        return Ban(ban.why, last_resort=True)
+    return ban
 
 
-def fitness_by(bar: Bar | None) -> int:
+def fitness_by(ban: Ban | None) -> int:
     """Return how well a node can have a group that this keeps from it."""
-    if bar is None:
+    if ban is None:
         return YES
-    return LAST_RESORT if bar.last_resort else NO
+    return LAST_RESORT if ban.last_resort else NO
 
 
-def _elsewhere(target: GroupName, spot: Spots) -> str:
-    if not spot:
+def _elsewhere(target: GroupName, assignment: Spots) -> str:
+    if not assignment:
         return f"{target}, which it must be with, can run nowhere"
-    return f"{target}, which it must be with, is on {' and '.join(spot)}"
+    return f"{target}, which it must be with, is on {' and '.join(assignment)}"
 
 
-def as_important(policies: dict[GroupName, Policy]) -> dict[GroupName, Policy]:
+def as_important(specs: dict[GroupName, GroupSpec]) -> dict[GroupName, GroupSpec]:
     """Return policies by which what a group requires is at least as important as that group; not
     what runs everywhere, as each node decides by itself which of two such groups it has."""
-    found = dict(policies)
-    queue = [policy for policy in policies.values() if policy.requires]
+    found = dict(specs)
+    queue = [policy for policy in specs.values() if policy.requires]
     while queue:
         policy = queue.pop()
         for name in policy.requires:
@@ -470,22 +473,20 @@ def as_important(policies: dict[GroupName, Policy]) -> dict[GroupName, Policy]:
     return found
 
 
-def decision_order(policies: dict[GroupName, Policy]) -> list[GroupName]:
+def decision_order(specs: dict[GroupName, GroupSpec]) -> list[GroupName]:
     """Return who is decided after whom: what a group is to be with, and what it requires, comes
     before it; then the higher priority, one node before everywhere, the name.
 
     As Pacemaker orders them, which compares the scores of their nodes before names, and does not
     ask who requires whom.
     """
-    policies = as_important(policies)
-    ranked = sorted(
-        policies, key=lambda name: (-policies[name].priority, policies[name].everywhere, name)
-    )
-    beside = {name: [tie.group for tie in policy.beside] for name, policy in policies.items()}
+    specs = as_important(specs)
+    ranked = sorted(specs, key=lambda name: (-specs[name].priority, specs[name].everywhere, name))
+    beside = {name: [tie.group for tie in policy.beside] for name, policy in specs.items()}
     needs = {
         name: beside[name]
-        + [one for one in policy.requires if one in policies and not policies[one].everywhere]
-        for name, policy in policies.items()
+        + [one for one in policy.requires if one in specs and not specs[one].everywhere]
+        for name, policy in specs.items()
     }
     # Where both go in a circle, what a group is to be with counts.
     return _one_after_another(_one_after_another(ranked, needs), beside)

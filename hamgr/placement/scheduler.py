@@ -12,9 +12,17 @@ placement.md says where its answers differ.
 
 from collections.abc import Callable, Collection
 
+from hamgr.model.spec import GroupSpec
 from hamgr.model.types import NEVER, SECOND, Duration, GroupName, Instant, NodeName
 from hamgr.placement.constraints import LAST_RESORT, NO, YES, Parts, Terms, fitness_by
-from hamgr.placement.model import MAINTAINED, Account, Candidate, Placement, Policy, Situation, Spot
+from hamgr.placement.model import (
+    MAINTAINED,
+    Assignment,
+    Candidate,
+    Decision,
+    Placement,
+    PlacementInput,
+)
 
 FENCING_PATIENCE: Duration = 30 * SECOND
 """So long others make room for a group that waits until its former owner is cut off."""
@@ -23,7 +31,7 @@ FENCING_PATIENCE: Duration = 30 * SECOND
 class Choice:
     """The choice of a node for one group, and for whom it decides by that."""
 
-    def __init__(self, terms: Terms, policy: Policy) -> None:
+    def __init__(self, terms: Terms, policy: GroupSpec) -> None:
         self.terms = terms
         self.policy = policy
         self.holder = terms.state(policy.name).holder
@@ -94,7 +102,7 @@ class Choice:
         """A node that is a last resort counts if there is no other."""
         classes: tuple[list[NodeName], ...] = ([], [], [])
         for node in self.policy.nodes:
-            classes[fitness_by(self.terms.bar(self.policy, node))].append(node)
+            classes[fitness_by(self.terms.ban(self.policy, node))].append(node)
         self.nodes = classes[YES] or classes[LAST_RESORT]
         self.may_stay = self.holder in classes[YES] + classes[LAST_RESORT]
         self._stay_with_followers()
@@ -123,9 +131,9 @@ class Choice:
         there, state = self.terms.nodes.get(self.holder), self.terms.state(self.policy.name)
         return (
             there is not None
-            and there.bar is not None
-            and there.bar.stays
-            and (self.holder in state.up and self.holder not in state.bars)
+            and there.ban is not None
+            and there.ban.spares_running
+            and (self.holder in state.up and self.holder not in state.bans)
         )
 
     def _wait_for_those_that_come(self) -> None:
@@ -133,8 +141,8 @@ class Choice:
         terms, name = self.terms, self.policy.name
         if not self._is_drained:
             return
-        bars = {node: terms.own_bar(self.policy, node) for node in self.policy.nodes}
-        coming = [node for node, bar in bars.items() if bar is not None and bar.passes]
+        bans = {node: terms.own_bar(self.policy, node) for node in self.policy.nodes}
+        coming = [node for node, ban in bans.items() if ban is not None and ban.transient]
         terms.awaited[name] = coming
         taken = [
             node
@@ -148,7 +156,7 @@ class Choice:
             self.nodes = [node for node in self.nodes if node not in taken] or [self.holder]
             self.why = f"{self._is_there(self.policy)}, and {soon}"
 
-    def _drop_where_it_waits(self, member: Policy) -> None:
+    def _drop_where_it_waits(self, member: GroupSpec) -> None:
         """Who runs does not go where it could not be started yet."""
         if not self.may_stay or self.holder not in self.terms.state(member.name).up:
             return
@@ -175,11 +183,11 @@ class Choice:
         for foe in terms.ties.foes[name] if why else ():
             able = [
                 node
-                for node in terms.policies[foe].nodes
-                if terms.own_bar(terms.policies[foe], node) is None
+                for node in terms.specs[foe].nodes
+                if terms.own_bar(terms.specs[foe], node) is None
             ]
             there = [node for node in able if node in terms.foreseen[foe]] or able
-            taken = [node for node in self.nodes if foe not in terms.spots and node in there]
+            taken = [node for node in self.nodes if foe not in terms.assignments and node in there]
             if taken:
                 self.why = f"{why} ({foe}, which must be apart, goes on meanwhile)"
                 self.lost.update(
@@ -223,7 +231,7 @@ class Choice:
                 f"{name}, which must be with {self.policy.name}, could not run there",
                 f"{name} must be with it and could not run elsewhere",
             ):
-                self.members.append(terms.policies[name])
+                self.members.append(terms.specs[name])
         self._add_what_followers_need()
 
     def _excludes(self, follower: GroupName) -> bool:
@@ -233,10 +241,10 @@ class Choice:
 
     def _costs(self, node: NodeName, follower: GroupName) -> bool:
         """Tell whether another group would have to stop for a follower no more important."""
-        terms, priority = self.terms, self.terms.policies[follower].priority
+        terms, priority = self.terms, self.terms.specs[follower].priority
         return node != self.holder and any(
             [
-                foe not in terms.spots and terms.holds_out(foe, node, name, priority)
+                foe not in terms.assignments and terms.holds_out(foe, node, name, priority)
                 for name in (self.policy.name, follower)
                 for foe in terms.ties.foes.get(name, ())
             ]
@@ -247,9 +255,9 @@ class Choice:
         terms, known = self.terms, {member.name: True for member in self.members}
         for member in self.members[1:]:
             for tie in member.beside:
-                if tie.mandatory and tie.group not in terms.spots and tie.group not in known:
+                if tie.mandatory and tie.group not in terms.assignments and tie.group not in known:
                     known[tie.group] = True
-                    self.members.append(terms.policies[tie.group])
+                    self.members.append(terms.specs[tie.group])
 
     def _think_of_moves(self) -> None:
         """Who runs on one of these nodes stays there, unless its failback lets it go."""
@@ -271,10 +279,10 @@ class Choice:
             else:
                 self._think_of_failback(member, holder, failback)
 
-    def _think_of_failback(self, member: Policy, holder: NodeName, failback: str) -> None:
+    def _think_of_failback(self, member: GroupSpec, holder: NodeName, failback: str) -> None:
         state = self.terms.state(member.name)
-        if holder not in state.up or state.ails:
-            until = f"this is mended: {state.ails}" if holder in state.up else "it runs"
+        if holder not in state.up or state.problem:
+            until = f"this is mended: {state.problem}" if holder in state.up else "it runs"
             self._keep(
                 [holder],
                 f"{failback} waits until {until}",
@@ -289,7 +297,11 @@ class Choice:
             f"{self._is_there(self.policy)}, and no node has a higher score",
         )
         self._keep(
-            [node for node in self.nodes if node == holder or state.fit_since.get(node) != NEVER],
+            [
+                node
+                for node in self.nodes
+                if node == holder or state.eligible_since.get(node) != NEVER
+            ],
             "it was fenced as often as it may be within an hour",
             f"{self._is_there(self.policy)}, and the better node was fenced too often",
         )
@@ -300,7 +312,7 @@ class Choice:
             f"{self._is_there(self.policy)}, and no better node has been fit for long enough",
         )
 
-    def _is_there(self, member: Policy) -> str:
+    def _is_there(self, member: GroupSpec) -> str:
         """Say that a group has its node: whoever only belongs there does not run yet."""
         state = self.terms.state(member.name)
         return (
@@ -308,10 +320,10 @@ class Choice:
             f"{'runs' if state.holder in state.up else 'belongs'} there"
         )
 
-    def _fit_for_long(self, member: Policy, node: NodeName) -> bool:
+    def _fit_for_long(self, member: GroupSpec, node: NodeName) -> bool:
         assert member.failback is not None
         now = self.terms.situation.now
-        due = self.terms.state(member.name).fit_since.get(node, now) + member.failback
+        due = self.terms.state(member.name).eligible_since.get(node, now) + member.failback
         if due > now:
             self.wake = min(self.wake, due)
         return due <= now
@@ -326,15 +338,15 @@ class Choice:
                 f"{target} is active there already",
             )
 
-    def _think_of_rivals(self, heed: Callable[[Policy, Policy], None]) -> None:
+    def _think_of_rivals(self, heed: Callable[[GroupSpec, GroupSpec], None]) -> None:
         """Heed every group that is decided later and must be apart."""
         names = self._names()
         for member in self.members:
             for foe in self.terms.ties.foes.get(member.name, ()):
-                if foe not in self.terms.spots and foe not in names:
-                    heed(member, self.terms.policies[foe])
+                if foe not in self.terms.assignments and foe not in names:
+                    heed(member, self.terms.specs[foe])
 
-    def _give_way(self, member: Policy, rival: Policy) -> None:
+    def _give_way(self, member: GroupSpec, rival: GroupSpec) -> None:
         """Who runs moves for one that is as important and would have no node, or a last resort; if
         that one runs everywhere, it has to be more important."""
         priority = max(member.priority, self.policy.priority) + rival.everywhere
@@ -348,7 +360,7 @@ class Choice:
         ):
             self._spare_only_node(rival, "")
 
-    def _leave_room(self, _: Policy, rival: Policy) -> None:
+    def _leave_room(self, _: GroupSpec, rival: GroupSpec) -> None:
         """Who need not be here does not make others leave."""
         if self.terms.foreseen[rival.name]:
             free = [
@@ -362,11 +374,11 @@ class Choice:
                 f"{rival.name}, which must be apart, runs elsewhere",
             )
 
-    def _leave_last_node(self, _: Policy, rival: Policy) -> None:
+    def _leave_last_node(self, _: GroupSpec, rival: GroupSpec) -> None:
         """Nor does it take the only one that another can have."""
         self._spare_only_node(rival, self.holder)
 
-    def _spare_only_node(self, rival: Policy, holder: NodeName) -> None:
+    def _spare_only_node(self, rival: GroupSpec, holder: NodeName) -> None:
         if not self.terms.state(rival.name).up and self.terms.waits(rival, (), soon=False):
             return
         only = self.terms.only_node(rival)
@@ -403,72 +415,82 @@ class Choice:
         return best
 
 
-def heirs(terms: Terms, policy: Policy, spots: dict[GroupName, Spot]) -> tuple[NodeName, ...]:
+def heirs(
+    terms: Terms, policy: GroupSpec, assignments: dict[GroupName, Assignment]
+) -> tuple[NodeName, ...]:
     """Return the nodes that could have a group now but for its own, the best first.
 
     An heir starts the group before anyone plans anything, so no last resort is among them, and no
     node of a group that it must be apart from. Who must be beside another group has the heirs of
     that one; `spots`: of the groups that were decided before.
     """
-    spot = terms.spots[policy.name]
-    if policy.everywhere or not spot or terms.state(policy.name).maintenance:
+    assignment = terms.assignments[policy.name]
+    if policy.everywhere or not assignment or terms.state(policy.name).maintenance:
         return ()
-    able = [node for node in policy.nodes if node != spot[0] and _able(terms, policy, node)]
+    able = [node for node in policy.nodes if node != assignment[0] and _able(terms, policy, node)]
     if not able:
         return ()
     if not terms.is_tied(policy.name):
         able.sort(key=lambda node: -terms.score(policy, node))
         return tuple(able)
-    led = _led_by(terms, policy, spots)
+    led = _led_by(terms, policy, assignments)
     if led is not None:
         return tuple([node for node in led if node in able])
-    followers = [terms.policies[name] for name in terms.follows(policy.name) if terms.spots[name]]
+    followers = [
+        terms.specs[name] for name in terms.follows(policy.name) if terms.assignments[name]
+    ]
     able.sort(
         key=lambda node: (
             _lacks(terms, policy, node),
             [not _able(terms, follower, node) for follower in followers],
             -sum([terms.score(member, node) for member in (policy, *followers)])
-            - _company(terms, policy, node, spots),
+            - _company(terms, policy, node, assignments),
         )
     )
     return tuple(able)
 
 
-def _company(terms: Terms, policy: Policy, node: NodeName, spots: dict[GroupName, Spot]) -> int:
+def _company(
+    terms: Terms, policy: GroupSpec, node: NodeName, assignments: dict[GroupName, Assignment]
+) -> int:
     """Return what it is worth that a group will come to a node too, which this wishes to be with,
     and has been until their common node died."""
-    [own] = terms.spots[policy.name]
+    [own] = terms.assignments[policy.name]
     return sum(
         [
             tie.score
             for tie in policy.beside
             if not tie.mandatory
-            and tie.group in spots
+            and tie.group in assignments
             and terms.is_at(tie.group, own)
-            and spots[tie.group].heirs[:1] == (node,)
+            and assignments[tie.group].successors[:1] == (node,)
         ]
     )
 
 
-def _able(terms: Terms, policy: Policy, node: NodeName) -> bool:
+def _able(terms: Terms, policy: GroupSpec, node: NodeName) -> bool:
     if node not in policy.nodes or terms.own_bar(policy, node) is not None:
         return False
-    if any([node in terms.spots[foe] for foe in terms.ties.foes.get(policy.name, ())]):
+    if any([node in terms.assignments[foe] for foe in terms.ties.foes.get(policy.name, ())]):
         return False
-    return all([node in terms.spots[target] for target in terms.targets(policy, everywhere=True)])
+    return all(
+        [node in terms.assignments[target] for target in terms.targets(policy, everywhere=True)]
+    )
 
 
-def _led_by(terms: Terms, policy: Policy, spots: dict[GroupName, Spot]) -> list[NodeName] | None:
+def _led_by(
+    terms: Terms, policy: GroupSpec, assignments: dict[GroupName, Assignment]
+) -> list[NodeName] | None:
     """Return what is common to the heirs of all groups on one node that this one must be beside,
     or None if there is no such group."""
     targets = terms.targets(policy, everywhere=False)
     if not targets:
         return None
-    first, *others = [spots[target].heirs for target in targets]
+    first, *others = [assignments[target].successors for target in targets]
     return [node for node in first if all([node in other for other in others])]
 
 
-def _lacks(terms: Terms, policy: Policy, node: NodeName) -> bool:
+def _lacks(terms: Terms, policy: GroupSpec, node: NodeName) -> bool:
     """Tell whether a group that runs everywhere, and that this must be beside, is not up there."""
     return any(
         [node not in terms.state(target).up for target in terms.targets(policy, everywhere=True)]
@@ -479,7 +501,7 @@ FORESIGHT_MAX = 5
 """How often all is decided again with what came of it in view; once is nearly always enough."""
 
 
-def place(situation: Situation, account_for: Collection[GroupName] = ()) -> Placement:
+def place(situation: PlacementInput, account_for: Collection[GroupName] = ()) -> Placement:
     """Decide where every group shall be, with an account for each group that is asked for."""
     placer = _Placer(situation, account_for)
     terms = placer.terms
@@ -488,36 +510,36 @@ def place(situation: Situation, account_for: Collection[GroupName] = ()) -> Plac
         if not terms.begin_again():
             break
         placer.decide_all()
-    spots: dict[GroupName, Spot] = {}
+    assignments: dict[GroupName, Assignment] = {}
     for name in terms.order:
-        spots[name] = Spot(
-            nodes=terms.spots[name],
-            heirs=heirs(terms, terms.policies[name], spots),
-            waits=_waits(terms, terms.policies[name]),
+        assignments[name] = Assignment(
+            nodes=terms.assignments[name],
+            successors=heirs(terms, terms.specs[name], assignments),
+            waits=_waits(terms, terms.specs[name]),
         )
     return Placement(
-        spots=spots,
+        assignments=assignments,
         wake=placer.wake,
-        accounts={
-            name: Account(
+        decisions={
+            name: Decision(
                 group=name,
-                spot=spots[name],
+                assignment=assignments[name],
                 holder=terms.state(name).holder,
                 up=terms.state(name).up,
-                everywhere=terms.policies[name].everywhere,
+                everywhere=terms.specs[name].everywhere,
                 candidates=tuple(candidates),
                 why=why,
             )
-            for name, (candidates, why) in placer.accounts.items()
+            for name, (candidates, why) in placer.decisions.items()
         },
     )
 
 
 class _Placer:
-    def __init__(self, situation: Situation, account_for: Collection[GroupName]) -> None:
+    def __init__(self, situation: PlacementInput, account_for: Collection[GroupName]) -> None:
         self.terms = Terms(situation)
         self.wake: Instant = NEVER
-        self.accounts: dict[GroupName, tuple[list[Candidate], str]] = {}
+        self.decisions: dict[GroupName, tuple[list[Candidate], str]] = {}
         self._account_for = account_for
 
     def decide_all(self) -> None:
@@ -530,40 +552,40 @@ class _Placer:
             state = terms.state(name)
             terms.decide(name, (state.holder,) if state.holder else state.up)
         for name in terms.order:
-            if name not in terms.spots or name in maintained:
-                self.decide(terms.policies[name])
+            if name not in terms.assignments or name in maintained:
+                self.decide(terms.specs[name])
 
-    def decide(self, policy: Policy) -> None:
+    def decide(self, policy: GroupSpec) -> None:
         """Fix the spot of one group; those that it must be beside are fixed already."""
         terms, choice = self.terms, Choice(self.terms, policy)
         asked = policy.name in self._account_for
-        bars = {node: terms.bar(policy, node) for node in policy.nodes} if asked else {}
-        if policy.name in terms.spots:
-            spot = terms.spots[policy.name]
+        bans = {node: terms.ban(policy, node) for node in policy.nodes} if asked else {}
+        if policy.name in terms.assignments:
+            assignment = terms.assignments[policy.name]
             choice.why = terms.state(policy.name).fixed or MAINTAINED
         elif policy.everywhere:
-            spot = self._everywhere(policy)
-            choice.why = "wherever it can" if spot else ""
+            assignment = self._everywhere(policy)
+            choice.why = "wherever it can" if assignment else ""
         else:
             node = choice.make()
-            spot = (node,) if node else ()
+            assignment = (node,) if node else ()
             self.wake = min(self.wake, choice.wake)
         if asked:
             candidates = [
                 Candidate(
                     node=node,
-                    bar=bars[node],
-                    lost=choice.lost.get(node, ""),
+                    ban=bans[node],
+                    rejection=choice.lost.get(node, ""),
                     parts=tuple(choice.parts(node)),
                 )
                 for node in policy.nodes
             ]
-            candidates.sort(key=lambda one: _rank(one, spot))
-            self.accounts[policy.name] = candidates, choice.why
-        terms.decide(policy.name, spot)
+            candidates.sort(key=lambda one: _rank(one, assignment))
+            self.decisions[policy.name] = candidates, choice.why
+        terms.decide(policy.name, assignment)
 
-    def _everywhere(self, policy: Policy) -> tuple[NodeName, ...]:
-        fitness = {node: fitness_by(self.terms.bar(policy, node)) for node in policy.nodes}
+    def _everywhere(self, policy: GroupSpec) -> tuple[NodeName, ...]:
+        fitness = {node: fitness_by(self.terms.ban(policy, node)) for node in policy.nodes}
         wanted = YES if YES in fitness.values() else LAST_RESORT
         up = self.terms.state(policy.name).up
         # Until it is up where it had better be, nobody follows it there: a last resort counts, too.
@@ -571,21 +593,23 @@ class _Placer:
         return tuple(node for node in policy.nodes if fitness[node] >= least)
 
 
-def _rank(candidate: Candidate, spot: tuple[NodeName, ...]) -> tuple[bool, int, bool, int]:
+def _rank(candidate: Candidate, assignment: tuple[NodeName, ...]) -> tuple[bool, int, bool, int]:
     return (
-        candidate.node not in spot,
-        -fitness_by(candidate.bar),
-        bool(candidate.lost),
+        candidate.node not in assignment,
+        -fitness_by(candidate.ban),
+        bool(candidate.rejection),
         -candidate.score,
     )
 
 
-def _waits(terms: Terms, policy: Policy) -> str:
+def _waits(terms: Terms, policy: GroupSpec) -> str:
     """Say what a group is not started without, though it has a place, or nothing.
 
     Groups that run already are not asked: a failover of what they require does not stop them.
     """
     if not policy.requires and not policy.beside:
         return ""
-    up, spot = terms.state(policy.name).up, terms.spots[policy.name]
-    return terms.waits(policy, spot) if [node for node in spot if node not in up] else ""
+    up, assignment = terms.state(policy.name).up, terms.assignments[policy.name]
+    return (
+        terms.waits(policy, assignment) if [node for node in assignment if node not in up] else ""
+    )

@@ -3,9 +3,8 @@
 from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 
-from hamgr.model.spec import FORBIDDEN
+from hamgr.model.spec import FORBIDDEN, GroupSpec
 from hamgr.model.types import GroupName, NodeName
-from hamgr.placement.model import Policy
 
 CHAIN_MAX = 100
 """Groups that must be beside each other one after another; beyond that it is certainly an error,
@@ -20,12 +19,12 @@ class Fault(NamedTuple):
     text: str
 
 
-def faults(policies: Iterable[Policy]) -> list[Fault]:
+def find_errors(specs: Iterable[GroupSpec]) -> list[Fault]:
     """Return everything that is wrong with the policies of a cluster, by the name of the group.
 
     `place` answers for policies with faults too, without raising; but the answer may surprise.
     """
-    known = {policy.name: policy for policy in sorted(policies, key=lambda one: one.name)}
+    known = {policy.name: policy for policy in sorted(specs, key=lambda one: one.name)}
     found: list[Fault] = []
     for policy in known.values():
         found += _numbers(policy)
@@ -46,13 +45,13 @@ def faults(policies: Iterable[Policy]) -> list[Fault]:
     return found
 
 
-def name_faults(policies: Iterable[Policy]) -> list[Fault]:
+def find_reference_errors(specs: Iterable[GroupSpec]) -> list[Fault]:
     """Return what is wrong with the groups that policies name, whatever their nodes are."""
-    known = {policy.name: policy for policy in policies}
+    known = {policy.name: policy for policy in specs}
     return [fault for policy in known.values() for fault in _names(policy, known)]
 
 
-def _numbers(policy: Policy) -> list[Fault]:
+def _numbers(policy: GroupSpec) -> list[Fault]:
     found = []
     if policy.stickiness < 0:
         found.append(("stickiness", f"{policy.stickiness} is negative; write 0 or more"))
@@ -71,7 +70,7 @@ def _numbers(policy: Policy) -> list[Fault]:
     return [Fault(policy.name, key, text) for key, text in found]
 
 
-def _names(policy: Policy, known: dict[GroupName, Policy]) -> list[Fault]:
+def _names(policy: GroupSpec, known: dict[GroupName, GroupSpec]) -> list[Fault]:
     found = []
     for key, names in (
         ("with", [tie.group for tie in policy.beside]),
@@ -88,7 +87,7 @@ def _names(policy: Policy, known: dict[GroupName, Policy]) -> list[Fault]:
     return found
 
 
-def _mode(policy: Policy) -> list[Fault]:
+def _mode(policy: GroupSpec) -> list[Fault]:
     if not policy.everywhere:
         return []
     found = []
@@ -110,7 +109,7 @@ def _mode(policy: Policy) -> list[Fault]:
     return [Fault(policy.name, key, text) for key, text in found]
 
 
-def _circles(known: dict[GroupName, Policy]) -> list[Fault]:
+def _circles(known: dict[GroupName, GroupSpec]) -> list[Fault]:
     beside = {name: [tie.group for tie in policy.beside] for name, policy in known.items()}
     # What runs everywhere is to be up before who must be with it is started, as what is required.
     requires = {
@@ -162,7 +161,7 @@ def _circle(edges: dict[GroupName, list[GroupName]]) -> tuple[list[GroupName], l
     return [], max(longest.values(), key=len, default=[])
 
 
-def _contradictions(policy: Policy, known: dict[GroupName, Policy]) -> list[Fault]:
+def _contradictions(policy: GroupSpec, known: dict[GroupName, GroupSpec]) -> list[Fault]:
     """With whom a group must be, directly or not, and whether all of them can be on one node."""
     together = _together(policy.name, known)
     if len(together) < 2:
@@ -186,7 +185,7 @@ def _contradictions(policy: Policy, known: dict[GroupName, Policy]) -> list[Faul
     return found
 
 
-def _rivals(policy: Policy, known: dict[GroupName, Policy]) -> list[Fault]:
+def _rivals(policy: GroupSpec, known: dict[GroupName, GroupSpec]) -> list[Fault]:
     """Find who must be apart from a group though both must be with a third one, on one node."""
     ours, found = _together(policy.name, known), []
     for tie in policy.apart:
@@ -204,7 +203,7 @@ def _rivals(policy: Policy, known: dict[GroupName, Policy]) -> list[Fault]:
     return found
 
 
-def _together(name: GroupName, known: dict[GroupName, Policy]) -> Sequence[GroupName]:
+def _together(name: GroupName, known: dict[GroupName, GroupSpec]) -> Sequence[GroupName]:
     found = {name: True}
     queue = [name]
     while queue:
@@ -219,5 +218,5 @@ def _both(name: GroupName, one: GroupName, other: GroupName) -> str:
     return " and ".join(each for each in (one, other) if each != name)
 
 
-def _may(policy: Policy, node: NodeName) -> bool:
+def _may(policy: GroupSpec, node: NodeName) -> bool:
     return node in policy.nodes and policy.prefer.get(node, 0) > FORBIDDEN

@@ -52,21 +52,21 @@ def one_accusation_less(stack: ExitStack) -> None:
 
 def forgets_the_heir(stack: ExitStack) -> None:
     """(c) Rule 18."""
-    right = planner._drop_out
+    right = planner._remove_ended_grants
 
     def drop_out(draft: Any, spec: Any, group: GroupPlan) -> GroupPlan:
         holder = group.holder
-        if holder is not None and draft.is_out(holder, spec.name, group.maintenance):
+        if holder is not None and draft.is_ended(holder, spec.name, group.maintenance):
             group = replace(group, heir=None)
         return right(draft, spec, group)
 
-    put(stack, planner, "_drop_out", drop_out)
+    put(stack, planner, "_remove_ended_grants", drop_out)
 
 
 def good_claim_overruled(stack: ExitStack) -> None:
     """(d) Rule 17."""
     for module in (inputs, election):
-        put(stack, module, "abandoned_after", lambda timing: 0)
+        put(stack, module, "zk_lease_wait", lambda timing: 0)
 
 
 def detection_below_lease(stack: ExitStack) -> None:
@@ -210,7 +210,7 @@ def claim_dated_from_answer(stack: ExitStack) -> None:
 
 def heir_beside_a_claim(stack: ExitStack) -> None:
     """(p) Rule 18."""
-    right = planner._care_for_heir
+    right = planner._plan_successor
 
     def care_for_heir(draft: Any, spec: Any, group: GroupPlan, wanted: str, frozen: bool) -> None:
         seats = dict(draft.knowledge.seats)
@@ -224,7 +224,7 @@ def heir_beside_a_claim(stack: ExitStack) -> None:
         finally:
             draft.knowledge.seats.update(seats)
 
-    put(stack, planner, "_care_for_heir", care_for_heir)
+    put(stack, planner, "_plan_successor", care_for_heir)
 
 
 def claim_renewed_by_reading(stack: ExitStack) -> None:
@@ -266,12 +266,12 @@ def done_when_stopping_begins(stack: ExitStack) -> None:
 
 def renewed_for_one_group(stack: ExitStack) -> None:
     """(s) Rule 19."""
-    right = reconfigure._carry_over
+    right = reconfigure._write_new_generation
 
     def carry_over(draft: Any, node: str, owned: dict[str, GroupPlan]) -> None:
         right(draft, node, dict(list(owned.items())[:1]))
 
-    put(stack, reconfigure, "_carry_over", carry_over)
+    put(stack, reconfigure, "_write_new_generation", carry_over)
 
 
 def accuses_one_round_only(stack: ExitStack) -> None:
@@ -355,4 +355,4 @@ def epochs_given_twice(stack: ExitStack) -> None:
             node=node, incarnation=life.incarnation, round=life.round, epoch=max(1, group.top_epoch)
         )
 
-    put(stack, planner, "_new_right", new_right)
+    put(stack, planner, "_new_grant", new_right)

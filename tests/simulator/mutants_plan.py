@@ -15,7 +15,7 @@ from hamgr.engine.fencing import FenceIntent, Fencing, UncleanGrants
 from hamgr.engine.leader import draft, inputs, planner, requests
 from hamgr.engine.leader import inputs as situation
 from hamgr.engine.leader import leader as leadership
-from hamgr.engine.leader.election import Vacancy
+from hamgr.engine.leader.election import Election
 from hamgr.engine.leader.leader import Leadership
 from hamgr.engine.lease import SeatKeeper, Standing
 from hamgr.engine.view import Knowledge
@@ -30,7 +30,7 @@ from tests.simulator.mutants_lease import put
 
 def next_heir_beside_a_leaving_one(stack: ExitStack) -> None:
     """(e) The leader names the next heir beside one that is leaving (rule 18)."""
-    right = planner._care_for_heir
+    right = planner._plan_successor
 
     def care(draft: Any, spec: Any, plan: GroupPlan, wanted: str, frozen: bool) -> None:
         right(draft, spec, replace(plan, leaving=()), wanted, frozen)
@@ -41,17 +41,17 @@ def next_heir_beside_a_leaving_one(stack: ExitStack) -> None:
                 draft.plan, groups={**draft.plan.groups, spec.name: replace(after, leaving=kept)}
             )
 
-    put(stack, planner, "_care_for_heir", care)
+    put(stack, planner, "_plan_successor", care)
 
 
 def leaving_rights_forgotten(stack: ExitStack) -> None:
     """(f) The plan drops rights that are leaving (rule 18)."""
-    right = planner._drop_out
+    right = planner._remove_ended_grants
 
     def drop_out(draft: Any, spec: Any, plan: GroupPlan) -> GroupPlan:
         return right(draft, spec, replace(plan, leaving=()))
 
-    put(stack, planner, "_drop_out", drop_out)
+    put(stack, planner, "_remove_ended_grants", drop_out)
 
 
 def seats_unchecked(stack: ExitStack) -> None:
@@ -98,7 +98,7 @@ def lateness_not_forgiven(stack: ExitStack) -> None:
 
 def one_accuser_takes_the_lead(stack: ExitStack) -> None:
     """(z) Whoever accuses the leader takes the record (rule 15)."""
-    right = Vacancy.why
+    right = Election.why
 
     def why(self: Any, own: Any, now: Instant) -> str:
         leader = self._knowledge.leader
@@ -106,12 +106,12 @@ def one_accuser_takes_the_lead(stack: ExitStack) -> None:
         accused = "accused by one" if peer is not None and peer.is_accused else ""
         return right(self, own, now) or accused
 
-    put(stack, Vacancy, "why", why)
+    put(stack, Election, "why", why)
 
 
 def deaf_leader_stays(stack: ExitStack) -> None:
     """(z) A leader that hears no majority keeps the record (rule 15)."""
-    put(stack, Leadership, "_hears_quorum", lambda self, now: True)
+    put(stack, Leadership, "_has_quorum", lambda self, now: True)
 
 
 def lost_answer_to_member(stack: ExitStack) -> None:
@@ -137,18 +137,18 @@ def lost_answer_to_member(stack: ExitStack) -> None:
 
 def standby_overlooked(stack: ExitStack) -> None:
     """A group is given to nodes in standby."""
-    right = inputs.unfitness
+    right = inputs.ineligibility
 
-    def unfitness(node: Any, spec: Any, known: Any, says: Any, standby: Any) -> str:
+    def ineligibility(node: Any, spec: Any, known: Any, says: Any, standby: Any) -> str:
         return right(node, spec, known, says, ())
 
-    put(stack, planner, "unfitness", unfitness)
-    of_node = inputs.node_unfitness
+    put(stack, planner, "ineligibility", ineligibility)
+    of_node = inputs.node_ineligibility
 
-    def node_unfitness(node: Any, known: Any, says: Any, standby: Any) -> str:
+    def node_ineligibility(node: Any, known: Any, says: Any, standby: Any) -> str:
         return of_node(node, known, says, ())
 
-    put(stack, situation, "node_unfitness", node_unfitness)
+    put(stack, situation, "node_ineligibility", node_ineligibility)
 
 
 def fence_not_awaited(stack: ExitStack) -> None:
@@ -285,7 +285,7 @@ def times_change_at_once(stack: ExitStack) -> None:
         draft.lines.append("times change")
         return "", "the plan"
 
-    put(stack, requests, "change_times", change)
+    put(stack, requests, "change_timing", change)
     put(stack, Liveness, "_detection", lambda self, heartbeat: self.timing.detection)
     put(stack, Liveness, "set_timing", lambda self, timing: setattr(self, "timing", timing))
 

@@ -6,7 +6,12 @@ Whom fencing has ended, by the plan: for its limit, and for a clean start (rule 
 from msgspec.structs import replace
 
 from hamgr.engine.fencing import pending_power_ons
-from hamgr.engine.leader.inputs import Places, blocked_for_plan, claimed_until, ended_by_seat
+from hamgr.engine.leader.inputs import (
+    Placer,
+    evicting_voters,
+    is_ended_by_member_record,
+    zk_lease_expiry,
+)
 from hamgr.engine.view import Knowledge
 from hamgr.model.heartbeat import GroupWord, Heartbeat
 from hamgr.model.records import Fenced, GroupPlan, Plan, Request, Right, Seat
@@ -22,7 +27,7 @@ from hamgr.model.types import (
     SeatState,
 )
 
-LIVING = (SeatState.CLAIMED, SeatState.MEMBER)
+LIVE_STATES = (SeatState.CLAIMED, SeatState.MEMBER)
 
 
 class Draft:
@@ -44,17 +49,19 @@ class Draft:
         """Seats that must still be at this version."""
         self.seats: dict[NodeName, tuple[Seat, int]] = {}
         """Seats that are written, with the version that must be there."""
-        self._living: set[NodeName] = set()  # who cannot be declared dead, by what is known now
+        self._not_evicted: set[NodeName] = (
+            set()
+        )  # who cannot be declared dead, by what is known now
         self.requests: dict[str, Request] = {}
         """Requests that are answered or made definite."""
-        self.vouched: dict[NodeName, str] = {}
+        self.confirmed_down: dict[NodeName, str] = {}
         """Nodes that are down by somebody's word, and whose: nobody waits for their rights."""
-        self.renewing: NodeName = ""
+        self.bump_node: NodeName = ""
         """Whose round is being renewed: it is given no right meanwhile (rule 19)."""
         self.lines: list[str] = []
-        self.nowhere_since: dict[GroupName, Instant] = {}
+        self.unplaced_since: dict[GroupName, Instant] = {}
         """Since when groups have no holder that could have one."""
-        self.places = Places(knowledge, lambda: self.plan, self.says, now)
+        self.placer = Placer(knowledge, lambda: self.plan, self.says, now)
         self.wake: Instant = NEVER
         """When the same question may have another answer, without any event."""
 
@@ -70,7 +77,7 @@ class Draft:
             return None
         return said.word(group)
 
-    def waits_there(self, right: Right, group: GroupName) -> bool:
+    def is_waiting(self, right: Right, group: GroupName) -> bool:
         """Tell whether a right's node says that something keeps it from starting a group there."""
         word = self.word(right, group)
         return word is not None and word.waits
@@ -97,7 +104,7 @@ class Draft:
         """Answer an operator's request."""
         self.requests[request.id] = replace(request, state=state, why=why)
 
-    def check_seat(self, node: NodeName) -> bool:
+    def check_member(self, node: NodeName) -> bool:
         """Make the transaction depend on a seat as it was read; False if it never was."""
         seen = self.knowledge.seats.get(node)
         if seen is None:
@@ -105,7 +112,7 @@ class Draft:
         self.checks[node] = seen.version
         return True
 
-    def is_out(self, right: Right, group: GroupName, maintenance: Maintenance) -> bool:
+    def is_ended(self, right: Right, group: GroupName, maintenance: Maintenance) -> bool:
         """Tell whether a right can certainly not be used any more (rule 17)."""
         knowledge = self.knowledge
         if maintenance is Maintenance.ON:
@@ -113,26 +120,28 @@ class Draft:
         if maintenance is Maintenance.ENDING:
             # Only its node's own word counts, whichever incarnation speaks it (rule 22).
             if right.node == self.own.sender:
-                return self._own_done(right, group)
+                return self._is_released_locally(right, group)
             incarnation, done = knowledge.dones.get((right.node, group), (0, 0))
             return incarnation >= right.incarnation and done >= right.epoch
         return (
-            self.is_done(right, group)
-            or ended_by_seat(right, knowledge)
+            self.is_released(right, group)
+            or is_ended_by_member_record(right, knowledge)
             or self.declare_dead(right.node)
         )
 
-    def is_done(self, right: Right, group: GroupName) -> bool:
+    def is_released(self, right: Right, group: GroupName) -> bool:
         """Tell whether a right's owner said `done` for it; we may be that owner."""
         if right.node == self.own.sender:
-            return right.incarnation == self.own.incarnation and self._own_done(right, group)
+            return right.incarnation == self.own.incarnation and self._is_released_locally(
+                right, group
+            )
         return self.knowledge.said_done(right, group)
 
-    def _own_done(self, right: Right, group: GroupName) -> bool:
+    def _is_released_locally(self, right: Right, group: GroupName) -> bool:
         word = self.own.word(group)
         return word is not None and word.done >= right.epoch
 
-    def declare_blocked_seats(self) -> None:
+    def declare_evicted_dead(self) -> None:
         """Write blocked nodes `dead` that hold no right too, so that they count as gone (rule 17)."""
         maintained = [
             group.holder.node
@@ -147,19 +156,19 @@ class Draft:
         """Write a node's seat `dead` if its round is blocked; False if it cannot be relied on."""
         if node in self.seats:
             return self.seats[node][0].state is SeatState.DEAD
-        if node not in self._living and self._declare(node):
+        if node not in self._not_evicted and self._declare_if_evicted(node):
             return True
-        self._living.add(node)
+        self._not_evicted.add(node)
         return False
 
-    def _declare(self, node: NodeName) -> bool:
+    def _declare_if_evicted(self, node: NodeName) -> bool:
         knowledge, seen = self.knowledge, self.knowledge.seats.get(node)
-        if node == knowledge.node or seen is None or seen.seat.state not in LIVING:
+        if node == knowledge.node or seen is None or seen.seat.state not in LIVE_STATES:
             return False
         # Only those count whose seats the transaction can check.
         accusers = [
             one
-            for one in blocked_for_plan(knowledge, node, seen.seat.life, self.now)
+            for one in evicting_voters(knowledge, node, seen.seat.life, self.now)
             if one in knowledge.seats
         ]
         if not knowledge.electorate.blocks(node, accusers):
@@ -167,15 +176,15 @@ class Draft:
         if not self.write_dead(node, f"blocked, accused by {', '.join(accusers)}"):
             return False
         for voter in accusers:
-            self.check_seat(voter)
+            self.check_member(voter)
         return True
 
     def write_dead(self, node: NodeName, why: str) -> bool:
         """Write a node's seat `dead`, unless it may still renew a claim or is not alive by it."""
         seen = self.knowledge.seats.get(node)
-        if seen is None or seen.seat.state not in LIVING:
+        if seen is None or seen.seat.state not in LIVE_STATES:
             return False
-        if self.now < (abandoned := claimed_until(seen, self.knowledge)):
+        if self.now < (abandoned := zk_lease_expiry(seen, self.knowledge)):
             self.wake_at(abandoned)
             return False
         dead = replace(seen.seat, state=SeatState.DEAD, by=self.knowledge.node, why=why)
@@ -187,7 +196,7 @@ class Draft:
 HOUR: Duration = 3600 * SECOND
 
 
-class Fences:
+class FenceCounter:
     """Counts how often each node was cut off within an hour.
 
     The plan has the count, since who is caught in a loop of fences forgets it: leaders are cut off
@@ -218,31 +227,33 @@ class Fences:
                 draft.wake_at(young[0] + HOUR)
             if len(young) < noted.times:
                 self._since[node] = young
-                _set(draft, node, replace(noted, times=len(young)))
+                _set_fence_record(draft, node, replace(noted, times=len(young)))
                 draft.lines.append(f"{node} was fenced an hour ago: that counts no more")
             there = knowledge.liveness.says(node, draft.now)
             is_back = there is not None and there.life > noted.life
             if noted.by and (is_back or node not in pending_power_ons(knowledge, draft.now)):
-                _set(draft, node, replace(draft.plan.fences[node], by="", by_incarnation=0))
+                _set_fence_record(
+                    draft, node, replace(draft.plan.fences[node], by="", by_incarnation=0)
+                )
                 draft.lines.append(f"{node} is back" if is_back else f"fencing {node} is over")
 
     def _add(self, draft: Draft, node: NodeName, life: Life, times: int) -> None:
         work = pending_power_ons(draft.knowledge, draft.now).get(node)
-        _set(
+        _set_fence_record(
             draft,
             node,
             Fenced(
                 incarnation=life.incarnation,
                 round=life.round,
-                times=times + (not _was_asked_for(draft, node, life)),
+                times=times + (not _was_requested(draft, node, life)),
                 by=work.by if work is not None else "",
                 by_incarnation=work.incarnation if work is not None else 0,
             ),
         )
-        draft.lines.append(f"{node} was fenced{has_to_wait(draft, node)}")
+        draft.lines.append(f"{node} was fenced{standby_after_fencing(draft, node)}")
 
 
-def has_to_wait(draft: Draft, node: NodeName) -> str:
+def standby_after_fencing(draft: Draft, node: NodeName) -> str:
     """Have a node whose life was ended by others wait for an operator, if it shall start clean;
     return that in words."""
     spec = draft.knowledge.spec.node(node)
@@ -252,11 +263,11 @@ def has_to_wait(draft: Draft, node: NodeName) -> str:
     return f", and waits for `hamgr resume {node}`"
 
 
-def _set(draft: Draft, node: NodeName, noted: Fenced) -> None:
+def _set_fence_record(draft: Draft, node: NodeName, noted: Fenced) -> None:
     draft.plan = replace(draft.plan, fences={**draft.plan.fences, node: noted})
 
 
-def _was_asked_for(draft: Draft, node: NodeName, life: Life) -> bool:
+def _was_requested(draft: Draft, node: NodeName, life: Life) -> bool:
     return any(
         request.kind == "fence" and request.node == node and request.incarnation == life.incarnation
         for request, _ in draft.knowledge.requests.values()

@@ -24,18 +24,17 @@ from hamgr.model.types import (
     SeatState,
 )
 from hamgr.placement.constraints import may_be_moved
-from hamgr.placement.explain import why_moved
+from hamgr.placement.explain import move_reason
 from hamgr.placement.model import (
     STUCK,
     UNHEARD,
-    Account,
-    Bar,
+    Assignment,
+    Ban,
+    Decision,
     GroupState,
     NodeState,
     Placement,
-    Policy,
-    Situation,
-    Spot,
+    PlacementInput,
 )
 from hamgr.placement.scheduler import place
 
@@ -43,27 +42,27 @@ FAILED_LATELY = "a service of the group failed there beyond its limit"
 """Why a node gets the group only if no other can have it."""
 IN_STANDBY, NOT_HEARD, BETWEEN_ROUNDS = "in standby", "not heard", "is between two rounds"
 CUT_OFF = "it is being cut off, or a stop has failed there"
-Says = Callable[[NodeName], Heartbeat | None]
+HeartbeatLookup = Callable[[NodeName], Heartbeat | None]
 """A node's newest word on itself, if it is heard; our own for ourselves."""
 
 
-def unfitness(
+def ineligibility(
     node: NodeName,
     group: GroupSpec,
     knowledge: Knowledge,
-    says: Says,
+    says: HeartbeatLookup,
     standby: Collection[NodeName],
 ) -> str:
     """Say why a node cannot be given a group now, or nothing if it can."""
     if node not in group.nodes:
         return "not among the group's nodes"
-    why = node_unfitness(node, knowledge, says, standby)
+    why = node_ineligibility(node, knowledge, says, standby)
     said = says(node)
-    return why or (own_unfitness(said.word(group.name)) if said is not None else "")
+    return why or (reported_ineligibility(said.word(group.name)) if said is not None else "")
 
 
-def node_unfitness(
-    node: NodeName, knowledge: Knowledge, says: Says, standby: Collection[NodeName]
+def node_ineligibility(
+    node: NodeName, knowledge: Knowledge, says: HeartbeatLookup, standby: Collection[NodeName]
 ) -> str:
     """Say why a node cannot be given any group now, or nothing."""
     spec = knowledge.spec.node(node)
@@ -90,14 +89,14 @@ def node_unfitness(
     return BETWEEN_ROUNDS if heartbeat.life != seen.seat.life else ""
 
 
-def own_unfitness(word: GroupWord | None) -> str:
+def reported_ineligibility(word: GroupWord | None) -> str:
     """Say why a node, by its own word, cannot have a group, or nothing."""
     if word is None or word.fit:
         return ""
     return word.why or (FAILED_LATELY if word.failed else "its own conditions for the group fail")
 
 
-def being_cut_off(heard: Iterable[Heartbeat]) -> set[NodeName]:
+def nodes_being_fenced(heard: Iterable[Heartbeat]) -> set[NodeName]:
     """Return at whose power somebody says to be, or will be again, as they cannot get rid of a
     group: no other is moved there if it can be elsewhere."""
     heard = tuple(heard)
@@ -106,7 +105,7 @@ def being_cut_off(heard: Iterable[Heartbeat]) -> set[NodeName]:
     }
 
 
-def ailment(word: GroupWord | None) -> str:
+def reported_problem(word: GroupWord | None) -> str:
     """Return what does not go on of a group though it is up; or nothing."""
     return word.why if word is not None and word.up and word.fit else ""
 
@@ -116,8 +115,8 @@ def is_last_resort(word: GroupWord | None) -> bool:
     return word is not None and not word.fit and word.failed
 
 
-def heir_weakness(
-    node: NodeName, holder: NodeName, knowledge: Knowledge, says: Says, now: Instant
+def successor_ineligibility(
+    node: NodeName, holder: NodeName, knowledge: Knowledge, says: HeartbeatLookup, now: Instant
 ) -> str:
     """Say why a node that is fit would be a weak heir, or nothing (rules 18, 19)."""
     seen = knowledge.seats.get(node)
@@ -130,12 +129,14 @@ def heir_weakness(
     if accusers:
         return f"accused by {', '.join(accusers)}"
     heartbeat = says(node)
-    if heartbeat is not None and not outlives(heartbeat, holder, knowledge, says):
+    if heartbeat is not None and not has_quorum_without_holder(heartbeat, holder, knowledge, says):
         return "its lease rests on the holder"
     return ""
 
 
-def is_cut_off(node: NodeName, holder: NodeName, knowledge: Knowledge, says: Says) -> bool:
+def is_partitioned(
+    node: NodeName, holder: NodeName, knowledge: Knowledge, says: HeartbeatLookup
+) -> bool:
     """Tell whether one of two nodes accuses the other, whom others may hear: a holder would not
     know its heir to be ready, or that one not that it was released (rule 12)."""
     for one, other in ((node, holder), (holder, node)):
@@ -151,7 +152,9 @@ def is_cut_off(node: NodeName, holder: NodeName, knowledge: Knowledge, says: Say
     return False
 
 
-def outlives(heartbeat: Heartbeat, holder: NodeName, knowledge: Knowledge, says: Says) -> bool:
+def has_quorum_without_holder(
+    heartbeat: Heartbeat, holder: NodeName, knowledge: Knowledge, says: HeartbeatLookup
+) -> bool:
     """Tell whether a node has credits from a majority that does not need the holder (rule 18).
 
     Where so few voters are left that nobody could, it is not asked (rule 20).
@@ -167,29 +170,12 @@ def outlives(heartbeat: Heartbeat, holder: NodeName, knowledge: Knowledge, says:
     return electorate.is_majority({*heartbeat.credits, heartbeat.sender} - {holder})
 
 
-FitSince = dict[tuple[GroupName, NodeName], Instant]
+EligibleSince = dict[tuple[GroupName, NodeName], Instant]
 """Since when a node could have had a group without a break."""
 
 
-def policy_of(spec: GroupSpec) -> Policy:
-    """Return what of a group's configuration its place depends on."""
-    return Policy(
-        name=spec.name,
-        nodes=spec.nodes,
-        prefer=spec.prefer,
-        stickiness=spec.stickiness,
-        failback=spec.failback,
-        priority=spec.priority,
-        everywhere=spec.everywhere,
-        has_addresses=spec.has_addresses,
-        beside=spec.beside,
-        apart=spec.apart,
-        requires=spec.requires,
-    )
-
-
-def as_it_goes(
-    knowledge: Knowledge, says: Says, now: Instant, plan: Plan | None = None
+def effective_plan(
+    knowledge: Knowledge, says: HeartbeatLookup, now: Instant, plan: Plan | None = None
 ) -> Plan | None:
     """Return the plan with every group at the heir that takes it over: that one has begun to, or
     will, as nobody else can (rule 18). The leader notes it later, and without ZooKeeper not at all.
@@ -204,12 +190,12 @@ def as_it_goes(
         if heir is None or said is None:
             continue
         word = said.word(name)
-        is_barred = bool(own_unfitness(word)) and not is_last_resort(word)
+        is_barred = bool(reported_ineligibility(word)) and not is_last_resort(word)
         is_lost = (
             holder is not None
             and not is_barred
             and says(holder.node) is None
-            and is_over(holder, knowledge, now)
+            and has_ended(holder, knowledge, now)
         )
         takes_over = is_lost or (word is not None and word.epoch == heir.epoch)
         if takes_over and not knowledge.said_done(heir, name):
@@ -224,28 +210,28 @@ def as_it_goes(
     return replace(plan, groups=groups)
 
 
-def is_over(right: Right, knowledge: Knowledge, now: Instant) -> bool:
+def has_ended(right: Right, knowledge: Knowledge, now: Instant) -> bool:
     """Tell whether the round of a right is over: by its node's seat, or since it is blocked and its
     node does not live by a claim that it renews (rule 17)."""
-    if ended_by_seat(right, knowledge):
+    if is_ended_by_member_record(right, knowledge):
         return True
     seen = knowledge.seats.get(right.node)
-    claims = seen is not None and now < claimed_until(seen, knowledge)
-    return not claims and bool(blocked_for_plan(knowledge, right.node, right.life, now))
+    claims = seen is not None and now < zk_lease_expiry(seen, knowledge)
+    return not claims and bool(evicting_voters(knowledge, right.node, right.life, now))
 
 
-def abandoned_after(timing: Timing) -> Duration:
+def zk_lease_wait(timing: Timing) -> Duration:
     """Return how long a leader must have seen one seat version to overrule a claim (rule 17)."""
     return timing.claim * 11 // 10
 
 
-def claimed_until(seen: SeatSeen, knowledge: Knowledge) -> Instant:
+def zk_lease_expiry(seen: SeatSeen, knowledge: Knowledge) -> Instant:
     """Return until when a seat's node may live by its claim, if that is not renewed (rule 17)."""
     claimed = seen.seat.state is SeatState.CLAIMED
-    return seen.since + abandoned_after(knowledge.timing) if claimed else 0
+    return seen.since + zk_lease_wait(knowledge.timing) if claimed else 0
 
 
-def blocked_for_plan(
+def evicting_voters(
     knowledge: Knowledge, node: NodeName, life: Life, now: Instant
 ) -> tuple[NodeName, ...]:
     """Return the accusers if a life is blocked (rule 9), where dead and left voters count too
@@ -263,7 +249,7 @@ def blocked_for_plan(
     return accusers if knowledge.electorate.blocks(node, accusers) else ()
 
 
-def ended_by_seat(right: Right, knowledge: Knowledge) -> bool:
+def is_ended_by_member_record(right: Right, knowledge: Knowledge) -> bool:
     """Tell whether the seat of a right's node shows that its round is over (rule 17)."""
     seen = knowledge.seats.get(right.node)
     return seen is not None and (
@@ -275,29 +261,33 @@ def ended_by_seat(right: Right, knowledge: Knowledge) -> bool:
     )
 
 
-class Places:
+class Placer:
     """Where every group shall be, decided when somebody asks."""
 
     def __init__(
-        self, knowledge: Knowledge, plan: Callable[[], Plan | None], says: Says, now: Instant
+        self,
+        knowledge: Knowledge,
+        plan: Callable[[], Plan | None],
+        says: HeartbeatLookup,
+        now: Instant,
     ) -> None:
         self._knowledge = knowledge
         self._plan = plan
         self._says = says
         self._now = now
         self._placement: Placement | None = None
-        self._accounts: dict[GroupName, Account] | None = None
+        self._accounts: dict[GroupName, Decision] | None = None
         """Of the groups that their policy may move."""
-        self.wanted: Mapping[GroupName, NodeName] = {}
+        self.requested: Mapping[GroupName, NodeName] = {}
         """Where operators move groups: others go by that already."""
-        self.fit_since: FitSince = {}
-        self._cut_off = being_cut_off(
+        self.eligible_since: EligibleSince = {}
+        self._cut_off = nodes_being_fenced(
             said for node in knowledge.spec.nodes if (said := says(node.name)) is not None
         )
 
-    def spot(self, group: GroupName) -> Spot:
+    def assignment(self, group: GroupName) -> Assignment:
         """Return where a group shall be; nowhere if it is not in the file."""
-        return self._all.spots.get(group, Spot())
+        return self._all.assignments.get(group, Assignment())
 
     @property
     def wake(self) -> Instant:
@@ -306,20 +296,20 @@ class Places:
 
     def order(self, group: GroupName) -> int:
         """Return how many groups are decided before this one."""
-        return list(self._all.spots).index(group)
+        return list(self._all.assignments).index(group)
 
     def ranked(self, spec: GroupSpec, but: NodeName) -> list[NodeName]:
         """Return the nodes that could have a group beside this one, the best first."""
-        spot = self.spot(spec.name)
-        return [node for node in (*spot.nodes, *spot.heirs) if node != but]
+        assignment = self.assignment(spec.name)
+        return [node for node in (*assignment.nodes, *assignment.successors) if node != but]
 
-    def account(self, group: GroupName) -> Account | None:
+    def decision(self, group: GroupName) -> Decision | None:
         """Return how a group comes to its spot."""
-        return self._decide((group,)).accounts.get(group)
+        return self._decide((group,)).decisions.get(group)
 
-    def cause(self, group: GroupName) -> str:
+    def move_cause(self, group: GroupName) -> str:
         """Say why a group moves, by its policy or an operator; or nothing."""
-        if group in self.wanted:
+        if group in self.requested:
             asked = [
                 request.by
                 for request, _ in self._knowledge.requests.values()
@@ -333,19 +323,19 @@ class Places:
                     for spec in self._knowledge.spec.groups
                     if may_be_moved(self._knowledge.spec, spec)
                 ]
-            ).accounts
-        account = self._accounts.get(group)
+            ).decisions
+        decision = self._accounts.get(group)
         return (
-            f": {why_moved(account)}"
-            if account is not None and account.spot.node not in ("", account.holder)
+            f": {move_reason(decision)}"
+            if decision is not None and decision.assignment.node not in ("", decision.holder)
             else ""
         )
 
-    def if_moved(self, group: GroupName, target: NodeName) -> Account | None:
+    def decision_if_moved(self, group: GroupName, target: NodeName) -> Decision | None:
         """Return what would become of a group that an operator moves to this node."""
-        other = Places(self._knowledge, self._plan, self._says, self._now)
-        other.wanted = {**self.wanted, group: target}
-        return other.account(group)
+        other = Placer(self._knowledge, self._plan, self._says, self._now)
+        other.requested = {**self.requested, group: target}
+        return other.decision(group)
 
     @property
     def _all(self) -> Placement:
@@ -353,29 +343,29 @@ class Places:
             self._placement = self._decide(())
         return self._placement
 
-    def decide_anew(self, wanted: Mapping[GroupName, NodeName], fit_since: FitSince) -> None:
+    def reset(self, wanted: Mapping[GroupName, NodeName], eligible_since: EligibleSince) -> None:
         """Go by these from now on."""
-        self.wanted, self.fit_since = wanted, fit_since
+        self.requested, self.eligible_since = wanted, eligible_since
         self._placement = self._accounts = None
 
     def _decide(self, account_for: Collection[GroupName]) -> Placement:
         knowledge = self._knowledge
-        plan = as_it_goes(knowledge, self._says, self._now, self._plan())
+        plan = effective_plan(knowledge, self._says, self._now, self._plan())
         nodes: dict[NodeName, NodeState] = {}
         if plan is not None:
             for node in knowledge.spec.nodes:
-                why = node_unfitness(node.name, knowledge, self._says, plan.standby)
+                why = node_ineligibility(node.name, knowledge, self._says, plan.standby)
                 nodes[node.name] = NodeState(
-                    bar=Bar(why, stays=why == IN_STANDBY, passes=why == BETWEEN_ROUNDS)
+                    ban=Ban(why, spares_running=why == IN_STANDBY, transient=why == BETWEEN_ROUNDS)
                     if why
                     else None,
-                    score=_ill_health(self._says(node.name)),
+                    score=_health_score(self._says(node.name)),
                 )
         return place(
-            Situation(
+            PlacementInput(
                 now=self._now,
                 nodes=nodes,
-                policies=tuple([self._policy(spec) for spec in knowledge.spec.groups]),
+                specs=tuple([self._policy(spec) for spec in knowledge.spec.groups]),
                 groups={
                     spec.name: self._state(spec, plan, nodes) for spec in knowledge.spec.groups
                 },
@@ -383,53 +373,52 @@ class Places:
             account_for,
         )
 
-    def _policy(self, spec: GroupSpec) -> Policy:
+    def _policy(self, spec: GroupSpec) -> GroupSpec:
         """What an operator moves goes there first; failback counts from then on."""
-        policy = policy_of(spec)
-        return replace(policy, failback=None) if spec.name in self.wanted else policy
+        return replace(spec, failback=None) if spec.name in self.requested else spec
 
     def _state(
         self, spec: GroupSpec, plan: Plan | None, nodes: Mapping[NodeName, NodeState]
     ) -> GroupState:
         group = plan.groups.get(spec.name, UNPLANNED) if plan is not None else UNPLANNED
-        bars: dict[NodeName, Bar] = {}
+        bans: dict[NodeName, Ban] = {}
         scores: dict[NodeName, int] = {}
         since: dict[NodeName, Instant] = {}
         ails = ""
         fences = plan.fences if plan is not None else {}
-        holder = self.wanted.get(spec.name, "") or (
+        holder = self.requested.get(spec.name, "") or (
             group.holder.node if group.holder is not None and not spec.everywhere else ""
         )
         for node in spec.nodes:
             said = self._says(node)
             word = said.word(spec.name) if said is not None else None
             ill = nodes[node].score if node in nodes else 0
-            score, why = (word.score if word is not None else 0) - ill, own_unfitness(word)
+            score, why = (word.score if word is not None else 0) - ill, reported_ineligibility(word)
             if node == holder:
-                ails = ailment(word)
+                ails = reported_problem(word)
             if score > 0 or (score and not why):
                 scores[node] = score
             if why:
                 # Who has it gives it up of its own accord, and only to one that is fit (rule 12).
-                bars[node] = Bar(
+                bans[node] = Ban(
                     why,
                     last_resort=is_last_resort(word),
-                    stays=True,
-                    passes=word is not None and word.comes,
+                    spares_running=True,
+                    transient=word is not None and word.comes,
                 )
             elif node in self._cut_off and node != holder and not spec.everywhere:
-                bars[node] = Bar(CUT_OFF, last_resort=True)
-            if spec.failback is not None and (spec.name, node) in self.fit_since:
-                since[node] = self.fit_since[spec.name, node]
+                bans[node] = Ban(CUT_OFF, last_resort=True)
+            if spec.failback is not None and (spec.name, node) in self.eligible_since:
+                since[node] = self.eligible_since[spec.name, node]
             if node in fences and fences[node].times >= self._knowledge.spec.fences_per_hour:
                 since[node] = NEVER  # nobody could take over from there
         return GroupState(
             holder=holder,
             up=self._up(spec, group),
-            ails=ails,
-            bars=bars,
+            problem=ails,
+            bans=bans,
             scores=scores,
-            fit_since=since,
+            eligible_since=since,
             maintenance=group.maintenance in (Maintenance.ON, Maintenance.ENDING),
             fixed="" if spec.everywhere else self._fixed(spec, group),
             unfenced=self._unfenced(spec, group),
@@ -450,7 +439,11 @@ class Places:
         file, holder = self._knowledge.spec, group.holder
         said = self._says(holder.node) if holder is not None else None
         word = said.word(spec.name) if said is not None else None
-        if holder is not None and said is None and not is_over(holder, self._knowledge, self._now):
+        if (
+            holder is not None
+            and said is None
+            and not has_ended(holder, self._knowledge, self._now)
+        ):
             return UNHEARD
         if holder is None or word is None or not word.stuck or word.epoch != holder.epoch:
             return ""
@@ -479,7 +472,7 @@ class Places:
         return tuple(found)
 
 
-def _ill_health(said: Heartbeat | None) -> int:
+def _health_score(said: Heartbeat | None) -> int:
     """Return what a node's health takes from its score for every group: a node that services bar is
     not fit, so what a fit one has less than 0 is health."""
     words = said.groups if said is not None else ()

@@ -10,12 +10,17 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from hamgr.engine.leader import reconfigure
-from hamgr.engine.leader.draft import Draft, Fences
-from hamgr.engine.leader.election import Own, Vacancy, another_knows_more, hears_majority
-from hamgr.engine.leader.inputs import FitSince
+from hamgr.engine.leader.draft import Draft, FenceCounter
+from hamgr.engine.leader.election import (
+    Election,
+    OwnHeartbeat,
+    is_majority_reachable,
+    peer_has_newer_config,
+)
+from hamgr.engine.leader.inputs import EligibleSince
 from hamgr.engine.leader.planner import plan_group, planned_groups
-from hamgr.engine.leader.rebalance import Moves
-from hamgr.engine.leader.requests import end_maintenance, gather
+from hamgr.engine.leader.rebalance import Rebalancer
+from hamgr.engine.leader.requests import end_maintenance, process_requests
 from hamgr.engine.lease import SeatKeeper
 from hamgr.engine.view import Knowledge
 from hamgr.model import records as rec
@@ -34,15 +39,15 @@ from hamgr.model.types import (
 
 HISTORY_KEPT = 200
 """Plan changes that the history in ZooKeeper keeps."""
-LINES_TOLD = 20
+SUMMARY_CHANGES_MAX = 20
 """Of a plan that changes more groups at once, all the lines are in the history alone."""
 REQUESTS_KEPT = 16
 """Answered requests that are kept for whoever asked."""
-BUG_PAUSE: Duration = 60 * SECOND
+ERROR_BACKOFF: Duration = 60 * SECOND
 """For so long a node whose planning raised an error does not lead."""
 
 
-class Pending(NamedTuple):
+class PendingWrite(NamedTuple):
     """A transaction of ours that is not answered yet."""
 
     write: int
@@ -59,33 +64,33 @@ class Leadership:
         self._knowledge = knowledge
         self._number = number
         self._fresh_id = fresh_id
-        self._pending: Pending | None = None
+        self._pending: PendingWrite | None = None
         self._wanted_since: Instant | None = None
         self._taken: list[Instant] = []
         self._retry_at: Instant = 0
         self._wake: Instant = NEVER
         self._led_since: Instant = 0
-        self._nowhere_since: dict[GroupName, Instant] = {}
-        self._lapsed_since: Instant = NEVER
+        self._unplaced_since: dict[GroupName, Instant] = {}
+        self._lease_invalid_since: Instant = NEVER
         """Since when we have no valid lease: a leader that may not plan gives way."""
-        self._renews = False
+        self._zk_lease_renewal_pending = False
         """Our claim is being renewed: ZooKeeper takes what we write in order, and our seat has the
         next version by then. Where writes are slow it is always so (rule 16)."""
         self._request_since: dict[str, Instant] = {}
         self._acked: tuple[int, Instant] = (0, 0)
         """A plan revision, and when every living node was first heard to have read it."""
-        self._moves = Moves()
-        self._fences = Fences()
-        self._renewed_at: dict[str, Instant] = {}
+        self._rebalancer = Rebalancer()
+        self._fences = FenceCounter()
+        self._bumped_at: dict[str, Instant] = {}
         """When the round of each seat was renewed by us last."""
-        self._vacancy = Vacancy(knowledge)
+        self._election = Election(knowledge)
         self._needed_since: Instant = NEVER
         self._not_before: Instant = 0
-        self._broken_until: Instant = 0
-        self._quorum_heard_at: Instant = knowledge.started
+        self._backoff_until: Instant = 0
+        self._quorum_reachable_at: Instant = knowledge.started
 
     @property
-    def leads(self) -> bool:
+    def is_leader(self) -> bool:
         """Tell whether the leader record, as last read, names this incarnation."""
         leader = self._knowledge.leader
         return (
@@ -95,11 +100,11 @@ class Leadership:
         )
 
     @property
-    def fit_since(self) -> FitSince:
+    def eligible_since(self) -> EligibleSince:
         """Return since when each node could have each group, as far as it was asked."""
-        return self._moves.fit_since
+        return self._rebalancer.eligible_since
 
-    def begin_anew(self, now: Instant) -> None:
+    def on_rebuild(self, now: Instant) -> None:
         """ZooKeeper's data was written anew: leave all the time to write their seats (rule 25)."""
         self._not_before = now + self._knowledge.timing.detection
 
@@ -132,7 +137,7 @@ class Leadership:
             if op.record is not None:
                 self._knowledge.take(op.path, op.record, version, now)
         if pending.kind == "plan":
-            self._renewed_at |= {
+            self._bumped_at |= {
                 op.path: now
                 for op in pending.ops
                 if isinstance(op.record, rec.Seat) and op.record.state is SeatState.CLAIMED
@@ -140,14 +145,14 @@ class Leadership:
             return self._planned(pending)
         leader = self._knowledge.leader
         if pending.kind == "take" and leader is not None:
-            self._led_since, self._nowhere_since = now, {}
+            self._led_since, self._unplaced_since = now, {}
             self._taken.append(now)
             return [
                 Report(reason=Code.ELECTED, facts={"term": leader.term, "why": pending.lines[0]})
             ]
         return []
 
-    def _planned(self, pending: Pending) -> list[Effect]:
+    def _planned(self, pending: PendingWrite) -> list[Effect]:
         plan = next(op.record for op in pending.ops if op.path == rec.PLAN)
         assert isinstance(plan, rec.Plan)
         history = rec.History(revision=plan.revision, by=plan.by, lines=pending.lines)
@@ -162,7 +167,7 @@ class Leadership:
             effects.append(Write(write=self._number(), ops=(op,)))
         return effects
 
-    def act(self, own: Own, seat: SeatKeeper, now: Instant) -> list[Effect]:
+    def act(self, own: OwnHeartbeat, seat: SeatKeeper, now: Instant) -> list[Effect]:
         """Return what leading, or wanting to lead, asks for now.
 
         What raises here has written nothing, and each leader after us would meet the same: that
@@ -171,31 +176,31 @@ class Leadership:
         try:
             return self._act(own, seat, now)
         except Exception as error:  # a bug of ours, whatever its kind
-            self._broken_until = now + BUG_PAUSE
+            self._backoff_until = now + ERROR_BACKOFF
             bug = Report(reason=Code.PLANNING_FAILED, facts={"why": describe_error(error)})
             return [bug, *self._act(own, seat, now)]
 
-    def _act(self, own: Own, seat: SeatKeeper, now: Instant) -> list[Effect]:
+    def _act(self, own: OwnHeartbeat, seat: SeatKeeper, now: Instant) -> list[Effect]:
         holds = seat.holds(now)
-        self._renews = seat.pending is not None and seat.pending.kind == "renew"
-        self._lapsed_since = NEVER if holds else min(self._lapsed_since, now)
+        self._zk_lease_renewal_pending = seat.pending is not None and seat.pending.kind == "renew"
+        self._lease_invalid_since = NEVER if holds else min(self._lease_invalid_since, now)
         self._wake = max(self._retry_at, self._not_before)
         if self._pending is not None or now < self._wake:
             return []
         self._wake = NEVER
         if self._knowledge.unsound():
             return []
-        outdated = self._knowledge.timing.detection * another_knows_more(self._knowledge, now)
-        if now < self._broken_until or outdated:
-            self._wake = max(self._broken_until, now + outdated)
-            vacate = self.vacate_op()
+        outdated = self._knowledge.timing.detection * peer_has_newer_config(self._knowledge, now)
+        if now < self._backoff_until or outdated:
+            self._wake = max(self._backoff_until, now + outdated)
+            vacate = self.resign_op()
             return [] if vacate is None else self._write("vacate", (vacate,))
         if self._knowledge.root is None:
             return self._create_root(now)
-        if self.leads:
+        if self.is_leader:
             return self._lead(own, holds, now)
-        why = self._vacancy.why(own, now) if holds and self._knowledge.votes else ""
-        self._wake = min(self._wake, self._vacancy.wake)
+        why = self._election.why(own, now) if holds and self._knowledge.votes else ""
+        self._wake = min(self._wake, self._election.wake)
         if not why:
             self._wanted_since = None
             return []
@@ -214,7 +219,7 @@ class Leadership:
         timing = self._knowledge.timing
         if self._wanted_since is None:
             self._wanted_since = now
-        due = self._wanted_since + self._better_placed(now) * timing.interval
+        due = self._wanted_since + self._preceding_voters(now) * timing.interval
         self._taken = [at for at in self._taken if now - at < 10 * timing.detection]
         if len(self._taken) >= 2:
             due = max(due, self._taken[0] + 10 * timing.detection)
@@ -241,17 +246,17 @@ class Leadership:
         )
         return self._write("take", (lead, *seat), (why,))
 
-    def _better_placed(self, now: Instant) -> int:
+    def _preceding_voters(self, now: Instant) -> int:
         """Count the voters before us in the configuration that are heard with a valid lease."""
         node, names = self._knowledge.node, self._knowledge.voters.names
         before = names[: names.index(node)] if node in names else names
         words = [self._knowledge.liveness.says(name, now) for name in before]
         return sum(said is not None and not said.lapsed and said.round > 0 for said in words)
 
-    def vacate_op(self) -> Op | None:
+    def resign_op(self) -> Op | None:
         """Return the operation that gives the record up, or None if it is not ours."""
         leader = self._knowledge.leader
-        if leader is None or not self.leads:
+        if leader is None or not self.is_leader:
             return None
         return Op(
             kind="set",
@@ -260,11 +265,11 @@ class Leadership:
             record=replace(leader, node="", incarnation=0),
         )
 
-    def _lead(self, own: Own, holds: bool, now: Instant) -> list[Effect]:
+    def _lead(self, own: OwnHeartbeat, holds: bool, now: Instant) -> list[Effect]:
         knowledge = self._knowledge
-        late = self._lapsed_since + knowledge.timing.detection
-        if now >= late or not knowledge.votes or not self._hears_quorum(now):
-            op = self.vacate_op()
+        late = self._lease_invalid_since + knowledge.timing.detection
+        if now >= late or not knowledge.votes or not self._has_quorum(now):
+            op = self.resign_op()
             assert op is not None
             return self._write("vacate", (op,))
         if not holds:
@@ -283,66 +288,66 @@ class Leadership:
         self._wake = min(self._wake, draft.wake)
         return self._submit(draft)
 
-    def _hears_quorum(self, now: Instant) -> bool:
+    def _has_quorum(self, now: Instant) -> bool:
         """Rule 15: a leader deaf to a majority for `detection` gives way."""
-        if hears_majority(self._knowledge, now):
-            self._quorum_heard_at = now
+        if is_majority_reachable(self._knowledge, now):
+            self._quorum_reachable_at = now
             return True
         # is_heard has waited for detection already; this is for the moment just after the start.
-        due = max(self._quorum_heard_at, self._led_since) + self._knowledge.timing.detection
+        due = max(self._quorum_reachable_at, self._led_since) + self._knowledge.timing.detection
         self._wake = min(self._wake, due)
         return now < due
 
-    def _draft(self, own: Own, now: Instant) -> Draft:
+    def _draft(self, own: OwnHeartbeat, now: Instant) -> Draft:
         knowledge = self._knowledge
         draft = Draft(knowledge, own(now), self._led_since, now)
-        draft.nowhere_since = self._nowhere_since
+        draft.unplaced_since = self._unplaced_since
         if reconfigure.all_have_read(draft, revision=knowledge.revision):
             if self._acked[0] != knowledge.revision:
                 self._acked = (knowledge.revision, now)
             draft.acked_at = self._acked[1]
         for name in knowledge.requests:
             self._request_since.setdefault(name, now)
-        wishes = gather(draft, self._request_since)
-        reconfigure.finish_voters(draft)
+        changes = process_requests(draft, self._request_since)
+        reconfigure.finish_voter_change(draft)
         self._fences.note(draft)
         end_maintenance(draft)
-        if wishes.settling:
+        if changes.settling:
             draft.wake_at(now + knowledge.timing.interval)
         else:
-            self._moves.by_policy(draft, wishes.moves)
-        renewing = draft.renewing = self._renewing(draft, now)
-        voters_change = wishes.frozen or bool(draft.plan.voters.former)
+            self._rebalancer.plan_moves(draft, changes.moves)
+        bump_node = draft.bump_node = self._node_to_bump(draft, now)
+        voters_change = changes.frozen or bool(draft.plan.voters.former)
         for spec in planned_groups(draft):
             group = draft.plan.groups.get(spec.name)
-            owned = group is not None and any(right.node == renewing for right in group.rights)
+            owned = group is not None and any(right.node == bump_node for right in group.rights)
             entering = group is not None and group.maintenance.value == "entering"
             plan_group(
                 draft,
                 spec,
-                wishes.moves.get(spec.name, ""),
-                voters_change or entering or bool(renewing and owned),
+                changes.moves.get(spec.name, ""),
+                voters_change or entering or bool(bump_node and owned),
             )
-        if renewing:
-            reconfigure.renew_round(draft, renewing)
+        if bump_node:
+            reconfigure.bump_generation(draft, bump_node)
         elif not voters_change:
-            self._moves.better_heirs(draft, wishes.moves)
-        draft.declare_blocked_seats()
+            self._rebalancer.replace_successors(draft, changes.moves)
+        draft.declare_evicted_dead()
         return draft
 
-    def _renewing(self, draft: Draft, now: Instant) -> NodeName:
+    def _node_to_bump(self, draft: Draft, now: Instant) -> NodeName:
         """Return the node whose round is being renewed; each once in ten `detection` (rule 19)."""
         pause = 10 * self._knowledge.timing.detection
-        for node in reconfigure.to_be_renewed(draft) or [self._needed(draft, pause)]:
-            due = self._renewed_at.get(rec.seat_path(node), now - pause) + pause
+        for node in reconfigure.nodes_to_bump(draft) or [self._required_voter_due(draft, pause)]:
+            due = self._bumped_at.get(rec.seat_path(node), now - pause) + pause
             if now >= due or node == draft.plan.renew:
                 return node
             draft.wake_at(due)
         return ""
 
-    def _needed(self, draft: Draft, pause: Duration) -> NodeName:
+    def _required_voter_due(self, draft: Draft, pause: Duration) -> NodeName:
         """Return a scarred voter that has been needed for so long: mostly it heals before."""
-        node = reconfigure.needed_and_scarred(draft)
+        node = reconfigure.required_suspected_voter(draft)
         if not node:
             self._needed_since = NEVER
             return ""
@@ -362,7 +367,7 @@ class Leadership:
             Op(
                 kind="check",
                 path=rec.seat_path(node),
-                version=version + (self._renews and node == knowledge.node),
+                version=version + (self._zk_lease_renewal_pending and node == knowledge.node),
             )
             for node, version in draft.checks.items()
             if node not in draft.seats
@@ -381,7 +386,10 @@ class Leadership:
                 return self._write("answer", tuple(answers))
             return self._prune_requests()
         plan = replace(
-            draft.plan, revision=draft.plan.revision + 1, by=knowledge.node, why=_told(draft.lines)
+            draft.plan,
+            revision=draft.plan.revision + 1,
+            by=knowledge.node,
+            why=_summarize(draft.lines),
         )
         return self._write_plan(plan, (*extra, *answers), tuple(draft.lines))
 
@@ -413,10 +421,14 @@ class Leadership:
         return self._write("plan", (lead, op, *extra), lines)
 
     def _write(self, kind: str, ops: tuple[Op, ...], lines: tuple[str, ...] = ()) -> list[Effect]:
-        self._pending = Pending(self._number(), kind, ops, lines)
+        self._pending = PendingWrite(self._number(), kind, ops, lines)
         return [Write(write=self._pending.write, ops=ops)]
 
 
-def _told(lines: list[str]) -> str:
-    more = [f"and {len(lines) - LINES_TOLD} changes more"] if len(lines) > LINES_TOLD else []
-    return "; ".join((*lines[:LINES_TOLD], *more))
+def _summarize(lines: list[str]) -> str:
+    more = (
+        [f"and {len(lines) - SUMMARY_CHANGES_MAX} changes more"]
+        if len(lines) > SUMMARY_CHANGES_MAX
+        else []
+    )
+    return "; ".join((*lines[:SUMMARY_CHANGES_MAX], *more))

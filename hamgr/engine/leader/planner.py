@@ -14,13 +14,13 @@ from hamgr.engine.grants import is_stranded
 from hamgr.engine.leader.draft import Draft
 from hamgr.engine.leader.inputs import (
     IN_STANDBY,
-    Says,
-    heir_weakness,
-    is_cut_off,
+    HeartbeatLookup,
+    ineligibility,
     is_last_resort,
-    node_unfitness,
-    own_unfitness,
-    unfitness,
+    is_partitioned,
+    node_ineligibility,
+    reported_ineligibility,
+    successor_ineligibility,
 )
 from hamgr.engine.view import Knowledge, is_stuck, without_right
 from hamgr.model.records import UNPLANNED, GroupPlan, Right
@@ -29,49 +29,49 @@ from hamgr.model.types import SECOND, Duration, GroupName, Instant, Maintenance,
 
 SETTLING_INTERVALS = 20
 """For so long at most, from when it began to lead or to go by a file."""
-REPLICAS_MAX: Duration = 60 * SECOND
+REPLICA_WAIT_MAX: Duration = 60 * SECOND
 """So long a group that is nowhere waits for replicas that are being started: none is worth more."""
 
 
-def waits(draft: Draft, spec: GroupSpec) -> bool:
+def must_wait(draft: Draft, spec: GroupSpec) -> bool:
     """Tell whether a group that is nowhere cannot be given to a node yet: what it must be with is
     nowhere either, or it, what it requires, or one that comes before it and must be apart, waits
     for replicas (rule 18)."""
     file = draft.knowledge.spec
     return (
-        is_being_read(draft)
-        or any(_is_nowhere(draft, one.name) for one in file.targets(spec) if not one.everywhere)
+        is_config_propagating(draft)
+        or any(_has_no_holder(draft, one.name) for one in file.targets(spec) if not one.everywhere)
         or any(_awaits_replicas(draft, one) for one in (spec.name, *spec.requires))
         or any(
-            _awaits_replicas(draft, foe) and draft.places.order(foe) < draft.places.order(spec.name)
+            _awaits_replicas(draft, foe) and draft.placer.order(foe) < draft.placer.order(spec.name)
             for foe in (file.foes.get(spec.name, ()) if spec.nodes else ())
         )
     )
 
 
-def may_be_better(draft: Draft, spec: GroupSpec, best: NodeName) -> bool:
+def awaits_better_node(draft: Draft, spec: GroupSpec, best: NodeName) -> bool:
     """Tell whether another node may yet prove better: a while, for who was not heard (rule 18)."""
     standby, seats = draft.plan.standby, draft.knowledge.seats
     lacking = [
         node
         for node in spec.nodes
         if node not in draft.seats
-        and node_unfitness(node, draft.knowledge, draft.says, standby) not in ("", IN_STANDBY)
+        and node_ineligibility(node, draft.knowledge, draft.says, standby) not in ("", IN_STANDBY)
         and not (node in seats and seats[node].seat.state in (SeatState.DEAD, SeatState.LEFT))
     ]
     has_data = any([service.promotable for service in spec.services])
     is_new = draft.plan.groups.get(spec.name, UNPLANNED).top_epoch == 0
     first = max(spec.nodes, key=lambda node: spec.prefer.get(node, 0))
     is_open = (lacking and (has_data or (is_new and best != first))) or (
-        is_new and best != draft.places.spot(spec.name).node
+        is_new and best != draft.placer.assignment(spec.name).node
     )
     return bool(is_open) and _is_settling(
         draft, max(draft.led_since, draft.knowledge.configured_at)
     )
 
 
-def starting(
-    spec: GroupSpec, knowledge: Knowledge, says: Says, standby: Collection[NodeName]
+def nodes_with_starting_replica(
+    spec: GroupSpec, knowledge: Knowledge, says: HeartbeatLookup, standby: Collection[NodeName]
 ) -> list[NodeName]:
     """Return the nodes where a group's replicas are being started, and may prove the best."""
     return [
@@ -80,11 +80,11 @@ def starting(
         if (said := says(node)) is not None
         and (word := said.word(spec.name)) is not None
         and word.comes
-        and not node_unfitness(node, knowledge, says, standby)
+        and not node_ineligibility(node, knowledge, says, standby)
     ]
 
 
-def is_being_read(draft: Draft) -> bool:
+def is_config_propagating(draft: Draft) -> bool:
     """Tell whether a new file may not have come to all nodes yet, which judge by the former one."""
     return any(
         (said := draft.says(node.name)) is not None and said.config != draft.own.config
@@ -92,7 +92,7 @@ def is_being_read(draft: Draft) -> bool:
     ) and _is_settling(draft, draft.knowledge.configured_at)
 
 
-def _is_nowhere(draft: Draft, name: GroupName) -> bool:
+def _has_no_holder(draft: Draft, name: GroupName) -> bool:
     return draft.plan.groups.get(name, UNPLANNED).holder is None
 
 
@@ -101,11 +101,11 @@ def _awaits_replicas(draft: Draft, name: GroupName) -> bool:
     if (
         spec is None
         or spec.everywhere
-        or not _is_nowhere(draft, name)
-        or not starting(spec, draft.knowledge, draft.says, draft.plan.standby)
+        or not _has_no_holder(draft, name)
+        or not nodes_with_starting_replica(spec, draft.knowledge, draft.says, draft.plan.standby)
     ):
         return False
-    until = draft.nowhere_since.setdefault(name, draft.now) + REPLICAS_MAX
+    until = draft.unplaced_since.setdefault(name, draft.now) + REPLICA_WAIT_MAX
     if draft.now < until:
         draft.wake_at(until)
     return draft.now < until
@@ -145,20 +145,20 @@ def plan_group(draft: Draft, spec: GroupSpec, wanted: NodeName, frozen: bool) ->
     group = draft.plan.groups.get(spec.name, UNPLANNED)
     if group.maintenance in (Maintenance.ON, Maintenance.ENDING):
         return
-    group = _record_active(draft, spec, group)
+    group = _record_takeover(draft, spec, group)
     holder = group.holder
-    group = _take_word(draft, spec, _note_stuck(draft, spec, group))
-    if holder is not None and seen_active(draft, holder, spec.name):
-        group = _verify(draft, spec, group, holder)
-    group = _drop_out(draft, spec, group)
+    group = _apply_confirmations(draft, spec, _record_stop_failures(draft, spec, group))
+    if holder is not None and is_reported_active(draft, holder, spec.name):
+        group = _clear_unclean(draft, spec, group, holder)
+    group = _remove_ended_grants(draft, spec, group)
     if group.holder is None:
-        group = _name_holder(draft, spec, group)
+        group = _assign_holder(draft, spec, group)
     if group.holder is not None:
-        draft.nowhere_since.pop(spec.name, None)
-        _care_for_heir(draft, spec, group, wanted, frozen)
+        draft.unplaced_since.pop(spec.name, None)
+        _plan_successor(draft, spec, group, wanted, frozen)
 
 
-def _verify(draft: Draft, spec: GroupSpec, group: GroupPlan, holder: Right) -> GroupPlan:
+def _clear_unclean(draft: Draft, spec: GroupSpec, group: GroupPlan, holder: Right) -> GroupPlan:
     """Whoever is active has waited for its predecessors, but for one that is heard only now to be
     stuck: that is still to be fenced."""
     stuck = tuple(
@@ -175,7 +175,7 @@ def _verify(draft: Draft, spec: GroupSpec, group: GroupPlan, holder: Right) -> G
     )
 
 
-def _note_stuck(draft: Draft, spec: GroupSpec, group: GroupPlan) -> GroupPlan:
+def _record_stop_failures(draft: Draft, spec: GroupSpec, group: GroupPlan) -> GroupPlan:
     """Remember who cannot get rid of the group, for those who never heard it say so (rule 13)."""
     late = without_right(spec.name, draft.knowledge, draft.now)
     if late:
@@ -212,24 +212,24 @@ def _note_stuck(draft: Draft, spec: GroupSpec, group: GroupPlan) -> GroupPlan:
     )
 
 
-def _take_word(draft: Draft, spec: GroupSpec, group: GroupPlan) -> GroupPlan:
+def _apply_confirmations(draft: Draft, spec: GroupSpec, group: GroupPlan) -> GroupPlan:
     """Wait no longer for nodes that are down by somebody's word."""
-    gone = [right for right in group.unverified if right.node in draft.vouched]
+    gone = [right for right in group.unverified if right.node in draft.confirmed_down]
     if not gone:
         return group
     rest = tuple(right for right in group.unverified if right not in gone)
     return draft.set_group(
         spec.name,
         replace(group, unverified=rest),
-        f"{gone[0].node} is down by {draft.vouched[gone[0].node]}",
+        f"{gone[0].node} is down by {draft.confirmed_down[gone[0].node]}",
     )
 
 
-def _record_active(draft: Draft, spec: GroupSpec, group: GroupPlan) -> GroupPlan:
+def _record_takeover(draft: Draft, spec: GroupSpec, group: GroupPlan) -> GroupPlan:
     """Rule 18: an heir, or a leaving right above the holder, that is seen active is the holder."""
     above = group.holder.epoch if group.holder is not None else 0
     for right in (group.heir, *group.leaving):
-        if right is None or right.epoch <= above or not seen_active(draft, right, spec.name):
+        if right is None or right.epoch <= above or not is_reported_active(draft, right, spec.name):
             continue
         others = tuple(one for one in group.rights if one != right)
         changed = replace(
@@ -242,7 +242,7 @@ def _record_active(draft: Draft, spec: GroupSpec, group: GroupPlan) -> GroupPlan
     return group
 
 
-def seen_active(draft: Draft, right: Right, group: GroupName, *, up: bool = False) -> bool:
+def is_reported_active(draft: Draft, right: Right, group: GroupName, *, up: bool = False) -> bool:
     """Tell whether a right's own incarnation says that it is active under it; `up`: wholly."""
     own = draft.own
     mine = (right.node, right.incarnation) == (own.sender, own.incarnation)
@@ -250,29 +250,29 @@ def seen_active(draft: Draft, right: Right, group: GroupName, *, up: bool = Fals
     return word is not None and word.epoch == right.epoch and (word.up or not up)
 
 
-def _drop_out(draft: Draft, spec: GroupSpec, group: GroupPlan) -> GroupPlan:
+def _remove_ended_grants(draft: Draft, spec: GroupSpec, group: GroupPlan) -> GroupPlan:
     """Take out of the plan what is out, and let the heir inherit (rules 17, 18)."""
     leaving = tuple(
-        one for one in group.leaving if not draft.is_out(one, spec.name, group.maintenance)
+        one for one in group.leaving if not draft.is_ended(one, spec.name, group.maintenance)
     )
     if leaving != group.leaving:
         gone = [one for one in group.leaving if one not in leaving]
-        changed = replace(_doubt(draft, spec, group, gone), leaving=leaving)
-        said = all(draft.is_done(one, spec.name) for one in gone)
+        changed = replace(_record_unclean(draft, spec, group, gone), leaving=leaving)
+        said = all(draft.is_released(one, spec.name) for one in gone)
         group = draft.set_group(
             spec.name,
             changed,
             f"{', '.join(one.node for one in gone)} "
             f"{'has given up its former right' if said else 'is out'}",
         )
-    if group.heir is not None and draft.is_out(group.heir, spec.name, group.maintenance):
-        gone = [] if _had_no_reason(draft, spec, group) else [group.heir]
-        changed = replace(_doubt(draft, spec, group, gone), heir=None, handover=False)
+    if group.heir is not None and draft.is_ended(group.heir, spec.name, group.maintenance):
+        gone = [] if _successor_never_started(draft, spec, group) else [group.heir]
+        changed = replace(_record_unclean(draft, spec, group, gone), heir=None, handover=False)
         group = draft.set_group(spec.name, changed, f"heir {group.heir.node} is out")
     holder, heir = group.holder, group.heir
     if (
         holder is None
-        or not draft.is_out(holder, spec.name, group.maintenance)
+        or not draft.is_ended(holder, spec.name, group.maintenance)
         or (heir is None and group.leaving)
     ):
         return group
@@ -280,18 +280,20 @@ def _drop_out(draft: Draft, spec: GroupSpec, group: GroupPlan) -> GroupPlan:
         draft.wake_at(draft.now + draft.knowledge.timing.interval)
         return group
     word = draft.word(heir, spec.name) if heir is not None else None
-    if (why := own_unfitness(word)) and not is_last_resort(word):
+    if (why := reported_ineligibility(word)) and not is_last_resort(word):
         # It does not use its right, and as the holder it would have to.
-        return withdraw_heir(draft, spec, why)
-    changed = replace(_doubt(draft, spec, group, [holder]), holder=heir, heir=None, handover=False)
-    why = "" if group.handover else own_unfitness(draft.word(holder, spec.name))
+        return revoke_successor(draft, spec, why)
+    changed = replace(
+        _record_unclean(draft, spec, group, [holder]), holder=heir, heir=None, handover=False
+    )
+    why = "" if group.handover else reported_ineligibility(draft.word(holder, spec.name))
     inherits = f", {heir.node} inherits" if heir is not None else ""
     return draft.set_group(
         spec.name, changed, f"{holder.node} is out{why and f' ({why})'}{inherits}"
     )
 
 
-def _had_no_reason(draft: Draft, spec: GroupSpec, group: GroupPlan) -> bool:
+def _successor_never_started(draft: Draft, spec: GroupSpec, group: GroupPlan) -> bool:
     """Tell whether an heir has certainly not begun: it needs our credits, and we, the holder, have
     not said `done`."""
     holder, heir, own = group.holder, group.heir, draft.own
@@ -300,19 +302,21 @@ def _had_no_reason(draft: Draft, spec: GroupSpec, group: GroupPlan) -> bool:
         and holder is not None
         and (
             (holder.node, holder.incarnation) == (own.sender, own.incarnation)
-            and not draft.is_done(holder, spec.name)
+            and not draft.is_released(holder, spec.name)
             and is_stranded(heir, draft.knowledge, draft.now)
         )
     )
 
 
-def _doubt(draft: Draft, spec: GroupSpec, group: GroupPlan, gone: list[Right]) -> GroupPlan:
+def _record_unclean(
+    draft: Draft, spec: GroupSpec, group: GroupPlan, gone: list[Right]
+) -> GroupPlan:
     """Remember who went out without a word, where that does not mean stopped (rules 13, 14)."""
     silent = tuple(
         one
         for one in gone
         if not _has_stopped(draft, spec, one)
-        and one.node not in draft.vouched
+        and one.node not in draft.confirmed_down
         and (spec.stop_within or spec.fencing_required or one.epoch in group.stuck)
     )
     return replace(group, unverified=(*group.unverified, *silent))
@@ -322,60 +326,60 @@ def _has_stopped(draft: Draft, spec: GroupSpec, right: Right) -> bool:
     """Tell whether nothing of a right runs any more: by its node's word, its seat or a fence."""
     knowledge = draft.knowledge
     return (
-        draft.is_done(right, spec.name)
+        draft.is_released(right, spec.name)
         or knowledge.stopped_by_seat(right)
         or knowledge.is_fenced(right.node, right.life)
     )
 
 
-def _name_holder(draft: Draft, spec: GroupSpec, group: GroupPlan) -> GroupPlan:
+def _assign_holder(draft: Draft, spec: GroupSpec, group: GroupPlan) -> GroupPlan:
     """Give the group to the best node that can have it; every other right is out (rule 18)."""
-    if group.heir is not None or group.leaving or not spec.nodes or waits(draft, spec):
+    if group.heir is not None or group.leaving or not spec.nodes or must_wait(draft, spec):
         return group
-    spot = draft.places.spot(spec.name)
+    assignment = draft.placer.assignment(spec.name)
     # Who must be with another waits until it can be there: heirs are for the other's death.
-    others = () if draft.knowledge.spec.follows(spec) else spot.heirs
-    bars = {
-        node: unfit(draft, spec, node)
-        for node in (*spot.nodes, *others)
-        if _reads(draft, node) and not foes_there(draft, spec, node)
+    others = () if draft.knowledge.spec.follows(spec) else assignment.successors
+    bans = {
+        node: draft_ineligibility(draft, spec, node)
+        for node in (*assignment.nodes, *others)
+        if _can_read_plan(draft, node) and not anti_colocated_on(draft, spec, node)
     }
-    fit = [node for node, bar in bars.items() if not bar] or [
-        node for node in bars if is_there_at_worst(draft, spec, node)
+    fit = [node for node, ban in bans.items() if not ban] or [
+        node for node in bans if is_last_resort_node(draft, spec, node)
     ]
     if not fit or draft.declare_dead(fit[0]):  # by this very transaction: another one's turn
         return group
-    if may_be_better(draft, spec, fit[0]):
+    if awaits_better_node(draft, spec, fit[0]):
         return group
-    right = _new_right(draft, fit[0], group)
-    draft.check_seat(right.node)
+    right = _new_grant(draft, fit[0], group)
+    draft.check_member(right.node)
     changed = replace(group, holder=right, top_epoch=right.epoch, handover=False)
     return draft.set_group(spec.name, changed, f"{right.node} is holder, epoch {right.epoch}")
 
 
-def is_there_at_worst(draft: Draft, spec: GroupSpec, node: NodeName) -> bool:
+def is_last_resort_node(draft: Draft, spec: GroupSpec, node: NodeName) -> bool:
     """Tell whether a node can have a group only if no other can: it is never its heir."""
     said = draft.says(node)
-    barred = node in draft.seats or node_unfitness(
+    barred = node in draft.seats or node_ineligibility(
         node, draft.knowledge, draft.says, draft.plan.standby
     )
     return not barred and said is not None and is_last_resort(said.word(spec.name))
 
 
-def unfit(draft: Draft, spec: GroupSpec, node: NodeName) -> str:
+def draft_ineligibility(draft: Draft, spec: GroupSpec, node: NodeName) -> str:
     """Say why a node cannot be given a group by this draft, or nothing if it can."""
     if node in draft.seats:
         return "declared dead"
-    return unfitness(node, spec, draft.knowledge, draft.says, draft.plan.standby)
+    return ineligibility(node, spec, draft.knowledge, draft.says, draft.plan.standby)
 
 
-def _reads(draft: Draft, node: NodeName) -> bool:
+def _can_read_plan(draft: Draft, node: NodeName) -> bool:
     """Tell whether a node would read that it was given something (rule 18)."""
     said = draft.says(node)
     return said is not None and said.sound
 
 
-def foes_there(draft: Draft, spec: GroupSpec, node: NodeName) -> list[GroupSpec]:
+def anti_colocated_on(draft: Draft, spec: GroupSpec, node: NodeName) -> list[GroupSpec]:
     """Return the groups that may still run on a node, and must be apart from this one, or from one
     that it must be with: it does not go there alone."""
     known, found = draft.knowledge.spec, []
@@ -387,53 +391,55 @@ def foes_there(draft: Draft, spec: GroupSpec, node: NodeName) -> list[GroupSpec]
             found.append(foe)
     for target in known.targets(spec) if not found else ():
         if not target.everywhere:
-            found += foes_there(draft, target, node)
+            found += anti_colocated_on(draft, target, node)
     return found
 
 
-def _new_right(draft: Draft, node: NodeName, group: GroupPlan) -> Right:
+def _new_grant(draft: Draft, node: NodeName, group: GroupPlan) -> Right:
     life = draft.knowledge.seats[node].seat.life
     return Right(
         node=node, incarnation=life.incarnation, round=life.round, epoch=group.top_epoch + 1
     )
 
 
-def _care_for_heir(
+def _plan_successor(
     draft: Draft, spec: GroupSpec, group: GroupPlan, wanted: NodeName, frozen: bool
 ) -> None:
     holder, heir = group.holder, group.heir
     assert holder is not None
     # A thousand groups need no thousand answers.
-    asked = wanted or (heir is None and _may_have_heir(draft, group))
-    best = best_heir(draft, spec, holder.node, wanted) if asked and not frozen else ""
+    asked = wanted or (heir is None and _may_have_successor(draft, group))
+    best = best_successor(draft, spec, holder.node, wanted) if asked and not frozen else ""
     if heir is None:
-        if best and _may_have_heir(draft, group) and not draft.declare_dead(best):
-            _name_heir(draft, spec, group, best)
-        elif _is_without_heirs(draft, group):
-            _release_to_nobody(draft, spec, group, wanted)
+        if best and _may_have_successor(draft, group) and not draft.declare_dead(best):
+            _assign_successor(draft, spec, group, best)
+        elif _lacks_voters_for_successor(draft, group):
+            _release_without_successor(draft, spec, group, wanted)
         return
-    bars = unfit(draft, spec, heir.node) or _tied_elsewhere(draft, spec, heir.node)
-    if group.handover and wanted and not bars:
+    bans = draft_ineligibility(draft, spec, heir.node) or _constraint_violation(
+        draft, spec, heir.node
+    )
+    if group.handover and wanted and not bans:
         return
     # One that has begun to stop does so to the end.
     if (
         group.handover
-        and draft.places.spot(spec.name).nodes
-        and seen_active(draft, holder, spec.name, up=True)
+        and draft.placer.assignment(spec.name).nodes
+        and is_reported_active(draft, holder, spec.name, up=True)
     ):
         group = draft.set_group(
             spec.name, replace(group, handover=False), f"{holder.node} need not hand over any more"
         )
-    if frozen or bars or (wanted and best and best != heir.node):
-        why = bars or (f"{best} shall be heir" if not frozen else "no heir may stand now")
-        withdraw_heir(draft, spec, why)
+    if frozen or bans or (wanted and best and best != heir.node):
+        why = bans or (f"{best} shall be heir" if not frozen else "no heir may stand now")
+        revoke_successor(draft, spec, why)
     elif (wanted == heir.node if wanted else _is_unused(draft, group, spec.name)) and (
         _may_hand_over(draft, spec, holder, heir)
     ):
         draft.set_group(
             spec.name,
             replace(group, handover=True),
-            f"{holder.node} hands over to {heir.node}{draft.places.cause(spec.name)}",
+            f"{holder.node} hands over to {heir.node}{draft.placer.move_cause(spec.name)}",
         )
 
 
@@ -446,29 +452,29 @@ def _is_unused(draft: Draft, group: GroupPlan, name: GroupName) -> bool:
 def _may_hand_over(draft: Draft, spec: GroupSpec, holder: Right, heir: Right) -> bool:
     """Tell whether a group can be taken over at once, with all that must go along."""
     return (
-        _ready_to_take(draft, heir)
+        _is_ready_to_take_over(draft, heir)
         and draft.has_read(holder.node)
         and (
-            draft.waits_there(holder, spec.name)
+            draft.is_waiting(holder, spec.name)
             or (
-                seen_active(draft, holder, spec.name)
-                and _goes_along(draft, spec, heir.node, at_once=True)
-                and not still_elsewhere(draft, spec.name)
+                is_reported_active(draft, holder, spec.name)
+                and _targets_follow(draft, spec, heir.node, at_once=True)
+                and not unfenced_grantee_reason(draft, spec.name)
             )
         )
     )
 
 
-def still_elsewhere(draft: Draft, name: GroupName) -> str:
+def unfenced_grantee_reason(draft: Draft, name: GroupName) -> str:
     """Say which node keeps an active group from being started elsewhere, or nothing (rule 13)."""
     group = draft.plan.groups.get(name, UNPLANNED)
     stuck = [right.node for right in group.unverified if right.epoch in group.stuck]
-    if group.holder is None or not stuck or not seen_active(draft, group.holder, name):
+    if group.holder is None or not stuck or not is_reported_active(draft, group.holder, name):
         return ""  # whoever is not active yet waits, which is not for ever
     return f"{stuck[0]} may still run it, and is not fenced"
 
 
-def withdraw_heir(draft: Draft, spec: GroupSpec, why: str) -> GroupPlan:
+def revoke_successor(draft: Draft, spec: GroupSpec, why: str) -> GroupPlan:
     """Take an heir's right back: it is leaving until its node says that it will not use it."""
     group = draft.plan.groups[spec.name]
     heir = group.heir
@@ -480,16 +486,20 @@ def withdraw_heir(draft: Draft, spec: GroupSpec, why: str) -> GroupPlan:
     )
 
 
-def _tied_elsewhere(draft: Draft, spec: GroupSpec, heir: NodeName) -> str:
+def _constraint_violation(draft: Draft, spec: GroupSpec, heir: NodeName) -> str:
     """Say why an heir must not take over, by where other groups are, or nothing."""
     if not spec.beside and spec.name not in draft.knowledge.spec.foes:
         return ""
-    spot = draft.places.spot(spec.name)
-    able = (heir in spot.nodes or heir in spot.heirs) and _goes_along(draft, spec, heir)
+    assignment = draft.placer.assignment(spec.name)
+    able = (heir in assignment.nodes or heir in assignment.successors) and _targets_follow(
+        draft, spec, heir
+    )
     return "" if able else "other groups keep it from there"
 
 
-def _goes_along(draft: Draft, spec: GroupSpec, node: NodeName, *, at_once: bool = False) -> bool:
+def _targets_follow(
+    draft: Draft, spec: GroupSpec, node: NodeName, *, at_once: bool = False
+) -> bool:
     """Tell whether what a group must be with is on a node, or would take over there: they have one
     heir (rule 18). One without any is no bar, unless the group is to leave `at_once`."""
     for target in draft.knowledge.spec.targets(spec):
@@ -502,33 +512,36 @@ def _goes_along(draft: Draft, spec: GroupSpec, node: NodeName, *, at_once: bool 
     return True
 
 
-def best_heir(draft: Draft, spec: GroupSpec, holder: NodeName, wanted: NodeName) -> str:
+def best_successor(draft: Draft, spec: GroupSpec, holder: NodeName, wanted: NodeName) -> str:
     """Return the best heir: the wanted node if it can be, else by strength, hearing and place."""
-    fit, knowledge = _fit_beside(draft, spec, holder), draft.knowledge
+    fit, knowledge = _eligible_alternatives(draft, spec, holder), draft.knowledge
     if wanted:
         return (
             wanted
-            if wanted in fit and _weakness(draft, wanted, holder) != "still on a claim"
+            if wanted in fit
+            and _successor_ineligibility(draft, wanted, holder) != "still on a claim"
             else ""
         )
-    strong = [node for node in fit if not _weakness(draft, node, holder)]
-    return min(strong, default="", key=lambda node: is_cut_off(node, holder, knowledge, draft.says))
+    strong = [node for node in fit if not _successor_ineligibility(draft, node, holder)]
+    return min(
+        strong, default="", key=lambda node: is_partitioned(node, holder, knowledge, draft.says)
+    )
 
 
-def _fit_beside(draft: Draft, spec: GroupSpec, holder: NodeName) -> list[NodeName]:
+def _eligible_alternatives(draft: Draft, spec: GroupSpec, holder: NodeName) -> list[NodeName]:
     """Return the other nodes that could have a group now, the best first."""
     return [
         node
-        for node in draft.places.ranked(spec, holder)
-        if not unfit(draft, spec, node)
-        and _reads(draft, node)
-        and not foes_there(draft, spec, node)
-        and node != draft.renewing
-        and _goes_along(draft, spec, node)
+        for node in draft.placer.ranked(spec, holder)
+        if not draft_ineligibility(draft, spec, node)
+        and _can_read_plan(draft, node)
+        and not anti_colocated_on(draft, spec, node)
+        and node != draft.bump_node
+        and _targets_follow(draft, spec, node)
     ]
 
 
-def _is_without_heirs(draft: Draft, group: GroupPlan) -> bool:
+def _lacks_voters_for_successor(draft: Draft, group: GroupPlan) -> bool:
     """Tell whether a holder lives on its claim for good, since the voters that are left are no
     majority: an heir could not act on its silence (rule 18)."""
     knowledge = draft.knowledge
@@ -536,23 +549,25 @@ def _is_without_heirs(draft: Draft, group: GroupPlan) -> bool:
     return not knowledge.electorate.is_majority(left) and not group.leaving and not group.handover
 
 
-def _release_to_nobody(draft: Draft, spec: GroupSpec, group: GroupPlan, wanted: NodeName) -> None:
+def _release_without_successor(
+    draft: Draft, spec: GroupSpec, group: GroupPlan, wanted: NodeName
+) -> None:
     """Have a holder stop that shall not have its group, though nobody can be its heir: a better
     node becomes holder after it."""
     assert group.holder is not None
     holder = group.holder.node
-    asked = wanted if draft.places.wanted.get(spec.name) == wanted else ""  # no mere preference
-    why = f"it is to be on {asked}" if asked else unfit(draft, spec, holder)
-    others = _fit_beside(draft, spec, holder) if why and draft.has_read(holder) else []
+    asked = wanted if draft.placer.requested.get(spec.name) == wanted else ""  # no mere preference
+    why = f"it is to be on {asked}" if asked else draft_ineligibility(draft, spec, holder)
+    others = _eligible_alternatives(draft, spec, holder) if why and draft.has_read(holder) else []
     if asked in others or (others and not asked):
         draft.set_group(spec.name, replace(group, handover=True), f"{holder} stops: {why}")
 
 
-def _weakness(draft: Draft, node: NodeName, holder: NodeName) -> str:
-    return heir_weakness(node, holder, draft.knowledge, draft.says, draft.now)
+def _successor_ineligibility(draft: Draft, node: NodeName, holder: NodeName) -> str:
+    return successor_ineligibility(node, holder, draft.knowledge, draft.says, draft.now)
 
 
-def _may_have_heir(draft: Draft, group: GroupPlan) -> bool:
+def _may_have_successor(draft: Draft, group: GroupPlan) -> bool:
     """Tell whether nothing is leaving, and the holder is a `member` in its round (rule 18)."""
     holder = group.holder
     held = draft.knowledge.seats.get(holder.node) if holder is not None else None
@@ -565,15 +580,15 @@ def _may_have_heir(draft: Draft, group: GroupPlan) -> bool:
     )
 
 
-def _name_heir(draft: Draft, spec: GroupSpec, group: GroupPlan, node: NodeName) -> None:
+def _assign_successor(draft: Draft, spec: GroupSpec, group: GroupPlan, node: NodeName) -> None:
     """Rule 18: holder and heir are both `member` in the rounds named, by the transaction too."""
     holder = group.holder
     assert holder is not None and not group.leaving
     if draft.knowledge.seats[node].seat.state is not SeatState.MEMBER or holder.node in draft.seats:
         return
-    right = _new_right(draft, node, group)
-    draft.check_seat(holder.node)
-    draft.check_seat(node)
+    right = _new_grant(draft, node, group)
+    draft.check_member(holder.node)
+    draft.check_member(node)
     draft.set_group(
         spec.name,
         replace(group, heir=right, top_epoch=right.epoch),
@@ -581,7 +596,7 @@ def _name_heir(draft: Draft, spec: GroupSpec, group: GroupPlan, node: NodeName) 
     )
 
 
-def _ready_to_take(draft: Draft, heir: Right) -> bool:
+def _is_ready_to_take_over(draft: Draft, heir: Right) -> bool:
     """Tell whether the heir knows that it is heir, and would be able to act on the release."""
     heartbeat = draft.says(heir.node)
     return (

@@ -4,15 +4,15 @@ from msgspec.structs import replace
 
 from hamgr.engine.grants import MAX_STEP_DOWNS, STEP_DOWN_WINDOW
 from hamgr.engine.leader.draft import Draft
-from hamgr.engine.leader.inputs import FitSince, is_cut_off, node_unfitness
+from hamgr.engine.leader.inputs import EligibleSince, is_partitioned, node_ineligibility
 from hamgr.engine.leader.planner import (
-    best_heir,
-    foes_there,
-    is_being_read,
-    is_there_at_worst,
+    anti_colocated_on,
+    best_successor,
+    draft_ineligibility,
+    is_config_propagating,
+    is_last_resort_node,
     planned_groups,
-    unfit,
-    withdraw_heir,
+    revoke_successor,
 )
 from hamgr.model.records import UNPLANNED
 from hamgr.model.spec import GroupSpec
@@ -20,15 +20,15 @@ from hamgr.model.types import Epoch, GroupName, Instant, Maintenance, NodeName
 from hamgr.placement.constraints import may_be_moved
 from hamgr.placement.explain import headline
 
-HEIR_PATIENCE = 10
+SUCCESSOR_REPLACEMENT_TIMEOUTS = 10
 """An heir is replaced by a node that has been a better one for so many `detection`."""
 
 
-class Moves:
+class Rebalancer:
     """Remembers since when which node could have which group: for failback alone."""
 
     def __init__(self) -> None:
-        self.fit_since: FitSince = {}
+        self.eligible_since: EligibleSince = {}
         self._better_since: dict[GroupName, tuple[NodeName, Instant]] = {}
         """Which node would be a better heir of each group, and since when."""
         self._compared_at: Instant = 0
@@ -40,7 +40,7 @@ class Moves:
         self._quiet_at: Instant = 0
         """Where what runs everywhere is up, and until when that may be news to some only."""
 
-    def by_policy(self, draft: Draft, moves: dict[GroupName, NodeName]) -> None:
+    def plan_moves(self, draft: Draft, moves: dict[GroupName, NodeName]) -> None:
         """Add to `moves` whatever its policy sends to another node; have stop what can be nowhere.
 
         `moves`: by operators. A node that cannot have its group any more releases it by itself, as
@@ -51,8 +51,8 @@ class Moves:
             for name, group in draft.plan.groups.items()
             if group.handover and group.heir is not None
         }
-        moves |= _unreleased(draft, moves)
-        draft.places.decide_anew({**on_their_way, **moves}, self.fit_since)
+        moves |= _partitioned_handovers(draft, moves)
+        draft.placer.reset({**on_their_way, **moves}, self.eligible_since)
         specs = [
             spec
             for spec in draft.knowledge.spec.groups
@@ -60,34 +60,45 @@ class Moves:
         ]
         if not specs:
             return
-        self._note_fitness(draft, specs)
-        for spec in specs if not is_being_read(draft) and not self._hears_news(draft) else ():
-            group, spot = draft.plan.groups.get(spec.name, UNPLANNED), draft.places.spot(spec.name)
+        self._track_eligibility(draft, specs)
+        for spec in (
+            specs
+            if not is_config_propagating(draft) and not self._clones_are_settling(draft)
+            else ()
+        ):
+            group, assignment = (
+                draft.plan.groups.get(spec.name, UNPLANNED),
+                draft.placer.assignment(spec.name),
+            )
             holder = group.holder.node if group.holder is not None else ""
             if (
                 group.holder is None
                 or spec.name in moves
-                or holder in spot.nodes
+                or holder in assignment.nodes
                 or (
                     group.maintenance is not Maintenance.OFF
-                    or node_unfitness(holder, draft.knowledge, draft.says, standby=())
+                    or node_ineligibility(holder, draft.knowledge, draft.says, standby=())
                 )
             ):
                 continue
-            makes_room = _breaks_circle(draft, spec)
+            makes_room = _must_break_deadlock(draft, spec)
             if makes_room and group.heir is not None:
                 moves[spec.name] = group.heir.node
-            elif makes_room or not spot.node or is_there_at_worst(draft, spec, spot.node):
-                self._stop_nowhere(draft, spec)
             elif (
-                not unfit(draft, spec, holder)
-                or draft.knowledge.spec.follows(spec)
-                or (draft.waits_there(group.holder, spec.name))
+                makes_room
+                or not assignment.node
+                or is_last_resort_node(draft, spec, assignment.node)
             ):
-                moves[spec.name] = spot.node
-        draft.wake_at(draft.places.wake)
+                self._stop_group(draft, spec)
+            elif (
+                not draft_ineligibility(draft, spec, holder)
+                or draft.knowledge.spec.follows(spec)
+                or (draft.is_waiting(group.holder, spec.name))
+            ):
+                moves[spec.name] = assignment.node
+        draft.wake_at(draft.placer.wake)
 
-    def _hears_news(self, draft: Draft) -> bool:
+    def _clones_are_settling(self, draft: Draft) -> bool:
         """Tell whether others may have yet to say what we know of ourselves: what runs everywhere
         often fails on all nodes at once, and comes back likewise (rule 18)."""
         up = {
@@ -106,7 +117,7 @@ class Moves:
             draft.wake_at(self._quiet_at)
         return draft.now < self._quiet_at
 
-    def better_heirs(self, draft: Draft, moves: dict[GroupName, NodeName]) -> None:
+    def replace_successors(self, draft: Draft, moves: dict[GroupName, NodeName]) -> None:
         """Replace an heir by one that has long been better: nothing moves for that (rule 18)."""
         detection = draft.knowledge.timing.detection
         if draft.now < self._compared_at + detection:
@@ -122,18 +133,20 @@ class Moves:
             if word.score
         }
         for spec in planned_groups(draft):
-            better = "" if spec.name in moves else _better_heir(draft, spec, spec.name in scored)
+            better = (
+                "" if spec.name in moves else _better_successor(draft, spec, spec.name in scored)
+            )
             if not better:
                 continue
             since = before.get(spec.name, ("", 0))
             if since[0] != better:
                 since = better, draft.now
             self._better_since[spec.name] = since
-            if draft.now - since[1] >= HEIR_PATIENCE * detection:
-                withdraw_heir(draft, spec, f"{better} would be a better one")
+            if draft.now - since[1] >= SUCCESSOR_REPLACEMENT_TIMEOUTS * detection:
+                revoke_successor(draft, spec, f"{better} would be a better one")
             draft.wake_at(self._compared_at + detection)
 
-    def _stop_nowhere(self, draft: Draft, spec: GroupSpec) -> None:
+    def _stop_group(self, draft: Draft, spec: GroupSpec) -> None:
         """Have a group stop that can be nowhere, or not yet, or where no heir can be: its holder
         hands over, and to nobody; not more often than holders release by themselves (rule 12)."""
         group, stops = draft.plan.groups[spec.name], self._stops.get(spec.name, [])
@@ -149,18 +162,18 @@ class Moves:
             draft.wake_at(stops[-1] + STEP_DOWN_WINDOW)
             return
         self._stops[spec.name] = [draft.now, *stops][:MAX_STEP_DOWNS]
-        account = draft.places.account(spec.name)
-        assert account is not None
+        decision = draft.placer.decision(spec.name)
+        assert decision is not None
         draft.set_group(
             spec.name,
             replace(group, handover=True),
-            headline(account).removeprefix(f"{spec.name} "),
+            headline(decision).removeprefix(f"{spec.name} "),
         )
 
-    def _note_fitness(self, draft: Draft, specs: list[GroupSpec]) -> None:
+    def _track_eligibility(self, draft: Draft, specs: list[GroupSpec]) -> None:
         """Since when each node could have each group, counted from the group's last move at the
         earliest: what an operator has moved is not moved back at once."""
-        before, self.fit_since = self.fit_since, {}
+        before, self.eligible_since = self.eligible_since, {}
         epochs, self._epochs = self._epochs, {}
         for spec in specs:
             holder = draft.plan.groups.get(spec.name, UNPLANNED).holder
@@ -168,12 +181,16 @@ class Moves:
             if epochs.get(spec.name) != epoch:
                 before = {key: since for key, since in before.items() if key[0] != spec.name}
             for node in spec.nodes if spec.failback is not None else ():
-                if not unfit(draft, spec, node) and _is_beside_it(draft, spec, node):
-                    self.fit_since[spec.name, node] = before.get((spec.name, node), draft.now)
-        draft.places.decide_anew(draft.places.wanted, self.fit_since)
+                if not draft_ineligibility(draft, spec, node) and _clone_targets_are_up(
+                    draft, spec, node
+                ):
+                    self.eligible_since[spec.name, node] = before.get((spec.name, node), draft.now)
+        draft.placer.reset(draft.placer.requested, self.eligible_since)
 
 
-def _unreleased(draft: Draft, moves: dict[GroupName, NodeName]) -> dict[GroupName, NodeName]:
+def _partitioned_handovers(
+    draft: Draft, moves: dict[GroupName, NodeName]
+) -> dict[GroupName, NodeName]:
     """Return where groups go whose holders are to leave them, and cannot by themselves: these and
     their heirs do not hear each other. One that must be with another never moves alone."""
     known, found = draft.knowledge.spec, {}
@@ -189,14 +206,14 @@ def _unreleased(draft: Draft, moves: dict[GroupName, NodeName]) -> dict[GroupNam
                     and not known.follows(spec)
                     and group.heir is not None
                     and group.maintenance is Maintenance.OFF
-                    and is_cut_off(group.heir.node, said.sender, draft.knowledge, draft.says)
+                    and is_partitioned(group.heir.node, said.sender, draft.knowledge, draft.says)
                 )
             ):
                 found[word.group] = group.heir.node
     return found
 
 
-def _is_beside_it(draft: Draft, spec: GroupSpec, node: NodeName) -> bool:
+def _clone_targets_are_up(draft: Draft, spec: GroupSpec, node: NodeName) -> bool:
     """Tell whether what runs everywhere, and this group must be with, is up there."""
     said, known = draft.says(node), draft.knowledge.spec
     for target in known.targets(spec):
@@ -206,33 +223,41 @@ def _is_beside_it(draft: Draft, spec: GroupSpec, node: NodeName) -> bool:
     return True
 
 
-def _breaks_circle(draft: Draft, spec: GroupSpec) -> bool:
+def _must_break_deadlock(draft: Draft, spec: GroupSpec) -> bool:
     """Tell whether a group has to leave its node first, so that groups that must be apart can
     change places: each shall have a node that another one has yet to leave, and all would wait for
     ever. It is the one of them that is decided last, and that no operator moves.
     """
-    circle = [spec, *(one for one in _awaited(draft, spec) if spec in _awaited(draft, one))]
-    return spec in _awaited(draft, spec) and spec is max(
-        circle, key=lambda one: (one.name not in draft.places.wanted, draft.places.order(one.name))
+    circle = [
+        spec,
+        *(
+            one
+            for one in _groups_to_leave_first(draft, spec)
+            if spec in _groups_to_leave_first(draft, one)
+        ),
+    ]
+    return spec in _groups_to_leave_first(draft, spec) and spec is max(
+        circle,
+        key=lambda one: (one.name not in draft.placer.requested, draft.placer.order(one.name)),
     )
 
 
-def _awaited(draft: Draft, spec: GroupSpec) -> list[GroupSpec]:
+def _groups_to_leave_first(draft: Draft, spec: GroupSpec) -> list[GroupSpec]:
     """Return everyone who shall leave a node first, before a group can have its own: who must be
     apart from it, or from one that it must be with, and those whom these wait for."""
     found: list[GroupSpec] = []
     queue = [spec]
     while queue:
         waits = queue.pop()
-        target = draft.places.spot(waits.name).node
-        for foe in foes_there(draft, waits, target):
-            if foe not in found and target != draft.places.spot(foe.name).node:
+        target = draft.placer.assignment(waits.name).node
+        for foe in anti_colocated_on(draft, waits, target):
+            if foe not in found and target != draft.placer.assignment(foe.name).node:
                 found.append(foe)
                 queue.append(foe)
     return found
 
 
-def _better_heir(draft: Draft, spec: GroupSpec, is_scored: bool) -> NodeName:
+def _better_successor(draft: Draft, spec: GroupSpec, is_scored: bool) -> NodeName:
     """Return who should be heir in place of one that is well, or nothing."""
     group = draft.plan.groups.get(spec.name, UNPLANNED)
     holder, heir = group.holder, group.heir
@@ -252,8 +277,8 @@ def _better_heir(draft: Draft, spec: GroupSpec, is_scored: bool) -> NodeName:
         and not is_scored
         and not any(service.promotable for service in spec.services)
         and (not may_be_moved(draft.knowledge.spec, spec))
-        and not is_cut_off(heir.node, holder.node, draft.knowledge, draft.says)
+        and not is_partitioned(heir.node, holder.node, draft.knowledge, draft.says)
     ):
         return ""  # spares a thousand groups the question
-    best = best_heir(draft, spec, holder.node, "")
+    best = best_successor(draft, spec, holder.node, "")
     return best if best != heir.node else ""

@@ -17,7 +17,7 @@ from collections.abc import Iterator
 from msgspec.structs import replace
 
 from hamgr.engine.detector import Electorate, majority
-from hamgr.engine.leader.draft import LIVING, Draft
+from hamgr.engine.leader.draft import LIVE_STATES, Draft
 from hamgr.engine.view import Knowledge
 from hamgr.model import records as rec
 from hamgr.model.effects import Op
@@ -32,24 +32,24 @@ FREEZE = "freeze"
 """Not yet, and no heir may stand meanwhile."""
 
 
-def to_be_renewed(draft: Draft) -> list[NodeName]:
+def nodes_to_bump(draft: Draft) -> list[NodeName]:
     """Return the active nodes that shall claim in their rounds, one after the other (19, 21)."""
     return (
         [draft.plan.renew]
         if draft.plan.renew
         else [
             owner.sender
-            for owner in _owners(draft)
+            for owner in _holder_heartbeats(draft)
             if owner.scars
             or any(
                 one.leaving and not any(word.epoch for word in one.groups)
-                for one in _needed(draft, owner)
+                for one in _required_ackers(draft, owner)
             )
         ]
     )
 
 
-def needed_and_scarred(draft: Draft) -> NodeName:
+def required_suspected_voter(draft: Draft) -> NodeName:
     """Return an inactive scarred voter that an owner cannot do without, or nothing (rule 19).
 
     It may not end its own round (see `scars`), and is carried into a new one as an owner is.
@@ -57,15 +57,15 @@ def needed_and_scarred(draft: Draft) -> NodeName:
     return next(
         (
             one.sender
-            for owner in _owners(draft)
-            for one in _needed(draft, owner)
+            for owner in _holder_heartbeats(draft)
+            for one in _required_ackers(draft, owner)
             if one.scars and one.sound and not any(word.epoch for word in one.groups)
         ),
         "",
     )
 
 
-def _owners(draft: Draft) -> Iterator[Heartbeat]:
+def _holder_heartbeats(draft: Draft) -> Iterator[Heartbeat]:
     """Yield what the holders in their present rounds say of themselves."""
     for node, life in dict.fromkeys(
         (group.holder.node, group.holder.life)
@@ -79,7 +79,7 @@ def _owners(draft: Draft) -> Iterator[Heartbeat]:
             yield heartbeat
 
 
-def _needed(draft: Draft, owner: Heartbeat) -> Iterator[Heartbeat]:
+def _required_ackers(draft: Draft, owner: Heartbeat) -> Iterator[Heartbeat]:
     """Yield what those say without whose credits an owner would have no majority."""
     backers = {owner.sender, *owner.credits} if owner.seat != "claimed" else set()
     for name in owner.credits if backers else ():
@@ -88,7 +88,7 @@ def _needed(draft: Draft, owner: Heartbeat) -> Iterator[Heartbeat]:
             yield said
 
 
-def renew_round(draft: Draft, node: NodeName) -> None:
+def bump_generation(draft: Draft, node: NodeName) -> None:
     """Carry a node into a new round, with no heir standing in its groups meanwhile (rule 19).
 
     The planner withdraws the heirs of its groups; then the node may claim in its present round;
@@ -102,7 +102,7 @@ def renew_round(draft: Draft, node: NodeName) -> None:
     }
     if (
         seen is None
-        or seen.seat.state not in LIVING
+        or seen.seat.state not in LIVE_STATES
         or node in draft.seats
         or (heartbeat is None or heartbeat.lapsed or not heartbeat.sound)
     ):
@@ -117,10 +117,10 @@ def renew_round(draft: Draft, node: NodeName) -> None:
             draft.plan = replace(draft.plan, renew=node)
             draft.lines.append(f"{node} may claim in its round, to be given a new one")
         return
-    _carry_over(draft, node, owned)
+    _write_new_generation(draft, node, owned)
 
 
-def _carry_over(draft: Draft, node: NodeName, owned: dict[str, GroupPlan]) -> None:
+def _write_new_generation(draft: Draft, node: NodeName, owned: dict[str, GroupPlan]) -> None:
     seen = draft.knowledge.seats[node]
     old = seen.seat.life
     new = Life(old.incarnation, old.round + 1)
@@ -148,7 +148,7 @@ def change_voters(draft: Draft, request: Request) -> Answer:
         return "", "every node to read the new voters"
     if set(coming) == set(voters.names):
         return "done", f"the voters are {', '.join(voters.names)}"
-    fault = _voters_fault(draft, coming)
+    fault = _voters_error(draft, coming)
     if fault:
         return "refused", fault
     if voters.coming != coming:
@@ -159,7 +159,7 @@ def change_voters(draft: Draft, request: Request) -> Answer:
         return "", "every node to read the coming voters"
     if not all_have_read(draft, voters=voters.number):
         return "", "every node to read the coming voters"
-    weak = _would_lapse(draft, Electorate(coming))
+    weak = _node_without_quorum(draft, Electorate(coming))
     if weak:
         return "", f"{weak} to be credited by most of {', '.join(coming)}"
     for name, group in draft.plan.groups.items():
@@ -172,7 +172,7 @@ def change_voters(draft: Draft, request: Request) -> Answer:
     return "", "every node to read the new voters"
 
 
-def _voters_fault(draft: Draft, coming: tuple[NodeName, ...]) -> str:
+def _voters_error(draft: Draft, coming: tuple[NodeName, ...]) -> str:
     names = draft.plan.voters.names
     if len(set(coming)) < len(coming):
         return "a voter is named twice"
@@ -187,9 +187,9 @@ def _voters_fault(draft: Draft, coming: tuple[NodeName, ...]) -> str:
     return ""
 
 
-def _would_lapse(draft: Draft, electorate: Electorate) -> NodeName:
+def _node_without_quorum(draft: Draft, electorate: Electorate) -> NodeName:
     """Return a living node whose credits would be no lease with these voters, or nothing."""
-    for node in _living(draft):
+    for node in _live_nodes(draft):
         heartbeat = draft.says(node)
         if heartbeat is not None and (
             heartbeat.seat != "claimed" and not electorate.is_majority({node, *heartbeat.credits})
@@ -198,7 +198,7 @@ def _would_lapse(draft: Draft, electorate: Electorate) -> NodeName:
     return ""
 
 
-def keep_voters(draft: Draft) -> None:
+def cancel_voter_change(draft: Draft) -> None:
     """Nobody asks for the coming voters any more: they leave no trace."""
     voters = draft.plan.voters
     if voters.coming:
@@ -208,7 +208,7 @@ def keep_voters(draft: Draft) -> None:
         draft.lines.append(f"the voters stay {', '.join(voters.names)}")
 
 
-def finish_voters(draft: Draft) -> None:
+def finish_voter_change(draft: Draft) -> None:
     """Forget the former voters once every holder and member has read the new ones (rule 23)."""
     voters = draft.plan.voters
     if voters.former and all_have_read(draft, voters=voters.number):
@@ -216,7 +216,7 @@ def finish_voters(draft: Draft) -> None:
         draft.lines.append(f"voters are {', '.join(voters.names)}")
 
 
-def change_times(draft: Draft, request: Request) -> Answer:
+def change_timing(draft: Draft, request: Request) -> Answer:
     """Take the next step from the present times to those asked for (rule 24).
 
     Growing: detection first, read by all, then lease. Shrinking: lease first, read by all and one
@@ -252,24 +252,24 @@ def change_times(draft: Draft, request: Request) -> Answer:
 
 def all_have_read(draft: Draft, revision: int = 0, voters: int = 0) -> bool:
     """Tell whether every node with a living seat is heard to have read so much."""
-    for node in _living(draft):
+    for node in _live_nodes(draft):
         heartbeat = draft.says(node)
         if heartbeat is None or heartbeat.revision < revision or heartbeat.voters < voters:
             return False
     return True
 
 
-def _living(draft: Draft) -> list[NodeName]:
+def _live_nodes(draft: Draft) -> list[NodeName]:
     """Return the nodes with a living seat; one that was taken out of the file has no say."""
     peers = draft.knowledge.liveness.peers
     return [
         node
         for node, seen in draft.knowledge.seats.items()
-        if seen.seat.state in LIVING and (node in peers or node == draft.own.sender)
+        if seen.seat.state in LIVE_STATES and (node in peers or node == draft.own.sender)
     ]
 
 
-def transaction(
+def rebuild_transaction(
     knowledge: Knowledge, cluster_id: str, down: tuple[NodeName, ...]
 ) -> tuple[tuple[Op, ...], str]:
     """Return what writes root, leader and plan anew, and a sentence; asked once nothing refuses it.
@@ -277,7 +277,7 @@ def transaction(
     `cluster_id`: the new random id. `down`: nodes that the operator vouches for as powered off.
     """
     assert knowledge.plan is not None
-    plan = _plan_far_above(knowledge.plan, knowledge.node)
+    plan = _rebuilt_plan(knowledge.plan, knowledge.node)
     root = rec.Root(
         cluster_id=cluster_id,
         follows=(*(knowledge.root.follows if knowledge.root else ()), knowledge.cluster_id),
@@ -287,12 +287,12 @@ def transaction(
         _put(rec.ROOT, knowledge, root),
         _put(rec.LEADER, knowledge, leader),
         _put(rec.PLAN, knowledge, plan),
-        *_bury(knowledge, down),
+        *_dead_member_ops(knowledge, down),
     )
     return ops, f"plan {knowledge.plan.revision} is written anew as plan {plan.revision}"
 
 
-def refusal(knowledge: Knowledge, down: tuple[NodeName, ...], now: Instant) -> str:
+def rebuild_refusal(knowledge: Knowledge, down: tuple[NodeName, ...], now: Instant) -> str:
     """Say why a rebuild would not be safe now, or not needed, or nothing."""
     if not knowledge.unsound():
         return "ZooKeeper has this cluster's data: there is nothing to rebuild"
@@ -320,7 +320,7 @@ def refusal(knowledge: Knowledge, down: tuple[NodeName, ...], now: Instant) -> s
     return ""
 
 
-def _plan_far_above(plan: rec.Plan, by: str) -> rec.Plan:
+def _rebuilt_plan(plan: rec.Plan, by: str) -> rec.Plan:
     groups: dict[str, rec.GroupPlan] = {
         name: replace(group, top_epoch=group.top_epoch + rec.EPOCHS_SKIPPED)
         for name, group in plan.groups.items()
@@ -341,7 +341,7 @@ def _put(path: str, knowledge: Knowledge, record: rec.Record) -> Op:
     return Op(kind="create", path=path, record=record)
 
 
-def _bury(knowledge: Knowledge, down: tuple[NodeName, ...]) -> list[Op]:
+def _dead_member_ops(knowledge: Knowledge, down: tuple[NodeName, ...]) -> list[Op]:
     """Declare dead whom the operator vouches for: their rights would stand for ever else."""
     ops = []
     for node in dict.fromkeys(down):

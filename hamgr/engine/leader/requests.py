@@ -13,11 +13,21 @@ from msgspec import Struct, field
 from msgspec.structs import replace
 
 from hamgr.engine.fencing import first_fencing_voter
-from hamgr.engine.leader.draft import LIVING, Draft, has_to_wait
-from hamgr.engine.leader.election import hears_majority, silent_and_said_down
-from hamgr.engine.leader.inputs import CUT_OFF, being_cut_off
-from hamgr.engine.leader.planner import best_heir, seen_active, still_elsewhere, unfit
-from hamgr.engine.leader.reconfigure import FREEZE, change_times, change_voters, keep_voters
+from hamgr.engine.leader.draft import LIVE_STATES, Draft, standby_after_fencing
+from hamgr.engine.leader.election import is_majority_reachable, unreachable_and_confirmed_down
+from hamgr.engine.leader.inputs import CUT_OFF, nodes_being_fenced
+from hamgr.engine.leader.planner import (
+    best_successor,
+    draft_ineligibility,
+    is_reported_active,
+    unfenced_grantee_reason,
+)
+from hamgr.engine.leader.reconfigure import (
+    FREEZE,
+    cancel_voter_change,
+    change_timing,
+    change_voters,
+)
 from hamgr.model.heartbeat import STRAY
 from hamgr.model.records import UNPLANNED, GroupPlan, Request, Right
 from hamgr.model.spec import GroupSpec
@@ -27,7 +37,7 @@ from hamgr.placement.explain import headline, why_not
 from hamgr.placement.model import UNHEARD
 
 
-class Wishes(Struct):
+class RequestedChanges(Struct):
     """What the open requests and standby nodes ask of each group."""
 
     since: dict[str, Instant] = field(default_factory=dict)
@@ -48,7 +58,7 @@ class Wishes(Struct):
     """No heir may stand in any group: voters change."""
 
 
-def groups_of(draft: Draft, request: Request) -> list[GroupName]:
+def requested_groups(draft: Draft, request: Request) -> list[GroupName]:
     """Return the groups that a request is about; one that is not there is refused."""
     names = [group.name for group in draft.knowledge.spec.groups]
     if request.group and request.group not in names:
@@ -58,20 +68,20 @@ def groups_of(draft: Draft, request: Request) -> list[GroupName]:
 
 
 def wait_or_answer(
-    draft: Draft, request: Request, wishes: Wishes, waits: list[str], done: str
+    draft: Draft, request: Request, changes: RequestedChanges, waits: list[str], done: str
 ) -> None:
     """Answer that it is done when it waits for nothing more, unless it was answered already."""
     if waits:
-        wishes.waits[request.id] = waits[0]
+        changes.waits[request.id] = waits[0]
     elif request.id not in draft.requests:
         draft.answer(request, "done", done)
 
 
-def who_may_hear(draft: Draft, node: NodeName) -> list[NodeName]:
+def voters_not_suspecting(draft: Draft, node: NodeName) -> list[NodeName]:
     """Return the voters that have not accused a node which we do not hear: it may be well."""
     knowledge = draft.knowledge
     seat = knowledge.seats.get(node)
-    if seat is None or seat.seat.state not in LIVING:
+    if seat is None or seat.seat.state not in LIVE_STATES:
         return []
     accusers = knowledge.liveness.accusers(node, seat.seat.life, draft.now)
     return [
@@ -81,27 +91,27 @@ def who_may_hear(draft: Draft, node: NodeName) -> list[NodeName]:
     ]
 
 
-def word_of(request: Request) -> str:
+def confirmed_by(request: Request) -> str:
     """Say whose word a request is."""
     return f"the word of {request.by}" if request.by else "an operator's word"
 
 
-SEARCH_MAX: Duration = 20 * SECOND
+PROBE_WAIT_MAX: Duration = 20 * SECOND
 """Probes that hang keep nobody in maintenance for longer: well within the patience for requests."""
 
 
-def maintenance_on(draft: Draft, request: Request, wishes: Wishes) -> None:
+def maintenance_on(draft: Draft, request: Request, changes: RequestedChanges) -> None:
     """Rule 22, entry: first nobody may inherit, then the record, then the holder disarms.
 
     The record is written only for a holder that is heard to read plans. From `ending` there is no
     way but back: what is in place at a silent owner may still run.
     """
-    names = groups_of(draft, request)
+    names = requested_groups(draft, request)
     waits = []
     for name in names:
-        wishes.maintenance.add(name)
+        changes.maintenance.add(name)
         group = draft.plan.groups.get(name, UNPLANNED)
-        if _is_being_released(draft, group, name):
+        if _is_stepping_down(draft, group, name):
             waits.append(f"{name}: its owner to hand over")
             continue
         if group.maintenance is Maintenance.OFF:
@@ -118,12 +128,12 @@ def maintenance_on(draft: Draft, request: Request, wishes: Wishes) -> None:
             waits.append(f"{name}: {'its owner to read the plan' if bare else 'heir to step back'}")
         elif group.holder is not None and _armed(draft, group, name) is not False:
             waits.append(f"{name}: its owner to disarm")
-    down = [name for name in names if _is_nowhere(draft, name)]
+    down = [name for name in names if _is_inactive(draft, name)]
     left = f"; active nowhere: {', '.join(down)}" if down else ""
-    wait_or_answer(draft, request, wishes, waits, f"in maintenance: {', '.join(names)}{left}")
+    wait_or_answer(draft, request, changes, waits, f"in maintenance: {', '.join(names)}{left}")
 
 
-def _is_being_released(draft: Draft, group: GroupPlan, name: GroupName) -> bool:
+def _is_stepping_down(draft: Draft, group: GroupPlan, name: GroupName) -> bool:
     """Tell whether a holder stops of its own accord, for an heir: withdrawing that one would leave
     the group down for as long as maintenance lasts."""
     heartbeat = draft.says(group.holder.node) if group.holder is not None else None
@@ -139,13 +149,13 @@ def _is_being_released(draft: Draft, group: GroupPlan, name: GroupName) -> bool:
     )
 
 
-def _is_nowhere(draft: Draft, name: GroupName) -> bool:
+def _is_inactive(draft: Draft, name: GroupName) -> bool:
     """Tell whether nothing of a group on one node is active, which maintenance leaves as it is."""
     spec, holder = draft.knowledge.spec.group(name), draft.plan.groups.get(name, UNPLANNED).holder
     return (
         spec is not None
         and not spec.everywhere
-        and not (holder is not None and seen_active(draft, holder, name))
+        and not (holder is not None and is_reported_active(draft, holder, name))
     )
 
 
@@ -165,10 +175,10 @@ def disarmed(draft: Draft) -> list[GroupName]:
     ]
 
 
-def leave_half_way(draft: Draft, wishes: Wishes) -> None:
+def cancel_incomplete_maintenance(draft: Draft, changes: RequestedChanges) -> None:
     """Rule 22: what nobody asks for any more and has not entered maintenance does not enter."""
     for name, group in draft.plan.groups.items():
-        if name in wishes.maintenance:
+        if name in changes.maintenance:
             continue
         if group.maintenance is Maintenance.ENTERING:
             draft.set_group(
@@ -177,7 +187,7 @@ def leave_half_way(draft: Draft, wishes: Wishes) -> None:
                 "does not enter maintenance after all",
             )
         elif (
-            name in wishes.abandoned
+            name in changes.abandoned
             and group.maintenance is Maintenance.ON
             and (_armed(draft, group, name) is not False)
         ):
@@ -188,10 +198,10 @@ def leave_half_way(draft: Draft, wishes: Wishes) -> None:
             )
 
 
-def maintenance_off(draft: Draft, request: Request, wishes: Wishes) -> None:
+def maintenance_off(draft: Draft, request: Request, changes: RequestedChanges) -> None:
     """Rule 22, exit: the owner guards it again, or is certainly down."""
-    names = groups_of(draft, request)
-    if not _is_searched(draft, request, wishes, names):
+    names = requested_groups(draft, request)
+    if not _no_unexpected_instances(draft, request, changes, names):
         return
     waits = []
     for name in names:
@@ -200,21 +210,23 @@ def maintenance_off(draft: Draft, request: Request, wishes: Wishes) -> None:
             group = draft.set_group(
                 name, replace(group, maintenance=Maintenance.ENDING), "leaves maintenance"
             )
-            waits.append(f"{name}: {_takes_back(draft, group)}")
+            waits.append(f"{name}: {_maintenance_exit_wait(draft, group)}")
         elif group.maintenance is Maintenance.ENDING:
-            down = _is_down(draft, group, request)
+            down = _holder_confirmed_down(draft, group, request)
             if down:
                 draft.set_group(
                     name,
                     replace(group, maintenance=Maintenance.OFF, holder=None),
-                    f"{down} is down by {word_of(request)}",
+                    f"{down} is down by {confirmed_by(request)}",
                 )
             else:
-                waits.append(f"{name}: {_takes_back(draft, group)}")
-    wait_or_answer(draft, request, wishes, waits, f"out of maintenance: {', '.join(names)}")
+                waits.append(f"{name}: {_maintenance_exit_wait(draft, group)}")
+    wait_or_answer(draft, request, changes, waits, f"out of maintenance: {', '.join(names)}")
 
 
-def _is_searched(draft: Draft, request: Request, wishes: Wishes, names: list[GroupName]) -> bool:
+def _no_unexpected_instances(
+    draft: Draft, request: Request, changes: RequestedChanges, names: list[GroupName]
+) -> bool:
     """Tell whether all who can read the request have found that nothing was started there by hand.
     Refuse it if one has: the owner would start a second copy, and nobody knows which has the data.
     """
@@ -240,10 +252,10 @@ def _is_searched(draft: Draft, request: Request, wishes: Wishes, names: list[Gro
                 ),
             )
             return False
-    return not late or draft.now >= wishes.since.get(request.id, draft.now) + SEARCH_MAX
+    return not late or draft.now >= changes.since.get(request.id, draft.now) + PROBE_WAIT_MAX
 
 
-def _takes_back(draft: Draft, group: GroupPlan) -> str:
+def _maintenance_exit_wait(draft: Draft, group: GroupPlan) -> str:
     """Say who has yet to take a group back, and what an operator can do if that one is dead."""
     owner = group.holder.node if group.holder is not None else "its owner"
     if group.holder is None or draft.says(owner) is not None:
@@ -254,10 +266,10 @@ def _takes_back(draft: Draft, group: GroupPlan) -> str:
     )
 
 
-def _is_down(draft: Draft, group: GroupPlan, request: Request) -> NodeName:
+def _holder_confirmed_down(draft: Draft, group: GroupPlan, request: Request) -> NodeName:
     """Return the owner of a group that leaves maintenance if an operator says that it is down."""
     node = group.holder.node if group.holder is not None and request.confirmed else ""
-    return "" if draft.says(node) is not None or who_may_hear(draft, node) else node
+    return "" if draft.says(node) is not None or voters_not_suspecting(draft, node) else node
 
 
 def end_maintenance(draft: Draft) -> None:
@@ -267,7 +279,7 @@ def end_maintenance(draft: Draft) -> None:
         if group.maintenance is not Maintenance.ENDING:
             continue
         holder = group.holder
-        if holder is None or draft.is_out(holder, name, group.maintenance):
+        if holder is None or draft.is_ended(holder, name, group.maintenance):
             spec = draft.knowledge.spec.group(name)
             found = "" if spec is not None and spec.everywhere else ", nothing was in place"
             draft.set_group(
@@ -276,11 +288,11 @@ def end_maintenance(draft: Draft) -> None:
                 f"out of maintenance{found}",
             )
             continue
-        if holder.node in draft.vouched:
+        if holder.node in draft.confirmed_down:
             draft.set_group(
                 name,
                 replace(group, maintenance=Maintenance.OFF, holder=None),
-                f"{holder.node} is down by {draft.vouched[holder.node]}",
+                f"{holder.node} is down by {draft.confirmed_down[holder.node]}",
             )
             continue
         heartbeat, seen = draft.says(holder.node), draft.knowledge.seats.get(holder.node)
@@ -302,7 +314,7 @@ def end_maintenance(draft: Draft) -> None:
         if not draft.has_read(holder.node):
             continue
         if word.armed and word.epoch == holder.epoch and seen.seat.life == heartbeat.life:
-            draft.check_seat(holder.node)
+            draft.check_member(holder.node)
             same = replace(holder, incarnation=heartbeat.incarnation, round=heartbeat.round)
             draft.set_group(
                 name,
@@ -311,16 +323,16 @@ def end_maintenance(draft: Draft) -> None:
             )
 
 
-PATIENCE: Duration = 30 * SECOND
+REQUEST_TIMEOUT: Duration = 30 * SECOND
 """A request that is not done by then is refused, with what it waited for."""
 
 
-def gather(draft: Draft, since: dict[str, Instant]) -> Wishes:
+def process_requests(draft: Draft, since: dict[str, Instant]) -> RequestedChanges:
     """Answer what can be answered and return the wishes of the rest.
 
     `since`: when this leader first saw each request, for its patience.
     """
-    wishes, settles = Wishes(since), draft.knowledge.timing.detection
+    changes, settles = RequestedChanges(since), draft.knowledge.timing.detection
     opened = sorted(
         (since.get(name, draft.now), name, request)
         for name, (request, _) in draft.knowledge.requests.items()
@@ -328,24 +340,26 @@ def gather(draft: Draft, since: dict[str, Instant]) -> Wishes:
     )
     for at, (seen, _, request) in enumerate(opened, 1):
         handler = _HANDLERS.get(request.kind)
-        if any(_replaces(other, request) for _, _, other in opened[at:]):
-            _refuse(draft, request, wishes, "a later request takes its place")
+        if any(_supersedes(other, request) for _, _, other in opened[at:]):
+            _refuse(draft, request, changes, "a later request takes its place")
         elif handler is None:
-            _refuse(draft, request, wishes, f"this version knows no request {request.kind!r}")
+            _refuse(draft, request, changes, f"this version knows no request {request.kind!r}")
         else:
-            handler(draft, request, wishes)
-            wishes.settling |= request.kind == "clear" and draft.now < seen + settles
-            _lose_patience(draft, request, wishes, seen + PATIENCE)
-    if not wishes.voters:
-        keep_voters(draft)
-    leave_half_way(draft, wishes)
-    for name, (_, target) in _drained(draft).items():
+            handler(draft, request, changes)
+            changes.settling |= request.kind == "clear" and draft.now < seen + settles
+            _enforce_timeout(draft, request, changes, seen + REQUEST_TIMEOUT)
+    if not changes.voters:
+        cancel_voter_change(draft)
+    cancel_incomplete_maintenance(draft, changes)
+    for name, (_, target) in _groups_to_drain(draft).items():
         if target:
-            wishes.moves.setdefault(name, target)
-    return wishes
+            changes.moves.setdefault(name, target)
+    return changes
 
 
-def _lose_patience(draft: Draft, request: Request, wishes: Wishes, late: Instant) -> None:
+def _enforce_timeout(
+    draft: Draft, request: Request, changes: RequestedChanges, late: Instant
+) -> None:
     """Refuse what is not done by then, unless it is under way and will go on."""
     if draft.requests.get(request.id, request).state != "open" or _is_under_way(draft, request):
         return
@@ -353,21 +367,21 @@ def _lose_patience(draft: Draft, request: Request, wishes: Wishes, late: Instant
         draft.wake_at(late)
         return
     if request.kind == "standby":
-        until = f"until {_halted_until(draft, request.node)}"
+        until = f"until {_drain_obstacle(draft, request.node)}"
         names = [
             name
             for name, group in draft.plan.groups.items()
             if group.holder is not None and group.holder.node == request.node
         ]
-        _is_in_standby(draft, request, dict.fromkeys(names, until))
+        _complete_standby(draft, request, dict.fromkeys(names, until))
     else:
-        waited = wishes.waits.get(request.id, "the cluster")
-        _refuse(draft, request, wishes, f"not done in 30 s, it waited for {waited}")
+        waited = changes.waits.get(request.id, "the cluster")
+        _refuse(draft, request, changes, f"not done in 30 s, it waited for {waited}")
 
 
-def _halted_until(draft: Draft, node: NodeName) -> str:
+def _drain_obstacle(draft: Draft, node: NodeName) -> str:
     """Say what has to come about before a node can hand anything over, or nothing."""
-    if not hears_majority(draft.knowledge, draft.now):
+    if not is_majority_reachable(draft.knowledge, draft.now):
         return "a majority of the voters is heard again"
     said = draft.says(node)
     if said is None or not said.sound:
@@ -399,9 +413,9 @@ def _is_under_way(draft: Draft, request: Request) -> bool:
     if request.kind == "voters":
         return bool(draft.plan.voters.former)
     if request.kind == "standby":
-        return not _halted_until(draft, request.node)
+        return not _drain_obstacle(draft, request.node)
     if request.kind == "fence":
-        return _is_at_work(draft, request.node)
+        return _is_being_fenced(draft, request.node)
     group = draft.plan.groups.get(request.group, UNPLANNED)
     return (
         request.kind == "switchover"
@@ -412,36 +426,36 @@ def _is_under_way(draft: Draft, request: Request) -> bool:
             or (
                 group.holder.node == request.node
                 and not group.unverified
-                and not draft.places.spot(request.group).waits
+                and not draft.placer.assignment(request.group).waits
             )
         )
-        and (not seen_active(draft, group.holder, request.group, up=True))
+        and (not is_reported_active(draft, group.holder, request.group, up=True))
     )
 
 
-def _is_at_work(draft: Draft, node: NodeName) -> bool:
+def _is_being_fenced(draft: Draft, node: NodeName) -> bool:
     """Tell whether somebody says that its devices are cutting a node off."""
-    return node in being_cut_off((draft.own, *draft.knowledge.liveness.heard(draft.now)))
+    return node in nodes_being_fenced((draft.own, *draft.knowledge.liveness.heard(draft.now)))
 
 
-def _refuse(draft: Draft, request: Request, wishes: Wishes, why: str) -> None:
+def _refuse(draft: Draft, request: Request, changes: RequestedChanges, why: str) -> None:
     """Answer no, and wish no more of it: what is refused is not carried out later (rule 12)."""
     if request.kind == "maintenance-on" and (entered := disarmed(draft)):
         why += f"; in maintenance are {', '.join(entered)}"
     draft.answer(request, "refused", why)
     if request.kind == "voters":
-        wishes.voters = wishes.frozen = False
+        changes.voters = changes.frozen = False
     elif request.kind == "switchover":
-        wishes.moves.pop(request.group, None)
+        changes.moves.pop(request.group, None)
     elif request.kind == "maintenance-on":
         names = {request.group} if request.group else set(draft.plan.groups)
-        wishes.maintenance -= names
-        wishes.abandoned |= names
+        changes.maintenance -= names
+        changes.abandoned |= names
 
 
-def _replaces(later: Request, earlier: Request) -> bool:
+def _supersedes(later: Request, earlier: Request) -> bool:
     """Tell whether a later request of the same matter makes an earlier one void."""
-    if _MATTER.get(later.kind, later.kind) != _MATTER.get(earlier.kind, earlier.kind):
+    if _SUBJECT.get(later.kind, later.kind) != _SUBJECT.get(earlier.kind, earlier.kind):
         return False
     if earlier.kind == "switchover":
         return later.group == earlier.group
@@ -451,7 +465,7 @@ def _replaces(later: Request, earlier: Request) -> bool:
     return later.group in ("", earlier.group) or contradicts
 
 
-def _switchover(draft: Draft, request: Request, wishes: Wishes) -> None:
+def _switchover(draft: Draft, request: Request, changes: RequestedChanges) -> None:
     spec = draft.knowledge.spec.group(request.group)
     if spec is None:
         return draft.answer(request, "refused", f"there is no group {request.group!r}")
@@ -459,10 +473,12 @@ def _switchover(draft: Draft, request: Request, wishes: Wishes) -> None:
         return draft.answer(request, "refused", f"{spec.name} runs everywhere, and does not move")
     group = draft.plan.groups.get(spec.name, UNPLANNED)
     if group.holder is None:
-        why = _why_unable(draft, spec, request.node) if request.node else ""
+        why = _target_refusal(draft, spec, request.node) if request.node else ""
         return draft.answer(request, "refused", why or f"{spec.name} is active nowhere")
     target = request.node or (
-        group.heir.node if group.heir is not None else best_heir(draft, spec, group.holder.node, "")
+        group.heir.node
+        if group.heir is not None
+        else best_successor(draft, spec, group.holder.node, "")
     )
     if not target:
         kept = group.maintenance is not Maintenance.OFF
@@ -472,17 +488,20 @@ def _switchover(draft: Draft, request: Request, wishes: Wishes) -> None:
             f"{spec.name} is in maintenance" if kept else "no other node can take it now",
         )
     if group.holder.node == target:
-        if seen_active(draft, group.holder, spec.name, up=True):
+        if is_reported_active(draft, group.holder, spec.name, up=True):
             draft.answer(
                 request,
                 "done",
                 "; ".join(
-                    (f"{target} is active under epoch {group.holder.epoch}", *_left(draft, spec))
+                    (
+                        f"{target} is active under epoch {group.holder.epoch}",
+                        *_stopped_dependents(draft, spec),
+                    )
                 ),
             )
-        waits = draft.places.spot(spec.name).waits
-        wishes.waits[request.id] = (
-            _what_it_waits_for(draft, group, target, target)
+        waits = draft.placer.assignment(spec.name).waits
+        changes.waits[request.id] = (
+            _handover_wait(draft, group, target, target)
             if group.unverified
             else f"{target} to become active{waits and f': {waits}'}"
         )
@@ -492,30 +511,30 @@ def _switchover(draft: Draft, request: Request, wishes: Wishes) -> None:
     why = (
         ""
         if group.handover
-        else still_elsewhere(draft, spec.name)
-        or (_why_not_there(draft, spec, group.holder, target))
+        else unfenced_grantee_reason(draft, spec.name)
+        or (_move_refusal(draft, spec, group.holder, target))
     )
     if why:
-        if not seen_active(draft, group.holder, spec.name, up=True):
+        if not is_reported_active(draft, group.holder, spec.name, up=True):
             why += f"; {spec.name} is not up yet, and is to be on {group.holder.node}"
         return draft.answer(request, "refused", why)
     if not request.node:
         draft.requests[request.id] = replace(request, node=target)
-    wishes.moves[spec.name] = target
-    wishes.waits[request.id] = _what_it_waits_for(draft, group, group.holder.node, target)
+    changes.moves[spec.name] = target
+    changes.waits[request.id] = _handover_wait(draft, group, group.holder.node, target)
     return None
 
 
-def _left(draft: Draft, spec: GroupSpec) -> Iterator[str]:
+def _stopped_dependents(draft: Draft, spec: GroupSpec) -> Iterator[str]:
     """Yield what must be with a group, and cannot be where that is now."""
     for one in draft.knowledge.spec.groups:
         follows = spec in draft.knowledge.spec.targets(one)
-        account = draft.places.account(one.name) if follows else None
-        if account is not None and not account.spot.nodes:
-            yield headline(account)
+        decision = draft.placer.decision(one.name) if follows else None
+        if decision is not None and not decision.assignment.nodes:
+            yield headline(decision)
 
 
-def _what_it_waits_for(draft: Draft, group: GroupPlan, holder: NodeName, target: NodeName) -> str:
+def _handover_wait(draft: Draft, group: GroupPlan, holder: NodeName, target: NodeName) -> str:
     """Say what keeps a group from being handed over."""
     if not draft.has_read(holder):
         return f"{holder} to read the plan"
@@ -530,44 +549,48 @@ def _what_it_waits_for(draft: Draft, group: GroupPlan, holder: NodeName, target:
     )
 
 
-def _why_not_there(draft: Draft, spec: GroupSpec, holder: Right, target: NodeName) -> str:
+def _move_refusal(draft: Draft, spec: GroupSpec, holder: Right, target: NodeName) -> str:
     """Say why a group cannot be moved to a node, or nothing if it can."""
-    if why := _why_unable(draft, spec, target):
+    if why := _target_refusal(draft, spec, target):
         return why
     if not (may_be_moved(draft.knowledge.spec, spec) or spec.requires):
         return ""
-    account = draft.places.if_moved(spec.name, target)
-    if account is None or account.spot.node != target:
-        return why_not(account, target) if account is not None else ""
-    waits = account.spot.waits if seen_active(draft, holder, spec.name, up=True) else ""
+    decision = draft.placer.decision_if_moved(spec.name, target)
+    if decision is None or decision.assignment.node != target:
+        return why_not(decision, target) if decision is not None else ""
+    waits = (
+        decision.assignment.waits if is_reported_active(draft, holder, spec.name, up=True) else ""
+    )
     return f"it could not be started there yet: {waits}" if waits else ""
 
 
-def _why_unable(draft: Draft, spec: GroupSpec, target: NodeName) -> str:
-    why = unfit(draft, spec, target) or (CUT_OFF if _is_at_work(draft, target) else "")
+def _target_refusal(draft: Draft, spec: GroupSpec, target: NodeName) -> str:
+    why = draft_ineligibility(draft, spec, target) or (
+        CUT_OFF if _is_being_fenced(draft, target) else ""
+    )
     return f"{target} cannot take it: {why}" if why else ""
 
 
-def _standby(draft: Draft, request: Request, wishes: Wishes) -> None:
+def _standby(draft: Draft, request: Request, changes: RequestedChanges) -> None:
     if draft.knowledge.spec.node(request.node) is None:
         return draft.answer(request, "refused", f"there is no node {request.node!r}")
     if request.node not in draft.plan.standby:
         draft.plan = replace(draft.plan, standby=(*draft.plan.standby, request.node))
         draft.lines.append(f"{request.node} goes to standby")
-        wishes.waits[request.id] = "its groups to move"
+        changes.waits[request.id] = "its groups to move"
         return None
     staying = {
-        name: _tied(draft, name, request.node)
+        name: _reason_to_stay(draft, name, request.node)
         for name, group in draft.plan.groups.items()
         if group.holder is not None and group.holder.node == request.node
     }
     if not all(staying.values()):
-        wishes.waits[request.id] = next(f"{name} to move" for name in staying if not staying[name])
+        changes.waits[request.id] = next(f"{name} to move" for name in staying if not staying[name])
         return None
-    return _is_in_standby(draft, request, staying)
+    return _complete_standby(draft, request, staying)
 
 
-def _is_in_standby(draft: Draft, request: Request, staying: dict[GroupName, str]) -> None:
+def _complete_standby(draft: Draft, request: Request, staying: dict[GroupName, str]) -> None:
     """Answer that a node is in standby, and which groups stay there, and why."""
     why = [f"{request.node} is in standby"]
     why += [f"{name} stays there, {tie}" for name, tie in staying.items()]
@@ -576,41 +599,46 @@ def _is_in_standby(draft: Draft, request: Request, staying: dict[GroupName, str]
         for name, group in draft.plan.groups.items()
         if group.holder is not None
         and group.maintenance is Maintenance.OFF
-        and not seen_active(draft, group.holder, name, up=True)
+        and not is_reported_active(draft, group.holder, name, up=True)
     ]
     why += [
-        headline(account)
+        headline(decision)
         for spec in draft.knowledge.spec.groups
         if request.node in spec.nodes
         and draft.plan.groups.get(spec.name, UNPLANNED).holder is None
         and not spec.everywhere
-        and (account := draft.places.account(spec.name)) is not None
+        and (decision := draft.placer.decision(spec.name)) is not None
     ]
     return draft.answer(replace(request, staying=tuple(staying)), "done", "; ".join(why))
 
 
-def _tied(draft: Draft, name: GroupName, node: NodeName) -> str:
+def _reason_to_stay(draft: Draft, name: GroupName, node: NodeName) -> str:
     """Say why a group cannot leave a node that is in standby, or nothing if it can."""
     if draft.plan.groups[name].handover:
         return ""
     if draft.plan.groups[name].maintenance is not Maintenance.OFF:
         return "it is in maintenance"
-    if still := still_elsewhere(draft, name):
+    if still := unfenced_grantee_reason(draft, name):
         return f"as {still}"
     spec = draft.knowledge.spec.group(name)
-    bars = {one: unfit(draft, spec, one) for one in spec.nodes} if spec is not None else {}
-    if "" in bars.values():
-        account = draft.places.account(name)
-        if account is None or node not in account.spot.nodes or account.why == UNHEARD:
+    bans = (
+        {one: draft_ineligibility(draft, spec, one) for one in spec.nodes}
+        if spec is not None
+        else {}
+    )
+    if "" in bans.values():
+        decision = draft.placer.decision(name)
+        if decision is None or node not in decision.assignment.nodes or decision.why == UNHEARD:
             return ""
-        bars = {
-            one.node: one.bar.why if one.bar is not None else one.lost for one in account.candidates
+        bans = {
+            one.node: one.ban.why if one.ban is not None else one.rejection
+            for one in decision.candidates
         }
-    told = ", ".join(f"{other}: {bar}" for other, bar in bars.items() if other != node)
+    told = ", ".join(f"{other}: {ban}" for other, ban in bans.items() if other != node)
     return f"no other node can take it{told and f' ({told})'}"
 
 
-def _resume(draft: Draft, request: Request, wishes: Wishes) -> None:
+def _resume(draft: Draft, request: Request, changes: RequestedChanges) -> None:
     if draft.knowledge.spec.node(request.node) is None:
         return draft.answer(request, "refused", f"there is no node {request.node!r}")
     moves = []
@@ -620,13 +648,13 @@ def _resume(draft: Draft, request: Request, wishes: Wishes) -> None:
         draft.lines.append(f"{request.node} is back from standby")
         moves = [
             f"; {name} moves to {target}, since its owner {owner} is in standby"
-            for name, (owner, target) in _drained(draft).items()
+            for name, (owner, target) in _groups_to_drain(draft).items()
             if target == request.node and draft.plan.groups[name].maintenance is Maintenance.OFF
         ]
     return draft.answer(request, "done", f"{request.node} may run groups{''.join(moves)}")
 
 
-def _fence(draft: Draft, request: Request, wishes: Wishes) -> None:
+def _fence(draft: Draft, request: Request, changes: RequestedChanges) -> None:
     """Who fences does so by the request alone (hamgr.engine.fencing): this answers it."""
     knowledge, node = draft.knowledge, request.node
     if knowledge.spec.node(node) is None:
@@ -639,8 +667,8 @@ def _fence(draft: Draft, request: Request, wishes: Wishes) -> None:
     life = seen.seat.life
     if request.round and knowledge.is_fenced(node, Life(request.incarnation, request.round)):
         return draft.answer(request, "done", f"{node} was cut off")
-    if life.incarnation > request.incarnation and not _is_at_work(draft, node):
-        return draft.answer(request, "refused", _of_another_life(request))
+    if life.incarnation > request.incarnation and not _is_being_fenced(draft, node):
+        return draft.answer(request, "refused", _incarnation_mismatch(request))
     if not request.round:
         if knowledge.is_fenced(node, life):
             return draft.answer(
@@ -650,19 +678,19 @@ def _fence(draft: Draft, request: Request, wishes: Wishes) -> None:
             )
         draft.requests[request.id] = replace(request, round=life.round)
     by = first_fencing_voter(node, knowledge, draft.now)
-    wishes.waits[request.id] = f"{node} to be cut off by " + (
+    changes.waits[request.id] = f"{node} to be cut off by " + (
         f"{by}, whose log says what its devices say" if by else "another voter: none is heard"
     )
     return None
 
 
-def _of_another_life(request: Request) -> str:
+def _incarnation_mismatch(request: Request) -> str:
     if not request.incarnation:
         return f"whoever asked had not read the seat of {request.node} yet: ask again"
     return f"{request.node} has been started again since that was said"
 
 
-def _down(draft: Draft, request: Request, wishes: Wishes) -> None:
+def _down(draft: Draft, request: Request, changes: RequestedChanges) -> None:
     """An operator vouches for a node: refused as long as anybody hears it (rule 13)."""
     node, seen = request.node, draft.knowledge.seats.get(request.node)
     groups = [
@@ -678,38 +706,40 @@ def _down(draft: Draft, request: Request, wishes: Wishes) -> None:
         how = "leads" if node == draft.own.sender else f"is heard by {draft.own.sender}"
         return draft.answer(request, "refused", f"{node} is not down: it {how}")
     if seen is not None and seen.seat.incarnation > request.incarnation:
-        return draft.answer(request, "refused", _of_another_life(request))
-    if hear := who_may_hear(draft, node):
-        wishes.waits[request.id] = f"{', '.join(hear)} to hear {node} no more"
+        return draft.answer(request, "refused", _incarnation_mismatch(request))
+    if hear := voters_not_suspecting(draft, node):
+        changes.waits[request.id] = f"{', '.join(hear)} to hear {node} no more"
         return None
-    draft.vouched[node] = word_of(request)
-    if doubt := _where_few_are_left(draft, request):
-        wishes.waits[request.id] = doubt
+    draft.confirmed_down[node] = confirmed_by(request)
+    if doubt := _confirm_down_without_quorum(draft, request):
+        changes.waits[request.id] = doubt
         return None
     if rights:
-        wishes.waits[request.id] = f"the rights of {node} to go out"
+        changes.waits[request.id] = f"the rights of {node} to go out"
         return None
     request = replace(request, round=seen.seat.round if seen is not None else 0)
     return draft.answer(
-        request, "done", f"{node} is down by {word_of(request)}{has_to_wait(draft, node)}"
+        request,
+        "done",
+        f"{node} is down by {confirmed_by(request)}{standby_after_fencing(draft, node)}",
     )
 
 
-def _where_few_are_left(draft: Draft, request: Request) -> str:
+def _confirm_down_without_quorum(draft: Draft, request: Request) -> str:
     """Without a majority nobody else can say that a node is dead: its seat says so by an operator's
     word, once he has said it of every voter that is silent (rule 13). Return what is missing."""
     knowledge = draft.knowledge
-    if hears_majority(knowledge, draft.now):
+    if is_majority_reachable(knowledge, draft.now):
         return ""
-    silent, said = silent_and_said_down(knowledge, draft.now)
+    silent, said = unreachable_and_confirmed_down(knowledge, draft.now)
     if silent <= said:
-        draft.write_dead(request.node, f"down by {word_of(request)}")
+        draft.write_dead(request.node, f"down by {confirmed_by(request)}")
         return ""
     others = " and ".join(sorted(silent - said))
     return f"a word on {others}, too: without a majority every silent voter has to be down"
 
 
-def _drained(draft: Draft) -> dict[GroupName, tuple[NodeName, NodeName]]:
+def _groups_to_drain(draft: Draft) -> dict[GroupName, tuple[NodeName, NodeName]]:
     """Return each group whose owner is in standby, with that owner and who can take it, if any."""
     found = {}
     for name, group in draft.plan.groups.items():
@@ -718,36 +748,36 @@ def _drained(draft: Draft) -> dict[GroupName, tuple[NodeName, NodeName]]:
             spec is not None
             and holder is not None
             and holder.node in draft.plan.standby
-            and (group.handover or holder.node not in draft.places.spot(name).nodes)
+            and (group.handover or holder.node not in draft.placer.assignment(name).nodes)
         ):
             heir = group.heir.node if group.heir is not None else ""
             if draft.knowledge.spec.is_tied(name) and not group.handover:
-                heir = draft.places.spot(name).node or heir
-            found[name] = holder.node, heir or best_heir(draft, spec, holder.node, "")
+                heir = draft.placer.assignment(name).node or heir
+            found[name] = holder.node, heir or best_successor(draft, spec, holder.node, "")
     return found
 
 
-def _clear(draft: Draft, request: Request, wishes: Wishes) -> None:
+def _clear(draft: Draft, request: Request, changes: RequestedChanges) -> None:
     """Each node does it by itself as it reads the request, and says so by being fit again."""
     if request.node and draft.knowledge.spec.node(request.node) is None:
         return draft.answer(request, "refused", f"there is no node {request.node!r}")
-    names, waits = groups_of(draft, request), []
+    names, waits = requested_groups(draft, request), []
     for node in draft.knowledge.spec.nodes:
         heartbeat = draft.says(node.name) if request.node in ("", node.name) else None
         words = [heartbeat.word(name) for name in names] if heartbeat is not None else []
         if any(word is not None and word.failed for word in words):
             waits.append(f"{node.name} to forget its failures")
-    return wait_or_answer(draft, request, wishes, waits, f"forgotten: {', '.join(names)}")
+    return wait_or_answer(draft, request, changes, waits, f"forgotten: {', '.join(names)}")
 
 
-def _change(draft: Draft, request: Request, wishes: Wishes) -> None:
-    change = change_voters if request.kind == "voters" else change_times
+def _change(draft: Draft, request: Request, changes: RequestedChanges) -> None:
+    change = change_voters if request.kind == "voters" else change_timing
     state, why = change(draft, request)
     if state in ("done", "refused"):
         return draft.answer(request, state, why)
     if request.kind == "voters":
-        wishes.voters, wishes.frozen = True, state == FREEZE
-    wishes.waits[request.id] = why
+        changes.voters, changes.frozen = True, state == FREEZE
+    changes.waits[request.id] = why
     return None
 
 
@@ -763,7 +793,7 @@ _HANDLERS = {
     "fence": _fence,
     "down": _down,
 }
-_MATTER = {
+_SUBJECT = {
     "standby": "drain",
     "resume": "drain",
     "fence": "power",

@@ -9,10 +9,10 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from hamgr.model.spec import Tie
+from hamgr.model.spec import GroupSpec, Tie
 from hamgr.model.types import GroupName, NodeName
 from hamgr.placement.constraints import decision_order
-from hamgr.placement.model import NOWHERE, Policy, Situation
+from hamgr.placement.model import UNPLACED, PlacementInput
 from hamgr.placement.scheduler import place
 from tests.integration.pacemaker.pacemaker import InvalidTransition, Places, is_promotable, simulate
 from tests.unit.placement.dice import BARRED, settled, without
@@ -30,19 +30,19 @@ class Class(NamedTuple):
     """A kind of difference: its name, and a situation without what makes it."""
 
     name: str
-    without: Callable[[Situation], Situation]
+    without: Callable[[PlacementInput], PlacementInput]
 
 
-def ours(situation: Situation) -> Places:
+def ours(situation: PlacementInput) -> Places:
     """Return where hamgr has every group in the end."""
     groups = settled(situation).groups
     return {
-        policy.name: tuple(sorted(groups.get(policy.name, NOWHERE).up))
-        for policy in situation.policies
+        policy.name: tuple(sorted(groups.get(policy.name, UNPLACED).up))
+        for policy in situation.specs
     }
 
 
-def class_of(situation: Situation) -> str:
+def class_of(situation: PlacementInput) -> str:
     """Return the class of a difference: what hamgr does better, or the last part that has to go
     until nothing but that is left; nothing if both agree, `unexplained` if there is no class."""
     try:
@@ -51,7 +51,7 @@ def class_of(situation: Situation) -> str:
         return INVALID
 
 
-def _class_of(situation: Situation) -> str:
+def _class_of(situation: PlacementInput) -> str:
     verdict = _verdict(situation)
     if verdict == RUNS_MORE and not _verdict(_running_requires_nothing(situation)):
         return REQUIRES
@@ -66,7 +66,7 @@ def _class_of(situation: Situation) -> str:
     return UNEXPLAINED
 
 
-def _verdict(situation: Situation) -> str | None:
+def _verdict(situation: PlacementInput) -> str | None:
     """Return nothing if both agree, what hamgr does better, or None if it is another answer."""
     here, there = ours(situation), simulate(situation)
     if here == there:
@@ -84,91 +84,93 @@ def _verdict(situation: Situation) -> str | None:
     return _chooses_freely(situation, here, there)
 
 
-def _moved(situation: Situation, places: Places) -> set[GroupName]:
+def _moved(situation: PlacementInput, places: Places) -> set[GroupName]:
     """Return the groups that run and shall be elsewhere, or run on fewer nodes."""
     return {name for name, state in situation.groups.items() if not {*state.up} <= {*places[name]}}
 
 
-def _chooses_freely(situation: Situation, here: Places, there: Places) -> str | None:
+def _chooses_freely(situation: PlacementInput, here: Places, there: Places) -> str | None:
     """Tell whether Pacemaker would agree on the first group it has elsewhere if nobody were decided
     later and those before were bound to their places, and on all others if it were bound too."""
-    policies = {policy.name: policy for policy in situation.policies}
-    order = decision_order(policies)
+    specs = {policy.name: policy for policy in situation.specs}
+    order = decision_order(specs)
     first = next(name for name in order if here[name] != there[name])
     kept = order[: order.index(first) + 1]
-    kept += [name for name in order if name not in kept and _follows(policies[name], kept)]
+    kept += [name for name in order if name not in kept and _follows(specs[name], kept)]
     alone = situation
     for name in order:
         alone = alone if name in kept else without(alone, name)
     alone = _barred(alone, first, _left_for_others(situation, first))
     for name in order[: order.index(first)]:
-        if not policies[name].everywhere:
+        if not specs[name].everywhere:
             alone = _barred(
-                alone, name, [node for node in policies[name].nodes if node not in here[name]]
+                alone, name, [node for node in specs[name].nodes if node not in here[name]]
             )
-    if simulate(alone)[first] != here[first] or policies[first].everywhere:
+    if simulate(alone)[first] != here[first] or specs[first].everywhere:
         return None
     bound = _barred(
-        situation, first, [node for node in policies[first].nodes if node not in here[first]]
+        situation, first, [node for node in specs[first].nodes if node not in here[first]]
     )
     return FREE_CHOICE if bound != situation and _verdict(bound) is not None else None
 
 
-def _barred(situation: Situation, name: GroupName, nodes: list[NodeName]) -> Situation:
-    state = situation.groups.get(name, NOWHERE)
-    bars = {**state.bars, **dict.fromkeys(nodes, BARRED)}
-    return replace(situation, groups={**situation.groups, name: replace(state, bars=bars)})
+def _barred(situation: PlacementInput, name: GroupName, nodes: list[NodeName]) -> PlacementInput:
+    state = situation.groups.get(name, UNPLACED)
+    bans = {**state.bans, **dict.fromkeys(nodes, BARRED)}
+    return replace(situation, groups={**situation.groups, name: replace(state, bans=bans)})
 
 
-def _left_for_others(situation: Situation, name: GroupName) -> list[NodeName]:
+def _left_for_others(situation: PlacementInput, name: GroupName) -> list[NodeName]:
     """Return the nodes that a group leaves to those that are decided later and must be apart."""
-    account = place(situation, (name,)).accounts[name]
-    return [one.node for one in account.candidates if "which must be apart" in one.lost]
+    decision = place(situation, (name,)).decisions[name]
+    return [one.node for one in decision.candidates if "which must be apart" in one.rejection]
 
 
-def _follows(policy: Policy, kept: list[GroupName]) -> bool:
+def _follows(policy: GroupSpec, kept: list[GroupName]) -> bool:
     return any(tie.mandatory and tie.group in kept for tie in policy.beside)
 
 
-def _policies(situation: Situation, change: Callable[[Policy], Policy]) -> Situation:
-    return replace(situation, policies=tuple(change(one) for one in situation.policies))
+def _policies(
+    situation: PlacementInput, change: Callable[[GroupSpec], GroupSpec]
+) -> PlacementInput:
+    return replace(situation, specs=tuple(change(one) for one in situation.specs))
 
 
-def _running_requires_nothing(situation: Situation) -> Situation:
+def _running_requires_nothing(situation: PlacementInput) -> PlacementInput:
     return _policies(
         situation,
         lambda policy: (
             replace(policy, requires=())
-            if situation.groups.get(policy.name, NOWHERE).up
+            if situation.groups.get(policy.name, UNPLACED).up
             else policy
         ),
     )
 
 
-def _nothing_broken(situation: Situation) -> Situation:
+def _nothing_broken(situation: PlacementInput) -> PlacementInput:
     """Stop the one that is decided later of each two that break a rule where they are."""
-    policies = {policy.name: policy for policy in situation.policies}
+    specs = {policy.name: policy for policy in situation.specs}
     groups = dict(situation.groups)
-    for name in decision_order(policies):
-        state = groups.get(name, NOWHERE)
-        if state.holder and _breaks(name, policies, replace(situation, groups=groups)):
+    for name in decision_order(specs):
+        state = groups.get(name, UNPLACED)
+        if state.holder and _breaks(name, specs, replace(situation, groups=groups)):
             groups[name] = replace(state, holder="", up=())
     return replace(situation, groups=groups)
 
 
-def _breaks(name: GroupName, policies: dict[GroupName, Policy], now: Situation) -> bool:
+def _breaks(name: GroupName, specs: dict[GroupName, GroupSpec], now: PlacementInput) -> bool:
     def up(group: GroupName) -> tuple[str, ...]:
-        return now.groups.get(group, NOWHERE).up
+        return now.groups.get(group, UNPLACED).up
 
     node = now.groups[name].holder
-    rivals = [tie.group for tie in policies[name].apart if tie.mandatory]
-    rivals += [one.name for one in policies.values() if Tie(name) in one.apart]
-    return any(node not in up(tie.group) for tie in policies[name].beside if tie.mandatory) or any(
+    rivals = [tie.group for tie in specs[name].apart if tie.mandatory]
+    rivals += [one.name for one in specs.values() if Tie(name) in one.apart]
+    return any(node not in up(tie.group) for tie in specs[name].beside if tie.mandatory) or any(
         node in up(rival) for rival in rivals
     )
 
 
-def _no_advice(situation: Situation) -> Situation:
+def _no_advice(situation: PlacementInput) -> PlacementInput:
     def rules(ties: tuple[Tie, ...]) -> tuple[Tie, ...]:
         return tuple(tie for tie in ties if tie.mandatory)
 
@@ -178,14 +180,14 @@ def _no_advice(situation: Situation) -> Situation:
     )
 
 
-def _one_target(situation: Situation) -> Situation:
+def _one_target(situation: PlacementInput) -> PlacementInput:
     return _policies(situation, lambda policy: replace(policy, beside=policy.beside[:1]))
 
 
-def _not_promotable(situation: Situation) -> Situation:
+def _not_promotable(situation: PlacementInput) -> PlacementInput:
     tied = {
         name
-        for policy in situation.policies
+        for policy in situation.specs
         for tie in (*policy.beside, *policy.apart)
         for name in (policy.name, tie.group)
     }
@@ -200,21 +202,21 @@ def _not_promotable(situation: Situation) -> Situation:
     )
 
 
-def _followers_barred(situation: Situation) -> Situation:
+def _followers_barred(situation: PlacementInput) -> PlacementInput:
     """Bar groups that must be with others from where groups that they must be apart from go."""
     places, groups = ours(situation), dict(situation.groups)
-    for policy in situation.policies:
+    for policy in situation.specs:
         rivals = [tie.group for tie in policy.apart if tie.mandatory]
-        rivals += [one.name for one in situation.policies if Tie(policy.name) in one.apart]
+        rivals += [one.name for one in situation.specs if Tie(policy.name) in one.apart]
         taken = {node: BARRED for rival in rivals for node in places[rival]}
         if any(tie.mandatory for tie in policy.beside):
-            state = groups.get(policy.name, NOWHERE)
-            groups[policy.name] = replace(state, bars={**taken, **state.bars})
+            state = groups.get(policy.name, UNPLACED)
+            groups[policy.name] = replace(state, bans={**taken, **state.bans})
     return replace(situation, groups=groups)
 
 
-def _clones_not_apart(situation: Situation) -> Situation:
-    everywhere = [policy.name for policy in situation.policies if policy.everywhere]
+def _clones_not_apart(situation: PlacementInput) -> PlacementInput:
+    everywhere = [policy.name for policy in situation.specs if policy.everywhere]
     return _policies(
         situation,
         lambda policy: (
@@ -227,10 +229,10 @@ def _clones_not_apart(situation: Situation) -> Situation:
     )
 
 
-def _followers_as_important(situation: Situation) -> Situation:
-    priorities = {policy.name: policy.priority for policy in situation.policies}
-    for name in decision_order({policy.name: policy for policy in situation.policies}):
-        for policy in situation.policies:
+def _followers_as_important(situation: PlacementInput) -> PlacementInput:
+    priorities = {policy.name: policy.priority for policy in situation.specs}
+    for name in decision_order({policy.name: policy for policy in situation.specs}):
+        for policy in situation.specs:
             if policy.name == name:
                 priorities[name] = max(
                     [
@@ -241,10 +243,10 @@ def _followers_as_important(situation: Situation) -> Situation:
     return _policies(situation, lambda one: replace(one, priority=priorities[one.name]))
 
 
-def _followers_that_meet(situation: Situation) -> Situation:
+def _followers_that_meet(situation: PlacementInput) -> PlacementInput:
     """Leave out who must be with groups that are elsewhere for the sake of others."""
     places, smaller = ours(situation), situation
-    for policy in situation.policies:
+    for policy in situation.specs:
         if not places[policy.name] and any(
             tie.mandatory and places[tie.group] for tie in policy.beside
         ):
@@ -252,9 +254,9 @@ def _followers_that_meet(situation: Situation) -> Situation:
     return smaller
 
 
-def _nowhere_yet(situation: Situation) -> Situation:
+def _nowhere_yet(situation: PlacementInput) -> PlacementInput:
     """Have what runs everywhere up nowhere: then whoever goes with it waits on each node."""
-    everywhere = {policy.name for policy in situation.policies if policy.everywhere}
+    everywhere = {policy.name for policy in situation.specs if policy.everywhere}
     return replace(
         situation,
         groups={

@@ -19,10 +19,10 @@ from itertools import count
 from tempfile import TemporaryDirectory
 from xml.etree.ElementTree import Element, SubElement
 
-from hamgr.model.spec import FORBIDDEN
+from hamgr.model.spec import FORBIDDEN, GroupSpec
 from hamgr.model.types import GroupName, NodeName
 from hamgr.placement.constraints import decision_order
-from hamgr.placement.model import NOWHERE, Policy, Situation
+from hamgr.placement.model import UNPLACED, PlacementInput
 
 BASE = 50_000
 """More than all that can be taken from a node's score."""
@@ -51,7 +51,7 @@ class InvalidTransition(Exception):
     """Pacemaker made a transition that it could not carry out."""
 
 
-def simulate(situation: Situation) -> Places:
+def simulate(situation: PlacementInput) -> Places:
     """Return where Pacemaker would have every group after one transition.
 
     Raises InvalidTransition if there is no such place.
@@ -71,21 +71,21 @@ def simulate(situation: Situation) -> Places:
     return _places(situation, done.stdout)
 
 
-def cib(situation: Situation) -> str:
+def cib(situation: PlacementInput) -> str:
     """Return the whole configuration and status as Pacemaker keeps them."""
     return ET.tostring(_Cib(situation).root, encoding="unicode")
 
 
-def is_promotable(situation: Situation, name: GroupName) -> bool:
+def is_promotable(situation: PlacementInput, name: GroupName) -> bool:
     """Tell whether a group's place is that of its promoted service."""
-    return bool(situation.groups.get(name, NOWHERE).scores)
+    return bool(situation.groups.get(name, UNPLACED).scores)
 
 
 class _Cib:
-    def __init__(self, situation: Situation) -> None:
+    def __init__(self, situation: PlacementInput) -> None:
         self.situation = situation
-        self.policies = {policy.name: policy for policy in situation.policies}
-        self.order = decision_order(self.policies)
+        self.specs = {policy.name: policy for policy in situation.specs}
+        self.order = decision_order(self.specs)
         self._ids = count(1)
         self.root = Element(
             "cib",
@@ -104,7 +104,7 @@ class _Cib:
         self._nodes(SubElement(configuration, "nodes"))
         self._resources(SubElement(configuration, "resources"))
         self.constraints = SubElement(configuration, "constraints")
-        for policy in situation.policies:
+        for policy in situation.specs:
             self._locations(policy)
             self._colocations(policy)
             self._orders(policy)
@@ -122,7 +122,7 @@ class _Cib:
         return is_promotable(self.situation, name)
 
     def _rsc(self, name: GroupName) -> str:
-        clone = self.policies[name].everywhere or self._promotable(name)
+        clone = self.specs[name].everywhere or self._promotable(name)
         return f"{name}-clone" if clone else name
 
     def _role(self, key: str, name: GroupName) -> dict[str, str]:
@@ -131,11 +131,11 @@ class _Cib:
     def _nodes(self, parent: Element) -> None:
         for number, (name, state) in enumerate(self.situation.nodes.items(), 1):
             node = SubElement(parent, "node", {"id": str(number), "uname": name})
-            if state.bar is not None and state.bar.why == "in standby":
+            if state.ban is not None and state.ban.why == "in standby":
                 self._set(node, "instance_attributes", {"standby": "on"})
 
     def _resources(self, parent: Element) -> None:
-        for policy in sorted(self.situation.policies, key=lambda one: one.name):
+        for policy in sorted(self.situation.specs, key=lambda one: one.name):
             meta = {"priority": str(policy.priority)}
             promotable = self._promotable(policy.name)
             if policy.everywhere or promotable:
@@ -166,23 +166,23 @@ class _Cib:
             if parent_here is parent:
                 self._set(primitive, "meta_attributes", meta)
 
-    def _stickiness(self, policy: Policy) -> str:
+    def _stickiness(self, policy: GroupSpec) -> str:
         if policy.failback is None:
             return "INFINITY"
         return str(policy.stickiness * SCALE + (0 if self._led(policy) else TIE))
 
-    def _led(self, policy: Policy) -> bool:
+    def _led(self, policy: GroupSpec) -> bool:
         """Tell whether the order of a group's nodes does not count."""
         return policy.everywhere or any(
-            tie.mandatory and not self.policies[tie.group].everywhere for tie in policy.beside
+            tie.mandatory and not self.specs[tie.group].everywhere for tie in policy.beside
         )
 
-    def _locations(self, policy: Policy) -> None:
-        state = self.situation.groups.get(policy.name, NOWHERE)
+    def _locations(self, policy: GroupSpec) -> None:
+        state = self.situation.groups.get(policy.name, UNPLACED)
         promotable = self._promotable(policy.name)
         for number, node in enumerate(policy.nodes):
             score = policy.prefer.get(node, 0)
-            barred = score <= FORBIDDEN or node in state.bars
+            barred = score <= FORBIDDEN or node in state.bans
             wish = BASE + score * SCALE + (0 if self._led(policy) else len(policy.nodes) - number)
             if barred or not promotable:
                 self._location(policy.name, node, "-INFINITY" if barred else str(wish))
@@ -209,7 +209,7 @@ class _Cib:
             {"id": self._id(), "attribute": "#uname", "operation": "eq", "value": node},
         )
 
-    def _colocations(self, policy: Policy) -> None:
+    def _colocations(self, policy: GroupSpec) -> None:
         for tie in policy.beside:
             score = "INFINITY" if tie.mandatory else str(tie.score * SCALE)
             self._colocation(policy.name, tie.group, score)
@@ -232,7 +232,7 @@ class _Cib:
             },
         )
 
-    def _orders(self, policy: Policy) -> None:
+    def _orders(self, policy: GroupSpec) -> None:
         for required in policy.requires:
             actions = {
                 key: "promote" if self._promotable(name) else "start"
@@ -252,7 +252,7 @@ class _Cib:
 
     def _status(self, parent: Element) -> None:
         for number, (name, state) in enumerate(self.situation.nodes.items(), 1):
-            heard = state.bar is None or state.bar.why == "in standby"
+            heard = state.ban is None or state.ban.why == "in standby"
             there = SubElement(
                 parent,
                 "node_state",
@@ -282,7 +282,7 @@ class _Cib:
 
     def _operations(self, parent: Element, number: int, node: NodeName) -> None:
         lrm = SubElement(SubElement(parent, "lrm", {"id": str(number)}), "lrm_resources")
-        for policy in self.situation.policies:
+        for policy in self.situation.specs:
             promotable, result = self._promotable(policy.name), self._found(policy, node)
             resource = SubElement(
                 lrm,
@@ -312,23 +312,23 @@ class _Cib:
                 },
             )
 
-    def _found(self, policy: Policy, node: NodeName) -> str:
+    def _found(self, policy: GroupSpec, node: NodeName) -> str:
         """Return what a monitor found: a promotable service is up wherever it can be."""
-        state = self.situation.groups.get(policy.name, NOWHERE)
+        state = self.situation.groups.get(policy.name, UNPLACED)
         if node in state.up:
             return PROMOTED if self._promotable(policy.name) else STARTED
         idle = (
             not self._promotable(policy.name)
             or node not in policy.nodes
-            or node in state.bars
-            or self.situation.nodes[node].bar is not None
+            or node in state.bans
+            or self.situation.nodes[node].ban is not None
         )
         return STOPPED if idle else STARTED
 
 
-def _places(situation: Situation, answer: str) -> Places:
+def _places(situation: PlacementInput, answer: str) -> Places:
     """Read the last status: XML would not say on which nodes the instances of a clone are."""
-    places: dict[GroupName, tuple[NodeName, ...]] = {one.name: () for one in situation.policies}
+    places: dict[GroupName, tuple[NodeName, ...]] = {one.name: () for one in situation.specs}
     name = ""
     for line in answer.rpartition("Revised Cluster Status:")[2].splitlines():
         if found := CLONE.search(line):

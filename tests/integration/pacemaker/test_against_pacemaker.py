@@ -14,8 +14,8 @@ from random import Random
 
 import pytest
 
-from hamgr.placement.model import NOWHERE, Situation
-from hamgr.placement.validate import faults
+from hamgr.placement.model import UNPLACED, PlacementInput
+from hamgr.placement.validate import find_errors
 from tests.integration.pacemaker.differences import CLASS_NAMES, UNEXPLAINED, class_of, ours
 from tests.integration.pacemaker.pacemaker import simulate
 from tests.unit.engine.test_scripts import blocks
@@ -59,15 +59,15 @@ def test_every_difference_has_a_class() -> None:
     assert sum(1 for name in found.values() if not name) > len(SEEDS) * 3 // 4
 
 
-def equivalent(situation: Situation) -> bool:
+def equivalent(situation: PlacementInput) -> bool:
     """Tell whether Pacemaker has a word for all of it: not for a node that is waited for until it
     has been fit for long enough, nor for a start that is under way, and what `pacemaker` writes has
     no node health."""
-    states = [situation.groups.get(policy.name, NOWHERE) for policy in situation.policies]
+    states = [situation.groups.get(policy.name, UNPLACED) for policy in situation.specs]
     return not (
-        faults(situation.policies)
+        find_errors(situation.specs)
         or any(node.score for node in situation.nodes.values())
-        or any(state.fit_since for state in states)
+        or any(state.eligible_since for state in states)
         or any(state.holder and not state.up for state in states)
     )
 

@@ -203,7 +203,7 @@ def test_a_switchover_that_failback_undoes_says_so_before_it_asks(
                 "explanation": {
                     "lines": [],
                     "now": [],
-                    "account": None,
+                    "decision": None,
                     "goes_back": back,
                     "failback_s": 5,
                 }
@@ -229,7 +229,7 @@ def test_a_switchover_that_may_not_come_up_says_so_before_it_asks(
                 "explanation": {
                     "lines": [],
                     "now": [],
-                    "account": None,
+                    "decision": None,
                     "ails": "report failed: exit status 1",
                 }
             }

@@ -7,7 +7,7 @@ from typing import TypeVar
 
 from hamgr.engine.engine import Engine
 from hamgr.engine.inspect import snapshot
-from hamgr.engine.leader.reconfigure import refusal, transaction
+from hamgr.engine.leader.reconfigure import rebuild_refusal, rebuild_transaction
 from hamgr.model import effects as fx
 from hamgr.model.codec import Wire
 from hamgr.model.events import (
@@ -420,10 +420,10 @@ class Cluster:
     def rebuild(self, node: str, down: tuple[str, ...]) -> None:
         """An operator has ZooKeeper's data written anew from this node (rule 25)."""
         engine = self.engines[node]
-        if why := refusal(engine.knowledge, down, self.now):
+        if why := rebuild_refusal(engine.knowledge, down, self.now):
             self.say(node, f"rebuild refused: {why}")
             return
-        ops, said = transaction(engine.knowledge, "c2", down)
+        ops, said = rebuild_transaction(engine.knowledge, "c2", down)
         self._carry_out(node, engine, fx.Write(write=-1, ops=ops))
         self.say(node, f"rebuild: {said}")
 

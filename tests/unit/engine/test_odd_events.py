@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 
 from hamgr.engine.engine import Engine
 from hamgr.engine.inspect import snapshot
-from hamgr.engine.leader.reconfigure import refusal, transaction
+from hamgr.engine.leader.reconfigure import rebuild_refusal, rebuild_transaction
 from hamgr.model.codec import Wire
 from hamgr.model.effects import (
     ArmSwitch,
@@ -334,8 +334,8 @@ def test_nothing_odd_raises(node: str, zookeeper: bool, story: list[tuple[int, E
         guarded.hand(event)
         guarded.hand(Tick())
         for down in (("n2", "n3"), ("n2", "n9")):
-            if not refusal(guarded.engine.knowledge, down, guarded.now):
-                transaction(guarded.engine.knowledge, "c2", down)
+            if not rebuild_refusal(guarded.engine.knowledge, down, guarded.now):
+                rebuild_transaction(guarded.engine.knowledge, "c2", down)
         assert guarded.engine.deadline() > guarded.now
         snapshot(guarded.engine, guarded.now)
 

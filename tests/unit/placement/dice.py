@@ -7,38 +7,38 @@ from typing import TypeVar
 
 from msgspec.structs import replace
 
-from hamgr.model.spec import FORBIDDEN, MANDATORY, Tie
+from hamgr.model.spec import FORBIDDEN, MANDATORY, GroupSpec, Tie
 from hamgr.model.types import GroupName, NodeName
-from hamgr.placement.model import NOWHERE, Bar, GroupState, NodeState, Policy, Situation
+from hamgr.placement.model import UNPLACED, Ban, GroupState, NodeState, PlacementInput
 from hamgr.placement.scheduler import place
-from hamgr.placement.validate import faults
+from hamgr.placement.validate import find_errors
 from tests.unit.placement.placing import FAILED, NOW, applied
 
 NAMES = ("app", "batch", "cache", "db", "edge", "front")
-BARRED = Bar("a condition is not met")
-DOWN, STANDBY = Bar("not heard"), Bar("in standby")
+BARRED = Ban("a condition is not met")
+DOWN, STANDBY = Ban("not heard"), Ban("in standby")
 ROUNDS_MAX = 40
 Value = TypeVar("Value")
 
 
-def situation(dice: Random, *, last_resorts: bool = True) -> Situation:
+def situation(dice: Random, *, last_resorts: bool = True) -> PlacementInput:
     """Return a situation without faults, of two to five nodes and one to six groups."""
     nodes = tuple(f"n{number}" for number in range(1, dice.randint(2, 5) + 1))
     names = NAMES[: dice.randint(1, len(NAMES))]
-    policies: tuple[Policy, ...] = ()
+    specs: tuple[GroupSpec, ...] = ()
     for name in names:
-        found = _policy(dice, name, nodes, policies)
-        policies += (
+        found = _policy(dice, name, nodes, specs)
+        specs += (
             found
-            if not faults((*policies, found))
+            if not find_errors((*specs, found))
             else replace(found, beside=(), apart=(), requires=()),
         )
-    made = Situation(now=NOW, policies=policies, nodes={node: _node(dice) for node in nodes})
-    groups = {policy.name: _group(dice, policy, made, last_resorts) for policy in policies}
+    made = PlacementInput(now=NOW, specs=specs, nodes={node: _node(dice) for node in nodes})
+    groups = {policy.name: _group(dice, policy, made, last_resorts) for policy in specs}
     return _with_everywhere_up(replace(made, groups=groups))
 
 
-def settled(now: Situation) -> Situation:
+def settled(now: PlacementInput) -> PlacementInput:
     """Return what is so when everything that `place` says is done, however long it takes."""
     for _ in range(ROUNDS_MAX):
         after = applied(now, place(now))
@@ -49,8 +49,8 @@ def settled(now: Situation) -> Situation:
 
 
 def _policy(
-    dice: Random, name: GroupName, nodes: tuple[NodeName, ...], others: tuple[Policy, ...]
-) -> Policy:
+    dice: Random, name: GroupName, nodes: tuple[NodeName, ...], others: tuple[GroupSpec, ...]
+) -> GroupSpec:
     some = dice.sample(nodes, dice.randint(1, len(nodes)) if dice.random() < 0.3 else len(nodes))
     everywhere = dice.random() < 0.12
     prefer = {
@@ -64,11 +64,12 @@ def _policy(
         if kind < 0.4:
             key = "beside" if kind < 0.25 else "apart"
             ties[key] = (*ties[key], Tie(other.name, score))
-    return Policy(
+    return GroupSpec(
         name=name,
         nodes=tuple(some),
         prefer=prefer,
         everywhere=everywhere,
+        has_addresses=False,
         stickiness=0 if everywhere else dice.choice((0, 0, 15, 70)),
         failback=0 if not everywhere and dice.random() < 0.4 else None,
         priority=dice.choice((0, 0, 0, 5, 10)),
@@ -79,11 +80,11 @@ def _policy(
 
 
 def _node(dice: Random) -> NodeState:
-    return NodeState(bar=dice.choice((None, None, None, None, None, DOWN, STANDBY)))
+    return NodeState(ban=dice.choice((None, None, None, None, None, DOWN, STANDBY)))
 
 
-def _group(dice: Random, policy: Policy, made: Situation, last_resorts: bool) -> GroupState:
-    bars = {
+def _group(dice: Random, policy: GroupSpec, made: PlacementInput, last_resorts: bool) -> GroupState:
+    bans = {
         node: FAILED if last_resorts and dice.random() < 0.5 else BARRED
         for node in policy.nodes
         if dice.random() < 0.1
@@ -91,47 +92,47 @@ def _group(dice: Random, policy: Policy, made: Situation, last_resorts: bool) ->
     alive = [
         node
         for node in policy.nodes
-        if made.nodes[node].bar is not DOWN and policy.prefer.get(node, 0) > FORBIDDEN
+        if made.nodes[node].ban is not DOWN and policy.prefer.get(node, 0) > FORBIDDEN
     ]
     if policy.everywhere or not alive or dice.random() < 0.35:
-        return GroupState(bars=bars)
+        return GroupState(bans=bans)
     holder = dice.choice(alive)
     promotable = dice.random() < 0.15
     scores = {node: dice.choice((-1, 5, 10, 100)) for node in policy.nodes if promotable}
-    return GroupState(holder=holder, up=(holder,), bars=bars, scores=scores)
+    return GroupState(holder=holder, up=(holder,), bans=bans, scores=scores)
 
 
-def _with_everywhere_up(made: Situation) -> Situation:
-    spots = place(made).spots
+def _with_everywhere_up(made: PlacementInput) -> PlacementInput:
+    assignments = place(made).assignments
     return replace(
         made,
         groups={
-            policy.name: replace(made.groups[policy.name], up=spots[policy.name].nodes)
+            policy.name: replace(made.groups[policy.name], up=assignments[policy.name].nodes)
             if policy.everywhere
             else made.groups[policy.name]
-            for policy in made.policies
+            for policy in made.specs
         },
     )
 
 
-def script(made: Situation) -> str:
+def script(made: PlacementInput) -> str:
     """Return the commands that make a situation."""
     lines = [f"nodes {' '.join(made.nodes)}"]
-    lines += [f"group {policy.name} {' '.join(_words(policy))}" for policy in made.policies]
+    lines += [f"group {policy.name} {' '.join(_words(policy))}" for policy in made.specs]
     for node, there in made.nodes.items():
-        if there.bar is not None:
-            lines.append(f"{'down' if there.bar == DOWN else 'standby'} {node}")
+        if there.ban is not None:
+            lines.append(f"{'down' if there.ban == DOWN else 'standby'} {node}")
     for name, state in made.groups.items():
         lines += [f"at {name} {' '.join(state.up)}"] if state.up else []
         lines += [
-            f"failed {name} {node}" if bar.last_resort else f"bar {name} {node} {bar.why}"
-            for node, bar in state.bars.items()
+            f"failed {name} {node}" if ban.last_resort else f"bar {name} {node} {ban.why}"
+            for node, ban in state.bans.items()
         ]
         lines += [f"score {name} {node} {score}" for node, score in state.scores.items()]
     return "\n".join(lines)
 
 
-def _words(policy: Policy) -> Iterator[str]:
+def _words(policy: GroupSpec) -> Iterator[str]:
     yield f"nodes={','.join(policy.nodes)}"
     if policy.prefer:
         yield "prefer=" + ",".join(
@@ -157,38 +158,36 @@ def _number(score: int) -> str:
     return "never" if score <= FORBIDDEN else str(score)
 
 
-def shrunk(made: Situation, fails: Callable[[Situation], bool]) -> Situation:
+def shrunk(made: PlacementInput, fails: Callable[[PlacementInput], bool]) -> PlacementInput:
     """Return the smallest situation found, part after part, that still fails."""
     again = True
     while again:
         again = False
         for smaller in _smaller(made):
-            if not faults(smaller.policies) and fails(smaller):
+            if not find_errors(smaller.specs) and fails(smaller):
                 made, again = smaller, True
                 break
     return made
 
 
-def _smaller(made: Situation) -> Iterator[Situation]:
-    for policy in made.policies:
+def _smaller(made: PlacementInput) -> Iterator[PlacementInput]:
+    for policy in made.specs:
         yield without(made, policy.name)
     for node in made.nodes:
         yield _without_node(made, node)
-    for number, policy in enumerate(made.policies):
+    for number, policy in enumerate(made.specs):
         for simpler in _simpler(policy):
-            yield replace(
-                made, policies=(*made.policies[:number], simpler, *made.policies[number + 1 :])
-            )
+            yield replace(made, specs=(*made.specs[:number], simpler, *made.specs[number + 1 :]))
     for name, state in made.groups.items():
-        for easier in (NOWHERE, replace(state, bars={}), replace(state, scores={})):
+        for easier in (UNPLACED, replace(state, bans={}), replace(state, scores={})):
             if easier != state:
                 yield replace(made, groups={**made.groups, name: easier})
     for node, there in made.nodes.items():
-        if there.bar is not None:
+        if there.ban is not None:
             yield replace(made, nodes={**made.nodes, node: NodeState()})
 
 
-def without(made: Situation, name: GroupName) -> Situation:
+def without(made: PlacementInput, name: GroupName) -> PlacementInput:
     """Return a situation without one group."""
     kept = [
         replace(
@@ -197,39 +196,39 @@ def without(made: Situation, name: GroupName) -> Situation:
             apart=tuple(tie for tie in policy.apart if tie.group != name),
             requires=tuple(one for one in policy.requires if one != name),
         )
-        for policy in made.policies
+        for policy in made.specs
         if policy.name != name
     ]
     groups = {one: state for one, state in made.groups.items() if one != name}
-    return replace(made, policies=tuple(kept), groups=groups)
+    return replace(made, specs=tuple(kept), groups=groups)
 
 
-def _without_node(made: Situation, node: NodeName) -> Situation:
+def _without_node(made: PlacementInput, node: NodeName) -> PlacementInput:
     def rest(of: dict[NodeName, Value]) -> dict[NodeName, Value]:
         return {one: value for one, value in of.items() if one != node}
 
-    policies = tuple(
+    specs = tuple(
         replace(
             policy,
             nodes=tuple(one for one in policy.nodes if one != node),
             prefer=rest(policy.prefer),
         )
-        for policy in made.policies
+        for policy in made.specs
     )
     groups = {
         name: replace(
             state,
             holder="" if state.holder == node else state.holder,
-            bars=rest(state.bars),
+            bans=rest(state.bans),
             up=tuple(one for one in state.up if one != node),
             scores=rest(state.scores),
         )
         for name, state in made.groups.items()
     }
-    return replace(made, policies=policies, nodes=rest(made.nodes), groups=groups)
+    return replace(made, specs=specs, nodes=rest(made.nodes), groups=groups)
 
 
-def _simpler(policy: Policy) -> Iterator[Policy]:
+def _simpler(policy: GroupSpec) -> Iterator[GroupSpec]:
     fewer: tuple[dict[str, object], ...] = (
         {"beside": policy.beside[1:]},
         {"beside": policy.beside[:1]},

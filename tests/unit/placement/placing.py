@@ -17,15 +17,22 @@ explain db | why-not db n2 | check
 
 from msgspec.structs import replace
 
-from hamgr.model.spec import FORBIDDEN, MANDATORY, Tie
+from hamgr.model.spec import FORBIDDEN, MANDATORY, GroupSpec, Tie
 from hamgr.model.types import NEVER, SECOND, Duration, NodeName
 from hamgr.placement.explain import explain, why_not
-from hamgr.placement.model import NOWHERE, Bar, GroupState, NodeState, Placement, Policy, Situation
+from hamgr.placement.model import (
+    UNPLACED,
+    Ban,
+    GroupState,
+    NodeState,
+    Placement,
+    PlacementInput,
+)
 from hamgr.placement.scheduler import place
-from hamgr.placement.validate import faults
+from hamgr.placement.validate import find_errors
 
 NOW = 10_000 * SECOND
-FAILED = Bar("a service of the group failed there beyond its limit", last_resort=True)
+FAILED = Ban("a service of the group failed there beyond its limit", last_resort=True)
 ROUNDS_MAX = 20
 
 
@@ -33,7 +40,7 @@ class Case:
     """One situation, and the commands that make it and ask about it."""
 
     def __init__(self) -> None:
-        self.situation = Situation(now=NOW, policies=())
+        self.situation = PlacementInput(now=NOW, specs=())
 
     def run(self, command: str) -> list[str]:
         """Carry out one command and return what it answers."""
@@ -41,14 +48,14 @@ class Case:
         return getattr(self, f"do_{name.replace('-', '_')}")(*words) or []
 
     def do_nodes(self, *names: NodeName) -> None:
-        self.situation = Situation(
-            now=NOW, policies=(), nodes={name: NodeState() for name in names}
+        self.situation = PlacementInput(
+            now=NOW, specs=(), nodes={name: NodeState() for name in names}
         )
 
     def do_group(self, name: str, *words: str) -> None:
         said = dict(word.split("=", 1) for word in words if "=" in word)
         listed = {key: tuple(text.split(",")) for key, text in said.items()}
-        policy = Policy(
+        policy = GroupSpec(
             name=name,
             nodes=listed.get("nodes", tuple(self.situation.nodes)),
             prefer={node: _score(text) for node, text in map(_pair, listed.get("prefer", ()))},
@@ -63,36 +70,36 @@ class Case:
         )
         self.situation = replace(
             self.situation,
-            policies=tuple(one for one in self.situation.policies if one.name != name) + (policy,),
+            specs=tuple(one for one in self.situation.specs if one.name != name) + (policy,),
         )
 
     def do_at(self, name: str, *nodes: NodeName) -> None:
-        everywhere = any(one.everywhere for one in self.situation.policies if one.name == name)
+        everywhere = any(one.everywhere for one in self.situation.specs if one.name == name)
         self._change(name, holder="" if everywhere or not nodes else nodes[0], up=nodes)
 
     def do_starting(self, name: str, node: NodeName) -> None:
         self._change(name, holder=node, up=())
 
     def do_ails(self, name: str, *words: str) -> None:
-        self._change(name, ails=" ".join(words))
+        self._change(name, problem=" ".join(words))
 
     def do_maintenance(self, name: str) -> None:
         self._change(name, maintenance=True)
 
     def do_down(self, *nodes: NodeName) -> None:
-        self._bar_nodes(nodes, Bar("not heard"))
+        self._bar_nodes(nodes, Ban("not heard"))
 
     def do_standby(self, *nodes: NodeName) -> None:
-        self._bar_nodes(nodes, Bar("in standby", stays=True))
+        self._bar_nodes(nodes, Ban("in standby", spares_running=True))
 
     def do_back(self, *nodes: NodeName) -> None:
         self._bar_nodes(nodes, None)
 
     def do_bar(self, name: str, node: NodeName, *why: str) -> None:
-        self._change(name, bars={**self._state(name).bars, node: Bar(" ".join(why))})
+        self._change(name, bans={**self._state(name).bans, node: Ban(" ".join(why))})
 
     def do_failed(self, name: str, *nodes: NodeName) -> None:
-        self._change(name, bars={**self._state(name).bars, **dict.fromkeys(nodes, FAILED)})
+        self._change(name, bans={**self._state(name).bans, **dict.fromkeys(nodes, FAILED)})
 
     def do_score(self, name: str, node: NodeName, score: str) -> None:
         self._change(name, scores={**self._state(name).scores, node: int(score)})
@@ -102,8 +109,8 @@ class Case:
         self.situation = replace(self.situation, nodes={**self.situation.nodes, node: there})
 
     def do_fit(self, name: str, node: NodeName, time: str) -> None:
-        since = {**self._state(name).fit_since, node: NOW - duration(time)}
-        self._change(name, fit_since=since)
+        since = {**self._state(name).eligible_since, node: NOW - duration(time)}
+        self._change(name, eligible_since=since)
 
     def do_unfenced(self, name: str, node: NodeName, time: str) -> None:
         self._change(name, unfenced=(node, NOW - duration(time)))
@@ -127,59 +134,60 @@ class Case:
         return ["never" if wake == NEVER else f"in {(wake - NOW) // SECOND} s"]
 
     def do_explain(self, name: str) -> list[str]:
-        return explain(place(self.situation, (name,)).accounts[name])
+        return explain(place(self.situation, (name,)).decisions[name])
 
     def do_why_not(self, name: str, node: NodeName) -> list[str]:
-        return [why_not(place(self.situation, (name,)).accounts[name], node)]
+        return [why_not(place(self.situation, (name,)).decisions[name], node)]
 
     def do_check(self) -> list[str]:
         return [
-            f"{fault.group}: {fault.key}: {fault.text}" for fault in faults(self.situation.policies)
+            f"{fault.group}: {fault.key}: {fault.text}"
+            for fault in find_errors(self.situation.specs)
         ] or ["no fault"]
 
     def _state(self, name: str) -> GroupState:
-        return self.situation.groups.get(name, NOWHERE)
+        return self.situation.groups.get(name, UNPLACED)
 
     def _change(self, name: str, **what: object) -> None:
         changed = replace(self._state(name), **what)
         self.situation = replace(self.situation, groups={**self.situation.groups, name: changed})
 
-    def _bar_nodes(self, nodes: tuple[NodeName, ...], bar: Bar | None) -> None:
-        barred = {node: replace(self.situation.nodes[node], bar=bar) for node in nodes}
+    def _bar_nodes(self, nodes: tuple[NodeName, ...], ban: Ban | None) -> None:
+        barred = {node: replace(self.situation.nodes[node], ban=ban) for node in nodes}
         self.situation = replace(self.situation, nodes={**self.situation.nodes, **barred})
 
 
-def shown(situation: Situation, placement: Placement) -> list[str]:
+def shown(situation: PlacementInput, placement: Placement) -> list[str]:
     """Return a line for each group: where it was and shall be, its heirs, what it waits for."""
     lines = []
-    for policy in sorted(situation.policies, key=lambda one: one.name):
-        spot = placement.spots[policy.name]
-        state = situation.groups.get(policy.name, NOWHERE)
+    for policy in sorted(situation.specs, key=lambda one: one.name):
+        assignment = placement.assignments[policy.name]
+        state = situation.groups.get(policy.name, UNPLACED)
         was = " ".join(state.up if policy.everywhere else [state.holder]) or "nowhere"
-        shall = " ".join(spot.nodes) or "nowhere"
-        heirs = f", heirs {' '.join(spot.heirs)}" if spot.heirs else ""
-        waits = f", waits: {spot.waits}" if spot.waits else ""
+        shall = " ".join(assignment.nodes) or "nowhere"
+        heirs = f", heirs {' '.join(assignment.successors)}" if assignment.successors else ""
+        waits = f", waits: {assignment.waits}" if assignment.waits else ""
         moves = shall if shall == was else f"{was} -> {shall}"
         lines.append(f"{policy.name}: {moves}{heirs}{waits}")
     return lines
 
 
-def applied(situation: Situation, placement: Placement) -> Situation:
+def applied(situation: PlacementInput, placement: Placement) -> PlacementInput:
     """Return what is so when every group that need not wait is where it shall be."""
     groups = dict(situation.groups)
-    for policy in situation.policies:
-        state, spot = groups.get(policy.name, NOWHERE), placement.spots[policy.name]
-        holder = "" if policy.everywhere else spot.node
-        up = tuple(node for node in spot.nodes if not spot.waits or node in state.up)
+    for policy in situation.specs:
+        state, assignment = groups.get(policy.name, UNPLACED), placement.assignments[policy.name]
+        holder = "" if policy.everywhere else assignment.node
+        up = tuple(node for node in assignment.nodes if not assignment.waits or node in state.up)
         groups[policy.name] = replace(state, holder=holder, up=up)
     return replace(situation, groups=groups)
 
 
-def changes(before: Situation, after: Situation) -> list[str]:
+def changes(before: PlacementInput, after: PlacementInput) -> list[str]:
     """Return what became of the groups that are elsewhere, or up, only after."""
     lines = []
     for name, state in sorted(after.groups.items()):
-        old = before.groups.get(name, NOWHERE)
+        old = before.groups.get(name, UNPLACED)
         if (old.holder, old.up) != (state.holder, state.up):
             where = " ".join(state.up) or (
                 f"{state.holder}, not started" if state.holder else "nowhere"

@@ -8,10 +8,10 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
-from hamgr.model.spec import FORBIDDEN
+from hamgr.model.spec import FORBIDDEN, GroupSpec
 from hamgr.model.types import GroupName, NodeName
 from hamgr.placement.explain import explain, why_not
-from hamgr.placement.model import NOWHERE, GroupState, NodeState, Placement, Policy, Situation
+from hamgr.placement.model import UNPLACED, GroupState, NodeState, Placement, PlacementInput
 from hamgr.placement.scheduler import place
 from tests.unit.placement import dice
 
@@ -22,37 +22,37 @@ STEPS_MAX = 2
 other cross, a second may be needed (1 in 20,000 situations)."""
 
 
-def done(situation: Situation, placement: Placement) -> Situation:
+def done(situation: PlacementInput, placement: Placement) -> PlacementInput:
     """Return what is so when every group is where it shall be and has started."""
     return replace(
         situation,
         groups={
             policy.name: replace(
-                situation.groups.get(policy.name, NOWHERE),
-                up=placement.spots[policy.name].nodes,
-                holder="" if policy.everywhere else placement.spots[policy.name].node,
+                situation.groups.get(policy.name, UNPLACED),
+                up=placement.assignments[policy.name].nodes,
+                holder="" if policy.everywhere else placement.assignments[policy.name].node,
             )
-            for policy in situation.policies
+            for policy in situation.specs
         },
     )
 
 
 def nodes_of(placement: Placement) -> dict[GroupName, tuple[NodeName, ...]]:
-    return {name: spot.nodes for name, spot in placement.spots.items()}
+    return {name: assignment.nodes for name, assignment in placement.assignments.items()}
 
 
-def at_rest(situation: Situation) -> Situation:
+def at_rest(situation: PlacementInput) -> PlacementInput:
     for _ in range(STEPS_MAX):
         situation = done(situation, place(situation))
     return situation
 
 
-def barred(situation: Situation, policy: Policy, node: NodeName) -> bool:
+def barred(situation: PlacementInput, policy: GroupSpec, node: NodeName) -> bool:
     """Tell whether a node may certainly not have a group."""
-    state = situation.groups.get(policy.name, NOWHERE)
-    bars = [situation.nodes[node].bar, state.bars.get(node)]
+    state = situation.groups.get(policy.name, UNPLACED)
+    bans = [situation.nodes[node].ban, state.bans.get(node)]
     return (
-        any(bar is not None and not bar.last_resort for bar in bars)
+        any(ban is not None and not ban.last_resort for ban in bans)
         or policy.prefer.get(node, 0) <= FORBIDDEN
         or state.scores.get(node, 0) < 0
     )
@@ -60,45 +60,49 @@ def barred(situation: Situation, policy: Policy, node: NodeName) -> bool:
 
 @EXAMPLES
 @given(SITUATIONS)
-def test_every_rule_is_kept(situation: Situation) -> None:
-    spots = place(situation).spots
-    for policy in situation.policies:
-        spot = spots[policy.name].nodes
-        assert len(spot) <= 1 or policy.everywhere
-        for node in spot:
+def test_every_rule_is_kept(situation: PlacementInput) -> None:
+    assignments = place(situation).assignments
+    for policy in situation.specs:
+        assignment = assignments[policy.name].nodes
+        assert len(assignment) <= 1 or policy.everywhere
+        for node in assignment:
             assert node in policy.nodes and not barred(situation, policy, node)
-            assert all(node in spots[tie.group].nodes for tie in policy.beside if tie.mandatory)
-            assert not any(node in spots[tie.group].nodes for tie in policy.apart if tie.mandatory)
-
-
-@EXAMPLES
-@given(SITUATIONS)
-def test_who_runs_nowhere_has_a_reason_on_every_node(situation: Situation) -> None:
-    names = [policy.name for policy in situation.policies]
-    for name, account in place(situation, names).accounts.items():
-        assert account.group == name
-        if not account.spot.nodes:
             assert all(
-                one.bar is not None and not one.bar.last_resort for one in account.candidates
+                node in assignments[tie.group].nodes for tie in policy.beside if tie.mandatory
+            )
+            assert not any(
+                node in assignments[tie.group].nodes for tie in policy.apart if tie.mandatory
             )
 
 
 @EXAMPLES
 @given(SITUATIONS)
-def test_a_last_resort_is_used_if_no_other_can(situation: Situation) -> None:
-    for policy in situation.policies:
-        account = place(situation, (policy.name,)).accounts[policy.name]
-        chosen = [one for one in account.candidates if one.node in account.spot.nodes]
-        if any(one.bar is not None for one in chosen):
-            assert all(one.bar is not None for one in account.candidates)
+def test_who_runs_nowhere_has_a_reason_on_every_node(situation: PlacementInput) -> None:
+    names = [policy.name for policy in situation.specs]
+    for name, decision in place(situation, names).decisions.items():
+        assert decision.group == name
+        if not decision.assignment.nodes:
+            assert all(
+                one.ban is not None and not one.ban.last_resort for one in decision.candidates
+            )
 
 
 @EXAMPLES
 @given(SITUATIONS)
-def test_what_is_placed_stays_where_it_is(situation: Situation) -> None:
+def test_a_last_resort_is_used_if_no_other_can(situation: PlacementInput) -> None:
+    for policy in situation.specs:
+        decision = place(situation, (policy.name,)).decisions[policy.name]
+        chosen = [one for one in decision.candidates if one.node in decision.assignment.nodes]
+        if any(one.ban is not None for one in chosen):
+            assert all(one.ban is not None for one in decision.candidates)
+
+
+@EXAMPLES
+@given(SITUATIONS)
+def test_what_is_placed_stays_where_it_is(situation: PlacementInput) -> None:
     rest = at_rest(situation)
     assert nodes_of(place(rest)) == nodes_of(place(done(rest, place(rest))))
-    for policy in situation.policies:
+    for policy in situation.specs:
         if not policy.everywhere:
             state = rest.groups[policy.name]
             assert nodes_of(place(rest))[policy.name] == ((state.holder,) if state.holder else ())
@@ -106,35 +110,37 @@ def test_what_is_placed_stays_where_it_is(situation: Situation) -> None:
 
 @EXAMPLES
 @given(SITUATIONS, st.randoms(use_true_random=False))
-def test_the_order_of_what_is_given_does_not_matter(situation: Situation, dice_: Random) -> None:
-    policies = list(situation.policies)
-    dice_.shuffle(policies)
+def test_the_order_of_what_is_given_does_not_matter(
+    situation: PlacementInput, dice_: Random
+) -> None:
+    specs = list(situation.specs)
+    dice_.shuffle(specs)
     mixed = replace(
         situation,
-        policies=tuple(policies),
+        specs=tuple(specs),
         nodes=dict(reversed(situation.nodes.items())),
         groups=dict(reversed(situation.groups.items())),
     )
-    assert place(mixed).spots == place(situation).spots
+    assert place(mixed).assignments == place(situation).assignments
 
 
-def all_running(situation: Situation) -> bool:
-    return all(spot.nodes for spot in place(situation).spots.values())
+def all_running(situation: PlacementInput) -> bool:
+    return all(assignment.nodes for assignment in place(situation).assignments.values())
 
 
 @EXAMPLES
 @given(SITUATIONS, st.integers(0, 5))
 def test_a_new_node_moves_nothing_unless_failback_lets_it(
-    situation: Situation, number: int
+    situation: PlacementInput, number: int
 ) -> None:
     """A group that could run nowhere may make others move: it is not for a wish then."""
     before = at_rest(
         replace(
             situation,
-            policies=tuple(replace(policy, failback=None) for policy in situation.policies),
+            specs=tuple(replace(policy, failback=None) for policy in situation.specs),
         )
     )
-    policies = tuple(
+    specs = tuple(
         policy
         if policy.everywhere
         else replace(
@@ -142,12 +148,12 @@ def test_a_new_node_moves_nothing_unless_failback_lets_it(
             nodes=(*policy.nodes[:number], "new", *policy.nodes[number:]),
             prefer={**policy.prefer, "new": 1000},
         )
-        for policy in before.policies
+        for policy in before.specs
     )
-    after = replace(before, policies=policies, nodes={**before.nodes, "new": NodeState()})
+    after = replace(before, specs=specs, nodes={**before.nodes, "new": NodeState()})
     resorts = any(
-        account.candidates and account.candidates[0].bar is not None
-        for account in place(before, [one.name for one in policies]).accounts.values()
+        decision.candidates and decision.candidates[0].ban is not None
+        for decision in place(before, [one.name for one in specs]).decisions.values()
     )
     if all_running(before) and not resorts:
         assert nodes_of(place(after)) == nodes_of(place(before))
@@ -155,14 +161,14 @@ def test_a_new_node_moves_nothing_unless_failback_lets_it(
 
 @EXAMPLES
 @given(SITUATIONS, st.integers(0, 4))
-def test_a_lost_node_moves_only_who_is_concerned(situation: Situation, number: int) -> None:
+def test_a_lost_node_moves_only_who_is_concerned(situation: PlacementInput, number: int) -> None:
     """Concerned is who was there, and whoever is tied to it, directly or not."""
     before = at_rest(situation)
     lost = list(before.nodes)[number % len(before.nodes)]
-    after = replace(before, nodes={**before.nodes, lost: NodeState(bar=dice.DOWN)})
-    concerned = {policy.name for policy in before.policies if lost in before.groups[policy.name].up}
-    for _ in before.policies:
-        for policy in before.policies:
+    after = replace(before, nodes={**before.nodes, lost: NodeState(ban=dice.DOWN)})
+    concerned = {policy.name for policy in before.specs if lost in before.groups[policy.name].up}
+    for _ in before.specs:
+        for policy in before.specs:
             tied = {tie.group for tie in (*policy.beside, *policy.apart)}
             if policy.name in concerned or tied & concerned:
                 concerned |= {policy.name, *tied}
@@ -176,51 +182,56 @@ def test_a_lost_node_moves_only_who_is_concerned(situation: Situation, number: i
 
 @EXAMPLES
 @given(SITUATIONS)
-def test_heirs_could_have_it_now(situation: Situation) -> None:
-    spots = place(situation).spots
-    for policy in situation.policies:
-        for heir in spots[policy.name].heirs:
-            assert heir in policy.nodes and heir not in spots[policy.name].nodes
+def test_heirs_could_have_it_now(situation: PlacementInput) -> None:
+    assignments = place(situation).assignments
+    for policy in situation.specs:
+        for heir in assignments[policy.name].successors:
+            assert heir in policy.nodes and heir not in assignments[policy.name].nodes
             assert not barred(situation, policy, heir)
-            assert not any(heir in spots[tie.group].nodes for tie in policy.apart if tie.mandatory)
+            assert not any(
+                heir in assignments[tie.group].nodes for tie in policy.apart if tie.mandatory
+            )
             for tie in policy.beside:
                 if tie.mandatory:
-                    assert heir in (*spots[tie.group].heirs, *spots[tie.group].nodes)
+                    assert heir in (
+                        *assignments[tie.group].successors,
+                        *assignments[tie.group].nodes,
+                    )
 
 
 @EXAMPLES
 @given(SITUATIONS)
-def test_maintained_groups_never_move(situation: Situation) -> None:
+def test_maintained_groups_never_move(situation: PlacementInput) -> None:
     kept = replace(
         situation,
         groups={name: replace(state, maintenance=True) for name, state in situation.groups.items()},
     )
-    for name, spot in place(kept).spots.items():
+    for name, assignment in place(kept).assignments.items():
         state = kept.groups[name]
-        assert spot.nodes == ((state.holder,) if state.holder else state.up)
+        assert assignment.nodes == ((state.holder,) if state.holder else state.up)
 
 
 @EXAMPLES
 @given(SITUATIONS)
-def test_accounts_change_no_answer_and_can_be_told(situation: Situation) -> None:
-    names = [policy.name for policy in situation.policies]
+def test_accounts_change_no_answer_and_can_be_told(situation: PlacementInput) -> None:
+    names = [policy.name for policy in situation.specs]
     told = place(situation, names)
-    assert told.spots == place(situation).spots
-    for policy in situation.policies:
-        account = told.accounts[policy.name]
-        lines = explain(account)
+    assert told.assignments == place(situation).assignments
+    for policy in situation.specs:
+        decision = told.decisions[policy.name]
+        lines = explain(decision)
         assert all("\n" not in line and line for line in lines)
         assert len(lines) >= 1 + len(policy.nodes)
-        assert all(why_not(account, node) for node in (*policy.nodes, "elsewhere"))
-        assert {one.node for one in account.candidates} == set(policy.nodes)
+        assert all(why_not(decision, node) for node in (*policy.nodes, "elsewhere"))
+        assert {one.node for one in decision.candidates} == set(policy.nodes)
 
 
 @pytest.mark.parametrize(
     "policies",
     [
-        (Policy(name="a", nodes=("n1",), beside=(dice.Tie("a"),)),),
+        (GroupSpec(name="a", nodes=("n1",), beside=(dice.Tie("a"),)),),
         tuple(
-            Policy(
+            GroupSpec(
                 name=f"g{number}",
                 nodes=("n1",),
                 beside=(dice.Tie(f"g{(number + 1) % 5}"),),
@@ -229,55 +240,55 @@ def test_accounts_change_no_answer_and_can_be_told(situation: Situation) -> None
             for number in range(5)
         ),
         (
-            Policy(
+            GroupSpec(
                 name="a", nodes=(), beside=(dice.Tie("b"),), apart=(dice.Tie("b"), dice.Tie("a"))
             ),
-            Policy(name="b", nodes=("n1", "n1"), apart=(dice.Tie("c"),), requires=("c",)),
+            GroupSpec(name="b", nodes=("n1", "n1"), apart=(dice.Tie("c"),), requires=("c",)),
         ),
     ],
     ids=["itself", "circle", "contradiction"],
 )
-def test_faulty_policies_get_an_answer_too(policies: tuple[Policy, ...]) -> None:
-    states = {policy.name: GroupState(holder="n1", up=("n1",)) for policy in policies}
+def test_faulty_policies_get_an_answer_too(specs: tuple[GroupSpec, ...]) -> None:
+    states = {policy.name: GroupState(holder="n1", up=("n1",)) for policy in specs}
     for groups in (
         {},
         states,
         {name: replace(state, maintenance=True) for name, state in states.items()},
     ):
         placement = place(
-            Situation(now=0, policies=policies, groups=groups), [policy.name for policy in policies]
+            PlacementInput(now=0, specs=specs, groups=groups), [policy.name for policy in specs]
         )
-        assert all(explain(account) for account in placement.accounts.values())
+        assert all(explain(decision) for decision in placement.decisions.values())
 
 
 def test_a_long_chain_is_placed() -> None:
     chain = tuple(
-        Policy(
+        GroupSpec(
             name=f"g{number}",
             nodes=("n1", "n2"),
             beside=(dice.Tie(f"g{number - 1}"),) if number else (),
         )
         for number in range(100)
     )
-    groups = {"g99": GroupState(bars={"n1": dice.BARRED})}
-    spots = place(Situation(now=0, policies=chain, groups=groups)).spots
-    assert {spot.node for spot in spots.values()} == {"n2"}
+    groups = {"g99": GroupState(bans={"n1": dice.BARRED})}
+    assignments = place(PlacementInput(now=0, specs=chain, groups=groups)).assignments
+    assert {assignment.node for assignment in assignments.values()} == {"n2"}
 
 
 def test_a_thousand_groups_are_placed_in_time() -> None:
     """The leader places whenever something changes: 10 ms, measured, where the limit of all
     planning is 50 ms; here four times as much, since other tests run beside."""
     nodes = tuple(f"n{number}" for number in range(1, 8))
-    policies = tuple(
-        Policy(name=f"g{number}", nodes=nodes, prefer={nodes[number % 7]: 100})
+    specs = tuple(
+        GroupSpec(name=f"g{number}", nodes=nodes, prefer={nodes[number % 7]: 100})
         for number in range(1000)
     )
     groups = {
         f"g{number}": GroupState(holder=nodes[number % 7], up=(nodes[number % 7],))
         for number in range(1000)
     }
-    situation = Situation(
-        now=0, policies=policies, groups=groups, nodes={"n1": NodeState(bar=dice.DOWN)}
+    situation = PlacementInput(
+        now=0, specs=specs, groups=groups, nodes={"n1": NodeState(ban=dice.DOWN)}
     )
     times = []
     for _ in range(5):

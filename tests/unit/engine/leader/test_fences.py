@@ -2,7 +2,7 @@
 
 from msgspec.structs import replace
 
-from hamgr.engine.leader.draft import HOUR, Draft, Fences
+from hamgr.engine.leader.draft import HOUR, Draft, FenceCounter
 from hamgr.model.records import PLAN, Plan, Request
 from hamgr.model.spec import DeviceSpec
 from hamgr.model.types import SECOND, Instant
@@ -25,7 +25,7 @@ def planned(cluster: Cluster) -> Plan:
     return plan
 
 
-def drafted(cluster: Cluster, fences: Fences, now: Instant) -> Draft:
+def drafted(cluster: Cluster, fences: FenceCounter, now: Instant) -> Draft:
     engine = cluster.engines["n2"]
     draft = Draft(engine.knowledge, engine.voice.own(cluster.now), 0, now)
     fences.note(draft)
@@ -33,7 +33,7 @@ def drafted(cluster: Cluster, fences: Fences, now: Instant) -> Draft:
 
 
 def test_a_fence_counts_for_an_hour() -> None:
-    cluster, fences = fenced(), Fences()
+    cluster, fences = fenced(), FenceCounter()
     assert planned(cluster).fences["n1"].times == 1
     now = cluster.now
     assert drafted(cluster, fences, now).plan.fences["n1"].times == 1
@@ -44,13 +44,13 @@ def test_a_fence_counts_for_an_hour() -> None:
 
 
 def test_the_leader_wakes_when_a_fence_is_an_hour_old() -> None:
-    cluster, fences = fenced(), Fences()
+    cluster, fences = fenced(), FenceCounter()
     assert drafted(cluster, fences, cluster.now).wake == cluster.now + HOUR
 
 
 def test_a_new_leader_counts_its_hour_anew() -> None:
     cluster = fenced()
-    assert drafted(cluster, Fences(), cluster.now + HOUR).plan.fences["n1"].times == 1
+    assert drafted(cluster, FenceCounter(), cluster.now + HOUR).plan.fences["n1"].times == 1
 
 
 def test_what_an_operator_wants_cut_off_does_not_count() -> None:

@@ -1,7 +1,7 @@
 """Random groups that are tied to each other, and what keeps them from nodes: each comes to where
 the leader says that it shall be, and then nothing moves any more.
 
-    python -m tests.unit.engine.test_random_places FIRST COUNT     prints the stories that end otherwise
+    python -m tests.unit.engine.leader.test_random_places FIRST COUNT     prints the stories that end otherwise
 """
 
 import sys
@@ -11,11 +11,10 @@ from random import Random
 import pytest
 
 from hamgr.engine.inspect import explained
-from hamgr.engine.leader.inputs import policy_of
 from hamgr.model.records import PLAN, Plan
 from hamgr.model.spec import ServiceSpec
 from hamgr.model.types import Role
-from hamgr.placement.validate import faults
+from hamgr.placement.validate import find_errors
 from tests.unit.engine.cluster import Cluster
 from tests.unit.engine.test_scripts import Story
 
@@ -30,7 +29,7 @@ def configuration(random: Random) -> str:
         story = Story()
         story.run(command)
         assert story.cluster is not None
-        if not faults(policy_of(spec) for spec in story.cluster.spec.groups):
+        if not find_errors(spec for spec in story.cluster.spec.groups):
             return command
 
 
@@ -87,17 +86,19 @@ def afflictions(random: Random, cluster: Cluster) -> Iterator[tuple[str, str]]:
 
 def misplaced(cluster: Cluster) -> Iterator[str]:
     """Say which groups are not where the leader says that they shall be."""
-    leader = next((one for one in cluster.engines.values() if one.leadership.leads), None)
+    leader = next((one for one in cluster.engines.values() if one.leadership.is_leader), None)
     for spec in cluster.spec.groups if leader is not None else ():
-        account = explained(leader, spec.name, "", cluster.now).account
-        assert account is not None
-        if account.everywhere and account.candidates[0].bar is not None:
+        decision = explained(leader, spec.name, "", cluster.now).decision
+        assert decision is not None
+        if decision.everywhere and decision.candidates[0].ban is not None:
             continue  # where it failed everywhere, it waits until that has aged
         there = acting(cluster, spec.name, spec.services[0])
-        if set(there) != set(account.spot.nodes) and not (account.spot.waits and not there):
+        if set(there) != set(decision.assignment.nodes) and not (
+            decision.assignment.waits and not there
+        ):
             yield (
                 f"{spec.name} is on {' '.join(there) or 'no node'}, and shall be on "
-                f"{' '.join(account.spot.nodes) or 'none'}"
+                f"{' '.join(decision.assignment.nodes) or 'none'}"
             )
 
 
