@@ -215,7 +215,7 @@ def _compared(file: Path, through: Through, in_json: bool) -> tuple[Finding, App
     try:
         applied = through.look()
         groups = reading.document.group if reading.document is not None else {}
-        needs = any(group.needs for group in groups.values())
+        needs = any(group.node_attributes for group in groups.values())
         known = through.attributes([*applied.digests]) if needs else {}
         found, old = compare(file, reading, applied, known), applied.reading.document
         if (

@@ -1,14 +1,6 @@
-"""From one document to another: what differs, what of it a running cluster cannot take over.
+"""Comparison of a proposed configuration with the applied one, the plan and the local state.
 
-A document held against the plan: what stands in its way, and what it wants of the plan.
-
-Checks the file against what is in maintenance on this node and still there (rule 22).
-
-Maintenance is the operator's word that nothing is touched here. So what is taken out of the file
-meanwhile is neither removed (it may be in use) nor forgotten (its addresses have no lifetime, and
-the commands that stop its services are gone): the agent does not start without it. Pacemaker as
-well leaves such an orphan alone while it is unmanaged, and stops it afterwards; for that it keeps
-the definition, which hamgr has from the file alone.
+Besides listing differences, this module finds the changes that a running cluster must refuse.
 """
 
 from collections.abc import Container, Iterator, Mapping, Sequence
@@ -25,7 +17,7 @@ from hamgr.options.issues import ConfigIssue, KeyPath, dotted
 
 
 class Difference(Struct, frozen=True, kw_only=True):
-    """One key that the documents do not agree on; values as they would be written, None: none."""
+    """One key whose value differs. Values are in TOML form, and None means that it is absent."""
 
     key: str
     old: Any
@@ -33,7 +25,7 @@ class Difference(Struct, frozen=True, kw_only=True):
 
 
 def differences(old: Document, new: Document) -> tuple[Difference, ...]:
-    """Return what differs in meaning, key by key; a table that only one has is one difference."""
+    """Return the differences by key. An added or removed table is a single difference."""
     found = _differ(to_tables(old, defaults=True), to_tables(new, defaults=True), ())
     return tuple(
         Difference(key=dotted(path), old=before, new=after) for path, before, after in found
@@ -41,12 +33,12 @@ def differences(old: Document, new: Document) -> tuple[Difference, ...]:
 
 
 def unsupported_changes(old: Document, new: Document) -> tuple[ConfigIssue, ...]:
-    """Return what agents that run with `old` cannot take over, each with the remedy."""
+    """Return an error for each change that agents running with `old` cannot apply."""
     faults = [
         _fault(
             ("group", name, "vips"),
-            f"{vip} is a VIP of group {owner} until now; take it "
-            "out there and apply that first, or two nodes could have it for a moment",
+            f"{vip} currently belongs to group {owner}, and moving it in one step could put it "
+            "on two nodes; remove it from that group and apply that change first",
         )
         for name, vip, owner in _wandering(old, new)
     ]
@@ -54,23 +46,21 @@ def unsupported_changes(old: Document, new: Document) -> tuple[ConfigIssue, ...]
 
 
 def requires_cluster_restart(old: Document, new: Document) -> tuple[ConfigIssue, ...]:
-    """Return what no running cluster can take over: all of it has to be stopped for that."""
+    """Return an error for each change that requires stopping all agents."""
     faults = []
     if old.cluster.name != new.cluster.name:
         faults.append(
             _fault(
                 ("cluster", "name"),
-                "another name is another cluster, with records "
-                f'of its own; keep "{old.cluster.name}", or {_ANEW}',
+                f'cannot be changed in a running cluster; keep "{old.cluster.name}", or {_ANEW}',
             )
         )
     if old.heartbeat.port != new.heartbeat.port:
         faults.append(
             _fault(
                 ("heartbeat", "port"),
-                "nodes that have changed and nodes that have "
-                f"not would not hear each other; keep {old.heartbeat.port}, or "
-                f"{_ANEW}",
+                "cannot be changed in a running cluster, because nodes with different ports "
+                f"cannot reach each other; keep {old.heartbeat.port}, or {_ANEW}",
             )
         )
     staying = [name for name in old.node if name in new.node]
@@ -78,9 +68,8 @@ def requires_cluster_restart(old: Document, new: Document) -> tuple[ConfigIssue,
         faults.append(
             _fault(
                 ("node",),
-                "no ring stays as it is on every node, and without one "
-                "they would not hear each other meanwhile; change one ring at a time, "
-                f"or {_ANEW}",
+                "every ring changes, so the nodes would lose contact during the change; "
+                f"change one ring at a time, or {_ANEW}",
             )
         )
     return tuple(faults)
@@ -167,21 +156,18 @@ def _other_kind(name: GroupName, old: Group, new: Group) -> Iterator[ConfigIssue
                 )
 
 
-_ANEW = (
-    "stop hamgr on every node, put the file in place on all of them, start them again, and "
-    "apply it then"
-)
+_ANEW = "stop hamgr on all nodes, install the file on each, start hamgr again, and then apply it"
 
 
 def changes_during_maintenance(
     old: Document, new: Document, maintained: tuple[GroupName, ...]
 ) -> tuple[ConfigIssue, ...]:
-    """Return what may not change of groups in maintenance: their nodes, VIPs and services."""
+    """Return an error for each group in maintenance whose nodes, VIPs or services would change."""
     return tuple(
         _fault(
             ("group", name),
-            "is in maintenance, so its nodes, VIPs and services must stay as "
-            "they are: end the maintenance first (hamgr maintenance off)",
+            "is in maintenance, so its nodes, VIPs and services cannot be changed; "
+            "run `hamgr maintenance off` first",
         )
         for name in maintained
         if name in old.group and _shape(old, name) != _shape(new, name)
@@ -189,8 +175,10 @@ def changes_during_maintenance(
 
 
 def merge_configs(new: Document, former: Document) -> Document:
-    """Return a document that also has the nodes, VIPs and services of groups that only `former`
-    gives them: what may be here while one takes the place of the other."""
+    """Return `new` extended by the groups, group nodes, VIPs and services that only `former` has.
+
+    The result describes everything that may be running while `new` replaces `former`.
+    """
     groups = dict(new.group)
     for name, group in former.group.items():
         groups[name] = _joined(groups[name], group) if name in groups else group
@@ -198,7 +186,7 @@ def merge_configs(new: Document, former: Document) -> Document:
 
 
 def removed_services(old: Group | None, new: Group | None) -> tuple[Service, ...]:
-    """Return the services that a group has, or had, and another state of it has not."""
+    """Return the services of `old` whose names do not occur in `new`. None is an empty group."""
     names = [service.name for service in new.service] if new is not None else []
     return tuple(
         service for service in (old.service if old is not None else ()) if service.name not in names
@@ -206,7 +194,7 @@ def removed_services(old: Group | None, new: Group | None) -> tuple[Service, ...
 
 
 def added_services(old: Document, new: Document) -> tuple[str, ...]:
-    """Return the names of services that are new in their group, or in a new one."""
+    """Return the names of the services that `new` adds to new or existing groups."""
     return tuple(
         service.name
         for name, group in new.group.items()
@@ -268,7 +256,7 @@ def _by_name(services: list[dict[str, Any]] | None) -> dict[str, Any]:
 
 
 def in_maintenance(plan: Plan | None) -> tuple[GroupName, ...]:
-    """Return the groups that are in maintenance by the plan, or on the way in or out."""
+    """Return the groups that are in maintenance, or are entering or leaving it."""
     return tuple(
         name
         for name, group in (plan.groups.items() if plan is not None else ())
@@ -277,19 +265,19 @@ def in_maintenance(plan: Plan | None) -> tuple[GroupName, ...]:
 
 
 def voters(document: Document) -> tuple[NodeName, ...]:
-    """Return the nodes that shall vote."""
+    """Return the names of the nodes that are configured as voters."""
     return tuple(name for name, node in document.node.items() if node.voter)
 
 
 def removed_voters(plan: Plan | None, new: Document) -> Iterator[str]:
-    """Say which nodes a document has no more, although they vote."""
+    """Yield a message for each voter in the plan that `new` no longer contains."""
     for name in dict.fromkeys(plan.voters.voting if plan is not None else ()):
         if name not in new.node:
-            yield f"{name} still votes: hamgr config apply changes that first"
+            yield f"{name} is still a voter; use `hamgr config apply`, which removes its vote first"
 
 
 def removed_grantees(plan: Plan | None, new: Document) -> Iterator[str]:
-    """Say which nodes a document has no more, although they have a right in a group."""
+    """Yield a message for each node that has a grant but that `new` no longer contains."""
     for name, group in plan.groups.items() if plan is not None else ():
         for right in group.rights:
             if right.node not in new.node:
@@ -300,38 +288,40 @@ def removed_grantees(plan: Plan | None, new: Document) -> Iterator[str]:
 
 
 def conflicts_with_plan(plan: Plan, new: Document) -> Iterator[str]:
-    """Say what no leader would grant (rules 23, 24), with the remedy."""
+    """Yield a message for each change that the leader would refuse (rules 23 and 24)."""
     yield from removed_grantees(plan, new)
     wanted = voters(new)
     for name, group in plan.groups.items():
         holder = group.holder.node if group.holder is not None else ""
         if holder in new.node and holder in plan.voters.names and holder not in wanted:
             yield (
-                f"node.{holder}.voter: it has {name}, and no owner may lose its vote; put it "
-                f"in standby first (hamgr standby {holder})"
+                f"node.{holder}.voter: the node holds {name} and therefore must remain a voter; "
+                f"run `hamgr standby {holder}` first"
             )
     if not any(name in new.node for name in plan.voters.names):
         yield (
-            "node: none of the present voters would stay; add the new nodes first, apply that, "
-            "and take the old ones out then"
+            "node: all current voters would be removed; add the new nodes and apply that change "
+            "before you remove the old nodes"
         )
     if new.timing.claim != plan.times.claim:
         yield (
-            f"zookeeper.claim: it cannot be changed while the cluster runs; write claim = "
+            f"zookeeper.lease_ttl: cannot be changed in a running cluster; set lease_ttl = "
             f'"{plan.times.claim // 1_000_000}ms", and times that go with it'
         )
 
 
 MaintenanceVips = Mapping[GroupName, Sequence[str]]
-"""The addresses of each group when its maintenance began on this node."""
+"""For each group in maintenance on this node, the VIPs that it had when maintenance began."""
 
 
 def missing_maintenance_items(
     document: Document, kept: MaintenanceVips, there: Container[str]
 ) -> tuple[ConfigIssue, ...]:
-    """Return what the file has to get back. `there`: addresses that the kernel has.
+    """Return an error for each group or VIP in maintenance here that the file omits (rule 22).
 
-    A group without addresses may still run, for all that can be seen.
+    The agent may not touch such an item, and could never stop it without its definition, so the
+    agent refuses to start. `there` holds the addresses that the kernel has. A group without VIPs is
+    assumed to be still running.
     """
     faults = []
     for group, vips in kept.items():
@@ -356,19 +346,20 @@ def missing_maintenance_items(
 
 
 _GROUP = (
-    "is in maintenance and still on this node{having}, but not in the file: put it back, end its "
-    "maintenance, and only then take it out, for nobody else knows how to stop it"
+    "is in maintenance on this node{having}, but is missing from the file, so hamgr could not "
+    "stop it; restore the group, end its maintenance, and then remove it"
 )
 _VIPS = (
-    "{gone} is still on this node, where the group is in maintenance: put it back until the "
-    "maintenance has ended, or take it off yourself with 'ip address del'"
+    "{gone} is still on this node and the group is in maintenance; restore the VIP in the file "
+    "until maintenance ends, or remove it with `ip address del`"
 )
 
 
 def groups_exempt_from_cleanup(document: Document, kept: MaintenanceVips) -> frozenset[GroupName]:
-    """Return the groups of the file that a cleaning leaves alone.
+    """Return the groups that the startup cleanup must not touch.
 
-    Also those that were given an address of a group in maintenance: it may be that group, renamed.
+    These are the groups in maintenance, and any group that has one of their VIPs, because it may be
+    the same group under a new name.
     """
     addresses = {vip for vips in kept.values() for vip in vips}
     return frozenset(

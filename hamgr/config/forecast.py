@@ -1,5 +1,4 @@
-"""What would happen if a document were applied: one sentence for each thing, and no change for
-whatever is not named."""
+"""Prediction of what applying a new configuration would do to the running cluster."""
 
 from collections.abc import Collection, Iterator, Mapping
 from types import MappingProxyType
@@ -22,7 +21,7 @@ READ_AT_STARTUP = {
     **{
         ("zookeeper", key): f"zookeeper.{key}"
         for key in (
-            "session",
+            "session_timeout",
             "ca_file",
             "cert_file",
             "key_file",
@@ -32,18 +31,19 @@ READ_AT_STARTUP = {
         )
     },
 }
-"""What an agent reads when it starts."""
+"""Keys that take effect only when an agent starts."""
 
 
 Attributes = Mapping[NodeName, Mapping[str, str]]
 
 
 class Consequence(Struct, frozen=True, kw_only=True):
-    """One thing that would happen."""
+    """One predicted effect of a configuration change."""
 
     what: str
-    """moves, stops, starts, vips, services, nodes, voters, times, counts (without any change of
-    what runs) or restart (from each agent's next start on)."""
+    """Category: moves, stops, starts, vips, services, nodes, voters, times, setting (nothing starts
+    or stops) or restart (takes effect when each agent next starts).
+    """
     text: str
 
 
@@ -54,10 +54,10 @@ def forecast(
     alive: Collection[NodeName],
     attributes: Attributes = MappingProxyType({}),
 ) -> tuple[Consequence, ...]:
-    """Return everything that would happen, what moves or stops first.
+    """Return the effects of replacing the applied configuration `old` with `new`.
 
-    `old` is the document that is applied, `alive` are the nodes whose agents run, `attributes` what
-    is set of nodes; of a node that is missing it is not known.
+    Stops and moves come first. `alive` lists the nodes whose agents are running. `attributes` holds
+    the current node attributes. A node that it omits is assumed to satisfy all attribute rules.
     """
     found = [
         *_groups(old, new, plan, alive, attributes),
@@ -95,11 +95,11 @@ def _groups(
                 + (
                     f"on {_list(will[name])}"
                     if will[name]
-                    else f"as soon as one of its nodes can have it{_but(lacks)}"
+                    else f"as soon as one of its nodes is eligible{_but(lacks)}"
                 ),
             )
         elif before is not None and after is None:
-            yield _removed(name, planned, was[name] if before.mode == "everywhere" else ())
+            yield _removed(name, planned, was[name] if before.mode == "clone" else ())
         elif before is not None and after is not None:
             holder = planned.holder.node if planned.holder is not None else ""
             if holder in after.nodes and was[name] == (holder,) != will[name]:
@@ -107,10 +107,10 @@ def _groups(
             elif holder in after.nodes and was_in_the_end[name] == (holder,) != in_the_end[name]:
                 yield _say(
                     "moves",
-                    f"{name} moves from {holder} to {_list(in_the_end[name])} when "
-                    "that has been fit for as long as failback asks",
+                    f"{name} moves from {holder} to {_list(in_the_end[name])} after the "
+                    "failback delay",
                 )
-            if before.needs != after.needs:
+            if before.node_attributes != after.node_attributes:
                 yield from _unmet(name, after, will[name], lacks)
             if before != after:
                 yield from _changed(name, before, after, planned, able)
@@ -124,8 +124,10 @@ def _places(
     *,
     in_the_end: bool = False,
 ) -> dict[GroupName, tuple[NodeName, ...]]:
-    """Return where each group would be, if every node that is there could have it but for what it
-    needs. `in_the_end`: when whatever goes back has gone back."""
+    """Return the nodes of each group, assuming that no available node has failures.
+
+    If `in_the_end` is true, all failback delays are assumed to have passed.
+    """
     holders = {
         name: group.holder.node for name, group in plan.groups.items() if group.holder is not None
     }
@@ -159,11 +161,11 @@ def _places(
 
 
 def _lacks(document: Document, name: GroupName, attributes: Attributes) -> dict[NodeName, str]:
-    """Return what each node lacks that a group needs, in words."""
+    """Return, for each node that violates the group's attribute rules, a description of how."""
     group = document.group[name]
     found = {
         node: unmet_attribute_rule(
-            group.needs, {**document.node[node].attributes, **attributes[node]}
+            group.node_attributes, {**document.node[node].attributes, **attributes[node]}
         )
         for node in group.nodes
         if node in attributes
@@ -179,34 +181,34 @@ def _leaves(
     name: GroupName, holder: NodeName, will: Collection[NodeName], lacks: Mapping[NodeName, str]
 ) -> Consequence:
     if will:
-        why = f": {lacks[holder]}" if holder in lacks else ", by what groups want of their places"
+        why = f": {lacks[holder]}" if holder in lacks else " because of the new placement rules"
         return _say("moves", f"{name} moves from {holder} to {_list(will)}{why}")
     return _say(
         "stops",
-        f"{name} is stopped on {holder}: by what groups want of their places no node can have it",
+        f"{name} is stopped on {holder}: the new placement rules allow no node",
     )
 
 
 def _unmet(
     name: GroupName, group: Group, will: Collection[NodeName], lacks: Mapping[NodeName, str]
 ) -> Iterator[Consequence]:
-    """Yield what comes of needs that nodes do not meet, where nothing moves for it."""
-    everywhere = group.mode == "everywhere" and {*lacks} < {*group.nodes}
+    """Yield the effects of violated attribute rules that do not cause a move."""
+    everywhere = group.mode == "clone" and {*lacks} < {*group.nodes}
     for node, why in lacks.items():
         if everywhere:
             yield _say("stops", f"{name} is stopped on {node}: {why}")
-        elif node in will or group.mode == "everywhere":
-            yield _say("counts", f"{name} stays on {node}, since no node meets its needs: {why}")
+        elif node in will or group.mode == "clone":
+            yield _say("setting", f"{name} stays on {node}: no node meets node_attributes ({why})")
 
 
 def _removed(name: GroupName, planned: GroupPlan, spread: Collection[NodeName]) -> Consequence:
     if spread:
-        return _say("stops", f"{name} goes: it is stopped on {_list(spread)}")
+        return _say("stops", f"{name} is removed and stops on {_list(spread)}")
     if planned.holder is None:
-        return _say("counts", f"{name} goes; it runs nowhere")
+        return _say("setting", f"{name} is removed; it is not running")
     return _say(
         "stops",
-        f"{name} goes: it is stopped on {planned.holder.node}, and its addresses are withdrawn",
+        f"{name} is removed: it stops on {planned.holder.node} and its VIPs are removed",
     )
 
 
@@ -224,15 +226,13 @@ def _changed(
         yield (
             _say("moves", f"{name} moves from {holder} to {target}")
             if target
-            else _say(
-                "stops", f"{name} is stopped on {holder}: none of its nodes is there to take it"
-            )
+            else _say("stops", f"{name} is stopped on {holder}: none of its nodes is available")
         )
-    elif new.mode == "everywhere":
+    elif new.mode == "clone":
         yield from _spread(name, old, new)
     elif old.nodes != new.nodes:
         yield _say(
-            "counts",
+            "setting",
             f"{name} may run on {', '.join(new.nodes)}, in this order of "
             "preference; it stays where it is",
         )
@@ -240,14 +240,14 @@ def _changed(
     yield from _vips(name, old, new, here)
     yield from _services(name, old, new, here)
     if old.stop_within != new.stop_within:
-        yield _say("counts", f"{name}: stop_within counts at once")
+        yield _say("setting", f"{name}: the new stop_within takes effect immediately")
     if old.fencing != new.fencing:
         waits = "waits" if new.fencing == "required" else "does not wait"
-        yield _say("counts", f"{name} {waits} for a fence device from the next take-over on")
+        yield _say("setting", f"{name} {waits} for fencing in future failovers")
 
 
 def _spread(name: GroupName, old: Group, new: Group) -> Iterator[Consequence]:
-    """Say where a group that runs everywhere comes and goes."""
+    """Yield the nodes on which a clone group stops or starts."""
     if gone := [node for node in old.nodes if node not in new.nodes]:
         yield _say("stops", f"{name} is stopped on {_list(gone)}")
     if come := [node for node in new.nodes if node not in old.nodes]:
@@ -258,7 +258,7 @@ def _vips(name: GroupName, old: Group, new: Group, here: str) -> Iterator[Conseq
     for vip in old.vips:
         if vip not in new.vips:
             yield _say(
-                "vips", f"{name}: {vip.address} is withdrawn {here}, and connections to it are cut"
+                "vips", f"{name}: {vip.address} is removed {here}, and its connections are closed"
             )
     for vip in new.vips:
         if vip not in old.vips:
@@ -268,16 +268,16 @@ def _vips(name: GroupName, old: Group, new: Group, here: str) -> Iterator[Conseq
 def _services(name: GroupName, old: Group, new: Group, here: str) -> Iterator[Consequence]:
     known = {service.name: service for service in old.service}
     for service in removed_services(old, new):
-        yield _say("services", f"{name}: {service.name} is stopped {here}; the rest goes on")
+        yield _say("services", f"{name}: {service.name} is stopped {here}; other services continue")
     for service in new.service:
         before = known.get(service.name)
         if before is None:
-            yield _say("services", f"{name}: {service.name} is started {here}, beside the rest")
+            yield _say("services", f"{name}: {service.name} is started {here}")
         elif before != service:
             yield from _service(f"{name}: {service.name}", before, service)
     staying = [service.name for service in new.service if service.name in known]
     if staying != [name for name in known if name in staying]:
-        yield _say("services", f"{name}: none is restarted for the new order of services")
+        yield _say("services", f"{name}: the service order changes; no service is restarted")
 
 
 def _service(who: str, old: Service, new: Service) -> Iterator[Consequence]:
@@ -309,22 +309,20 @@ def _nodes(old: Document, new: Document, alive: Collection[NodeName]) -> Iterato
     for name in new.node:
         if name not in old.node:
             yield _say(
-                "nodes", f"{name} is new: it takes part once hamgr is started there with this file"
+                "nodes", f"{name} is added; it joins when hamgr is started there with this file"
             )
         elif old.node[name].addresses != new.node[name].addresses:
             yield _say(
                 "nodes",
-                f"{name} is heard at {_list(new.node[name].addresses)}; a ring that stays goes on",
+                f"{name} now uses {_list(new.node[name].addresses)}; unchanged rings keep working",
             )
     for name in old.node:
         if name not in new.node:
             yield _say(
                 "nodes",
-                f"{name} goes: nobody hears it any more"
+                f"{name} is removed from the cluster"
                 + (
-                    ", so stop hamgr there for good (systemctl disable --now hamgr)"
-                    if name in alive
-                    else ""
+                    "; disable hamgr there (systemctl disable --now hamgr)" if name in alive else ""
                 ),
             )
 
@@ -334,20 +332,15 @@ def _voters(plan: Plan, new: Document) -> Iterator[Consequence]:
     if {*wanted} != {*plan.voters.names}:
         yield _say(
             "voters",
-            f"the voters become {_list(wanted)}, now "
-            f"{_list(plan.voters.names)}; no group has an heir for a moment (rule 23)",
+            f"the voters change from {_list(plan.voters.names)} to {_list(wanted)}; "
+            "groups have no successor during the change",
         )
 
 
 def _times(old: Timing, new: Timing) -> Iterator[Consequence]:
     if old == new:
         return
-    order = (
-        "detection first, and once all have read that the lease"
-        if old.detection < new.detection
-        else "the lease first, and once all have read that and the old one has passed, detection"
-    )
-    yield _say("times", f"the times become {_spans(new)}, now {_spans(old)}: {order} (rule 24)")
+    yield _say("times", f"the timing changes from ({_spans(old)}) to ({_spans(new)}) in two steps")
 
 
 def _spans(times: Timing) -> str:
@@ -357,27 +350,27 @@ def _spans(times: Timing) -> str:
 
 def _rest(old: Document, new: Document) -> Iterator[Consequence]:
     if old.address != new.address:
-        yield _say("counts", "address: lifetime and renewal count from the next renewal on")
+        yield _say("setting", "the new VIP lifetime takes effect at the next renewal")
     for name in dict.fromkeys((*old.fence, *new.fence)):
         if name not in new.fence:
-            yield _say("counts", f"fence device {name} goes: it is asked no more")
+            yield _say("setting", f"fence device {name} is removed")
         elif old.fence.get(name) != new.fence[name]:
-            yield _say("counts", f"fence device {name} is asked so from its next action on")
+            yield _say("setting", f"fence device {name} uses the new settings for its next action")
     if old.fencing != new.fencing:
-        yield _say("counts", "fencing: counts at once")
+        yield _say("setting", "the new [fencing] settings take effect immediately")
     if old.watchdog != new.watchdog:
-        yield _say("counts", "watchdog: its device and timeout count at once")
+        yield _say("setting", "the new [watchdog] settings take effect immediately")
     for (table, key), name in READ_AT_STARTUP.items():
         if getattr(getattr(old, table), key) != getattr(getattr(new, table), key):
-            yield _say("restart", f"{name} counts on each node from its agent's next start on")
+            yield _say("restart", f"{name} takes effect on each node when its agent restarts")
     witnesses = [
         name
         for name, node in new.node.items()
         if name in old.node and node.witness != old.node[name].witness
     ]
     for name in witnesses:
-        can = "can run no group" if new.node[name].witness else "can run groups"
-        yield _say("counts", f"{name} {can} from now on")
+        role = "becomes" if new.node[name].witness else "is no longer"
+        yield _say("setting", f"{name} {role} a witness")
 
 
 def _list(values: Collection[object]) -> str:

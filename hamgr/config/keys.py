@@ -1,18 +1,15 @@
-"""The cluster key file: with it heartbeats are authenticated, so only root may read it.
+"""The cluster key file, and signatures of the applied configuration.
 
-One line of 64 to 128 hex digits a key (32 to 64 bytes), one or two keys; blank lines and lines that
-begin with # do not count. The first key signs, both are accepted. So a key is replaced without a
-gap by three edits on every node, each finished everywhere before the next: add the new one as the
-second line, put it first, remove the old one. `add_key`, `use_other_key` and `drop_other_key` are
-these edits. A file is replaced whole or not at all, by a name that was private from the start; what
-stands above a key, such as a remark, stays with it.
+The file holds one or two keys, each a line of 64 to 128 hex digits. Blank lines and lines that
+begin with # are ignored. The first key signs, and both keys are accepted. A key can therefore be
+rotated without interruption in three steps, each completed on all nodes before the next: `add_key`,
+`use_other_key` and `drop_other_key`. Each step replaces the file atomically. Comments above a key
+stay with that key.
 
-The seal of an applied configuration: whoever wrote it has a key of the cluster.
-
-A configuration names commands that agents run as root, and is taken over from a record in ZooKeeper
-that anybody who reaches the ensemble can write, unless access lists forbid it. So a record counts
-only with a MAC by a key that this node has, too (BLAKE2b in its keyed mode, RFC 7693, section 2.9).
-Its revision is under the seal: an earlier document cannot be passed off as a later one.
+A configuration contains commands that agents run as root, and agents read it from ZooKeeper, where
+other clients may be able to write. The record is therefore signed with a cluster key (keyed
+BLAKE2b, RFC 7693, section 2.9). The signature covers the revision, so an old configuration cannot
+be presented as a newer one.
 """
 
 import hmac
@@ -35,7 +32,7 @@ KEY_BYTES_MAX = 64
 
 
 def read_keys(path: str | Path) -> tuple[bytes, ...]:
-    """Return the one or two keys of a file, the one that signs first. Raises KeyFileError."""
+    """Return the one or two keys in a key file, signing key first. Raises SecretFileError."""
     return _keys(path, _text(path))
 
 
@@ -43,8 +40,8 @@ def _keys(path: str | Path, text: str) -> tuple[bytes, ...]:
     keys = tuple(_key(path, line.strip()) for line in text.splitlines() if _is_key(line))
     if not 1 <= len(keys) <= 2:
         raise SecretFileError(
-            f"{path}: {len(keys)} keys; one line of hex digits a key, one or two "
-            "keys (`hamgr config new-key` makes a file with one)"
+            f"{path}: contains {len(keys)} keys, but must contain one or two, each as a line of "
+            "hex digits; `hamgr config new-key` creates a key file"
         )
     if len(set(keys)) != len(keys):
         raise SecretFileError(f"{path}: both keys are the same; remove one")
@@ -52,45 +49,45 @@ def _keys(path: str | Path, text: str) -> tuple[bytes, ...]:
 
 
 def new_key(path: str | Path) -> None:
-    """Make a key file with one random key, mode 0600, complete or not at all.
+    """Atomically create a key file with mode 0600 and one random key.
 
-    Raises KeyFileError if there is such a file already (a key in use must not be lost), or if it
-    cannot be written.
+    Raises SecretFileError if the file cannot be written or already exists, so that a key in use is
+    never lost.
     """
     path = Path(path)
     try:
-        # link() refuses to replace what is there.
+        # link() fails if the target exists.
         _write_private(path, secrets.token_bytes(KEY_BYTES_MIN).hex() + "\n", os.link)
     except FileExistsError:
         raise SecretFileError(
-            f"{path}: exists already; to replace the key in it, make the new one "
-            "in another file and add it with `hamgr key add`"
+            f"{path}: already exists; to rotate the key, create the new key in another file "
+            "and add it with `hamgr key add`"
         ) from None
     except OSError as error:
         raise SecretFileError(f"{path}: cannot be written: {error.strerror}") from None
 
 
 def add_key(path: str | Path, key: bytes) -> None:
-    """Add a key that is accepted from now on, and does not sign yet.
+    """Add a second key, which is accepted but not used for signing.
 
-    Raises KeyFileError if there is another second key: that one must be used or dropped first.
+    Raises SecretFileError if the file already has two keys.
     """
     _edit(path, lambda stanzas: [*stanzas, key.hex() + "\n"])
 
 
 def use_other_key(path: str | Path) -> None:
-    """Let the second key sign, and the first be accepted only. Raises KeyFileError."""
+    """Make the second key the signing key, and keep the first. Raises SecretFileError."""
     _edit(path, lambda stanzas: [*reversed(stanzas)])
 
 
 def drop_other_key(path: str | Path) -> None:
-    """Remove the key that does not sign. Raises KeyFileError."""
+    """Remove the key that is not used for signing. Raises SecretFileError."""
     _edit(path, lambda stanzas: stanzas[:1])
 
 
 def _edit(path: str | Path, change: Callable[[list[str]], list[str]]) -> None:
-    """Change a usable file into another one. Raises KeyFileError; then the file is as it was."""
-    path = Path(path).resolve()  # a link stays one
+    """Apply `change` to a valid key file. On SecretFileError, the file is unchanged."""
+    path = Path(path).resolve()  # Keep a symbolic link intact.
     text = _text(path)
     _keys(path, text)
     changed = "".join(change(_stanzas(text)))
@@ -102,7 +99,7 @@ def _edit(path: str | Path, change: Callable[[list[str]], list[str]]) -> None:
 
 
 def _stanzas(text: str) -> list[str]:
-    """Return each key's line with what stands above it, and the last one's below it too."""
+    """Split the text into one block per key, each with the comments above that key."""
     stanzas = [""]
     for line in text.splitlines():
         stanzas[-1] += line + "\n"
@@ -118,7 +115,7 @@ def _is_key(line: str) -> bool:
 
 
 def _write_private(path: Path, text: str, put: Callable[[str, Path], None]) -> None:
-    """Put a new file in a place, complete, on disk, and with mode 0600 from its first moment."""
+    """Write a temporary file with mode 0600, sync it, and move it into place with `put`."""
     descriptor, temporary = tempfile.mkstemp(prefix=f".{path.name}.", dir=path.parent)
     try:
         with os.fdopen(descriptor, "w") as file:
@@ -128,7 +125,7 @@ def _write_private(path: Path, text: str, put: Callable[[str, Path], None]) -> N
         put(temporary, path)
         directory = os.open(path.parent, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
         try:
-            os.fsync(directory)  # the new name, too
+            os.fsync(directory)  # Make the directory entry durable.
         finally:
             os.close(directory)
     finally:
@@ -137,7 +134,7 @@ def _write_private(path: Path, text: str, put: Callable[[str, Path], None]) -> N
 
 def _text(path: str | Path) -> str:
     raw = read_private(
-        path, f"make it with `hamgr config new-key {path}` on one node and copy it to the others"
+        path, f"create it with `hamgr config new-key {path}` on one node and copy it to the others"
     )
     try:
         return raw.decode("ascii")
@@ -152,36 +149,40 @@ def _key(path: str | Path, line: str) -> bytes:
         key = bytes.fromhex(line)
     except ValueError:
         raise SecretFileError(
-            f"{path}: a line is not made of hex digits; write each key as one line of them"
+            f"{path}: a line contains other characters than hex digits; write one key per line"
         ) from None
     if not KEY_BYTES_MIN <= len(key) <= KEY_BYTES_MAX:
         raise SecretFileError(
-            f"{path}: a key of {len(key)} bytes; it must have {KEY_BYTES_MIN} to "
-            f"{KEY_BYTES_MAX} (`hamgr config new-key` makes one)"
+            f"{path}: a key has {len(key)} bytes, but must have {KEY_BYTES_MIN} to "
+            f"{KEY_BYTES_MAX}; `hamgr config new-key` creates a valid key"
         )
     return key
 
 
 INVALID_SIGNATURE = (
-    "it is not sealed with a key that this node has, so anybody may have written it: run "
-    "hamgr config apply on a node that has the cluster's key"
+    "it is not signed with a key that this node has, so it cannot be trusted; run "
+    "`hamgr config apply` on a node that has the cluster key"
 )
-_SIZE = 16
+_SIGNATURE_BYTES = 16
 
 
 def sign_config(config: Config, key: bytes) -> Config:
-    """Return the record with its seal."""
-    return replace(config, seal=_seal(config, key))
+    """Return a copy of the record, signed with `key`."""
+    return replace(config, seal=_signature(config, key))
 
 
 def has_valid_signature(config: Config, keys: Iterable[bytes]) -> bool:
-    """Tell whether the record has the seal of one of these keys."""
+    """Return whether the record is signed with one of `keys`."""
     return any(
-        hmac.compare_digest(config.seal.encode(), _seal(config, key).encode()) for key in keys
+        hmac.compare_digest(config.seal.encode(), _signature(config, key).encode()) for key in keys
     )
 
 
-def _seal(config: Config, key: bytes) -> str:
+def _signature(config: Config, key: bytes) -> str:
     derived = blake2b(key, digest_size=32, person=b"hamgr-seal").digest()
-    said = msgspec.json.encode((config.revision, config.document, config.digest, config.applied_by))
-    return blake2b(said, key=derived, digest_size=_SIZE, person=b"hamgr-config").hexdigest()
+    payload = msgspec.json.encode(
+        (config.revision, config.document, config.digest, config.applied_by)
+    )
+    return blake2b(
+        payload, key=derived, digest_size=_SIGNATURE_BYTES, person=b"hamgr-config"
+    ).hexdigest()

@@ -1,9 +1,4 @@
-"""The document as plain tables, lists, text and numbers: for TOML, JSON, and the digest.
-
-Which node of the configuration this machine is.
-
-Loading the configuration file, and what the rest of hamgr takes from it.
-"""
+"""Loading of the configuration file, its canonical form, and identification of the local node."""
 
 import os
 import shlex
@@ -22,28 +17,29 @@ from hamgr.config.specs import device_spec, group_spec, server_nodes
 from hamgr.config.validate import check, check_files, check_secrets
 from hamgr.model.spec import FORBIDDEN, MANDATORY, ClusterSpec, NodeSpec
 from hamgr.model.types import NodeName
-from hamgr.options.convert import document_from
+from hamgr.options.convert import convert
 from hamgr.options.issues import ConfigError, ConfigIssue, Issues, closest_match
 from hamgr.options.lines import key_lines, syntax_issue
 from hamgr.options.values import Address, Command, Plugs, Server, TimeSpan
 
 
 def to_tables(document: Document, *, defaults: bool) -> dict[str, Any]:
-    """Return the document as it would be written, with every default in it or with none.
+    """Return the configuration as TOML-compatible tables, lists, strings and numbers.
 
-    The times that follow from others (lease, detection, claim) are filled in always.
+    Keys that have their default value are included only if `defaults` is true. The derived times
+    (lease, failure_timeout and lease_ttl) are always included.
     """
     tables = _plain(_with_times(document), defaults)
-    assert isinstance(tables, dict), "a document is a table"
+    assert isinstance(tables, dict), "the top level of a configuration is a table"
     return tables
 
 
 def _with_times(document: Document) -> Document:
     times = document.timing
     beat = structs.replace(
-        document.heartbeat, lease=TimeSpan(times.lease), detection=TimeSpan(times.detection)
+        document.heartbeat, lease=TimeSpan(times.lease), failure_timeout=TimeSpan(times.detection)
     )
-    session = structs.replace(document.zookeeper, claim=TimeSpan(times.claim))
+    session = structs.replace(document.zookeeper, lease_ttl=TimeSpan(times.claim))
     return structs.replace(document, heartbeat=beat, zookeeper=session)
 
 
@@ -83,11 +79,11 @@ def _default(info: structs.FieldInfo) -> Any:
 
 
 class IdentityError(Exception):
-    """It cannot be told which node this is; the message says what was tried, and the remedy."""
+    """The local node cannot be identified. The message gives the cause and the remedy."""
 
 
 class NoMatchingNodeError(IdentityError):
-    """No node has a name or an address of this machine. That may pass: addresses come late."""
+    """No configured node matches this machine. This can be temporary while the network starts."""
 
 
 def identify_node(
@@ -96,10 +92,10 @@ def identify_node(
     hostnames: Iterable[str],
     local_addresses: Iterable[Address],
 ) -> NodeName:
-    """Return this node's name: the one that is wanted, else by host name, else by address.
+    """Return the name of the local node: `wanted` if given, else by host name, else by address.
 
-    `wanted` is what --node or HAMGR_NODE says. Raises IdentityError if it is no node's name or if
-    more than one node fits, NoNodeFitsError if none does by now.
+    `wanted` is the value of --node or HAMGR_NODE. Raises IdentityError if it is not a configured
+    node or if several nodes match, and NoMatchingNodeError if no node matches.
     """
     if wanted:
         return _wanted(document, wanted)
@@ -108,24 +104,24 @@ def identify_node(
     if named:
         return _single(named, f"the host names {', '.join(names)}")
     local = set(local_addresses)
-    owners = [name for name, node in document.node.items() if local.intersection(node.addresses)]
-    if not owners:
+    matching = [name for name, node in document.node.items() if local.intersection(node.addresses)]
+    if not matching:
         raise NoMatchingNodeError(
-            f"no node is named {' or '.join(names) or 'as this host'}, and none has an address "
-            f"that this machine has by now (nodes: {', '.join(document.node)}); give --node NAME "
-            "or set HAMGR_NODE, or wait for the address"
+            f"no configured node is named {' or '.join(names) or 'like this host'} or has an "
+            f"address of this machine (nodes: {', '.join(document.node)}); use --node NAME, "
+            "set HAMGR_NODE, or wait until the address is up"
         )
-    return _single(owners, "the addresses of this machine")
+    return _single(matching, "the addresses of this machine")
 
 
 def host_names() -> tuple[str, ...]:
-    """Return the kernel's host name, and the part of it before the first dot. No DNS is asked."""
+    """Return the kernel's host name in full and short form, without querying DNS."""
     full = os.uname().nodename
     return tuple(dict.fromkeys((full, full.partition(".")[0])))
 
 
 def local_node_addresses(document: Document) -> tuple[Address, ...]:
-    """Return the configured addresses that this machine (this network namespace) has."""
+    """Return the configured node addresses that exist in this network namespace."""
     return tuple(
         address
         for node in document.node.values()
@@ -136,33 +132,33 @@ def local_node_addresses(document: Document) -> tuple[Address, ...]:
 
 def _wanted(document: Document, wanted: str) -> NodeName:
     if wanted not in document.node:
-        meant = closest_match(wanted, document.node)
-        hint = f'; did you mean "{meant}"?' if meant else ""
+        suggestion = closest_match(wanted, document.node)
+        hint = f'; did you mean "{suggestion}"?' if suggestion else ""
         raise IdentityError(
             f'no node is named "{wanted}"{hint} (nodes: {", ".join(document.node)})'
         )
     return wanted
 
 
-def _single(fitting: list[NodeName], what: str) -> NodeName:
-    if len(fitting) > 1:
+def _single(matches: list[NodeName], criterion: str) -> NodeName:
+    if len(matches) > 1:
         raise IdentityError(
-            f"{what} fit several nodes ({', '.join(fitting)}); give --node NAME or set HAMGR_NODE"
+            f"{criterion} match several nodes ({', '.join(matches)}); use --node NAME or set HAMGR_NODE"
         )
-    return fitting[0]
+    return matches[0]
 
 
 def _is_here(address: Address) -> bool:
-    """Tell whether the kernel would talk to an address from that very address.
+    """Return whether `address` is local, by checking the source address of the route to it.
 
-    Asking the routing table so sends nothing, and unlike bind() is not misled by ip_nonlocal_bind.
+    This sends no packet. Unlike bind(), it is not affected by ip_nonlocal_bind.
     """
     family = socket.AF_INET6 if address.version == 6 else socket.AF_INET
     with socket.socket(family, socket.SOCK_DGRAM) as probe:
         try:
             probe.connect((str(address), 9))
         except OSError:
-            return False  # no route leads there
+            return False  # There is no route to the address.
         return bool(probe.getsockname()[0] == str(address))
 
 
@@ -170,7 +166,7 @@ DEFAULT_FILE = "/etc/hamgr/hamgr.toml"
 
 
 class ParseResult(msgspec.Struct, frozen=True, kw_only=True):
-    """What came of reading a file: the document if there is no fault, and all that was found."""
+    """The result of reading a configuration: its text, errors, warnings and, if valid, value."""
 
     document: Document | None
     text: str = ""
@@ -179,7 +175,7 @@ class ParseResult(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def load(path: str | Path, *, files: bool = False) -> Document:
-    """Return the document in a file. Raises ConfigError with every fault if there is any."""
+    """Return the configuration in a file. Raises ConfigError with all errors if it is invalid."""
     reading = read(path, files=files)
     if reading.document is None:
         raise ConfigError(str(path), reading.errors)
@@ -187,18 +183,18 @@ def load(path: str | Path, *, files: bool = False) -> Document:
 
 
 def read(path: str | Path, *, files: bool = False, agent: bool = True) -> ParseResult:
-    """Read and check a file. A file that cannot be read is a fault like any other.
+    """Read and validate a configuration file. An unreadable file is reported as an error.
 
-    files: check those on this machine too that it names, but for the cluster's key.
-    agent: it is the agent that asks. To others a credential that they cannot see is no fault.
+    If `files` is true, also check the local files that it names, except the cluster key. If `agent`
+    is false, a systemd credential that is not visible causes only a warning.
     """
     try:
         text = Path(path).read_bytes().decode()
     except OSError as error:
-        return _only(ConfigIssue(line=None, key="", text=f"cannot be read: {error.strerror}"))
+        return _failed(ConfigIssue(line=None, key="", text=f"cannot be read: {error.strerror}"))
     except UnicodeDecodeError as error:
         line = error.object[: error.start].count(b"\n") + 1
-        return _only(
+        return _failed(
             ConfigIssue(
                 line=line,
                 key="",
@@ -209,17 +205,16 @@ def read(path: str | Path, *, files: bool = False, agent: bool = True) -> ParseR
 
 
 def parse(text: str, *, files: bool = False, agent: bool = True) -> ParseResult:
-    """Read and check the text of a file, whatever it is."""
+    """Parse and validate configuration text. Never raises. The options are those of `read`."""
     try:
         return _parsed(text, files, agent)
     except RecursionError:
-        return _only(
+        return _failed(
             ConfigIssue(
                 line=None,
                 key="",
-                text="not valid TOML for hamgr: lists or tables lie "
-                "in each other far too deep; write them as docs/configuration.md has "
-                "them",
+                text="not valid TOML: lists or tables are nested too deeply; see "
+                "docs/reference/configuration.md for the expected structure",
             )
         )
 
@@ -228,17 +223,17 @@ def _parsed(text: str, files: bool, agent: bool) -> ParseResult:
     try:
         tree = tomllib.loads(text)
     except tomllib.TOMLDecodeError as error:
-        return _only(syntax_issue(text, error))
-    except ValueError:  # int() refuses, and the parser lets that through
-        return _only(
+        return _failed(syntax_issue(text, error))
+    except ValueError:  # tomllib lets the digit limit of int() escape as ValueError.
+        return _failed(
             ConfigIssue(
                 line=None,
                 key="",
-                text="not valid TOML: a number has thousands of digits; write text in quotes",
+                text="not valid TOML: a number has too many digits; put strings in quotes",
             )
         )
     issues = Issues(key_lines(text), agent=agent)
-    document = document_from(tree, issues)
+    document = convert(Document, tree, issues)
     if document is not None:
         check(document, issues)
         if files and not issues.errors:
@@ -253,7 +248,7 @@ def _parsed(text: str, files: bool, agent: bool) -> ParseResult:
 
 
 def cluster_spec(document: Document) -> ClusterSpec:
-    """Return what decisions depend on, in plain numbers: records and heartbeats carry them."""
+    """Return the parts of the configuration that the engine needs, with times in nanoseconds."""
     return ClusterSpec(
         name=document.cluster.name,
         nodes=tuple(
@@ -261,7 +256,7 @@ def cluster_spec(document: Document) -> ClusterSpec:
                 name=name,
                 voter=node.voter,
                 witness=node.witness,
-                start_clean=node.start == "clean",
+                start_clean=node.standby_after_fencing,
                 attributes=dict(node.attributes),
             )
             for name, node in document.node.items()
@@ -276,15 +271,15 @@ def cluster_spec(document: Document) -> ClusterSpec:
 
 
 def digest(document: Document) -> str:
-    """Return 16 hex digits that are equal for documents of one meaning.
+    """Return a 16-digit hexadecimal digest that is equal for equivalent configurations.
 
-    Comments, the order of tables and keys, and the spelling of values do not count, nor does it
-    matter whether a default is written out: a later version that adds a key with a default agrees
-    with this one during a rolling upgrade.
+    Comments, key order, the spelling of values and explicit defaults do not affect it. A newer
+    version that adds a key with a default therefore computes the same digest during a rolling
+    upgrade.
     """
     canonical = msgspec.json.encode(to_tables(document, defaults=False), order="deterministic")
     return blake2b(canonical, digest_size=8).hexdigest()
 
 
-def _only(fault: ConfigIssue) -> ParseResult:
-    return ParseResult(document=None, errors=(fault,))
+def _failed(issue: ConfigIssue) -> ParseResult:
+    return ParseResult(document=None, errors=(issue,))

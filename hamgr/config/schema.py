@@ -1,110 +1,191 @@
-"""The document that an operator writes, as typed structs: every key, its type and its default.
+"""The configuration file as typed structs: every key with its type and default.
 
-docs/configuration.md explains each key; a test holds the two together.
+docs/reference/configuration.md is generated from the docstrings in this module, so they are
+written for operators. Run `make docs` after changing them.
 """
 
-from typing import Annotated
+from typing import Annotated, ClassVar
 
 from msgspec import Meta, Struct, field
 
 from hamgr.model.spec import MANDATORY
 from hamgr.model.timing import Timing, times_for
 from hamgr.model.types import MILLISECOND, SECOND, DeviceName, GroupName, NodeName
-from hamgr.options.values import Address, Command, Interface, LongTimeSpan, Plugs, Server, TimeSpan
+from hamgr.options.values import (
+    Address,
+    Command,
+    Interface,
+    LinkName,
+    LongTimeSpan,
+    Plugs,
+    Preference,
+    Server,
+    TimeSpan,
+)
 
 COMMANDS = ("start", "promote", "demote", "stop")
 """What a service may be told, in the order of its life."""
-Preference = Annotated[int, "preference"]
-"""What a node is worth to a group; "never" for FORBIDDEN."""
-LinkName = Annotated[str, "link"]
-"""The name of a network interface."""
 
 
 class Cluster(Struct, frozen=True, kw_only=True):
-    """[cluster]: which cluster this is, and where its records are."""
+    """The identity of the cluster and the location of its records."""
 
     name: Annotated[str, Meta(examples=['"crm"'])]
+    """Name of the cluster. Its records are stored under `/hamgr/NAME` in ZooKeeper."""
     zookeeper: Annotated[tuple[Server, ...], Meta(examples=['["10.0.0.11:2181"]'])]
+    """All servers of the ZooKeeper ensemble. The port defaults to 2181. Put an IPv6 address in
+    brackets: `"[2001:db8::11]:2181"`."""
     key_file: Annotated[str, Meta(examples=['"/etc/hamgr/cluster.key"'])]
+    """Absolute path of the cluster key, which authenticates heartbeats and the applied
+    configuration. Create it with `hamgr config new-key`. Only root may have access to it."""
 
 
 class HeartbeatSettings(Struct, frozen=True, kw_only=True):
-    """[heartbeat]: how soon a death is noticed."""
+    """Failure detection. Shorter times give a faster failover. Longer times tolerate longer pauses,
+    such as a stalled virtual machine. Normally, set only `interval`.
+    """
 
     interval: TimeSpan = TimeSpan(100 * MILLISECOND)
+    """Time between two heartbeats to the same node, from 5 ms to 10 s."""
     lease: TimeSpan | None = None
-    detection: TimeSpan | None = None
+    """Time for which the acknowledgements of a majority allow a node to run groups. When the lease
+    expires, the node stops its groups. At least 2 intervals. The default is 2.8 intervals, and
+    slightly less at intervals below 100 ms."""
+    failure_timeout: TimeSpan | None = None
+    """Time without a heartbeat after which a node is suspected. At least 1.2 leases + 10 ms, so
+    that the old holder's lease expires first, and at most 10 minutes. The default is 3.5 intervals,
+    adjusted slightly at intervals below 100 ms."""
     port: int = 7410
+    """UDP port for heartbeats on every ring."""
 
 
 class ZooKeeperSettings(Struct, frozen=True, kw_only=True):
-    """[zookeeper]: the session that is asked for, how long a claim stands, and who may come in."""
+    """The connection to ZooKeeper. A path that begins with `%d/` names a systemd credential. The
+    agent reads the files at each new connection, so a renewed file needs no restart. A renewed
+    credential does.
+    """
 
     session_timeout: TimeSpan = TimeSpan(4 * SECOND)
+    """Session timeout to request, at least 1 s. It does not affect the failover time."""
     lease_ttl: TimeSpan | None = None
+    """Length of a ZooKeeper lease, which a node uses when it cannot reach a majority by heartbeats.
+    At least 5 times `failure_timeout`. The default is that minimum or 2 s, whichever is longer. It
+    cannot be changed in a running cluster."""
     ca_file: str | None = None
+    """Enables TLS. Path of the CA certificates (PEM) that sign the servers' certificates. No other
+    CA is trusted. A server's certificate must contain the name used in `cluster.zookeeper`."""
     cert_file: str | None = None
+    """Path of this node's client certificate (PEM)."""
     key_file: str | None = None
+    """Path of the private key for `cert_file` (PEM, no passphrase), readable only by root."""
     user: str | None = None
+    """User name for SASL authentication (DIGEST-MD5)."""
     password_file: str | None = None
+    """Path of a file with the password of `user`, readable only by root. The password is one line
+    of ASCII without double quotes or backslashes."""
     set_acls: bool = False
+    """Set ACLs so that only `user` can write the cluster's records. Any client can read them."""
 
 
 class AddressSettings(Struct, frozen=True, kw_only=True):
-    """[address]: how long a VIP outlives everything that guards it."""
+    """The kernel lifetime of VIPs. If both the agent and the deadman die, the kernel removes each
+    VIP when its lifetime ends.
+    """
 
     lifetime: TimeSpan = TimeSpan(2 * SECOND)
+    """Lifetime of each VIP (`valid_lft` in `ip address`), in whole seconds."""
     renew_interval: TimeSpan = TimeSpan(500 * MILLISECOND)
+    """Time between renewals of the lifetime. At most one third of `lifetime`."""
 
 
 class WatchdogSettings(Struct, frozen=True, kw_only=True):
-    """[watchdog]: what resets a machine that hangs."""
+    """The kernel watchdog, which resets a machine that hangs while it holds a group."""
 
     device: Annotated[str | None, Meta(examples=['"/dev/watchdog"'])] = None
+    """Path of the watchdog device, usually `"/dev/watchdog"`. If unset, no watchdog is used."""
     timeout: TimeSpan = TimeSpan(10 * SECOND)
+    """Whole seconds without a keepalive after which the machine is reset. At least twice
+    `failure_timeout`. A nonzero `stop_within` must be at least 2.2 timeouts + 1 s."""
 
 
 class Node(Struct, frozen=True, kw_only=True):
-    """[node.NAME]: one machine."""
+    """One machine. An agent identifies its node by `--node` or `HAMGR_NODE`, then by host name,
+    then by address. Use an odd number of voters.
+    """
 
     addresses: Annotated[tuple[Address, ...], Meta(examples=['["10.0.0.11", "10.1.0.11"]'])]
+    """One IP address per ring. The first addresses of all nodes form ring 1, the second addresses
+    ring 2, and so on. A node is reachable if any ring works. Host names are not accepted."""
     witness: bool = False
+    """The node votes and can be the leader, but runs no group."""
     voter: bool = True
-    start: str = "auto"
+    """The node counts towards the majority. A cluster can have at most seven voters."""
+    standby_after_fencing: bool = False
+    """After it has been fenced, the node rejoins in standby and runs no group until
+    `hamgr resume`."""
     attributes: dict[str, str] = field(default_factory=dict)
+    """Initial node attributes, such as `{ zone = "a" }`. Values set by `hamgr attribute` or by a
+    resource agent override them."""
 
 
 class FencingSettings(Struct, frozen=True, kw_only=True):
-    """[fencing]: what holds for all fence devices."""
+    """Settings that apply to all fence devices."""
 
     max_per_hour: int = 3
+    """Maximum number of automatic fence actions per node and hour. This limit stops a fencing
+    loop. `hamgr fence NODE` is exempt."""
     priority_delay: TimeSpan = TimeSpan(0)
+    """In a cluster with two voters, the time for which the node whose groups have the lower total
+    `priority` waits before it takes over. The other node therefore wins after a partition."""
     test_interval: LongTimeSpan = LongTimeSpan(30 * 24 * 3600 * SECOND)
+    """Age of the last successful fence test at which hamgr reminds you to repeat it. The unit `d`
+    is allowed. `"0s"` disables the reminder."""
 
 
 class Fence(Struct, frozen=True, kw_only=True):
-    """[fence.NAME]: one fence device."""
+    """One fence device, such as a management controller, a PDU or a hypervisor."""
 
     agent: str = ""
-    command: Annotated[Command | None, Meta(examples=['["/usr/local/sbin/cut-off"]'])] = None
+    """Name of a fence agent in `/usr/sbin`, such as `"fence_ipmilan"`. Install it on every node."""
+    command: Annotated[Command | None, Meta(examples=['["/usr/local/sbin/power-off"]'])] = None
+    """A custom fence program, used instead of `agent`."""
     nodes: Annotated[Plugs, Meta(examples=['["n1"]'])]
+    """The nodes that the device can fence: `["n1"]`, or with the plug (outlet or virtual machine
+    name) of each: `{ n1 = "3", n2 = "4" }`."""
     options: dict[str, str] = field(default_factory=dict)
+    """Options for the fence agent, named as in its `--help` but with `_` for `-`."""
     secrets: dict[str, str] = field(default_factory=dict)
+    """Options whose values are secret. Each names a file that only root can read, or a systemd
+    credential as `"credential:NAME"`: `{ password = "/etc/hamgr/ipmi.password" }`."""
     level: int = 1
+    """Fencing level, from 1. All of a node's devices at one level must succeed. If one fails, hamgr
+    tries the next level."""
     timeout: TimeSpan = TimeSpan(60 * SECOND)
+    """Time limit for each action of the device."""
     retries: int = 1
+    """Number of retries of a failed action."""
     delay: TimeSpan = TimeSpan(0)
+    """Fixed delay before fencing. It decides the winner when two nodes fence each other."""
     delay_max: TimeSpan = TimeSpan(0)
+    """Maximum random delay, added to `delay`."""
     action: str = "reboot"
+    """`"reboot"` powers the node on again after it has been confirmed off. `"off"` leaves it
+    off."""
     status: bool = True
+    """The device can report the power state. If so, fencing succeeds only when it reports off."""
 
 
 class Vip(Struct, frozen=True, kw_only=True):
-    """One address that moves: "10.0.0.100/24", or a table that names the interface too."""
+    """A virtual IP address. The string `"10.0.0.100/24"` is short for a table with only
+    `address`.
+    """
+
+    SHORTHAND: ClassVar[str] = "address"
 
     address: Annotated[Interface, Meta(examples=['"10.0.0.100/24"'])]
+    """IPv4 or IPv6 address with prefix length. It must not belong to a node or another group."""
     interface: LinkName = ""
-    """Empty: the interface that has an address in the same subnet."""
+    """Interface for the VIP. The default is the interface with an address in the same subnet."""
 
 
 class Monitor(Struct, frozen=True, kw_only=True):
@@ -149,39 +230,67 @@ class Service(Struct, frozen=True, kw_only=True):
 
 
 class Constraint(Struct, frozen=True, kw_only=True):
-    """One group in `with` or `apart`: "db", or a table that makes it a wish of some weight."""
+    """An entry of `colocate_with` or `anti_colocate_with`. The string `"db"` is short for a table
+    with only `group`.
+    """
+
+    SHORTHAND: ClassVar[str] = "group"
 
     group: Annotated[str, Meta(examples=['"db"'])]
+    """Name of the other group."""
     score: int = MANDATORY
+    """Weight of the constraint, from 1. A score of 1000000 or more makes it mandatory."""
 
 
 class Group(Struct, frozen=True, kw_only=True):
-    """[group.NAME]: what moves together."""
+    """Services and VIPs that move together. hamgr starts the services in the order of the file and
+    then adds the VIPs. It stops them in the reverse order.
+    """
 
     nodes: Annotated[tuple[NodeName, ...], Meta(examples=['["n1", "n2"]'])]
+    """The nodes that can run the group, in order of preference."""
     vips: tuple[Vip, ...] = ()
+    """Virtual IP addresses of the group. See [VIP](#vip)."""
     mode: str = "active-passive"
+    """`"active-passive"` runs the group on one node at a time. `"clone"` runs it on all of its
+    nodes, without VIPs and without a lease."""
     fencing: str = "lease"
+    """`"lease"` starts the group elsewhere once the failed holder's lease has expired. `"required"`
+    also waits until the holder has been fenced, and needs a fence device for each node."""
     stop_within: TimeSpan = TimeSpan(0)
-    needs: dict[str, str] = field(default_factory=dict)
+    """Time that the services have to stop after the lease expires. The successor waits this long,
+    and the deadman kills remaining processes after 90% of it. With `"0s"`, a service can briefly
+    run on two nodes. Set it for every service that writes shared data."""
+    node_attributes: dict[str, str] = field(default_factory=dict)
+    """Attribute values that a node must have to run the group: a string, `"!= string"`, or a
+    numeric comparison such as `">= 100"`. If no node qualifies, an active group stays in place."""
     prefer: dict[NodeName, Preference] = field(default_factory=dict)
+    """Score of each node, such as `{ n1 = 100, n2 = "never" }`. Other nodes score 0."""
     stickiness: int = 0
+    """Score added to the node on which the group is running."""
     failback: str = "never"
+    """`"after 5m"` moves the group to a node with a higher score once that node has been eligible
+    for the given time. `"never"` leaves the group in place."""
     priority: int = 0
-    beside: tuple[Constraint, ...] = field(default=(), name="with")
-    apart: tuple[Constraint, ...] = ()
-    requires: tuple[str, ...] = ()
+    """If anti-colocated groups cannot all run, the groups with the higher priority run."""
+    colocate_with: tuple[Constraint, ...] = ()
+    """Groups on whose node this group must run. See [Constraint](#constraint)."""
+    anti_colocate_with: tuple[Constraint, ...] = ()
+    """Groups with which this group must not share a node."""
+    start_after: tuple[str, ...] = ()
+    """Groups that must be active before this group starts. Their failure does not stop it."""
     service: tuple[Service, ...] = ()
+    """Services of the group, in start order. See [Service](#service)."""
 
     @property
     def failback_after(self) -> TimeSpan | None:
-        """How long a better node must have been fit before the group goes there; None: never."""
-        word, _, after = self.failback.partition(" ")
-        return TimeSpan.parse(after) if word == "after" else None
+        """The delay given in `failback`, or None for "never". Raises ValueError if it is invalid."""
+        keyword, _, delay = self.failback.partition(" ")
+        return TimeSpan.parse(delay) if keyword == "after" else None
 
 
 class Document(Struct, frozen=True, kw_only=True):
-    """The whole file. Nodes and groups stand in the natural order of their names (n2, n10)."""
+    """A complete configuration. Nodes and groups are sorted by name, with n2 before n10."""
 
     cluster: Cluster
     heartbeat: HeartbeatSettings = HeartbeatSettings()
@@ -195,10 +304,10 @@ class Document(Struct, frozen=True, kw_only=True):
 
     @property
     def timing(self) -> Timing:
-        """The times of the protocol: what the file gives, else what follows from the interval."""
+        """The protocol's times in nanoseconds. Unset times are derived from the interval."""
         beat, claim = self.heartbeat, self.zookeeper.lease_ttl
         follows = times_for(beat.interval)
-        detection = follows.detection if beat.detection is None else beat.detection
+        detection = follows.detection if beat.failure_timeout is None else beat.failure_timeout
         return Timing(
             interval=int(beat.interval),
             lease=int(follows.lease if beat.lease is None else beat.lease),

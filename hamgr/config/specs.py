@@ -1,4 +1,4 @@
-"""Groups, services and fence devices as decisions need them: in the core's own units."""
+"""Conversion of groups, services and fence devices to the specifications that the engine uses."""
 
 from hamgr.config.schema import Document, Fence, Group, Monitor, Service
 from hamgr.model.spec import DeviceSpec, GroupSpec, ServiceSpec, Tie
@@ -10,8 +10,7 @@ OCF_MONITOR = Monitor(interval=TimeSpan(10 * SECOND), timeout=TimeSpan(20 * SECO
 
 
 def server_nodes(document: Document) -> tuple[NodeName, ...]:
-    """Return the node on which each server of ZooKeeper runs, by its address or name; empty for one
-    that is elsewhere."""
+    """Return the node that hosts each ZooKeeper server, or "" for an external server."""
     owners = {
         str(address): name for name, node in document.node.items() for address in node.addresses
     } | {name: name for name in document.node}
@@ -19,28 +18,28 @@ def server_nodes(document: Document) -> tuple[NodeName, ...]:
 
 
 def group_spec(name: GroupName, group: Group) -> GroupSpec:
-    """Return what decisions about a group depend on."""
+    """Return the engine's specification of a group."""
     return GroupSpec(
         name=name,
         nodes=group.nodes,
         services=tuple(_service_spec(service) for service in group.service),
-        everywhere=group.mode == "everywhere",
+        everywhere=group.mode == "clone",
         has_addresses=bool(group.vips),
         stop_within=int(group.stop_within),
         fencing_required=group.fencing == "required",
-        needs=dict(group.needs),
+        needs=dict(group.node_attributes),
         prefer=dict(group.prefer),
         stickiness=group.stickiness,
         failback=None if group.failback_after is None else int(group.failback_after),
         priority=group.priority,
-        beside=tuple(Tie(near.group, near.score) for near in group.beside),
-        apart=tuple(Tie(near.group, near.score) for near in group.apart),
-        requires=group.requires,
+        beside=tuple(Tie(near.group, near.score) for near in group.colocate_with),
+        apart=tuple(Tie(near.group, near.score) for near in group.anti_colocate_with),
+        requires=group.start_after,
     )
 
 
 def device_spec(name: DeviceName, fence: Fence) -> DeviceSpec:
-    """Return what decisions about a fence device depend on."""
+    """Return the engine's specification of a fence device."""
     return DeviceSpec(
         name=name,
         nodes=tuple(fence.nodes),

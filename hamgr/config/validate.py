@@ -216,7 +216,7 @@ def check_services(group: Group, path: KeyPath, issues: Issues) -> None:
             _keys(service, here, issues)
             _CHECKS[service.driver](service, here, issues)
         _limits(service, here, issues)
-    if group.mode != "everywhere":
+    if group.mode != "clone":
         _stop_within(group, path, issues)
 
 
@@ -278,7 +278,7 @@ def _systemd(service: Service, path: KeyPath, issues: Issues) -> None:
         issues.error(
             (*path, "promotable"),
             "is not possible: units are not promoted; use a "
-            'group with mode = "everywhere", or another driver',
+            'group with mode = "clone", or another driver',
         )
 
 
@@ -524,7 +524,7 @@ def _required(document: Document, issues: Issues) -> None:
     wanted = [
         name
         for name, group in document.group.items()
-        if group.fencing == "required" and group.mode != "everywhere"
+        if group.fencing == "required" and group.mode != "clone"
     ]
     for name in wanted:
         bare = [
@@ -564,7 +564,7 @@ PLAN_BYTES_MAX = 1_000_000
 them; the difference is for what else a transaction checks and writes."""
 
 _CHOICES: dict[str, dict[str, str]] = {
-    "mode": {"active-passive": "", "everywhere": ""},
+    "mode": {"active-passive": "", "clone": ""},
     "fencing": {"lease": "", "required": ""},
 }
 
@@ -682,15 +682,15 @@ def _group(document: Document, group: Group, path: KeyPath, issues: Issues) -> N
     _group_nodes(document, group, path, issues)
     for key, possible in _CHOICES.items():
         choice(possible, getattr(group, key), (*path, key), issues)
-    for name, need in group.needs.items():
+    for name, need in group.node_attributes.items():
         sign = next((sign for sign in COMPARISONS if need.startswith(sign)), "")
         if sign and parse_number(need[len(sign) :]) is None:
             issues.error(
-                (*path, "needs", name),
+                (*path, "node_attributes", name),
                 f'"{need}" is never met: after {sign} comes a number, such as "{sign} 100"',
             )
     check_services(group, path, issues)
-    if group.mode == "everywhere":
+    if group.mode == "clone":
         _everywhere(group, path, issues)
     if not group.vips and not group.service and not issues.rejected_below(path):
         issues.error(
@@ -867,7 +867,7 @@ def check_watchdog(document: Document, issues: Issues) -> None:
     _against_lease(document, issues)
     for name, group in document.group.items():
         path: KeyPath = ("group", name, "stop_within")
-        promised = group.mode != "everywhere" and group.fencing != "required"
+        promised = group.mode != "clone" and group.fencing != "required"
         if promised and 0 < group.stop_within < reset_within(watchdog.timeout):
             _against_stop(group.stop_within, watchdog.timeout, path, issues)
 
@@ -912,8 +912,8 @@ _WHY = {
 _TIMES: dict[str, KeyPath] = {
     "interval": ("heartbeat", "interval"),
     "lease": ("heartbeat", "lease"),
-    "detection": ("heartbeat", "detection"),
-    "claim": ("zookeeper", "claim"),
+    "detection": ("heartbeat", "failure_timeout"),
+    "claim": ("zookeeper", "lease_ttl"),
 }
 """Where each time is written."""
 _RESTS_ON = {
@@ -924,7 +924,6 @@ _RESTS_ON = {
 }
 """The times that the inequality of each compares: where one cannot be read, nothing is said."""
 
-STARTS = {"auto": "", "clean": ""}
 
 _NAME = re.compile(r"[a-z0-9][a-z0-9_.-]{0,31}")
 
@@ -1002,7 +1001,7 @@ def _times(document: Document, issues: Issues) -> None:
     beat = document.heartbeat
     for name, value, longest in (
         ("interval", beat.interval, INTERVAL_MAX),
-        ("detection", beat.detection or 0, DETECTION_MAX),
+        ("detection", beat.failure_timeout or 0, DETECTION_MAX),
     ):
         if value > longest:
             issues.error(
@@ -1019,7 +1018,7 @@ def _times(document: Document, issues: Issues) -> None:
         )
     if document.zookeeper.session_timeout < SESSION_MIN:
         issues.error(
-            ("zookeeper", "session"),
+            ("zookeeper", "session_timeout"),
             f"session ({document.zookeeper.session_timeout}) must be "
             "at least 1s, because ZooKeeper counts it in ticks; raise session (failover "
             "does not wait for it)",
@@ -1033,7 +1032,7 @@ def _known_times(document: Document, issues: Issues) -> set[str]:
     for name, value, follows_from in (
         ("interval", beat.interval, ()),
         ("lease", beat.lease, ("interval",)),
-        ("detection", beat.detection, ("interval",)),
+        ("detection", beat.failure_timeout, ("interval",)),
         ("claim", document.zookeeper.lease_ttl, ("interval", "detection")),
     ):
         given = value is not None or known.issuperset(follows_from)
@@ -1050,7 +1049,7 @@ def _detection(timing: Timing, issues: Issues) -> None:
     if rest * 10 < timing.interval:
         better = (timing.interval * whole + timing.interval // 2) // MILLISECOND
         issues.warn(
-            ("heartbeat", "detection"),
+            ("heartbeat", "failure_timeout"),
             f"detection is just {whole} "
             "intervals, so a heartbeat that comes a little late counts as lost; write "
             f'"{better}ms", half an interval more',
@@ -1069,7 +1068,7 @@ def _address_life(document: Document, issues: Issues) -> None:
         return
     if life.renew_interval <= 0 or life.renew_interval * 3 > life.lifetime:
         issues.error(
-            ("address", "renewal"),
+            ("address", "renew_interval"),
             f"renewal ({life.renew_interval}) must be more than 0 and "
             f"at most a third of valid_lft ({life.lifetime}), or two late renewals "
             "would take a VIP off a healthy node; lower renewal or raise valid_lft",
@@ -1150,7 +1149,6 @@ def _loopback(document: Document, issues: Issues) -> None:
 
 def _voters(document: Document, issues: Issues) -> None:
     for name, node in document.node.items():
-        choice(STARTS, node.start, ("node", name, "start"), issues)
         if node.witness and not node.voter:
             issues.error(
                 ("node", name, "voter"),

@@ -1,7 +1,4 @@
-"""From the configuration to how the agent and the commands come into ZooKeeper.
-
-The fence devices of a document, as their adapter has them.
-"""
+"""Conversion of the configuration to the settings of the ZooKeeper and fence adapters."""
 
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -26,7 +23,7 @@ T = TypeVar("T")
 
 
 def zookeeper_access(zookeeper: ZooKeeperSettings) -> Access:
-    """Return what [zookeeper] says of it. No file is read before a connection is made."""
+    """Return the TLS and login settings for ZooKeeper. Files are read at each connection."""
     ca_file, password_file = zookeeper.ca_file, zookeeper.password_file
     return Access(
         tls=None
@@ -43,7 +40,7 @@ def zookeeper_access(zookeeper: ZooKeeperSettings) -> Access:
 
 
 def _read(read: Callable[[], T]) -> T:
-    """Read a file; say what is wrong with it as the adapter does."""
+    """Call `read`, and convert SecretFileError to the adapter's AccessError."""
     try:
         return read()
     except SecretFileError as error:
@@ -51,17 +48,17 @@ def _read(read: Callable[[], T]) -> T:
 
 
 class CredentialUnavailableError(OSError):
-    """The secret is a credential, which systemd gives the agent alone."""
+    """The secret is a systemd credential that this process cannot access."""
 
 
 @dataclass(frozen=True)
 class SecretFile:
-    """A file, or a credential of systemd, with a secret in it."""
+    """A file or systemd credential that contains a secret."""
 
     path: str
 
     def __call__(self) -> str:
-        """Return the secret. Raises OSError in words, OutOfSightError if the agent may have it."""
+        """Read the secret. Raises CredentialUnavailableError, or OSError for other failures."""
         try:
             return read_secret(self.path)
         except CredentialError as error:
@@ -71,7 +68,7 @@ class SecretFile:
 
 
 def configured_devices(document: Document) -> tuple[Device, ...]:
-    """Return every fence device of a document. No file is read."""
+    """Return the configured fence devices, without reading their secrets."""
     return tuple(
         Device(
             name=name,
@@ -86,17 +83,19 @@ def configured_devices(document: Document) -> tuple[Device, ...]:
 
 
 def fence_device_digests(document: Document) -> dict[NodeName, str]:
-    """Return whom fence devices can cut off, and for each a digest of all that is said of its
-    devices: a test proves nothing of others."""
-    found: dict[NodeName, list[object]] = {}
+    """Map each node that can be fenced to a digest of the settings of its fence devices.
+
+    A recorded fence test is valid only for the digest with which it was run.
+    """
+    settings: dict[NodeName, list[object]] = {}
     for name, fence in document.fence.items():
         for node, plug in fence.nodes.items():
-            found.setdefault(node, []).append(
+            settings.setdefault(node, []).append(
                 (name, fence.agent, fence.command, fence.options, fence.secrets, fence.status, plug)
             )
     return {
         node: blake2b(
             msgspec.json.encode(configured_devices, order="deterministic"), digest_size=8
         ).hexdigest()
-        for node, configured_devices in found.items()
+        for node, configured_devices in settings.items()
     }

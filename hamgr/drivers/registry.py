@@ -275,7 +275,7 @@ def agents(document: Document) -> dict[Key, ResourceAgent]:
             parameters=service.parameters,
             promotable=service.promotable,
             check_level=service.check_level,
-            everywhere=document.group[key[0]].mode == "everywhere",
+            everywhere=document.group[key[0]].mode == "clone",
             notify=service.promotable and service.notify is not False,
             interval=int((service.monitor or OCF_MONITOR).interval),
         )

@@ -60,7 +60,7 @@ def _access(directory: Path) -> str:
         f'cert_file = "{directory / secured.CLIENT}.pem"\n'
         f'key_file = "{directory / secured.CLIENT}.key"\n'
         f'user = "{secured.USER}"\npassword_file = "{directory / secured.PASSWORD}"\n'
-        "protect = true\n\n"
+        "set_acls = true\n\n"
     )
 
 

@@ -40,7 +40,7 @@ def read(text: str) -> Own:
         raise ValueError(
             "it must have tables [group.NAME], and no others but [fencing] and [fence.NAME]"
         )
-    everywhere = tuple(name for name, group in groups.items() if group.get("mode") == "everywhere")
+    everywhere = tuple(name for name, group in groups.items() if group.get("mode") == "clone")
     return Own(
         moving=tuple(name for name in groups if name not in everywhere),
         everywhere=everywhere,

@@ -1,35 +1,40 @@
-"""From parsed TOML to the schema's structs, noting every fault on the way instead of the first.
+"""Conversion of parsed TOML to typed structs, with all errors reported at once.
 
-msgspec's own decoder stops at the first fault, and an operator should not learn of them one by
-one. A value that cannot be used is rejected and stands as its default, or as an empty value, so
-that the rest of the file can be checked all the same.
+msgspec's decoder stops at the first error. This converter records each invalid value and
+substitutes its default, or an empty value, so that the rest of the file can still be checked.
+
+A struct with the class variable SHORTHAND can also be written as a single value. SHORTHAND names
+the field that receives that value.
 """
 
 import json
 import re
 from collections.abc import Callable
 from types import NoneType
-from typing import Annotated, Any, Final, get_args, get_origin, get_type_hints
+from typing import Annotated, Any, Final, TypeVar, get_args, get_origin, get_type_hints
 
 from msgspec import NODEFAULT, Meta, Struct
 from msgspec.structs import FieldInfo, fields
 
-from hamgr.config.schema import Constraint, Document, LinkName, Preference, Vip
 from hamgr.model.spec import FORBIDDEN, MANDATORY
 from hamgr.options import values
 from hamgr.options.issues import Issues, KeyPath, closest_match, dotted
 
 REJECTED: Final = object()
+S = TypeVar("S", bound=Struct)
 
 
-def document_from(tree: dict[str, Any], issues: Issues) -> Document | None:
-    """Build the document, as far as it can be read; None if not even that."""
-    document = _convert(Document, tree, (), issues)
-    return document if isinstance(document, Document) else None
+def convert(kind: type[S], table: dict[str, Any], issues: Issues, path: KeyPath = ()) -> S | None:
+    """Build a struct of type `kind` from the TOML table at `path`, recording errors in `issues`.
+
+    Returns None if a required value is invalid and has no empty substitute.
+    """
+    struct = _convert(kind, table, path, issues)
+    return struct if isinstance(struct, kind) else None
 
 
 def natural_sort_key(name: str) -> list[tuple[int, str]]:
-    """Return a sort key by which n2 comes before n10."""
+    """Return a sort key that compares embedded numbers by value, so that n2 sorts before n10."""
     return [
         (len(part.lstrip("0")), part.lstrip("0")) if part.isdecimal() else (0, part)
         for part in re.split(r"(\d+)", name)
@@ -41,10 +46,9 @@ def _convert(kind: Any, raw: object, path: KeyPath, issues: Issues) -> Any:
     kind, _ = _bare(kind)
     if kind in _LEAVES:
         return _leaf(_LEAVES[kind], raw, path, issues)
-    if kind in _SHORT and not isinstance(raw, dict):
-        leaf, key = _SHORT[kind]
-        value = _convert(leaf, raw, path, issues)
-        return value if value is REJECTED else kind(**{key: value})
+    if hasattr(kind, "SHORTHAND") and not isinstance(raw, dict):
+        value = _convert(get_type_hints(kind)[kind.SHORTHAND], raw, path, issues)
+        return value if value is REJECTED else kind(**{kind.SHORTHAND: value})
     if get_origin(kind) is tuple:
         return _list(get_args(kind)[0], raw, path, issues)
     if not isinstance(raw, dict):
@@ -65,14 +69,16 @@ def _leaf(parse: Callable[[object], Any], raw: object, path: KeyPath, issues: Is
 
 def _list(kind: Any, raw: object, path: KeyPath, issues: Issues) -> Any:
     if not isinstance(raw, list):
-        tables = _is_struct(kind) and kind not in (*_SHORT, *_LEAVES)
+        tables = _is_struct(kind) and kind not in _LEAVES and not hasattr(kind, "SHORTHAND")
         write = f"[[{dotted(path)}]], with two brackets" if tables else _as_list(path, raw)
         issues.reject(path, f"must be a list; write {write}")
         return REJECTED
-    items = {at: _convert(kind, each, (*path, at), issues) for at, each in enumerate(raw)}
-    kept = {at: item for at, item in items.items() if item is not REJECTED}
-    issues.record_indexes(path, kept)
-    return tuple(kept.values())
+    items = {
+        index: _convert(kind, element, (*path, index), issues) for index, element in enumerate(raw)
+    }
+    valid = {index: item for index, item in items.items() if item is not REJECTED}
+    issues.record_indexes(path, valid)
+    return tuple(valid.values())
 
 
 def _named(kind: Any, raw: dict[str, Any], path: KeyPath, issues: Issues) -> dict[str, Any]:
@@ -93,7 +99,7 @@ def _struct(kind: type[Struct], raw: dict[str, Any], path: KeyPath, issues: Issu
 
 
 def _field(info: FieldInfo, kind: Any, raw: dict[str, Any], path: KeyPath, issues: Issues) -> Any:
-    """Return the field's value, or what may stand for it while the rest is checked."""
+    """Return the value of a field, or a substitute if the value is missing or invalid."""
     bare, example = _bare(kind)
     here = (*path, info.encode_name)
     if info.encode_name in raw:
@@ -117,36 +123,38 @@ def _default(info: FieldInfo) -> Any:
 def _known_keys(
     raw: dict[str, Any], known: list[str], path: KeyPath, issues: Issues
 ) -> dict[str, Any]:
-    """Reject unknown keys; a misspelt one stands for the key it is near, to be checked as that."""
-    kept = {key: value for key, value in raw.items() if key in known}
+    """Reject unknown keys. The value of a misspelled key is checked under the suggested key."""
+    valid = {key: value for key, value in raw.items() if key in known}
     for key in [key for key in raw if key not in known]:
-        meant = closest_match(key, known)
-        hint = f'did you mean "{meant}"?' if meant else f"known here: {', '.join(known)}"
+        suggestion = closest_match(key, known)
+        hint = (
+            f'did you mean "{suggestion}"?' if suggestion else f"valid keys are {', '.join(known)}"
+        )
         issues.reject((*path, key), f"unknown key; {hint}")
-        if meant:
-            kept.setdefault(meant, raw[key])
-    return kept
+        if suggestion:
+            valid.setdefault(suggestion, raw[key])
+    return valid
 
 
 def _bare(kind: Any) -> tuple[Any, str]:
-    """Return a type without its annotation and without None, and the example it carries."""
+    """Strip Annotated and None from a type. Return the type and its example value."""
     example = "..."
     if get_origin(kind) is Annotated and kind not in _LEAVES:
         kind, meta = get_args(kind)
         example = meta.examples[0] if isinstance(meta, Meta) and meta.examples else example
     if kind not in _LEAVES and NoneType in get_args(kind):
-        kind = next(each for each in get_args(kind) if each is not NoneType)
+        kind = next(element for element in get_args(kind) if element is not NoneType)
     return kind, example
 
 
 def _as_list(path: KeyPath, raw: object) -> str:
-    """Return how a lone value is written as a list: names that stand in one text are several."""
+    """Return the TOML list that a single value should have been, for an error message."""
     items = re.findall(r"[^\s,]+", raw) if isinstance(raw, str) else []
     return f"{path[-1]} = [{', '.join(map(json.dumps, items)) or '...'}]"
 
 
 def _as_table(path: KeyPath) -> str:
-    """Return how a table at `path` is written: no header names an item of a list by number."""
+    """Return the TOML syntax for a table at `path`, for an error message."""
     if isinstance(path[-1], int):
         return f"[[{dotted(path[:-1])}]] and its keys below it"
     if any(isinstance(step, int) for step in path):
@@ -160,19 +168,19 @@ def _is_struct(kind: Any) -> bool:
 
 def _text(raw: object) -> str:
     if not isinstance(raw, str):
-        raise ValueError(f'{raw!r} is not text; write it in quotes: "{raw}"')
+        raise ValueError(f'{raw!r} is not a string; write it in quotes: "{raw}"')
     return raw
 
 
 def _flag(raw: object) -> bool:
     if not isinstance(raw, bool):
-        raise ValueError(f"{raw!r} is neither true nor false; write one of them, without quotes")
+        raise ValueError(f"{raw!r} is not a boolean; write true or false, without quotes")
     return raw
 
 
 def _number(raw: object) -> int:
     if not isinstance(raw, int) or isinstance(raw, bool):
-        raise ValueError(f"{raw!r} is not a whole number; write one, without quotes")
+        raise ValueError(f"{raw!r} is not an integer; write a whole number, without quotes")
     return raw
 
 
@@ -181,22 +189,17 @@ def _preference(raw: object) -> int:
         return FORBIDDEN
     if not isinstance(raw, int) or isinstance(raw, bool) or abs(raw) >= MANDATORY:
         raise ValueError(
-            f'{raw!r} is no preference; write a whole number between -999999 and 999999, or "never"'
+            f'{raw!r} is not a valid score; write an integer from -999999 to 999999, or "never"'
         )
     return raw
 
 
-_SHORT: dict[Any, tuple[Any, str]] = {
-    Vip: (values.Interface, "address"),
-    Constraint: (str, "group"),
-}
-"""Tables that may be written as one value: what that is, and the key that it stands for."""
 _LEAVES: dict[Any, Callable[[object], Any]] = {
     str: _text,
     bool: _flag,
     int: _number,
-    LinkName: values.parse_link,
-    Preference: _preference,
+    values.LinkName: values.parse_link,
+    values.Preference: _preference,
     values.TimeSpan: values.TimeSpan.parse,
     values.LongTimeSpan: values.LongTimeSpan.parse,
     values.Plugs: values.Plugs.parse,

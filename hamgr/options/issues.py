@@ -1,4 +1,4 @@
-"""What is wrong with a configuration file, all of it at once, each with its place and remedy."""
+"""Errors and warnings about a configuration file, each with its location and remedy."""
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from difflib import get_close_matches
@@ -10,119 +10,127 @@ from hamgr.options.secrets import CredentialError, SecretFileError
 
 Item = TypeVar("Item")
 KeyPath = tuple[str | int, ...]
-"""Where a value stands: ("group", "crm", "vips", 0)."""
+"""The location of a value in the file, such as ("group", "crm", "vips", 0)."""
 
 
 class ConfigIssue(Struct, frozen=True, kw_only=True):
-    """One thing that is wrong, or (among warnings) likely not meant."""
+    """One error or warning about a configuration."""
 
     line: int | None
-    """In the file, from 1; None where it cannot be known (a table that is missing)."""
+    """Line number, counted from 1, or None if unknown (for example, for a missing table)."""
     key: str
-    """Dotted path, empty if the fault is in no key (syntax)."""
+    """Dotted key path. Empty if the issue concerns no key, as with a syntax error."""
     text: str
-    """What is wrong and the remedy, in one sentence."""
+    """Description of the problem and its remedy."""
 
     def __str__(self) -> str:
-        """Return "key: sentence": of a document that is no file here."""
+        """Return "key: text", for a configuration that did not come from a local file."""
         return ": ".join(part for part in (self.key, self.text) if part)
 
     def located(self, file: str) -> str:
-        """Return "FILE:LINE: key: sentence", without the parts that are not known."""
+        """Return "FILE:LINE: key: text", omitting the parts that are unknown."""
         place = file if self.line is None else f"{file}:{self.line}"
         return ": ".join(part for part in (place, self.key, self.text) if part)
 
 
 class ConfigError(Exception):
-    """The configuration cannot be used. Carries every fault that was found."""
+    """The configuration is invalid. `errors` lists every error that was found."""
 
-    def __init__(self, file: str, faults: tuple[ConfigIssue, ...]) -> None:
-        super().__init__("\n".join(fault.located(file) for fault in faults))
+    def __init__(self, file: str, errors: tuple[ConfigIssue, ...]) -> None:
+        super().__init__("\n".join(issue.located(file) for issue in errors))
         self.file = file
-        self.errors = faults
+        self.errors = errors
 
 
 class Issues:
-    """Collects faults and warnings while a file is read and checked."""
+    """Collects errors and warnings while a configuration is read and validated.
+
+    Errors about a value that was already rejected are suppressed, so that one mistake produces one
+    message.
+    """
 
     def __init__(self, lines: Mapping[KeyPath, int], *, agent: bool = True) -> None:
-        """agent: it is the agent that asks, who must have its credentials."""
+        """Create an empty collection. `lines` maps each key path to its line number.
+
+        If `agent` is false, the caller is not the agent and cannot see systemd credentials, so a
+        missing credential is only a warning.
+        """
         self._lines = lines
         self._agent = agent
-        self._unusable: set[KeyPath] = set()
-        self._places: dict[KeyPath, tuple[int, ...]] = {}
-        self._faults: list[ConfigIssue] = []
+        self._rejected: set[KeyPath] = set()
+        self._indexes: dict[KeyPath, tuple[int, ...]] = {}
+        self._errors: list[ConfigIssue] = []
         self._warnings: list[ConfigIssue] = []
 
     def reject(self, path: KeyPath, text: str) -> None:
-        """Note that the value at `path` cannot be used: whatever is said of it later is noise."""
-        self._faults.append(self._fault(path, text))
-        self._unusable.add(path)
+        """Record an error for an unusable value, and suppress later issues about that value."""
+        self._errors.append(self._issue(path, text))
+        self._rejected.add(path)
 
     def error(self, path: KeyPath, text: str) -> None:
-        """Note a fault, unless the value that it rests on was rejected already."""
+        """Record an error, unless the value at `path` has been rejected."""
         if not self.rejected(path):
-            self._faults.append(self._fault(path, text))
+            self._errors.append(self._issue(path, text))
 
     def warn(self, path: KeyPath, text: str) -> None:
-        """Note what is allowed but likely not meant."""
+        """Record a warning, unless the value at `path` has been rejected."""
         if not self.rejected(path):
-            self._warnings.append(self._fault(path, text))
+            self._warnings.append(self._issue(path, text))
 
     def unusable_file(self, path: KeyPath, error: SecretFileError) -> None:
-        """Note what is wrong with a file that is named at `path`."""
+        """Record that the file named by the key at `path` cannot be used."""
         unseen = isinstance(error, CredentialError) and not self._agent
         (self.warn if unseen else self.error)(path, str(error))
 
-    def record_indexes(self, path: KeyPath, places: Iterable[int]) -> None:
-        """Note which items of the list at `path` the document has: the others were rejected."""
-        self._places[path] = tuple(places)
+    def record_indexes(self, path: KeyPath, indexes: Iterable[int]) -> None:
+        """Record the original indexes of the list items at `path` that were not rejected."""
+        self._indexes[path] = tuple(indexes)
 
     def items(self, path: KeyPath, items: Sequence[Item]) -> Iterator[tuple[KeyPath, Item]]:
-        """Yield what can be used of the list at `path`, each with its place in the file."""
-        places = self._places.get(path, range(len(items)))
-        return (((*path, at), item) for at, item in zip(places, items, strict=True))
+        """Yield (key path, item) for each valid item of the list at `path`."""
+        indexes = self._indexes.get(path, range(len(items)))
+        return (((*path, at), item) for at, item in zip(indexes, items, strict=True))
 
     def is_set(self, path: KeyPath) -> bool:
-        """Tell whether the file gives a value at `path`, be it that of the default."""
+        """Return whether the file sets the key at `path`, even if only to its default."""
         return path in self._lines
 
     def rejected(self, path: KeyPath) -> bool:
-        """Tell whether the value at `path`, or what contains it, was rejected."""
-        return any(path[:length] in self._unusable for length in range(1, len(path) + 1))
+        """Return whether the value at `path`, or a table that contains it, was rejected."""
+        return any(path[:length] in self._rejected for length in range(1, len(path) + 1))
 
     def rejected_below(self, path: KeyPath) -> bool:
-        """Tell whether anything at or below `path` was rejected."""
-        return self.rejected(path) or any(bad[: len(path)] == path for bad in self._unusable)
+        """Return whether the value at `path`, or any value inside it, was rejected."""
+        return self.rejected(path) or any(bad[: len(path)] == path for bad in self._rejected)
 
     def lost_item(self, path: KeyPath) -> bool:
-        """Tell whether the table at `path`, or a whole item of it, was rejected."""
-        return self.rejected(path) or any(bad[:-1] == path for bad in self._unusable)
+        """Return whether the table at `path`, or one of its direct entries, was rejected."""
+        return self.rejected(path) or any(bad[:-1] == path for bad in self._rejected)
 
     @property
     def errors(self) -> tuple[ConfigIssue, ...]:
-        """All faults, in the order of the file; those without a line come first."""
-        return _sorted(self._faults)
+        """All errors in file order. Errors without a line number come first."""
+        return _sorted(self._errors)
 
     @property
     def warnings(self) -> tuple[ConfigIssue, ...]:
-        """All warnings, in the order of the file."""
+        """All warnings in file order."""
         return _sorted(self._warnings)
 
-    def _fault(self, path: KeyPath, text: str) -> ConfigIssue:
+    def _issue(self, path: KeyPath, text: str) -> ConfigIssue:
         known = (self._lines.get(path[:length]) for length in range(len(path), 0, -1))
         line = next((number for number in known if number is not None), None)
         return ConfigIssue(line=line, key=dotted(path), text=text)
 
 
 def dotted(path: KeyPath) -> str:
-    """Return a path as TOML writes it: group.crm.vips[0], node."n1.example.com".addresses."""
+    """Format a key path, such as `group.crm.vips[0]` or `node."n1.example.com".addresses`."""
     return "".join(_step(step) for step in path).removeprefix(".")
 
 
-def closest_match(word: str, known: Iterable[str]) -> str:
-    """Return the known word that is most like this one, or nothing if none is near."""
-    return next(iter(get_close_matches(word.lower(), list(known), n=1)), "")
+def closest_match(name: str, known: Iterable[str]) -> str:
+    """Return the entry of `known` that is most similar to `word`, or "" if none is similar."""
+    return next(iter(get_close_matches(name.lower(), list(known), n=1)), "")
 
 
 def _step(step: str | int) -> str:
@@ -132,5 +140,5 @@ def _step(step: str | int) -> str:
     return f".{step}" if bare else f'."{step}"'
 
 
-def _sorted(faults: list[ConfigIssue]) -> tuple[ConfigIssue, ...]:
-    return tuple(sorted(faults, key=lambda fault: fault.line or 0))
+def _sorted(errors: list[ConfigIssue]) -> tuple[ConfigIssue, ...]:
+    return tuple(sorted(errors, key=lambda issue: issue.line or 0))

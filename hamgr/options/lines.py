@@ -1,8 +1,8 @@
-"""On which line each key of a TOML file stands, and where a syntax error is.
+"""Line numbers for the keys and syntax errors of a TOML file.
 
-The standard library's parser does not keep lines. It does say whether a text is complete TOML, so
-the file is cut into its statements (a header, or a key with its value) by adding lines until the
-parser accepts them; parsed alone, each statement yields its own path.
+tomllib does not report the line of a key. This module splits the file into statements (a table
+header, or a key with its value) by adding lines until tomllib accepts them. Parsing each statement
+separately then gives its key path.
 """
 
 import re
@@ -14,20 +14,20 @@ from hamgr.options.issues import ConfigIssue, KeyPath
 
 _WHERE = re.compile(r"(?P<what>.*) \(at (?:line (?P<line>\d+), column \d+|end of document)\)")
 _REMEDIES = {
-    "Invalid value": "write text in quotes, numbers and true or false without",
-    "Cannot overwrite a value": "this key is given twice; keep one of them",
-    "Expected '=' after a key": "write it as key = value, a table as [name]",
-    "Cannot declare": "this table is given twice; join the two",
+    "Invalid value": "put strings in quotes; write numbers, true and false without quotes",
+    "Cannot overwrite a value": "this key is set twice; remove one occurrence",
+    "Expected '=' after a key": "write a setting as key = value and a table as [name]",
+    "Cannot declare": "this table is declared twice; merge the two tables",
     "Unclosed array": "the ] is missing",
     "Unterminated string": "the closing quote is missing",
     "Expected \"'": "the closing quote is missing",
     "Illegal character": "the closing quote is missing, or a character must be escaped",
-    "Expected newline": "write one key a line, and text in quotes",
+    "Expected newline": "write one key per line, and put strings in quotes",
 }
 
 
 def key_lines(text: str) -> dict[KeyPath, int]:
-    """Return the line, from 1, of every key and table of a text that is valid TOML."""
+    """Map the path of every key and table in valid TOML text to its line number, from 1."""
     lines: dict[KeyPath, int] = {}
     lengths: dict[KeyPath, int] = {}
     table: KeyPath = ()
@@ -44,12 +44,14 @@ def key_lines(text: str) -> dict[KeyPath, int]:
 
 
 def syntax_issue(text: str, error: tomllib.TOMLDecodeError) -> ConfigIssue:
-    """Return the parser's error as a fault: with its line, and with a remedy where one is known."""
+    """Convert a tomllib error to an issue with a line number and, if known, a remedy."""
     match = _WHERE.fullmatch(str(error))
-    what = match["what"] if match else str(error)
-    remedy = next((words for start, words in _REMEDIES.items() if what.startswith(start)), "")
+    problem = match["what"] if match else str(error)
+    remedy = next((advice for start, advice in _REMEDIES.items() if problem.startswith(start)), "")
     line = int(match["line"]) if match and match["line"] else _unfinished(text)
-    return ConfigIssue(line=line, key="", text=f"not valid TOML: {what}{remedy and f'; {remedy}'}")
+    return ConfigIssue(
+        line=line, key="", text=f"not valid TOML: {problem}{remedy and f'; {remedy}'}"
+    )
 
 
 def _statements(text: str) -> Iterator[tuple[int, str, dict[str, Any]]]:
@@ -59,7 +61,7 @@ def _statements(text: str) -> Iterator[tuple[int, str, dict[str, Any]]]:
         try:
             tree = tomllib.loads(pending)
         except tomllib.TOMLDecodeError:
-            continue  # a value that goes on in the next line
+            continue  # The value continues on the next line.
         yield first, pending, tree
         first, pending = number + 1, ""
 
@@ -97,9 +99,10 @@ def _paths(
 
 
 def _elements(statement: str, first: int, table: KeyPath) -> Iterator[tuple[KeyPath, int]]:
-    """Yield the elements of a list that goes over several lines, each with its own line.
+    """Yield (key path, line number) for each element of a list that spans several lines.
 
-    The list is closed after every line; what the parser then finds more than before stands there.
+    The list is parsed after each line with a closing bracket appended. Elements that were not
+    present after the previous line belong to this line.
     """
     seen = 0
     parts = statement.rstrip("\n").split("\n")
@@ -118,7 +121,7 @@ def _elements(statement: str, first: int, table: KeyPath) -> Iterator[tuple[KeyP
 
 
 def _unfinished(text: str) -> int:
-    """Return the line of the statement that was still open when the text ended."""
+    """Return the first line of the statement that is incomplete at the end of the text."""
     first = 1
     for number, statement, _ in _statements(text):
         first = number + statement.count("\n")

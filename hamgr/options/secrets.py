@@ -1,13 +1,8 @@
-"""Files with secrets: only their owner may read them.
+"""Reading of secret files: keys, passwords, fence device secrets and TLS certificates.
 
-A path that begins with %d/ is a systemd credential: %d is $CREDENTIALS_DIRECTORY, as in a unit. A
-command finds those of the agent while it runs.
-
-The password of the cluster's ZooKeeper user: one line in a file of its own.
-
-The secrets of fence devices: one line each, in a file of its own or a credential of systemd.
-
-The files for TLS with ZooKeeper: who signs the servers' certificates, and this node's own.
+A secret file must be accessible only to its owner. A path that begins with %d/ names a systemd
+credential, where %d stands for $CREDENTIALS_DIRECTORY as it does in a unit file. Commands can read
+the agent's credentials while the agent is running.
 """
 
 import os
@@ -19,55 +14,58 @@ from pathlib import Path
 
 CREDENTIAL_PREFIX = "%d/"
 AGENT_CREDENTIALS = Path("/run/credentials/hamgr.service")
-"""Where the agent's credentials are while it runs (systemd.exec(5), LoadCredential=)."""
+"""The directory of the running agent's credentials (systemd.exec(5), LoadCredential=)."""
 _FILE_MAX = 65536
 
 
 class SecretFileError(Exception):
-    """The file cannot be used; the message names the file, the fault and the remedy."""
+    """A secret file cannot be used. The message names the file, the problem and the remedy."""
 
 
 class CredentialError(SecretFileError):
-    """There are no credentials here at all: the agent may have them all the same."""
+    """This process has no access to systemd credentials. The agent may still have them."""
 
 
 def resolve_path(path: str | Path) -> Path:
-    """Return where a file is. Raises CredentialError for a credential where there are none."""
+    """Return the real location of a path, expanding %d/.
+
+    Raises CredentialError if the path names a credential and no credentials directory exists.
+    """
     text = str(path)
     if not text.startswith(CREDENTIAL_PREFIX):
         return Path(text)
     name, folder = text.removeprefix(CREDENTIAL_PREFIX), os.environ.get("CREDENTIALS_DIRECTORY")
     if not folder and not AGENT_CREDENTIALS.is_dir():
         raise CredentialError(
-            f"{text}: systemd gives it to the agent alone, and only while that "
-            f"runs; its unit needs LoadCredential={name}:FILE (and so does a "
-            f"command without it: systemd-run --pipe -p LoadCredential={name}:"
-            "FILE hamgr ...)"
+            f"{text}: this systemd credential is available only while the agent runs; "
+            f"add LoadCredential={name}:FILE to its unit, or run this command with "
+            f"`systemd-run --pipe -p LoadCredential={name}:FILE hamgr ...`"
         )
     return Path(folder or AGENT_CREDENTIALS) / name
 
 
 def read_private(path: str | Path, remedy: str) -> bytes:
-    """Return what is in a file that nobody else may touch. Raises KeyFileError.
+    """Return the contents (at most 64 KiB) of a file that only its owner can access.
 
-    The remedy is for a file that cannot be read; a credential has its own.
+    Raises SecretFileError if the file is unreadable, or has the wrong owner or mode. `remedy` is
+    added to the message for an unreadable file.
     """
-    where = resolve_path(path)
-    if where != Path(path):
-        remedy = f"give hamgr.service LoadCredential={where.name}:FILE, and restart it"
+    location = resolve_path(path)
+    if location != Path(path):
+        remedy = f"add LoadCredential={location.name}:FILE to hamgr.service and restart it"
     try:
-        with open(where, "rb") as file:
-            facts = os.fstat(file.fileno())
-            if not stat.S_ISREG(facts.st_mode):
+        with open(location, "rb") as file:
+            file_stat = os.fstat(file.fileno())
+            if not stat.S_ISREG(file_stat.st_mode):
                 raise SecretFileError(f"{path}: not a regular file")
-            if facts.st_mode & (stat.S_IRWXG | stat.S_IRWXO):
+            if file_stat.st_mode & (stat.S_IRWXG | stat.S_IRWXO):
                 raise SecretFileError(
-                    f"{path}: others may read or change it (mode "
-                    f"{stat.S_IMODE(facts.st_mode):04o}); run chmod 600 {where}"
+                    f"{path}: other users can access it (mode "
+                    f"{stat.S_IMODE(file_stat.st_mode):04o}); run chmod 600 {location}"
                 )
-            if facts.st_uid not in (0, os.geteuid()):
+            if file_stat.st_uid not in (0, os.geteuid()):
                 raise SecretFileError(
-                    f"{path}: belongs to user {facts.st_uid}; run chown root {where}"
+                    f"{path}: belongs to user {file_stat.st_uid}; run chown root {location}"
                 )
             return file.read(_FILE_MAX)
     except PermissionError:
@@ -77,20 +75,20 @@ def read_private(path: str | Path, remedy: str) -> bytes:
 
 
 PASSWORD_LENGTH_MIN = 16
-"""Who has seen a login can try shorter ones one after the other: DIGEST-MD5 is a fast hash."""
+"""Shorter passwords can be found by brute force from a captured DIGEST-MD5 login."""
 
 
 def read_password(path: str | Path) -> str:
-    """Return the password in a file. Raises KeyFileError.
+    """Return the ZooKeeper password stored in a file. Raises SecretFileError.
 
-    Only letters, digits and signs of ASCII: Java reads others as it likes (RFC 2831 and its
-    servers differ on their encoding), and a quote or backslash would have to be written in another
-    way in the server's file.
+    Only printable ASCII is accepted, because implementations of RFC 2831 disagree on other
+    encodings. Double quotes and backslashes are rejected because the server's JAAS file would need
+    them escaped.
     """
     raw = read_private(
         path,
-        f"make it with (umask 077; openssl rand -hex 24 > {path}), give the "
-        "servers the same and copy it to the other nodes",
+        f"create it with `(umask 077; openssl rand -hex 24 > {path})`, set the same "
+        "password on the ZooKeeper servers, and copy the file to the other nodes",
     )
     lines = raw.split(b"\n")
     text = lines[0].decode("ascii", "replace")
@@ -98,26 +96,26 @@ def read_password(path: str | Path) -> str:
         raise SecretFileError(f"{path}: must be one line, the password and nothing else")
     if any(not "!" <= char <= "~" or char in '"\\' for char in text):
         raise SecretFileError(
-            f"{path}: has a character that servers read in different ways; use "
-            "letters, digits and signs of ASCII but quote and backslash"
+            f"{path}: the password contains an unsupported character; use printable "
+            "ASCII without spaces, double quotes or backslashes"
         )
     return text
 
 
 CREDENTIAL_SCHEME = "credential:"
-"""Before the name of a credential: "credential:ipmi"; the same as "%d/ipmi"."""
+"""The prefix in "credential:ipmi", which is another way to write "%d/ipmi"."""
 
 
 def read_secret(path: str) -> str:
-    """Return the secret in a file, or in a credential. Raises KeyFileError.
+    """Return the one-line secret stored in a file or credential. Raises SecretFileError.
 
-    Agents read a secret as the rest of a line of their standard input, and drop blanks at its ends.
+    Leading and trailing spaces are rejected because fence agents would strip them.
     """
     raw = read_private(
         CREDENTIAL_PREFIX + path.removeprefix(CREDENTIAL_SCHEME)
         if path.startswith(CREDENTIAL_SCHEME)
         else path,
-        f"make it with (umask 077; cat > {path}), with the secret on one line, on every node",
+        f"create it on every node with `(umask 077; cat > {path})`, with the secret on one line",
     )
     try:
         text = raw.decode().removesuffix("\n")
@@ -127,24 +125,24 @@ def read_secret(path: str) -> str:
         ) from None
     if not text or text != text.strip() or not text.isprintable():
         raise SecretFileError(
-            f"{path}: must be one line, the secret and nothing else, without blanks at its ends"
+            f"{path}: must contain only the secret, on one line, without surrounding spaces"
         )
     return text
 
 
 KEY_REMEDY = (
-    "openssl makes one without a passphrase (openssl genpkey -algorithm EC -pkeyopt "
-    "ec_paramgen_curve:P-256), readable by root only"
+    "create a key without a passphrase (openssl genpkey -algorithm EC -pkeyopt "
+    "ec_paramgen_curve:P-256) and make it readable only by root"
 )
-_PEM = "write a certificate in PEM form (-----BEGIN CERTIFICATE-----)"
+_PEM = "provide a certificate in PEM format (-----BEGIN CERTIFICATE-----)"
 _CERTIFICATE = re.compile("-----BEGIN CERTIFICATE-----.*?-----END CERTIFICATE-----", re.DOTALL)
 _SEQUENCE, _VERSION, _UTC_TIME = 0x30, 0xA0, 0x17
 
 
 def client_context(ca_file: str, cert_file: str | None, key_file: str | None) -> ssl.SSLContext:
-    """Return what connections are made with: servers are verified by ca_file alone, name included.
+    """Return a TLS client context that verifies servers and their names against `ca_file` only.
 
-    Revocation is not checked. Raises KeyFileError.
+    Revocation is not checked. Raises SecretFileError.
     """
     context = context_with_ca(ca_file)
     if cert_file is not None and key_file is not None:
@@ -153,12 +151,12 @@ def client_context(ca_file: str, cert_file: str | None, key_file: str | None) ->
 
 
 def bare_context() -> ssl.SSLContext:
-    """Return a context for a client that trusts nobody."""
+    """Return a TLS client context that trusts no CA."""
     return ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
 
 
 def context_with_ca(ca_file: str) -> ssl.SSLContext:
-    """Return a context that trusts whom this file names, and nobody else. Raises KeyFileError."""
+    """Return a TLS client context that trusts only the CAs in `ca_file`. Raises SecretFileError."""
     context = bare_context()
     try:
         context.load_verify_locations(resolve_path(ca_file))
@@ -166,24 +164,24 @@ def context_with_ca(ca_file: str) -> ssl.SSLContext:
         raise SecretFileError(f"{ca_file}: holds no certificate; {_PEM}") from None
     except OSError as error:
         raise SecretFileError(
-            f"{ca_file}: cannot be read: {error.strerror}; copy the certificate of "
-            "whoever signs the servers' to every node"
+            f"{ca_file}: cannot be read: {error.strerror}; copy the CA certificate of "
+            "the ZooKeeper servers to every node"
         ) from None
     return context
 
 
 def load_client_certificate(context: ssl.SSLContext, cert_file: str, key_file: str) -> None:
-    """Have a context show this node's certificate. Raises KeyFileError."""
+    """Load this node's certificate and private key into `context`. Raises SecretFileError."""
     expiry_dates(cert_file)
     read_private(key_file, KEY_REMEDY)
     try:
-        # A passphrase would be asked for at the terminal; an empty one fits no key that has one.
+        # The empty password prevents OpenSSL from prompting for a passphrase.
         context.load_cert_chain(resolve_path(cert_file), resolve_path(key_file), password="")
     except ssl.SSLError as error:
         if error.reason == "KEY_VALUES_MISMATCH":
             raise SecretFileError(
-                f"{key_file}: is not the key of the certificate in {cert_file}; "
-                "name the two that were made together"
+                f"{key_file}: does not match the certificate in {cert_file}; "
+                "use the private key for which the certificate was issued"
             ) from None
         raise SecretFileError(
             f"{key_file}: holds no key that can be read without a passphrase; {KEY_REMEDY}"
@@ -191,12 +189,15 @@ def load_client_certificate(context: ssl.SSLContext, cert_file: str, key_file: s
 
 
 def expiry_dates(cert_file: str) -> list[datetime]:
-    """Return until when each certificate of a file is valid: one at least. Raises KeyFileError."""
+    """Return the expiry time (UTC) of each certificate in a PEM file.
+
+    Raises SecretFileError if the file is unreadable or contains no certificate.
+    """
     try:
-        found = _CERTIFICATE.findall(resolve_path(cert_file).read_text("ascii"))
-        if not found:
+        certificates = _CERTIFICATE.findall(resolve_path(cert_file).read_text("ascii"))
+        if not certificates:
             raise ValueError("no certificate")
-        return [_not_after(ssl.PEM_cert_to_DER_cert(one)) for one in found]
+        return [_not_after(ssl.PEM_cert_to_DER_cert(pem)) for pem in certificates]
     except OSError as error:
         raise SecretFileError(
             f"{cert_file}: cannot be read: {error.strerror}; copy a certificate "
@@ -207,9 +208,10 @@ def expiry_dates(cert_file: str) -> list[datetime]:
 
 
 def _not_after(der: bytes) -> datetime:
-    """Find the second time of `validity` (RFC 5280, section 4.1). Raises ValueError, IndexError.
+    """Return notAfter of a DER certificate (RFC 5280, section 4.1).
 
-    The standard library shows that of a peer that it has verified only.
+    The ssl module exposes this field only for a verified peer. Raises ValueError or IndexError for
+    a malformed certificate.
     """
     _, certificate, _ = _element(der)
     _, rest, _ = _element(certificate)
@@ -220,7 +222,7 @@ def _not_after(der: bytes) -> datetime:
         _, _, rest = _element(rest)
     tag, validity, _ = _element(rest)
     if tag != _SEQUENCE:
-        raise ValueError("no validity where it belongs")
+        raise ValueError("the certificate has no validity field")
     _, _, after = _element(validity)
     tag, when, _ = _element(after)
     form = "%y%m%d%H%M%SZ" if tag == _UTC_TIME else "%Y%m%d%H%M%SZ"
@@ -228,7 +230,7 @@ def _not_after(der: bytes) -> datetime:
 
 
 def _element(der: bytes) -> tuple[int, bytes, bytes]:
-    """Return tag and content of the first element, and what follows it."""
+    """Return the tag and content of the first DER element, and the bytes after it."""
     length, start = der[1], 2
     if length & 0x80:
         start += length & 0x7F

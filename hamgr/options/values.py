@@ -1,4 +1,4 @@
-"""The values that have a form of their own in the file: durations, commands, addresses, servers."""
+"""Value types with their own syntax in the file: durations, commands, addresses and servers."""
 
 import re
 import shlex
@@ -11,6 +11,7 @@ from ipaddress import (
     ip_address,
     ip_interface,
 )
+from typing import Annotated
 
 from msgspec import Struct
 
@@ -19,17 +20,21 @@ from hamgr.model.types import MICROSECOND, MILLISECOND, SECOND
 Address = IPv4Address | IPv6Address
 Interface = IPv4Interface | IPv6Interface
 """An address with the length of its prefix."""
+LinkName = Annotated[str, "link"]
+"""The name of a network interface."""
+Preference = Annotated[int, "preference"]
+"""A group's score for a node. The file can say "never", which is read as FORBIDDEN."""
 
 ZOOKEEPER_PORT = 2181
 LINK_NAME_MAX = 15
-"""Linux: IFNAMSIZ (16) less the terminating zero."""
+"""IFNAMSIZ (16) without the terminating null byte."""
 
 _UNITS = {"us": MICROSECOND, "ms": MILLISECOND, "s": SECOND, "m": 60 * SECOND, "h": 3600 * SECOND}
 _DAY = 24 * _UNITS["h"]
 _SPAN = re.compile(r"(\d+(?:\.\d+)?)\s*([a-z]+)")
 _LABEL = r"[A-Za-z0-9](?:[A-Za-z0-9-]{0,61}[A-Za-z0-9])?"
 _HOST = re.compile(rf"(?=.{{1,253}}$){_LABEL}(?:\.{_LABEL})*")
-"""RFC 1123, section 2.1; what is longer, or has an empty label, no resolver takes."""
+"""A host name as defined by RFC 1123, section 2.1."""
 _SHELL = {"|", "||", "&", "&&", ";", "<", ">", ">>", "2>&1"}
 
 
@@ -42,7 +47,7 @@ class TimeSpan(int):
 
     @classmethod
     def parse(cls, value: object) -> "TimeSpan":
-        """Read a duration. Raises ValueError, with the remedy, if it is none."""
+        """Parse a duration. Raises ValueError with a remedy if the value is invalid."""
         if not isinstance(value, str):
             raise ValueError(f'{value!r} has no unit; write a duration such as "100ms" or "2s"')
         match = _SPAN.fullmatch(value.strip())
@@ -57,7 +62,7 @@ class TimeSpan(int):
         return cls(nanoseconds)
 
     def __str__(self) -> str:
-        """Return it in the largest unit that keeps it a whole number, or else in milliseconds."""
+        """Format the duration in the largest unit that gives an integer, or else in milliseconds."""
         whole = [name for name, size in self.UNITS.items() if self % size == 0 and self >= size]
         if not self or whole and (whole[-1] != "us" or self < MILLISECOND):
             unit = whole[-1] if self else "s"
@@ -66,7 +71,7 @@ class TimeSpan(int):
 
 
 class LongTimeSpan(TimeSpan):
-    """A duration that may be one of days: "30d"."""
+    """A duration of up to a year, which may use the unit "d": "30d"."""
 
     UNITS = {**_UNITS, "d": _DAY}
     LONGEST = 366 * _DAY
@@ -74,11 +79,11 @@ class LongTimeSpan(TimeSpan):
 
 
 class Plugs(dict[str, str]):
-    """Nodes, with what each is called at a fence device; empty where there is nothing to say."""
+    """Maps node names to their plug on a fence device. The plug is "" if none is given."""
 
     @classmethod
     def parse(cls, value: object) -> "Plugs":
-        """Read a list of nodes, or a table of their plugs. Raises ValueError, with the remedy."""
+        """Parse a list of nodes or a table of node = plug. Raises ValueError with a remedy."""
         plugs = (
             dict.fromkeys(value, "")
             if isinstance(value, list) and all(isinstance(name, str) for name in value)
@@ -86,12 +91,12 @@ class Plugs(dict[str, str]):
         )
         if not isinstance(plugs, dict) or not all(isinstance(plug, str) for plug in plugs.values()):
             raise ValueError(
-                'must name nodes: write ["n1"], or a table with the plug of each at '
-                'the device, in quotes: { n1 = "3", n2 = "4" }'
+                'must be a list of nodes, such as ["n1"], or a table with the plug of '
+                'each node as a string, such as { n1 = "3", n2 = "4" }'
             )
         if any(not plug.isprintable() for plug in plugs.values()):
             raise ValueError(
-                "has a plug that is not one line of text; write it as the device calls it"
+                "a plug contains a control character; use the name that the device gives the plug"
             )
         return cls(plugs)
 
@@ -101,83 +106,83 @@ class Command(tuple[str, ...]):
 
     @classmethod
     def parse(cls, value: object) -> "Command":
-        """Read a command string or a list of arguments. Raises ValueError, with the remedy."""
+        """Parse a command string or a list of arguments. Raises ValueError with a remedy."""
         if isinstance(value, str):
-            words = _split(value)
-        elif isinstance(value, list) and all(isinstance(word, str) for word in value):
-            words = value
+            arguments = _split(value)
+        elif isinstance(value, list) and all(isinstance(argument, str) for argument in value):
+            arguments = value
         else:
             raise ValueError(
                 "must be a command string or a list of strings, such as "
                 '["/usr/local/lib/app/check", "--fast"]'
             )
-        if not words or not words[0]:
-            raise ValueError("is empty; name a program by its full path")
-        if not words[0].startswith("/"):
+        if not arguments or not arguments[0]:
+            raise ValueError("is empty; give the absolute path of a program")
+        if not arguments[0].startswith("/"):
             raise ValueError(
-                f'"{words[0]}" is not a full path; write one that begins with /, '
-                "since hooks run without a search path"
+                f'"{arguments[0]}" is not an absolute path; commands are not looked up in PATH, '
+                "so write a path that begins with /"
             )
-        if any("\0" in word for word in words):
-            raise ValueError("contains a zero byte, which no program can be given; remove it")
-        return cls(words)
+        if any("\0" in argument for argument in arguments):
+            raise ValueError("contains a null byte, which a command cannot contain; remove it")
+        return cls(arguments)
 
 
 class Server(Struct, frozen=True):
-    """Where one ZooKeeper server listens for clients."""
+    """The client address of one ZooKeeper server."""
 
     host: str
     port: int = ZOOKEEPER_PORT
 
     @classmethod
     def parse(cls, value: object) -> "Server":
-        """Read "host:port", "host" or "[IPv6]:port". Raises ValueError, with the remedy."""
+        """Parse "host:port", "host" or "[IPv6]:port". Raises ValueError with a remedy."""
         if not isinstance(value, str):
-            raise ValueError(f'{value!r} is not a server; write it as "host:port"')
+            raise ValueError(f'{value!r} is not a server address; write it as "host:port"')
         bracketed = re.fullmatch(r"\[([^\]]*)\](?::(.*))?", value)
         host, port = bracketed.groups() if bracketed else _host_and_port(value)
         number = ZOOKEEPER_PORT if port is None else _port(value, port)
         if not _is_address(host) and (bracketed or not _HOST.fullmatch(host)):
             raise ValueError(
-                f'"{value}" does not name a server; write it as "10.0.0.11:2181", '
+                f'"{value}" is not a server address; write it as "10.0.0.11:2181", '
                 '"zk1.example.com:2181" or "[2001:db8::11]:2181"'
             )
         return cls(host=host, port=number)
 
     def __str__(self) -> str:
-        """Return it as kazoo and ZooKeeper's own tools take it."""
+        """Format the address as kazoo and the ZooKeeper tools expect it."""
         return f"[{self.host}]:{self.port}" if ":" in self.host else f"{self.host}:{self.port}"
 
 
 def parse_address(value: object) -> Address:
-    """Read a node's address on a ring. Raises ValueError, with the remedy."""
+    """Parse a node's unicast IP address. Raises ValueError with a remedy."""
     try:
         address = ip_address(value if isinstance(value, str) else "")
     except ValueError:
         raise ValueError(
             f"{_quoted(value)} is not an IP address; write one without a prefix "
-            'length, such as "10.0.0.11" (names are not looked up: a failover must '
-            "not wait for DNS)"
+            'length, such as "10.0.0.11" (host names are not accepted, so that failover '
+            "does not depend on DNS)"
         ) from None
     if isinstance(address, IPv6Address) and address.ipv4_mapped is not None:
         raise ValueError(
-            f'"{address}" is an IPv4 address in the form of IPv6; write "{address.ipv4_mapped}"'
+            f'"{address}" is an IPv4-mapped IPv6 address; write "{address.ipv4_mapped}"'
         )
     if address.is_multicast or _names_no_host(address):
         raise ValueError(
-            f'"{address}" is not the address of one machine; write the address that '
-            "this node has on the ring"
+            f'"{address}" is not a unicast host address; write the address that this node '
+            "has on the heartbeat network"
         )
     if address.is_link_local and address.version == 6:
         raise ValueError(
-            f'"{address}" is a link-local address, which names no node without an '
-            "interface; use a global or unique local one"
+            f'"{address}" is a link-local address, which is ambiguous without an '
+            "interface; use a global or unique local address"
         )
     return address
 
 
 def parse_interface(value: object) -> Interface:
-    """Read a VIP with its prefix length. Raises ValueError, with the remedy."""
+    """Parse a VIP with its prefix length. Raises ValueError with a remedy."""
     text = value if isinstance(value, str) else ""
     try:
         address = ip_interface(text)
@@ -188,8 +193,7 @@ def parse_interface(value: object) -> Interface:
         ) from None
     if "/" not in text:
         raise ValueError(
-            f'"{value}" lacks the length of its prefix; write "{value}/24", or '
-            "whatever the subnet has"
+            f'"{value}" has no prefix length; add that of the subnet, such as "{value}/24"'
         )
     if isinstance(address, IPv6Interface) and address.scope_id:
         unscoped = text.replace(f"%{address.scope_id}", "")
@@ -198,17 +202,17 @@ def parse_interface(value: object) -> Interface:
             f'{{ address = "{unscoped}", interface = "{address.scope_id}" }}'
         )
     if address.ip.is_multicast or address.ip.is_loopback or _names_no_host(address.ip):
-        raise ValueError(f'"{value}" cannot move between machines; write a unicast address')
+        raise ValueError(f'"{value}" cannot be used as a VIP; write a unicast address')
     if address.network.prefixlen == 0:
         raise ValueError(
-            f'"{value}" has every address there is in its subnet; write "{address.ip}'
-            f'/{24 if address.version == 4 else 64}", or whatever the subnet has'
+            f'"{value}" has prefix length 0; use that of the subnet, such as '
+            f'"{address.ip}/{24 if address.version == 4 else 64}"'
         )
     return address
 
 
 def parse_link(value: object) -> str:
-    """Read the name of a network interface. Raises ValueError, with the remedy."""
+    """Parse the name of a network interface. Raises ValueError with a remedy."""
     name = value if isinstance(value, str) else ""
     if not 1 <= len(name) <= LINK_NAME_MAX or re.search(r"[\s/:]", name) or name in (".", ".."):
         raise ValueError(
@@ -220,18 +224,18 @@ def parse_link(value: object) -> str:
 
 def _split(text: str) -> list[str]:
     try:
-        words = shlex.split(text)
+        arguments = shlex.split(text)
     except ValueError:
         raise ValueError(
             f"has a quote that is not closed: {text}; close it, or write the "
             "command as a list of strings"
         ) from None
-    if _SHELL.intersection(words):
+    if _SHELL.intersection(arguments):
         raise ValueError(
-            f"needs a shell, and hooks run without one: {text}; put it into a "
+            f"uses shell syntax, but commands run without a shell: {text}; put it in a "
             'script, or write ["/bin/sh", "-c", "..."]'
         )
-    return words
+    return arguments
 
 
 def _host_and_port(text: str) -> tuple[str, str | None]:
@@ -244,8 +248,8 @@ def _host_and_port(text: str) -> tuple[str, str | None]:
 def _port(text: str, port: str) -> int:
     if not re.fullmatch(r"[0-9]{1,5}", port) or not 1 <= int(port) <= 65535:
         raise ValueError(
-            f'"{text}" has no port between 1 and 65535; ZooKeeper listens on '
-            f"{ZOOKEEPER_PORT} unless told otherwise"
+            f'"{text}" has an invalid port; use a number from 1 to 65535 '
+            f"(ZooKeeper's default is {ZOOKEEPER_PORT})"
         )
     return int(port)
 
@@ -259,7 +263,7 @@ def _is_address(text: str) -> bool:
 
 
 def _names_no_host(address: Address) -> bool:
-    """RFC 1122, section 3.2.1.3, and RFC 1112, section 4: "this" network, class E, broadcast."""
+    """Return whether the address is reserved (RFC 1122, 3.2.1.3; RFC 1112, section 4)."""
     return (
         address.is_unspecified
         or address.version == 4

@@ -262,7 +262,9 @@ def test_a_node_that_starts_clean_waits_for_a_word_after_an_operator_had_it_fenc
     asks, base = other(owner), lab.nodes[owner].configuration
     clean = lab.directory / "clean.toml"
     clean.write_text(
-        base.read_text().replace(f"[node.{owner}]\n", f'[node.{owner}]\nstart = "clean"\n')
+        base.read_text().replace(
+            f"[node.{owner}]\n", f"[node.{owner}]\nstandby_after_fencing = true\n"
+        )
     )
     applied = lab.hamgr(asks, "config", "apply", str(clean), "--yes")
     assert applied.returncode == 0, applied.stdout + applied.stderr

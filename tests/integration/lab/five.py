@@ -69,7 +69,7 @@ APP = (
 """hook, ocf, hook, systemd, ocf; the second and the third are promotable."""
 
 BESIDE = (
-    group("lb", "n1 n2 n3", 'mode = "everywhere"\n')
+    group("lb", "n1 n2 n3", 'mode = "clone"\n')
     + hook("lb", "door", monitor=MONITOR.replace("300ms", "2s"))
     + unit("lb", "proxy")
 )

@@ -143,7 +143,7 @@ def test_what_runs_everywhere_goes_though_it_takes_its_time_to_stop(scene: Scene
     there = [lab.directory / f"{name}-is-up" for name in ("proxy", "log")]
     text = (
         base(lab)
-        + '[group.lb]\nnodes = ["n2"]\nmode = "everywhere"\n'
+        + '[group.lb]\nnodes = ["n2"]\nmode = "clone"\n'
         + "".join(
             f'[[group.lb.service]]\nname = "{path.name}"\nstart = ["/bin/touch", "{path}"]\n'
             f'stop = ["/bin/sh", "-c", "/bin/sleep 2; /bin/rm {path}"]\n'
@@ -246,9 +246,9 @@ def test_what_cannot_be_applied_is_refused_and_nothing_happens(scene: Scene) -> 
             "heartbeat.port: nodes that have changed",
         ),
         (
-            text.replace("[heartbeat]", '[zookeeper]\nclaim = "9s"\n[heartbeat]'),
+            text.replace("[heartbeat]", '[zookeeper]\nlease_ttl = "9s"\n[heartbeat]'),
             UNUSABLE,
-            "zookeeper.claim: it cannot be changed while the cluster runs",
+            "zookeeper.lease_ttl: it cannot be changed while the cluster runs",
         ),
         (text.replace("cluster.key", "clustre.key"), REFUSED, "cluster.key_file: "),
         (

@@ -38,9 +38,9 @@ pytestmark = [
 ]
 
 NOW = 'stop_within = "0s"\n'
-NEEDS = 'needs = { disk = "!= broken" }\n'
+NEEDS = 'node_attributes = { disk = "!= broken" }\n'
 BACK = 'prefer = { n1 = 100 }\nfailback = "after 5s"\n'
-STICKS = f'apart = ["db"]\nprefer = {{ n2 = 5 }}\nstickiness = 10\nfailback = "after 2s"\n{NOW}'
+STICKS = f'anti_colocate_with = ["db"]\nprefer = {{ n2 = 5 }}\nstickiness = 10\nfailback = "after 2s"\n{NOW}'
 """To be at home is worth less to it than not to be moved."""
 SLOW = hook("db", "dbs").replace('start_timeout = "2s"', 'start_timeout = "60s"')
 """Its start may hang for long enough to ask why it is not up."""
@@ -50,11 +50,11 @@ GROUPS = "".join(
         hook("app", "apps"),
         group("app2", "n2 n1 n3", f'vips = ["10.77.1.101/24"]\n{NOW}'),
         hook("app2", "app2s"),
-        group("lb", "n1 n2 n3", 'mode = "everywhere"\n'),
+        group("lb", "n1 n2 n3", 'mode = "clone"\n'),
         hook("lb", "lbs"),
         group("db", "n1 n2 n3", f"{BACK}priority = 1\n{NEEDS}{NOW}"),
         SLOW,
-        group("web", "n1 n2 n3", f'with = ["db"]\nrequires = ["db"]\n{BACK}{NOW}'),
+        group("web", "n1 n2 n3", f'colocate_with = ["db"]\nstart_after = ["db"]\n{BACK}{NOW}'),
         hook("web", "webs"),
         group("batch", "n2 n1 n3", STICKS),
         hook("batch", "batchs"),

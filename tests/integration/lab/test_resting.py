@@ -32,9 +32,13 @@ pytestmark = [
 
 GROUPS = "".join(
     (
-        group("app", "n1 n2 n3", 'vips = ["10.77.1.100/24"]\nwith = ["lb"]\nstop_within = "5s"\n'),
+        group(
+            "app",
+            "n1 n2 n3",
+            'vips = ["10.77.1.100/24"]\ncolocate_with = ["lb"]\nstop_within = "5s"\n',
+        ),
         unit("app", "cache"),
-        group("lb", "n1 n2 n3", 'mode = "everywhere"\n'),
+        group("lb", "n1 n2 n3", 'mode = "clone"\n'),
         hook("lb", "door"),
         unit("lb", "proxy"),
     )

@@ -52,7 +52,7 @@ def test_an_open_zookeeper_is_secured_under_a_running_cluster(scene: Scene) -> N
         more = "\n".join((f"secureClientPort={secured.PORT}", *lines, ""))
         restart_server(scene, name, more)
     whole = document.text(secure, lab.directory)
-    restart_agents(scene, whole.replace("protect = true\n", ""))
+    restart_agents(scene, whole.replace("set_acls = true\n", ""))
     assert set(lists(lab)) == {OPEN}
     restart_agents(scene, whole)
     assert set(lists(lab)) == {CLOSED}

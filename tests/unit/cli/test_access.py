@@ -56,7 +56,7 @@ def test_show_needs_no_file_and_shows_no_secret(file: Path, tmp_path: Path) -> N
     secret.chmod(0o600)
     file.write_text(file.read_text().replace("/nowhere/password", str(secret)))
     shown = run("config", "show", file).output
-    assert f'password_file = "{secret}"' in shown and "protect = false" in shown
+    assert f'password_file = "{secret}"' in shown and "set_acls = false" in shown
     assert "correct-horse" not in shown and "cert_file" not in shown
 
 

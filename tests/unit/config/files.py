@@ -13,7 +13,7 @@ key_file = "/etc/hamgr/cluster.key"
 interval = "100ms"
 
 [address]
-valid_lft = "2s"
+lifetime = "2s"
 
 [node.n1]
 addresses = ["10.0.0.11", "10.1.0.11"]

@@ -22,7 +22,7 @@ ALL = (
     'key_file = "/etc/hamgr/node.key"',
     'user = "hamgr"',
     'password_file = "/etc/hamgr/zookeeper.password"',
-    "protect = true",
+    "set_acls = true",
 )
 TLS, LOGIN = ALL[:3], ALL[3:5]
 
@@ -38,7 +38,7 @@ def test_all_keys_together_are_right() -> None:
 
 
 def test_a_file_without_these_keys_has_the_digest_that_it_had() -> None:
-    old, new = parse(GOOD).document, parse(changed(section("protect = false"))).document
+    old, new = parse(GOOD).document, parse(changed(section("set_acls = false"))).document
     assert old is not None and new is not None
     assert digest(old) == digest(new)
 
@@ -77,12 +77,12 @@ def test_a_file_without_these_keys_has_the_digest_that_it_had() -> None:
             '"a:b" cannot be a user of ZooKeeper; write',
         ),
         (
-            (*TLS, "protect = true"),
+            (*TLS, "set_acls = true"),
             10,
             "set_acls",
             "has no effect without user, who alone may write",
         ),
-        (('protect = "yes"',), 7, "set_acls", "neither true nor false"),
+        (('set_acls = "yes"',), 7, "set_acls", "neither true nor false"),
         (('passwd = "secret"',), 7, "passwd", 'unknown key; did you mean "password_file"?'),
     ],
 )

@@ -93,7 +93,7 @@ def test_no_difference_whatever_the_spelling() -> None:
             [
                 ("heartbeat.interval", "100ms", "50ms"),
                 ("heartbeat.lease", "280ms", "135ms"),
-                ("heartbeat.detection", "350ms", "172ms"),
+                ("heartbeat.failure_timeout", "350ms", "172ms"),
             ],
         ),
         (
@@ -182,7 +182,7 @@ def test_services_are_compared_by_name_and_their_order_too() -> None:
         ),
         (
             FILE + '[zookeeper]\nca_file = "/ca.pem"\ncert_file = "/n.pem"\nkey_file = "/n.key"\n'
-            'user = "u"\npassword_file = "/p"\nprotect = true\nsession = "9s"\n',
+            'user = "u"\npassword_file = "/p"\nset_acls = true\nsession_timeout = "9s"\n',
             [
                 f"zookeeper.{key} counts on each node from its agent's next start on"
                 for key in (
@@ -197,7 +197,7 @@ def test_services_are_compared_by_name_and_their_order_too() -> None:
             ],
         ),
         (
-            FILE + '[address]\nvalid_lft = "3s"\n',
+            FILE + '[address]\nlifetime = "3s"\n',
             ["address: lifetime and renewal count from the next renewal on"],
         ),
     ),
@@ -209,7 +209,7 @@ def test_what_would_happen(new: str, what: list[str]) -> None:
 def test_what_runs_everywhere_comes_and_goes_with_its_nodes() -> None:
     web = (
         FILE
-        + WEB.replace('vips = ["10.0.0.101/24"]', 'mode = "everywhere"')
+        + WEB.replace('vips = ["10.0.0.101/24"]', 'mode = "clone"')
         + ('\n[[group.web.service]]\nname = "lb"\nstart = "/bin/a"\nstop = "/bin/b"\n')
     )
     found = forecast(
@@ -271,8 +271,8 @@ def test_what_a_running_cluster_cannot_take_over(new: str, why: str) -> None:
 @pytest.mark.parametrize(
     ("tie", "told"),
     [
-        ('with = ["crm"]', "web moves from n2 to n1, by what groups want of their places"),
-        ('apart = ["crm"]', ""),
+        ('colocate_with = ["crm"]', "web moves from n2 to n1, by what groups want of their places"),
+        ('anti_colocate_with = ["crm"]', ""),
         ("prefer = { n1 = 10 }", ""),
         (
             'prefer = { n1 = 10 }\nfailback = "after 0s"',
@@ -288,7 +288,7 @@ def test_a_tie_that_moves_what_runs_is_told(tie: str, told: str) -> None:
 
 
 def test_a_new_group_starts_where_its_ties_want_it() -> None:
-    assert "web is new, and starts on n1" in happens(FILE + WEB + 'with = ["crm"]')
+    assert "web is new, and starts on n1" in happens(FILE + WEB + 'colocate_with = ["crm"]')
 
 
 @pytest.mark.parametrize(
@@ -307,7 +307,9 @@ def test_a_new_group_starts_where_its_ties_want_it() -> None:
 )
 def test_a_need_that_nodes_do_not_meet_is_told(have: str, told: list[str]) -> None:
     attributes = {name: {"pingd": "1"} if name in have else {} for name in ("n1", "n2", "n3")}
-    new = document(FILE.replace("[group.crm]\n", '[group.crm]\nneeds = { pingd = ">= 1" }\n'))
+    new = document(
+        FILE.replace("[group.crm]\n", '[group.crm]\nnode_attributes = { pingd = ">= 1" }\n')
+    )
     found = forecast(OLD, new, plan(), ("n1", "n2", "n3"), attributes)
     assert [one.text for one in found] == told
 
@@ -315,7 +317,7 @@ def test_a_need_that_nodes_do_not_meet_is_told(have: str, told: list[str]) -> No
 def test_a_new_group_that_needs_what_no_node_has_waits_for_it() -> None:
     found = forecast(
         OLD,
-        document(FILE + WEB + "needs = { disk = 'ssd' }"),
+        document(FILE + WEB + "node_attributes = { disk = 'ssd' }"),
         plan(),
         ("n1", "n2", "n3"),
         {"n1": {"disk": "old"}, "n2": {}},
@@ -343,12 +345,12 @@ def test_a_new_group_that_needs_what_no_node_has_waits_for_it() -> None:
 def test_one_on_every_node_starts_on_all_and_stops_where_its_need_is_not_met(
     n1: str, told: list[str]
 ) -> None:
-    web = WEB.replace('vips = ["10.0.0.101/24"]', 'mode = "everywhere"')
+    web = WEB.replace('vips = ["10.0.0.101/24"]', 'mode = "clone"')
     balancer = '\n[[group.web.service]]\nname = "lb"\nstart = "/bin/a"\nstop = "/bin/b"\n'
     assert "web is new, and starts on n2, n1" in happens(FILE + web + balancer)
     found = forecast(
         document(FILE + web + balancer),
-        document(FILE + web + "needs = { a = '1' }" + balancer),
+        document(FILE + web + "node_attributes = { a = '1' }" + balancer),
         plan(),
         ("n1", "n2", "n3"),
         {"n1": {"a": n1}, "n2": {}},
@@ -425,7 +427,7 @@ def test_one_ring_may_change_while_the_other_stays() -> None:
             ],
         ),
         (
-            FILE + '[zookeeper]\nclaim = "5s"\n',
+            FILE + '[zookeeper]\nlease_ttl = "5s"\n',
             {},
             [
                 'zookeeper.claim: it cannot be changed while the cluster runs; write claim = "2000ms", '

@@ -113,28 +113,52 @@ TIMES = [
     (INTERVAL, 'interval = "0s"', 7, "heartbeat.interval", "at least 5ms"),
     (INTERVAL, 'interval = "10001ms"', 7, "heartbeat.interval", "must be at most 10s"),
     (INTERVAL, 'interval = "10h"', 7, "heartbeat.interval", "interval (10h) must be at most 10s"),
-    (INTERVAL, 'detection = "11m"', 7, "heartbeat.detection", "detection (11m) must be at most 10"),
+    (
+        INTERVAL,
+        'failure_timeout = "11m"',
+        7,
+        "heartbeat.failure_timeout",
+        "detection (11m) must be at most 10",
+    ),
     (INTERVAL, 'lease = "150ms"', 7, "heartbeat.lease", "at least two intervals (200ms)"),
     (INTERVAL, 'lease = "0s"', 7, "heartbeat.lease", "at least two intervals"),
-    (INTERVAL, 'detection = "345ms"', 7, "heartbeat.detection", "because an heir acts when"),
-    (INTERVAL, 'lease = "400ms"', 6, "heartbeat.detection", "at least 1.2 x lease + 10ms (490ms)"),
+    (
+        INTERVAL,
+        'failure_timeout = "345ms"',
+        7,
+        "heartbeat.failure_timeout",
+        "because an heir acts when",
+    ),
+    (
+        INTERVAL,
+        'lease = "400ms"',
+        6,
+        "heartbeat.failure_timeout",
+        "at least 1.2 x lease + 10ms (490ms)",
+    ),
     (
         "[address]",
-        '[zookeeper]\nclaim = "1s"\n[address]',
+        '[zookeeper]\nlease_ttl = "1s"\n[address]',
         10,
-        "zookeeper.claim",
+        "zookeeper.lease_ttl",
         "five times detection",
     ),
     (
         "[address]",
-        '[zookeeper]\nsession = "500ms"\n[address]',
+        '[zookeeper]\nsession_timeout = "500ms"\n[address]',
         10,
-        "zookeeper.session",
+        "zookeeper.session_timeout",
         "at least 1s",
     ),
-    ('valid_lft = "2s"', 'valid_lft = "2500ms"', 10, "address.valid_lft", "whole number of sec"),
-    ('valid_lft = "2s"', 'valid_lft = "1s"', 9, "address.renewal", "at most a third of valid_lft"),
-    ('valid_lft = "2s"', 'renewal = "0s"', 10, "address.renewal", "more than 0"),
+    ('lifetime = "2s"', 'lifetime = "2500ms"', 10, "address.lifetime", "whole number of sec"),
+    (
+        'lifetime = "2s"',
+        'lifetime = "1s"',
+        9,
+        "address.renew_interval",
+        "at most a third of valid_lft",
+    ),
+    ('lifetime = "2s"', 'renew_interval = "0s"', 10, "address.renew_interval", "more than 0"),
     (INTERVAL, "port = 0", 7, "heartbeat.port", "between 1 and 65535"),
     (INTERVAL, "port = 65536", 7, "heartbeat.port", "between 1 and 65535"),
 ]
@@ -192,7 +216,7 @@ GROUP = [
         "group.crm.fencing",
         'write "lease" or "required"',
     ),
-    (NODES, NODES + '\nmode = "everywhere"', 23, "group.crm.vips", "every node at once"),
+    (NODES, NODES + '\nmode = "clone"', 23, "group.crm.vips", "every node at once"),
     (NODES, NODES + '\nmode = "both"', 22, "group.crm.mode", '"active-passive" or "everywhere"'),
     (NODES, NODES + '\nfailback = "always"', 22, "group.crm.failback", 'write "never"'),
     (VIPS, 'vips = ["10.0.0.100"]', 22, "group.crm.vips[0]", 'write "10.0.0.100/24"'),
@@ -261,13 +285,13 @@ def test_nodes_that_all_live_on_one_machine_may_be_on_loopback() -> None:
 
 
 def test_the_longest_times_can_be_written_out_again() -> None:
-    document = reading((INTERVAL, 'interval = "10s"\ndetection = "10m"')).document
+    document = reading((INTERVAL, 'interval = "10s"\nfailure_timeout = "10m"')).document
     assert document is not None
     assert (
         reading(
             (
                 INTERVAL,
-                f'interval = "10s"\ndetection = "10m"\n[zookeeper]\nclaim = "'
+                f'interval = "10s"\nfailure_timeout = "10m"\n[zookeeper]\nlease_ttl = "'
                 f'{TimeSpan(document.timing.claim)}"',
             )
         ).errors
@@ -284,9 +308,9 @@ WARNINGS = [
     (SERVERS, 'zookeeper = ["zk1:2181", "zk2:2181"]', 3, "cluster.zookeeper", "odd number"),
     (
         INTERVAL,
-        'lease = "200ms"\ndetection = "300ms"',
+        'lease = "200ms"\nfailure_timeout = "300ms"',
         8,
-        "heartbeat.detection",
+        "heartbeat.failure_timeout",
         'just 3 intervals, so a heartbeat that comes a little late counts as lost; write "350ms"',
     ),
     (N3, "", 12, "node", "two voters: when one dies"),
@@ -514,12 +538,12 @@ def test_what_is_rejected_in_a_list_moves_and_hides_nothing_after_it(
     ("changes", "keys"),
     [
         (
-            (INTERVAL, 'interval = 100\nlease = "300ms"\ndetection = "310ms"'),
-            ["heartbeat.interval", "heartbeat.detection"],
+            (INTERVAL, 'interval = 100\nlease = "300ms"\nfailure_timeout = "310ms"'),
+            ["heartbeat.interval", "heartbeat.failure_timeout"],
         ),
         (
-            (INTERVAL, 'interval = "100ms"\nlease = "150ms"\ndetection = 1'),
-            ["heartbeat.lease", "heartbeat.detection"],
+            (INTERVAL, 'interval = "100ms"\nlease = "150ms"\nfailure_timeout = 1'),
+            ["heartbeat.lease", "heartbeat.failure_timeout"],
         ),
         (
             (INTERVAL, 'interval = "100ms"\nlease = "150ms"\nport = "a"'),
@@ -572,12 +596,12 @@ def test_a_lone_value_is_told_as_the_list_that_it_should_be(value: str, remedy: 
 def test_what_groups_want_is_told_along_with_all_else() -> None:
     found = faults(
         (SERVERS, "zookeeper = 1"),
-        (NODES, NODES + '\nfailback = "5m"\nwith = ["db"]\nfencing = "no"'),
+        (NODES, NODES + '\nfailback = "5m"\ncolocate_with = ["db"]\nfencing = "no"'),
     )
     assert {fault[1] for fault in found} == {
         "cluster.zookeeper",
         "group.crm.failback",
-        "group.crm.with",
+        "group.crm.colocate_with",
         "group.crm.fencing",
     }
 
@@ -590,7 +614,7 @@ def test_what_groups_want_is_told_along_with_all_else() -> None:
         (SERVERS, 'zookeeper = ["zk1", "zk 2"]'),
         ("[node.n2]\n" + N2, "[node]\nn2 = 1"),
         (NODES, 'nodes = ["n1", 2]'),
-        ('valid_lft = "2s"', 'valid_lft = 9\nrenewal = "3s"'),
+        ('lifetime = "2s"', 'lifetime = 9\nrenew_interval = "3s"'),
     ],
 )
 def test_what_rests_on_a_value_that_cannot_be_used_is_not_said(changes: tuple[str, str]) -> None:

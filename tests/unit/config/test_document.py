@@ -101,7 +101,10 @@ def test_times_follow_from_the_interval() -> None:
 
 def test_times_that_are_given_are_used() -> None:
     times = document(
-        ('interval = "100ms"', 'lease = "250ms"\ndetection = "400ms"\n[zookeeper]\nclaim = "3s"')
+        (
+            'interval = "100ms"',
+            'lease = "250ms"\nfailure_timeout = "400ms"\n[zookeeper]\nlease_ttl = "3s"',
+        )
     ).timing
     assert (times.lease, times.detection) == (250 * MILLISECOND, 400 * MILLISECOND)
     assert times.claim == 3 * SECOND

@@ -84,8 +84,10 @@ def test_devices_are_given_to_the_adapter_without_their_secrets() -> None:
 
 
 def test_what_holds_for_all_devices_and_for_a_node() -> None:
-    more = '\n[fencing]\nmax_per_hour = 2\ntest_every = "90d"\npriority_delay = "5s"\n'
-    text = (REQUIRED + IPMI + PDU).replace("witness = true", 'witness = true\nstart = "clean"')
+    more = '\n[fencing]\nmax_per_hour = 2\ntest_interval = "90d"\npriority_delay = "5s"\n'
+    text = (REQUIRED + IPMI + PDU).replace(
+        "witness = true", "witness = true\nstandby_after_fencing = true"
+    )
     read = document(text + more)
     spec = cluster_spec(read)
     assert (spec.fences_per_hour, spec.priority_delay) == (2, 5 * SECOND)
@@ -130,8 +132,8 @@ BAD = [
     (("[fence.pdu]", "[fence.PDU]"), "fence.PDU", "cannot be a name"),
     (("[fence.pdu]", "[fencing]\nmax_per_hour = 0\n[fence.pdu]"), "fencing.max_per_hour", "from 1"),
     (
-        ("[fence.pdu]", '[fencing]\ntest_every = "500d"\n[fence.pdu]'),
-        "fencing.test_every",
+        ("[fence.pdu]", '[fencing]\ntest_interval = "500d"\n[fence.pdu]'),
+        "fencing.test_interval",
         "longer than a year",
     ),
     (("witness = true", 'start = "dirty"'), "node.n3.start", 'write "auto" or "clean"'),
@@ -222,7 +224,7 @@ def test_a_list_and_a_table_of_nodes_without_plugs_are_the_same() -> None:
 def test_what_is_shown_with_all_defaults_is_the_same_document() -> None:
     read = document(REQUIRED + IPMI + PDU)
     shown = tomli_w.dumps(to_tables(read, defaults=True))
-    assert 'test_every = "30d"' in shown
+    assert 'test_interval = "30d"' in shown
     again = document(shown)
     assert (again.fence, again.fencing) == (read.fence, read.fencing)
     assert digest(again) == digest(read)
@@ -249,7 +251,7 @@ def test_what_would_come_of_a_change_is_foretold() -> None:
         "fence device ipmi-n1 is asked so from its next action on",
         "fencing: counts at once",
     ]
-    assert {one.what for one in consequences} == {"counts"}
+    assert {one.what for one in consequences} == {"setting"}
 
 
 def test_a_difference_is_told_by_its_key() -> None:

@@ -107,7 +107,7 @@ def test_what_the_sample_writes_out_are_the_defaults_where_it_says_so() -> None:
 
 def test_the_transcript_in_the_reference_is_what_check_prints() -> None:
     text = SAMPLE.read_text().replace(
-        'interval = "100ms"\n', 'interval = "100ms"\ndetection = "250ms"\n'
+        'interval = "100ms"\n', 'interval = "100ms"\nfailure_timeout = "250ms"\n'
     )
     text = text.replace('addresses = ["10.0.0.13"', 'adresses = ["10.0.0.13"')
     found = [fault.located("/etc/hamgr/hamgr.toml") for fault in parse(text).errors]

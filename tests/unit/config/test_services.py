@@ -15,9 +15,9 @@ HOOK = f"{PROMOTE}\n{DEMOTE}\n{MONITOR}"
 SERVICE = [
     (
         NODES,
-        NODES + '\nneeds = { pingd = ">= 1OO" }',
+        NODES + '\nnode_attributes = { pingd = ">= 1OO" }',
         22,
-        "group.crm.needs.pingd",
+        "group.crm.node_attributes.pingd",
         'is never met: after >= comes a number, such as ">= 100"',
     ),
     (PROMOTE, 'promote = "bin/promote"', 26, "group.crm.service[0].promote", "not a full path"),
@@ -133,16 +133,34 @@ POLICY = [
     (NODES, NODES + "\nprefer = { n1 = 1.5 }", 22, "group.crm.prefer.n1", "a whole number"),
     (NODES, NODES + "\nprefer = { n3 = 5 }", 22, "group.crm.prefer", "n3 is not among the nodes"),
     (NODES, NODES + "\nstickiness = -5", 22, "group.crm.stickiness", "write 0 or more"),
-    (NODES, NODES + '\nwith = ["db"]', 22, "group.crm.with", "db is not configured"),
     (
         NODES,
-        NODES + '\napart = [{ group = "db", score = -5 }]',
+        NODES + '\ncolocate_with = ["db"]',
         22,
-        "group.crm.apart",
+        "group.crm.colocate_with",
+        "db is not configured",
+    ),
+    (
+        NODES,
+        NODES + '\nanti_colocate_with = [{ group = "db", score = -5 }]',
+        22,
+        "group.crm.anti_colocate_with",
         "write more than 0",
     ),
-    (MONITOR, OTHER + 'with = ["crm"]\napart = ["crm"]', 32, "group.web.with", "must be apart"),
-    (MONITOR, OTHER + 'requires = ["web"]', 32, "group.web.requires", "names the group itself"),
+    (
+        MONITOR,
+        OTHER + 'colocate_with = ["crm"]\nanti_colocate_with = ["crm"]',
+        32,
+        "group.web.colocate_with",
+        "must be apart",
+    ),
+    (
+        MONITOR,
+        OTHER + 'start_after = ["web"]',
+        32,
+        "group.web.start_after",
+        "names the group itself",
+    ),
 ]
 
 
@@ -162,11 +180,14 @@ def test_fault(old: str, new: str, line: int, key: str, words: str) -> None:
 def test_ties_to_groups_that_are_not_there_are_told_with_all_other_faults() -> None:
     """Nodes that are wrong say nothing of names."""
     wrong = changed(
-        (NODES, 'nodes = ["n1", "n9"]\nstickiness = []\napart = ["crmm"]\nwith = ["crm"]')
+        (
+            NODES,
+            'nodes = ["n1", "n9"]\nstickiness = []\nanti_colocate_with = ["crmm"]\ncolocate_with = ["crm"]',
+        )
     )
     found = {fault.key: fault.text for fault in parse(wrong).errors}
-    assert found["group.crm.apart"] == "crmm is not configured"
-    assert found["group.crm.with"] == "names the group itself"
+    assert found["group.crm.anti_colocate_with"] == "crmm is not configured"
+    assert found["group.crm.colocate_with"] == "names the group itself"
     assert {"group.crm.nodes[1]", "group.crm.stickiness"} <= {*found}
 
 
@@ -188,7 +209,7 @@ def test_policies_are_read_as_they_are_written() -> None:
             + """
 prefer = { n1 = 100, n2 = "never" }
 failback = "after 5m"
-with = ["web", { group = "db", score = 50 }]
+colocate_with = ["web", { group = "db", score = 50 }]
 """,
         ),
         (

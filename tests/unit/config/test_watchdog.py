@@ -70,7 +70,7 @@ def test_what_runs_everywhere_promises_nothing() -> None:
     assert (
         faults(
             with_watchdog(DEVICE),
-            (STOP_WITHIN, 'mode = "everywhere"\nstop_within = "1s"'),
+            (STOP_WITHIN, 'mode = "clone"\nstop_within = "1s"'),
             ('vips = ["10.0.0.100/24"]\n', ""),
         )
         == []

@@ -14,7 +14,7 @@ vips = ["10.77.1.100/24", { address = "fd77:1::100/64", interface = "ring1" }]
 
 [group.lb]
 nodes = ["n1"]
-mode = "everywhere"
+mode = "clone"
 
 [[group.lb.service]]
 name = "proxy"
