@@ -1,19 +1,21 @@
-# Every target prepares what it needs by itself: Debian packages (as root) and .venv, see .ci/setup.
+# Each target installs what it needs: Debian packages and the virtual environment (see .ci/setup).
 SHELL := /bin/bash
 .SHELLFLAGS := -euo pipefail -c
 .DEFAULT_GOAL := help
+.NOTPARALLEL:
 
 BIN := .venv/bin
-READY := .venv/.ready
-TESTS := .venv/.ready-for-tests
+VENV := .venv/.ready
 COMPILED := build/compiled/.ready
 PYTEST := $(BIN)/pytest --durations=5 -rs
-SIMULATE := PYTHONPATH=build/compiled $(BIN)/python -P -m hamgr.simulation
-SEEDS ?= 1000
-FRESH ?= 130
-COUNTED ?= 20
-HOURS ?= 0
+SIMULATE := $(BIN)/python -m tests.simulator
+SIMULATE_COMPILED := PYTHONPATH=build/compiled:. $(BIN)/python -P -m tests.simulator
+SUITES := $(filter-out __pycache__,$(notdir $(patsubst %/,%,$(wildcard tests/integration/*/))))
+
+SUITE ?=
 JOBS ?= 2
+SEEDS ?= 1000
+HOURS ?= 0
 SCENARIOS ?=
 RUNS ?= 0
 BENCH ?=
@@ -22,63 +24,84 @@ FUZZ ?=
 FAULTS ?= 100
 SEED ?= 1
 
-.PHONY: help demo test test-all check sim soak fuzz lab-test fence-soak watchdog-test bench clean
+.PHONY: help demo demo-lab demo-simulated check format docs test test-integration test-all \
+	sim soak fuzz fence-soak bench clean
 
-help: ## say what can be made
-	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "make %-13s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
+help: ## list the targets
+	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "make %-17s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
 
-$(READY): pyproject.toml .ci/setup
+$(VENV): pyproject.toml constraints.txt
 	@.ci/setup
-
-$(TESTS): $(READY)
-	@.ci/setup --tests
 	@touch $@
 
-$(COMPILED): $(READY) tests/compiled.py $(wildcard hamgr/*.py hamgr/core/*.py hamgr/leader/*.py hamgr/speech/*.py hamgr/simulation/*.py)
-	@$(BIN)/python -m tests.compiled
+$(COMPILED): $(VENV) tests/simulator/compiled.py $(shell find hamgr -name '*.py')
+	@$(BIN)/python -m tests.simulator.compiled
 
-demo: $(READY) ## a cluster on this machine: crash, switchover, ZooKeeper down (build/demo.json)
-	@mkdir -p build
+demo: ## show three failovers in a cluster on this machine (simulated if not possible)
+	@if reason=$$(.ci/setup --can-run-lab); then \
+		$(MAKE) --no-print-directory demo-lab; \
+	else \
+		echo "The real demo cannot run here: $$reason."; \
+		echo "To see it, run 'sudo make demo' on a Debian 12 host or virtual machine."; \
+		echo "Showing the same failovers in the simulator instead."; \
+		$(MAKE) --no-print-directory demo-simulated; \
+	fi
+
+demo-lab: $(VENV)
+	@.ci/setup --lab
 	@$(BIN)/hamgr lab demo --json build/demo.json
 
-test: $(TESTS) $(COMPILED) ## the tests that fit continuous integration, with a sample of the lab's
-	@$(PYTEST) -n 3 --dist loadfile -m "not lab and not slow"
-	@$(SIMULATE) --fresh --seeds $(FRESH) --jobs $(JOBS)
-	@$(BIN)/python -m hamgr.simulation --fresh --first $(FRESH) --seeds $(COUNTED) --jobs $(JOBS) --reach
-	@$(PYTEST) -m "lab and not long and not slow"
+demo-simulated:
+	@.ci/setup --simulator
+	@build/simulator/bin/python -m hamgr lab demo --simulated
 
-test-all: $(TESTS) check sim ## everything: checks, simulated clusters, all tests
-	@.ci/setup --slow-tests
-	@$(PYTEST)
-
-check: $(READY) ## ruff, mypy, import contracts, the limits of the house
-	@$(BIN)/ruff check hamgr tests
+check: $(VENV) ## check formatting, lint, types, import layers and the manual
+	@$(BIN)/ruff format --check hamgr tests docs
+	@$(BIN)/ruff check hamgr tests docs
 	@$(BIN)/mypy
-	@$(BIN)/lint-imports
-	@$(PYTEST) -q tests/test_tidy.py
+	@$(BIN)/lint-imports --no-logo
+	@$(BIN)/mkdocs build --strict --quiet
 
-sim: $(COMPILED) ## SEEDS=1000 simulated clusters with random faults
-	@$(SIMULATE) --seeds $(SEEDS) --jobs $(JOBS)
+format: $(VENV) ## format the code and sort its imports
+	@$(BIN)/ruff check --select I --fix-only --quiet hamgr tests docs
+	@$(BIN)/ruff format hamgr tests docs
 
-soak: $(COMPILED) ## HOURS=0 simulated clusters without end, going on where the last soak ended (build/soak.json)
-	@$(SIMULATE) soak --jobs $(JOBS) --hours $(HOURS) --seconds 16
+docs: $(VENV) ## regenerate the reference pages and build the manual in build/site
+	@$(BIN)/python docs/generate_cli.py
+	@$(BIN)/python docs/generate_configuration.py
+	@$(BIN)/mkdocs build --strict --quiet
 
-fuzz: $(READY) ## DATAGRAMS=100000 hostile ones, guided by coverage: FUZZ="--target engine --keep"
+test: $(VENV) ## run the unit tests, the scenario scripts and a simulator sample
+	@$(PYTEST) -n $$(($(JOBS) + 1)) --dist worksteal -m "not slow" tests/unit tests/fuzz
+	@$(SIMULATE) --seeds 60 --jobs $(JOBS)
+
+test-integration: ## run a sample of each integration suite, or all of SUITE=name (needs root)
+	@.ci/setup --suites $(or $(SUITE),$(SUITES))
+	@$(MAKE) --no-print-directory --silent $(VENV)
+	@$(PYTEST) $(if $(SUITE),$(addprefix tests/integration/,$(SUITE)),-m sample tests/integration)
+
+test-all: check test sim ## run every test, including slow ones and whole suites (needs root)
+	@.ci/setup --suites $(SUITES) bench
+	@$(PYTEST) -n $(JOBS) -m slow tests/unit
+	@$(PYTEST) tests/integration tests/bench
+
+sim: $(COMPILED) ## simulate SEEDS=1000 clusters under random faults
+	@$(SIMULATE_COMPILED) --seeds $(SEEDS) --jobs $(JOBS)
+
+soak: $(COMPILED) ## simulate new seeds for HOURS=n (0: no limit); progress is in build/soak.json
+	@$(SIMULATE_COMPILED) soak --jobs $(JOBS) --hours $(HOURS) --seconds 16
+
+fuzz: $(VENV) ## fuzz the heartbeat decoder with DATAGRAMS=100000; FUZZ="--target engine"
 	@$(BIN)/python -m tests.fuzz --datagrams $(DATAGRAMS) $(FUZZ)
 
-lab-test: $(READY) ## real agents and ZooKeeper in network namespaces (root)
-	@$(PYTEST) -m "lab and not slow"
+fence-soak: $(VENV) ## inject FAULTS=100 random faults into a lab with fencing (needs root)
+	@.ci/setup --suites fencing
+	@$(BIN)/python -m tests.integration.fencing.fence_soak --faults $(FAULTS) --seed $(SEED)
 
-fence-soak: $(TESTS) ## FAULTS=100 SEED=1 random faults of nodes and of what cuts them off (root): ten minutes
-	@$(BIN)/python -m tests.lab.fence_soak --faults $(FAULTS) --seed $(SEED)
-
-watchdog-test: $(READY) ## virtual machines that their watchdog resets: some minutes
-	@.ci/setup --slow-tests
-	@$(PYTEST) -s -m vm tests/vm
-
-bench: $(TESTS) ## hamgr beside keepalived: SCENARIOS=node_crash,isolate RUNS=5 for a part (root)
+bench: $(VENV) ## compare with Keepalived; SCENARIOS=node_crash RUNS=5 for a part (needs root)
+	@.ci/setup --suites bench
 	@$(BIN)/python -m tests.bench --scenarios "$(SCENARIOS)" --runs $(RUNS) $(BENCH)
 
-clean: ## remove what was built, .venv included
+clean: ## remove everything that was built, including .venv
 	rm -rf .venv build *.egg-info .pytest_cache .mypy_cache .ruff_cache .import_linter_cache .hypothesis
 	find . -name __pycache__ -type d -prune -exec rm -rf {} +

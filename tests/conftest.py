@@ -1,19 +1,18 @@
-"""How far properties are searched: the same examples in every run, unless asked for more.
+"""Hypothesis profiles. By default, every run tries the same examples.
 
-`pytest --hypothesis-profile=search` looks at many more, others every time; what it finds, it prints
-with the seed, and looks at again first.
+`pytest --hypothesis-profile=search` tries many more examples, and different ones in each run.
 """
 
 from hypothesis import HealthCheck, settings
 
 settings.register_profile(
-    "same",
+    "fixed",
     derandomize=True,
     deadline=None,
     print_blob=True,
     suppress_health_check=[HealthCheck.too_slow],
 )
 settings.register_profile(
-    "search", settings.get_profile("same"), derandomize=False, max_examples=5000
+    "search", settings.get_profile("fixed"), derandomize=False, max_examples=5000
 )
-settings.load_profile("same")
+settings.load_profile("fixed")

@@ -1,6 +1,6 @@
-"""What helpers of these tests assert is explained as it is in the tests themselves."""
+"""Fixtures and hooks shared by the integration suites."""
 
-from collections.abc import Iterator
+from collections.abc import Generator, Iterator
 from typing import TYPE_CHECKING
 
 import pytest
@@ -19,3 +19,13 @@ def scene(lab: "Lab") -> "Iterator[Scene]":
 
     with healed(lab) as found:
         yield found
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_makereport() -> Generator[None, pytest.TestReport, pytest.TestReport]:
+    """Report a skipped integration test as failed, so that a missing component is noticed."""
+    report = yield
+    if report.skipped and not hasattr(report, "wasxfail"):
+        report.outcome = "failed"
+        report.longrepr = f"integration tests must not be skipped: {report.longrepr}"
+    return report

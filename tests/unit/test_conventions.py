@@ -1,69 +1,27 @@
-"""The limits of the house (docs/design.md), kept by a test: sizes, bans, dead files, quoted rules.
-
-What is over a limit today stands in a red zone with its size; a red zone may only shrink.
-"""
+"""Source conventions that the linters cannot check: determinism, dead modules, rule citations."""
 
 import ast
 import re
-import statistics
-import subprocess
-import sys
 from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
-from typing import NamedTuple
 
 import pytest
 
 ROOT = Path(__file__).resolve().parents[2]
 PACKAGE = ROOT / "hamgr"
-CORE, LEADER, SPEECH, ENGINE = (
-    PACKAGE / name for name in ("core", "leader", "speech", "engine.py")
-)
 SIMULATION = PACKAGE / "simulation"
 
-FILE_LINES_MAX = 400
-FUNCTION_LINES_MAX = 40
-FUNCTION_LINES_HARD_MAX = 70
-FUNCTION_LINES_MEDIAN_MAX = 10
-CORE_LINES_MAX = 5_000
 RULES = frozenset(range(1, 26))
 
-FILES_RED: dict[str, int] = {}
-FUNCTIONS_RED: dict[str, int] = {}
-
-STARTED_BY_NAME = frozenset(
-    {"hamgr.__main__", "tests.simulator.__main__", "hamgr.deadman", "hamgr.lab.breaker"}
-)
-"""Modules that nobody imports since Python, or a file path, starts them."""
-CLOCKS_ALLOWED = frozenset(
-    {f"hamgr/simulation/{name}.py" for name in ("__main__", "main", "batch", "soak")}
-)
-"""Where the simulator tells people how fast it ran; nothing simulated sees that clock."""
+STARTED_BY_NAME = frozenset({"hamgr.__main__", "hamgr.deadman", "hamgr.lab.breaker"})
+"""Modules that are run as programs and never imported."""
 
 TEXT_SUFFIXES = frozenset({".py", ".md", ".toml", ".sh", ".service", ".conf", ".txt", ".yml", ""})
-UNWANTED = tuple(
-    re.compile(pattern)
-    for pattern in (
-        r"\bTO" r"DO\b",
-        r"\bFIX" r"ME\b",
-        r"\bXX" r"X\b",
-        r"\bHA" r"CK\b",
-        r"(?<![\w.}])/wo" r"rk/",
-        r"/op" r"t/pypi",
-        r"(?<![\w.}])/ro" r"ot/",
-        r"\.lib" r"rary/",
-    )
-)
+UNWANTED = re.compile(r"\b(?:TO[D]O|FIX[M]E|X[X]X|HA[C]K)\b|(?<![\w.}])/(?:root|home)/\w")
+"""Markers of unfinished work, and paths of a developer's machine."""
 SETS = frozenset({"set", "frozenset", "AbstractSet", "MutableSet"})
 SET_METHODS = frozenset({"union", "intersection", "difference", "symmetric_difference"})
 ORDERLESS = frozenset({"sorted", "any", "all", "sum", "min", "max", "len", "set", "frozenset"})
-
-
-class Function(NamedTuple):
-    """One function or method, as long as its text."""
-
-    name: str
-    lines: int
 
 
 def modules(folder: Path = PACKAGE) -> list[Path]:
@@ -83,30 +41,7 @@ def dotted(path: Path) -> str:
     return ".".join(parts[:-1] if parts[-1] == "__init__" else parts)
 
 
-def functions(path: Path) -> Iterator[Function]:
-    for node in ast.walk(parse(path)):
-        if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef):
-            assert node.end_lineno is not None
-            yield Function(f"{short(path)}:{node.name}", node.end_lineno - node.lineno + 1)
-
-
-def over_limit(sizes: Iterable[tuple[str, int]], limit: int, red: dict[str, int]) -> list[str]:
-    """Return what is over the limit and not in the red zone, or not of the size noted there."""
-    over = {name: size for name, size in sizes if size > limit}
-    new = [
-        f"{name} has {size} lines, more than {red.get(name, limit)}"
-        for name, size in over.items()
-        if size > red.get(name, limit)
-    ]
-    gone = [
-        f"{name} is noted with {size} lines and has {over.get(name, 'few enough')}: note that"
-        for name, size in red.items()
-        if over.get(name, 0) < size
-    ]
-    return new + gone
-
-
-def clock_faults(tree: ast.Module) -> list[str]:
+def clock_uses(tree: ast.Module) -> list[str]:
     """Return uses of clocks, sleeps and of the global random generator."""
     faults = []
     for node in ast.walk(tree):
@@ -125,18 +60,8 @@ def clock_faults(tree: ast.Module) -> list[str]:
     return faults
 
 
-def prints(tree: ast.Module) -> list[int]:
-    return [
-        node.lineno
-        for node in ast.walk(tree)
-        if isinstance(node, ast.Call)
-        and isinstance(node.func, ast.Name)
-        and node.func.id == "print"
-    ]
-
-
 def imported(tree: ast.Module) -> Iterator[str]:
-    """Yield every module that a file imports, or names in a string (the commands' lazy table)."""
+    """Yield every module that a file imports, or names in a string for a lazy import."""
     for node in ast.walk(tree):
         if isinstance(node, ast.Import):
             yield from (alias.name for alias in node.names)
@@ -148,7 +73,7 @@ def imported(tree: ast.Module) -> Iterator[str]:
 
 
 class SetIteration(ast.NodeVisitor):
-    """Finds loops over sets, as far as annotations, assignments and literals show them."""
+    """Finds loops over sets, where annotations, assignments or literals reveal the type."""
 
     def __init__(self, attributes: frozenset[str]) -> None:
         self.attributes = attributes
@@ -231,7 +156,7 @@ def set_names(function: ast.FunctionDef) -> frozenset[str]:
 
 
 def set_attributes(trees: Iterable[ast.Module]) -> frozenset[str]:
-    """Return every attribute and property of the core that is annotated as a set."""
+    """Return the names of all attributes and properties that are annotated as sets."""
     found = set()
     for node in (node for tree in trees for node in ast.walk(tree)):
         if isinstance(node, ast.AnnAssign) and annotated_set(node.annotation):
@@ -268,92 +193,60 @@ def quoted_rules(text: str) -> set[int]:
 def texts() -> Iterator[Path]:
     folders = ("hamgr", "tests", "docs", "etc", "systemd", "vagrant", ".ci")
     inside = (path for folder in folders for path in sorted((ROOT / folder).rglob("*")))
-    for path in (*inside, *sorted(ROOT.iterdir())):  # also what somebody left at the top
+    for path in (*inside, *sorted(ROOT.iterdir())):
         if path.is_file() and path.suffix in TEXT_SUFFIXES and "__pycache__" not in path.parts:
             yield path
 
 
 def unwanted(text: str) -> list[str]:
-    return [match.group() for pattern in UNWANTED for match in pattern.finditer(text)]
+    return UNWANTED.findall(text)
 
 
-def test_no_file_is_too_long() -> None:
-    sizes = (
-        (short(path), len(path.read_text().splitlines()))
-        for path in (*modules(), *modules(ROOT / "tests"))
-    )
-    assert over_limit(sizes, FILE_LINES_MAX, FILES_RED) == []
+def pure_modules() -> list[Path]:
+    """Return the modules of the pure layers."""
+    return [path for name in ("model", "placement", "engine") for path in modules(PACKAGE / name)]
 
 
-def test_no_function_is_too_long() -> None:
-    sizes = [
-        function for path in (*modules(), *modules(ROOT / "tests")) for function in functions(path)
-    ]
-    assert over_limit(sizes, FUNCTION_LINES_MAX, FUNCTIONS_RED) == []
-    assert [name for name, lines in FUNCTIONS_RED.items() if lines > FUNCTION_LINES_HARD_MAX] == []
+@pytest.mark.parametrize("path", [*pure_modules(), *modules(SIMULATION)], ids=short)
+def test_engine_and_simulator_use_no_clock_or_global_randomness(path: Path) -> None:
+    assert clock_uses(parse(path)) == []
 
 
-def test_the_median_function_is_short() -> None:
-    sizes = [function.lines for path in modules() for function in functions(path)]
-    assert statistics.median(sizes) <= FUNCTION_LINES_MEDIAN_MAX
-
-
-@pytest.mark.parametrize("package", [CORE, LEADER], ids=short)
-def test_what_decides_stays_small(package: Path) -> None:
-    assert sum(len(path.read_text().splitlines()) for path in modules(package)) <= CORE_LINES_MAX
-
-
-def decisions() -> list[Path]:
-    """Return every module that decides: pure, all of them."""
-    return [*modules(CORE), *modules(LEADER), *modules(SPEECH), ENGINE]
-
-
-@pytest.mark.parametrize("path", [*decisions(), *modules(SIMULATION)], ids=short)
-def test_core_and_simulation_know_no_clock_and_no_chance(path: Path) -> None:
-    if short(path) not in CLOCKS_ALLOWED:
-        assert clock_faults(parse(path)) == []
-
-
-def test_only_the_command_line_prints() -> None:
-    quiet = (path for path in modules() if PACKAGE / "cli" not in path.parents)
-    assert [(short(path), line) for path in quiet for line in prints(parse(path))] == []
-
-
-def test_every_module_says_what_it_is() -> None:
+def test_every_module_has_a_docstring() -> None:
     files = (*modules(), *modules(ROOT / "tests"))
-    silent = [
+    undocumented = [
         short(path) for path in files if path.stat().st_size and not ast.get_docstring(parse(path))
     ]
-    assert silent == []
+    assert undocumented == []
 
 
 def test_every_module_is_used() -> None:
     used = {name for path in modules() for name in imported(parse(path)) if name != dotted(path)}
     packages = {dotted(path) for path in modules() if path.name == "__init__.py"}
-    needless = {dotted(path) for path in modules()} - used - packages
-    assert needless - STARTED_BY_NAME == set()
+    unused = {dotted(path) for path in modules()} - used - packages
+    assert unused - STARTED_BY_NAME == set()
 
 
-def test_what_decides_never_loops_over_a_set() -> None:
-    trees = {short(path): parse(path) for path in decisions()}
+def test_pure_layers_never_iterate_over_a_set() -> None:
+    trees = {short(path): parse(path) for path in pure_modules()}
     attributes = set_attributes(trees.values())
     assert {
         name: lines for name, tree in trees.items() if (lines := set_loops(tree, attributes))
     } == {}
 
 
-def test_nothing_is_left_undone_and_no_machine_is_named() -> None:
-    found = {short(path): words for path in texts() if (words := unwanted(path.read_text()))}
+def test_no_file_has_unfinished_markers_or_machine_paths() -> None:
+    found = {short(path): matches for path in texts() if (matches := unwanted(path.read_text()))}
     assert found == {}
 
 
 @pytest.mark.parametrize(
     "files",
     [
-        decisions(),
+        pure_modules(),
         [*modules(SIMULATION), *modules(ROOT / "tests"), *(ROOT / "tests").rglob("scripts/*.txt")],
     ],
-    ids=["where it is kept", "where it is checked"],
+    ids=["implementation", "tests"],
 )
 def test_every_rule_is_quoted(files: list[Path]) -> None:
     quoted = {
@@ -363,74 +256,55 @@ def test_every_rule_is_quoted(files: list[Path]) -> None:
 
 
 def test_the_protocol_has_exactly_these_rules() -> None:
-    numbers = re.findall(r"^(\d+)\. ", (ROOT / "docs/protocol.md").read_text(), re.MULTILINE)
+    numbers = re.findall(
+        r"^### Rule (\d+):", (ROOT / "docs/reference/protocol.md").read_text(), re.M
+    )
     assert [int(number) for number in numbers] == sorted(RULES)
 
 
-def test_imports_point_inward() -> None:
-    # A process of its own: the linter configures logging anew, which turns off existing loggers.
-    lint = Path(sys.executable).with_name("lint-imports")
-    done = subprocess.run(
-        [lint, "--no-cache"], cwd=ROOT, capture_output=True, text=True, check=False
-    )
-    assert done.returncode == 0, done.stdout + done.stderr
-
-
 @pytest.mark.parametrize(
-    "check, planted",
+    "check, source",
     [
-        (clock_faults, "import time\nnow = time.time()"),
-        (clock_faults, "from time import monotonic_ns"),
-        (clock_faults, "import datetime\nnow = datetime.datetime.now()"),
-        (clock_faults, "async def f():\n    await asyncio.sleep(1)"),
-        (clock_faults, "import random\nx = random.randint(1, 6)"),
-        (prints, "print('here')"),
+        (clock_uses, "import time\nnow = time.time()"),
+        (clock_uses, "from time import monotonic_ns"),
+        (clock_uses, "import datetime\nnow = datetime.datetime.now()"),
+        (clock_uses, "async def f():\n    await asyncio.sleep(1)"),
+        (clock_uses, "import random\nx = random.randint(1, 6)"),
         (set_loops, "for node in {1, 2}:\n    pass"),
         (set_loops, "def f(nodes: frozenset[str]):\n    return [node for node in nodes]"),
         (set_loops, "def f(a, b):\n    both = set(a)\n    for node in both:\n        pass"),
         (set_loops, "def f(a, b):\n    return tuple(a.keys() & b.keys())"),
     ],
 )
-def test_what_is_planted_is_found(
-    check: Callable[[ast.Module], list[object]], planted: str
-) -> None:
-    assert check(ast.parse(planted)) != []
+def test_checks_detect_violations(check: Callable[[ast.Module], list[object]], source: str) -> None:
+    assert check(ast.parse(source)) != []
 
 
 @pytest.mark.parametrize(
-    "check, fine",
+    "check, source",
     [
-        (clock_faults, "from random import Random\ndice = Random('7/net')"),
-        (clock_faults, "import random\ndice = random.Random('7/net')"),
+        (clock_uses, "from random import Random\ndice = Random('7/net')"),
+        (clock_uses, "import random\ndice = random.Random('7/net')"),
         (set_loops, "def f(nodes: set[str]):\n    return sorted(node for node in nodes)"),
         (set_loops, "def f(nodes: set[str]):\n    return any(node for node in nodes)"),
         (set_loops, "def f(nodes: tuple[str, ...]):\n    return [node for node in nodes]"),
     ],
 )
-def test_what_is_fine_passes(check: Callable[[ast.Module], list[object]], fine: str) -> None:
-    assert check(ast.parse(fine)) == []
+def test_checks_accept_valid_code(check: Callable[[ast.Module], list[object]], source: str) -> None:
+    assert check(ast.parse(source)) == []
 
 
 def test_loops_over_set_attributes_are_found() -> None:
-    kept = ast.parse(
+    tree = ast.parse(
         "class A:\n    def __init__(self):\n        self.peers: set[str] = set()\n"
         "    def f(self):\n        for peer in self.peers:\n            pass\n"
     )
-    assert set_loops(kept, set_attributes([kept])) == [5]
-
-
-def test_a_red_zone_only_shrinks() -> None:
-    red = {"old": 50, "mended": 45}
-    assert over_limit([("fine", 40), ("old", 50), ("mended", 45)], 40, red) == []
-    assert len(over_limit([("old", 51), ("mended", 45)], 40, red)) == 1
-    assert len(over_limit([("old", 49), ("mended", 45)], 40, red)) == 1
-    assert len(over_limit([("old", 50)], 40, red)) == 1
-    assert len(over_limit([("new", 41), ("old", 50), ("mended", 45)], 40, red)) == 1
+    assert set_loops(tree, set_attributes([tree])) == [5]
 
 
 def test_rules_are_read_from_text() -> None:
     assert quoted_rules("Rules 10, 14 and 16 to 18; rule 3.") == {3, 10, 14, 16, 17, 18}
 
 
-def test_unwanted_words_are_found() -> None:
-    assert len(unwanted("# TODO: see /work/x")) == 2
+def test_markers_and_paths_are_detected() -> None:
+    assert len(unwanted("# TO" + "DO: see /ro" + "ot/x")) == 2

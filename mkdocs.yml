@@ -1,0 +1,62 @@
+site_name: hamgr
+site_description: A cluster manager for virtual IPs and the services behind them
+site_dir: build/site
+exclude_docs: |
+  *.py
+  __pycache__/
+theme:
+  name: material
+  font: false
+  features: [navigation.sections, content.code.copy]
+validation:
+  omitted_files: warn
+  absolute_links: warn
+  unrecognized_links: warn
+  anchors: warn
+markdown_extensions:
+  - admonition
+  - toc:
+      permalink: true
+  - pymdownx.superfences:
+      custom_fences:
+        - name: mermaid
+          class: mermaid
+          format: !!python/name:pymdownx.superfences.fence_code_format
+nav:
+  - index.md
+  - Tutorial:
+      - tutorial/first-failover.md
+  - How-to guides:
+      - how-to/install.md
+      - how-to/operate.md
+      - how-to/change-configuration.md
+      - how-to/fencing.md
+      - how-to/watchdog.md
+      - how-to/secure-zookeeper.md
+      - how-to/rotate-key.md
+      - how-to/rebuild-zookeeper.md
+      - how-to/migrate-from-keepalived.md
+      - how-to/migrate-from-pacemaker.md
+      - how-to/write-a-driver.md
+  - Reference:
+      - reference/cli.md
+      - reference/configuration.md
+      - reference/status.md
+      - Drivers:
+          - reference/drivers/hook.md
+          - reference/drivers/systemd.md
+          - reference/drivers/ocf.md
+      - reference/systemd-units.md
+      - reference/ports.md
+      - reference/protocol.md
+      - reference/glossary.md
+      - reference/limitations.md
+  - Explanation:
+      - explanation/concepts.md
+      - explanation/services.md
+      - explanation/placement.md
+      - explanation/fencing.md
+      - explanation/architecture.md
+      - explanation/simulator.md
+      - explanation/performance.md
+      - explanation/comparison.md
