@@ -3,7 +3,7 @@
 from msgspec import Struct, field
 
 from hamgr.engine.inspect import Snapshot
-from hamgr.model.records import Config, Request
+from hamgr.model.records import ConfigRecord, Request
 from hamgr.model.spec import ClusterSpec
 from hamgr.model.types import DeviceName, GroupName, Instant, NodeName
 from hamgr.ports import FenceTestRecord, WatchdogStatus
@@ -137,7 +137,7 @@ class ApplyCommand(Struct, frozen=True, tag_field="do", tag="apply", forbid_unkn
     Its revision is one more than that of the document whose place it takes.
     """
 
-    config: Config
+    config: ConfigRecord
 
 
 class RebuildCommand(
@@ -240,7 +240,7 @@ class AttributesCommand(
 class StopCommand(Struct, frozen=True, tag_field="do", tag="stop", forbid_unknown_fields=True):
     """The orderly stop. Answered by {"stopping": true} when it has begun."""
 
-    why: str = "an operator's word"
+    reason: str = "an operator's word"
 
 
 class ReloadCommand(Struct, frozen=True, tag_field="do", tag="reload", forbid_unknown_fields=True):

@@ -296,7 +296,7 @@ class Switch:
             self._words[ACTING] = 0
         if slots and self._said != (deadline, left):
             self._said = (deadline, left)
-            why = (
+            reason = (
                 "told to"
                 if self._ordered
                 else "deadline"
@@ -306,7 +306,7 @@ class Switch:
             self.tell(
                 "acted",
                 ",".join(self._groups[slot][0] for slot in slots),
-                why,
+                reason,
                 f"{(done - deadline) / 1e6:+.2f} ms" if deadline else "long past",
                 left or "verified",
             )

@@ -10,7 +10,7 @@ from typing import Protocol
 
 from msgspec import Struct
 
-from hamgr.model.effects import RunDevice, RunService, TellReplicas, Write
+from hamgr.model.effects import NotifyReplicas, RunDevice, RunService, Write
 from hamgr.model.events import Event
 from hamgr.model.heartbeat import Heartbeat
 from hamgr.model.types import DeviceName, Epoch, GroupName, Instant, NodeName
@@ -161,7 +161,7 @@ class Services(Protocol):
     def kill(self, group: GroupName) -> None:
         """End all processes of a group's services: what has not stopped in its time."""
 
-    def tell(self, effect: TellReplicas) -> None:
+    def tell(self, effect: NotifyReplicas) -> None:
         """Tell the replicas of a group here what has become of another node's: best effort."""
 
     def retell(self) -> None:

@@ -206,7 +206,7 @@ class SwitchProcess:
         *,
         run_dir: Path,
         lock_fd: int,
-        on_death: Callable[[str], None] = lambda why: None,
+        on_death: Callable[[str], None] = lambda reason: None,
         promise: Callable[[GroupName], Promise] = lambda group: Promise(),
     ) -> None:
         """Make the shared page; lock_fd is the run directory's lock file (RunLock.fileno).
@@ -430,8 +430,8 @@ class SwitchProcess:
                 self._post(DeadlineSet(serial=int(facts[0])))
         elif what == "acted":
             self._acts += 1
-            groups, why, after, result = facts
-            self._last_act = f"{groups} ({why}, {after}): {result}"
+            groups, reason, after, result = facts
+            self._last_act = f"{groups} ({reason}, {after}): {result}"
             logger.warning("the dead-man's switch withdrew %s", self._last_act)
         elif what == "killed":
             logger.warning(
@@ -448,9 +448,9 @@ class SwitchProcess:
             return
         self._dead = running
         self._deaths += 1
-        why = f"the dead-man's switch (process {running.process}) died; starting another"
-        logger.error("%s", why)
-        self._on_death(why)
+        reason = f"the dead-man's switch (process {running.process}) died; starting another"
+        logger.error("%s", reason)
+        self._on_death(reason)
         self._died.set()
 
     async def _bury(self) -> None:

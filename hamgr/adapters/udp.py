@@ -18,7 +18,7 @@ import time
 from collections import Counter, deque
 from collections.abc import Callable, Mapping
 
-from hamgr.model.codec import DATAGRAM_MAX, KEYS, Drop, Wire, fingerprints
+from hamgr.model.codec import DATAGRAM_MAX, KEYS, DropReason, HeartbeatCodec, fingerprints
 from hamgr.model.events import HeartbeatReceived
 from hamgr.model.heartbeat import Heartbeat
 from hamgr.model.types import SECOND, NodeName
@@ -49,7 +49,7 @@ class UdpTransport:
         node: NodeName,
         addresses: Mapping[NodeName, tuple[str, ...]],
         port: int,
-        wire: Wire,
+        wire: HeartbeatCodec,
         post: Post,
     ) -> None:
         """`addresses` are those of every node, this one included, in the order of the rings.
@@ -144,7 +144,7 @@ class UdpTransport:
             else:
                 self._counters["sent"] += 1
 
-    def use(self, wire: Wire) -> None:
+    def use(self, wire: HeartbeatCodec) -> None:
         """Sign and accept with other keys, from the next datagram on."""
         self._wire = wire
 
@@ -230,7 +230,7 @@ class UdpTransport:
 
     def _take(self, datagram: bytes, ring: int, peer: NodeName) -> None:
         heartbeat = self._wire.decode(datagram, self._node)
-        if isinstance(heartbeat, Drop):
+        if isinstance(heartbeat, DropReason):
             self._counters[f"dropped.{heartbeat.value}"] += 1
             self._lately.count(f"{heartbeat.value}.{peer}")
             return
@@ -242,7 +242,7 @@ class UdpTransport:
     def _number(self, heartbeat: Heartbeat, ring: int, keys: bytes) -> None:
         """Look at the number of a heartbeat: what does it repeat, and what was lost before it?"""
         peer = heartbeat.sender
-        number = (heartbeat.incarnation, heartbeat.sequence, heartbeat.part)
+        number = (heartbeat.incarnation, heartbeat.sequence, heartbeat.fragment)
         newest = self._newest.get((peer, ring), (0, 0, 0))
         if number <= newest:
             self._counters["repeated"] += 1

@@ -32,9 +32,9 @@ from hamgr.agent.status import process, status, status_line
 from hamgr.agent.tasks import spawn
 from hamgr.control import AgentStatus
 from hamgr.engine.engine import Engine
-from hamgr.engine.inspect import Explanation, explained, snapshot
-from hamgr.model.effects import BeginNewLife, Exit
-from hamgr.model.events import Event, StopAsked
+from hamgr.engine.inspect import Explanation, explain_group, snapshot
+from hamgr.model.effects import BeginNewIncarnation, Exit
+from hamgr.model.events import Event, StopRequested
 from hamgr.model.types import SECOND, Duration, GroupName, Instant, NodeName
 
 EXIT_HURRIED = 1
@@ -54,7 +54,7 @@ class Hurried:
     """A second signal came: the orderly stop was not waited for."""
 
 
-Over = BeginNewLife | Exit | Hurried | Exception
+Over = BeginNewIncarnation | Exit | Hurried | Exception
 """Why an engine is no longer fed."""
 Attempt = Callable[[], Awaitable[None]]
 
@@ -146,19 +146,19 @@ class Agent:
         finally:
             await self._close()
 
-    def stop(self, why: str) -> None:
+    def stop(self, reason: str) -> None:
         """Stop in order: hand over, say done, leave."""
         if self._stop.is_set():
             return
-        logger.info("stopping: %s", why)
+        logger.info("stopping: %s", reason)
         self._stop.set()
         self._outside.notify("STOPPING=1")
-        self.post(StopAsked(why=why))
+        self.post(StopRequested(reason=reason))
 
     async def _live(self) -> int:
         over: Over = await self._start() or await self._life(above=0)
-        while isinstance(over, BeginNewLife):
-            logger.warning("a new life begins: %s", over.why)
+        while isinstance(over, BeginNewIncarnation):
+            logger.warning("a new life begins: %s", over.reason)
             over = await self._life(above=over.incarnation_above)
         if isinstance(over, Exit):
             return 0
@@ -282,7 +282,7 @@ class Agent:
         return {
             "applied": self._applying.applied,
             "own": self._applying.own,
-            "refused": refusal.why if refusal is not None else "",
+            "refused": refusal.reason if refusal is not None else "",
         }
 
     async def _open_recorder(self) -> None:
@@ -420,9 +420,9 @@ class Agent:
         now = time.monotonic_ns()
         view = snapshot(self._engine, now) if self._loop.engine else None
         try:
-            kernel, why = self._outside.kernel(), self._waits_for
+            kernel, reason = self._outside.kernel(), self._waits_for
         except OSError as error:
-            kernel, why = (), f"the kernel's addresses cannot be read: {error}"
+            kernel, reason = (), f"the kernel's addresses cannot be read: {error}"
         me = process(
             self._about,
             self._outside,
@@ -430,7 +430,7 @@ class Agent:
             started_ago_s=(now - self._started) / SECOND,
             stopping=self._stop.is_set(),
             running=view is not None,
-            why=why,
+            reason=reason,
             worst_lateness=self._loop.worst_lateness,
         )
         return status(
@@ -446,7 +446,7 @@ class Agent:
     def _explain(self, group: GroupName, node: NodeName) -> Explanation:
         if not self._loop.engine:
             return Explanation(lines=("this node takes no part yet: see hamgr status",))
-        return explained(self._engine, group, node, time.monotonic_ns())
+        return explain_group(self._engine, group, node, time.monotonic_ns())
 
     def fed(self) -> Engine | None:
         """Return the engine that events go to now, if there is one."""

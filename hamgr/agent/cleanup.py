@@ -11,7 +11,7 @@ from hamgr.control import KernelAddress
 from hamgr.model.effects import RunService
 from hamgr.model.events import ServiceAnswered
 from hamgr.model.spec import ClusterSpec, GroupSpec, ServiceSpec
-from hamgr.model.types import SECOND, Duration, Epoch, Found, GroupName, Instant, NodeName
+from hamgr.model.types import SECOND, Duration, Epoch, GroupName, Instant, NodeName, ObservedState
 from hamgr.ports import Addresses, Services, Store
 
 _DOWNWARD = ("probe", "demote", "stop")
@@ -100,8 +100,8 @@ class Cleanup:
         failures = []
         for service in reversed(group.services):
             may_rest = (group.name, service.name) in self._in_file
-            if (may_rest and group.everywhere) or (
-                service.tells and await self._rests(group.name, service, may_rest)
+            if (may_rest and group.clone) or (
+                service.has_status and await self._rests(group.name, service, may_rest)
             ):
                 continue
             failure = ""  # what cannot be demoted may be stopped
@@ -109,8 +109,8 @@ class Cleanup:
                 if action not in service.actions:
                     continue
                 answer = await self._run(group.name, service, action)
-                failure = "" if answer.ok else answer.why
-                if answer.found is Found.ABSENT and not service.tells:
+                failure = "" if answer.ok else answer.reason
+                if answer.found is ObservedState.ABSENT and not service.has_status:
                     # What is not here has started nothing either, unless it was here then.
                     self._services.kill(group.name)
                     failure = ""
@@ -122,7 +122,9 @@ class Cleanup:
         """Tell whether it needs no right as it is: to demote a replica may mean to stop it."""
         answer = await self._run(group, service, "probe")
         at_rest = (
-            (Found.STOPPED, Found.STARTED) if may_rest and service.promotable else (Found.STOPPED,)
+            (ObservedState.STOPPED, ObservedState.STARTED)
+            if may_rest and service.promotable
+            else (ObservedState.STOPPED,)
         )
         return answer.ok and answer.found in at_rest
 
@@ -185,7 +187,7 @@ def longest_chain(spec: ClusterSpec) -> Duration:
         sum(
             service.timeout(action)
             for service in group.services
-            for action in (*service.actions, *(("probe",) if service.tells else ()))
+            for action in (*service.actions, *(("probe",) if service.has_status else ()))
             if action in _DOWNWARD
         )
         for group in spec.groups

@@ -34,7 +34,7 @@ from hamgr.control import (
     WatchCommand,
 )
 from hamgr.engine.inspect import Explanation
-from hamgr.model.records import Config, Request
+from hamgr.model.records import ConfigRecord, Request
 from hamgr.model.types import GroupName, NodeName
 
 SOCKET = "control.sock"
@@ -62,7 +62,7 @@ class ControlHandlers(msgspec.Struct, frozen=True, kw_only=True):
     reload: Callable[[], Awaitable[tuple[str, ...]]]
     recorder: Callable[[int], list[dict[str, Any]]]
     configuration: Callable[[], dict[str, Any]]
-    apply: Callable[[Config, Callable[[str], None]], Awaitable[Config]]
+    apply: Callable[[ConfigRecord, Callable[[str], None]], Awaitable[ConfigRecord]]
     rebuild: Callable[[tuple[NodeName, ...], Callable[[str], None]], Awaitable[str]]
     fence_test: Callable[
         [FenceTestCommand, float, Callable[[str], None]], Awaitable[FenceTestResult]
@@ -151,7 +151,7 @@ class ControlServer:
             case AttributesCommand():
                 await client.say(self._attributes(ask))
             case StopCommand():
-                self._desk.stop(ask.why)
+                self._desk.stop(ask.reason)
                 await client.say({"stopping": True})
             case ReloadCommand():
                 await client.say({"reloaded": await self._desk.reload()})

@@ -7,29 +7,29 @@ from typing import assert_never
 
 from hamgr.agent.disk import DiskWorker
 from hamgr.model.effects import (
-    ArmSwitch,
-    BeginNewLife,
+    AddAddresses,
+    ArmDeadman,
+    BeginNewIncarnation,
     CancelDevice,
     CancelService,
-    ClaimAddresses,
-    DisarmSwitch,
+    DisarmDeadman,
     Effect,
     Exit,
-    KeepFacts,
-    KeepMaintenance,
-    LoosenAddresses,
+    Log,
+    NotifyReplicas,
+    PinAddresses,
     Read,
-    Report,
+    RemoveAddresses,
     RunDevice,
     RunService,
+    SaveClusterState,
+    SaveMaintenance,
     SendHeartbeat,
     SetDeadline,
-    TellReplicas,
-    TightenAddresses,
-    WithdrawAddresses,
+    UnpinAddresses,
     Write,
 )
-from hamgr.model.events import DeadlineSet, Event, MaintenanceKept, ServiceAnswered, WriteAnswered
+from hamgr.model.events import DeadlineSet, Event, MaintenanceSaved, ServiceAnswered, WriteAnswered
 from hamgr.model.reasons import Code
 from hamgr.ports import (
     Addresses,
@@ -140,7 +140,7 @@ class Dispatcher:
         disk: DiskWorker,
         post: Post,
         *,
-        ended: Callable[[BeginNewLife | Exit], None],
+        ended: Callable[[BeginNewIncarnation | Exit], None],
     ) -> None:
         """ended is called when the engine says that its life, or all of it, is over."""
         self._ports, self._disk, self._post, self._ended = ports, disk, post, ended
@@ -153,83 +153,81 @@ class Dispatcher:
             return
         self.outstanding.asked(effect)
         match effect:
-            case Report():
+            case Log():
                 report(effect)
             case Write():
                 self._ports.coordinator.write(effect)
             case Read():
                 self._ports.coordinator.read(effect.paths)
-            case SetDeadline() | ArmSwitch() | DisarmSwitch():
+            case SetDeadline() | ArmDeadman() | DisarmDeadman():
                 self._guard(effect)
-            case ClaimAddresses() | WithdrawAddresses() | LoosenAddresses() | TightenAddresses():
+            case AddAddresses() | RemoveAddresses() | PinAddresses() | UnpinAddresses():
                 self._move(effect)
-            case RunService() | CancelService() | TellReplicas():
+            case RunService() | CancelService() | NotifyReplicas():
                 self._serve(effect)
-            case KeepFacts() | KeepMaintenance():
+            case SaveClusterState() | SaveMaintenance():
                 self._keep(effect)
             case RunDevice():
                 self._ports.devices.run(effect)
             case CancelDevice(run=run):
                 self._ports.devices.cancel(run)
-            case BeginNewLife() | Exit():
+            case BeginNewIncarnation() | Exit():
                 self._ended(effect)
             case _:
                 assert_never(effect)
 
-    def _guard(self, effect: SetDeadline | ArmSwitch | DisarmSwitch) -> None:
+    def _guard(self, effect: SetDeadline | ArmDeadman | DisarmDeadman) -> None:
         switch, watchdog = self._ports.deadman, self._ports.watchdog
         match effect:
             case SetDeadline(deadline=deadline):
                 switch.set_deadline(deadline, effect.serial, effect.confirm)
                 watchdog.set_deadline(deadline)
                 self._ports.addresses.hold_until(deadline)
-            case ArmSwitch(group=group):
+            case ArmDeadman(group=group):
                 switch.arm(group)
                 watchdog.arm(group)
-            case DisarmSwitch(group=group):
+            case DisarmDeadman(group=group):
                 switch.disarm(group)
                 watchdog.disarm(group)
 
-    def _serve(self, effect: RunService | CancelService | TellReplicas) -> None:
+    def _serve(self, effect: RunService | CancelService | NotifyReplicas) -> None:
         services = self._ports.services
         match effect:
             case RunService():
                 services.run(effect)
             case CancelService():
                 services.cancel(effect.run)
-            case TellReplicas():
+            case NotifyReplicas():
                 services.tell(effect)
 
-    def _move(
-        self, effect: ClaimAddresses | WithdrawAddresses | LoosenAddresses | TightenAddresses
-    ) -> None:
+    def _move(self, effect: AddAddresses | RemoveAddresses | PinAddresses | UnpinAddresses) -> None:
         addresses = self._ports.addresses
         match effect:
-            case ClaimAddresses():
+            case AddAddresses():
                 addresses.add(effect.group, effect.epoch, effect.probe)
-            case WithdrawAddresses():
+            case RemoveAddresses():
                 addresses.remove(effect.group, effect.epoch)
-            case LoosenAddresses():
+            case PinAddresses():
                 addresses.pin(effect.group)
-            case TightenAddresses():
+            case UnpinAddresses():
                 addresses.unpin(effect.group, effect.epoch)
 
-    def _keep(self, effect: KeepFacts | KeepMaintenance) -> None:
+    def _keep(self, effect: SaveClusterState | SaveMaintenance) -> None:
         store = self._ports.store
         match effect:
-            case KeepFacts(cluster_id=cluster_id, revision=revision):
+            case SaveClusterState(cluster_id=cluster_id, revision=revision):
                 self._disk.submit(
                     "keep the plan's revision", lambda: store.save_revision(cluster_id, revision)
                 )
-            case KeepMaintenance(group=group, epoch=epoch, on=on):
+            case SaveMaintenance(group=group, epoch=epoch, on=on):
                 self._disk.submit(
                     f"keep the maintenance of {group}",
                     lambda: store.save_maintenance(group, epoch, on),
-                    lambda: self._post(MaintenanceKept(group=group, on=on)),
+                    lambda: self._post(MaintenanceSaved(group=group, on=on)),
                 )
 
 
-def report(effect: Report) -> None:
+def report(effect: Log) -> None:
     """Log one line, with its facts as fields for a structured journal."""
     level = (
         logging.ERROR

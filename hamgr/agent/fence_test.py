@@ -26,7 +26,7 @@ from hamgr.model.events import DeviceAnswered
 from hamgr.model.heartbeat import Heartbeat
 from hamgr.model.records import Request
 from hamgr.model.spec import DeviceSpec
-from hamgr.model.types import SECOND, GroupName, Instant, Maintenance, NodeName, Power, SeatState
+from hamgr.model.types import SECOND, GroupName, Instant, Maintenance, MemberState, NodeName, Power
 from hamgr.ports import FenceDevices, FenceTestRecord
 
 Say = Callable[[str], None]
@@ -78,9 +78,13 @@ class FenceTester:
             (state for state in ("failed", "unknown") if any(one.state == state for one in tested)),
             "passed",
         )
-        why = "; ".join(f"{one.device}: {one.detail}" for one in tested if one.state == state)
+        reason = "; ".join(f"{one.device}: {one.detail}" for one in tested if one.state == state)
         result = FenceTestResult(
-            node=node, by=by, state=state, devices=tested, reason="" if state == "passed" else why
+            node=node,
+            by=by,
+            state=state,
+            devices=tested,
+            reason="" if state == "passed" else reason,
         )
         if state == "passed" and asked.cycle is not None:
             result = await self._cut_off(result, asked.cycle, within_s, say)
@@ -95,16 +99,16 @@ class FenceTester:
     def _to_be_asked(self, node: NodeName) -> Sequence[DeviceSpec]:
         """Return the devices of a node. Raises ConnectionError if it cannot be tested here."""
         engine = self._fed()
-        knowledge = engine.knowledge
-        if knowledge.spec.node(node) is None:
+        view = engine.view
+        if view.spec.node(node) is None:
             raise ConnectionError(f"there is no node {node!r}")
         if node == engine.node:
-            others = [one.name for one in knowledge.spec.nodes if one.name != node]
+            others = [one.name for one in view.spec.nodes if one.name != node]
             raise ConnectionError(
                 f"{node} does not cut itself off: its devices are tested from "
                 f"where they will be asked, so run this on {_either(others)}"
             )
-        found = [one for one in knowledge.spec.devices if node in one.nodes]
+        found = [one for one in view.spec.devices if node in one.nodes]
         if not found:
             raise ConnectionError(f"no fence device can cut {node} off")
         return sorted(found, key=lambda one: one.level)
@@ -117,7 +121,7 @@ class FenceTester:
         try:
             async with asyncio.timeout(within_s):
                 answer = await self._run(node, device, "monitor", within_s)
-                if answer.ok and device.tells:
+                if answer.ok and device.has_status:
                     answer = await self._run(node, device, "status", within_s)
                 power = answer.power
                 state, says = _judged(node, device, answer, heard and self._hears(node))
@@ -154,7 +158,7 @@ class FenceTester:
 
     def _hears(self, node: NodeName) -> bool:
         engine = self._engine()
-        return engine is not None and engine.knowledge.liveness.is_heard(node, self._clock())
+        return engine is not None and engine.view.detector.is_reachable(node, self._clock())
 
     async def _cut_off(
         self, tested: FenceTestResult, request: Request, within_s: float, say: Say
@@ -182,8 +186,8 @@ class FenceTester:
             and (error := asking.exception())
         ):
             raise error
-        state, why = cycle.verdict(within_s)
-        return replace(tested, state=state, why=why, cycle=cycle.seen())
+        state, reason = cycle.verdict(within_s)
+        return replace(tested, state=state, reason=reason, cycle=cycle.seen())
 
     async def _noted(self, result: FenceTestResult) -> FenceTestResult:
         at, cycle = wall_clock(), result.cycle is not None
@@ -204,10 +208,10 @@ class _Cycle:
     """One life of a node that is really ended, as it is seen from here."""
 
     def __init__(self, engine: Engine, node: NodeName, began: Instant, say: Say) -> None:
-        knowledge = engine.knowledge
+        view = engine.view
         self._node, self._began, self._say = node, began, say
-        self._life = knowledge.liveness.peers[node].known
-        plan = knowledge.plan
+        self._life = view.detector.peers[node].known
+        plan = view.plan
         self._groups: dict[GroupName, GroupRecovery] = {
             name: GroupRecovery(group=name)
             for name, group in (plan.groups if plan is not None else {}).items()
@@ -222,17 +226,17 @@ class _Cycle:
 
     def look(self, engine: Engine, now: Instant) -> None:
         """Take in what can be seen now."""
-        knowledge, after = engine.knowledge, (now - self._began) / SECOND
-        if not self.cut and knowledge.is_fenced(self._node, self._life):
+        view, after = engine.view, (now - self._began) / SECOND
+        if not self.cut and view.is_fenced(self._node, self._life):
             self._off_s = round(after, 3)
             self._say(f"{self._node} is confirmed off after {after:.2f} s")
-        peer = knowledge.liveness.peers[self._node]
-        if peer.known.incarnation == self._life.incarnation and peer.heard_at is not None:
-            self._last_word = peer.heard_at
-        own = engine.voice.own(now)
-        for said in (own, *knowledge.liveness.heard(now)):
+        peer = view.detector.peers[self._node]
+        if peer.known.incarnation == self._life.incarnation and peer.last_seen_at is not None:
+            self._last_word = peer.last_seen_at
+        own = engine.heartbeats.own(now)
+        for said in (own, *view.detector.reachable_heartbeats(now)):
             if said.sender == self._node and said.incarnation <= self._life.incarnation:
-                if self.cut and said.life > self._life:
+                if self.cut and said.lease_id > self._life:
                     self._refused = (
                         f"{self._node} lives on, and a device says that it is off: it "
                         "is wired to another machine, or switches nothing"
@@ -255,8 +259,8 @@ class _Cycle:
             if (
                 self._back_s is None
                 and said.sender == self._node
-                and not said.lapsed
-                and (said.seat == SeatState.MEMBER.value)
+                and not said.expired
+                and (said.lease_state == MemberState.ONLINE.value)
             ):
                 self._back_s = round(after, 3)
                 self._say(f"{self._node} is a member again after {after:.2f} s")
@@ -271,7 +275,9 @@ class _Cycle:
     def answered(self, request: Request | None) -> None:
         """Take in what became of the request; None: nothing is known of that."""
         if not self.cut and (request is None or request.state != "done"):
-            self._refused = request.why if request is not None else "the request was not answered"
+            self._refused = (
+                request.reason if request is not None else "the request was not answered"
+            )
             self.over.set()
 
     def seen(self) -> FenceCycle:
@@ -283,11 +289,11 @@ class _Cycle:
     def verdict(self, within_s: float) -> tuple[str, str]:
         """Return the state of the test, and why it is not passed."""
         if self._refused or not self.cut:
-            why = self._refused or (
+            reason = self._refused or (
                 f"no device has confirmed within {within_s:g} s that "
                 f"{self._node} is off; see `hamgr status`"
             )
-            return "failed", why
+            return "failed", reason
         missing = [f"{name} is active nowhere" for name in self._dark()]
         if self._back_s is None:
             missing.append(f"{self._node} is not a member again")
@@ -307,8 +313,8 @@ def _judged(
 ) -> tuple[str, str]:
     """Return what an answer is worth, and what it says, in words."""
     if not answer.ok:
-        return "failed", answer.why or "it failed, and does not say why"
-    if not device.tells:
+        return "failed", answer.reason or "it failed, and does not say why"
+    if not device.has_status:
         return "passed", "answers; it cannot tell who is on (status = false)"
     if answer.power is Power.OFF and heard:
         return "failed", (
@@ -320,9 +326,9 @@ def _judged(
 
 def _refuse_cycle(engine: Engine, node: NodeName, now: Instant) -> None:
     """Raise ConnectionError with the reason, if to cut a node off would show nothing now."""
-    knowledge = engine.knowledge
-    said = knowledge.liveness.says(node, now)
-    if said is None or said.lapsed or said.seat != SeatState.MEMBER.value:
+    view = engine.view
+    said = view.detector.last_heartbeat(node, now)
+    if said is None or said.expired or said.lease_state != MemberState.ONLINE.value:
         raise ConnectionError(
             f"{node} is no member now: a cycle begins with one that is, so that "
             "it can be seen to go, and to come back"
@@ -332,7 +338,7 @@ def _refuse_cycle(engine: Engine, node: NodeName, now: Instant) -> None:
             f"there would be no majority without {node}, and every group would "
             "stop until it is back: wait for the other nodes"
         )
-    plan = knowledge.plan
+    plan = view.plan
     for name, group in (plan.groups if plan is not None else {}).items():
         if (
             group.holder is not None
@@ -343,8 +349,8 @@ def _refuse_cycle(engine: Engine, node: NodeName, now: Instant) -> None:
 
 
 def _is_active(said: Heartbeat, group: GroupName) -> bool:
-    word = said.word(group)
-    return word is not None and bool(word.epoch) and word.up and not said.lapsed
+    word = said.report(group)
+    return word is not None and bool(word.epoch) and word.up and not said.expired
 
 
 def _either(names: Sequence[NodeName]) -> str:

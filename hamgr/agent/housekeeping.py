@@ -13,14 +13,14 @@ from hamgr.agent.disk import DiskWorker
 from hamgr.agent.recorder import Recorder
 from hamgr.model.effects import (
     Effect,
-    KeepFacts,
     Read,
     RunService,
+    SaveClusterState,
     SendHeartbeat,
     SetDeadline,
     Write,
 )
-from hamgr.model.events import Event, StopAsked
+from hamgr.model.events import Event, StopRequested
 from hamgr.model.types import MICROSECOND, MILLISECOND, NEVER, SECOND, Duration, Instant
 
 ROOM: Duration = 20 * MILLISECOND
@@ -43,7 +43,7 @@ OVERDUE: Duration = 6 * COLLECTION
 """After so long without one, garbage is collected without that room: with a thousand services,
 another monitor is always due."""
 
-_STEADY = (SendHeartbeat, SetDeadline, Write, Read, KeepFacts)
+_STEADY = (SendHeartbeat, SetDeadline, Write, Read, SaveClusterState)
 
 
 class Housekeeping:
@@ -80,7 +80,7 @@ class Housekeeping:
     def record(self, now: Instant, event: Event, effects: list[Effect]) -> None:
         """Note what happened, in the recorder too."""
         self._recorder.record(now, event, effects)
-        if isinstance(event, StopAsked) and self._stops_until == -NEVER:
+        if isinstance(event, StopRequested) and self._stops_until == -NEVER:
             self._stops_until = now + self.stop_takes
         for effect in effects:
             looks = isinstance(effect, RunService) and effect.action == "monitor"

@@ -19,7 +19,7 @@ from hamgr.model.events import (
     ConditionChanged,
     Event,
     HeartbeatReceived,
-    LoopWasLate,
+    LoopDelayed,
     RecordRead,
     Tick,
     ZooKeeperChanged,
@@ -174,7 +174,7 @@ class EngineLoop:
         lateness = now - due
         self.worst_lateness = max(self.worst_lateness, lateness)
         if lateness > LATE:
-            self._handle(LoopWasLate(lateness=lateness))
+            self._handle(LoopDelayed(lateness=lateness))
             self.stalled(lateness)
         self._handle(Tick())
 

@@ -7,7 +7,7 @@ from typing import Protocol
 
 from hamgr.agent.loop import Timer
 from hamgr.control import Attribute, AttributesCommand, KernelAddress
-from hamgr.model.records import Config, Plan
+from hamgr.model.records import ConfigRecord, Plan
 from hamgr.model.spec import ClusterSpec
 from hamgr.model.types import Duration, Instant, NodeName
 from hamgr.ports import FenceTestRecord
@@ -51,7 +51,7 @@ class About:
     version: str
     config: str
     """Path of the configuration file."""
-    applied: Config
+    applied: ConfigRecord
     """The document that it begins with; of revision 0 if it was never applied."""
     leftovers: ClusterSpec
     """The same as `spec`, with all that former documents may have left here."""
@@ -97,11 +97,11 @@ class Outside:
     """Has every node know of a success; tells whether ZooKeeper has taken it already."""
     fence_test_every: Callable[[], Duration]
     """How old such a success may become; 0: it does not matter."""
-    consider: Callable[[Config, Plan | None], Candidate]
+    consider: Callable[[ConfigRecord, Plan | None], Candidate]
     """Looks at another document. Runs in the disk thread."""
-    seal: Callable[[Config], Config]
+    seal: Callable[[ConfigRecord], ConfigRecord]
     """Seals a document with the cluster's key. Raises OSError; runs in the disk thread."""
-    keep: Callable[[Config, bool], None]
+    keep: Callable[[ConfigRecord, bool], None]
     """Keeps a document on disk, together with those before it, or (True) instead of them. Raises
     OSError; runs in the disk thread."""
     enter: Callable[[Candidate], None]

@@ -34,11 +34,11 @@ class Rebuilder:
         engine = self._engine()
         if engine is None:
             raise ConnectionError("this node is just beginning a new life: ask again in a moment")
-        knowledge = engine.knowledge
-        if why := rebuild_refusal(knowledge, tuple(down), time.monotonic_ns()):
-            raise ConnectionError(why)
+        view = engine.view
+        if reason := rebuild_refusal(view, tuple(down), time.monotonic_ns()):
+            raise ConnectionError(reason)
         number, answer = self._answers.expect()
-        ops, said = rebuild_transaction(knowledge, secrets.token_hex(16), tuple(down))
+        ops, said = rebuild_transaction(view, secrets.token_hex(16), tuple(down))
         progress(f"{said}: ZooKeeper is asked to take it")
         self._coordinator.write(Write(write=number, ops=ops))
         event = await answer

@@ -24,7 +24,7 @@ from hamgr.engine.eligibility import has_orphans
 from hamgr.engine.engine import Engine
 from hamgr.model.effects import Op, Write
 from hamgr.model.events import ConfigurationApplied, Event, RecordRead, WriteAnswered
-from hamgr.model.records import CONFIG, Config, Plan
+from hamgr.model.records import CONFIG, ConfigRecord, Plan
 from hamgr.model.spec import ClusterSpec
 from hamgr.model.types import Outcome
 from hamgr.ports import Coordinator
@@ -44,7 +44,7 @@ class Refusal(Struct, frozen=True):
     """Why the applied document is not used here."""
 
     revision: int
-    why: str
+    reason: str
     again_at: float
 
 
@@ -53,13 +53,13 @@ class Parts(Struct, frozen=True, kw_only=True):
 
     engine: Callable[[], Engine | None]
     """The engine that is fed, if any."""
-    consider: Callable[[Config, Plan | None], Candidate]
+    consider: Callable[[ConfigRecord, Plan | None], Candidate]
     """Looks at a document; runs in the disk thread."""
-    seal: Callable[[Config], Config]
+    seal: Callable[[ConfigRecord], ConfigRecord]
     """Seals a document with the cluster's key; runs in the disk thread, raises OSError."""
     narrow: Callable[[], Awaitable[None]]
     """Has the adapters forget what only former documents name. Raises OSError."""
-    keep: Callable[[Config, bool], None]
+    keep: Callable[[ConfigRecord, bool], None]
     """Keeps a document on disk, together with those before it, or (True) instead of them."""
     enter: Callable[[Candidate], None]
     """Called when it is the agent's own, before the engine is told."""
@@ -71,7 +71,7 @@ class ConfigManager:
 
     def __init__(
         self,
-        own: Config,
+        own: ConfigRecord,
         parts: Parts,
         *,
         former: bool,
@@ -94,10 +94,10 @@ class ConfigManager:
         self._task: asyncio.Task[None] | None = None
 
     @property
-    def applied(self) -> Config | None:
+    def applied(self) -> ConfigRecord | None:
         """What the record says, as it was read last."""
         record = self._read.record if self._read is not None else None
-        return record if isinstance(record, Config) else None
+        return record if isinstance(record, ConfigRecord) else None
 
     def start(self) -> None:
         """Begin to follow, if that has not begun; an engine that is new has yet to hear of it."""
@@ -122,7 +122,7 @@ class ConfigManager:
             if self._former:
                 await self._forget_former()
 
-    async def apply(self, wanted: Config, progress: Callable[[str], None]) -> Config:
+    async def apply(self, wanted: ConfigRecord, progress: Callable[[str], None]) -> ConfigRecord:
         """Put a document in the place of the one of the revision before it.
 
         Raises ConnectionError with the reason if that was not done.
@@ -130,8 +130,8 @@ class ConfigManager:
         before, engine = self.applied, self._parts.engine()
         if before is None or engine is None:
             raise ConnectionError("this node has not read the applied configuration yet")
-        if why := engine.knowledge.unsound():
-            raise ConnectionError(f"this node cannot use ZooKeeper now ({why}): try again")
+        if reason := engine.view.zk_problem():
+            raise ConnectionError(f"this node cannot use ZooKeeper now ({reason}): try again")
         _check_revision(before, wanted)
         try:
             record = await self._sealed(wanted)
@@ -184,7 +184,7 @@ class ConfigManager:
                 await self._forget_former()
             except OSError as error:
                 logger.error("what is configured no more cannot be forgotten yet: %s", error)
-        if self._read is None or engine.knowledge.unsound():
+        if self._read is None or engine.view.zk_problem():
             return
         record, own = self.applied, self.own
         is_old = record is None or record.revision < own.revision
@@ -197,16 +197,14 @@ class ConfigManager:
         elif not self._refused(record):
             await self._take(record, engine)
         refused = record.digest if self.refusal is not None and record is not None else ""
-        if not engine.controller.is_config_checked or engine.knowledge.refused != refused:
+        if not engine.controller.is_config_checked or engine.view.refused != refused:
             self._parts.post(
-                ConfigurationApplied(
-                    spec=engine.knowledge.spec, digest=self.own.digest, refused=refused
-                )
+                ConfigurationApplied(spec=engine.view.spec, digest=self.own.digest, refused=refused)
             )
         if is_old and engine.leadership.is_leader and own.document:
             await self._publish(self._read.version)
 
-    def _refused(self, record: Config) -> bool:
+    def _refused(self, record: ConfigRecord) -> bool:
         refusal = self.refusal
         return (
             refusal is not None
@@ -219,7 +217,7 @@ class ConfigManager:
         own = self.own
         try:
             record = await self._sealed(
-                Config(
+                ConfigRecord(
                     revision=max(1, own.revision),
                     document=own.document,
                     digest=own.digest,
@@ -235,7 +233,7 @@ class ConfigManager:
             else Op(kind="set", path=CONFIG, version=version, record=record)
         )
 
-    async def _take(self, record: Config, engine: Engine) -> None:
+    async def _take(self, record: ConfigRecord, engine: Engine) -> None:
         try:
             candidate = await self._considered(record, engine)
             if candidate.refusal:
@@ -250,22 +248,22 @@ class ConfigManager:
         self._parts.enter(candidate)
         self._parts.post(ConfigurationApplied(spec=candidate.spec, digest=record.digest))
 
-    async def _heirs_know(self, record: Config, spec: ClusterSpec, engine: Engine) -> None:
+    async def _heirs_know(self, record: ConfigRecord, spec: ClusterSpec, engine: Engine) -> None:
         """Wait a little for the heirs of a group that goes altogether and is active here: one that
         has not read of it yet would take it over for a moment."""
-        plan = engine.knowledge.plan
+        plan = engine.view.plan
         going = [
             name
             for name, rights in engine.controller.groups.items()
             if rights.local.is_active and spec.group(name) is None
         ]
         heirs = [
-            group.heir.node
+            group.successor.node
             for name, group in (plan.groups if plan else {}).items()
-            if name in going and group.heir is not None
+            if name in going and group.successor is not None
         ]
         for _ in range(round(HEIRS_S / HEIRS_STEP_S)):
-            peers = [engine.knowledge.liveness.peers.get(heir) for heir in heirs]
+            peers = [engine.view.detector.peers.get(successor) for successor in heirs]
             if all(
                 peer is None or peer.heartbeat is None or peer.heartbeat.config == record.digest
                 for peer in peers
@@ -273,24 +271,24 @@ class ConfigManager:
                 return
             await asyncio.sleep(HEIRS_STEP_S)
 
-    def _refuse(self, record: Config, why: str) -> None:
-        if self.refusal is None or (self.refusal.revision, self.refusal.why) != (
+    def _refuse(self, record: ConfigRecord, reason: str) -> None:
+        if self.refusal is None or (self.refusal.revision, self.refusal.reason) != (
             record.revision,
-            why,
+            reason,
         ):
             logger.error(
                 "configuration %d cannot be used here, and revision %d stays in use: %s",
                 record.revision,
                 self.own.revision,
-                why,
+                reason,
             )
-        self.refusal = Refusal(record.revision, why, time.monotonic() + AGAIN_S)
+        self.refusal = Refusal(record.revision, reason, time.monotonic() + AGAIN_S)
 
-    async def _sealed(self, document: Config) -> Config:
+    async def _sealed(self, document: ConfigRecord) -> ConfigRecord:
         return await self._disk.call("seal a configuration", lambda: self._parts.seal(document))
 
-    async def _considered(self, document: Config, engine: Engine) -> Candidate:
-        plan = engine.knowledge.plan
+    async def _considered(self, document: ConfigRecord, engine: Engine) -> Candidate:
+        plan = engine.view.plan
         return await self._disk.call(
             "consider a configuration", lambda: self._parts.consider(document, plan)
         )
@@ -311,7 +309,7 @@ class ConfigManager:
         return event.outcome
 
 
-def _check_revision(before: Config, wanted: Config) -> None:
+def _check_revision(before: ConfigRecord, wanted: ConfigRecord) -> None:
     if wanted.revision != before.revision + 1:
         raise ConnectionError(
             f"meanwhile {before.applied_by or 'somebody'} applied another document, which is "

@@ -159,7 +159,7 @@ def segments(directory: Path) -> tuple[Path, Path]:
 
 
 def read(
-    directory: Path, damaged: Callable[[str], None] = lambda why: None, about: bytes = b""
+    directory: Path, damaged: Callable[[str], None] = lambda reason: None, about: bytes = b""
 ) -> Iterator[RecorderEntry]:
     """Yield what a recorder has left in its directory, oldest first.
 

@@ -6,7 +6,16 @@ from collections.abc import Callable
 from hamgr.agent.calls import PendingCalls
 from hamgr.model.effects import Op, Write
 from hamgr.model.events import Event, RecordRead, WriteAnswered
-from hamgr.model.records import PLAN, REQUESTS, SEATS, Plan, Record, Request, about, seat_path
+from hamgr.model.records import (
+    MEMBERS,
+    PLAN,
+    REQUESTS,
+    Plan,
+    Record,
+    Request,
+    bind_to_incarnation,
+    member_path,
+)
 from hamgr.model.types import Outcome
 from hamgr.ports import Coordinator
 
@@ -30,7 +39,7 @@ class RequestSubmitter:
     def read(self, event: Event) -> None:
         """Look at an event: the leader's answer comes as a record that was read."""
         if isinstance(event, RecordRead):
-            if event.path.startswith(SEATS):
+            if event.path.startswith(MEMBERS):
                 self._seats[event.path] = event.record
             for follow in list(self._followers):
                 follow(event)
@@ -80,7 +89,7 @@ class RequestSubmitter:
         op = Op(
             kind="create",
             path=f"{REQUESTS}/{request.id}",
-            record=about(request, self._seats.get(seat_path(request.node))),
+            record=bind_to_incarnation(request, self._seats.get(member_path(request.node))),
         )
         self._coordinator.write(Write(write=number, ops=(op,)))
         event = await answer
@@ -94,7 +103,7 @@ def _follower(
     def follow(event: RecordRead) -> None:
         record = event.record
         if event.path == PLAN and isinstance(record, Plan):
-            progress(f"plan {record.revision}: {record.why}")
+            progress(f"plan {record.revision}: {record.reason}")
         if (
             isinstance(record, Request)
             and record.id == wanted

@@ -28,7 +28,7 @@ def process(
     started_ago_s: float,
     stopping: bool,
     running: bool,
-    why: str,
+    reason: str,
     worst_lateness: Duration,
 ) -> ProcessStatus:
     """Return the facts of this process."""
@@ -37,7 +37,7 @@ def process(
         version=about.version,
         started_ago_s=round(started_ago_s, 3),
         phase="stopping" if stopping else "running" if running else "starting",
-        reason=why,
+        reason=reason,
         realtime=outside.realtime,
         memory_locked=outside.memory_locked,
         deadman_alive=outside.deadman_alive(),
@@ -50,7 +50,7 @@ def process(
         state_dir=str(about.state_dir),
         config_digest=applying.own.digest,
         config_revision=applying.own.revision,
-        config_refused=applying.refusal.why if applying.refusal is not None else "",
+        config_refused=applying.refusal.reason if applying.refusal is not None else "",
     )
 
 
@@ -119,9 +119,11 @@ def _layers(
 def status_line(snapshot: Snapshot) -> str:
     """Return one line for systemd's STATUS."""
     active = [group.name for group in snapshot.groups if group.phase == "active"]
-    heard = sum(1 for peer in snapshot.peers if peer.heard_ago is not None and not peer.accused)
+    heard = sum(
+        1 for peer in snapshot.peers if peer.last_seen_ago is not None and not peer.suspected
+    )
     words = [
-        f"{snapshot.lease} in round {snapshot.round}",
+        f"{snapshot.lease} in round {snapshot.generation}",
         f"active for {', '.join(active)}" if active else "active for nothing",
         f"hears {heard} of {len(snapshot.peers)}",
         "ZooKeeper connected" if snapshot.zookeeper else "without ZooKeeper",

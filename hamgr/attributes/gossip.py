@@ -26,7 +26,7 @@ from hamgr.attributes.replication import AttributeKey, SharedAttributes
 from hamgr.attributes.store import Lifetime
 from hamgr.model import heartbeat as room
 from hamgr.model.events import Event, HeartbeatReceived
-from hamgr.model.heartbeat import Echo, Heartbeat, Note
+from hamgr.model.heartbeat import AttributeUpdate, Echo, Heartbeat
 from hamgr.model.types import MILLISECOND, SECOND, Instant, NodeName
 from hamgr.ports import Post
 
@@ -77,9 +77,9 @@ class AttributeGossip:
         self._incarnation, self._now = heartbeat.incarnation, heartbeat.sent
         time = self._attributes.time(heartbeat.sent)
         heartbeat = replace(heartbeat, boot=self._attributes.boot, time=time)
-        if heartbeat.lapsed and not self._lapsed:  # what we thought of others is void
+        if heartbeat.expired and not self._lapsed:  # what we thought of others is void
             self._attributes.discard_peer_scores()
-        self._lapsed = heartbeat.lapsed
+        self._lapsed = heartbeat.expired
         peer = self._peers[to]
         for sent in [sent for sent in peer.carried if self._now - sent > ECHO_AGE_MAX]:
             del peer.carried[sent]
@@ -92,7 +92,7 @@ class AttributeGossip:
             for key, said in peer.lacks.items()
             if peer.heard.get(key, NEVER_SET) < said.by
         }
-        patience = ZK_WRITE_GRACE if heartbeat.sound and not peer.is_deaf else 0
+        patience = ZK_WRITE_GRACE if heartbeat.zk_usable and not peer.is_deaf else 0
         due = [(key, said) for key, said in peer.lacks.items() if time - said.by.time >= patience]
         return self._with_notes(to, heartbeat, due) if due else heartbeat
 
@@ -108,7 +108,11 @@ class AttributeGossip:
     def _with_notes(
         self, to: NodeName, heartbeat: Heartbeat, due: list[tuple[AttributeKey, StampedValue]]
     ) -> Heartbeat:
-        peer, notes, told = self._peers[to], list[Note](), list[tuple[AttributeKey, Stamp]]()
+        peer, notes, told = (
+            self._peers[to],
+            list[AttributeUpdate](),
+            list[tuple[AttributeKey, Stamp]](),
+        )
         left = room.BODY_MAX - room.size(heartbeat) - LIST_BYTES
         first = peer.next % len(due)
         for key, said in (*due[first:], *due[:first]):
@@ -118,14 +122,14 @@ class AttributeGossip:
             notes.append(note)
             told.append((key, said.by))
         peer.next += len(notes) or 1  # the first may be too long for any
-        if notes and heartbeat.parts == 1 and heartbeat.echo is not None:
+        if notes and heartbeat.fragment_count == 1 and heartbeat.echo is not None:
             # An echo of one in parts may mean another part.
             peer.carried[heartbeat.sent] = _Carried(heartbeat.echo, told)
-        return replace(heartbeat, notes=tuple(notes))
+        return replace(heartbeat, attribute_updates=tuple(notes))
 
-    def _note(self, to: NodeName, key: AttributeKey, said: StampedValue) -> Note:
+    def _note(self, to: NodeName, key: AttributeKey, said: StampedValue) -> AttributeUpdate:
         whose, lifetime, name = key
-        return Note(
+        return AttributeUpdate(
             said.by.time,
             "" if said.by.node == self._node else said.by.node,
             "" if whose == to else whose,
@@ -158,16 +162,16 @@ class AttributeGossip:
             or self._now - echo.sent > ECHO_AGE_MAX
         ):
             return
-        peer.is_deaf = not heartbeat.sound
+        peer.is_deaf = not heartbeat.zk_usable
         carried = peer.carried.pop(echo.sent, None)
         # By the line above it counted there only if that was as fresh, by the same clock.
         if carried is not None and heartbeat.sent - carried.echo.sent <= ECHO_AGE_MAX:
             self._knows(peer, carried.told)
-        told = [self._told(sender, note) for note in heartbeat.notes]
+        told = [self._told(sender, note) for note in heartbeat.attribute_updates]
         self._attributes.take(sender, told)
         self._knows(peer, [(key, said.by) for key, said in told])
 
-    def _told(self, sender: NodeName, note: Note) -> tuple[AttributeKey, StampedValue]:
+    def _told(self, sender: NodeName, note: AttributeUpdate) -> tuple[AttributeKey, StampedValue]:
         lifetime = Lifetime.FOREVER if note.forever else Lifetime.REBOOT
         return (
             (note.of or self._node, lifetime, note.name),

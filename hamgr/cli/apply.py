@@ -28,7 +28,7 @@ from hamgr.client.configuration import Applied, CannotTell, Say, Through
 from hamgr.config.diff import voters
 from hamgr.config.load import digest, read
 from hamgr.config.schema import Document
-from hamgr.model.records import Config, Request
+from hamgr.model.records import ConfigRecord, Request
 
 DONE, REFUSED = 0, 1
 POLL_S = 0.1
@@ -97,16 +97,16 @@ def apply(
         _finish(finding, "unusable", "", UNUSABLE, started, in_json)
     if finding.verdict == "same":
         _finish(finding, "done", "", DONE, started, in_json)
-    if not yes and (why := _not_confirmed(in_json)):
-        _finish(finding, "refused", why, REFUSED, started, in_json)
+    if not yes and (reason := _not_confirmed(in_json)):
+        _finish(finding, "refused", reason, REFUSED, started, in_json)
     say = _silent if in_json else _say
     try:
-        why = _Steps(through, finding, document, timeout, say).take(applied)
+        reason = _Steps(through, finding, document, timeout, say).take(applied)
     except (Refused, AgentRefused) as error:
         _finish(finding, "refused", str(error), REFUSED, started, in_json)
     except CannotTell as error:
         _finish(finding, "unknown", str(error), UNKNOWN, started, in_json)
-    _finish(finding, "done", why, DONE, started, in_json)
+    _finish(finding, "done", reason, DONE, started, in_json)
 
 
 class _Steps:
@@ -154,15 +154,15 @@ class _Steps:
         )
 
     def _put(self) -> None:
-        wanted = Config(
+        wanted = ConfigRecord(
             revision=self._finding.revision + 1,
             document=self._finding.text,
             digest=digest(self._document),
             applied_by=operator(),
         )
-        why = self._through.apply(wanted, self._say)
-        if why:
-            raise Refused(why)
+        reason = self._through.apply(wanted, self._say)
+        if reason:
+            raise Refused(reason)
 
     def _until_taken_over(self) -> Applied:
         began = time.monotonic()
@@ -198,7 +198,7 @@ class _Steps:
             )
         if answer.state != "done":
             raise Refused(
-                f"the {kind} cannot change: {answer.why}; once that is mended, apply again"
+                f"the {kind} cannot change: {answer.reason}; once that is mended, apply again"
             )
 
 
@@ -222,9 +222,9 @@ def _compared(file: Path, through: Through, in_json: bool) -> tuple[Finding, App
             reading.document is not None
             and old is not None
             and found.verdict != "unusable"
-            and (why := _strays(old, reading.document, applied.config.revision))
+            and (reason := _strays(old, reading.document, applied.config.revision))
         ):
-            found = replace(found, verdict="unusable", refusals=(f"cluster.zookeeper: {why}",))
+            found = replace(found, verdict="unusable", refusals=(f"cluster.zookeeper: {reason}",))
         if applied.source == "agent" and reading.document is not None and old is not None:
             here = next(iter(applied.digests))  # its own comes first
             found = replace(
@@ -242,7 +242,7 @@ def _compared(file: Path, through: Through, in_json: bool) -> tuple[Finding, App
                         "schema": 1,
                         "file": str(file),
                         "verdict": "unknown",
-                        "why": str(error),
+                        "reason": str(error),
                         "refusals": faults.splitlines(),
                     }
                 )
@@ -279,14 +279,16 @@ def _not_confirmed(in_json: bool) -> str:
 
 
 def _finish(
-    finding: Finding, state: str, why: str, status: int, started: float, in_json: bool
+    finding: Finding, state: str, reason: str, status: int, started: float, in_json: bool
 ) -> NoReturn:
     seconds = round(time.monotonic() - started, 3)
     if in_json:
-        click.echo(as_json(finding, state=state, why=why, seconds=seconds))
+        click.echo(as_json(finding, state=state, reason=reason, seconds=seconds))
     elif finding.verdict == "differs":
         word = "cannot tell" if state == "unknown" else state
         click.echo(
-            printable(f"apply {finding.file}: {word}{f': {why}' if why else ''} ({seconds:.1f} s)")
+            printable(
+                f"apply {finding.file}: {word}{f': {reason}' if reason else ''} ({seconds:.1f} s)"
+            )
         )
     sys.exit(status)

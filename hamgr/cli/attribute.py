@@ -92,6 +92,6 @@ def _print(
         _fail(f"{node} has no attribute {name}", REFUSED)
 
 
-def _fail(why: str, status: int) -> NoReturn:
-    click.echo(printable(why), err=True)
+def _fail(reason: str, status: int) -> NoReturn:
+    click.echo(printable(reason), err=True)
     sys.exit(status)

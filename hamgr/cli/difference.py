@@ -143,7 +143,7 @@ def shown(finding: Finding) -> str:
         lines += ["what would happen:", *(f"  {one.text}" for one in finding.consequences)]
     lines += [f"{warning.located(str(finding.file))} (warning)" for warning in finding.warnings]
     if finding.refusals:
-        lines += ["cannot be applied:", *(f"  {why}" for why in finding.refusals)]
+        lines += ["cannot be applied:", *(f"  {reason}" for reason in finding.refusals)]
     elif finding.verdict == "same":
         lines.append("no difference")
     elif not finding.differences and not finding.consequences:

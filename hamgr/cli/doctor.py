@@ -95,7 +95,7 @@ def _merged(findings: Sequence[Finding]) -> dict[Finding, str]:
 def _head(facts: Facts) -> str:
     if isinstance(facts.agent, Missing):
         node = "this machine" if isinstance(facts.here, Missing) else facts.here.node
-        return f"doctor on {node}, without an agent: {facts.agent.why}"
+        return f"doctor on {node}, without an agent: {facts.agent.reason}"
     me = facts.agent
     return f"doctor on {me.node}, cluster {me.spec.name}, by the agent (process {me.process.pid})"
 

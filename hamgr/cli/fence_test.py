@@ -43,9 +43,9 @@ def run(
             f"if its device does that: what runs there is dark until it is active "
             f"elsewhere. {timeout:g} s are given to {node} to be back."
         )
-        if not yes and (why := operate.not_confirmed(warning, as_json, node)):
+        if not yes and (reason := operate.not_confirmed(warning, as_json, node)):
             _finish(
-                FenceTestResult(node=node, by="", state="refused", reason=why, devices=()),
+                FenceTestResult(node=node, by="", state="refused", reason=reason, devices=()),
                 began,
                 as_json,
             )
@@ -98,13 +98,13 @@ def _text(result: FenceTestResult, seconds: float) -> str:
     by = f", asked by {result.by}" if result.by else ""
     state = "cannot tell" if result.state == "unknown" else result.state
     what = "fence --test --cycle" if result.cycle is not None else "fence --test"
-    why = f": {result.reason}" if result.reason else ""
+    reason = f": {result.reason}" if result.reason else ""
     late = (
         ""
         if result.recorded or result.state != "passed"
         else "; ZooKeeper does not have the record yet: see `hamgr status`"
     )
-    verdict = f"{what} {result.node}: {state}{why}{by}{late} ({seconds:.1f} s)"
+    verdict = f"{what} {result.node}: {state}{reason}{by}{late} ({seconds:.1f} s)"
     return f"{_measured(result)}\n{verdict}" if result.cycle is not None else verdict
 
 

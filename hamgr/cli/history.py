@@ -110,7 +110,7 @@ def _local(state_dir: Path, everything: bool) -> Iterator[dict[str, Any]]:
             }
             continue
         for name, effect in entry.effects:
-            if name == "Report":
+            if name == "Log":
                 yield {**when, "text": _sentence(effect), **effect}
     if not found:
         raise LookupError(f"no agent has recorded anything in {state_dir}")

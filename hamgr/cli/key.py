@@ -42,7 +42,7 @@ class Here(NamedTuple):
     """What is in the file: fingerprints, the one that signs first."""
     agent: AgentStatus | None
     run_dir: Path
-    why: str
+    reason: str
     """Why no agent could be asked."""
 
 
@@ -96,7 +96,7 @@ def show(as_json: bool, config: Path, run_dir: Path) -> None:
         return
     click.echo(f"{here.file}: {_said(here.keys)}")
     if here.agent is None:
-        click.echo(f"in use: cannot be told: {here.why}")
+        click.echo(f"in use: cannot be told: {here.reason}")
         return
     for node in (spec.name for spec in here.agent.spec.nodes):
         click.echo(f"{node}: {_said(in_use[node]) if node in in_use else 'never heard'}")
@@ -172,17 +172,17 @@ def drop(name: str, yes: bool, config: Path, run_dir: Path) -> None:
 
 def _here(config: Path, run_dir: Path) -> Here:
     """Look at this node; ends the command if its key file cannot be used."""
-    agent, why = None, ""
+    agent, reason = None, ""
     try:
         agent = client.status(run_dir)
         config = Path(agent.process.config)
     except (AgentDown, AgentRefused) as error:
-        why = str(error)
+        reason = str(error)
     try:
         file = Path(load(config).cluster.key_file)
     except ConfigError as error:
         _refuse(str(error))
-    return Here(file, tuple(map(fingerprint, _read(file))), agent, run_dir, why)
+    return Here(file, tuple(map(fingerprint, _read(file))), agent, run_dir, reason)
 
 
 def _read(file: Path) -> tuple[bytes, ...]:
@@ -206,7 +206,7 @@ def _no_one_behind(others: problems.Others, lacks: str) -> None:
 
 def _sure(here: Here, name: str, yes: bool) -> None:
     """Ask about what cannot be told; ends the command if it is not to be done."""
-    doubt = f"Whether the other nodes are ready cannot be told: {here.why}."
+    doubt = f"Whether the other nodes are ready cannot be told: {here.reason}."
     if here.agent is not None:
         unheard = ", ".join(problems.accepting(here.agent, name).unheard)
         doubt = unheard and (
@@ -225,7 +225,7 @@ def _sure(here: Here, name: str, yes: bool) -> None:
 def _taken_over(here: Here, what: str, wanted: Callable[[tuple[str, ...]], bool]) -> AgentStatus:
     """Have the agent here read the file, and see that it did; ends the command without one."""
     if here.agent is None:
-        click.echo(f"{here.file} is ready; the agent here reads it when it starts ({here.why})")
+        click.echo(f"{here.file} is ready; the agent here reads it when it starts ({here.reason})")
         sys.exit(DONE)
     node, words = here.agent.node, ()
     until = time.monotonic() + TAKEN_WITHIN_S
@@ -262,13 +262,14 @@ def _said(keys: tuple[str, ...]) -> str:
     return f"{keys[0]} signs" + "".join(f", {other} is accepted too" for other in keys[1:])
 
 
-def _refuse(why: str) -> NoReturn:
-    click.echo(f"not done: {why}", err=True)
+def _refuse(reason: str) -> NoReturn:
+    click.echo(f"not done: {reason}", err=True)
     sys.exit(REFUSED)
 
 
-def _unknown(here: Here, why: Any) -> NoReturn:
+def _unknown(here: Here, reason: Any) -> NoReturn:
     click.echo(
-        f"{here.file} is changed, but {why}; `systemctl reload hamgr` has it read again", err=True
+        f"{here.file} is changed, but {reason}; `systemctl reload hamgr` has it read again",
+        err=True,
     )
     sys.exit(UNKNOWN)

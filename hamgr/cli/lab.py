@@ -261,9 +261,9 @@ def demo(file: Path | None) -> None:
     try:
         figures = story.run(click.echo)
     except LabError as error:
-        why, _, more = str(error).partition("\n")
+        reason, _, more = str(error).partition("\n")
         click.echo(more, err=True, nl=bool(more))
-        click.echo(story.last_line(why))
+        click.echo(story.last_line(reason))
         sys.exit(1)
     if file is not None:
         file.parent.mkdir(parents=True, exist_ok=True)

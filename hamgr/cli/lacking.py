@@ -20,9 +20,9 @@ def lacking(old: Document, new: Document, node: NodeName) -> Iterator[ConfigIssu
         if node in new.group[key[0]].nodes and before.get(key) != service
     }
     for own in hook_commands(changed).services:
-        for key, why in own.faults.items():
+        for key, reason in own.faults.items():
             does = "counts as failed" if key == "monitor.command" else "cannot be started"
-            yield _fault(own.group, own.service, f"{does} on {node}: {key}: {why}")
+            yield _fault(own.group, own.service, f"{does} on {node}: {key}: {reason}")
     agents = {key: agent for key, agent in registry.agents(new).items() if key in changed}
     for one in resource_agents(changed, agents).services:
         for misfit in one.misfits:

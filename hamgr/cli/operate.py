@@ -84,8 +84,8 @@ def _warnings(group: str, target: str, run_dir: Path) -> str:
     except (AgentDown, AgentRefused):
         return ""
     ails = (
-        f" It may stay down then, as this is not mended: {printable(said.ails)}."
-        if said.ails
+        f" It may stay down then, as this is not mended: {printable(said.problem)}."
+        if said.problem
         else ""
     )
     back = (
@@ -222,10 +222,10 @@ def _operate(
     `again`: what has to be typed besides, where a wrong word cannot be mended.
     """
     started = time.monotonic()
-    if warning and not yes and (why := not_confirmed(warning, as_json, again)):
+    if warning and not yes and (reason := not_confirmed(warning, as_json, again)):
         if as_json:
-            _finish(request, "refused", why, "nothing", started, as_json)
-        click.echo(f"not done: {why}", err=True)
+            _finish(request, "refused", reason, "nothing", started, as_json)
+        click.echo(f"not done: {reason}", err=True)
         sys.exit(REFUSED)
     request = msgspec.structs.replace(request, by=operator())
     say = _silent if as_json else lambda text: click.echo(printable(text))
@@ -245,7 +245,7 @@ def _operate(
             started,
             as_json,
         )
-    _finish(request, answer.state, answer.why, source, started, as_json, answer.staying)
+    _finish(request, answer.state, answer.reason, source, started, as_json, answer.remaining_groups)
 
 
 def somebody_sits_here() -> bool:
@@ -303,7 +303,7 @@ def _through_zookeeper(
 def _finish(
     request: Request,
     state: str,
-    why: str,
+    reason: str,
     source: str,
     started: float,
     as_json: bool,
@@ -320,10 +320,10 @@ def _finish(
                     "group": request.group,
                     "node": request.node,
                     "state": state,
-                    "why": why,
+                    "reason": reason,
                     "source": source,
                     "seconds": seconds,
-                    "staying": staying,
+                    "remaining_groups": staying,
                 }
             ).decode()
         )
@@ -333,7 +333,7 @@ def _finish(
         click.echo(
             printable(
                 f"{what}: {'cannot tell' if state == 'unknown' else state}"
-                f"{f': {why}' if why else ''} ({seconds:.1f} s)"
+                f"{f': {reason}' if reason else ''} ({seconds:.1f} s)"
             )
         )
     sys.exit(STAYING if staying else {"done": DONE, "refused": REFUSED}.get(state, UNKNOWN))

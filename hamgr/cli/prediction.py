@@ -60,7 +60,7 @@ def _beginning(present: Present, foresight: Foresight, width: int | None) -> str
         wrap(f"{group.name}: {_now(present, group.name)}", width) for group in present.spec.groups
     ]
     lines += [
-        wrap(f"{one.node} cannot run {one.group}: {one.why or 'unfit'}", width)
+        wrap(f"{one.node} cannot run {one.group}: {one.reason or 'unfit'}", width)
         for one in present.unfit
     ]
     if foresight.differences:
@@ -73,8 +73,10 @@ def _now(present: Present, name: str) -> str:
     planned = present.plan.groups.get(name) or GroupPlan()
     active = " and ".join(present.active.get(name, ()))
     words = [f"active on {active}" if active else "active nowhere"]
-    if (spec := present.spec.group(name)) is not None and not spec.everywhere:
-        words.append(f"heir {planned.heir.node}" if planned.heir is not None else "no heir")
+    if (spec := present.spec.group(name)) is not None and not spec.clone:
+        words.append(
+            f"heir {planned.successor.node}" if planned.successor is not None else "no heir"
+        )
     if planned.maintenance is not Maintenance.OFF:
         words.append("in maintenance")
     return ", ".join(words)
@@ -107,7 +109,13 @@ def _row(fate: Fate) -> tuple[str, ...]:
         if not fate.dark and fate.before and fate.after
         else (format_duration(fate.dark / SECOND) if fate.after else "stays dark")
     )
-    return (fate.name, fate.before or "nowhere", fate.after or "nowhere", dark, fate.heir or "-")
+    return (
+        fate.name,
+        fate.before or "nowhere",
+        fate.after or "nowhere",
+        dark,
+        fate.successor or "-",
+    )
 
 
 def _verdict(foresight: Foresight) -> Iterator[str]:
@@ -121,16 +129,16 @@ def _verdict(foresight: Foresight) -> Iterator[str]:
 
 def _sentence(fate: Fate) -> str:
     if not fate.after:
-        return f"{fate.name} stays down: {fate.why}"
-    heir = "" if fate.heir or fate.everywhere else ", and has no heir then"
+        return f"{fate.name} stays down: {fate.reason}"
+    successor = "" if fate.successor or fate.clone else ", and has no heir then"
     if fate.stays:
-        return f"{fate.name} stays on {fate.after}{heir}"
+        return f"{fate.name} stays on {fate.after}{successor}"
     dark = f", dark for {format_duration(fate.dark / SECOND)}"
     if fate.before == fate.after:
-        return f"{fate.name} comes back on {fate.after}{dark}{heir}"
+        return f"{fate.name} comes back on {fate.after}{dark}{successor}"
     if not fate.before:
-        return f"{fate.name} comes up on {fate.after}{heir}"
-    return f"{fate.name} moves from {fate.before} to {fate.after}{dark if fate.dark else ''}{heir}"
+        return f"{fate.name} comes up on {fate.after}{successor}"
+    return f"{fate.name} moves from {fate.before} to {fate.after}{dark if fate.dark else ''}{successor}"
 
 
 def as_json(present: Present, foresight: Foresight) -> str:
@@ -172,7 +180,7 @@ def _fate_as_json(fate: Fate) -> dict[str, Any]:
         "name": fate.name,
         "before": fate.before,
         "after": fate.after,
-        "heir": fate.heir,
+        "successor": fate.successor,
         "dark_ms": round(fate.dark / MILLISECOND, 1),
-        "why": fate.why,
+        "reason": fate.reason,
     }

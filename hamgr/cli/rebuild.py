@@ -41,8 +41,8 @@ def rebuild(down: tuple[str, ...], run_dir: Path, as_json: bool, yes: bool) -> N
     told: no agent here, or no answer.
     """
     started = time.monotonic()
-    if not yes and (why := not_confirmed(WARNING, as_json)):
-        _finish("refused", why, REFUSED, started, as_json)
+    if not yes and (reason := not_confirmed(WARNING, as_json)):
+        _finish("refused", reason, REFUSED, started, as_json)
     try:
         for answer in stream(run_dir, {"do": "rebuild", "down": down}, answer_s=ANSWER_S):
             if "answer" in answer:
@@ -56,7 +56,7 @@ def rebuild(down: tuple[str, ...], run_dir: Path, as_json: bool, yes: bool) -> N
     _finish("unknown", "the agent here went away before the end", UNKNOWN, started, as_json)
 
 
-def _finish(state: str, why: str, status: int, started: float, as_json: bool) -> NoReturn:
+def _finish(state: str, reason: str, status: int, started: float, as_json: bool) -> NoReturn:
     seconds = round(time.monotonic() - started, 3)
     if as_json:
         click.echo(
@@ -65,12 +65,12 @@ def _finish(state: str, why: str, status: int, started: float, as_json: bool) ->
                     "schema": SCHEMA,
                     "kind": "rebuild",
                     "state": state,
-                    "why": why,
+                    "reason": reason,
                     "seconds": seconds,
                 }
             ).decode()
         )
     else:
         word = "cannot tell" if state == "unknown" else state
-        click.echo(printable(f"rebuild: {word}: {why} ({seconds:.1f} s)"))
+        click.echo(printable(f"rebuild: {word}: {reason} ({seconds:.1f} s)"))
     sys.exit(status)

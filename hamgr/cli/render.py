@@ -108,7 +108,7 @@ def _node(cluster_status: ClusterStatus, node: NodeRow) -> tuple[str, ...]:
         node.name,
         node.state,
         format_duration(heard),
-        str(node.round or "-"),
+        str(node.generation or "-"),
         " +".join(node.keys) or "-",
         ", ".join(active) or "-",
         note,
@@ -122,7 +122,7 @@ def _group(cluster_status: ClusterStatus, group: GroupRow) -> list[tuple[str, ..
         nobody = "?"
     # Of the others, two are too many.
     active = (", " if group.everywhere else " and ").join(group.active)
-    first = (group.name, plan, active or nobody, group.heir or "-", str(group.epoch or "-"))
+    first = (group.name, plan, active or nobody, group.successor or "-", str(group.epoch or "-"))
     guard = ", ".join(group.guarded_by) or "-"
     if not group.vips:
         return [(*first, "-", "-", "-", guard)]
@@ -153,11 +153,11 @@ def _why(group: GroupRow) -> str:
         if group.active_for_s is not None
         else ""
     )
-    why = group.why or "-"
+    reason = group.reason or "-"
     if here and group.maintenance == "on":
         here = "taken to be active here, and not looked at"
-    if here and why.endswith(" released"):
-        here, why = f"{here}, since {why} it", ""
+    if here and reason.endswith(" released"):
+        here, reason = f"{here}, since {reason} it", ""
     state = (
         "in maintenance"
         if group.maintenance == "on"
@@ -167,9 +167,9 @@ def _why(group: GroupRow) -> str:
         if group.handover
         else ""
     )
-    if "maintenance" in group.why:
+    if "maintenance" in group.reason:
         state = ""  # the plan says it already
-    return "; ".join(part for part in (state, here, why) if part)
+    return "; ".join(part for part in (state, here, reason) if part)
 
 
 def _last_word(word: JournalEntry) -> tuple[str, ...]:

@@ -153,14 +153,14 @@ def _instead(error: AgentDown | AgentRefused, run_dir: Path, config: Path) -> Cl
     return msgspec.structs.replace(cluster_status, last_words=recent_logs())
 
 
-def _without_agent(why: str, config: Path, *, deserted: bool) -> ClusterStatus:
+def _without_agent(reason: str, config: Path, *, deserted: bool) -> ClusterStatus:
     from hamgr.config.load import cluster_spec, load, parse
     from hamgr.options.issues import ConfigError
 
     try:
         document = load(config)
     except ConfigError as error:
-        return from_records.nothing("", [why, f"ZooKeeper cannot be asked: {error}"])
+        return from_records.nothing("", [reason, f"ZooKeeper cannot be asked: {error}"])
     from hamgr.client import addresses, zookeeper
 
     try:
@@ -168,7 +168,7 @@ def _without_agent(why: str, config: Path, *, deserted: bool) -> ClusterStatus:
     except zookeeper.ZooKeeperUnavailable as error:
         return from_records.nothing(
             document.cluster.name,
-            [why, str(error)],
+            [reason, str(error)],
             _vips(document),
             addresses.look(document, deserted=deserted),
         )
@@ -181,10 +181,10 @@ def _without_agent(why: str, config: Path, *, deserted: bool) -> ClusterStatus:
         root=records.root,
         leader=records.leader,
         plan=records.plan,
-        seats=records.seats,
+        members=records.members,
         requests=records.requests,
         sessions=tuple(records.sessions),
-        why=why,
+        reason=reason,
         unreadable=records.unreadable,
         tests=_tests(document, records),
         here=here.told(zookeeper.owners(records.sessions)),

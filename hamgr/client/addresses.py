@@ -33,7 +33,7 @@ def probe_vips(status: AgentStatus) -> dict[str, ProbeResult]:
     """Ask for every VIP at once; return by address who answers."""
     here = Path("/proc/self/ns/net").stat().st_ino
     if here != status.process.network_namespace:
-        elsewhere = ProbeResult(asked=False, why="the agent lives in another network namespace")
+        elsewhere = ProbeResult(asked=False, reason="the agent lives in another network namespace")
         return {vip.address: elsewhere for vip in status.addresses}
     wires = answers([(vip.address, vip.interface) for vip in status.addresses])
     owners = owners_here(status.node, status.rings)
@@ -85,13 +85,15 @@ def unknown(wires: Mapping[str, ProbeResult], owners: Mapping[str, NodeName]) ->
 
 def _ask(address: str, interface: str) -> ProbeResult:
     if not interface:
-        return ProbeResult(asked=False, why=NO_INTERFACE)
+        return ProbeResult(asked=False, reason=NO_INTERFACE)
     from hamgr.adapters.net.probe import wire_owners
 
     try:
         macs = tuple(wire_owners(address.partition("/")[0], interface, WITHIN_S))
     except OSError as error:
-        return ProbeResult(asked=False, why=f"cannot ask on {interface}: {error.strerror or error}")
+        return ProbeResult(
+            asked=False, reason=f"cannot ask on {interface}: {error.strerror or error}"
+        )
     return ProbeResult(
         asked=True, mac=macs[0] if macs else "", answers=tuple(ProbeReply(mac=mac) for mac in macs)
     )

@@ -12,7 +12,7 @@ from hamgr.config.keys import INVALID_SIGNATURE, has_valid_signature, read_keys,
 from hamgr.config.load import ParseResult, load, parse
 from hamgr.config.schema import Document
 from hamgr.control import Attribute
-from hamgr.model.records import Config, Plan, Request
+from hamgr.model.records import ConfigRecord, Plan, Request
 from hamgr.model.types import NodeName
 from hamgr.options.issues import ConfigError
 from hamgr.options.secrets import SecretFileError
@@ -31,7 +31,7 @@ class Applied(Struct, frozen=True, kw_only=True):
     """agent or zookeeper."""
     asked: str
     """In words, who was asked, and why not a better one."""
-    config: Config
+    config: ConfigRecord
     reading: ParseResult
     """Of that document; of what the agent here goes by, where that document counts nowhere."""
     own: Document | None
@@ -48,8 +48,8 @@ class Applied(Struct, frozen=True, kw_only=True):
 class _Configuration(Struct):
     """The agent's answer to `configuration`."""
 
-    applied: Config | None
-    own: Config
+    applied: ConfigRecord | None
+    own: ConfigRecord
     refused: str
 
 
@@ -102,7 +102,7 @@ class Through:
             for node, known in found.items()
         }
 
-    def apply(self, config: Config, say: Say) -> str:
+    def apply(self, config: ConfigRecord, say: Say) -> str:
         """Put a document in the place of the one before it; return why not, if it was not done.
 
         Raises CannotTell, and AgentRefused with the words of the agent that does not do it.
@@ -160,20 +160,22 @@ class Through:
         config = answer.applied
         snapshot = status.snapshot
         if snapshot is None or snapshot.plan is None or config is None:
-            why = status.process.reason or (snapshot.zookeeper_why if snapshot is not None else "")
+            reason = status.process.reason or (
+                snapshot.zookeeper_reason if snapshot is not None else ""
+            )
             raise CannotTell(
                 f"the agent on {status.node} has not read what is applied yet"
-                f"{f': {why}' if why else ''}"
+                f"{f': {reason}' if reason else ''}"
             )
-        detection = snapshot.plan.times.detection
+        detection = snapshot.plan.times.failure_timeout
         heard = [
             peer
             for peer in snapshot.peers
-            if peer.heard_ago is not None and peer.heard_ago <= detection
+            if peer.last_seen_ago is not None and peer.last_seen_ago <= detection
         ]
         clearing = [
-            *([status.node] if snapshot.clears else ()),
-            *(peer.node for peer in heard if peer.clears),
+            *([status.node] if snapshot.has_orphans else ()),
+            *(peer.node for peer in heard if peer.has_orphans),
         ]
         own = parse(answer.own.document)
         unsealed = own.document is not None and _unsealed(config, own.document)
@@ -220,7 +222,7 @@ class Through:
             raise CannotTell(f"{self._down}; ZooKeeper cannot be asked: {error}") from None
 
 
-def _unsealed(config: Config, by: Document) -> bool:
+def _unsealed(config: ConfigRecord, by: Document) -> bool:
     """Tell whether a record lacks the seal of this node's keys; False where they cannot be read."""
     try:
         return not has_valid_signature(config, read_keys(by.cluster.key_file))

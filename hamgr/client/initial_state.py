@@ -13,9 +13,9 @@ from hamgr.config.schema import Document
 from hamgr.config.specs import server_nodes
 from hamgr.control import AgentStatus
 from hamgr.engine.inspect import Snapshot
-from hamgr.model.records import Config, Plan, Seat
+from hamgr.model.records import ConfigRecord, MemberRecord, Plan
 from hamgr.model.spec import ClusterSpec
-from hamgr.model.timing import timing_faults
+from hamgr.model.timing import timing_violations
 from hamgr.model.types import MILLISECOND, NodeName
 from hamgr.options.issues import ConfigError
 from hamgr.simulation.initial_state import SCHEMA, Present, Took, Unfit
@@ -34,7 +34,7 @@ class CannotTell(Exception):
 class _Own(msgspec.Struct):
     """The part of the agent's answer to `configuration` that is needed."""
 
-    own: Config
+    own: ConfigRecord
 
 
 def take(run_dir: Path, config: Path) -> Present:
@@ -48,16 +48,16 @@ def take(run_dir: Path, config: Path) -> Present:
         return _from_zookeeper(str(error), config)
     snapshot = status.snapshot
     if snapshot is None or snapshot.plan is None:
-        why = status.process.reason or "it has not read the plan yet"
+        reason = status.process.reason or "it has not read the plan yet"
         raise CannotTell(
-            f"the agent on {status.node} cannot tell the cluster's state: {why}; ask "
+            f"the agent on {status.node} cannot tell the cluster's state: {reason}; ask "
             "on another node"
         )
     return _present(
         build.status_from_agent(status, {}),
         status.spec,
         snapshot.plan,
-        snapshot.seats,
+        snapshot.members,
         asked=f"the agent on {status.node}",
         zookeeper=snapshot.zookeeper,
         document=parse(own.document).document,
@@ -67,20 +67,20 @@ def take(run_dir: Path, config: Path) -> Present:
     )
 
 
-def _from_zookeeper(why: str, config: Path) -> Present:
+def _from_zookeeper(reason: str, config: Path) -> Present:
     try:
         document = load(config)
     except ConfigError as error:
-        raise CannotTell(f"{why}; ZooKeeper cannot be asked: {error}") from None
+        raise CannotTell(f"{reason}; ZooKeeper cannot be asked: {error}") from None
     from hamgr.client import zookeeper as direct
 
     try:
         records = direct.read_records(document)
     except direct.ZooKeeperUnavailable as error:
-        raise CannotTell(f"{why}; {error}") from None
+        raise CannotTell(f"{reason}; {error}") from None
     if records.plan is None:
         raise CannotTell(
-            f"{why}; ZooKeeper has no plan of the cluster"
+            f"{reason}; ZooKeeper has no plan of the cluster"
             + "".join(f"; {one}" for one in records.unreadable)
         )
     applied = parse(records.config.document).document if records.config is not None else None
@@ -92,19 +92,19 @@ def _from_zookeeper(why: str, config: Path) -> Present:
         root=records.root,
         leader=records.leader,
         plan=records.plan,
-        seats=records.seats,
+        members=records.members,
         requests=records.requests,
         sessions=tuple(records.sessions),
-        why=why,
+        reason=reason,
     )
     return _present(
         survey,
         spec,
         records.plan,
-        records.seats,
+        records.members,
         zookeeper=True,
         document=document,
-        asked=f"ZooKeeper, since {why}",
+        asked=f"ZooKeeper, since {reason}",
         notes=("failed services and lost links are not known without an agent",),
     )
 
@@ -113,7 +113,7 @@ def _present(
     survey: ClusterStatus,
     spec: ClusterSpec,
     plan: Plan,
-    seats: dict[NodeName, Seat],
+    members: dict[NodeName, MemberRecord],
     *,
     asked: str,
     zookeeper: bool,
@@ -124,7 +124,7 @@ def _present(
 ) -> Present:
     """Return the state; where it says more than can be simulated, that is a note."""
     more = [f"asked for and not done yet, and not simulated: {one}" for one in survey.requests]
-    if plan.voters.former or plan.voters.coming:
+    if plan.voters.outgoing or plan.voters.pending:
         more.append("a change of the voters is under way, and not simulated to its end")
     return Present(
         schema=SCHEMA,
@@ -135,7 +135,7 @@ def _present(
         leader=survey.leader,
         at=time.strftime("%Y-%m-%dT%H:%M:%S%z"),
         up=tuple(node.name for node in survey.nodes if node.alive),
-        seats=dict(seats),
+        members=dict(members),
         active={group.name: group.active for group in survey.groups},
         zookeeper=zookeeper,
         servers=server_nodes(document) if document is not None else ("",) * SERVERS,
@@ -148,19 +148,22 @@ def _present(
 def _unfit(status: AgentStatus, snapshot: Snapshot) -> Iterator[Unfit]:
     for group in snapshot.groups:
         spec = status.spec.group(group.name)
-        if spec is not None and status.node in spec.nodes and not group.fit:
+        if spec is not None and status.node in spec.nodes and not group.eligible:
             yield Unfit(
-                group=group.name, node=status.node, why=group.unfit_why, failed=group.failed_lately
+                group=group.name,
+                node=status.node,
+                reason=group.ineligible_reason,
+                failed=group.failed_lately,
             )
     for peer in snapshot.peers:
-        for word in peer.words:
+        for word in peer.reports:
             spec = status.spec.group(word.group)
-            if spec is not None and peer.node in spec.nodes and not word.fit:
+            if spec is not None and peer.node in spec.nodes and not word.eligible:
                 yield Unfit(
                     group=word.group,
                     node=peer.node,
                     failed=word.failed,
-                    why=word.why or "by its own word",
+                    reason=word.reason or "by its own word",
                 )
 
 
@@ -234,9 +237,9 @@ class _Head(msgspec.Struct):
     schema: int
 
 
-def _unusable(file: Path, why: str) -> str:
+def _unusable(file: Path, reason: str) -> str:
     return (
-        f"{file} is not a saved state: {why.replace('`$.', '`').replace('`$`', 'the top')}; "
+        f"{file} is not a saved state: {reason.replace('`$.', '`').replace('`$`', 'the top')}; "
         "mend it, or make another with hamgr simulate --save FILE"
     )
 
@@ -250,7 +253,7 @@ def _wrong(present: Present) -> Iterator[str]:
         *((f"active.{name}", those) for name, those in present.active.items()),
         *((f"spec.groups, nodes of {group.name}", group.nodes) for group in present.spec.groups),
         *(
-            (f"plan.groups.{name}", tuple(right.node for right in group.rights))
+            (f"plan.groups.{name}", tuple(right.node for right in group.grants))
             for name, group in present.plan.groups.items()
         ),
         ("servers", tuple(host for host in present.servers if host)),
@@ -261,7 +264,9 @@ def _wrong(present: Present) -> Iterator[str]:
         for node in those
         if node not in nodes
     )
-    yield from (f"`plan.times.{name}`: {what}" for name, what in timing_faults(present.plan.times))
+    yield from (
+        f"`plan.times.{name}`: {what}" for name, what in timing_violations(present.plan.times)
+    )
     for key, those in (
         ("spec.nodes", nodes),
         ("plan.voters.names", present.plan.voters.names),

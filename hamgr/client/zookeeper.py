@@ -16,19 +16,19 @@ from hamgr.config.wiring import zookeeper_access
 from hamgr.model.records import (
     CONFIG,
     LEADER,
+    MEMBERS,
     PLAN,
     REQUESTS,
     ROOT,
-    SEATS,
-    Config,
+    ConfigRecord,
     Leader,
+    MemberRecord,
     Plan,
     Record,
     Request,
     Root,
-    Seat,
-    about,
-    seat_path,
+    bind_to_incarnation,
+    member_path,
 )
 from hamgr.model.types import NodeName
 from hamgr.ports import FenceTestRecord
@@ -47,9 +47,9 @@ class Records(msgspec.Struct, frozen=True, kw_only=True):
     root: Root | None
     leader: Leader | None
     plan: Plan | None
-    seats: dict[str, Seat]
+    members: dict[str, MemberRecord]
     requests: tuple[Request, ...]
-    config: Config | None
+    config: ConfigRecord | None
     """The document that is applied."""
     sessions: dict[str, tuple[str, ...]]
     """Nodes whose agents have a session, so were alive a few seconds ago; with the MACs that each
@@ -90,19 +90,19 @@ def submit_request(
     return _with_tree(document, lambda tree: _ask(tree, request, progress, within_s))
 
 
-def read_applied(document: Document) -> tuple[Config | None, Plan | None, Sequence[NodeName]]:
+def read_applied(document: Document) -> tuple[ConfigRecord | None, Plan | None, Sequence[NodeName]]:
     """Return the document that is applied, the plan, and whose agents have a session.
 
     Raises ZooKeeperDown, also if one of the two is there and cannot be read.
     """
 
-    async def look(tree: Tree) -> tuple[Config | None, Plan | None, Sequence[NodeName]]:
+    async def look(tree: Tree) -> tuple[ConfigRecord | None, Plan | None, Sequence[NodeName]]:
         bad: list[str] = []
         config, plan = await _read(tree, CONFIG, bad), await _read(tree, PLAN, bad)
         if bad:
             raise ZooKeeperUnavailable("; ".join(bad))
         return (
-            config if isinstance(config, Config) else None,
+            config if isinstance(config, ConfigRecord) else None,
             plan if isinstance(plan, Plan) else None,
             tuple(await tree.sessions()),
         )
@@ -110,7 +110,7 @@ def read_applied(document: Document) -> tuple[Config | None, Plan | None, Sequen
     return _with_tree(document, look)
 
 
-def write_config(document: Document, wanted: Config) -> bool:
+def write_config(document: Document, wanted: ConfigRecord) -> bool:
     """Put a document in the place of the one of the revision before it; False: there is another.
 
     Raises ZooKeeperDown.
@@ -121,7 +121,7 @@ def write_config(document: Document, wanted: Config) -> bool:
             read = await tree.record(CONFIG)
         except msgspec.MsgspecError as error:
             raise ZooKeeperUnavailable(_unreadable(CONFIG, error)) from None
-        if not isinstance(read.record, Config) or read.record.revision != wanted.revision - 1:
+        if not isinstance(read.record, ConfigRecord) or read.record.revision != wanted.revision - 1:
             return False
         try:
             await tree.put(CONFIG, wanted, read.version)
@@ -162,16 +162,18 @@ async def _records(tree: Tree) -> Records:
     root, leader, plan, config = [
         await _read(tree, path, bad) for path in (ROOT, LEADER, PLAN, CONFIG)
     ]
-    seats = {name: await _read(tree, f"{SEATS}/{name}", bad) for name in await tree.names(SEATS)}
+    members = {
+        name: await _read(tree, f"{MEMBERS}/{name}", bad) for name in await tree.names(MEMBERS)
+    }
     requests = [await _read(tree, f"{REQUESTS}/{name}") for name in await tree.names(REQUESTS)]
     return Records(
         unreadable=tuple(bad),
         root=root if isinstance(root, Root) else None,
         leader=leader if isinstance(leader, Leader) else None,
         plan=plan if isinstance(plan, Plan) else None,
-        seats={name: seat for name, seat in seats.items() if isinstance(seat, Seat)},
+        members={name: seat for name, seat in members.items() if isinstance(seat, MemberRecord)},
         requests=tuple(request for request in requests if isinstance(request, Request)),
-        config=config if isinstance(config, Config) else None,
+        config=config if isinstance(config, ConfigRecord) else None,
         sessions=await _sessions(tree),
         fence_tests={
             node: _fence_test(fields) for node, fields in (await tree.fence_tests()).items()
@@ -198,9 +200,9 @@ async def _ask(
     tree: Tree, request: Request, progress: Callable[[str], None], within_s: float
 ) -> Request | None:
     path = f"{REQUESTS}/{request.id}"
-    seat = await _read(tree, seat_path(request.node)) if request.node else None
+    seat = await _read(tree, member_path(request.node)) if request.node else None
     with contextlib.suppress(FileExistsError):  # an agent put it there, and died while it waited
-        await tree.create(path, about(request, seat))
+        await tree.create(path, bind_to_incarnation(request, seat))
     progress("the request is before the leader")
     deadline = time.monotonic() + within_s
     said = 0
@@ -210,7 +212,7 @@ async def _ask(
             return record
         if isinstance(plan, Plan) and plan.revision > said:
             if said:
-                progress(f"plan {plan.revision}: {plan.why}")
+                progress(f"plan {plan.revision}: {plan.reason}")
             said = plan.revision
         await asyncio.sleep(POLL_S)
     return None

@@ -279,7 +279,7 @@ def removed_voters(plan: Plan | None, new: Document) -> Iterator[str]:
 def removed_grantees(plan: Plan | None, new: Document) -> Iterator[str]:
     """Yield a message for each node that has a grant but that `new` no longer contains."""
     for name, group in plan.groups.items() if plan is not None else ():
-        for right in group.rights:
+        for right in group.grants:
             if right.node not in new.node:
                 yield (
                     f"node.{right.node}: it has a right in {name}; put it in standby first "
@@ -303,10 +303,10 @@ def conflicts_with_plan(plan: Plan, new: Document) -> Iterator[str]:
             "node: all current voters would be removed; add the new nodes and apply that change "
             "before you remove the old nodes"
         )
-    if new.timing.claim != plan.times.claim:
+    if new.timing.lease_ttl != plan.times.lease_ttl:
         yield (
             f"zookeeper.lease_ttl: cannot be changed in a running cluster; set lease_ttl = "
-            f'"{plan.times.claim // 1_000_000}ms", and times that go with it'
+            f'"{plan.times.lease_ttl // 1_000_000}ms", and times that go with it'
         )
 
 

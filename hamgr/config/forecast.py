@@ -149,8 +149,8 @@ def _places(
                     up=tuple(filter(None, [holders.get(name)])),
                     eligible_since=dict.fromkeys(able, -NEVER if in_the_end else 0),
                     bans={
-                        node: Ban(why, spares_running=True)
-                        for node, why in _lacks(document, name, attributes).items()
+                        node: Ban(reason, spares_running=True)
+                        for node, reason in _lacks(document, name, attributes).items()
                     },
                 )
                 for name in document.group
@@ -170,19 +170,19 @@ def _lacks(document: Document, name: GroupName, attributes: Attributes) -> dict[
         for node in group.nodes
         if node in attributes
     }
-    return {node: why for node, why in found.items() if why}
+    return {node: reason for node, reason in found.items() if reason}
 
 
 def _but(lacks: Mapping[NodeName, str]) -> str:
-    return "".join(f"; {node}: {why}" for node, why in lacks.items())
+    return "".join(f"; {node}: {reason}" for node, reason in lacks.items())
 
 
 def _leaves(
     name: GroupName, holder: NodeName, will: Collection[NodeName], lacks: Mapping[NodeName, str]
 ) -> Consequence:
     if will:
-        why = f": {lacks[holder]}" if holder in lacks else " because of the new placement rules"
-        return _say("moves", f"{name} moves from {holder} to {_list(will)}{why}")
+        reason = f": {lacks[holder]}" if holder in lacks else " because of the new placement rules"
+        return _say("moves", f"{name} moves from {holder} to {_list(will)}{reason}")
     return _say(
         "stops",
         f"{name} is stopped on {holder}: the new placement rules allow no node",
@@ -194,11 +194,13 @@ def _unmet(
 ) -> Iterator[Consequence]:
     """Yield the effects of violated attribute rules that do not cause a move."""
     everywhere = group.mode == "clone" and {*lacks} < {*group.nodes}
-    for node, why in lacks.items():
+    for node, reason in lacks.items():
         if everywhere:
-            yield _say("stops", f"{name} is stopped on {node}: {why}")
+            yield _say("stops", f"{name} is stopped on {node}: {reason}")
         elif node in will or group.mode == "clone":
-            yield _say("setting", f"{name} stays on {node}: no node meets node_attributes ({why})")
+            yield _say(
+                "setting", f"{name} stays on {node}: no node meets node_attributes ({reason})"
+            )
 
 
 def _removed(name: GroupName, planned: GroupPlan, spread: Collection[NodeName]) -> Consequence:
@@ -217,10 +219,10 @@ def _changed(
 ) -> Iterator[Consequence]:
     holder = planned.holder.node if planned.holder is not None else ""
     if holder and holder not in new.nodes:
-        heir = planned.heir.node if planned.heir is not None else ""
+        successor = planned.successor.node if planned.successor is not None else ""
         target = (
-            heir
-            if heir in new.nodes
+            successor
+            if successor in new.nodes
             else next((node for node in new.nodes if node in able and node != holder), "")
         )
         yield (
@@ -344,7 +346,11 @@ def _times(old: Timing, new: Timing) -> Iterator[Consequence]:
 
 
 def _spans(times: Timing) -> str:
-    named = (("interval", times.interval), ("lease", times.lease), ("detection", times.detection))
+    named = (
+        ("interval", times.interval),
+        ("lease", times.lease),
+        ("detection", times.failure_timeout),
+    )
     return ", ".join(f"{name} {value / MILLISECOND:g} ms" for name, value in named)
 
 

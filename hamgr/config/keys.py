@@ -23,7 +23,7 @@ from pathlib import Path
 import msgspec
 from msgspec.structs import replace
 
-from hamgr.model.records import Config
+from hamgr.model.records import ConfigRecord
 from hamgr.options.secrets import SecretFileError, read_private
 
 KEY_BYTES_MIN = 32
@@ -166,19 +166,20 @@ INVALID_SIGNATURE = (
 _SIGNATURE_BYTES = 16
 
 
-def sign_config(config: Config, key: bytes) -> Config:
+def sign_config(config: ConfigRecord, key: bytes) -> ConfigRecord:
     """Return a copy of the record, signed with `key`."""
-    return replace(config, seal=_signature(config, key))
+    return replace(config, signature=_signature(config, key))
 
 
-def has_valid_signature(config: Config, keys: Iterable[bytes]) -> bool:
+def has_valid_signature(config: ConfigRecord, keys: Iterable[bytes]) -> bool:
     """Return whether the record is signed with one of `keys`."""
     return any(
-        hmac.compare_digest(config.seal.encode(), _signature(config, key).encode()) for key in keys
+        hmac.compare_digest(config.signature.encode(), _signature(config, key).encode())
+        for key in keys
     )
 
 
-def _signature(config: Config, key: bytes) -> str:
+def _signature(config: ConfigRecord, key: bytes) -> str:
     derived = blake2b(key, digest_size=32, person=b"hamgr-seal").digest()
     payload = msgspec.json.encode(
         (config.revision, config.document, config.digest, config.applied_by)

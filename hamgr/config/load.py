@@ -37,9 +37,11 @@ def to_tables(document: Document, *, defaults: bool) -> dict[str, Any]:
 def _with_times(document: Document) -> Document:
     times = document.timing
     beat = structs.replace(
-        document.heartbeat, lease=TimeSpan(times.lease), failure_timeout=TimeSpan(times.detection)
+        document.heartbeat,
+        lease=TimeSpan(times.lease),
+        failure_timeout=TimeSpan(times.failure_timeout),
     )
-    session = structs.replace(document.zookeeper, lease_ttl=TimeSpan(times.claim))
+    session = structs.replace(document.zookeeper, lease_ttl=TimeSpan(times.lease_ttl))
     return structs.replace(document, heartbeat=beat, zookeeper=session)
 
 
@@ -256,7 +258,7 @@ def cluster_spec(document: Document) -> ClusterSpec:
                 name=name,
                 voter=node.voter,
                 witness=node.witness,
-                start_clean=node.standby_after_fencing,
+                standby_after_fencing=node.standby_after_fencing,
                 attributes=dict(node.attributes),
             )
             for name, node in document.node.items()

@@ -9,7 +9,7 @@ from typing import Annotated, ClassVar
 from msgspec import Meta, Struct, field
 
 from hamgr.model.spec import MANDATORY
-from hamgr.model.timing import Timing, times_for
+from hamgr.model.timing import Timing, timing_for_interval
 from hamgr.model.types import MILLISECOND, SECOND, DeviceName, GroupName, NodeName
 from hamgr.options.values import (
     Address,
@@ -306,11 +306,13 @@ class Document(Struct, frozen=True, kw_only=True):
     def timing(self) -> Timing:
         """The protocol's times in nanoseconds. Unset times are derived from the interval."""
         beat, claim = self.heartbeat, self.zookeeper.lease_ttl
-        follows = times_for(beat.interval)
-        detection = follows.detection if beat.failure_timeout is None else beat.failure_timeout
+        follows = timing_for_interval(beat.interval)
+        detection = (
+            follows.failure_timeout if beat.failure_timeout is None else beat.failure_timeout
+        )
         return Timing(
             interval=int(beat.interval),
             lease=int(follows.lease if beat.lease is None else beat.lease),
-            detection=int(detection),
-            claim=int(max(follows.claim, 5 * detection) if claim is None else claim),
+            failure_timeout=int(detection),
+            lease_ttl=int(max(follows.lease_ttl, 5 * detection) if claim is None else claim),
         )

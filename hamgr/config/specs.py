@@ -1,7 +1,7 @@
 """Conversion of groups, services and fence devices to the specifications that the engine uses."""
 
 from hamgr.config.schema import Document, Fence, Group, Monitor, Service
-from hamgr.model.spec import DeviceSpec, GroupSpec, ServiceSpec, Tie
+from hamgr.model.spec import Constraint, DeviceSpec, GroupSpec, ServiceSpec
 from hamgr.model.types import SECOND, DeviceName, GroupName, NodeName, OnFailure
 from hamgr.options.values import TimeSpan
 
@@ -23,18 +23,20 @@ def group_spec(name: GroupName, group: Group) -> GroupSpec:
         name=name,
         nodes=group.nodes,
         services=tuple(_service_spec(service) for service in group.service),
-        everywhere=group.mode == "clone",
+        clone=group.mode == "clone",
         has_addresses=bool(group.vips),
         stop_within=int(group.stop_within),
         fencing_required=group.fencing == "required",
-        needs=dict(group.node_attributes),
+        node_attributes=dict(group.node_attributes),
         prefer=dict(group.prefer),
         stickiness=group.stickiness,
         failback=None if group.failback_after is None else int(group.failback_after),
         priority=group.priority,
-        beside=tuple(Tie(near.group, near.score) for near in group.colocate_with),
-        apart=tuple(Tie(near.group, near.score) for near in group.anti_colocate_with),
-        requires=group.start_after,
+        colocate_with=tuple(Constraint(near.group, near.score) for near in group.colocate_with),
+        anti_colocate_with=tuple(
+            Constraint(near.group, near.score) for near in group.anti_colocate_with
+        ),
+        start_after=group.start_after,
     )
 
 
@@ -48,7 +50,7 @@ def device_spec(name: DeviceName, fence: Fence) -> DeviceSpec:
         retries=fence.retries,
         delay=int(fence.delay),
         delay_max=int(fence.delay_max),
-        tells=fence.status,
+        has_status=fence.status,
         reboot=fence.action == "reboot",
     )
 
@@ -59,14 +61,14 @@ def _service_spec(service: Service) -> ServiceSpec:
         name=service.name,
         actions=service.actions,
         promotable=service.promotable,
-        tells=service.driver != "hook",
+        has_status=service.driver != "hook",
         start_timeout=int(service.start_timeout),
         stop_timeout=int(service.stop_timeout),
         promote_timeout=int(service.promote_timeout),
         demote_timeout=int(service.demote_timeout),
         monitor_interval=int(monitor.interval) if monitor is not None else 0,
         monitor_timeout=int((monitor or Monitor()).timeout),
-        restarts=service.restarts,
-        window=int(service.window),
+        max_restarts=service.restarts,
+        restart_window=int(service.window),
         on_failure=OnFailure(service.on_failure),
     )

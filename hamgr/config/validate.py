@@ -35,9 +35,9 @@ from hamgr.config.schema import (
 )
 from hamgr.config.specs import group_spec
 from hamgr.engine.eligibility import COMPARISONS, parse_number
-from hamgr.model.heartbeat import BODY_MAX, ROOM_MIN, VOTERS_MAX, WHY_MAX, frame_bytes
-from hamgr.model.records import GroupPlan, Plan, Right, Voters
-from hamgr.model.timing import Timing, reset_within, timing_faults
+from hamgr.model.heartbeat import BODY_MAX, REASON_MAX, ROOM_MIN, VOTERS_MAX, frame_bytes
+from hamgr.model.records import Grant, GroupPlan, Plan, Voters
+from hamgr.model.timing import Timing, timing_violations, watchdog_reset_time
 from hamgr.model.types import MILLISECOND, SECOND, Duration
 from hamgr.options.issues import Issues, KeyPath, closest_match, dotted
 from hamgr.options.secrets import (
@@ -192,7 +192,7 @@ def choice(possible: dict[str, str], value: str, path: KeyPath, issues: Issues) 
     """Note a value that is not possible. `possible`: nothing, or why not and what to do instead."""
     refusal = possible.get(value)
     if refusal is None:
-        usable = [f'"{word}"' for word, why in possible.items() if not why]
+        usable = [f'"{word}"' for word, reason in possible.items() if not reason]
         issues.error(
             path, f'"{value}" is not possible in this version; write {" or ".join(usable)}'
         )
@@ -716,16 +716,16 @@ def plan_bytes(document: Document) -> int:
     """Return how long the plan record of such a cluster may become, after a loss of nodes."""
     names = [*document.node, ""]
     longest = max(names, key=len)
-    right = Right(node=longest, incarnation=2**31, round=2**31, epoch=2**40)
-    why = f"heir {longest} is withdrawn: {'w' * WHY_MAX}"
+    right = Grant(node=longest, incarnation=2**31, generation=2**31, epoch=2**40)
+    reason = f"heir {longest} is withdrawn: {'w' * REASON_MAX}"
     worst = {
         name: GroupPlan(
             holder=right,
-            heir=right,
-            leaving=(right,),
-            unverified=(right,),
-            top_epoch=right.epoch,
-            why=why,
+            successor=right,
+            revoked=(right,),
+            unclean=(right,),
+            max_epoch=right.epoch,
+            reason=reason,
         )
         for name in document.group
     }
@@ -868,12 +868,12 @@ def check_watchdog(document: Document, issues: Issues) -> None:
     for name, group in document.group.items():
         path: KeyPath = ("group", name, "stop_within")
         promised = group.mode != "clone" and group.fencing != "required"
-        if promised and 0 < group.stop_within < reset_within(watchdog.timeout):
+        if promised and 0 < group.stop_within < watchdog_reset_time(watchdog.timeout):
             _against_stop(group.stop_within, watchdog.timeout, path, issues)
 
 
 def _against_lease(document: Document, issues: Issues) -> None:
-    shortest = 2 * document.timing.detection
+    shortest = 2 * document.timing.failure_timeout
     if document.watchdog.timeout < shortest:
         issues.error(
             _TIMEOUT,
@@ -887,7 +887,7 @@ def _against_stop(promise: TimeSpan, timeout: Duration, path: KeyPath, issues: I
     issues.error(
         path,
         f"stop_within ({promise}) must be 0s or at least 2.2 x timeout of [watchdog] + 1s "
-        f"({TimeSpan(reset_within(timeout))}), because another node starts the group when it has "
+        f"({TimeSpan(watchdog_reset_time(timeout))}), because another node starts the group when it has "
         "passed, and a machine that hangs must have been reset by then; raise stop_within, or "
         "lower timeout",
     )
@@ -995,7 +995,7 @@ def _cluster(document: Document, issues: Issues) -> None:
 
 def _times(document: Document, issues: Issues) -> None:
     known = _known_times(document, issues)
-    for name, text in timing_faults(document.timing):
+    for name, text in timing_violations(document.timing):
         if known.issuperset(_RESTS_ON[name]):
             issues.error(_TIMES[name], text + _WHY[name])
     beat = document.heartbeat
@@ -1043,9 +1043,9 @@ def _known_times(document: Document, issues: Issues) -> set[str]:
 
 def _detection(timing: Timing, issues: Issues) -> None:
     """A detection close above a whole number of intervals leaves the last of them no time."""
-    if timing_faults(timing):
+    if timing_violations(timing):
         return
-    whole, rest = divmod(timing.detection, timing.interval)
+    whole, rest = divmod(timing.failure_timeout, timing.interval)
     if rest * 10 < timing.interval:
         better = (timing.interval * whole + timing.interval // 2) // MILLISECOND
         issues.warn(

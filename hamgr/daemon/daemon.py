@@ -44,9 +44,9 @@ from hamgr.daemon.startup import StartupConfig
 from hamgr.drivers.ocf.peers import ClusterTopology, single_node_topology
 from hamgr.drivers.registry import Drivers, picture, shared_attributes
 from hamgr.engine.engine import Engine
-from hamgr.model.codec import Wire
+from hamgr.model.codec import HeartbeatCodec
 from hamgr.model.events import Event
-from hamgr.model.records import Config, Plan
+from hamgr.model.records import ConfigRecord, Plan
 from hamgr.model.types import SECOND, Duration, GroupName, Instant
 from hamgr.options.issues import ConfigError, ConfigIssue
 from hamgr.options.secrets import SecretFileError
@@ -323,7 +323,7 @@ class _Parts:
             + "".join(f", {other} is accepted too" for other in wire.keys[1:]),
         )
 
-    def _consider(self, config: Config, plan: Plan | None) -> Prospect:
+    def _consider(self, config: ConfigRecord, plan: Plan | None) -> Prospect:
         return Standpoint(
             node=self._place.node,
             document=self._document,
@@ -335,7 +335,7 @@ class _Parts:
             make_room=self._make_room,
         ).consider(config)
 
-    def _seal(self, config: Config) -> Config:
+    def _seal(self, config: ConfigRecord) -> ConfigRecord:
         return sign_config(config, self._keys()[0])
 
     def _keys(self) -> tuple[bytes, ...]:
@@ -370,7 +370,7 @@ class _Parts:
             renewal_s=document.address.renew_interval / SECOND,
         )
 
-    def _keep(self, config: Config, single_node_topology: bool) -> None:
+    def _keep(self, config: ConfigRecord, single_node_topology: bool) -> None:
         kept = self._store.configuration()
         former = () if single_node_topology else tuple(dict.fromkeys((*kept.former, self._text)))
         self._store.save_configuration(Configuration(config.revision, config.document, former))
@@ -405,10 +405,10 @@ def _kept_vips(document: Document) -> dict[GroupName, tuple[str, ...]]:
     }
 
 
-def _wire(document: Document) -> Wire:
+def _wire(document: Document) -> HeartbeatCodec:
     """Return what signs and accepts with the keys on disk. Raises KeyFileError."""
     cluster = document.cluster
-    return Wire(cluster.name, read_keys(cluster.key_file))
+    return HeartbeatCodec(cluster.name, read_keys(cluster.key_file))
 
 
 def _watchdog(
@@ -468,7 +468,9 @@ def _about(place: StartupConfig) -> About:
         config=str(place.config),
         leftovers=cluster_spec(place.wide),
         former=bool(place.former),
-        applied=Config(revision=place.revision, document=place.text, digest=digest(place.document)),
+        applied=ConfigRecord(
+            revision=place.revision, document=place.text, digest=digest(place.document)
+        ),
         run_dir=place.run_dir,
         state_dir=place.state_dir,
     )

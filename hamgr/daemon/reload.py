@@ -18,7 +18,7 @@ from hamgr.config.keys import INVALID_SIGNATURE, has_valid_signature, read_keys
 from hamgr.config.load import ParseResult, cluster_spec, digest, parse
 from hamgr.config.schema import Document, Group
 from hamgr.config.validate import check_files, check_secrets
-from hamgr.model.records import Config, Plan
+from hamgr.model.records import ConfigRecord, Plan
 from hamgr.model.spec import ClusterSpec
 from hamgr.model.types import GroupName, NodeName
 from hamgr.options.issues import ConfigIssue, Issues
@@ -78,7 +78,7 @@ class Standpoint:
     """Of the cluster, one of which must have sealed a document."""
     make_room: Callable[[Prospect], Awaitable[None]]
 
-    def consider(self, config: Config) -> Prospect:
+    def consider(self, config: ConfigRecord) -> Prospect:
         """Look at a document. Raises OSError if the kernel does not tell its interfaces.
 
         One without the seal is not even read: it may be of any size, and made to hurt.
@@ -90,7 +90,7 @@ class Standpoint:
             reading.document or self.document, config, next(self._refusals(reading), "")
         )
 
-    def _prospect(self, document: Document, config: Config, refusal: str) -> Prospect:
+    def _prospect(self, document: Document, config: ConfigRecord, refusal: str) -> Prospect:
         return Prospect(
             document=document,
             text=config.document,
@@ -169,5 +169,5 @@ def _without_interface(node: NodeName, old: Document, new: Document) -> Iterator
     for name, group in new.group.items():
         had = vips(old.group[name]) if name in old.group else ()
         coming = [vip for vip in vips(group) if vip not in had] if node in group.nodes else []
-        for why in homeless(coming, known):
-            yield f"{name}: {why}"
+        for reason in homeless(coming, known):
+            yield f"{name}: {reason}"

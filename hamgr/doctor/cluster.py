@@ -49,10 +49,10 @@ def configuration_in_use(here: Here, agent: AgentStatus) -> Iterator[Finding]:
 def agent_answers(agent: AgentStatus) -> Iterator[Finding]:
     """There is an agent, it has got to the end of its start, and runs what the file says."""
     if agent.snapshot is None:
-        why = agent.process.reason or f"it is {agent.process.phase}"
+        reason = agent.process.reason or f"it is {agent.process.phase}"
         yield fault(
             agent.node,
-            f"the agent has no engine yet: {why}",
+            f"the agent has no engine yet: {reason}",
             "the reason says what it waits for; it tries again each second",
         )
         return

@@ -10,7 +10,7 @@ from hamgr.model.types import GroupName, NodeName, ServiceName
 class Missing(Struct, frozen=True):
     """A fact that could not be had: checks that need it say so."""
 
-    why: str
+    reason: str
     matters: bool = True
     """False: what it would have told is only good to know."""
 

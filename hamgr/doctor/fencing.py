@@ -50,10 +50,10 @@ def fence_devices_answer(fence_devices: FenceDevices) -> Iterator[Finding]:
         elif one.refusal:
             yield fault(one.name, f"does not answer this node: {one.refusal}", _way(one.agent))
         else:
-            for node, why in one.silences.items():
+            for node, reason in one.silences.items():
                 yield fault(
                     one.name,
-                    f"does not tell whether {node} is on: {why}",
+                    f"does not tell whether {node} is on: {reason}",
                     f"see whether the device knows it by the name in nodes of [fence."
                     f"{one.name}]; {_way(one.agent)}",
                 )

@@ -21,7 +21,7 @@ EVERYBODY_HEARS_EVERYBODY = 7
 def heard(agent: AgentStatus) -> tuple[NodeName, ...]:
     """Return the other nodes that are heard just now."""
     peers = agent.snapshot.peers if agent.snapshot else ()
-    return tuple(peer.node for peer in peers if _fresh(agent, peer.heard_ago))
+    return tuple(peer.node for peer in peers if _fresh(agent, peer.last_seen_ago))
 
 
 def rings(agent: AgentStatus) -> Iterator[Finding]:
@@ -99,14 +99,14 @@ def _unheard(agent: AgentStatus, node: NodeName) -> Finding:
         return note(node, "not heard: neither it nor this node votes, so they need not talk")
     return fault(
         node,
-        f"{_since(_peer(agent, node).heard_ago)} on any ring",
+        f"{_since(_peer(agent, node).last_seen_ago)} on any ring",
         f"see whether its agent runs: `hamgr status` there; whether UDP reaches "
         f"{', '.join(agent.rings.get(node, ()))}; and `dropped` in `hamgr status` here",
     )
 
 
 def _fresh(agent: AgentStatus, ago: Duration | None) -> bool:
-    return ago is not None and ago <= agent.spec.timing.detection
+    return ago is not None and ago <= agent.spec.timing.failure_timeout
 
 
 def _since(ago: Duration | None) -> str:

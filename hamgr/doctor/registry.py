@@ -87,4 +87,4 @@ def _run(check: Check, facts: Facts) -> Iterator[Finding]:
         yield from check(*needed)
         return
     worst = next((fact for fact in missing if fact.matters), missing[0])
-    yield (unknown if worst.matters else note)("here", f"not checked: {worst.why}")
+    yield (unknown if worst.matters else note)("here", f"not checked: {worst.reason}")

@@ -33,10 +33,10 @@ def has_its_commands(hook_commands: HookCommands) -> Iterator[Finding]:
     """The commands of a service are on this node too: else it finds out when it takes over."""
     for one in hook_commands.services:
         where = f"{one.group}: {one.service}"
-        for key, why in one.faults.items():
+        for key, reason in one.faults.items():
             yield fault(
                 where,
-                f"{key}: {why}",
+                f"{key}: {reason}",
                 "copy it from a node where the service runs, with "
                 "its mode, or change the command in the configuration",
             )

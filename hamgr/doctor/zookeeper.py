@@ -208,11 +208,11 @@ def connected(agent: AgentStatus) -> Iterator[Finding]:
         )
     elif agent.snapshot.zookeeper:
         yield ok(agent.node, "the agent reads and believes it")
-    elif agent.process.started_ago_s > agent.spec.timing.claim / SECOND:
-        why = agent.zookeeper_error or agent.snapshot.zookeeper_why or "it says no more"
+    elif agent.process.started_ago_s > agent.spec.timing.lease_ttl / SECOND:
+        reason = agent.zookeeper_error or agent.snapshot.zookeeper_reason or "it says no more"
         yield fault(
             agent.node,
-            f"the agent is without ZooKeeper: {why}",
+            f"the agent is without ZooKeeper: {reason}",
             "nothing stops for that, and a fit heir can take over once; see the servers "
             "above, and the journal",
         )

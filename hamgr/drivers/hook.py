@@ -23,7 +23,7 @@ from typing import NamedTuple
 from hamgr.adapters.process.client import STARTING_ACTIONS, CommandResult, CommandRunner
 from hamgr.model.effects import RunService
 from hamgr.model.events import ServiceAnswered, ServiceScored
-from hamgr.model.types import SECOND, Found, GroupName, NodeName, ServiceName
+from hamgr.model.types import SECOND, GroupName, NodeName, ObservedState, ServiceName
 from hamgr.ports import Post
 
 _ROLES = {"promote": "active", "demote": "standby", "stop": "standby"}
@@ -73,7 +73,9 @@ class HookDriver:
         action = "monitor" if effect.action == "probe" else effect.action
         command = self._commands.get(Action(effect.group, effect.service, action))
         if command is None:
-            asyncio.get_running_loop().call_soon(self._answer, effect, True, "", Found.UNKNOWN)
+            asyncio.get_running_loop().call_soon(
+                self._answer, effect, True, "", ObservedState.UNKNOWN
+            )
             return
         self._numbers[effect.run] = self._runs.start(
             command,
@@ -95,14 +97,16 @@ class HookDriver:
     def _ended(self, effect: RunService, ended: CommandResult) -> None:
         del self._numbers[effect.run]
         absent = ended.is_absent and effect.action not in ("probe", "monitor")
-        self._answer(effect, ended.ok, ended.why, Found.ABSENT if absent else None)
+        self._answer(effect, ended.ok, ended.reason, ObservedState.ABSENT if absent else None)
 
-    def _answer(self, effect: RunService, ok: bool, why: str, found: Found | None = None) -> None:
+    def _answer(
+        self, effect: RunService, ok: bool, reason: str, found: ObservedState | None = None
+    ) -> None:
         looks = effect.action in ("probe", "monitor")
         if found is None:
-            found = Found.STARTED if ok and looks else Found.UNKNOWN
+            found = ObservedState.STARTED if ok and looks else ObservedState.UNKNOWN
         # First: whoever hears that a replica was looked at may promote the best one at once.
-        if ok and looks and (score := _SCORE.search(why)) is not None:
+        if ok and looks and (score := _SCORE.search(reason)) is not None:
             self._post(
                 ServiceScored(group=effect.group, service=effect.service, score=int(score.group(1)))
             )
@@ -113,7 +117,7 @@ class HookDriver:
                 service=effect.service,
                 action=effect.action,
                 ok=ok or effect.action == "probe",
-                why=why,
+                reason=reason,
                 found=found,
             )
         )

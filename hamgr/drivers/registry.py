@@ -20,11 +20,11 @@ from hamgr.drivers.ocf.driver import OcfDriver
 from hamgr.drivers.ocf.peers import ClusterTopology, ServiceLocations
 from hamgr.drivers.systemd import SystemdDriver
 from hamgr.engine.engine import Engine
-from hamgr.engine.view import Knowledge
-from hamgr.model.effects import RunService, TellReplicas
+from hamgr.engine.view import ClusterView
+from hamgr.model.effects import NotifyReplicas, RunService
 from hamgr.model.events import Event, ServiceAnswered
 from hamgr.model.records import UNPLANNED
-from hamgr.model.types import Epoch, GroupName, Instant, NodeName, SeatState, ServiceName
+from hamgr.model.types import Epoch, GroupName, Instant, MemberState, NodeName, ServiceName
 from hamgr.ports import Post
 
 Key = tuple[GroupName, ServiceName]
@@ -108,7 +108,7 @@ class Drivers:
         if run in self._running:
             self._running[run].cancel(run)
 
-    def tell(self, effect: TellReplicas) -> None:
+    def tell(self, effect: NotifyReplicas) -> None:
         """Tell the replicas of a group here what has become of another node's."""
         self._agents.tell(effect)
 
@@ -164,30 +164,30 @@ class Drivers:
 
 def picture(engine: Engine, now: Instant) -> ClusterTopology:
     """Return what resource agents may know of the cluster, by what this node's engine knows."""
-    knowledge, nodes = engine.knowledge, engine.knowledge.spec.nodes
+    view, nodes = engine.view, engine.view.spec.nodes
     return ClusterTopology(
         nodes=tuple(node.name for node in nodes),
-        quorate=engine.seat.holds(now),
-        online=tuple(node.name for node in nodes if _lives(knowledge, node.name, now)),
-        heard=tuple(node.name for node in nodes if knowledge.liveness.is_heard(node.name, now)),
+        quorate=engine.lease_manager.is_valid(now),
+        online=tuple(node.name for node in nodes if _lives(view, node.name, now)),
+        heard=tuple(node.name for node in nodes if view.detector.is_reachable(node.name, now)),
         of=lambda group, service: _replicas(engine, group, service, now),
     )
 
 
-def _lives(knowledge: Knowledge, node: NodeName, now: Instant) -> bool:
+def _lives(view: ClusterView, node: NodeName, now: Instant) -> bool:
     """Tell whether a node is up, also if only others hear it.
 
     To an agent a node that is offline has no primary: its replicas would elect another.
     """
-    if knowledge.liveness.is_heard(node, now):
+    if view.detector.is_reachable(node, now):
         return True
-    seen = knowledge.seats.get(node)
+    seen = view.members.get(node)
     return (
         seen is not None
-        and seen.seat.state in (SeatState.CLAIMED, SeatState.MEMBER)
+        and seen.record.state in (MemberState.ZK_LEASE, MemberState.ONLINE)
         and not (
-            knowledge.blocked(node, seen.seat.life, now)
-            or knowledge.is_fenced(node, seen.seat.life)
+            view.evicted_by(node, seen.record.lease_id, now)
+            or view.is_fenced(node, seen.record.lease_id)
         )
     )
 
@@ -196,8 +196,8 @@ def _replicas(
     engine: Engine, name: GroupName, service: ServiceName, now: Instant
 ) -> ServiceLocations:
     """Return where a service runs, by the word of each node, or else by the plan."""
-    knowledge = engine.knowledge
-    group = knowledge.spec.group(name)
+    view = engine.view
+    group = view.spec.group(name)
     spec = (
         next((one for one in group.services if one.name == service), None)
         if (group is not None)
@@ -205,10 +205,8 @@ def _replicas(
     )
     if group is None or spec is None:
         return ServiceLocations()
-    holder = knowledge.planned.get(name, UNPLANNED).holder
-    says = {
-        node: _says(engine, node, name, now) for node in group.nodes if _lives(knowledge, node, now)
-    }
+    holder = view.planned.get(name, UNPLANNED).holder
+    says = {node: _says(engine, node, name, now) for node in group.nodes if _lives(view, node, now)}
     active = tuple(
         node
         for node, (epoch, _) in says.items()
@@ -218,22 +216,22 @@ def _replicas(
     return ServiceLocations(
         possible=len(group.nodes),
         promoted=active if spec.promotable else (),
-        unpromoted=resting if spec.promotable or group.everywhere else active,
+        unpromoted=resting if spec.promotable or group.clone else active,
     )
 
 
 def _says(engine: Engine, node: NodeName, group: GroupName, now: Instant) -> tuple[Epoch, bool]:
     """Return under which epoch a node has a group active (0: it has not), and whether it is fit."""
-    knowledge = engine.knowledge
+    view = engine.view
     if node == engine.node:
         rights = engine.controller.groups.get(group)
         return (rights.local.epoch, rights.is_eligible(now)) if rights is not None else (0, True)
-    said = knowledge.liveness.says(node, now)
+    said = view.detector.last_heartbeat(node, now)
     if said is not None:
-        word = said.word(group)
-        return (word.epoch, word.fit) if word is not None else (0, True)
-    holder = knowledge.planned.get(group, UNPLANNED).holder
-    has_it = holder is not None and holder.node == node and not knowledge.said_done(holder, group)
+        word = said.report(group)
+        return (word.epoch, word.eligible) if word is not None else (0, True)
+    holder = view.planned.get(group, UNPLANNED).holder
+    has_it = holder is not None and holder.node == node and not view.has_released(holder, group)
     return (holder.epoch if holder is not None and has_it else 0), True
 
 

@@ -38,36 +38,36 @@ from hamgr.engine.grants import (
     stop_reason,
 )
 from hamgr.engine.group import LocalGroup
-from hamgr.engine.lease import HOLDING, SeatKeeper, Standing
-from hamgr.engine.view import Knowledge, is_stuck
+from hamgr.engine.lease import LEASED_STATES, LeaseManager, LeaseState
+from hamgr.engine.view import ClusterView, is_stop_failed
 from hamgr.model import events as ev
-from hamgr.model.effects import Effect, Report, TellReplicas
+from hamgr.model.effects import Effect, Log, NotifyReplicas
 from hamgr.model.reasons import Code
 from hamgr.model.records import UNPLANNED, GroupPlan
 from hamgr.model.spec import GroupSpec
-from hamgr.model.types import NEVER, Epoch, GroupName, Instant, Maintenance, Occasion, Phase, Role
+from hamgr.model.types import NEVER, Cause, Epoch, GroupName, Instant, Maintenance, Phase, Role
 
 GroupEvent = (
-    ev.AddressesClaimed
-    | ev.AddressesWithdrawn
+    ev.AddressesAdded
+    | ev.AddressesRemoved
     | ev.AddressesDisturbed
     | ev.ServiceAnswered
     | ev.ServiceChanged
     | ev.ServiceScored
     | ev.ConditionChanged
-    | ev.MaintenanceKept
+    | ev.MaintenanceSaved
 )
 
 
 class GroupController:
     """The groups of this node, driven by its rights."""
 
-    def __init__(self, knowledge: Knowledge, seat: SeatKeeper, number: Callable[[], int]) -> None:
-        self._knowledge = knowledge
-        self._seat = seat
+    def __init__(self, view: ClusterView, seat: LeaseManager, number: Callable[[], int]) -> None:
+        self._view = view
+        self._lease_manager = seat
         self._number = number
         self.groups: dict[GroupName, ManagedGroup] = {}
-        self.fencing = Fencing(knowledge, number)
+        self.fencing = Fencing(view, number)
         self._intents: FenceIntents = {}
         """Whom to cut off, gathered anew at each decision."""
         self._changed = False
@@ -76,7 +76,7 @@ class GroupController:
         self._cleared: deque[str] = deque(maxlen=100)
         """Requests to forget failures that were done here: more than stay in ZooKeeper."""
         self.configure(0)
-        self.is_config_checked = not knowledge.digest
+        self.is_config_checked = not view.digest
         """The agent has compared its file with what is applied: till then nothing starts by it."""
 
     def has_exclusive_groups(self) -> bool:
@@ -91,19 +91,19 @@ class GroupController:
 
     def may_end_generation(self) -> bool:
         """Tell whether this node may give its round up: nothing is active on it (rule 19)."""
-        return self._seat.standing in HOLDING and not any(
+        return self._lease_manager.state in LEASED_STATES and not any(
             one.local.is_active for one in self.groups.values()
         )
 
     def may_acquire_zk_lease(self) -> bool:
         """Tell whether the plan lets us claim in our present round (rule 19)."""
-        plan = self._knowledge.plan
-        if plan is None or plan.renew != self._knowledge.node:
+        plan = self._view.plan
+        if plan is None or plan.generation_bump != self._view.node:
             return False
         return not any(
-            group.heir is not None or group.leaving
+            group.successor is not None or group.revoked
             for group in plan.groups.values()
-            if own_grants(self._knowledge, group)
+            if own_grants(self._view, group)
         )
 
     def is_steady(self) -> bool:
@@ -149,14 +149,10 @@ class GroupController:
     def configure(self, now: Instant) -> None:
         """Go by the present file: a group that it does not give us is given up in order; what is
         known of its epochs stays, in case it comes back."""
-        ours = {
-            spec.name: spec
-            for spec in self._knowledge.spec.groups
-            if self._knowledge.node in spec.nodes
-        }
+        ours = {spec.name: spec for spec in self._view.spec.groups if self._view.node in spec.nodes}
         self._dependents = {}
-        for spec in self._knowledge.spec.groups:
-            for name in spec.requires:
+        for spec in self._view.spec.groups:
+            for name in spec.start_after:
                 self._dependents.setdefault(name, []).append(spec.name)
         for name, spec in ours.items():
             if name not in self.groups:
@@ -183,17 +179,19 @@ class GroupController:
         if rights is None:
             return []
         lapsed = (
-            rights.local.is_active and not rights.maintenance_epoch and not self._seat.holds(now)
+            rights.local.is_active
+            and not rights.maintenance_epoch
+            and not self._lease_manager.is_valid(now)
         )
         stopped = self._keep_or_stop(rights, self._plan(rights.name), now, False) if lapsed else []
         return [*stopped, *self._dispatch(rights, event, now)]
 
     def _dispatch(self, rights: ManagedGroup, event: GroupEvent, now: Instant) -> list[Effect]:
         match event:
-            case ev.AddressesClaimed():
+            case ev.AddressesAdded():
                 armed = grants.on_addresses_unpinned(rights, event)
                 return rights.local.addresses_added(event, now) if armed is None else armed
-            case ev.AddressesWithdrawn():
+            case ev.AddressesRemoved():
                 return rights.local.addresses_removed(event, now)
             case ev.ServiceAnswered():
                 return rights.local.service_answered(event, now)
@@ -203,24 +201,24 @@ class GroupController:
             case ev.ServiceScored():
                 for one in rights.local.services:
                     if one.spec.name == event.service:
-                        one.score, one.score_reason = event.score, event.why
+                        one.score, one.score_reason = event.score, event.reason
                 return []
             case ev.ConditionChanged():
                 return self._condition_changed(rights, event)
             case ev.AddressesDisturbed():
                 reason = Code.ADDRESS_CONFLICT if event.what == "rival" else Code.ADDRESS_RESTORED
-                return [self._report(rights, reason, why=event.detail)]
-            case ev.MaintenanceKept():
+                return [self._report(rights, reason, reason=event.detail)]
+            case ev.MaintenanceSaved():
                 self._changed = True
                 return grants.on_maintenance_saved(rights, event)
 
     def _condition_changed(self, rights: ManagedGroup, event: ev.ConditionChanged) -> list[Effect]:
-        why = "" if event.ok else event.why or "its conditions fail"
-        if why == rights.condition_failure:
+        reason = "" if event.ok else event.reason or "its conditions fail"
+        if reason == rights.condition_failure:
             return []
-        rights.condition_failure, self._changed = why, True
-        reason = Code.INELIGIBLE if why else Code.ELIGIBLE
-        return [self._report(rights, reason, why=why)]
+        rights.condition_failure, self._changed = reason, True
+        code = Code.INELIGIBLE if reason else Code.ELIGIBLE
+        return [self._report(rights, code, reason=reason)]
 
     def act(self, now: Instant, stopping: bool) -> list[Effect]:
         """Start what may run, stop what must not, say what is done."""
@@ -234,16 +232,16 @@ class GroupController:
             groups.sort(key=lambda one: one.dependency_depth)
         for rights in groups:
             plan = self._plan(rights.name)
-            away = must_stop_nonexclusive(
-                rights, self.groups, self._knowledge, now, stopping=stopping
-            )
+            away = must_stop_nonexclusive(rights, self.groups, self._view, now, stopping=stopping)
             self._update_hosting(rights, plan, away)
-            eligibility.update_backoff(rights, self.groups, self._knowledge, now)
+            eligibility.update_backoff(rights, self.groups, self._view, now)
             if not rights.maintenance_epoch and (plan is not None or not rights.local.held):
                 effects += rights.local.tick(now)
-            effects += grants.advance_maintenance(rights, plan, self._knowledge, self._seat, now)
+            effects += grants.advance_maintenance(
+                rights, plan, self._view, self._lease_manager, now
+            )
             if plan is not None:
-                abandon_unusable_grants(rights, plan, self._knowledge, self._seat)
+                abandon_unusable_grants(rights, plan, self._view, self._lease_manager)
             if rights.local.is_active:
                 effects += self._keep_or_stop(rights, plan, now, stopping)
             elif plan is not None and not stopping:
@@ -255,42 +253,41 @@ class GroupController:
                     rights.name,
                     plan,
                     self.fencing,
-                    self._knowledge,
+                    self._view,
                     now,
                     own_stop_failed=stuck,
                 )
-            heir = plan.heir if plan is not None else None
+            successor = plan.successor if plan is not None else None
             self._changed |= rights.is_news(now) | (
                 not rights.maintenance_epoch
-                and rights.release_abandoned(heir, self._knowledge, now)
+                and rights.release_abandoned(successor, self._view, now)
             )
         return [*effects, *self._fence(now, stuck), *self._clear_failures(now)]
 
     def _fence_failure(self, rights: ManagedGroup, plan: GroupPlan) -> str:
         """Say which node we fail to cut off, so that a group stays down, or nothing."""
-        left = plan.unverified if plan.holder is None else ()
-        for right in (plan.holder, *plan.leaving, *left):
+        left = plan.unclean if plan.holder is None else ()
+        for grant in (plan.holder, *plan.revoked, *left):
             if (
-                right is not None
+                grant is not None
                 and not rights.local.is_active
                 and (
-                    self.fencing.obstacle(right.node)
-                    and (right in left or is_stuck(right, rights.name, self._knowledge))
+                    self.fencing.obstacle(grant.node)
+                    and (grant in left or is_stop_failed(grant, rights.name, self._view))
                 )
             ):
-                return self.fencing.with_obstacle(f"{right.node} {NOT_FENCED}")
+                return self.fencing.with_obstacle(f"{grant.node} {NOT_FENCED}")
         return ""
 
     def _fence(self, now: Instant, stuck: bool) -> list[Effect]:
         """Cut off who has to be, as long as our lease says that we can judge that (rule 13)."""
-        node, seat = self._knowledge.node, self._seat
-        may = seat.holds(now) and not (
-            seat.standing is not Standing.CLAIMED and self._knowledge.blocked(node, seat.life, now)
+        node, seat = self._view.node, self._lease_manager
+        may = seat.is_valid(now) and not (
+            seat.state is not LeaseState.ZK_LEASE
+            and self._view.evicted_by(node, seat.lease_id, now)
         )
         if may:
-            request_as_voter(
-                self._intents, self._knowledge, self.fencing, now, own_stop_failed=stuck
-            )
+            request_as_voter(self._intents, self._view, self.fencing, now, own_stop_failed=stuck)
         effects = self.fencing.act(self._intents if may else {}, now)
         self._changed |= self.fencing.take_changed()
         return effects
@@ -300,7 +297,7 @@ class GroupController:
         rights.local.hold(
             not rights.local.is_active
             and (plan is None or plan.maintenance in (Maintenance.ON, Maintenance.ENDING)),
-            grants.is_maintenance_end_requested(rights, plan, self._knowledge),
+            grants.is_maintenance_end_requested(rights, plan, self._view),
         )
         rights.local.hosting = not (leaves or rights.is_unconfigured)
 
@@ -308,8 +305,8 @@ class GroupController:
         """Do what operators asked of this node, once each: also what is answered already, since
         the leader waits for those alone that it hears to be unfit."""
         effects: list[Effect] = []
-        for name, (request, _) in self._knowledge.requests.items():
-            asked = request.kind == "clear" and request.node in ("", self._knowledge.node)
+        for name, (request, _) in self._view.requests.items():
+            asked = request.kind == "clear" and request.node in ("", self._view.node)
             if not asked or name in self._cleared or request.state == "refused":
                 continue
             self._cleared.append(name)
@@ -320,7 +317,7 @@ class GroupController:
         return effects
 
     def _plan(self, name: GroupName) -> GroupPlan | None:
-        plan = self._knowledge.plan
+        plan = self._view.plan
         return plan.groups.get(name, UNPLANNED) if plan and self.is_config_checked else None
 
     def _add_unconfigured_groups(self) -> None:
@@ -328,57 +325,63 @@ class GroupController:
 
         Nothing of them runs here in this incarnation: all that is said of them is `done`.
         """
-        for name, group in self._knowledge.planned.items():
-            if name not in self.groups and own_grants(self._knowledge, group):
+        for name, group in self._view.planned.items():
+            if name not in self.groups and own_grants(self._view, group):
                 nowhere = GroupSpec(name=name, nodes=())
                 self.groups[name] = ManagedGroup(LocalGroup(nowhere, self._number))
 
     def _adopt_generation_bump(self) -> None:
         """Go on in the round that the leader gave us, once seat and plan both say so (rule 19)."""
-        round_ = self._seat.renewed_to() if self._seat.standing is Standing.CLAIMED else 0
-        plan = self._knowledge.plan
-        if not round_ or plan is None:
+        generation = (
+            self._lease_manager.bumped_generation()
+            if self._lease_manager.state is LeaseState.ZK_LEASE
+            else 0
+        )
+        plan = self._view.plan
+        if not generation or plan is None:
             return
         # A right under maintenance may name a life of long ago: it is never renamed (rule 22).
         if any(
-            right.life == self._seat.life
+            grant.lease_id == self._lease_manager.lease_id
             for group in plan.groups.values()
-            for right in own_grants(self._knowledge, group)
+            for grant in own_grants(self._view, group)
         ):
             return
-        self._seat.adopt(round_)
+        self._lease_manager.adopt(generation)
         self._changed = True
 
     def _keep_or_stop(
         self, rights: ManagedGroup, plan: GroupPlan | None, now: Instant, stopping: bool
     ) -> list[Effect]:
         local = rights.local
-        why, planned = self._stop_reason(rights, plan, now, stopping)
+        reason, planned = self._stop_reason(rights, plan, now, stopping)
         if planned and self._has_stopping_dependent(rights.name, now, stopping):
             return []
-        release = "" if why or plan is None else self._step_down_reason(rights, plan, now)
-        if not why and not release:
+        release = "" if reason or plan is None else self._step_down_reason(rights, plan, now)
+        if not reason and not release:
             return []
         rights.abandon(local.epoch)
-        heir = plan.heir.node if plan is not None and plan.heir is not None else ""
-        effects = local.stop(Occasion(why or release, planned, self._knowledge.node, heir), now)
+        successor = plan.successor.node if plan is not None and plan.successor is not None else ""
+        effects = local.stop(Cause(reason or release, planned, self._view.node, successor), now)
         if release:
             rights.step_downs = [now, *rights.step_downs][:MAX_STEP_DOWNS]
-            rights.start_backoff(release, now, is_tied=self._knowledge.spec.is_tied(rights.name))
-            effects.append(self._report(rights, Code.STEPPING_DOWN, why=release))
+            rights.start_backoff(
+                release, now, is_tied=self._view.spec.has_mandatory_constraint(rights.name)
+            )
+            effects.append(self._report(rights, Code.STEPPING_DOWN, reason=release))
         return effects
 
     def _stop_reason(
         self, rights: ManagedGroup, plan: GroupPlan | None, now: Instant, stopping: bool
     ) -> tuple[str, bool]:
         """Say why an active group must stop, or nothing; and whether somebody wants it so."""
-        why = stop_reason(rights, plan, self._knowledge, self._seat, now)
-        if rights.abandoned >= rights.local.epoch and not why:
+        reason = stop_reason(rights, plan, self._view, self._lease_manager, now)
+        if rights.abandoned >= rights.local.epoch and not reason:
             # Given up already: a restart that was under way becomes a stop.
             return "its right is given up", False
-        if not why and stopping and not rights.maintenance_epoch:
+        if not reason and stopping and not rights.maintenance_epoch:
             return "the agent stops", True
-        return why, why == HANDS_OVER
+        return reason, reason == HANDS_OVER
 
     def _has_stopping_dependent(self, name: GroupName, now: Instant, stopping: bool) -> bool:
         """Tell whether a group that requires this one is active here, and has yet to stop as well:
@@ -397,84 +400,88 @@ class GroupController:
         Who must be with another group leaves after it; else the leader moves both. And for one that
         must be apart from another the leader may have to make room first.
         """
-        knowledge = self._knowledge
+        view = self._view
         along, spec = (
-            colocation_step_down_reason(rights, self.groups, knowledge, now),
-            knowledge.spec,
+            colocation_step_down_reason(rights, self.groups, view, now),
+            view.spec,
         )
-        why = along or rights.step_down_reason()
-        if not why or rights.maintenance_epoch:
+        reason = along or rights.step_down_reason()
+        if not reason or rights.maintenance_epoch:
             return ""
-        if (along or not spec.follows(rights.local.spec)) and (
-            may_step_down(rights, plan, knowledge, now)
+        if (along or not spec.is_dependent(rights.local.spec)) and (
+            may_step_down(rights, plan, view, now)
         ):
-            return why
-        is_tied, left = spec.is_tied(rights.name), knowledge.voters_left(now)
-        if rights.local.failure_reason and (is_tied or not knowledge.electorate.is_majority(left)):
-            rights.start_backoff(why, now, is_tied=is_tied)  # there is no heir: the leader moves it
+            return reason
+        is_tied, left = spec.has_mandatory_constraint(rights.name), view.remaining_voters(now)
+        if rights.local.failure_reason and (is_tied or not view.quorum.is_majority(left)):
+            rights.start_backoff(
+                reason, now, is_tied=is_tied
+            )  # there is no heir: the leader moves it
         return ""
 
     def _start_if_granted(
         self, rights: ManagedGroup, plan: GroupPlan, now: Instant
     ) -> list[Effect]:
-        granted = find_activation(rights, plan, self._knowledge, self._seat, now)
+        granted = find_activation(rights, plan, self._view, self._lease_manager, now)
         if granted is None:
             rights.wait_reason = rights.stop_wait = ""
-            if plan.heir is None or plan.heir not in own_grants(self._knowledge, plan):
+            if plan.successor is None or plan.successor not in own_grants(self._view, plan):
                 rights.unclean = UncleanGrants()
             return []
         spec = rights.local.spec
         effects, doubted = rights.unclean.resolve(
-            spec, granted.unclean, self._knowledge, self._intents, now
+            spec, granted.unclean, self._view, self._intents, now
         )
         rights.stop_wait = self.fencing.with_obstacle(doubted)
-        effects += self._wait_for_others(rights, plan.heir is None, now)
-        heir = plan.heir if plan.heir != granted.right else None
+        effects += self._wait_for_others(rights, plan.successor is None, now)
+        successor = plan.successor if plan.successor != granted.grant else None
         if (
-            heir is not None
+            successor is not None
             and rights.start_refusal(last=False)
             and (
-                not self._knowledge.spec.follows(spec)
-                and is_successor_ready(heir, rights.name, self._knowledge, now)
+                not self._view.spec.is_dependent(spec)
+                and is_successor_ready(successor, rights.name, self._view, now)
             )
         ):
-            rights.abandon(granted.right.epoch)  # to the heir, as in rule 12
+            rights.abandon(granted.grant.epoch)  # to the heir, as in rule 12
         if doubted or rights.wait_reason:
             return effects
         rights.unclean = UncleanGrants()
-        self._knowledge.heard_epoch(rights.name, granted.right.epoch)
+        self._view.observe_epoch(rights.name, granted.grant.epoch)
         self._changed = True
-        started = rights.local.start(granted.right.epoch, granted.cause, granted.probe, now)
+        started = rights.local.start(granted.grant.epoch, granted.cause, granted.probe, now)
         return [*effects, *started]
 
     def _wait_for_others(self, rights: ManagedGroup, last: bool, now: Instant) -> list[Effect]:
         """Start beside, and after, the other groups that the file wants it to; if it may at all."""
         spec = rights.local.spec
-        why = rights.start_refusal(last) or start_wait_reason(
-            spec, self.groups, self._knowledge, now
+        reason = rights.start_refusal(last) or start_wait_reason(spec, self.groups, self._view, now)
+        before, rights.wait_reason = rights.wait_reason, reason
+        return (
+            [self._report(rights, Code.START_DELAYED, reason=reason)]
+            if reason != before and reason
+            else []
         )
-        before, rights.wait_reason = rights.wait_reason, why
-        return [self._report(rights, Code.START_DELAYED, why=why)] if why != before and why else []
 
-    def _report(self, rights: ManagedGroup, reason: Code, **facts: str | int) -> Report:
-        return Report(reason=reason, group=rights.name, node=self._knowledge.node, facts=facts)
+    def _report(self, rights: ManagedGroup, reason: Code, /, **facts: str | int) -> Log:
+        return Log(reason=reason, group=rights.name, node=self._view.node, facts=facts)
 
 
 def replica_notifications(
-    groups: Iterable[ManagedGroup], knowledge: Knowledge
-) -> list[TellReplicas]:
+    groups: Iterable[ManagedGroup], view: ClusterView
+) -> list[NotifyReplicas]:
     """Return what to tell the replicas here since it was last asked: once they run."""
     return [
         told
         for rights in groups
-        if rights.name in knowledge.planned and rights.local.hosting and not rights.local.held
-        for told in _notifications_for_group(rights, knowledge.planned[rights.name], knowledge)
+        if rights.name in view.planned and rights.local.hosting and not rights.local.held
+        for told in _notifications_for_group(rights, view.planned[rights.name], view)
     ]
 
 
 def _notifications_for_group(
-    rights: ManagedGroup, plan: GroupPlan, knowledge: Knowledge
-) -> list[TellReplicas]:
+    rights: ManagedGroup, plan: GroupPlan, view: ClusterView
+) -> list[NotifyReplicas]:
     replicas = [one for one in rights.local.services if one.spec.promotable]
     if rights.local.is_active:
         rights.primary = None
@@ -484,26 +491,26 @@ def _notifications_for_group(
         or not all(one.is_in(Role.STARTED) for one in replicas)
     ):
         return []
-    mine, known = own_grants(knowledge, plan), rights.primary
+    mine, known = own_grants(view, plan), rights.primary
     told = []
-    word = knowledge.word(known, rights.name) if known is not None else None
-    if known is not None and word is not None and word.epoch != known.epoch <= word.done:
+    word = view.report(known, rights.name) if known is not None else None
+    if known is not None and word is not None and word.epoch != known.epoch <= word.released:
         told.append(
-            TellReplicas(group=rights.name, node=known.node, action="demote", epoch=known.epoch)
+            NotifyReplicas(group=rights.name, node=known.node, action="demote", epoch=known.epoch)
         )
         rights.primary = None
-    for right in plan.rights:
-        word = None if right in mine else knowledge.word(right, rights.name)
+    for grant in plan.grants:
+        word = None if grant in mine else view.report(grant, rights.name)
         if (
             word is not None
             and word.up
-            and word.epoch == right.epoch
-            and (known is None or right.epoch > known.epoch)
+            and word.epoch == grant.epoch
+            and (known is None or grant.epoch > known.epoch)
         ):
             told.append(
-                TellReplicas(
-                    group=rights.name, node=right.node, action="promote", epoch=right.epoch
+                NotifyReplicas(
+                    group=rights.name, node=grant.node, action="promote", epoch=grant.epoch
                 )
             )
-            rights.primary = known = right
+            rights.primary = known = grant
     return told

@@ -11,23 +11,23 @@ as this incarnation of the voter lives. Nothing here reads a clock: instants are
 from collections.abc import Collection, Iterable
 from typing import NamedTuple
 
-from hamgr.model.heartbeat import Accusation, Echo, Hearing, Heartbeat
-from hamgr.model.timing import Timing, detection_for
-from hamgr.model.types import NO_LIFE, Duration, Instant, Life, NodeName
+from hamgr.model.heartbeat import Echo, Heartbeat, Reassembler, Suspicion
+from hamgr.model.timing import Timing, min_failure_timeout
+from hamgr.model.types import NO_LEASE_ID, Duration, Instant, LeaseId, NodeName
 
 
-class Electorate(NamedTuple):
+class Quorum(NamedTuple):
     """The voters that count, and during a change of voters the former ones as well."""
 
     names: tuple[NodeName, ...]
-    former: tuple[NodeName, ...] = ()
+    outgoing: tuple[NodeName, ...] = ()
 
     @property
     def majority(self) -> int:
         """How many of the present voters are more than half."""
         return majority(self.names)
 
-    def credits_needed(self, node: NodeName) -> int:
+    def acks_needed(self, node: NodeName) -> int:
         """How many other voters must credit this node, so that it has a majority with itself."""
         return self.majority - (node in self.names)
 
@@ -35,12 +35,12 @@ class Electorate(NamedTuple):
         """Tell whether more than half of the present voters are among these."""
         return sum(voter in backers for voter in self.names) >= self.majority
 
-    def blocks(self, node: NodeName, accusers: Collection[NodeName]) -> bool:
+    def evicts(self, node: NodeName, accusers: Collection[NodeName]) -> bool:
         """Tell whether these accusers leave no majority of credits to `node`.
 
         During a change of voters they must do so in the old and in the new set (rule 23).
         """
-        sets = (self.names, self.former) if self.former else (self.names,)
+        sets = (self.names, self.outgoing) if self.outgoing else (self.names,)
         return all(_blocks(voters, node, accusers) for voters in sets)
 
 
@@ -62,14 +62,14 @@ class Peer:
     """One other node: the newest that was heard of it, and what is held against it."""
 
     __slots__ = (
-        "accusations",
-        "accused",
+        "suspicions",
+        "suspected",
         "echo",
-        "heard_at",
-        "hearing",
+        "last_seen_at",
+        "reassembler",
         "heartbeat",
         "known",
-        "met_at",
+        "first_seen_at",
         "missed_at",
         "node",
         "rings",
@@ -80,27 +80,27 @@ class Peer:
         self.node = node
         self.heartbeat: Heartbeat | None = None
         """The newest, with the words of all its parts."""
-        self.hearing = Hearing()
+        self.reassembler = Reassembler()
         self.echo: Echo | None = None
         """Of the newest but answers: what is credited is what silence counts from."""
-        self.heard_at: Instant | None = None
-        self.met_at: Instant = 0
+        self.last_seen_at: Instant | None = None
+        self.first_seen_at: Instant = 0
         """When its present incarnation was first heard by us as a voter."""
         self.missed_at: Instant | None = None
         """When a gap in its numbers was last seen."""
         self.rings: dict[int, Instant] = {}
-        self.known: Life = NO_LIFE
+        self.known: LeaseId = NO_LEASE_ID
         """The highest life known of it, from heartbeat, seat or plan."""
-        self.accused: Life = NO_LIFE
+        self.suspected: LeaseId = NO_LEASE_ID
         """Our own accusation: this life and all before it."""
         self.suspect_at: Instant = suspect_at
-        self.accusations: dict[NodeName, Life] = {}
+        self.suspicions: dict[NodeName, LeaseId] = {}
         """Whom it accuses, by its newest heartbeat."""
 
     @property
-    def is_accused(self) -> bool:
+    def is_suspected(self) -> bool:
         """Tell whether our accusation covers the newest life that we know of it."""
-        return self.accused >= self.known and self.accused != NO_LIFE
+        return self.suspected >= self.known and self.suspected != NO_LEASE_ID
 
     def newer(self, heartbeat: Heartbeat) -> bool:
         """Tell whether a heartbeat is newer than all heard so far (rule 3)."""
@@ -118,7 +118,7 @@ class Peer:
         return echo if echo is not None and echo.incarnation == incarnation else None
 
 
-class Liveness:
+class FailureDetector:
     """All peers of one node in one incarnation."""
 
     def __init__(
@@ -137,9 +137,9 @@ class Liveness:
         """Whoever was a peer in this life: what was promised of it is not forgotten (rule 8)."""
         self._accusing: list[Peer] = []
         """The peers whose newest word accuses anybody."""
-        self.follow(peers, started)
+        self.set_peers(peers, started)
 
-    def follow(self, names: Iterable[NodeName], now: Instant) -> None:
+    def set_peers(self, names: Iterable[NodeName], now: Instant) -> None:
         """Have these for peers from now on; who was none before gets a detection to be heard."""
         before, self.peers = (
             self.peers,
@@ -147,10 +147,10 @@ class Liveness:
         )
         for name, peer in self.peers.items():
             if name not in before:
-                peer.suspect_at = now + self.timing.detection
-        self._accusing = [one for one in self.peers.values() if one.accusations]
+                peer.suspect_at = now + self.timing.failure_timeout
+        self._accusing = [one for one in self.peers.values() if one.suspicions]
 
-    def hear(self, heartbeat: Heartbeat, ring: int, now: Instant) -> bool:
+    def receive(self, heartbeat: Heartbeat, ring: int, now: Instant) -> bool:
         """Take in a heartbeat; False if a newer one was heard already (rule 3)."""
         peer = self.peers.get(heartbeat.sender)
         if peer is None:
@@ -166,13 +166,13 @@ class Liveness:
         ):
             peer.missed_at = now
         if last is None or last.incarnation != heartbeat.incarnation:
-            peer.met_at = now
-        peer.heartbeat = peer.hearing.put_together(heartbeat)
-        if heartbeat.accusations or peer.accusations:
-            peer.accusations = {one.node: one.life for one in heartbeat.accusations}
-            self._accusing = [one for one in self.peers.values() if one.accusations]
-        self.learn(peer.node, heartbeat.life, now)
-        if not heartbeat.answer:
+            peer.first_seen_at = now
+        peer.heartbeat = peer.reassembler.add_fragment(heartbeat)
+        if heartbeat.suspicions or peer.suspicions:
+            peer.suspicions = {one.node: one.lease_id for one in heartbeat.suspicions}
+            self._accusing = [one for one in self.peers.values() if one.suspicions]
+        self.learn(peer.node, heartbeat.lease_id, now)
+        if not heartbeat.is_reply:
             self._echo(peer, heartbeat, now)
         return True
 
@@ -186,9 +186,9 @@ class Liveness:
             self._hear_late(peer, heartbeat, now)
             return False
         peer.rings[ring] = now
-        if not peer.hearing.lacks(heartbeat):
+        if not peer.reassembler.lacks(heartbeat):
             return False
-        peer.heartbeat = peer.hearing.put_together(heartbeat)
+        peer.heartbeat = peer.reassembler.add_fragment(heartbeat)
         return True
 
     def _hear_late(self, peer: Peer, heartbeat: Heartbeat, now: Instant) -> None:
@@ -199,8 +199,8 @@ class Liveness:
         last, echo = peer.heartbeat, peer.echo
         if (
             last is None
-            or heartbeat.answer
-            or heartbeat.life != last.life
+            or heartbeat.is_reply
+            or heartbeat.lease_id != last.lease_id
             or echo is None
             or (heartbeat.sent <= echo.sent)
         ):
@@ -208,95 +208,95 @@ class Liveness:
         self._echo(peer, heartbeat, now)
 
     def _echo(self, peer: Peer, heartbeat: Heartbeat, now: Instant) -> None:
-        peer.heard_at = now
-        peer.echo = Echo(heartbeat.incarnation, heartbeat.round, heartbeat.sent, False)
+        peer.last_seen_at = now
+        peer.echo = Echo(heartbeat.incarnation, heartbeat.generation, heartbeat.sent, False)
         peer.suspect_at = now + self._detection(heartbeat)
 
     def _detection(self, heartbeat: Heartbeat) -> Duration:
         """Rule 24: never shorter than is safe against the lease that the peer itself names."""
-        return max(self.timing.detection, detection_for(heartbeat.lease))
+        return max(self.timing.failure_timeout, min_failure_timeout(heartbeat.lease))
 
     def set_timing(self, timing: Timing) -> None:
         """Use other times (rule 24): nobody is accused earlier than the longer detection allows."""
-        longer = timing.detection - self.timing.detection
+        longer = timing.failure_timeout - self.timing.failure_timeout
         self.timing = timing
-        self.forgive(max(0, longer))
+        self.extend_timeouts(max(0, longer))
 
-    def learn(self, node: NodeName, life: Life, now: Instant) -> None:
+    def learn(self, node: NodeName, lease_id: LeaseId, now: Instant) -> None:
         """Take in a life that a seat or the plan shows.
 
         It gets a whole detection to be heard in: a node that comes back writes its seat a moment
         before or after its first heartbeat arrives.
         """
         peer = self.peers.get(node)
-        if peer is not None and life > peer.known:
-            peer.known = life
-            peer.suspect_at = max(peer.suspect_at, now + self.timing.detection)
+        if peer is not None and lease_id > peer.known:
+            peer.known = lease_id
+            peer.suspect_at = max(peer.suspect_at, now + self.timing.failure_timeout)
 
     def begin_voting(self, now: Instant) -> None:
         """Neither accuse nor credit anybody at once, as after a start (rules 2, 8)."""
         for peer in self.peers.values():
-            peer.met_at = now
-            peer.suspect_at = max(peer.suspect_at, now + self.timing.detection)
+            peer.first_seen_at = now
+            peer.suspect_at = max(peer.suspect_at, now + self.timing.failure_timeout)
 
-    def forgive(self, lateness: Duration) -> None:
+    def extend_timeouts(self, lateness: Duration) -> None:
         """Rule 8: add the lateness of our own loop to every peer's allowance."""
         for peer in self.peers.values():
             peer.suspect_at += lateness
 
-    def accuse_silent(self, now: Instant) -> list[Accusation]:
+    def suspect_unreachable(self, now: Instant) -> list[Suspicion]:
         """Accuse every peer that has been silent for its detection; return the new accusations."""
         fresh = []
         for peer in self.peers.values():
-            if peer.suspect_at <= now and not peer.is_accused and peer.known != NO_LIFE:
-                peer.accused = peer.known
-                fresh.append(Accusation(peer.node, *peer.known))
+            if peer.suspect_at <= now and not peer.is_suspected and peer.known != NO_LEASE_ID:
+                peer.suspected = peer.known
+                fresh.append(Suspicion(peer.node, *peer.known))
         return fresh
 
-    def due(self) -> list[Instant]:
+    def timeouts(self) -> list[Instant]:
         """Return the instants at which a peer that is not accused becomes silent."""
         return [
             peer.suspect_at
             for peer in self.peers.values()
-            if not peer.is_accused and peer.known != NO_LIFE
+            if not peer.is_suspected and peer.known != NO_LEASE_ID
         ]
 
-    def patience(self) -> Duration:
+    def evaluation_interval(self) -> Duration:
         """Return how often to look, without news: more, if anybody is accused by us or a peer."""
-        troubled = bool(self._accusing) or any(peer.is_accused for peer in self.peers.values())
-        return self.timing.interval if troubled else self.timing.detection
+        troubled = bool(self._accusing) or any(peer.is_suspected for peer in self.peers.values())
+        return self.timing.interval if troubled else self.timing.failure_timeout
 
-    def is_doubtful(self, peer: Peer, now: Instant) -> bool:
+    def is_stale(self, peer: Peer, now: Instant) -> bool:
         """Tell whether a peer's word counts for nothing just now, so that hearing it is news."""
-        return not self.is_heard(peer.node, now) or (
-            bool(peer.accusations) and not self.is_fresh(peer, now)
+        return not self.is_reachable(peer.node, now) or (
+            bool(peer.suspicions) and not self.is_fresh(peer, now)
         )
 
-    def knows(self, peer: Peer, now: Instant) -> bool:
+    def may_ack(self, peer: Peer, now: Instant) -> bool:
         """Tell whether a voter has heard this incarnation for long enough to credit it (rule 2).
 
         It may have accused it in a former life, and forgotten that.
         """
         heartbeat = peer.heartbeat
         return heartbeat is not None and (
-            now - peer.met_at >= self._detection(heartbeat) * 22 // 10
+            now - peer.first_seen_at >= self._detection(heartbeat) * 22 // 10
         )
 
-    def is_heard(self, node: NodeName, now: Instant) -> bool:
+    def is_reachable(self, node: NodeName, now: Instant) -> bool:
         """Tell whether a peer was heard within its detection; oneself always is."""
         if node == self.node:
             return True
         peer = self.peers.get(node)
-        return peer is not None and peer.heard_at is not None and now < peer.suspect_at
+        return peer is not None and peer.last_seen_at is not None and now < peer.suspect_at
 
-    def says(self, node: NodeName, now: Instant) -> Heartbeat | None:
+    def last_heartbeat(self, node: NodeName, now: Instant) -> Heartbeat | None:
         """Return the newest word of a peer, if it is heard."""
         peer = self.peers.get(node)
-        return peer.heartbeat if peer is not None and self.is_heard(node, now) else None
+        return peer.heartbeat if peer is not None and self.is_reachable(node, now) else None
 
-    def heard(self, now: Instant) -> list[Heartbeat]:
+    def reachable_heartbeats(self, now: Instant) -> list[Heartbeat]:
         """Return the newest words of all peers that are heard."""
-        return [word for name in self.peers if (word := self.says(name, now)) is not None]
+        return [word for name in self.peers if (word := self.last_heartbeat(name, now)) is not None]
 
     def misses(self, peer: Peer, now: Instant) -> bool:
         """Tell whether heartbeats of a peer were missed lately, on all rings."""
@@ -311,31 +311,31 @@ class Liveness:
             or (
                 peer.heartbeat is not None
                 and peer.heartbeat.misses
-                and self.is_heard(peer.node, now)
+                and self.is_reachable(peer.node, now)
             )
             for peer in self.peers.values()
         )
 
-    def accusers(self, node: NodeName, life: Life, now: Instant) -> tuple[NodeName, ...]:
+    def suspecters(self, node: NodeName, lease_id: LeaseId, now: Instant) -> tuple[NodeName, ...]:
         """Return who accuses this life of a node, ourselves included.
 
         An accusation of another counts only while fresh: it came in a message whose echo names a
         heartbeat of our own sent within the last detection (rule 9).
         """
         own = self.peers.get(node)
-        found = [self.node] if own is not None and own.accused >= life else []
+        found = [self.node] if own is not None and own.suspected >= lease_id else []
         for peer in self._accusing:
-            if peer.accusations.get(node, NO_LIFE) >= life and self.is_fresh(peer, now):
+            if peer.suspicions.get(node, NO_LEASE_ID) >= lease_id and self.is_fresh(peer, now):
                 found.append(peer.node)
         return tuple(found)
 
-    def hears_us(self, node: NodeName, now: Instant) -> bool:
+    def is_mutually_reachable(self, node: NodeName, now: Instant) -> bool:
         """Tell whether a peer is heard that hears us as well; oneself always is."""
         return node == self.node or (
-            self.is_heard(node, now) and self.is_fresh(self.peers[node], now)
+            self.is_reachable(node, now) and self.is_fresh(self.peers[node], now)
         )
 
     def is_fresh(self, peer: Peer, now: Instant) -> bool:
         """Tell whether the newest word of a peer echoes a heartbeat sent within detection."""
         echo = peer.echoes(self.incarnation)
-        return echo is not None and 0 <= now - echo.sent <= self.timing.detection
+        return echo is not None and 0 <= now - echo.sent <= self.timing.failure_timeout

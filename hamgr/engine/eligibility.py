@@ -19,7 +19,7 @@ from collections.abc import Callable, Mapping
 from hamgr.engine.grants import BACKOFF_BASE, STEP_DOWN_WINDOW, ManagedGroup, may_step_down
 from hamgr.engine.group import LocalGroup
 from hamgr.engine.service import LocalService
-from hamgr.engine.view import Knowledge
+from hamgr.engine.view import ClusterView
 from hamgr.model.heartbeat import STRAY
 from hamgr.model.records import UNPLANNED
 from hamgr.model.spec import FORBIDDEN, MANDATORY, ClusterSpec, GroupSpec
@@ -37,57 +37,61 @@ from hamgr.model.types import (
 Groups = Mapping[GroupName, ManagedGroup]
 
 
-def start_wait_reason(spec: GroupSpec, groups: Groups, knowledge: Knowledge, now: Instant) -> str:
+def start_wait_reason(spec: GroupSpec, groups: Groups, view: ClusterView, now: Instant) -> str:
     """Say which group keeps another from starting here, or nothing.
 
     `requires`, and `with` one that runs everywhere: those first, as Pacemaker's mandatory ordering
     of starts (Pacemaker Explained, "Specifying the Order"); `apart`: not beside it.
     """
-    for foe in knowledge.spec.foes.get(spec.name, ()):
+    for foe in view.spec.anti_colocated.get(spec.name, ()):
         if foe in groups and _may_run_here(groups[foe]):
             return f"{foe} is active here, and must be apart from it"
-    for name in spec.requires:
-        if not is_up(name, groups, knowledge, now):
+    for name in spec.start_after:
+        if not is_up(name, groups, view, now):
             return f"{name} is not active"
-    for one in knowledge.spec.targets(spec):
-        if (one.everywhere or one.name in spec.requires) and not (
+    for one in view.spec.colocation_targets(spec):
+        if (one.clone or one.name in spec.start_after) and not (
             one.name in groups and groups[one.name].is_up()
         ):
-            return f"{one.name} is not active on {knowledge.node}"
+            return f"{one.name} is not active on {view.node}"
     return ""
 
 
 def colocation_step_down_reason(
-    rights: ManagedGroup, groups: Groups, knowledge: Knowledge, now: Instant
+    rights: ManagedGroup, groups: Groups, view: ClusterView, now: Instant
 ) -> str:
     """Say with which group a healthy one leaves this node, or nothing: after one that it must be
     with, and, if no leader can tell us to, for one that must be with it, or without one that runs
     everywhere but not here (rule 12). They have one heir."""
-    file, spec, planned = knowledge.spec, rights.local.spec, knowledge.planned
+    file, spec, planned = view.spec, rights.local.spec, view.planned
     is_led = (
-        knowledge.connected
-        and knowledge.leader is not None
-        and (knowledge.liveness.hears_us(knowledge.leader.node, now))
+        view.connected
+        and view.leader is not None
+        and (view.detector.is_mutually_reachable(view.leader.node, now))
     )
-    heir = planned.get(rights.name, UNPLANNED).heir
-    if not is_led and not file.follows(spec) and (lacks := _missing_clone(spec, groups, file, now)):
+    successor = planned.get(rights.name, UNPLANNED).successor
+    if (
+        not is_led
+        and not file.is_dependent(spec)
+        and (lacks := _missing_clone(spec, groups, file, now))
+    ):
         return f"{lacks}, which it must be with, is down here"
-    for name in file.near(spec):
+    for name in file.colocated(spec):
         one, plan = groups.get(name), planned.get(name, UNPLANNED)
-        heirs = [right and right.node for right in (heir, plan.heir)]
+        heirs = [grant and grant.node for grant in (successor, plan.successor)]
         if (
             one is None
             or plan.holder is None
-            or plan.holder.node != knowledge.node
-            or not (knowledge.missed or (heirs[0] and heirs[0] == heirs[1]))
+            or plan.holder.node != view.node
+            or not (view.missed_plan or (heirs[0] and heirs[0] == heirs[1]))
         ):
             continue
-        if name not in file.led.get(rights.name, ()):
+        if name not in file.dependents.get(rights.name, ()):
             if one.abandoned >= plan.holder.epoch:
                 return f"{name}, which it must be with, has left"
         elif not is_led and (
             one.local.spec.priority >= spec.priority
-            and may_step_down(one, plan, knowledge, now)
+            and may_step_down(one, plan, view, now)
             and (one.step_down_reason() or _missing_clone(one.local.spec, groups, file, now))
         ):
             return f"{name}, which must be with it, has to leave"
@@ -99,15 +103,15 @@ def _missing_clone(spec: GroupSpec, groups: Groups, file: ClusterSpec, now: Inst
     return next(
         (
             one.name
-            for one in file.targets(spec)
-            if one.everywhere and not (one.name in groups and groups[one.name].is_eligible(now))
+            for one in file.colocation_targets(spec)
+            if one.clone and not (one.name in groups and groups[one.name].is_eligible(now))
         ),
         "",
     )
 
 
 def must_stop_nonexclusive(
-    rights: ManagedGroup, groups: Groups, knowledge: Knowledge, now: Instant, *, stopping: bool
+    rights: ManagedGroup, groups: Groups, view: ClusterView, now: Instant, *, stopping: bool
 ) -> bool:
     """Tell whether nothing of a group rests here: in standby, and where it runs everywhere also as
     its own conditions fail, unless it is up nowhere else, or for the sake of other groups.
@@ -115,8 +119,8 @@ def must_stop_nonexclusive(
     A node is given to one that must be apart only if that comes first. Of two that run everywhere
     the one that is decided first stays, as long as it can.
     """
-    spec, empties = rights.local.spec, stopping or knowledge.is_drained()
-    if not spec.everywhere:
+    spec, empties = rights.local.spec, stopping or view.is_standby()
+    if not spec.clone:
         return empties
     if not any(
         one.known and (one.action or one.role is not Role.STOPPED) for one in rights.local.services
@@ -126,39 +130,39 @@ def must_stop_nonexclusive(
             or bool(
                 rights.condition_failure
                 or rights.attribute_failure
-                or start_wait_reason(spec, groups, knowledge, now)
+                or start_wait_reason(spec, groups, view, now)
             )
-            or _clone_violates_constraint(rights, groups, knowledge, now)
+            or _clone_violates_constraint(rights, groups, view, now)
         )
     if _has_active_dependent(spec, groups, empties, stopping):
         return False
-    unfit = bool(rights.condition_failure or rights.attribute_failure) or knowledge.is_drained()
+    unfit = bool(rights.condition_failure or rights.attribute_failure) or view.is_standby()
     return (
         stopping
-        or (unfit and not _is_last_instance(spec, knowledge, now))
-        or (_clone_violates_constraint(rights, groups, knowledge, now))
+        or (unfit and not _is_last_instance(spec, view, now))
+        or (_clone_violates_constraint(rights, groups, view, now))
     )
 
 
 def _clone_violates_constraint(
-    rights: ManagedGroup, groups: Groups, knowledge: Knowledge, now: Instant
+    rights: ManagedGroup, groups: Groups, view: ClusterView, now: Instant
 ) -> bool:
     """Tell whether other groups have it that one which runs everywhere does not do so here."""
     spec = rights.local.spec
-    for name in knowledge.spec.foes.get(rights.name, ()):
+    for name in view.spec.anti_colocated.get(rights.name, ()):
         foe = groups.get(name)
-        if foe is not None and foe.local.spec.everywhere:
+        if foe is not None and foe.local.spec.clone:
             if foe.is_eligible(now) and (-foe.local.spec.priority, name) < (
                 -spec.priority,
                 spec.name,
             ):
                 return True
-        elif _is_assigned_here(name, groups, knowledge):
+        elif _is_assigned_here(name, groups, view):
             return True
-    return bool(_missing_clone(spec, groups, knowledge.spec, now)) or any(
-        not _is_assigned_here(target.name, groups, knowledge)
-        for target in knowledge.spec.targets(spec)
-        if not target.everywhere
+    return bool(_missing_clone(spec, groups, view.spec, now)) or any(
+        not _is_assigned_here(target.name, groups, view)
+        for target in view.spec.colocation_targets(spec)
+        if not target.clone
     )
 
 
@@ -166,74 +170,72 @@ def _has_active_dependent(spec: GroupSpec, groups: Groups, empties: bool, stoppi
     """Tell whether one that must be with a group is active here: it leaves first, unless it is left
     in place. So does one that requires it, where the whole node is emptied."""
     return any(
-        (empties and spec.name in one.local.spec.requires)
-        or any(tie.mandatory and tie.group == spec.name for tie in one.local.spec.beside)
+        (empties and spec.name in one.local.spec.start_after)
+        or any(tie.mandatory and tie.group == spec.name for tie in one.local.spec.colocate_with)
         for one in groups.values()
         if one.local.is_active and not (stopping and one.maintenance_epoch)
     )
 
 
-def _is_last_instance(spec: GroupSpec, knowledge: Knowledge, now: Instant) -> bool:
+def _is_last_instance(spec: GroupSpec, view: ClusterView, now: Instant) -> bool:
     """Tell whether a group is up on no node that can have it, by our file, and is not in standby:
     what is there stays there."""
-    plan = knowledge.plan
+    plan = view.plan
     return plan is not None and not any(
-        said.config == knowledge.digest
+        said.config == view.digest
         and said.sender in spec.nodes
         and said.sender not in plan.standby
-        and (word := said.word(spec.name)) is not None
+        and (word := said.report(spec.name)) is not None
         and word.up
-        and word.fit
-        for said in knowledge.liveness.heard(now)
+        and word.eligible
+        for said in view.detector.reachable_heartbeats(now)
     )
 
 
-def _is_assigned_here(name: GroupName, groups: Groups, knowledge: Knowledge) -> bool:
+def _is_assigned_here(name: GroupName, groups: Groups, view: ClusterView) -> bool:
     """Tell whether a group is active here, or is to be: without ZooKeeper a plan is of the past."""
-    one, holder = groups.get(name), knowledge.planned.get(name, UNPLANNED).holder
+    one, holder = groups.get(name), view.planned.get(name, UNPLANNED).holder
     return one is not None and (
         one.local.is_active
-        or (holder is not None and holder.node == knowledge.node and one.abandoned < holder.epoch)
+        or (holder is not None and holder.node == view.node and one.abandoned < holder.epoch)
     )
 
 
 def _may_run_here(rights: ManagedGroup) -> bool:
     """Tell whether a group runs here, or may do so."""
     return rights.local.is_active or (
-        rights.local.spec.everywhere
+        rights.local.spec.clone
         and any(one.action or one.role is not Role.STOPPED for one in rights.local.services)
     )
 
 
-def is_up(name: GroupName, groups: Groups, knowledge: Knowledge, now: Instant) -> bool:
+def is_up(name: GroupName, groups: Groups, view: ClusterView, now: Instant) -> bool:
     """Tell whether a group is completely started somewhere, by the newest word of who is heard."""
     if name in groups and groups[name].is_up():
         return True
-    spec, plan = knowledge.spec.group(name), knowledge.plan
+    spec, plan = view.spec.group(name), view.plan
     if spec is None or plan is None:
         return False
     owners = (
         spec.nodes
-        if spec.everywhere
-        else [right.node for right in plan.groups.get(name, UNPLANNED).rights]
+        if spec.clone
+        else [grant.node for grant in plan.groups.get(name, UNPLANNED).grants]
     )
     for node in owners:
-        said, peer = knowledge.liveness.says(node, now), knowledge.liveness.peers.get(node)
-        word = said.word(name) if said is not None else None
+        said, peer = view.detector.last_heartbeat(node, now), view.detector.peers.get(node)
+        word = said.report(name) if said is not None else None
         # A life that is known from the seat alone has said nothing yet.
         if (
             word is not None
             and word.up
-            and bool(word.epoch) is not spec.everywhere
-            and (said is not None and peer is not None and said.life == peer.known)
+            and bool(word.epoch) is not spec.clone
+            and (said is not None and peer is not None and said.lease_id == peer.known)
         ):
             return True
     return False
 
 
-def update_backoff(
-    rights: ManagedGroup, groups: Groups, knowledge: Knowledge, now: Instant
-) -> None:
+def update_backoff(rights: ManagedGroup, groups: Groups, view: ClusterView, now: Instant) -> None:
     """Give this node another chance with a group, take it back, or forget that it failed here."""
     if rights.local.phase is Phase.ACTIVE:
         rights.backoff_until = 0
@@ -243,23 +245,25 @@ def update_backoff(
     if not barred and not any([one.start_at for one in services]):
         rights.retry_at, rights.may_retry = NEVER, False
         return
-    holder = knowledge.planned.get(rights.name, UNPLANNED).holder
-    word = knowledge.word(holder, rights.name) if holder is not None else None
-    fails = bool(holder and word and word.epoch == holder.epoch and (word.failed or not word.fit))
-    is_down = fails or not is_up(rights.name, groups, knowledge, now)
+    holder = view.planned.get(rights.name, UNPLANNED).holder
+    word = view.report(holder, rights.name) if holder is not None else None
+    fails = bool(
+        holder and word and word.epoch == holder.epoch and (word.failed or not word.eligible)
+    )
+    is_down = fails or not is_up(rights.name, groups, view, now)
     if not is_down or not (fails or holder is None):
         rights.retry_at, rights.may_retry = NEVER, False
-        if is_down and barred and holder and knowledge.liveness.is_heard(holder.node, now):
+        if is_down and barred and holder and view.detector.is_reachable(holder.node, now):
             # Another node is at it: nothing ages before that has worked, or failed as well.
             rights.backoff_until = max(rights.backoff_until, now + RESTART_PAUSE)
         return
     if now >= rights.retry_at:
         # It costs others nothing; or, once as its failures have aged, those alone that go along.
-        spec, led = rights.local.spec, {*knowledge.spec.led.get(rights.name, ())}
-        up = {name for name in knowledge.spec.near(spec) if is_up(name, groups, knowledge, now)}
+        spec, led = rights.local.spec, {*view.spec.dependents.get(rights.name, ())}
+        up = {name for name in view.spec.colocated(spec) if is_up(name, groups, view, now)}
         rights.retry_at, rights.may_retry = (
             NEVER,
-            not start_wait_reason(spec, groups, knowledge, now)
+            not start_wait_reason(spec, groups, view, now)
             and (
                 not up
                 or (
@@ -288,8 +292,8 @@ COMPARISONS: dict[str, Callable[[float, float], bool]] = {
 class NodeAttributes:
     """The attributes of this node: those of the file, and what was set since."""
 
-    def __init__(self, knowledge: Knowledge, groups: Groups) -> None:
-        self._knowledge, self._groups = knowledge, groups
+    def __init__(self, view: ClusterView, groups: Groups) -> None:
+        self._view, self._groups = view, groups
         self._changed: dict[str, str | None] = {}
         self.evaluate()
 
@@ -300,12 +304,12 @@ class NodeAttributes:
 
     def evaluate(self) -> None:
         """Note anew for each group what keeps it from this node, and what adds to its score."""
-        node = self._knowledge.spec.node(self._knowledge.node)
+        node = self._view.spec.node(self._view.node)
         merged = {**(node.attributes if node is not None else {}), **self._changed}
         known = {name: value for name, value in merged.items() if value is not None}
         for rights in self._groups.values():
             rights.attribute_failure = red_health_attribute(known) or unmet_attribute_rule(
-                rights.local.spec.needs, known
+                rights.local.spec.node_attributes, known
             )
             rights.health = health_score(known)
 
@@ -399,7 +403,7 @@ def has_orphans(groups: Groups) -> bool:
 def unexpected_instance(local: LocalGroup) -> str:
     """Say what does here what only the active node may do, and is not being taken down: it was
     found as maintenance is to end (rule 22), or does not stop."""
-    for one in local.services if not (local.is_active or local.spec.everywhere) else ():
+    for one in local.services if not (local.is_active or local.spec.clone) else ():
         if (
             one.known
             and one.role > one.inactive_role(hosting=True, everywhere=False)
@@ -408,7 +412,7 @@ def unexpected_instance(local: LocalGroup) -> str:
             if local.searched and one.sure:
                 return f"{STRAY}{one.spec.name} is {one.state}"
             if one.retry_at and not local.held:
-                return f"{STRAY}{one.spec.name} does not stop: {one.why}"
+                return f"{STRAY}{one.spec.name} does not stop: {one.reason}"
     return ""
 
 
@@ -416,11 +420,14 @@ def is_probe_pending(local: LocalGroup) -> bool:
     """Tell whether something may have been started here in maintenance, as far as drivers tell."""
     return (
         local.held
-        and not local.spec.everywhere
+        and not local.spec.clone
         and (
             bool(unexpected_instance(local))
             or any(
-                [one.spec.tells and not (local.searched and one.known) for one in local.services]
+                [
+                    one.spec.has_status and not (local.searched and one.known)
+                    for one in local.services
+                ]
             )
         )
     )
@@ -447,8 +454,8 @@ def group_problem(rights: ManagedGroup, now: Instant) -> str:
     for one in local.services if local.is_active else ():
         if one.blocked and (not local.stop_failure or one.spec.on_failure is OnFailure.FENCE):
             state = "is blocked" if not local.stop_failure else "asks for its node to be fenced"
-            return f"{one.spec.name} {state}: {one.why}"
-        if one.why and not one.sure:
+            return f"{one.spec.name} {state}: {one.reason}"
+        if one.reason and not one.sure:
             failed = failed or _service_problem(one, local)
     if local.phase in (Phase.STARTING, Phase.STOPPING):
         failed = local.stop_failure or local.failure_reason or failed
@@ -459,14 +466,14 @@ def group_problem(rights: ManagedGroup, now: Instant) -> str:
 
 def _service_problem(service: LocalService, local: LocalGroup) -> str:
     if not service.is_orphan:
-        return f"{service.spec.name} failed: {service.why}"
+        return f"{service.spec.name} failed: {service.reason}"
     new = ", ".join(
         one.spec.name for one in local.services if one.is_optional and not one.is_orphan
     )
     waits = f"; {new} waits for that" if new else ""
     return (
         f"{service.spec.name} is in the configuration no more, and does not stop: "
-        f"{service.why}{waits}"
+        f"{service.reason}{waits}"
     )
 
 
@@ -490,10 +497,10 @@ def would_wait(spec: GroupSpec, groups: Groups, file: ClusterSpec) -> bool:
     everywhere, and the group must be with, is not. Nobody releases it to such a one (rule 12)."""
     return any(
         name in groups and (groups[name].local.is_active or groups[name].is_up())
-        for name in file.foes.get(spec.name, ())
+        for name in file.anti_colocated.get(spec.name, ())
     ) or any(
-        one.everywhere and not (one.name in groups and groups[one.name].is_up())
-        for one in file.targets(spec)
+        one.clone and not (one.name in groups and groups[one.name].is_up())
+        for one in file.colocation_targets(spec)
     )
 
 
@@ -505,7 +512,7 @@ def is_last_resort_only(rights: ManagedGroup, now: Instant) -> bool:
         return True
     if rights.condition_failure or rights.attribute_failure or rights.is_unconfigured:
         return False
-    if local.spec.everywhere:
+    if local.spec.clone:
         return any(one.has_failed or one.blocked for one in local.services)
     return now < rights.backoff_until and not rights.service_ineligibility()
 

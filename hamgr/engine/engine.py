@@ -10,24 +10,31 @@ from collections.abc import Mapping
 
 from hamgr.engine.controller import GroupController, replica_notifications
 from hamgr.engine.leader.leader import Leadership
-from hamgr.engine.lease import HOLDING, LEAVE_PATIENCE, HeadStart, Scars, SeatKeeper, Standing
-from hamgr.engine.sender import (
-    Beat,
-    Voice,
-    can_spare_none,
-    is_awaited,
-    receivers,
-    sets_beat,
-    wants_answer,
+from hamgr.engine.lease import (
+    LEASED_STATES,
+    SHUTDOWN_TIMEOUT,
+    LeaseManager,
+    LeaseState,
+    PriorityDelay,
+    RejoinPolicy,
 )
-from hamgr.engine.view import Knowledge
+from hamgr.engine.sender import (
+    HeartbeatBuilder,
+    HeartbeatTimer,
+    is_awaited,
+    is_timing_source,
+    needs_every_acker,
+    needs_reply,
+    recipients,
+)
+from hamgr.engine.view import ClusterView
 from hamgr.model import effects as fx
 from hamgr.model import events as ev
 from hamgr.model.heartbeat import Heartbeat
 from hamgr.model.reasons import Code
-from hamgr.model.records import PLAN, Plan, seat_path
+from hamgr.model.records import PLAN, Plan, member_path
 from hamgr.model.spec import ClusterSpec
-from hamgr.model.types import MILLISECOND, NEVER, Duration, Epoch, Instant, NodeName, SeatState
+from hamgr.model.types import MILLISECOND, NEVER, Duration, Epoch, Instant, MemberState, NodeName
 
 LOSSY_BEATS = 3
 """Heartbeats in an interval while some are lost: of ten in a row within a detection, at 20 % loss,
@@ -53,19 +60,19 @@ class Engine:
     ) -> None:
         assert incarnation > 0
         self.node, self.incarnation = node, incarnation
-        self.knowledge = Knowledge(
+        self.view = ClusterView(
             spec, node, incarnation, now, known_cluster, known_revision, config_digest
         )
         self._numbers = 0
-        self.seat = SeatKeeper(self.knowledge, self._number)
+        self.lease_manager = LeaseManager(self.view, self._number)
         fresh = fresh_cluster_id or f"{spec.name}-{node}-{incarnation}-{now}"
-        self.leadership = Leadership(self.knowledge, self._number, fresh)
-        self.head_start = HeadStart(self.knowledge)
-        self.controller = GroupController(self.knowledge, self.seat, self._number)
-        self.voice = Voice(self.knowledge, self.seat, self.controller, version)
+        self.leadership = Leadership(self.view, self._number, fresh)
+        self.priority_delay = PriorityDelay(self.view)
+        self.controller = GroupController(self.view, self.lease_manager, self._number)
+        self.heartbeats = HeartbeatBuilder(self.view, self.lease_manager, self.controller, version)
         self.controller.adopt(in_place or {}, now)
         self._now: Instant = now
-        self._beat = Beat(now)
+        self._beat = HeartbeatTimer(now)
         self._next_extra: Instant = NEVER
         self._plan_by: Instant = now
         self._deadline_sent: Instant = -1
@@ -75,7 +82,7 @@ class Engine:
         self._look_by: Instant = now
         self._changed = True
         """Something that a leader's decision may rest on."""
-        self._scars = Scars(self.knowledge)
+        self._scars = RejoinPolicy(self.view)
         self.stopping = ""
         self._stop_by: Instant = NEVER
         self._ended = False
@@ -99,9 +106,12 @@ class Engine:
             self._take_in(event, now, effects)
         decides = due or not calm or self._changed or self._say_now
         if decides:
-            self.voice.reconsider()
+            self.heartbeats.reconsider()
             self._decide(now, effects)
-            self._calm, self._look_by = self._is_calm(), now + self.knowledge.liveness.patience()
+            self._calm, self._look_by = (
+                self._is_calm(),
+                now + self.view.detector.evaluation_interval(),
+            )
         if not self._ended:
             self._speak(now, effects)
         if decides or self._wake_at <= self._beat.next:  # by now it may be due later
@@ -117,12 +127,12 @@ class Engine:
 
     def _wake(self) -> Instant:
         """Return when something is to be decided without any event."""
-        lease = self.seat.deadline if self.seat.standing in HOLDING else NEVER
-        silent = self.knowledge.liveness.due() if self.knowledge.votes else []
+        lease = self.lease_manager.deadline if self.lease_manager.state in LEASED_STATES else NEVER
+        silent = self.view.detector.timeouts() if self.view.is_voter else []
         wakes = (
             lease,
             *silent,
-            self.seat.wake(),
+            self.lease_manager.wake(),
             self.leadership.wake(),
             self.controller.wake(),
             self._stop_by,
@@ -136,63 +146,70 @@ class Engine:
         Most are such: the credit and the echo that they bring only put off what is due.
         """
         return (
-            self.seat.standing is Standing.MEMBER
+            self.lease_manager.state is LeaseState.ONLINE
             and not self.stopping
             and self.controller.is_steady()
         )
 
     def _check_lease(self, now: Instant, effects: list[fx.Effect]) -> None:
         """Rule 4: past the deadline the round is over, before anything received is looked at."""
-        seat, fenced = self.seat, self.knowledge.is_fenced(self.node, self.seat.life)
-        if seat.standing in HOLDING and (fenced or now >= seat.deadline):
-            why = "no majority of credits, and no claim" if seat.round else "never held"
+        seat, fenced = (
+            self.lease_manager,
+            self.view.is_fenced(self.node, self.lease_manager.lease_id),
+        )
+        if seat.state in LEASED_STATES and (fenced or now >= seat.deadline):
+            reason = "no majority of credits, and no claim" if seat.generation else "never held"
             self._end_round(
-                f"the fence device of {self.node} says it is off" if fenced else why, effects
+                f"the fence device of {self.node} says it is off" if fenced else reason, effects
             )
 
-    def _end_round(self, why: str, effects: list[fx.Effect]) -> None:
-        self.seat.lapse()
+    def _end_round(self, reason: str, effects: list[fx.Effect]) -> None:
+        self.lease_manager.expire()
         self._say_now = True
-        effects.append(self._report(Code.LEASE_EXPIRED, round=self.seat.round, why=why))
+        effects.append(
+            self._report(
+                Code.LEASE_EXPIRED, generation=self.lease_manager.generation, reason=reason
+            )
+        )
 
-    def _take_in(self, event: ev.News, now: Instant, effects: list[fx.Effect]) -> None:
+    def _take_in(self, event: ev.ChangeEvent, now: Instant, effects: list[fx.Effect]) -> None:
         match event:
             case ev.RecordRead():
                 self._record_read(event, now, effects)
             case ev.WriteAnswered():
                 self._write_answered(event, now, effects)
-            case ev.LoopWasLate(lateness=lateness):
+            case ev.LoopDelayed(lateness=lateness):
                 self._was_late(lateness, effects)
             case ev.ZooKeeperChanged(connected=connected):
                 self._zookeeper_changed(connected, effects)
             case ev.DeviceAnswered():
                 self.controller.fencing.answered(event)
             case ev.DeadlineSet(serial=serial):
-                self.seat.deadline_set(serial)
+                self.lease_manager.deadline_set(serial)
             case ev.AttributeChanged(name=name, value=value):
-                self.voice.attributes.change(name, value)
-            case ev.StopAsked(why=why):
-                self._stop(why or "told to stop", now)
+                self.heartbeats.attributes.change(name, value)
+            case ev.StopRequested(reason=reason):
+                self._stop(reason or "told to stop", now)
             case ev.ConfigurationApplied(spec=spec, digest=digest, refused=refused):
-                self.knowledge.configure(spec, digest, refused, now)
+                self.view.configure(spec, digest, refused, now)
                 self.controller.configure(now)
-                self.voice.attributes.evaluate()
+                self.heartbeats.attributes.evaluate()
                 effects += [] if refused else [self._report(Code.CONFIGURED, digest=digest)]
             case _:
                 effects += self.controller.handle(event, now)
 
     def _decide(self, now: Instant, effects: list[fx.Effect]) -> None:
-        knowledge, seat = self.knowledge, self.seat
-        if knowledge.votes:
+        view, seat = self.view, self.lease_manager
+        if view.is_voter:
             self._accuse(now, effects)
         self._scars.look_at_plans(now)
         effects += self.controller.act(now, bool(self.stopping))
-        effects += replica_notifications(self.controller.groups.values(), knowledge)
+        effects += replica_notifications(self.controller.groups.values(), view)
         if self.controller.take_changed():
             self._say_now = self._changed = True
-        if seat.standing is Standing.LAPSED and not self.controller.has_exclusive_groups():
+        if seat.state is LeaseState.EXPIRED and not self.controller.has_exclusive_groups():
             seat.stopped()
-        if seat.over and not self.controller.has_exclusive_groups():
+        if seat.end_reason and not self.controller.has_exclusive_groups():
             self._begin_new_life(effects)
             return
         if self.stopping:
@@ -200,9 +217,9 @@ class Engine:
         elif self.controller.may_end_generation():
             self._heal_scar(now, effects)
         vacate = self.leadership.resign_op() if self.stopping else None
-        effects += self.head_start.look(seat.standing is Standing.JOINING, now)
-        may_claim = not self.controller.has_exclusive_groups() and not self.head_start.to
-        effects += self.seat.act(
+        effects += self.priority_delay.look(seat.state is LeaseState.JOINING, now)
+        may_claim = not self.controller.has_exclusive_groups() and not self.priority_delay.to
+        effects += self.lease_manager.act(
             now,
             may_claim=may_claim,
             may_reclaim=self.controller.may_acquire_zk_lease(),
@@ -215,24 +232,24 @@ class Engine:
     def _plan(self, now: Instant, effects: list[fx.Effect]) -> None:
         """Lead, or try to: when something has changed, and else once in an interval."""
         if self._changed or now >= self._plan_by or now >= self.leadership.wake():
-            self._changed, self._plan_by = False, now + self.knowledge.timing.interval
-            effects += self.leadership.act(self.voice.own, self.seat, now)
+            self._changed, self._plan_by = False, now + self.view.timing.interval
+            effects += self.leadership.act(self.heartbeats.own, self.lease_manager, now)
 
     def _speak(self, now: Instant, effects: list[fx.Effect]) -> None:
         """Send heartbeats: when they are due, and at once when something must be known."""
-        regular, interval = now >= self._beat.next, self.knowledge.timing.interval
+        regular, interval = now >= self._beat.next, self.view.timing.interval
         if regular:
-            self.seat.interval_passed(now)
+            self.lease_manager.interval_passed(now)
             self._beat.pass_by(now, interval)
         if regular or self._say_now or now >= self._next_extra:
             self._say_now = False
-            effects += self.voice.heartbeats(receivers(self.knowledge), now)
-            lossy = self.knowledge.liveness.is_lossy(now)
+            effects += self.heartbeats.heartbeats(recipients(self.view), now)
+            lossy = self.view.detector.is_lossy(now)
             self._next_extra = now + interval // LOSSY_BEATS if lossy else NEVER
 
     def _hand_deadline_over(self, effects: list[fx.Effect]) -> None:
         """Tell the switch, before anything else is done (rule 4)."""
-        deadline, before = self.seat.deadline, self._deadline_sent
+        deadline, before = self.lease_manager.deadline, self._deadline_sent
         if deadline == before:
             return
         self._deadline_sent = deadline
@@ -246,12 +263,12 @@ class Engine:
         self, heartbeat: Heartbeat, ring: int, now: Instant, effects: list[fx.Effect]
     ) -> bool:
         """Take in a heartbeat; False if it is not news, such as the same one on another ring."""
-        knowledge, peer = self.knowledge, self.knowledge.liveness.peers.get(heartbeat.sender)
+        view, peer = self.view, self.view.detector.peers.get(heartbeat.sender)
         if peer is None:
             return False
-        before, whole = peer.heartbeat, peer.hearing.is_whole
-        doubtful = knowledge.liveness.is_doubtful(peer, now)
-        if not knowledge.hear(heartbeat, ring, now):
+        before, whole = peer.heartbeat, peer.reassembler.is_complete
+        doubtful = view.detector.is_stale(peer, now)
+        if not view.receive(heartbeat, ring, now):
             return False
         assert peer.heartbeat is not None
         heartbeat = peer.heartbeat
@@ -263,142 +280,145 @@ class Engine:
         self._changed |= (
             doubtful
             or before is None
-            or whole != peer.hearing.is_whole
-            or (before.essence != heartbeat.essence)
+            or whole != peer.reassembler.is_complete
+            or (before.decision_fields != heartbeat.decision_fields)
         )
-        known = before.accusations if before is not None else ()
+        known = before.suspicions if before is not None else ()
         effects += [
             self._report(
                 Code.PEER_SUSPECTS,
                 peer=peer.node,
                 accused=one.node,
                 incarnation=one.incarnation,
-                round=one.round,
+                generation=one.generation,
             )
-            for one in heartbeat.accusations
+            for one in heartbeat.suspicions
             if one not in known
         ]
         echo = heartbeat.echo
         if (
             echo is not None
-            and echo.credited
+            and echo.acked
             and echo.sent <= now
-            and (self.seat.standing in HOLDING and echo[:2] == self.seat.life)
+            and (
+                self.lease_manager.state in LEASED_STATES
+                and echo[:2] == self.lease_manager.lease_id
+            )
         ):
-            self.seat.lease.credit(heartbeat.sender, echo.sent)
+            self.lease_manager.lease.add_ack(heartbeat.sender, echo.sent)
         # One in parts is answered once: when nothing of its wording is missing any more.
-        if not heartbeat.answer and peer.hearing.is_whole and knowledge.votes:
+        if not heartbeat.is_reply and peer.reassembler.is_complete and view.is_voter:
             self._answer(heartbeat, now, effects)
         return True
 
     def _answer(self, heartbeat: Heartbeat, now: Instant, effects: list[fx.Effect]) -> None:
         """Have its echo back at its sender at once: with our own heartbeat, if that can go now."""
-        knowledge, sender, lossless = self.knowledge, heartbeat.sender, self._next_extra == NEVER
+        view, sender, lossless = self.view, heartbeat.sender, self._next_extra == NEVER
         if not (
-            wants_answer(heartbeat, knowledge.plan, self.node if lossless else "")
-            or can_spare_none(knowledge, heartbeat, now)
+            needs_reply(heartbeat, view.plan, self.node if lossless else "")
+            or needs_every_acker(view, heartbeat, now)
         ):
             return
         if (
             lossless
-            and sets_beat(sender, knowledge.plan)
-            and (self._beat.follow(now, knowledge.timing.interval))
+            and is_timing_source(sender, view.plan)
+            and (self._beat.follow(now, view.timing.interval))
         ):
             return
         if not self._calm or self._changed or self._say_now:
-            self.voice.reconsider()
-        effects += self.voice.heartbeats([sender], now, answer=True)
+            self.heartbeats.reconsider()
+        effects += self.heartbeats.heartbeats([sender], now, answer=True)
 
     def _record_read(self, event: ev.RecordRead, now: Instant, effects: list[fx.Effect]) -> None:
-        knowledge = self.knowledge
-        was_unsound = knowledge.unsound()
-        if event.path == seat_path(self.node) and self.seat.is_past(event.version):
-            knowledge.forget_records()
-        news = knowledge.take(event.path, event.record, event.version, now)
-        if event.path == seat_path(self.node):
-            self.seat.seat_read(now)
-        if knowledge.begins_anew():
-            self.seat.forget()
+        view = self.view
+        was_unsound = view.zk_problem()
+        if event.path == member_path(self.node) and self.lease_manager.is_past(event.version):
+            view.forget_records()
+        news = view.apply_record(event.path, event.record, event.version, now)
+        if event.path == member_path(self.node):
+            self.lease_manager.seat_read(now)
+        if view.begins_anew():
+            self.lease_manager.forget()
             self.leadership.on_rebuild(now)
             effects.append(fx.Read(paths=()))
         if news:
             self.leadership.record_read()
             if event.path == PLAN:
                 self._plan_taken(now)
-        unsound = knowledge.unsound()
+        unsound = view.zk_problem()
         suspect = unsound not in ("", "not connected", "not read yet")
         if suspect and unsound != was_unsound:
-            effects.append(self._report(Code.ZOOKEEPER_DATA_UNUSABLE, why=unsound))
+            effects.append(self._report(Code.ZOOKEEPER_DATA_UNUSABLE, reason=unsound))
         self._keep_facts(effects)
 
     def _plan_taken(self, now: Instant) -> None:
         """A new plan: adopt its times; tell everybody which revision is read."""
-        timing = self.knowledge.timing
-        if timing.lease != self.seat.lease.length:
-            self.seat.lease.set_length(timing.lease, now)
-        plan = self.knowledge.plan
+        timing = self.view.timing
+        if timing.lease != self.lease_manager.lease.length:
+            self.lease_manager.lease.set_length(timing.lease, now)
+        plan = self.view.plan
         self._say_now |= isinstance(plan, Plan) and any(
-            right.node == self.node for group in plan.groups.values() for right in group.rights
+            grant.node == self.node for group in plan.groups.values() for grant in group.grants
         )
 
     def _keep_facts(self, effects: list[fx.Effect]) -> None:
-        knowledge = self.knowledge
-        facts = (knowledge.cluster_id, knowledge.revision)
-        if facts != self._facts_kept and not knowledge.unsound():
+        view = self.view
+        facts = (view.cluster_id, view.revision)
+        if facts != self._facts_kept and not view.zk_problem():
             self._facts_kept = facts
-            effects.append(fx.KeepFacts(cluster_id=facts[0], revision=facts[1]))
+            effects.append(fx.SaveClusterState(cluster_id=facts[0], revision=facts[1]))
 
     def _write_answered(
         self, event: ev.WriteAnswered, now: Instant, effects: list[fx.Effect]
     ) -> None:
-        before = self.seat.standing
-        if self.seat.answered(event.write, event.outcome, event.versions, now):
+        before = self.lease_manager.state
+        if self.lease_manager.answered(event.write, event.outcome, event.versions, now):
             self._report_standing(before, effects)
             return
-        revision = self.knowledge.revision
+        revision = self.view.revision
         effects += self.leadership.answered(event.write, event.outcome, event.versions, now)
-        self.seat.seat_read(now)
-        if self.knowledge.revision != revision:
+        self.lease_manager.seat_read(now)
+        if self.view.revision != revision:
             self._plan_taken(now)
             self._keep_facts(effects)
 
-    def _report_standing(self, before: Standing, effects: list[fx.Effect]) -> None:
-        after = self.seat.standing
+    def _report_standing(self, before: LeaseState, effects: list[fx.Effect]) -> None:
+        after = self.lease_manager.state
         self._say_now |= after is not before
-        told = {Standing.CLAIMED: Code.ZK_LEASE_ACQUIRED, Standing.MEMBER: Code.ONLINE}
+        told = {LeaseState.ZK_LEASE: Code.ZK_LEASE_ACQUIRED, LeaseState.ONLINE: Code.ONLINE}
         if after is not before and after in told:
-            effects.append(self._report(told[after], round=self.seat.round))
+            effects.append(self._report(told[after], generation=self.lease_manager.generation))
 
     def _was_late(self, lateness: Duration, effects: list[fx.Effect]) -> None:
         # A moment more: what came meanwhile is read before anybody is accused (rule 8).
-        self.knowledge.liveness.forgive(lateness + MILLISECOND)
-        self.voice.lateness = lateness
-        if lateness >= self.knowledge.timing.interval:
+        self.view.detector.extend_timeouts(lateness + MILLISECOND)
+        self.heartbeats.lateness = lateness
+        if lateness >= self.view.timing.interval:
             effects.append(self._report(Code.LOOP_LATE, late_ms=lateness // MILLISECOND))
 
     def _zookeeper_changed(self, connected: bool, effects: list[fx.Effect]) -> None:
-        if connected == self.knowledge.connected:
+        if connected == self.view.connected:
             return
-        self.knowledge.connected = connected
-        self.seat.disconnected()
+        self.view.connected = connected
+        self.lease_manager.disconnected()
         self.leadership.disconnected()
         effects.append(self._report(Code.ZOOKEEPER_UP if connected else Code.ZOOKEEPER_DOWN))
 
     def _accuse(self, now: Instant, effects: list[fx.Effect]) -> None:
         """Rule 8: accuse the silent, and tell everyone at once."""
-        liveness = self.knowledge.liveness
-        for one in liveness.accuse_silent(now):
+        detector = self.view.detector
+        for one in detector.suspect_unreachable(now):
             self._say_now = self._changed = True
-            seen = self.knowledge.seats.get(one.node)
-            if seen is not None and seen.seat.state is SeatState.LEFT:
+            seen = self.view.members.get(one.node)
+            if seen is not None and seen.record.state is MemberState.LEFT:
                 continue
-            heard_at = liveness.peers[one.node].heard_at
-            silence = now - (heard_at if heard_at is not None else self.knowledge.started)
+            last_seen_at = detector.peers[one.node].last_seen_at
+            silence = now - (last_seen_at if last_seen_at is not None else self.view.started)
             effects.append(
                 self._report(
                     Code.SUSPECTED,
                     peer=one.node,
-                    round=one.round,
+                    generation=one.generation,
                     incarnation=one.incarnation,
                     silence_ms=silence // MILLISECOND,
                 )
@@ -410,54 +430,57 @@ class Engine:
 
         Nothing is active in it.
         """
-        scars = self.voice.scars(now)
+        scars = self.heartbeats.stale_suspicions(now)
         if self._scars.may_heal(scars, now):
             effects.append(self._report(Code.REFUTING, accusers=", ".join(scars)))
             self._end_round("accused, but heard", effects)
-        elif self.knowledge.behind and self._scars.is_one_too_many(now):
+        elif self.view.is_behind and self._scars.is_one_too_many(now):
             self._end_round("a later plan cannot be read", effects)
         else:
             return
-        self.seat.stopped()
+        self.lease_manager.stopped()
         effects += self.controller.act(now, False)
 
     def _begin_new_life(self, effects: list[fx.Effect]) -> None:
         self._ended = True
-        why, above = self.seat.over, max(self.seat.over_above, self.incarnation)
+        reason, above = (
+            self.lease_manager.end_reason,
+            max(self.lease_manager.end_incarnation, self.incarnation),
+        )
         effects += [
-            self._report(Code.NEW_INCARNATION, why=why),
-            fx.BeginNewLife(incarnation_above=above, why=why),
+            self._report(Code.NEW_INCARNATION, reason=reason),
+            fx.BeginNewIncarnation(incarnation_above=above, reason=reason),
         ]
 
-    def _stop(self, why: str, now: Instant) -> None:
+    def _stop(self, reason: str, now: Instant) -> None:
         if not self.stopping:
-            self.stopping, self.voice.leaving, self._say_now = why, True, True
-            self._stop_by = now + LEAVE_PATIENCE
+            self.stopping, self.heartbeats.shutting_down, self._say_now = reason, True, True
+            self._stop_by = now + SHUTDOWN_TIMEOUT
 
     def _leave(self, now: Instant, effects: list[fx.Effect]) -> None:
         """Rule 21: hand over, say done, stop crediting, write `left`, go."""
-        seat = self.seat
+        seat = self.lease_manager
         if self.controller.has_exclusive_groups():
-            self._stop_by = max(self._stop_by, now + self.knowledge.timing.interval)
+            self._stop_by = max(self._stop_by, now + self.view.timing.interval)
             self._plan(now, effects)
             return
-        needed = is_awaited(self.knowledge, now) or not self._scars.can_be_spared(now)
-        if needed and seat.standing in HOLDING and now < self._stop_by:
+        needed = is_awaited(self.view, now) or not self._scars.can_be_spared(now)
+        if needed and seat.state in LEASED_STATES and now < self._stop_by:
             self._plan(now, effects)
             return
-        if seat.standing is not Standing.LEFT:
+        if seat.state is not LeaseState.LEFT:
             seat.leave(self.stopping)
             self._say_now = True
         if self.controller.has_nonexclusive_services():
             return
-        if now >= self._stop_by or (seat.has_left and not is_awaited(self.knowledge, now)):
+        if now >= self._stop_by or (seat.has_left and not is_awaited(self.view, now)):
             self._ended = True
-            effects += self.voice.heartbeats(receivers(self.knowledge), now)
-            effects += [self._report(Code.LEFT, why=self.stopping), fx.Exit()]
+            effects += self.heartbeats.heartbeats(recipients(self.view), now)
+            effects += [self._report(Code.LEFT, reason=self.stopping), fx.Exit()]
 
     def _number(self) -> int:
         self._numbers += 1
         return self._numbers
 
-    def _report(self, reason: Code, **facts: str | int) -> fx.Report:
-        return fx.Report(reason=reason, node=self.node, facts=facts)
+    def _report(self, reason: Code, /, **facts: str | int) -> fx.Log:
+        return fx.Log(reason=reason, node=self.node, facts=facts)

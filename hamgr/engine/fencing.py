@@ -30,12 +30,19 @@ from typing import NamedTuple
 
 from msgspec import Struct, field
 
-from hamgr.engine.view import Knowledge, Work, is_over, is_stuck, said_down, without_right
-from hamgr.model.effects import CancelDevice, Effect, Report, RunDevice
+from hamgr.engine.view import (
+    ClusterView,
+    FenceOperation,
+    is_confirmed_down,
+    is_stop_confirmed,
+    is_stop_failed,
+    unplanned_stop_failures,
+)
+from hamgr.model.effects import CancelDevice, Effect, Log, RunDevice
 from hamgr.model.events import DeviceAnswered
-from hamgr.model.heartbeat import FENCES_MAX, FenceWord
+from hamgr.model.heartbeat import FENCES_MAX, FenceReport
 from hamgr.model.reasons import Code
-from hamgr.model.records import UNPLANNED, GroupPlan, Right
+from hamgr.model.records import UNPLANNED, Grant, GroupPlan
 from hamgr.model.spec import DeviceSpec, GroupSpec
 from hamgr.model.types import (
     MILLISECOND,
@@ -46,11 +53,11 @@ from hamgr.model.types import (
     Epoch,
     GroupName,
     Instant,
-    Life,
+    LeaseId,
     Maintenance,
+    MemberState,
     NodeName,
     Power,
-    SeatState,
 )
 
 POWER_ON_TAKEOVER_DELAY: Duration = 5 * SECOND
@@ -69,10 +76,10 @@ class DeviceCommand(NamedTuple):
 class PowerOn:
     """The nodes that this one is switching on."""
 
-    def __init__(self, knowledge: Knowledge, run: Callable[[], int]) -> None:
-        self._knowledge = knowledge
+    def __init__(self, view: ClusterView, run: Callable[[], int]) -> None:
+        self._view = view
         self._run = run
-        self.nodes: dict[NodeName, Life] = {}
+        self.nodes: dict[NodeName, LeaseId] = {}
         """Of which devices are still to answer, with the life that was cut off."""
         self._pending: dict[int, tuple[NodeName, DeviceCommand]] = {}
         """What devices are doing, by run: also an `off` that is late."""
@@ -82,12 +89,12 @@ class PowerOn:
     def begin(
         self,
         node: NodeName,
-        life: Life,
+        lease_id: LeaseId,
         late: dict[int, DeviceCommand],
         orders: Iterable[DeviceCommand],
     ) -> list[Effect]:
         """Give these orders, and wait for what devices are late with."""
-        self.nodes[node] = life
+        self.nodes[node] = lease_id
         self._pending |= {run: (node, order) for run, order in late.items()}
         return self._forget_if_done(node, sum([self._on(node, order) for order in orders], []))
 
@@ -106,7 +113,7 @@ class PowerOn:
         elif not event.ok and attempt <= device.retries:
             effects = self._on(node, DeviceCommand(device, "on", attempt + 1))
         elif not event.ok and attempt != NEVER:
-            effects = [self._failed(node, device, event.why)]
+            effects = [self._failed(node, device, event.reason)]
         return self._forget_if_done(node, effects)
 
     def take_over(self, wanted_off: Collection[NodeName], now: Instant) -> list[Effect]:
@@ -114,29 +121,29 @@ class PowerOn:
         self.wake, effects = NEVER, list[Effect]()
         forgotten = {
             node: work
-            for node, work in _orphaned_power_ons(self._knowledge, now).items()
+            for node, work in _orphaned_power_ons(self._view, now).items()
             if node not in wanted_off
         }
         self._orphaned_since = {node: self._orphaned_since.get(node, now) for node in forgotten}
         for node, since in self._orphaned_since.items():
-            devices = [one for one in self._knowledge.spec.devices if node in one.nodes]
-            due = since + POWER_ON_TAKEOVER_DELAY * (1 + fencing_rank(node, self._knowledge, now))
-            if self._knowledge.liveness.is_heard(node, now):
+            devices = [one for one in self._view.spec.devices if node in one.nodes]
+            due = since + POWER_ON_TAKEOVER_DELAY * (1 + fencing_rank(node, self._view, now))
+            if self._view.detector.is_reachable(node, now):
                 # What a device was told by whoever is gone it may still do.
                 due = max(due, since + max([one.timeout for one in devices], default=0))
             if now < due:
                 self.wake = min(self.wake, due)
                 continue
             devices = [one for one in devices if one.reboot]
-            self._knowledge.fenced.works[node] = forgotten[node]._replace(is_over=True)
+            self._view.fenced.operations[node] = forgotten[node]._replace(finished=True)
             if devices and not (
-                self._knowledge.liveness.is_heard(node, now)
-                or said_down(node, forgotten[node].life, self._knowledge)
+                self._view.detector.is_reachable(node, now)
+                or is_confirmed_down(node, forgotten[node].lease_id, self._view)
             ):
                 effects.append(
-                    Report(
+                    Log(
                         reason=Code.POWERING_ON,
-                        node=self._knowledge.node,
+                        node=self._view.node,
                         facts={
                             "peer": node,
                             "devices": " and ".join(one.name for one in devices),
@@ -146,7 +153,7 @@ class PowerOn:
                 )
                 effects += self.begin(
                     node,
-                    forgotten[node].life,
+                    forgotten[node].lease_id,
                     {},
                     [DeviceCommand(device, "on", 1) for device in devices],
                 )
@@ -154,20 +161,20 @@ class PowerOn:
 
     def _on(self, node: NodeName, order: DeviceCommand) -> list[Effect]:
         device = order.device
-        if said_down(node, self.nodes[node], self._knowledge):
-            why = "it was not asked to, as somebody may be at it"
-            return [] if order.attempt == NEVER else [self._failed(node, device, why)]
+        if is_confirmed_down(node, self.nodes[node], self._view):
+            reason = "it was not asked to, as somebody may be at it"
+            return [] if order.attempt == NEVER else [self._failed(node, device, reason)]
         run = self._run()
         self._pending[run] = node, order
         return [
             RunDevice(run=run, device=device.name, node=node, action="on", timeout=device.timeout)
         ]
 
-    def _failed(self, node: NodeName, device: DeviceSpec, why: str) -> Report:
-        return Report(
+    def _failed(self, node: NodeName, device: DeviceSpec, reason: str) -> Log:
+        return Log(
             reason=Code.POWER_ON_FAILED,
-            node=self._knowledge.node,
-            facts={"peer": node, "why": why, "device": device.name},
+            node=self._view.node,
+            facts={"peer": node, "reason": reason, "device": device.name},
         )
 
     def _forget_if_done(self, node: NodeName, effects: list[Effect]) -> list[Effect]:
@@ -177,60 +184,64 @@ class PowerOn:
         return effects
 
 
-def pending_power_ons(knowledge: Knowledge, now: Instant) -> dict[NodeName, Work]:
+def pending_power_ons(view: ClusterView, now: Instant) -> dict[NodeName, FenceOperation]:
     """Return who is to be switched on again, with whoever is at it, or was when its life ended."""
-    noted = knowledge.plan.fences if knowledge.plan is not None else {}
+    noted = view.plan.fences if view.plan is not None else {}
     works = {
-        node: Work(one.by, one.by_incarnation, one.life) for node, one in noted.items() if one.by
+        node: FenceOperation(one.by, one.by_incarnation, one.lease_id)
+        for node, one in noted.items()
+        if one.by
     }
-    for node, work in knowledge.fenced.works.items():
+    for node, work in view.fenced.operations.items():
         known = works.get(node)
-        if known is None or work.life >= known.life or work[:2] == known[:2]:
+        if known is None or work.lease_id >= known.lease_id or work[:2] == known[:2]:
             works[node] = work
     return {
         node: work
         for node, work in works.items()
-        if not work.is_over and not _is_done(node, work, knowledge, now)
+        if not work.finished and not _is_done(node, work, view, now)
     }
 
 
-def _is_done(node: NodeName, work: Work, knowledge: Knowledge, now: Instant) -> bool:
+def _is_done(node: NodeName, work: FenceOperation, view: ClusterView, now: Instant) -> bool:
     """Tell whether whoever was at a node's power lives, and speaks of it no more."""
-    said = knowledge.liveness.says(work.by, now)
+    said = view.detector.last_heartbeat(work.by, now)
     return (
         said is not None
         and said.incarnation == work.incarnation
-        and not any(word.node == node and word.at_work for word in said.fences)
+        and not any(word.node == node and word.in_progress for word in said.fences)
     )
 
 
-def _orphaned_power_ons(knowledge: Knowledge, now: Instant) -> dict[NodeName, Work]:
+def _orphaned_power_ons(view: ClusterView, now: Instant) -> dict[NodeName, FenceOperation]:
     """Return whom nobody switches on any more: the life of whoever was at it is over."""
     # Who reads no requests may miss that somebody is at a node: others know better, if there are.
-    if knowledge.unsound() and any(said.sound for said in knowledge.liveness.heard(now)):
+    if view.zk_problem() and any(
+        said.zk_usable for said in view.detector.reachable_heartbeats(now)
+    ):
         return {}
     return {
         node: work
-        for node, work in pending_power_ons(knowledge, now).items()
-        if node != knowledge.node and not _is_fencer_alive(work, knowledge, now)
+        for node, work in pending_power_ons(view, now).items()
+        if node != view.node and not _is_fencer_alive(work, view, now)
     }
 
 
-def _is_fencer_alive(work: Work, knowledge: Knowledge, now: Instant) -> bool:
-    if work.by == knowledge.node:
-        return work.incarnation == knowledge.incarnation
-    said = knowledge.liveness.says(work.by, now)
+def _is_fencer_alive(work: FenceOperation, view: ClusterView, now: Instant) -> bool:
+    if work.by == view.node:
+        return work.incarnation == view.incarnation
+    said = view.detector.last_heartbeat(work.by, now)
     return said is not None and said.incarnation == work.incarnation
 
 
-def fencing_rank(node: NodeName, knowledge: Knowledge, now: Instant, last: NodeName = "") -> int:
+def fencing_rank(node: NodeName, view: ClusterView, now: Instant, last: NodeName = "") -> int:
     """Return how many others come before us at a node's power: voters that are heard, in order,
     from the one that follows whoever was the last at it; then who has no vote."""
-    ring = [*knowledge.voters.names, ""]
+    ring = [*view.voters.names, ""]
     start = ring.index(last if last in ring else "") + 1
     ring = ring[start:] + ring[:start]
-    before = ring[: ring.index(knowledge.node if knowledge.node in ring else "")]
-    return sum(not one or (one != node and knowledge.liveness.is_heard(one, now)) for one in before)
+    before = ring[: ring.index(view.node if view.node in ring else "")]
+    return sum(not one or (one != node and view.detector.is_reachable(one, now)) for one in before)
 
 
 FENCE_RETRY: Duration = 5 * SECOND
@@ -248,10 +259,10 @@ HINDERS = {
 class FenceIntent(Struct):
     """That a node be cut off."""
 
-    life: Life
+    lease_id: LeaseId
     is_first: bool
     """We are the one who does it, unless we do not come to it."""
-    why: str
+    reason: str
     delay: Duration = 0
     """So long it has to be wanted first: a machine that was paused wakes to old words (rule 11)."""
     is_manual: bool = False
@@ -272,7 +283,7 @@ class FenceTurn(Struct):
 class FenceJob(Struct):
     """A node that is being cut off by us, or between two attempts."""
 
-    life: Life
+    lease_id: LeaseId
     wanted: bool = True
     attempt: int = 0
     level: int = 0
@@ -296,46 +307,49 @@ class FenceJob(Struct):
 class Fencing:
     """What this node fences, and what came of it."""
 
-    def __init__(self, knowledge: Knowledge, number: Callable[[], int]) -> None:
-        self._knowledge = knowledge
+    def __init__(self, view: ClusterView, number: Callable[[], int]) -> None:
+        self._view = view
         self._number = number
         self.jobs: dict[NodeName, FenceJob] = {}
         self._turns: dict[NodeName, FenceTurn] = {}
         self._obstacles: dict[NodeName, Code] = {}
         """What was reported of a node that waits."""
-        self._power_on = PowerOn(knowledge, self._run)
+        self._power_on = PowerOn(view, self._run)
         self._results: list[DeviceAnswered] = []
         self._changed = False
         self.wake: Instant = NEVER
 
     def devices(self, node: NodeName) -> list[DeviceSpec]:
         """Return the devices that can cut a node off, by their level."""
-        found = [one for one in self._knowledge.spec.devices if node in one.nodes]
+        found = [one for one in self._view.spec.devices if node in one.nodes]
         return sorted(found, key=lambda one: one.level)
 
-    def reports(self) -> tuple[FenceWord, ...]:
+    def reports(self) -> tuple[FenceReport, ...]:
         """Return what others must know: whom we are at, and whom a device of ours has confirmed."""
-        plan, fenced = self._knowledge.plan, self._knowledge.fenced
+        plan, fenced = self._view.plan, self._view.fenced
         noted = plan.fences if plan is not None else {}
         at_it = [
-            FenceWord(node, *job.life, False, True) for node, job in self.jobs.items() if job.level
+            FenceReport(node, *job.lease_id, False, True)
+            for node, job in self.jobs.items()
+            if job.level
         ]
         after = [
-            FenceWord(node, *life, fenced.has_ended(node, life), True)
-            for node, life in self._power_on.nodes.items()
+            FenceReport(node, *lease_id, fenced.has_ended(node, lease_id), True)
+            for node, lease_id in self._power_on.nodes.items()
         ]
         done = [
-            FenceWord(node, *life, True)
-            for node, life in fenced.ended.items()
-            if node not in self._power_on.nodes and (node not in noted or noted[node].life < life)
+            FenceReport(node, *lease_id, True)
+            for node, lease_id in fenced.ended.items()
+            if node not in self._power_on.nodes
+            and (node not in noted or noted[node].lease_id < lease_id)
         ]
         return (*at_it, *after, *done)[:FENCES_MAX]
 
     def with_obstacle(self, waits_for: str) -> str:
         """Return what a group waits for, with what keeps the node that it names from being
         fenced."""
-        why = self.obstacle(waits_for.partition(" ")[0])
-        return f"{waits_for}: {why}" if why else waits_for
+        reason = self.obstacle(waits_for.partition(" ")[0])
+        return f"{waits_for}: {reason}" if reason else waits_for
 
     def obstacle(self, node: NodeName) -> str:
         """Say what keeps us from cutting off a node that we want cut off, or nothing."""
@@ -359,7 +373,7 @@ class Fencing:
         intents = {
             node: want
             for node, want in intents.items()
-            if not self._knowledge.is_fenced(node, want.life)
+            if not self._view.is_fenced(node, want.lease_id)
         }
         for known in (self._turns, self._obstacles):
             for node in [node for node in known if node not in intents]:
@@ -374,12 +388,10 @@ class Fencing:
         for node, want in intents.items():
             if node in self.jobs and self.jobs[node].pending and self.jobs[node].level:
                 continue
-            if not self._knowledge.is_fenced(node, want.life):
+            if not self._view.is_fenced(node, want.lease_id):
                 effects += self._begin(node, want, now)
         effects += self._power_on.take_over(self.jobs, now)
-        self._knowledge.fenced.hear(
-            self._knowledge.node, self._knowledge.incarnation, self.reports()
-        )
+        self._view.fenced.hear(self._view.node, self._view.incarnation, self.reports())
         self.wake = min(self.wake, self._power_on.wake)
         return effects
 
@@ -389,7 +401,7 @@ class Fencing:
         urgency = want.is_first, want.is_manual
         ours = self._turns.setdefault(node, FenceTurn(urgency, now))
         other = self._other_fencer(node, now)
-        if other or self._other_fencer(self._knowledge.node, now):
+        if other or self._other_fencer(self._view.node, now):
             ours.urgency, ours.since, ours.last_fencer = (
                 urgency,
                 now + DEVICE_SETTLE_TIME,
@@ -398,22 +410,22 @@ class Fencing:
             return []
         if ours.urgency != urgency:
             ours.urgency, ours.since = urgency, max(ours.since, now)
-        said, plans = self._knowledge.liveness.says(node, now), self._knowledge.planned.values()
+        said, plans = self._view.detector.last_heartbeat(node, now), self._view.planned.values()
         if self._is_needed_voter(node, now) or (
             not want.is_manual
             and self.would_halt_cluster(node, now)
             and (
-                (said is not None and not said.sound)
-                or any(one.holder and one.holder.node == self._knowledge.node for one in plans)
+                (said is not None and not said.zk_usable)
+                or any(one.holder and one.holder.node == self._view.node for one in plans)
             )
         ):
             ours.since = now
-            self.wake = min(self.wake, now + self._knowledge.timing.interval)
+            self.wake = min(self.wake, now + self._view.timing.interval)
             return self._report_obstacle(node, Code.FENCE_DEFERRED)
         job, due = self.jobs.get(node), ours.since + want.delay
         if ours.last_fencer or not want.is_first:
-            due += self._knowledge.timing.detection * (
-                fencing_rank(node, self._knowledge, now, ours.last_fencer)
+            due += self._view.timing.failure_timeout * (
+                fencing_rank(node, self._view, now, ours.last_fencer)
                 + (0 if ours.last_fencer else 1)
             )
         if job is not None:
@@ -421,54 +433,53 @@ class Fencing:
         if now < due:
             self.wake = min(self.wake, due)
             return []
-        limit, plan = self._knowledge.spec.fences_per_hour, self._knowledge.plan
+        limit, plan = self._view.spec.fences_per_hour, self._view.plan
         if (
             not want.is_manual
             and plan is not None
             and node in plan.fences
-            and (plan.fences[node].times >= limit)
+            and (plan.fences[node].count >= limit)
         ):
             return self._report_obstacle(node, Code.FENCE_LIMIT_REACHED, limit=limit)
         if job is None:
-            self.jobs[node] = job = FenceJob(want.life)
-        job.life, job.attempt = max(job.life, want.life), job.attempt + 1
+            self.jobs[node] = job = FenceJob(want.lease_id)
+        job.lease_id, job.attempt = max(job.lease_id, want.lease_id), job.attempt + 1
         job.level, job.level_devices, job.confirmed, job.failures = 0, {}, [], {}
         self._obstacles.pop(node, None)
-        return self._next_level(node, job, now, want.why)
+        return self._next_level(node, job, now, want.reason)
 
     def _is_needed_voter(self, node: NodeName, now: Instant) -> bool:
         """Tell whether fewer than half of the voters would be left, to declare this one dead and to
         go on. Of two none is needed, as the other goes on by its claim (rule 13)."""
-        counted, vote = self._knowledge.voters_left(now), self._effective_voters(now)
+        counted, vote = self._view.remaining_voters(now), self._effective_voters(now)
         return len(counted) > 2 and node in vote and len(vote) - 1 < (len(counted) + 1) // 2
 
     def would_halt_cluster(self, node: NodeName, now: Instant) -> bool:
         """Tell whether nobody could go on without a node, on credits or on a claim (rule 13)."""
-        knowledge, vote = self._knowledge, self._effective_voters(now)
-        if node not in vote or knowledge.electorate.is_majority({*vote} - {node}):
+        view, vote = self._view, self._effective_voters(now)
+        if node not in vote or view.quorum.is_majority({*vote} - {node}):
             return False
-        servers = knowledge.spec.servers
+        servers = view.spec.servers
         left = [
             one
             for one in servers
-            if one in ("", knowledge.node)
-            or (one != node and knowledge.liveness.is_heard(one, now))
+            if one in ("", view.node) or (one != node and view.detector.is_reachable(one, now))
         ]
-        return bool(knowledge.unsound() or (servers and len(left) <= len(servers) // 2))
+        return bool(view.zk_problem() or (servers and len(left) <= len(servers) // 2))
 
     def _effective_voters(self, now: Instant) -> list[NodeName]:
         """Return the voters that count: whoever is being cut off is missing, until its seat says
         dead; and without ZooKeeper who has no lease credits nobody."""
-        knowledge = self._knowledge
+        view = self._view
         return [
             name
-            for name in knowledge.voters_left(now)
-            if name == knowledge.node
+            for name in view.remaining_voters(now)
+            if name == view.node
             or (
-                (said := knowledge.liveness.says(name, now)) is not None
-                and not (knowledge.unsound() and said.lapsed)
+                (said := view.detector.last_heartbeat(name, now)) is not None
+                and not (view.zk_problem() and said.expired)
                 and not self._other_fencer(name, now)
-                and not knowledge.is_fenced(name, said.life)
+                and not view.is_fenced(name, said.lease_id)
                 and not (name in self.jobs and self.jobs[name].level)
             )
         ]
@@ -478,29 +489,29 @@ class Fencing:
         return next(
             (
                 said.sender
-                for said in self._knowledge.liveness.heard(now)
+                for said in self._view.detector.reachable_heartbeats(now)
                 for word in said.fences
-                if word.node == node and not word.confirmed and not said.lapsed
+                if word.node == node and not word.confirmed and not said.expired
             ),
             "",
         )
 
-    def _next_level(self, node: NodeName, job: FenceJob, now: Instant, why: str) -> list[Effect]:
+    def _next_level(self, node: NodeName, job: FenceJob, now: Instant, reason: str) -> list[Effect]:
         levels = [one.level for one in self.devices(node) if one.level > job.level]
         self._changed = True
         if not levels:
-            job.level, job.last_error, job.retry_at = 0, why, now + FENCE_RETRY
+            job.level, job.last_error, job.retry_at = 0, reason, now + FENCE_RETRY
             self.wake = min(self.wake, job.retry_at)
             ours = self._turns.setdefault(
                 node, FenceTurn((False, False), now)
             )  # wanted anew meanwhile
-            ours.since, ours.last_fencer = now + DEVICE_SETTLE_TIME, self._knowledge.node
-            return [self._report(Code.FENCE_FAILED, node, why=why)]
+            ours.since, ours.last_fencer = now + DEVICE_SETTLE_TIME, self._view.node
+            return [self._report(Code.FENCE_FAILED, node, reason=reason)]
         job.level = levels[0]
         chosen = [one for one in self.devices(node) if one.level == job.level]
         job.level_devices[job.level] = [one.name for one in chosen]
         told = self._report(
-            Code.FENCING, node, why=why, devices=" and ".join(one.name for one in chosen)
+            Code.FENCING, node, reason=reason, devices=" and ".join(one.name for one in chosen)
         )
         return [told, *(self._send_command(node, job, one, "off") for one in chosen)]
 
@@ -539,7 +550,7 @@ class Fencing:
         now: Instant,
     ) -> list[Effect]:
         device, action, attempt = order
-        if event.called_off:
+        if event.cancelled:
             return (
                 [self._send_command(node, job, device, "off")]
                 if job.wanted
@@ -550,7 +561,7 @@ class Fencing:
                 device,
                 event.ok or job.powered_off.get(device.name, (device, False))[1],
             )
-            if event.ok and device.tells:
+            if event.ok and device.has_status:
                 return [self._send_command(node, job, device, "status")]
         if event.ok and (action == "off" or event.power is Power.OFF):
             return self._device_confirmed(node, job, device)
@@ -558,13 +569,13 @@ class Fencing:
             return self._finish_cancelled(node, job)
         if attempt < job.attempt or device.level != job.level:
             return []  # others are asked by now
-        why = f"{device.name}: " + (
-            event.why if not event.ok else f"says after off that {node} is {event.power.value}"
+        reason = f"{device.name}: " + (
+            event.reason if not event.ok else f"says after off that {node} is {event.power.value}"
         )
         job.failures[device.name] = job.failures.get(device.name, 0) + 1
         if job.failures[device.name] <= device.retries:
             return [self._send_command(node, job, device, "off")]
-        return self._next_level(node, job, now, why)
+        return self._next_level(node, job, now, reason)
 
     def _device_confirmed(self, node: NodeName, job: FenceJob, device: DeviceSpec) -> list[Effect]:
         """A device has done its part; the node is off once all of one level have."""
@@ -572,8 +583,8 @@ class Fencing:
         level = job.level_devices.get(device.level, [])
         if not level or not all(name in job.confirmed for name in level):
             return [] if job.wanted else self._finish_cancelled(node, job)
-        peer = self._knowledge.liveness.peers.get(node)
-        self._knowledge.fenced.end(node, max(job.life, peer.known if peer else job.life))
+        peer = self._view.detector.peers.get(node)
+        self._view.fenced.end(node, max(job.lease_id, peer.known if peer else job.lease_id))
         self._changed = True
         told = self._report(Code.FENCED, node, devices=" and ".join(level))
         return [told, *self._cancel_commands(job), *self._start_power_on(node, job)]
@@ -590,10 +601,10 @@ class Fencing:
 
     def _start_power_on(self, node: NodeName, job: FenceJob) -> list[Effect]:
         del self.jobs[node]
-        life = max(job.life, self._knowledge.fenced.ended.get(node, job.life))
+        lease_id = max(job.lease_id, self._view.fenced.ended.get(node, job.lease_id))
         return self._power_on.begin(
             node,
-            life,
+            lease_id,
             job.pending,
             [
                 DeviceCommand(device, "on", 1 if is_cut else NEVER)
@@ -604,16 +615,16 @@ class Fencing:
 
     def _run(self) -> int:
         """Return a number of which no other life knows: devices are slower than lives are short."""
-        return (self._knowledge.incarnation << 32) + self._number()
+        return (self._view.incarnation << 32) + self._number()
 
-    def _report_obstacle(self, node: NodeName, reason: Code, **facts: str | int) -> list[Effect]:
+    def _report_obstacle(self, node: NodeName, reason: Code, /, **facts: str | int) -> list[Effect]:
         if self._obstacles.get(node) is reason:
             return []
         self._obstacles[node] = reason
         return [self._report(reason, node, **facts)]
 
-    def _report(self, reason: Code, node: NodeName, **facts: str | int) -> Report:
-        return Report(reason=reason, node=self._knowledge.node, facts={"peer": node, **facts})
+    def _report(self, reason: Code, node: NodeName, /, **facts: str | int) -> Log:
+        return Log(reason=reason, node=self._view.node, facts={"peer": node, **facts})
 
 
 FenceIntents = dict[NodeName, FenceIntent]
@@ -621,55 +632,53 @@ FenceIntents = dict[NodeName, FenceIntent]
 
 def want(
     intents: FenceIntents,
-    right: Right,
-    why: str,
+    grant: Grant,
+    reason: str,
     after: Duration,
-    knowledge: Knowledge,
+    view: ClusterView,
     now: Instant,
 ) -> None:
     """Want the node of a right cut off, if that is still so after a while."""
-    known = intents.get(right.node)
+    known = intents.get(grant.node)
     if known is None:
-        intents[right.node] = FenceIntent(
-            right.life, is_first_fencer(right.node, knowledge, now), why, after
+        intents[grant.node] = FenceIntent(
+            grant.lease_id, is_first_fencer(grant.node, view, now), reason, after
         )
     else:
-        known.life, known.delay = max(known.life, right.life), min(known.delay, after)
-        known.is_first |= is_first_fencer(right.node, knowledge, now)
+        known.lease_id, known.delay = max(known.lease_id, grant.lease_id), min(known.delay, after)
+        known.is_first |= is_first_fencer(grant.node, view, now)
 
 
-def is_first_fencer(node: NodeName, knowledge: Knowledge, now: Instant) -> bool:
+def is_first_fencer(node: NodeName, view: ClusterView, now: Instant) -> bool:
     """Tell whether we are the first of those who take over from a node, in the plan's order; where
     these may not hear each other, the first voter that is heard."""
-    if knowledge.spec.is_sparse:
-        return first_fencing_voter(node, knowledge, now) == knowledge.node
-    for name, group in knowledge.planned.items():
-        successor = _next_holder(name, group, node, knowledge)
-        if successor == knowledge.node:
+    if view.spec.is_sparse:
+        return first_fencing_voter(node, view, now) == view.node
+    for name, group in view.planned.items():
+        successor = _next_holder(name, group, node, view)
+        if successor == view.node:
             return True
-        said = knowledge.liveness.says(successor, now)
-        if successor and said is not None and not said.lapsed:
+        said = view.detector.last_heartbeat(successor, now)
+        if successor and said is not None and not said.expired:
             return False
     return True
 
 
-def _next_holder(
-    name: GroupName, group: GroupPlan, node: NodeName, knowledge: Knowledge
-) -> NodeName:
+def _next_holder(name: GroupName, group: GroupPlan, node: NodeName, view: ClusterView) -> NodeName:
     """Return who takes a group over from a node once that is fenced; nothing if nobody waits."""
-    spec, holder, heir = knowledge.spec.group(name), group.holder, group.heir
+    spec, holder, successor = view.spec.group(name), group.holder, group.successor
     owned = [
-        right
-        for right in (holder, *group.leaving, *group.unverified)
-        if right is not None and right.node == node
+        grant
+        for grant in (holder, *group.revoked, *group.unclean)
+        if grant is not None and grant.node == node
     ]
     if (
         spec is None
         or not owned
-        or not (spec.fencing_required or any(is_stuck(right, name, knowledge) for right in owned))
+        or not (spec.fencing_required or any(is_stop_failed(grant, name, view) for grant in owned))
     ):
         return ""
-    follows = heir if holder is not None and holder.node == node else holder
+    follows = successor if holder is not None and holder.node == node else holder
     return follows.node if follows is not None and follows.node != node else ""
 
 
@@ -678,7 +687,7 @@ def request_for_stop_failures(
     name: GroupName,
     group: GroupPlan,
     fencing: Fencing,
-    knowledge: Knowledge,
+    view: ClusterView,
     now: Instant,
     *,
     own_stop_failed: bool,
@@ -688,47 +697,47 @@ def request_for_stop_failures(
     `so_are_we`: stuck as well. Of two such the first by name has the better right to live on: the
     other leaves it the time to begin.
     """
-    for right in (group.holder, *group.leaving, *group.unverified):
-        word = knowledge.word(right, name) if right is not None else None
-        if right is None or word is None or not word.stuck or word.epoch != right.epoch:
+    for grant in (group.holder, *group.revoked, *group.unclean):
+        word = view.report(grant, name) if grant is not None else None
+        if grant is None or word is None or not word.stop_failed or word.epoch != grant.epoch:
             continue
-        speaks = knowledge.liveness.is_heard(right.node, now) or (
-            right.node in fencing.jobs and _is_silence_from_fencing(right, knowledge, now)
+        speaks = view.detector.is_reachable(grant.node, now) or (
+            grant.node in fencing.jobs and _is_silence_from_fencing(grant, view, now)
         )
         if (
             speaks
             and group.maintenance is Maintenance.OFF
-            and fencing.devices(right.node)
-            and (_next_holder(name, group, right.node, knowledge) == knowledge.node)
+            and fencing.devices(grant.node)
+            and (_next_holder(name, group, grant.node, view) == view.node)
         ):
             # Of several that are stuck one at a time, by name: each may cost the majority.
             before = sum(
-                said.sender < right.node and any(word.stuck for word in said.groups)
-                for said in knowledge.liveness.heard(now)
+                said.sender < grant.node and any(word.stop_failed for word in said.groups)
+                for said in view.detector.reachable_heartbeats(now)
             )
-            halves = 2 + 2 * before + 3 * (own_stop_failed and right.node < knowledge.node)
+            halves = 2 + 2 * before + 3 * (own_stop_failed and grant.node < view.node)
             want(
                 intents,
-                right,
-                f"it cannot get rid of {name}: {word.why}",
-                halves * knowledge.timing.detection // 2,
-                knowledge,
+                grant,
+                f"it cannot get rid of {name}: {word.reason}",
+                halves * view.timing.failure_timeout // 2,
+                view,
                 now,
             )
 
 
-def _is_silence_from_fencing(right: Right, knowledge: Knowledge, now: Instant) -> bool:
+def _is_silence_from_fencing(grant: Grant, view: ClusterView, now: Instant) -> bool:
     """Tell whether the silence of a node that we are cutting off is no end of its trouble: others
     do not hear it either, or have yet to notice."""
-    peer = knowledge.liveness.peers.get(right.node)
-    return (peer is not None and now < peer.suspect_at + knowledge.timing.detection) or bool(
-        knowledge.blocked(right.node, right.life, now)
+    peer = view.detector.peers.get(grant.node)
+    return (peer is not None and now < peer.suspect_at + view.timing.failure_timeout) or bool(
+        view.evicted_by(grant.node, grant.lease_id, now)
     )
 
 
 def request_as_voter(
     intents: FenceIntents,
-    knowledge: Knowledge,
+    view: ClusterView,
     fencing: Fencing,
     now: Instant,
     *,
@@ -738,119 +747,120 @@ def request_as_voter(
 
     `so_are_we`: one who keeps a group itself leaves that to others.
     """
-    if knowledge.node in knowledge.voters.names:
-        _request_for_operator(intents, knowledge, now)
+    if view.node in view.voters.names:
+        _request_for_operator(intents, view, now)
         if not own_stop_failed:
-            _request_as_fallback(intents, knowledge, fencing, now)
+            _request_as_fallback(intents, view, fencing, now)
 
 
 def _request_as_fallback(
-    intents: FenceIntents, knowledge: Knowledge, fencing: Fencing, now: Instant
+    intents: FenceIntents, view: ClusterView, fencing: Fencing, now: Instant
 ) -> None:
     """Whoever is to take a group cuts its former owners off, unless its devices fail for it, and
     not for us: we begin if nobody has been at it for a while."""
-    able = {node for device in knowledge.spec.devices for node in device.nodes} - {
-        knowledge.node,
+    able = {node for device in view.spec.devices for node in device.nodes} - {
+        view.node,
         *intents,
     }
-    for spec in knowledge.spec.groups if knowledge.plan is not None else ():
-        group = knowledge.planned.get(spec.name, UNPLANNED)
+    for spec in view.spec.groups if view.plan is not None else ():
+        group = view.planned.get(spec.name, UNPLANNED)
         rights = (
             group.holder,
-            *group.leaving,
-            *group.unverified,
-            *without_right(spec.name, knowledge, now),
+            *group.revoked,
+            *group.unclean,
+            *unplanned_stop_failures(spec.name, view, now),
         )
-        for right in rights if group.maintenance is Maintenance.OFF else ():
+        for grant in rights if group.maintenance is Maintenance.OFF else ():
             if (
-                right is not None
-                and right.node in able
-                and _keeps_group_down(right, spec, group, knowledge, fencing, now)
+                grant is not None
+                and grant.node in able
+                and _keeps_group_down(grant, spec, group, view, fencing, now)
             ):
-                first = knowledge.spec.is_sparse and is_first_fencer(right.node, knowledge, now)
-                intents[right.node] = FenceIntent(
-                    right.life,
+                first = view.spec.is_sparse and is_first_fencer(grant.node, view, now)
+                intents[grant.node] = FenceIntent(
+                    grant.lease_id,
                     first,
                     f"{spec.name} may still run there",
-                    knowledge.timing.detection,
+                    view.timing.failure_timeout,
                 )
 
 
 def _keeps_group_down(
-    right: Right,
+    grant: Grant,
     spec: GroupSpec,
     group: GroupPlan,
-    knowledge: Knowledge,
+    view: ClusterView,
     fencing: Fencing,
     now: Instant,
 ) -> bool:
     """Tell whether a node keeps a group down that another one shall have: in silence, or as it
     cannot get rid of it."""
-    if is_over(right, spec.name, knowledge):
+    if is_stop_confirmed(grant, spec.name, view):
         return False
-    if not knowledge.liveness.is_heard(right.node, now):
-        is_out = right in group.unverified or (
-            right.node in fencing.jobs and _is_silence_from_fencing(right, knowledge, now)
+    if not view.detector.is_reachable(grant.node, now):
+        is_out = grant in group.unclean or (
+            grant.node in fencing.jobs and _is_silence_from_fencing(grant, view, now)
         )
-        return is_out and (spec.fencing_required or is_stuck(right, spec.name, knowledge))
-    word, said = knowledge.word(right, spec.name), knowledge.liveness.says(right.node, now)
+        return is_out and (spec.fencing_required or is_stop_failed(grant, spec.name, view))
+    word, said = view.report(grant, spec.name), view.detector.last_heartbeat(grant.node, now)
     # Whoever cuts off another one is left the time to switch it on again.
-    is_at_it = said is not None and any(fence.at_work for fence in said.fences)
-    is_named = right in (*group.rights, *group.unverified)
+    is_at_it = said is not None and any(fence.in_progress for fence in said.fences)
+    is_named = grant in (*group.grants, *group.unclean)
     # Who has lapsed has nothing to lose, and is a candidate again once it has booted.
     return (
         word is not None
-        and word.stuck
-        and word.epoch == right.epoch
+        and word.stop_failed
+        and word.epoch == grant.epoch
         and not is_at_it
         and bool(
             not is_named
-            or (said is not None and said.lapsed)
+            or (said is not None and said.expired)
             or group.handover
-            or _next_holder(spec.name, group, right.node, knowledge)
+            or _next_holder(spec.name, group, grant.node, view)
         )
     )
 
 
-def _request_for_operator(intents: FenceIntents, knowledge: Knowledge, now: Instant) -> None:
+def _request_for_operator(intents: FenceIntents, view: ClusterView, now: Instant) -> None:
     """Want cut off whom operators want cut off: that very life, by the first voter heard.
 
     Not by who would not read that the order was refused meanwhile; and of two who are to be cut off
     the first by name does it first, as `want_stuck` has it.
     """
-    if knowledge.unsound():
+    if view.zk_problem():
         return
     ordered = [
         request.node
-        for request, _ in knowledge.requests.values()
+        for request, _ in view.requests.values()
         if request.kind == "fence"
         and request.state == "open"
-        and request.round
-        and request.node in knowledge.seats
-        and knowledge.seats[request.node].seat.incarnation <= request.incarnation
+        and request.generation
+        and request.node in view.members
+        and view.members[request.node].record.incarnation <= request.incarnation
     ]
     for node in ordered:
-        if node == knowledge.node:
+        if node == view.node:
             continue
-        first = first_fencing_voter(node, knowledge, now) == knowledge.node
+        first = first_fencing_voter(node, view, now) == view.node
         # The order for us, given at the same time, may be read a moment later.
-        timing, is_later = knowledge.timing, knowledge.node in ordered and node < knowledge.node
-        waits = 3 * timing.detection if is_later else timing.interval
+        timing, is_later = view.timing, view.node in ordered and node < view.node
+        waits = 3 * timing.failure_timeout if is_later else timing.interval
         wanted = intents.setdefault(
             node,
-            FenceIntent(knowledge.seats[node].seat.life, first, "an operator asked for it", waits),
+            FenceIntent(
+                view.members[node].record.lease_id, first, "an operator asked for it", waits
+            ),
         )
         wanted.is_manual = True
 
 
-def first_fencing_voter(node: NodeName, knowledge: Knowledge, now: Instant) -> NodeName:
+def first_fencing_voter(node: NodeName, view: ClusterView, now: Instant) -> NodeName:
     """Return the first voter heard, which cuts off whom an operator wants cut off; or nothing."""
     return next(
         (
             voter
-            for voter in knowledge.voters.names
-            if voter != node
-            and (voter == knowledge.node or knowledge.liveness.is_heard(voter, now))
+            for voter in view.voters.names
+            if voter != node and (voter == view.node or view.detector.is_reachable(voter, now))
         ),
         "",
     )
@@ -872,8 +882,8 @@ class UncleanGrants:
     def resolve(
         self,
         spec: GroupSpec,
-        doubted: tuple[Right, ...],
-        knowledge: Knowledge,
+        doubted: tuple[Grant, ...],
+        view: ClusterView,
         intents: FenceIntents,
         now: Instant,
     ) -> tuple[list[Effect], str]:
@@ -881,64 +891,66 @@ class UncleanGrants:
         self.wake = NEVER
         effects: list[Effect] = []
         waits_for = ""
-        for right in doubted:
-            if is_over(right, spec.name, knowledge):
+        for grant in doubted:
+            if is_stop_confirmed(grant, spec.name, view):
                 continue
-            news = right.epoch not in self._since
-            seen = knowledge.seats.get(right.node)  # rule 14: maybe dead for longer than we wait
-            dead = seen and seen.seat.state is SeatState.DEAD and seen.seat.life >= right.life
-            since = self._since.setdefault(right.epoch, seen.since if seen and dead else now)
-            stuck = is_stuck(right, spec.name, knowledge)
+            news = grant.epoch not in self._since
+            seen = view.members.get(grant.node)  # rule 14: maybe dead for longer than we wait
+            dead = (
+                seen
+                and seen.record.state is MemberState.DEAD
+                and seen.record.lease_id >= grant.lease_id
+            )
+            since = self._since.setdefault(grant.epoch, seen.since if seen and dead else now)
+            stuck = is_stop_failed(grant, spec.name, view)
             if (
                 spec.fencing_required
                 and not stuck
-                and _is_still_stopping(right, spec.name, knowledge, now)
+                and _is_still_stopping(grant, spec.name, view, now)
             ):
-                waits_for = waits_for or f"{right.node} has yet to stop"
+                waits_for = waits_for or f"{grant.node} has yet to stop"
             elif spec.fencing_required or stuck:
                 want(
                     intents,
-                    right,
+                    grant,
                     f"{spec.name} may still run there",
-                    knowledge.timing.interval,
-                    knowledge,
+                    view.timing.interval,
+                    view,
                     now,
                 )
                 effects += (
-                    [_report(spec, knowledge, Code.WAITING_FOR_FENCING, peer=right.node)]
-                    if news
-                    else []
+                    [_report(spec, view, Code.WAITING_FOR_FENCING, peer=grant.node)] if news else []
                 )
-                waits_for = f"{right.node} {NOT_FENCED}"
+                waits_for = f"{grant.node} {NOT_FENCED}"
             elif now < since + spec.stop_within:
                 self.wake = min(self.wake, since + spec.stop_within)
                 effects += (
                     [
                         _report(
                             spec,
-                            knowledge,
+                            view,
                             Code.WAITING_FOR_STOP,
-                            peer=right.node,
+                            peer=grant.node,
                             wait_ms=spec.stop_within // MILLISECOND,
                         )
                     ]
                     if news
                     else []
                 )
-                waits_for = waits_for or f"{right.node} may not have stopped yet"
+                waits_for = waits_for or f"{grant.node} may not have stopped yet"
         return effects, waits_for
 
 
-def _is_still_stopping(right: Right, group: GroupName, knowledge: Knowledge, now: Instant) -> bool:
+def _is_still_stopping(grant: Grant, group: GroupName, view: ClusterView, now: Instant) -> bool:
     """Tell whether an owner that was silent is heard again and is still stopping: whoever runs our
     code says so when it has stopped, or that it cannot. Its power need not go for that."""
-    word = knowledge.word(right, group)
+    word = view.report(grant, group)
     return (
-        knowledge.liveness.is_heard(right.node, now)
+        view.detector.is_reachable(grant.node, now)
         and word is not None
-        and word.epoch == right.epoch
+        and word.epoch == grant.epoch
     )
 
 
-def _report(spec: GroupSpec, knowledge: Knowledge, reason: Code, **facts: str | int) -> Report:
-    return Report(reason=reason, group=spec.name, node=knowledge.node, facts=facts)
+def _report(spec: GroupSpec, view: ClusterView, reason: Code, /, **facts: str | int) -> Log:
+    return Log(reason=reason, group=spec.name, node=view.node, facts=facts)

@@ -14,22 +14,22 @@ from typing import NamedTuple
 
 from hamgr.engine.fencing import UncleanGrants
 from hamgr.engine.group import LocalGroup
-from hamgr.engine.lease import SeatKeeper, Standing
+from hamgr.engine.lease import LeaseManager, LeaseState
 from hamgr.engine.service import LocalService
-from hamgr.engine.view import Knowledge, without_right
-from hamgr.model.effects import Effect, KeepMaintenance, LoosenAddresses, Report, TightenAddresses
-from hamgr.model.events import AddressesClaimed, MaintenanceKept
+from hamgr.engine.view import ClusterView, unplanned_stop_failures
+from hamgr.model.effects import Effect, Log, PinAddresses, SaveMaintenance, UnpinAddresses
+from hamgr.model.events import AddressesAdded, MaintenanceSaved
 from hamgr.model.reasons import Code
-from hamgr.model.records import GroupPlan, Right
+from hamgr.model.records import Grant, GroupPlan
 from hamgr.model.types import (
     NEVER,
     SECOND,
+    Cause,
     Epoch,
     GroupName,
     Instant,
     Maintenance,
     NodeName,
-    Occasion,
     Phase,
     Role,
 )
@@ -48,11 +48,11 @@ HANDS_OVER = "told to hand over"
 class Activation(NamedTuple):
     """A right that may be used now."""
 
-    right: Right
-    cause: Occasion
+    grant: Grant
+    cause: Cause
     probe: str
     """How the address is to be probed for a conflict."""
-    unclean: tuple[Right, ...] = ()
+    unclean: tuple[Grant, ...] = ()
     """Earlier rights that are out without their owners' word: rules 13 and 14 apply."""
 
 
@@ -78,7 +78,7 @@ class ManagedGroup:
         """What this node's health adds to its score."""
         self.wait_reason = ""
         """What of other groups keeps this one from starting here, though its right is granted."""
-        self.primary: Right | None = None
+        self.primary: Grant | None = None
         """Under which right others have promoted their replicas, as ours were told."""
         self.unclean, self.stop_wait = UncleanGrants(), ""
         """Of whom it is not certain yet that it does not run there."""
@@ -121,25 +121,25 @@ class ManagedGroup:
 
     def step_down_reason(self) -> str:
         """Say why the group shall leave this node, or nothing (rule 12)."""
-        why = self.condition_failure or self.attribute_failure or self.local.failure_reason
-        return why or (self.negative_score() if self.local.is_active else "")
+        reason = self.condition_failure or self.attribute_failure or self.local.failure_reason
+        return reason or (self.negative_score() if self.local.is_active else "")
 
     def service_ineligibility(self) -> str:
         """Say why this node would do badly as the active one, by what rests here; or nothing."""
         for one in self.local.services if not self.local.is_active else ():
-            if self.local.held and one.spec.promotable and one.spec.tells and one.known:
+            if self.local.held and one.spec.promotable and one.spec.has_status and one.known:
                 return f"{one.spec.name} is not looked at in maintenance"
-            if one.is_stop_failing and (self.local.spec.everywhere or one.spec.promotable):
-                return f"{one.spec.name} does not stop: {one.why}"
+            if one.is_stop_failing and (self.local.spec.clone or one.spec.promotable):
+                return f"{one.spec.name} does not stop: {one.reason}"
             if (
                 one.has_failed or one.blocked
-                if self.local.spec.everywhere
+                if self.local.spec.clone
                 else (one.spec.promotable and not one.is_ready)
             ):
                 if one.is_in(Role.STARTED) and not one.has_failed:
                     return self.negative_score() or f"{one.spec.name} was not looked at yet"
                 state = "failed" if one.has_failed or one.state == "failed" else f"is {one.state}"
-                return f"{one.spec.name} {state}" + (f": {one.why}" if one.why else "")
+                return f"{one.spec.name} {state}" + (f": {one.reason}" if one.reason else "")
         return self.negative_score()
 
     def start_refusal(self, last: bool) -> str:
@@ -154,13 +154,13 @@ class ManagedGroup:
         """Say which service wants to be active on another node, or nothing."""
         for one in self._scored_services():
             if one.score < 0:
-                why = f": {one.score_reason}" if one.score_reason else ""
-                return f"{one.spec.name} gives this node a score of {one.score}{why}"
+                reason = f": {one.score_reason}" if one.score_reason else ""
+                return f"{one.spec.name} gives this node a score of {one.score}{reason}"
         return ""
 
     def is_up(self) -> bool:
         """Tell whether all of it is started here, as the active node's or as rests here."""
-        if not self.local.spec.everywhere:
+        if not self.local.spec.clone:
             return self.local.phase is Phase.ACTIVE
         on_maintenance_saved = [one for one in self.local.services if not one.is_optional]
         return all(
@@ -168,7 +168,7 @@ class ManagedGroup:
             for one in on_maintenance_saved or self.local.services
         )
 
-    def start_backoff(self, why: str, now: Instant, *, is_tied: bool) -> None:
+    def start_backoff(self, reason: str, now: Instant, *, is_tied: bool) -> None:
         """Remember that this node is a last resort, until its failures have aged at least.
 
         `is_tied`: other groups make room for this one, or go with it.
@@ -181,7 +181,7 @@ class ManagedGroup:
             else 0
         )
         until = max(self.backoff_until, self.failures_expire_at(), again)
-        self.backoff_until, self.backoff_reason = until, self.local.failure_reason or why
+        self.backoff_until, self.backoff_reason = until, self.local.failure_reason or reason
 
     def failures_expire_at(self) -> Instant:
         """Return when the failures that made this node unfit will have aged."""
@@ -229,7 +229,7 @@ class ManagedGroup:
         """Never use a right up to this epoch (again)."""
         self.abandoned = max(self.abandoned, epoch)
 
-    def release_abandoned(self, heir: Right | None, knowledge: Knowledge, now: Instant) -> bool:
+    def release_abandoned(self, successor: Grant | None, view: ClusterView, now: Instant) -> bool:
         """Say `done` for what is given up and verified to be stopped; True if that is news."""
         if self.local.is_active:
             # A later right may be given up while an earlier one is in use, and the other way
@@ -237,40 +237,42 @@ class ManagedGroup:
             settled = min(self.abandoned, self.local.epoch - 1)
         else:
             settled = self.abandoned
-        if settled <= self.released or (heir is not None and is_stranded(heir, knowledge, now)):
+        if settled <= self.released or (
+            successor is not None and is_stranded(successor, view, now)
+        ):
             return False
         self.released = settled
         return True
 
 
-def is_stranded(heir: Right, knowledge: Knowledge, now: Instant) -> bool:
+def is_stranded(successor: Grant, view: ClusterView, now: Instant) -> bool:
     """Tell whether an heir is silent that has no lease without our credits.
 
     Nobody says `done` to it, or names it holder, before it is heard again or dead: who never had a
     reason to start need not be fenced (rule 13).
     """
-    peer = knowledge.liveness.peers.get(heir.node)
-    silent = peer is not None and now - (peer.heard_at or 0) > 3 * knowledge.timing.interval // 2
-    return silent and _is_needed_for_quorum(knowledge.node, knowledge, now)
+    peer = view.detector.peers.get(successor.node)
+    silent = peer is not None and now - (peer.last_seen_at or 0) > 3 * view.timing.interval // 2
+    return silent and _is_needed_for_quorum(view.node, view, now)
 
 
-def _is_needed_for_quorum(voter: NodeName, knowledge: Knowledge, now: Instant) -> bool:
+def _is_needed_for_quorum(voter: NodeName, view: ClusterView, now: Instant) -> bool:
     """Tell whether nobody has a lease by credits without those of this voter."""
-    others = {*knowledge.voters_left(now)} - {voter}
-    return voter in knowledge.voters.voting and not knowledge.electorate.is_majority(others)
+    others = {*view.remaining_voters(now)} - {voter}
+    return voter in view.voters.voting and not view.quorum.is_majority(others)
 
 
-def own_grants(knowledge: Knowledge, plan: GroupPlan) -> list[Right]:
+def own_grants(view: ClusterView, plan: GroupPlan) -> list[Grant]:
     """Return the rights of this node's incarnation in a group."""
     return [
-        right
-        for right in plan.rights
-        if right.node == knowledge.node and right.incarnation == knowledge.incarnation
+        grant
+        for grant in plan.grants
+        if grant.node == view.node and grant.incarnation == view.incarnation
     ]
 
 
 def abandon_unusable_grants(
-    rights: ManagedGroup, plan: GroupPlan, knowledge: Knowledge, seat: SeatKeeper
+    rights: ManagedGroup, plan: GroupPlan, view: ClusterView, seat: LeaseManager
 ) -> None:
     """Give up each right that names a round that is over (rules 4, 5), or leaves (rules 11, 18)."""
     if plan.maintenance is Maintenance.ON:
@@ -278,84 +280,89 @@ def abandon_unusable_grants(
     if plan.maintenance is Maintenance.ENDING:
         if (
             plan.holder is not None
-            and plan.holder.node == knowledge.node
+            and plan.holder.node == view.node
             and (not rights.local.is_active)
         ):
             rights.abandon(plan.holder.epoch)
         return
-    for right in own_grants(knowledge, plan):
-        unused = not rights.local.is_active or rights.local.epoch != right.epoch
+    for grant in own_grants(view, plan):
+        unused = not rights.local.is_active or rights.local.epoch != grant.epoch
         # Others wait for this word: also of an heir that cannot run it, nor read that it is out.
         told = (
-            right in plan.leaving
-            or (plan.handover and right == plan.holder)
+            grant in plan.revoked
+            or (plan.handover and grant == plan.holder)
             or (
-                right == plan.heir
-                and (knowledge.missed if rights.condition_failure else knowledge.behind)
+                grant == plan.successor
+                and (view.missed_plan if rights.condition_failure else view.is_behind)
             )
         )
-        if (told and unused) or rights.is_unconfigured or seat.has_ended(right.life):
-            rights.abandon(right.epoch)
+        if (told and unused) or rights.is_unconfigured or seat.has_ended(grant.lease_id):
+            rights.abandon(grant.epoch)
 
 
 def find_activation(
-    rights: ManagedGroup, plan: GroupPlan, knowledge: Knowledge, seat: SeatKeeper, now: Instant
+    rights: ManagedGroup, plan: GroupPlan, view: ClusterView, seat: LeaseManager, now: Instant
 ) -> Activation | None:
     """Return the right that this node may become active under now (rule 10)."""
-    if not seat.holds(now) or plan.maintenance in (Maintenance.ON, Maintenance.ENDING):
+    if not seat.is_valid(now) or plan.maintenance in (Maintenance.ON, Maintenance.ENDING):
         return None
-    holder, heir = plan.holder, plan.heir
-    if seat.standing is not Standing.CLAIMED and knowledge.blocked(knowledge.node, seat.life, now):
+    holder, successor = plan.holder, plan.successor
+    if seat.state is not LeaseState.ZK_LEASE and view.evicted_by(view.node, seat.lease_id, now):
         return None
-    doubts = (*plan.unverified, *without_right(rights.name, knowledge, now))
+    doubts = (*plan.unclean, *unplanned_stop_failures(rights.name, view, now))
     if (
         holder is not None
-        and _names_own_lease(holder, knowledge, seat)
-        and (_is_usable(rights, holder, knowledge))
+        and _names_own_lease(holder, view, seat)
+        and (_is_usable(rights, holder, view))
     ):
         if plan.handover:
             return None
-        why = "" if " heir" in plan.why else plan.why  # which may have been named meanwhile
-        cause = Occasion(why or "holder by plan", target=holder.node)
+        reason = (
+            "" if " heir" in plan.reason else plan.reason
+        )  # which may have been named meanwhile
+        cause = Cause(reason or "holder by plan", target=holder.node)
         # The first owner ever probes before it claims; later the former one is known to be out.
         probe = "before" if holder.epoch == 1 else "beside"
         return Activation(holder, cause, probe, doubts)
     if (
-        heir is None
+        successor is None
         or holder is None
-        or not _names_own_lease(heir, knowledge, seat)
-        or (not _is_usable(rights, heir, knowledge) or not seat.is_member())
+        or not _names_own_lease(successor, view, seat)
+        or (not _is_usable(rights, successor, view) or not seat.is_online())
     ):
         return None
     # Where we live by its credits, it may have kept its word to itself: see `is_helpless`.
-    if knowledge.said_done(holder, rights.name) and (
-        knowledge.said_done(holder, rights.name, aloud=True)
-        or not _is_needed_for_quorum(holder.node, knowledge, now)
+    if view.has_released(holder, rights.name) and (
+        view.has_released(holder, rights.name, explicit=True)
+        or not _is_needed_for_quorum(holder.node, view, now)
     ):
-        cause = Occasion(
-            f"{holder.node} released", planned=plan.handover, origin=holder.node, target=heir.node
+        cause = Cause(
+            f"{holder.node} released",
+            planned=plan.handover,
+            origin=holder.node,
+            target=successor.node,
         )
-        return Activation(heir, cause, "none", doubts)
-    accusers = knowledge.blocked(holder.node, holder.life, now)
+        return Activation(successor, cause, "none", doubts)
+    accusers = view.evicted_by(holder.node, holder.lease_id, now)
     if accusers:
-        why = f"{holder.node} is blocked, accused by {', '.join(accusers)}"
-        cause = Occasion(why, origin=holder.node, target=heir.node)
-        return Activation(heir, cause, "beside", (*doubts, holder))
+        reason = f"{holder.node} is blocked, accused by {', '.join(accusers)}"
+        cause = Cause(reason, origin=holder.node, target=successor.node)
+        return Activation(successor, cause, "beside", (*doubts, holder))
     return None
 
 
-def _names_own_lease(right: Right, knowledge: Knowledge, seat: SeatKeeper) -> bool:
-    return right.node == knowledge.node and right.life == seat.life
+def _names_own_lease(grant: Grant, view: ClusterView, seat: LeaseManager) -> bool:
+    return grant.node == view.node and grant.lease_id == seat.lease_id
 
 
-def _is_usable(rights: ManagedGroup, right: Right, knowledge: Knowledge) -> bool:
+def _is_usable(rights: ManagedGroup, grant: Grant, view: ClusterView) -> bool:
     return (
-        right.epoch > rights.released
-        and right.epoch > rights.abandoned
-        and knowledge.epochs.get(rights.name, 0) <= right.epoch
+        grant.epoch > rights.released
+        and grant.epoch > rights.abandoned
+        and view.epochs.get(rights.name, 0) <= grant.epoch
         and all(
-            word.epoch < right.epoch  # else another node is active under this, or a later
-            for _, word in knowledge.words.get(rights.name, {}).values()
+            word.epoch < grant.epoch  # else another node is active under this, or a later
+            for _, word in view.reports.get(rights.name, {}).values()
         )
     )
 
@@ -363,157 +370,155 @@ def _is_usable(rights: ManagedGroup, right: Right, knowledge: Knowledge) -> bool
 def stop_reason(
     rights: ManagedGroup,
     plan: GroupPlan | None,
-    knowledge: Knowledge,
-    seat: SeatKeeper,
+    view: ClusterView,
+    seat: LeaseManager,
     now: Instant,
 ) -> str:
     """Say why an active group must stop here, or nothing if it may go on (rule 11)."""
     epoch = rights.local.epoch
     if rights.maintenance_epoch:
         return ""
-    if not seat.holds(now):
+    if not seat.is_valid(now):
         return "the lease ran out"
     if plan is None:
         return ""
     if plan.maintenance is Maintenance.ENDING:
         # The plan may still name the incarnation that entered maintenance (rule 22).
         return ""
-    if not any(right.epoch == epoch for right in own_grants(knowledge, plan)):
+    if not any(grant.epoch == epoch for grant in own_grants(view, plan)):
         return "the plan names this right no more"
     if plan.handover and plan.holder is not None and plan.holder.epoch == epoch:
         return HANDS_OVER
     if plan.holder is not None and plan.holder.epoch > epoch:
         return f"epoch {plan.holder.epoch} is recorded as holder"
-    heard = knowledge.epochs.get(rights.name, 0)
+    heard = view.epochs.get(rights.name, 0)
     if heard > epoch:
         return f"epoch {heard} is in use"
     # On a claim no heir stands that could act on accusations (rule 19).
-    if seat.standing is not Standing.CLAIMED:
-        accusers = knowledge.blocked(knowledge.node, seat.life, now)
+    if seat.state is not LeaseState.ZK_LEASE:
+        accusers = view.evicted_by(view.node, seat.lease_id, now)
         if accusers:
             return f"own round is blocked, accused by {', '.join(accusers)}"
     return ""
 
 
-def may_step_down(
-    rights: ManagedGroup, plan: GroupPlan, knowledge: Knowledge, now: Instant
-) -> bool:
+def may_step_down(rights: ManagedGroup, plan: GroupPlan, view: ClusterView, now: Instant) -> bool:
     """Tell whether a holder that must leave may release to an heir that is ready (rule 12); to any
     fit node where it missed who is heir."""
-    holder, heir = plan.holder, plan.heir
+    holder, successor = plan.holder, plan.successor
     if holder is None or holder.epoch != rights.local.epoch:
         return False
     if len(rights.step_downs) == MAX_STEP_DOWNS and now - rights.step_downs[-1] < STEP_DOWN_WINDOW:
         return False
     heard = [
         said
-        for said in knowledge.liveness.heard(now)
-        if not rights.attribute_failure or said.config == knowledge.digest
+        for said in view.detector.reachable_heartbeats(now)
+        if not rights.attribute_failure or said.config == view.digest
     ]  # knows what our file needs
-    if heir is not None and is_successor_ready(heir, rights.name, knowledge, now):
-        return any(said.sender == heir.node for said in heard)
-    return knowledge.missed and any(
-        said.sound
-        and not said.lapsed
+    if successor is not None and is_successor_ready(successor, rights.name, view, now):
+        return any(said.sender == successor.node for said in heard)
+    return view.missed_plan and any(
+        said.zk_usable
+        and not said.expired
         and said.sender in rights.local.spec.nodes
-        and ((word := said.word(rights.name)) is None or word.fit)
+        and ((word := said.report(rights.name)) is None or word.eligible)
         for said in heard
     )
 
 
-def is_successor_ready(heir: Right, group: GroupName, knowledge: Knowledge, now: Instant) -> bool:
+def is_successor_ready(successor: Grant, group: GroupName, view: ClusterView, now: Instant) -> bool:
     """Tell whether an heir would take over at once, by its own word (rule 12)."""
-    word, said = knowledge.word(heir, group), knowledge.liveness.says(heir.node, now)
+    word, said = view.report(successor, group), view.detector.last_heartbeat(successor.node, now)
     return bool(
         word
-        and word.fit
+        and word.eligible
         and not word.waits
         and said
-        and said.life == heir.life
-        and not said.lapsed
-        and knowledge.liveness.hears_us(heir.node, now)
+        and said.lease_id == successor.lease_id
+        and not said.expired
+        and view.detector.is_mutually_reachable(successor.node, now)
     )
 
 
 def advance_maintenance(
     rights: ManagedGroup,
     plan: GroupPlan | None,
-    knowledge: Knowledge,
-    seat: SeatKeeper,
+    view: ClusterView,
+    seat: LeaseManager,
     now: Instant,
 ) -> list[Effect]:
     """Take the next step that the plan's word on maintenance asks of this node."""
     local, holder = rights.local, plan.holder if plan is not None else None
     if plan is None or not local.is_active or rights.keeping:
         return []
-    owner = holder is not None and holder.node == knowledge.node and holder.epoch == local.epoch
+    owner = holder is not None and holder.node == view.node and holder.epoch == local.epoch
     if plan.maintenance is Maintenance.ON and owner and not rights.maintenance_epoch:
         if local.phase is not Phase.ACTIVE:
             if local.failure_reason:  # it does not start: what is tried now is in somebody's way
                 rights.abandon(local.epoch)
             return []
         rights.keeping = True
-        return [KeepMaintenance(group=rights.name, epoch=local.epoch, on=True)]
+        return [SaveMaintenance(group=rights.name, epoch=local.epoch, on=True)]
     if not rights.maintenance_epoch:
         return []
-    ends = plan.maintenance is Maintenance.ENDING and owner and seat.holds(now)
+    ends = plan.maintenance is Maintenance.ENDING and owner and seat.is_valid(now)
     # Or the plan has moved on without us, by an operator's word: what is here must stop.
     if not ends and plan.maintenance is not Maintenance.OFF and owner:
         return []
     rights.keeping = True
     if ends and local.spec.has_addresses:
-        return [*local.arm(), TightenAddresses(group=rights.name, epoch=local.epoch)]
-    return [*local.arm(), KeepMaintenance(group=rights.name, epoch=local.epoch, on=False)]
+        return [*local.arm(), UnpinAddresses(group=rights.name, epoch=local.epoch)]
+    return [*local.arm(), SaveMaintenance(group=rights.name, epoch=local.epoch, on=False)]
 
 
 def is_maintenance_end_requested(
-    rights: ManagedGroup, plan: GroupPlan | None, knowledge: Knowledge
+    rights: ManagedGroup, plan: GroupPlan | None, view: ClusterView
 ) -> bool:
     """Tell whether somebody asks for its end: who is not the owner looks what runs there first."""
     return (
         plan is not None
         and plan.maintenance is Maintenance.ON
         and (
-            not rights.local.spec.everywhere
+            not rights.local.spec.clone
             and any(
                 [
                     one.kind == "maintenance-off"
                     and one.state == "open"
                     and one.group in ("", rights.name)
-                    for one, _ in knowledge.requests.values()
+                    for one, _ in view.requests.values()
                 ]
             )
         )
     )
 
 
-def on_addresses_unpinned(rights: ManagedGroup, event: AddressesClaimed) -> list[Effect] | None:
+def on_addresses_unpinned(rights: ManagedGroup, event: AddressesAdded) -> list[Effect] | None:
     """The addresses have lifetimes again, or were not there: forget maintenance on disk. None: the
     answer belongs to a claim, and not to TightenAddresses."""
     if not (rights.maintenance_epoch and rights.keeping and event.epoch == rights.local.epoch):
         return None
     if not event.ok:
         rights.abandon(rights.local.epoch)
-    return [KeepMaintenance(group=rights.name, epoch=rights.local.epoch, on=False)]
+    return [SaveMaintenance(group=rights.name, epoch=rights.local.epoch, on=False)]
 
 
-def on_maintenance_saved(rights: ManagedGroup, event: MaintenanceKept) -> list[Effect]:
+def on_maintenance_saved(rights: ManagedGroup, event: MaintenanceSaved) -> list[Effect]:
     """The disk knows: go on."""
     if not rights.keeping:
         return []
     local = rights.local
     if event.on and local.phase is not Phase.ACTIVE:
         # It stopped, or is stopping, while the disk was slow: there is nothing to leave in place.
-        return [KeepMaintenance(group=rights.name, epoch=0, on=False)]
+        return [SaveMaintenance(group=rights.name, epoch=0, on=False)]
     rights.keeping = False
     if event.on:
         rights.maintenance_epoch = local.epoch
         return [
             *local.disarm(),
-            LoosenAddresses(group=rights.name),
-            Report(reason=Code.MAINTENANCE_ON, group=rights.name),
+            PinAddresses(group=rights.name),
+            Log(reason=Code.MAINTENANCE_ON, group=rights.name),
         ]
     if not rights.maintenance_epoch:
         return []
     rights.maintenance_epoch = 0
-    return [Report(reason=Code.MAINTENANCE_OFF, group=rights.name)]
+    return [Log(reason=Code.MAINTENANCE_OFF, group=rights.name)]

@@ -17,18 +17,18 @@ from collections.abc import Callable
 
 from hamgr.engine.service import LocalService, MonitorSchedule, merge_services, next_step
 from hamgr.model import effects as fx
-from hamgr.model.events import AddressesClaimed, AddressesWithdrawn, ServiceAnswered, ServiceChanged
+from hamgr.model.events import AddressesAdded, AddressesRemoved, ServiceAnswered, ServiceChanged
 from hamgr.model.reasons import Code
 from hamgr.model.spec import GroupSpec
 from hamgr.model.types import (
-    CLAIM_RETRY,
+    ADDRESS_RETRY,
     NEVER,
     RESTART_PAUSE,
     STOP_RETRY,
+    Cause,
     Epoch,
-    Found,
     Instant,
-    Occasion,
+    ObservedState,
     OnFailure,
     Phase,
     Role,
@@ -47,7 +47,7 @@ class LocalGroup:
         self.phase = Phase.INACTIVE
         self.epoch: Epoch = 0
         """The epoch in use; 0 when inactive."""
-        self.cause, self.armed = Occasion(""), False
+        self.cause, self.armed = Cause(""), False
         self.addresses = "absent"
         """absent, claiming, present, withdrawing."""
         self.active_since: Instant = 0
@@ -79,7 +79,7 @@ class LocalGroup:
         again = [one.next_retry() for one in self.services] if not self.is_active else ()
         return min(self._retry_at, looks, *again, NEVER)
 
-    def start(self, epoch: Epoch, cause: Occasion, probe: str, now: Instant) -> list[fx.Effect]:
+    def start(self, epoch: Epoch, cause: Cause, probe: str, now: Instant) -> list[fx.Effect]:
         """Become active under this epoch."""
         assert self.phase is Phase.INACTIVE and epoch > 0
         self.phase, self.epoch, self.cause, self.active_since = (
@@ -95,7 +95,7 @@ class LocalGroup:
         return [
             *self.arm(),
             *self._advance_start(now),
-            self._report(Code.STARTING, epoch=epoch, why=cause.why),
+            self._report(Code.STARTING, epoch=epoch, reason=cause.reason),
         ]
 
     def adopt(self, epoch: Epoch, now: Instant) -> None:
@@ -107,13 +107,13 @@ class LocalGroup:
             service.assume_role(service.active_role)
         self._become_active(now)
 
-    def stop(self, cause: Occasion, now: Instant) -> list[fx.Effect]:
+    def stop(self, cause: Cause, now: Instant) -> list[fx.Effect]:
         """Stop all of it; also in the middle of a start or a restart."""
         assert self.is_active
         if self.is_ending:
             return []
         self.phase, self.cause, self.recovering = Phase.STOPPING, cause, None
-        report = self._report(Code.STOPPING, epoch=self.epoch, why=cause.why)
+        report = self._report(Code.STOPPING, epoch=self.epoch, reason=cause.reason)
         steps = [*self._advance_stop(now), *self._cancel_runs()]
         return [*steps, report] if self.is_active else [report, *steps]
 
@@ -139,7 +139,7 @@ class LocalGroup:
         """Disarm the switch: all is down, or in maintenance (rule 22). Monitors are due then."""
         self.armed = False
         self._monitors.repeat_running()
-        return [fx.DisarmSwitch(group=self.spec.name)]
+        return [fx.DisarmDeadman(group=self.spec.name)]
 
     def arm(self) -> list[fx.Effect]:
         """Arm the switch: before anything starts, and at the end of maintenance. Then all is looked
@@ -147,7 +147,7 @@ class LocalGroup:
         self.armed = True
         for service in self.services:
             self._monitors.schedule_now(service)
-        return [fx.ArmSwitch(group=self.spec.name)]
+        return [fx.ArmDeadman(group=self.spec.name)]
 
     def _advance(self, now: Instant) -> list[fx.Effect]:
         """Take the next step, whichever way this group is going."""
@@ -174,7 +174,7 @@ class LocalGroup:
         self.services = [service for service in self.services if not service.is_removable]
         if wants and not has:
             self.addresses = "claiming"
-            return [fx.ClaimAddresses(group=self.spec.name, epoch=self.epoch, probe=self._probe)]
+            return [fx.AddAddresses(group=self.spec.name, epoch=self.epoch, probe=self._probe)]
         if self.phase is Phase.ACTIVE:
             return []
         self.phase = Phase.ACTIVE
@@ -203,7 +203,7 @@ class LocalGroup:
 
     def _remove_addresses(self) -> list[fx.Effect]:
         self.addresses = "withdrawing"
-        return [fx.WithdrawAddresses(group=self.spec.name, epoch=self.epoch)]
+        return [fx.RemoveAddresses(group=self.spec.name, epoch=self.epoch)]
 
     def _finish_stop(self, now: Instant) -> list[fx.Effect]:
         self.stop_failure = ""
@@ -220,17 +220,17 @@ class LocalGroup:
             service.has_worked = True  # what is not tried ages
         return [*self.disarm(), report]
 
-    def addresses_added(self, event: AddressesClaimed, now: Instant) -> list[fx.Effect]:
+    def addresses_added(self, event: AddressesAdded, now: Instant) -> list[fx.Effect]:
         """Go on after a claim, or try it again later if another machine answers."""
         if event.epoch != self.epoch or self.addresses != "claiming":
             return []
         if event.ok:
             self.addresses = "present"
             return self._advance(now)
-        self.addresses, self._retry_at = "absent", now + CLAIM_RETRY
-        return [self._report(Code.START_FAILED, what="the addresses", why=event.why)]
+        self.addresses, self._retry_at = "absent", now + ADDRESS_RETRY
+        return [self._report(Code.START_FAILED, what="the addresses", reason=event.reason)]
 
-    def addresses_removed(self, event: AddressesWithdrawn, now: Instant) -> list[fx.Effect]:
+    def addresses_removed(self, event: AddressesRemoved, now: Instant) -> list[fx.Effect]:
         """Go on after a verified withdrawal, or try it again."""
         if event.epoch != self.epoch or self.addresses != "withdrawing":
             return []
@@ -239,7 +239,7 @@ class LocalGroup:
             return self._advance(now)
         self.addresses, self._retry_at = "present", now + STOP_RETRY
         return self._record_stop_failure(
-            f"the addresses stay: {event.why}", "the addresses", event.why
+            f"the addresses stay: {event.reason}", "the addresses", event.reason
         )
 
     def service_answered(self, event: ServiceAnswered, now: Instant) -> list[fx.Effect]:
@@ -254,7 +254,7 @@ class LocalGroup:
         if self._run is None or self._run[0] != event.run:
             return []
         service, action, self._run = self._run[1], self._run[1].action, None
-        ok = service.end(event.ok, event.why, event.found)
+        ok = service.end(event.ok, event.reason, event.found)
         if self.phase in _STEADY:
             self._monitors.schedule(service, now)
         if action == "probe" and self.phase is Phase.INACTIVE:
@@ -264,8 +264,8 @@ class LocalGroup:
             told = self._report(Code.SERVICE_STATE, what=service.spec.name, state=service.state)
             return [*([told] if rests else []), *self._advance(now)]
         if action not in _UPWARD:
-            return self._stop_failed(service, action, event.why, now)
-        report = self._report(Code.START_FAILED, what=service.spec.name, why=event.why)
+            return self._stop_failed(service, action, event.reason, now)
+        report = self._report(Code.START_FAILED, what=service.spec.name, reason=event.reason)
         if self.phase is Phase.ACTIVE or service.is_optional:  # the rest works without it
             self._retry_at = service.retry_at = now + RESTART_PAUSE
             service.is_optional = True
@@ -273,35 +273,39 @@ class LocalGroup:
         return [report, *self._handle_failure(service, event, now)]
 
     def _stop_failed(
-        self, service: LocalService, action: str, why: str, now: Instant
+        self, service: LocalService, action: str, reason: str, now: Instant
     ) -> list[fx.Effect]:
         """Try it again later; what cannot be demoted may be stopped at once."""
         name = service.spec.name
         if action == "demote" and "stop" in service.spec.actions:
-            return [self._report(Code.STOP_FAILED, what=name, why=why), *self._advance(now)]
+            return [self._report(Code.STOP_FAILED, what=name, reason=reason), *self._advance(now)]
         again = self.phase is not Phase.STOPPING and service.retry_at > 0
         self._retry_at = service.retry_at = now + STOP_RETRY
-        told = [] if again else self._record_stop_failure(f"{name} does not stop: {why}", name, why)
+        told = (
+            []
+            if again
+            else self._record_stop_failure(f"{name} does not stop: {reason}", name, reason)
+        )
         return [
             *told,
             *(self._advance_start(now) if service.is_optional and self.phase in _UP else []),
         ]
 
-    def _record_stop_failure(self, stuck: str, what: str, why: str) -> list[fx.Effect]:
+    def _record_stop_failure(self, stuck: str, what: str, reason: str) -> list[fx.Effect]:
         """Say it once. What the file has no more may take its time: nobody waits for that."""
         told, self.stop_failure = (
             self.stop_failure,
             stuck if self.phase is Phase.STOPPING else self.stop_failure,
         )
-        reason = Code.STOP_FAILED if self.phase is Phase.STOPPING else Code.STOP_RETRIED
-        return [self._report(reason, what=what, why=why)] if stuck != told else []
+        code = Code.STOP_FAILED if self.phase is Phase.STOPPING else Code.STOP_RETRIED
+        return [self._report(code, what=what, reason=reason)] if stuck != told else []
 
     def service_changed(self, event: ServiceChanged, now: Instant) -> list[fx.Effect]:
         """Go by what a driver noticed without being asked."""
         service = next((one for one in self.services if one.spec.name == event.service), None)
         if service is None or not service.known or service.action or service.is_orphan:
             return []
-        runs = event.found in (Found.STARTED, Found.PROMOTED)
+        runs = event.found in (ObservedState.STARTED, ObservedState.PROMOTED)
         stays = self.services.index(service) < self._first_to_stop()
         if (
             not runs
@@ -310,14 +314,12 @@ class LocalGroup:
             and (self.phase is not Phase.STOPPING or stays)
         ):
             return self._handle_failure(service, event, now)
-        if (
-            runs
-            and not self.is_active
-            and not service.inactive_role(self.hosting, self.spec.everywhere)
-        ):
-            service.assume_role(Role.PROMOTED if event.found is Found.PROMOTED else Role.STARTED)
+        if runs and not self.is_active and not service.inactive_role(self.hosting, self.spec.clone):
+            service.assume_role(
+                Role.PROMOTED if event.found is ObservedState.PROMOTED else Role.STARTED
+            )
             return [
-                self._report(Code.UNEXPECTED_INSTANCE, what=service.spec.name, why=event.why),
+                self._report(Code.UNEXPECTED_INSTANCE, what=service.spec.name, reason=event.reason),
                 *self._advance_inactive(now),
             ]
         return []
@@ -326,15 +328,19 @@ class LocalGroup:
         self, service: LocalService, event: ServiceAnswered | ServiceChanged, now: Instant
     ) -> list[fx.Effect]:
         """Mend it on the spot, up to the limit in the window; beyond it goes by its word."""
-        count, spec, why = service.record_failure(now), service.spec, event.why
+        count, spec, reason = service.record_failure(now), service.spec, event.reason
         report = self._report(
-            Code.SERVICE_FAILED, what=spec.name, why=why, count=count, limit=service.restart_limit
+            Code.SERVICE_FAILED,
+            what=spec.name,
+            reason=reason,
+            count=count,
+            limit=service.restart_limit,
         )
         if spec.on_failure is OnFailure.IGNORE:
             service.assume_role(service.role)
-            service.why = why
+            service.reason = reason
             return [report, *self._advance(now)]
-        service.mark_failed(why, event.found)
+        service.mark_failed(reason, event.found)
         if (
             service.is_optional and self.phase is Phase.ACTIVE
         ):  # only watched, and never seen to work
@@ -347,14 +353,14 @@ class LocalGroup:
             and (service.is_left_alone(self.is_active))
         ):
             if spec.on_failure is OnFailure.FENCE:
-                self.stop_failure = f"{spec.name} failed: {why}"
+                self.stop_failure = f"{spec.name} failed: {reason}"
             return [report, self._report(Code.BLOCKED, what=spec.name), *self._advance(now)]
         if self.phase is Phase.INACTIVE:
             service.start_at = service.failures_expire_at()
             self._monitors.drop(service)
             return [report, *self._advance_inactive(now)]
         if service.is_over_limit:
-            self.failure_reason = f"{spec.name} failed {count} time{'s'[count == 1 :]}: {why}"
+            self.failure_reason = f"{spec.name} failed {count} time{'s'[count == 1 :]}: {reason}"
         self.phase, self.recovering = Phase.STOPPING, service
         self._monitors.forget()
         return [report, *self._advance_stop(now), *self._cancel_runs()]
@@ -394,15 +400,15 @@ class LocalGroup:
             self._monitors.repeat_running()
         anew = (self.held and not held) or (searched and not self.searched)
         for one in self.services if anew and not self.is_active else ():
-            one.known &= not one.spec.tells
+            one.known &= not one.spec.has_status
         self.held, self.searched = held, searched
 
     def _inactive_role(self, service: LocalService) -> Role:
         """Of a group that runs everywhere, what has failed goes down with all after it."""
-        falls = self.spec.everywhere and any(
+        falls = self.spec.clone and any(
             [one.needs_recovery for one in self.services[: self.services.index(service) + 1]]
         )
-        return service.inactive_role(self.hosting and not falls, self.spec.everywhere)
+        return service.inactive_role(self.hosting and not falls, self.spec.clone)
 
     def _advance_inactive(self, now: Instant) -> list[fx.Effect]:
         """Bring what rests here to where it shall be, each service in its turn."""
@@ -411,7 +417,7 @@ class LocalGroup:
             one
             for one in self.services
             if not self.held
-            or (not one.known and (self.spec.everywhere or (self.searched and one.spec.tells)))
+            or (not one.known and (self.spec.clone or (self.searched and one.spec.has_status)))
         ]
         if self._run is not None or not (
             step := next_step(free, self._inactive_role, lambda one, act: one.is_due(act, now))
@@ -449,12 +455,12 @@ class LocalGroup:
             action=action,
             epoch=self.epoch,
             timeout=service.spec.timeout(action),
-            active=self.is_active or self.spec.everywhere,
+            active=self.is_active or self.spec.clone,
             origin=cause.origin,
             target=cause.target,
-            reason=cause.why,
+            reason=cause.reason,
             planned=cause.planned,
         )
 
-    def _report(self, reason: Code, **facts: str | int) -> fx.Report:
-        return fx.Report(reason=reason, group=self.spec.name, facts=facts)
+    def _report(self, reason: Code, /, **facts: str | int) -> fx.Log:
+        return fx.Log(reason=reason, group=self.spec.name, facts=facts)

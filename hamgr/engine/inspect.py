@@ -26,11 +26,11 @@ from hamgr.engine.leader.inputs import (
     reported_problem,
 )
 from hamgr.engine.leader.planner import REPLICA_WAIT_MAX, nodes_with_starting_replica
-from hamgr.engine.lease import SeatKeeper
-from hamgr.engine.sender import Voice
-from hamgr.engine.view import Knowledge
-from hamgr.model.heartbeat import GroupWord, Heartbeat
-from hamgr.model.records import UNPLANNED, GroupPlan, Leader, Plan, Request, Right, Seat
+from hamgr.engine.lease import LeaseManager
+from hamgr.engine.sender import HeartbeatBuilder
+from hamgr.engine.view import ClusterView
+from hamgr.model.heartbeat import GroupReport, Heartbeat
+from hamgr.model.records import UNPLANNED, Grant, GroupPlan, Leader, MemberRecord, Plan, Request
 from hamgr.model.types import (
     SECOND,
     Duration,
@@ -49,30 +49,30 @@ class PeerView(Struct, frozen=True, kw_only=True):
     """One other node, as this one sees it."""
 
     node: NodeName
-    heard_ago: Duration | None = None
+    last_seen_ago: Duration | None = None
     """None: never heard in this incarnation of ours."""
     rings_ago: tuple[Duration | None, ...] = ()
     incarnation: int = 0
-    round: int = 0
-    seat: str = ""
-    lapsed: bool = False
-    credited: bool = False
+    generation: int = 0
+    lease_state: str = ""
+    expired: bool = False
+    acked: bool = False
     """We credit its newest heartbeat."""
-    credits_us: bool = False
+    acks_us: bool = False
     """It has credited a heartbeat of ours that has not run out."""
-    accused: bool = False
+    suspected: bool = False
     """We have accused its present life."""
-    accused_by: tuple[NodeName, ...] = ()
-    blocked: bool = False
+    suspected_by: tuple[NodeName, ...] = ()
+    evicted: bool = False
     lateness: Duration = 0
     revision: int = 0
     config: str = ""
     version: str = ""
-    credits: tuple[NodeName, ...] = ()
+    ackers: tuple[NodeName, ...] = ()
     """The voters whose credits it says it holds."""
-    words: tuple[GroupWord, ...] = ()
+    reports: tuple[GroupReport, ...] = ()
     """What it says of its groups in its newest heartbeat."""
-    clears: bool = False
+    has_orphans: bool = False
 
 
 class ServiceView(Struct, frozen=True, kw_only=True):
@@ -82,7 +82,7 @@ class ServiceView(Struct, frozen=True, kw_only=True):
     state: str
     """stopped, promoting, promoted, demoting or failed."""
     failures: int = 0
-    why: str = ""
+    reason: str = ""
 
 
 class GroupView(Struct, frozen=True, kw_only=True):
@@ -95,9 +95,9 @@ class GroupView(Struct, frozen=True, kw_only=True):
     """inactive, starting, active, stopping or failed."""
     epoch: Epoch = 0
     """The epoch in use, 0 when inactive."""
-    done: Epoch = 0
-    fit: bool = True
-    unfit_why: str = ""
+    released: Epoch = 0
+    eligible: bool = True
+    ineligible_reason: str = ""
     failed_lately: bool = False
     """Not fit for one reason alone: a service failed there beyond its limit."""
     armed: bool = False
@@ -105,9 +105,9 @@ class GroupView(Struct, frozen=True, kw_only=True):
     up: bool = False
     """All of it is started here, as the active node's or as rests here; but for what is new."""
     active_for: Duration | None = None
-    why: str = ""
+    reason: str = ""
     """The reason of the last change, in words."""
-    trouble: str = ""
+    problem: str = ""
     """What does not go on by itself here, or takes its time; "waits: ..." before it is started by
     the right that this node has. As others are told."""
     services: tuple[ServiceView, ...] = ()
@@ -120,120 +120,116 @@ class Snapshot(Struct, frozen=True, kw_only=True):
     cluster_id: str
     node: NodeName
     incarnation: int
-    round: int
+    generation: int
     lease: str
     """joining, claimed, member or lapsed."""
     lease_left: Duration
     """Negative: passed so long ago."""
     zookeeper: bool
-    zookeeper_why: str
+    zookeeper_reason: str
     leader: Leader | None
     leading: bool
     plan: Plan | None
-    seats: dict[NodeName, Seat]
+    members: dict[NodeName, MemberRecord]
     voters: tuple[NodeName, ...]
     lateness: Duration
     peers: tuple[PeerView, ...]
     groups: tuple[GroupView, ...]
     requests: tuple[Request, ...]
     stopping: bool
-    clears: bool = False
+    has_orphans: bool = False
     """Something is still to be stopped here that the configuration has no more; so in PeerView."""
 
 
 def snapshot(engine: Engine, now: Instant) -> Snapshot:
     """Return one node's view of everything at `now`."""
-    knowledge, seat, voice = engine.knowledge, engine.seat, engine.voice
+    view, seat, voice = engine.view, engine.lease_manager, engine.heartbeats
     return Snapshot(
-        cluster=knowledge.spec.name,
-        cluster_id=knowledge.cluster_id,
-        node=knowledge.node,
-        incarnation=knowledge.incarnation,
-        round=seat.round,
-        lease=seat.standing.value,
+        cluster=view.spec.name,
+        cluster_id=view.cluster_id,
+        node=view.node,
+        incarnation=view.incarnation,
+        generation=seat.generation,
+        lease=seat.state.value,
         lease_left=seat.deadline - now if seat.deadline else 0,
-        zookeeper=not knowledge.unsound(),
-        zookeeper_why=knowledge.unsound(),
-        leader=knowledge.leader,
+        zookeeper=not view.zk_problem(),
+        zookeeper_reason=view.zk_problem(),
+        leader=view.leader,
         leading=engine.leadership.is_leader,
-        plan=knowledge.plan,
-        seats={node: seen.seat for node, seen in knowledge.seats.items()},
-        voters=knowledge.voters.names,
+        plan=view.plan,
+        members={node: seen.record for node, seen in view.members.items()},
+        voters=view.voters.names,
         lateness=voice.lateness,
-        peers=tuple(
-            _peer(peer, knowledge, seat, voice, now) for peer in knowledge.liveness.peers.values()
-        ),
-        groups=tuple(
-            _group(rights, knowledge, now) for rights in engine.controller.groups.values()
-        ),
-        requests=tuple(request for request, _ in knowledge.requests.values()),
+        peers=tuple(_peer(peer, view, seat, voice, now) for peer in view.detector.peers.values()),
+        groups=tuple(_group(rights, view, now) for rights in engine.controller.groups.values()),
+        requests=tuple(request for request, _ in view.requests.values()),
         stopping=bool(engine.stopping),
-        clears=has_orphans(engine.controller.groups),
+        has_orphans=has_orphans(engine.controller.groups),
     )
 
 
 def _peer(
-    peer: Peer, knowledge: Knowledge, seat: SeatKeeper, voice: Voice, now: Instant
+    peer: Peer, view: ClusterView, seat: LeaseManager, voice: HeartbeatBuilder, now: Instant
 ) -> PeerView:
     heartbeat = peer.heartbeat
     rings = range(max(peer.rings, default=-1) + 1)
-    view = PeerView(
+    result = PeerView(
         node=peer.node,
-        heard_ago=None if peer.heard_at is None else now - peer.heard_at,
+        last_seen_ago=None if peer.last_seen_at is None else now - peer.last_seen_at,
         rings_ago=tuple(now - peer.rings[ring] if ring in peer.rings else None for ring in rings),
         incarnation=peer.known.incarnation,
-        round=peer.known.round,
-        credited=voice.credits(peer, now),
-        credits_us=peer.node in seat.lease.creditors(now),
-        accused=peer.is_accused,
-        accused_by=knowledge.liveness.accusers(peer.node, peer.known, now),
-        blocked=bool(knowledge.blocked(peer.node, peer.known, now)),
+        generation=peer.known.generation,
+        acked=voice.acks_heartbeat(peer, now),
+        acks_us=peer.node in seat.lease.ackers(now),
+        suspected=peer.is_suspected,
+        suspected_by=view.detector.suspecters(peer.node, peer.known, now),
+        evicted=bool(view.evicted_by(peer.node, peer.known, now)),
     )
     if heartbeat is None:
-        return view
+        return result
     return replace(
-        view,
-        seat=heartbeat.seat,
-        lapsed=heartbeat.lapsed,
+        result,
+        lease_state=heartbeat.lease_state,
+        expired=heartbeat.expired,
         lateness=heartbeat.lateness,
         revision=heartbeat.revision,
         config=heartbeat.config,
         version=heartbeat.version,
-        credits=heartbeat.credits,
-        words=heartbeat.groups,
-        clears=heartbeat.clears,
+        ackers=heartbeat.ackers,
+        reports=heartbeat.groups,
+        has_orphans=heartbeat.has_orphans,
     )
 
 
-def _group(rights: ManagedGroup, knowledge: Knowledge, now: Instant) -> GroupView:
+def _group(rights: ManagedGroup, view: ClusterView, now: Instant) -> GroupView:
     local = rights.local
-    plan = knowledge.plan.groups.get(rights.name) if knowledge.plan is not None else None
+    plan = view.plan.groups.get(rights.name) if view.plan is not None else None
     role = "none"
     if plan is not None:
-        for right, name in ((plan.holder, "holder"), (plan.heir, "heir")):
-            if right is not None and right.node == knowledge.node:
+        for grant, name in ((plan.holder, "holder"), (plan.successor, "successor")):
+            if grant is not None and grant.node == view.node:
                 role = name
-        if role == "none" and any(right.node == knowledge.node for right in plan.leaving):
-            role = "leaving"
+        if role == "none" and any(grant.node == view.node for grant in plan.revoked):
+            role = "revoked"
     unfit = rights.ineligibility(now)
     return GroupView(
         name=rights.name,
         role=role,
         phase=local.phase.value,
         epoch=local.epoch,
-        done=rights.released,
-        fit=not unfit,
-        unfit_why=unfit,
+        released=rights.released,
+        eligible=not unfit,
+        ineligible_reason=unfit,
         failed_lately=is_last_resort_only(rights, now),
         armed=local.armed,
         maintenance=bool(rights.maintenance_epoch),
-        why=local.cause.why,
-        trouble=group_problem(rights, now),
+        reason=local.cause.reason,
+        problem=group_problem(rights, now),
         up=rights.is_up(),
         active_for=now - local.active_since if local.phase.value == "active" else None,
         services=tuple(
             ServiceView(
-                name=one.spec.name, state=one.state, why=one.why, failures=one.failures(now)
+                name=one.spec.name, state=one.state, reason=one.reason, failures=one.failures(now)
             )
             for one in local.services
         ),
@@ -254,43 +250,43 @@ class Explanation(Struct, frozen=True, kw_only=True):
     or else to its heir. Nothing: it would stay."""
     failback_s: float | None = None
     """How long the better node must have been fit; None: it never goes back."""
-    ails: str = ""
+    problem: str = ""
     """What does not go on of it though it is up, and may keep it from stopping, or from coming up
     elsewhere; or nothing."""
 
 
-def explained(engine: Engine, group: GroupName, node: NodeName, now: Instant) -> Explanation:
+def explain_group(engine: Engine, group: GroupName, node: NodeName, now: Instant) -> Explanation:
     """Explain a group's place; `node`: why it is not there."""
-    knowledge, own = engine.knowledge, engine.voice.own(now)
+    view, own = engine.view, engine.heartbeats.own(now)
 
     def says(name: NodeName) -> Heartbeat | None:
-        return own if name == engine.node else knowledge.liveness.says(name, now)
+        return own if name == engine.node else view.detector.last_heartbeat(name, now)
 
-    if knowledge.plan is None and any(one.revision for one in knowledge.liveness.heard(now)):
+    if view.plan is None and any(one.revision for one in view.detector.reachable_heartbeats(now)):
         return Explanation(lines=(f"{engine.node} has yet to read the plan: ask another node",))
-    plan = effective_plan(knowledge, says, now)
-    placer = Placer(knowledge, lambda: plan, says, now)
+    plan = effective_plan(view, says, now)
+    placer = Placer(view, lambda: plan, says, now)
     placer.requested = {
-        name: one.heir.node
+        name: one.successor.node
         for name, one in (plan.groups.items() if plan is not None else ())
-        if one.handover and one.heir is not None
+        if one.handover and one.successor is not None
     }
     decision = _account(engine, placer, group, now)
     if decision is None:
         return Explanation(lines=(f"there is no group {group!r}",))
     planned = plan.groups.get(group, UNPLANNED) if plan is not None else UNPLANNED
-    heir = planned.heir.node if planned.heir is not None else ""
+    successor = planned.successor.node if planned.successor is not None else ""
     halts = _halts(engine, says, now)
-    moves = not decision.everywhere and decision.assignment.node != decision.holder
-    heirs = _heirs(decision, heir, moves, halts, knowledge, says)
+    moves = not decision.clone and decision.assignment.node != decision.holder
+    heirs = _heirs(decision, successor, moves, halts, view, says)
     decision = replace(decision, assignment=replace(decision.assignment, successors=heirs))
     doubts = (halts,) if halts else (*_knows_better(engine, says), *_late(engine, group, says))
     troubles = {
         one.name: group_problem
-        for one in knowledge.spec.nodes
+        for one in view.spec.nodes
         if (group_problem := _trouble(group, says(one.name)))
     }
-    more = _goes_back(engine, placer, group, node or heir, now) | _ails(group, planned, says)
+    more = _goes_back(engine, placer, group, node or successor, now) | _ails(group, planned, says)
     if node:
         if not (because := _on_its_way(decision, planned, node, says)):
             starts = node in decision.assignment.nodes and node not in decision.up
@@ -307,7 +303,7 @@ def explained(engine: Engine, group: GroupName, node: NodeName, now: Instant) ->
     lines = (
         _headline(decision, planned, bool(halts and moves)),
         *explain(decision)[1:],
-        *_no_heir(decision, knowledge, placer),
+        *_no_heir(decision, view, placer),
     )
     return Explanation(lines=(*now_so, *lines), decision=decision, now=now_so, **more)
 
@@ -315,50 +311,48 @@ def explained(engine: Engine, group: GroupName, node: NodeName, now: Instant) ->
 def _headline(decision: Decision, planned: GroupPlan, halts: bool) -> str:
     """Say what becomes of a group, whatever its place says if nobody moves it, or somebody does."""
     if (
-        decision.everywhere
+        decision.clone
         and not decision.assignment.nodes
-        and any(one.ban is not None and one.ban.why == NOT_HEARD for one in decision.candidates)
+        and any(one.ban is not None and one.ban.reason == NOT_HEARD for one in decision.candidates)
     ):
         return f"{decision.group} runs on no node that is heard"
     if halts:
         stays = f"stays on {decision.holder}" if decision.up else "runs nowhere"
         return f"{decision.group} {stays} until then"
     if planned.handover and decision.holder in decision.assignment.nodes:
-        to = planned.heir.node if planned.heir is not None else "another node"
+        to = planned.successor.node if planned.successor is not None else "another node"
         return f"{decision.group} is on its way to {to}"
     return headline(decision)
 
 
 def _heirs(
     decision: Decision,
-    heir: NodeName,
+    successor: NodeName,
     moves: bool,
     halts: str,
-    knowledge: Knowledge,
+    view: ClusterView,
     says: HeartbeatLookup,
 ) -> tuple[NodeName, ...]:
     """Return who would take a group over, one after the other: first whoever is heir, if it can
     live on without the holder; and where nobody decides, none else."""
-    said, ranked = says(heir), decision.assignment.successors
+    said, ranked = says(successor), decision.assignment.successors
     able = not moves and said is not None and _would_take_over(decision.group, said)
-    alone = said is not None and not has_quorum_without_holder(
-        said, decision.holder, knowledge, says
-    )
-    first = (heir,) if able and not alone and (halts or heir in ranked) else ()
+    alone = said is not None and not has_quorum_without_holder(said, decision.holder, view, says)
+    first = (successor,) if able and not alone and (halts or successor in ranked) else ()
     if not (first or halts or alone):
         return ranked
-    return (*first, *(() if halts else (one for one in ranked if one != heir)))
+    return (*first, *(() if halts else (one for one in ranked if one != successor)))
 
 
-def _no_heir(decision: Decision, knowledge: Knowledge, placer: Placer) -> Iterator[str]:
+def _no_heir(decision: Decision, view: ClusterView, placer: Placer) -> Iterator[str]:
     """Yield what the table does not show: who keeps a node that is not barred from being heir."""
     assignment = decision.assignment
-    if decision.everywhere or not assignment.node or assignment.successors:
+    if decision.clone or not assignment.node or assignment.successors:
         return
     able = [
         one.node for one in decision.candidates if one.ban is None and one.node != assignment.node
     ]
-    for foe in knowledge.spec.foes.get(decision.group, ()):
+    for foe in view.spec.anti_colocated.get(decision.group, ()):
         yield from (
             f"{node} could not take over at once: {foe}, which must be apart, has it"
             for node in able
@@ -368,7 +362,7 @@ def _no_heir(decision: Decision, knowledge: Knowledge, placer: Placer) -> Iterat
 
 def _would_take_over(group: GroupName, said: Heartbeat) -> bool:
     """Tell whether an heir would use its right, by its own word (rule 10)."""
-    word = said.word(group)
+    word = said.report(group)
     waits = word is not None and word.waits
     return not waits and (not reported_ineligibility(word) or is_last_resort(word))
 
@@ -388,7 +382,7 @@ def _account(engine: Engine, placer: Placer, group: GroupName, now: Instant) -> 
 def _for_long(engine: Engine, now: Instant) -> EligibleSince:
     return {
         (spec.name, node): now - (spec.failback or 0)
-        for spec in engine.knowledge.spec.groups
+        for spec in engine.view.spec.groups
         for node in spec.nodes
     }
 
@@ -396,14 +390,14 @@ def _for_long(engine: Engine, now: Instant) -> EligibleSince:
 def _ails(group: GroupName, planned: GroupPlan, says: HeartbeatLookup) -> dict[str, Any]:
     """Return what of a group does not go on where it runs."""
     said = says(planned.holder.node) if planned.holder is not None else None
-    return {"ails": reported_problem(said.word(group) if said is not None else None)}
+    return {"problem": reported_problem(said.report(group) if said is not None else None)}
 
 
 def _goes_back(
     engine: Engine, placer: Placer, group: GroupName, node: NodeName, now: Instant
 ) -> dict[str, Any]:
     """Return what failback would do to a group that an operator has moved to this node."""
-    spec = engine.knowledge.spec.group(group)
+    spec = engine.view.spec.group(group)
     if spec is None or spec.failback is None or not node:
         return {}
     placer.reset({**placer.requested, group: node}, _for_long(engine, now))
@@ -413,30 +407,32 @@ def _goes_back(
 
 def _trouble(group: GroupName, said: Heartbeat | None) -> str:
     """Return what a node says that keeps it from having a group wholly up, or down."""
-    word = said.word(group) if said is not None else None
-    if word is None or not (word.fit or word.why.startswith(WAITS) or (word.epoch and not word.up)):
+    word = said.report(group) if said is not None else None
+    if word is None or not (
+        word.eligible or word.reason.startswith(WAITS) or (word.epoch and not word.up)
+    ):
         return ""
-    return word.why or ("its start or stop is under way" if word.epoch and not word.up else "")
+    return word.reason or ("its start or stop is under way" if word.epoch and not word.up else "")
 
 
 def _late(engine: Engine, group: GroupName, says: HeartbeatLookup) -> Iterator[str]:
     """Yield what a group that is nowhere waits for, though a node could have it: also where another
     group does, which it must be with or apart from."""
-    file, plan = engine.knowledge.spec, engine.knowledge.plan
+    file, plan = engine.view.spec, engine.view.plan
     found = file.group(group)
     if found is None or plan is None or plan.groups.get(group, UNPLANNED).holder is not None:
         return
     for name in (
         group,
-        *(tie.group for tie in found.beside if tie.mandatory),
-        *file.foes.get(group, ()),
+        *(tie.group for tie in found.colocate_with if tie.mandatory),
+        *file.anti_colocated.get(group, ()),
     ):
         spec = file.group(name)
-        is_up = spec is None or spec.everywhere or plan.groups.get(name, UNPLANNED).holder
+        is_up = spec is None or spec.clone or plan.groups.get(name, UNPLANNED).holder
         if (
             spec is not None
             and not is_up
-            and (late := nodes_with_starting_replica(spec, engine.knowledge, says, plan.standby))
+            and (late := nodes_with_starting_replica(spec, engine.view, says, plan.standby))
         ):
             yield (
                 f"{name} waits for its replica on {', '.join(late)}, which is being started and "
@@ -452,16 +448,16 @@ def _on_its_way(
     decision: Decision, planned: GroupPlan, node: NodeName, says: HeartbeatLookup
 ) -> str:
     """Say why a group that is handed over is not there yet, or is not to stay; or nothing."""
-    holder, heir = planned.holder, planned.heir
-    if holder is None or heir is None or not planned.handover:
+    holder, successor = planned.holder, planned.successor
+    if holder is None or successor is None or not planned.handover:
         return ""
-    if node == heir.node:
+    if node == successor.node:
         return (
             f"{decision.group} is on its way to {node}: {holder.node} "
             f"{', and '.join(_hand_over(decision.group, planned, says))}"
         )
     if any(one.node == node and one.ban is None for one in decision.candidates):
-        return f"{decision.group} is not to be on {node}: it is on its way to {heir.node}"
+        return f"{decision.group} is not to be on {node}: it is on its way to {successor.node}"
     return ""
 
 
@@ -469,8 +465,8 @@ def _hand_over(group: GroupName, planned: GroupPlan, says: HeartbeatLookup) -> t
     """Return what the holder does that shall hand over, and what it has yet to do."""
     assert planned.holder is not None
     said = says(planned.holder.node)
-    word = said.word(group) if said is not None else None
-    reads = said is None or said.sound or (word is not None and not word.up)
+    word = said.report(group) if said is not None else None
+    reads = said is None or said.zk_usable or (word is not None and not word.up)
     return (
         ("hands over", "has yet to stop")
         if reads
@@ -480,17 +476,17 @@ def _hand_over(group: GroupName, planned: GroupPlan, says: HeartbeatLookup) -> t
 
 def _halts(engine: Engine, says: HeartbeatLookup, now: Instant) -> str:
     """Say why nobody can decide anything now, or nothing."""
-    knowledge, leader = engine.knowledge, engine.knowledge.leader
-    if engine.head_start.to:
-        left = (engine.head_start.until - now) / SECOND
+    view, leader = engine.view, engine.view.leader
+    if engine.priority_delay.to:
+        left = (engine.priority_delay.until - now) / SECOND
         return (
-            f"{engine.node} leaves {engine.head_start.to} {left:.1f} s more to stop and to go "
+            f"{engine.node} leaves {engine.priority_delay.to} {left:.1f} s more to stop and to go "
             "on, as it has more to lose (priority_delay)"
         )
     node = leader.node if leader is not None else ""
     is_here = node in ("", engine.node)
-    if (is_here or says(node) is None) and not is_majority_reachable(knowledge, now):
-        names = knowledge.voters.names
+    if (is_here or says(node) is None) and not is_majority_reachable(view, now):
+        names = view.voters.names
         heard = sum(says(name) is not None for name in names)
         return (
             f"only {heard} of {len(names)} voters {'is' if heard == 1 else 'are'} heard, no "
@@ -499,18 +495,18 @@ def _halts(engine: Engine, says: HeartbeatLookup, now: Instant) -> str:
         )
     if not node:
         return "nobody leads, so nothing is decided now"
-    voters = [said for name in knowledge.voters.names if (said := says(name)) is not None]
+    voters = [said for name in view.voters.names if (said := says(name)) is not None]
     return (
         ""
-        if any(said.sound for said in voters)
+        if any(said.zk_usable for said in voters)
         else ("no voter that is heard can use ZooKeeper, so nothing is decided now")
     )
 
 
 def _knows_better(engine: Engine, says: HeartbeatLookup) -> Iterator[str]:
     """Yield what keeps this node from knowing what will be decided."""
-    leader = engine.knowledge.leader
-    if engine.knowledge.unsound():
+    leader = engine.view.leader
+    if engine.view.zk_problem():
         yield (f"{engine.node} cannot use ZooKeeper: others may know better than what is said here")
     elif leader is not None and leader.node and says(leader.node) is None:
         yield (
@@ -519,10 +515,10 @@ def _knows_better(engine: Engine, says: HeartbeatLookup) -> Iterator[str]:
         )
 
 
-def _is_gone_from(holder: Right, group: GroupName, says: HeartbeatLookup) -> bool:
+def _is_gone_from(holder: Grant, group: GroupName, says: HeartbeatLookup) -> bool:
     """Tell whether a group in maintenance is not in place: the machine was switched off since."""
     said = says(holder.node)
-    word = said.word(group) if said is not None else None
+    word = said.report(group) if said is not None else None
     return (
         said is not None
         and said.incarnation > holder.incarnation
@@ -531,7 +527,7 @@ def _is_gone_from(holder: Right, group: GroupName, says: HeartbeatLookup) -> boo
 
 
 def _now(group: GroupName, planned: GroupPlan, says: HeartbeatLookup) -> Iterator[str]:
-    holder, heir = planned.holder, planned.heir
+    holder, successor = planned.holder, planned.successor
     if planned.maintenance is not Maintenance.OFF:
         state = planned.maintenance
         yield f"in maintenance ({state.value}): " + (
@@ -546,16 +542,16 @@ def _now(group: GroupName, planned: GroupPlan, says: HeartbeatLookup) -> Iterato
                 f"{holder.node} does not run it any more, and nothing starts it before `hamgr "
                 f"maintenance off --group {group}`"
             )
-    elif planned.unverified and holder is not None:
+    elif planned.unclean and holder is not None:
         nodes = ", ".join(
-            dict.fromkeys(right.node for right in planned.unverified if right.node != holder.node)
+            dict.fromkeys(grant.node for grant in planned.unclean if grant.node != holder.node)
         )
         former = f"it has stopped on {nodes}" if nodes else "its former life has stopped"
         yield f"{holder.node} makes sure first that {former}"
-    if planned.leaving:
-        yield f"{', '.join(right.node for right in planned.leaving)} has yet to stop"
+    if planned.revoked:
+        yield f"{', '.join(grant.node for grant in planned.revoked)} has yet to stop"
     if holder is not None and planned.handover:
         does, yet = _hand_over(group, planned, says)
-        yield f"{holder.node} {does} to {heir.node if heir is not None else 'nobody'}, and {yet}"
-    if planned.why:
-        yield f"last change: {planned.why}"
+        yield f"{holder.node} {does} to {successor.node if successor is not None else 'nobody'}, and {yet}"
+    if planned.reason:
+        yield f"last change: {planned.reason}"

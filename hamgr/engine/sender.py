@@ -8,7 +8,7 @@ What this node says: the heartbeat, and which heartbeats of others it credits (r
 from msgspec.structs import replace
 
 from hamgr.engine.controller import GroupController
-from hamgr.engine.detector import Liveness, Peer
+from hamgr.engine.detector import FailureDetector, Peer
 from hamgr.engine.eligibility import (
     NodeAttributes,
     group_problem,
@@ -21,65 +21,65 @@ from hamgr.engine.eligibility import (
     would_wait,
 )
 from hamgr.engine.grants import ManagedGroup, own_grants
-from hamgr.engine.lease import HOLDING, SeatKeeper
-from hamgr.engine.view import Knowledge
+from hamgr.engine.lease import LEASED_STATES, LeaseManager
+from hamgr.engine.view import ClusterView
 from hamgr.model.effects import SendHeartbeat
-from hamgr.model.heartbeat import WHY_MAX, Accusation, Echo, GroupWord, Heartbeat, Speech
+from hamgr.model.heartbeat import REASON_MAX, Echo, Fragmenter, GroupReport, Heartbeat, Suspicion
 from hamgr.model.records import UNPLANNED, Plan
 from hamgr.model.types import Duration, Epoch, GroupName, Instant, Maintenance, NodeName
 
 
-def receivers(knowledge: Knowledge) -> list[NodeName]:
+def recipients(view: ClusterView) -> list[NodeName]:
     """Return all others; in a sparse cluster, one without a vote has voters and partners only."""
-    others = list(knowledge.liveness.peers)
-    if not knowledge.spec.is_sparse or knowledge.votes:
+    others = list(view.detector.peers)
+    if not view.spec.is_sparse or view.is_voter:
         return others
-    wanted = {*knowledge.voters.voting, *partners(knowledge)}
+    wanted = {*view.voters.voting, *partners(view)}
     return [node for node in others if node in wanted]
 
 
-def partners(knowledge: Knowledge) -> set[NodeName]:
+def partners(view: ClusterView) -> set[NodeName]:
     """Return who has rights in groups in which we have some (rule 12), or which those require, or
     which require those (rule 10)."""
-    planned = knowledge.planned
-    ours = [name for name, group in planned.items() if own_grants(knowledge, group)]
+    planned = view.planned
+    ours = [name for name, group in planned.items() if own_grants(view, group)]
     near = dict.fromkeys(ours)
-    for spec in knowledge.spec.groups if ours else ():
+    for spec in view.spec.groups if ours else ():
         if spec.name in ours:
-            near |= dict.fromkeys(spec.requires)
-        elif any(name in ours for name in spec.requires):
+            near |= dict.fromkeys(spec.start_after)
+        elif any(name in ours for name in spec.start_after):
             near[spec.name] = None
-    return {right.node for name in near for right in planned.get(name, UNPLANNED).rights}
+    return {grant.node for name in near for grant in planned.get(name, UNPLANNED).grants}
 
 
-def is_awaited(knowledge: Knowledge, now: Instant) -> bool:
+def is_awaited(view: ClusterView, now: Instant) -> bool:
     """Tell whether an heir of ours is still to take over, so that we may not leave yet."""
-    for name, group in knowledge.planned.items():
-        holder, heir = group.holder, group.heir
-        if holder is None or heir is None or holder not in own_grants(knowledge, group):
+    for name, group in view.planned.items():
+        holder, successor = group.holder, group.successor
+        if holder is None or successor is None or holder not in own_grants(view, group):
             continue
-        word = knowledge.word(heir, name)
-        if (word is None or word.epoch != heir.epoch) and (
-            knowledge.liveness.is_heard(heir.node, now)
+        word = view.report(successor, name)
+        if (word is None or word.epoch != successor.epoch) and (
+            view.detector.is_reachable(successor.node, now)
         ):
             return True
     return False
 
 
-def can_spare_none(knowledge: Knowledge, peer: Heartbeat, now: Instant) -> bool:
+def needs_every_acker(view: ClusterView, peer: Heartbeat, now: Instant) -> bool:
     """Tell whether a peer needs every voter that we hear, or by its word each that credits it.
 
     Both (PROTOCOL: Times): by its word alone, nodes flapped in the lab at 20 ms.
     """
-    names, backers = knowledge.electorate.names, (peer.sender, *peer.credits)
-    heard = sum(knowledge.liveness.is_heard(name, now) for name in names)
-    return min(heard, sum(name in backers for name in names)) <= knowledge.electorate.majority
+    names, backers = view.quorum.names, (peer.sender, *peer.ackers)
+    heard = sum(view.detector.is_reachable(name, now) for name in names)
+    return min(heard, sum(name in backers for name in names)) <= view.quorum.majority
 
 
-ON_A_CLAIM = ("claimed", "settling")
+ON_A_CLAIM = ("zk-lease", "settling")
 
 
-class Beat:
+class HeartbeatTimer:
     """The rhythm of one node.
 
     Theory. A voter answers a holder's heartbeat at once. If it beats at that very moment, its own
@@ -112,43 +112,43 @@ class Beat:
         self._last, self._patience = now, 0
 
 
-def wants_answer(heartbeat: Heartbeat, plan: Plan | None, own: NodeName) -> bool:
+def needs_reply(heartbeat: Heartbeat, plan: Plan | None, own: NodeName) -> bool:
     """Tell whether a sender is answered at once: who has a right, or is about to need credits.
 
     So short a lease rests on fresh credits (PROTOCOL: Times). An heir needs none of its holder's
     (`own`; none while heartbeats are lost): it has to go on without them, when that is silent.
     """
     pairs = (
-        (one.holder and one.holder.node, one.heir and one.heir.node)
+        (one.holder and one.holder.node, one.successor and one.successor.node)
         for one in (plan.groups.values() if plan is not None else ())
     )
-    return heartbeat.seat in ON_A_CLAIM or any(
-        holder == heartbeat.sender or (heir == heartbeat.sender and holder != own)
-        for holder, heir in pairs
+    return heartbeat.lease_state in ON_A_CLAIM or any(
+        holder == heartbeat.sender or (successor == heartbeat.sender and holder != own)
+        for holder, successor in pairs
     )
 
 
-def sets_beat(node: NodeName, plan: Plan | None) -> bool:
+def is_timing_source(node: NodeName, plan: Plan | None) -> bool:
     """Tell whether we beat with a node: the first by name of those that hold a group."""
     holders = [group.holder.node for group in plan.groups.values() if group.holder] if plan else []
     return node == min(holders, default="")
 
 
-class Voice:
+class HeartbeatBuilder:
     """Composes heartbeats; remembers only their numbers, and the attributes of this node."""
 
     def __init__(
-        self, knowledge: Knowledge, seat: SeatKeeper, controller: GroupController, version: str
+        self, view: ClusterView, seat: LeaseManager, controller: GroupController, version: str
     ) -> None:
-        self._knowledge = knowledge
-        self._seat = seat
+        self._view = view
+        self._lease_manager = seat
         self._groups, self._fencing = controller.groups, controller.fencing
-        self.attributes = NodeAttributes(knowledge, controller.groups)
+        self.attributes = NodeAttributes(view, controller.groups)
         self._version = version
         self._sequences: dict[NodeName, int] = {}
-        self.leaving = False
-        self._room_for = knowledge.liveness.peers
-        self._speech, self._briefly = Speech(self._names()), Speech(self._names(), odd=True)
+        self.shutting_down = False
+        self._room_for = view.detector.peers
+        self._speech, self._briefly = Fragmenter(self._names()), Fragmenter(self._names(), odd=True)
         self._said: list[Heartbeat] = []
         """What the next heartbeats say; empty: to be composed anew."""
         self._brief = self._said
@@ -157,27 +157,27 @@ class Voice:
         """The worst lateness of our own loop in the last second."""
 
     def _names(self) -> tuple[NodeName, ...]:
-        return (self._knowledge.node, *self._knowledge.liveness.peers)
+        return (self._view.node, *self._view.detector.peers)
 
-    def credits(self, peer: Peer, now: Instant) -> bool:
+    def acks_heartbeat(self, peer: Peer, now: Instant) -> bool:
         """Tell whether the newest heartbeat of a peer is credited (rule 2)."""
         heartbeat = peer.heartbeat
         if (
             heartbeat is None
-            or heartbeat.lapsed
-            or heartbeat.round == 0
-            or not peer.hearing.is_whole
+            or heartbeat.expired
+            or heartbeat.generation == 0
+            or not peer.reassembler.is_complete
         ):
             return False
-        knowledge = self._knowledge
+        view = self._view
         if (
-            not knowledge.votes
-            or peer.accused >= heartbeat.life
-            or (not self._seat.holds(now) or not knowledge.liveness.knows(peer, now))
+            not view.is_voter
+            or peer.suspected >= heartbeat.lease_id
+            or (not self._lease_manager.is_valid(now) or not view.detector.may_ack(peer, now))
         ):
             return False
         return all(
-            word.epoch == 0 or word.epoch >= knowledge.epochs.get(word.group, 0)
+            word.epoch == 0 or word.epoch >= view.epochs.get(word.group, 0)
             for word in heartbeat.groups
         )
 
@@ -192,10 +192,10 @@ class Voice:
 
         An answer is there for its echo: of a body in parts it is the first.
         """
-        held, liveness = self._seat.lease.creditors(now), self._knowledge.liveness
-        if not self._said or self._said[0].credits != held:
-            if self._room_for is not liveness.peers:
-                self._room_for = liveness.peers
+        held, detector = self._lease_manager.lease.ackers(now), self._view.detector
+        if not self._said or self._said[0].ackers != held:
+            if self._room_for is not detector.peers:
+                self._room_for = detector.peers
                 self._speech.configure(self._names())
                 self._briefly.configure(self._names())
             own = self.own(now)
@@ -203,12 +203,14 @@ class Voice:
             self._brief = self._briefly.split(replace(own, epochs=()))
         sent = []
         for node in to:
-            peer = liveness.peers[node]
+            peer = detector.peers[node]
             self._sequences[node] = sequence = self._sequences.get(node, 0) + 1
-            echo, misses = peer.echo, liveness.misses(peer, now)
+            echo, misses = peer.echo, detector.misses(peer, now)
             if echo is not None:
-                echo = Echo(echo.incarnation, echo.round, echo.sent, self.credits(peer, now))
-            for part in self._said if node in self._knowledge.voters.voting else self._brief:
+                echo = Echo(
+                    echo.incarnation, echo.generation, echo.sent, self.acks_heartbeat(peer, now)
+                )
+            for part in self._said if node in self._view.voters.voting else self._brief:
                 sent.append(
                     SendHeartbeat(
                         to=node,
@@ -217,7 +219,7 @@ class Voice:
                             sequence=sequence,
                             sent=now,
                             echo=echo,
-                            answer=answer,
+                            is_reply=answer,
                             misses=misses,
                         ),
                     )
@@ -228,47 +230,47 @@ class Voice:
 
     def own(self, now: Instant) -> Heartbeat:
         """Return what we say of ourselves: a leader judges itself by the same words."""
-        knowledge, seat = self._knowledge, self._seat
+        view, seat = self._view, self._lease_manager
         return Heartbeat(
-            cluster=knowledge.cluster_id,
-            sender=knowledge.node,
-            incarnation=knowledge.incarnation,
-            round=seat.round,
+            cluster=view.cluster_id,
+            sender=view.node,
+            incarnation=view.incarnation,
+            generation=seat.generation,
             sequence=0,
             sent=now,
-            answer=False,
-            seat=seat.standing.value,
-            lapsed=not seat.holds(now),
+            is_reply=False,
+            lease_state=seat.state.value,
+            expired=not seat.is_valid(now),
             lease=seat.lease.length,
-            voters=knowledge.voters.number,
-            revision=knowledge.plan.revision if knowledge.plan else 0,
+            voters=view.voters.number,
+            revision=view.plan.revision if view.plan else 0,
             lateness=self.lateness,
             echo=None,
             groups=self._words(now),
-            accusations=standing_accusations(knowledge.liveness) if knowledge.votes else (),
-            relays=knowledge.relays() if knowledge.votes else (),
-            credits=seat.lease.creditors(now),
+            suspicions=current_suspicions(view.detector) if view.is_voter else (),
+            relays=view.relays() if view.is_voter else (),
+            ackers=seat.lease.ackers(now),
             epochs=self._epochs(),
-            config=knowledge.digest,
+            config=view.digest,
             version=self._version,
-            scars=self.scars(now),
-            sound=not knowledge.unsound(),
-            leaving=self.leaving,
+            stale_suspicions=self.stale_suspicions(now),
+            zk_usable=not view.zk_problem(),
+            shutting_down=self.shutting_down,
             fences=self._fencing.reports(),
-            clears=has_orphans(self._groups),
+            has_orphans=has_orphans(self._groups),
         )
 
-    def _words(self, now: Instant) -> tuple[GroupWord, ...]:
+    def _words(self, now: Instant) -> tuple[GroupReport, ...]:
         return tuple(
             word
             for rights in self._groups.values()
             if (word := self._word(rights, now)) is not None
         )
 
-    def _word(self, rights: ManagedGroup, now: Instant) -> GroupWord | None:
+    def _word(self, rights: ManagedGroup, now: Instant) -> GroupReport | None:
         note_progress(rights, now)
-        local, why = rights.local, rights.ineligibility(now)
-        plan = self._knowledge.plan
+        local, reason = rights.local, rights.ineligibility(now)
+        plan = self._view.plan
         group = plan.groups.get(rights.name) if plan is not None else None
         found = unexpected_instance(local)
         unsearched = (
@@ -277,30 +279,30 @@ class Voice:
         speaks = (
             local.is_active
             or rights.released
-            or why
+            or reason
             or rights.score
-            or local.spec.everywhere
+            or local.spec.clone
             or found
             or unsearched
         )
-        if not speaks and (group is None or not own_grants(self._knowledge, group)):
+        if not speaks and (group is None or not own_grants(self._view, group)):
             return None
-        heir = group.heir if group is not None and not local.is_active else None
+        successor = group.successor if group is not None and not local.is_active else None
         waits = rights.wait_reason or (
-            heir is not None
-            and heir.node == self._knowledge.node
-            and (would_wait(local.spec, self._groups, self._knowledge.spec))
+            successor is not None
+            and successor.node == self._view.node
+            and (would_wait(local.spec, self._groups, self._view.spec))
         )
-        return GroupWord(
+        return GroupReport(
             rights.name,
             local.epoch,
             rights.released,
-            not why,
+            not reason,
             local.armed and not rights.keeping,
             rights.is_up(),
             is_last_resort_only(rights, now),
             rights.score,
-            (found or _in_words(rights, why, now)).encode()[:WHY_MAX].decode(errors="ignore"),
+            (found or _in_words(rights, reason, now)).encode()[:REASON_MAX].decode(errors="ignore"),
             bool(waits) or unsearched,
             bool(local.stop_failure),
             is_replica_starting(rights),
@@ -312,30 +314,32 @@ class Voice:
         Those under which we are active ourselves stand in our words.
         """
         groups = self._groups
-        epochs = self._knowledge.epochs.items() if self._knowledge.votes else ()
+        epochs = self._view.epochs.items() if self._view.is_voter else ()
         return tuple(
             (name, epoch)
             for name, epoch in epochs
             if name not in groups or groups[name].local.epoch != epoch
         )
 
-    def scars(self, now: Instant) -> tuple[NodeName, ...]:
+    def stale_suspicions(self, now: Instant) -> tuple[NodeName, ...]:
         """Return the voters that accuse our present round and yet hear us (rule 19)."""
-        knowledge = self._knowledge
-        if self._seat.standing not in HOLDING:
+        view = self._view
+        if self._lease_manager.state not in LEASED_STATES:
             return ()
-        found = knowledge.liveness.accusers(knowledge.node, self._seat.life, now)
-        return tuple(name for name in found if name in knowledge.voters.names)
+        found = view.detector.suspecters(view.node, self._lease_manager.lease_id, now)
+        return tuple(name for name in found if name in view.voters.names)
 
 
-def standing_accusations(liveness: Liveness) -> tuple[Accusation, ...]:
+def current_suspicions(detector: FailureDetector) -> tuple[Suspicion, ...]:
     """Return our accusations of lives that have not ended."""
     return tuple(
-        Accusation(peer.node, *peer.accused) for peer in liveness.peers.values() if peer.is_accused
+        Suspicion(peer.node, *peer.suspected)
+        for peer in detector.peers.values()
+        if peer.is_suspected
     )
 
 
-def _in_words(rights: ManagedGroup, why: str, now: Instant) -> str:
+def _in_words(rights: ManagedGroup, reason: str, now: Instant) -> str:
     """What keeps a group down now counts before what made this node unfit for it."""
     is_kept_down = rights.local.stop_failure or rights.stop_wait
-    return group_problem(rights, now) if is_kept_down or not why else why
+    return group_problem(rights, now) if is_kept_down or not reason else reason

@@ -13,7 +13,7 @@ When each service of a group is looked at, and the looks that are under way.
 from collections.abc import Callable, Iterable
 
 from hamgr.model.spec import GroupSpec, ServiceSpec
-from hamgr.model.types import NEVER, Found, Instant, OnFailure, Role, ServiceName
+from hamgr.model.types import NEVER, Instant, ObservedState, OnFailure, Role, ServiceName
 
 _UP = {Role.STOPPED: "start", Role.STARTED: "promote"}
 _DOWN = {Role.PROMOTED: "demote", Role.STARTED: "stop"}
@@ -31,10 +31,10 @@ _DOING = {
     "probe": "probing",
 }
 _FOUND = {
-    Found.UNKNOWN: Role.STOPPED,
-    Found.STOPPED: Role.STOPPED,
-    Found.STARTED: Role.STARTED,
-    Found.PROMOTED: Role.PROMOTED,
+    ObservedState.UNKNOWN: Role.STOPPED,
+    ObservedState.STOPPED: Role.STOPPED,
+    ObservedState.STARTED: Role.STARTED,
+    ObservedState.PROMOTED: Role.PROMOTED,
 }
 """What a probe says of a service. Where nothing can tell, starting what runs already must do."""
 
@@ -52,7 +52,7 @@ class LocalService:
         self.known = known
         self.action = ""
         """The action under way, other than a monitor."""
-        self.why = ""
+        self.reason = ""
         """What was last said against it."""
         self.is_orphan = self.is_optional = False
         """The file has it no more. Its group goes on without it: it is gone, or has yet to work."""
@@ -123,7 +123,7 @@ class LocalService:
                 return action
             self._reached(_REACHES[action])
             if up and self.role is self.active_role:  # no action will say that it works again
-                self.why = ""
+                self.reason = ""
         return ""
 
     def begin(self, action: str) -> None:
@@ -134,11 +134,11 @@ class LocalService:
             self.sure = False
             self.role = max(self.role, _REACHES[action])
 
-    def end(self, ok: bool, why: str, found: Found) -> bool:
+    def end(self, ok: bool, reason: str, found: ObservedState) -> bool:
         """The action is over; tell whether it is done, or nothing was to be done (rule 12)."""
         action, self.action = self.action, ""
         ok |= (
-            found is Found.ABSENT
+            found is ObservedState.ABSENT
             and self._absent == self._start_action
             and action in _DOWN.values()
         )
@@ -153,8 +153,8 @@ class LocalService:
         else:
             self._demoted_in_vain |= action == "demote"
         if not ok or action in _UP.values():
-            self.why = "" if ok else why
-        if found is Found.ABSENT and action in _UP.values():
+            self.reason = "" if ok else reason
+        if found is ObservedState.ABSENT and action in _UP.values():
             self._absent = action
         return ok
 
@@ -175,9 +175,13 @@ class LocalService:
         self.known = self._was_seen = True
         self._reached(role, works=role is not Role.STOPPED)
 
-    def mark_failed(self, why: str, found: Found) -> None:
+    def mark_failed(self, reason: str, found: ObservedState) -> None:
         """It does not work any more, whatever is left of it: a primary that was found, perhaps."""
-        self.sure, self.why, self.role = False, why, max(self.role, _FOUND.get(found, self.role))
+        self.sure, self.reason, self.role = (
+            False,
+            reason,
+            max(self.role, _FOUND.get(found, self.role)),
+        )
 
     def record_failure(self, now: Instant) -> int:
         """Count a failure; return how many there are within the window. Those before it do not age
@@ -185,19 +189,19 @@ class LocalService:
         if not self.has_worked:
             self.failure_times = [now] * len(self.failure_times)
         self.has_worked = False
-        self.failure_times = [at for at in self.failure_times if now - at < self.spec.window] + [
-            now
-        ]
+        self.failure_times = [
+            at for at in self.failure_times if now - at < self.spec.restart_window
+        ] + [now]
         return len(self.failure_times)
 
     def failures(self, now: Instant) -> int:
         """Return how many there are within the window."""
-        return sum(now - at < self.spec.window for at in self.failure_times)
+        return sum(now - at < self.spec.restart_window for at in self.failure_times)
 
     @property
     def restart_limit(self) -> int:
         """How many failures are mended on the spot: none if what it needs is not here."""
-        return 0 if self._absent else self.spec.restarts
+        return 0 if self._absent else self.spec.max_restarts
 
     @property
     def is_over_limit(self) -> bool:
@@ -235,7 +239,7 @@ class LocalService:
 
     def failures_expire_at(self) -> Instant:
         """Return when it may be tried here again that failed beyond its limit; 0 if it did not."""
-        return self.failure_times[-1] + self.spec.window if self.is_over_limit else 0
+        return self.failure_times[-1] + self.spec.restart_window if self.is_over_limit else 0
 
     def inactive_role(self, hosting: bool, everywhere: bool) -> Role:
         """Return in which role it is where its group is not active."""
@@ -279,7 +283,7 @@ class LocalService:
 
     def clear(self) -> None:
         """An operator has seen to it: forget its failures."""
-        self.failure_times, self.blocked, self.why = [], False, ""
+        self.failure_times, self.blocked, self.reason = [], False, ""
         self.retry_at = self.start_at = 0
 
     def is_due(self, action: str, now: Instant) -> bool:
@@ -330,7 +334,7 @@ def merge_services(
     for service in spec.services:
         one = before.pop(service.name, None)
         if one is None or one.is_orphan:  # new, or back: as it was, or on its way down
-            one = one or LocalService(service, known=not (service.promotable or spec.everywhere))
+            one = one or LocalService(service, known=not (service.promotable or spec.clone))
             one.is_optional = changes and not one.is_in(one.active_role)
         one.spec, one.is_orphan = service, False
         found.append(one)
@@ -373,7 +377,7 @@ class MonitorSchedule:
 
     def schedule_now(self, service: LocalService) -> None:
         """Look at a service at once that can be told, also if it is not looked at by itself."""
-        if service.spec.tells and service.sure and not self.is_running(service):
+        if service.spec.has_status and service.sure and not self.is_running(service):
             self._due[service.spec.name] = 0
 
     def is_running(self, service: LocalService) -> bool:

@@ -48,8 +48,8 @@ class Booted:
 
     def prepare(self) -> None:
         """Make its disk, with the unit files of the lab. Raises LabError."""
-        if why := systemd.missing():
-            raise LabError(f"no node can have a systemd of its own here: {why}")
+        if reason := systemd.missing():
+            raise LabError(f"no node can have a systemd of its own here: {reason}")
         self._disk.make(self._node)
         (self._disk.root / _JOURNAL).mkdir(parents=True, exist_ok=True)
         for name, text in self._spec.units.items():

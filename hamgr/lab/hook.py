@@ -71,13 +71,13 @@ def main(lab: Path) -> int:
     _record(lab, run=run, at=time.monotonic_ns(), facts=facts)
     while (how := conduct(lab, node, action, facts["service"])) == HANG:
         time.sleep(_STEP_S)
-    why = f"{action} shall fail on {node}" if how == FAIL else ""
-    if not why and (here := lab / HERE).exists():
-        why = keep(here, facts)
-    _record(lab, run=run, at=time.monotonic_ns(), ok=not why)
-    if why:
-        sys.stderr.write(f"{why}\n")
-    return int(bool(why))
+    reason = f"{action} shall fail on {node}" if how == FAIL else ""
+    if not reason and (here := lab / HERE).exists():
+        reason = keep(here, facts)
+    _record(lab, run=run, at=time.monotonic_ns(), ok=not reason)
+    if reason:
+        sys.stderr.write(f"{reason}\n")
+    return int(bool(reason))
 
 
 def _record(lab: Path, **line: object) -> None:

@@ -355,12 +355,16 @@ class Lab:
             network.apply(self.spec, state.faults)
         return at
 
-    def _wait(self, reached: Callable[[], bool], within_s: float, why: Callable[[], str]) -> None:
+    def _wait(
+        self, reached: Callable[[], bool], within_s: float, reason: Callable[[], str]
+    ) -> None:
         end = time.monotonic() + within_s
         while not reached():
             if time.monotonic() > end:
                 tails = "\n".join(node.tail(AGENT) for node in self.nodes.values())
-                raise LabError(f"lab {self.spec.name}: not within {within_s:g} s: {why()}\n{tails}")
+                raise LabError(
+                    f"lab {self.spec.name}: not within {within_s:g} s: {reason()}\n{tails}"
+                )
             time.sleep(_STEP_S)
 
     def _unsettled(self) -> str:

@@ -33,14 +33,14 @@ def _obstacles(
 
 def _of_node(name: str, snapshot: dict[str, Any]) -> Iterator[str]:
     if not snapshot["zookeeper"]:
-        yield f"{name}: not connected to ZooKeeper: {snapshot['zookeeper_why']}"
-    if snapshot["lease"] != "member":
+        yield f"{name}: not connected to ZooKeeper: {snapshot['zookeeper_reason']}"
+    if snapshot["lease"] != "online":
         yield f"{name}: lives on no credits, but is {snapshot['lease']}"
     for peer in snapshot["peers"]:
-        if name in snapshot["voters"] and not peer["credited"]:
+        if name in snapshot["voters"] and not peer["acked"]:
             yield f"{name}: does not credit {peer['node']}"
-        if peer["accused_by"]:
-            yield f"{name}: {peer['node']} is accused by {', '.join(peer['accused_by'])}"
+        if peer["suspected_by"]:
+            yield f"{name}: {peer['node']} is accused by {', '.join(peer['suspected_by'])}"
 
 
 def _of_everywhere(name: str, snapshot: dict[str, Any], groups: Collection[str]) -> Iterator[str]:
@@ -59,9 +59,9 @@ def _of_plan(snapshots: dict[str, dict[str, Any]], groups: Collection[str]) -> I
             group = (plan or {}).get("groups", {}).get(name)
             if not group:
                 yield f"{node}: there is no plan for {name}"
-            elif group["holder"] is None or group["heir"] is None:
-                yield f"{node}: {name} has no {'heir' if group['holder'] else 'holder'}"
-            elif group["leaving"] or group["handover"]:
+            elif group["holder"] is None or group["successor"] is None:
+                yield f"{node}: {name} has no {'successor' if group['holder'] else 'holder'}"
+            elif group["revoked"] or group["handover"]:
                 yield f"{node}: {name} is on its way"
             elif not _active(snapshots[group["holder"]["node"]], name):
                 yield f"{group['holder']['node']}: holds {name} but is not active"

@@ -9,7 +9,7 @@ from msgspec import Struct, field
 
 from hamgr.lab.own import Own, read
 from hamgr.model.heartbeat import VOTERS_MAX
-from hamgr.model.timing import times_for, timing_faults
+from hamgr.model.timing import timing_for_interval, timing_violations
 from hamgr.model.types import MILLISECOND, SECOND, Duration
 
 ROOT = Path("/run/hamgr-lab")
@@ -83,7 +83,9 @@ class LabSpec(Struct, frozen=True, kw_only=True):
         if not 1 <= self.groups <= 16:
             found.append(f"groups {self.groups}: from 1 to 16")
         found += [
-            text for name, text in timing_faults(times_for(self.interval)) if name == "interval"
+            text
+            for name, text in timing_violations(timing_for_interval(self.interval))
+            if name == "interval"
         ]  # the others follow from it
         if self.interval > INTERVAL_MAX:
             found.append(f"interval must be at most {INTERVAL_MAX // SECOND}s")

@@ -188,7 +188,7 @@ def reports(recorders: Mapping[str, Entries]) -> list[Told]:
             for node, entries in recorders.items()
             for entry in entries
             for name, fields in entry["effects"]
-            if name == "Report" and fields["reason"] in wanted
+            if name == "Log" and fields["reason"] in wanted
         ),
         key=lambda one: one.at,
     )

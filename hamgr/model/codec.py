@@ -36,35 +36,35 @@ from typing import Any
 import msgspec
 from msgspec import Struct
 
-from hamgr.engine.lease import Standing
+from hamgr.engine.lease import LeaseState
 from hamgr.model.heartbeat import BODY_MAX, Heartbeat
 from hamgr.model.records import (
     CONFIG,
     FORMAT,
     HISTORY,
     LEADER,
+    MEMBERS,
     PLAN,
     REQUESTS,
     ROOT,
-    SEATS,
-    Config,
+    ConfigRecord,
     GroupPlan,
     History,
     Leader,
+    MemberRecord,
     Plan,
     Record,
     Request,
     Root,
-    Seat,
 )
 from hamgr.model.types import NEVER, NodeName
 
 MAGIC = b"hamg"
-WIRE_FORMAT = 1
+WIRE_FORMAT = 2
 DATAGRAM_MAX = 1204
 """Bytes. With the headers of UDP and IPv6 (48) it fits every path MTU that IPv6 allows (1,280, RFC
 8200 section 5), so a heartbeat is never fragmented."""
-PARTS_MAX = 100
+FRAGMENTS_MAX = 100
 KEY_MIN = 32
 """Bytes of a key, at least."""
 
@@ -75,10 +75,10 @@ _NO_KEY = bytes(4)
 _MAC_SIZE = 16
 _BODY_AT = _HEADER.size + _MAC_SIZE
 assert _BODY_AT + BODY_MAX == DATAGRAM_MAX
-_SEATS = frozenset(("", *(standing.value for standing in Standing)))
+_SEATS = frozenset(("", *(standing.value for standing in LeaseState)))
 
 
-class Drop(str, Enum):
+class DropReason(str, Enum):
     """Why a datagram was not taken for a heartbeat."""
 
     FOREIGN = "foreign"
@@ -95,7 +95,7 @@ class Drop(str, Enum):
     """Authentic, but no heartbeat: its sender is broken, or not compatible."""
 
 
-class Wire:
+class HeartbeatCodec:
     """Turns heartbeats into datagrams and back, for one cluster and its keys."""
 
     def __init__(self, cluster: str, keys: Sequence[bytes]) -> None:
@@ -131,30 +131,30 @@ class Wire:
         assert len(body) <= BODY_MAX, f"a heartbeat of {len(body)} bytes"
         return self._head + self._mac(self._signs, self._head, to, body) + body
 
-    def decode(self, datagram: bytes, to: NodeName) -> Heartbeat | Drop:
+    def decode(self, datagram: bytes, to: NodeName) -> Heartbeat | DropReason:
         """Return the heartbeat to this node, or why there is none.
 
         Never raises, whatever the bytes are.
         """
         if not (_BODY_AT < len(datagram) <= DATAGRAM_MAX and datagram.startswith(MAGIC)):
-            return Drop.FOREIGN
+            return DropReason.FOREIGN
         _, form, cluster, key, _ = _HEADER.unpack_from(datagram)
         if form != WIRE_FORMAT:
-            return Drop.FORMAT
+            return DropReason.FORMAT
         if cluster != self._cluster:
-            return Drop.CLUSTER
+            return DropReason.CLUSTER
         if key not in self._macs:
-            return Drop.KEY
+            return DropReason.KEY
         head, body = datagram[: _HEADER.size], datagram[_BODY_AT:]
         if not hmac.compare_digest(
             self._mac(key, head, to, body), datagram[_HEADER.size : _BODY_AT]
         ):
-            return Drop.MAC
+            return DropReason.MAC
         try:
             heartbeat = self._decoder.decode(body)
         except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError):
-            return Drop.MALFORMED
-        return heartbeat if _is_sound(heartbeat) else Drop.MALFORMED
+            return DropReason.MALFORMED
+        return heartbeat if _is_sound(heartbeat) else DropReason.MALFORMED
 
     def _mac(self, key: bytes, head: bytes, to: NodeName, body: bytes) -> bytes:
         mac = self._macs[key].copy()
@@ -191,12 +191,15 @@ def _mac_state(cluster: str, key: bytes) -> blake2b:
 
 def _is_sound(heartbeat: Heartbeat) -> bool:
     """Look at what the types of its fields do not say."""
-    return heartbeat.seat in _SEATS and heartbeat.part < heartbeat.parts <= PARTS_MAX
+    return (
+        heartbeat.lease_state in _SEATS
+        and heartbeat.fragment < heartbeat.fragment_count <= FRAGMENTS_MAX
+    )
 
 
 _TOO_DEEP = "its fields lie in each other too deep for a record of hamgr's"
-_FIXED: dict[str, type[Record]] = {ROOT: Root, LEADER: Leader, PLAN: Plan, CONFIG: Config}
-_LISTED: dict[str, type[Record]] = {SEATS: Seat, REQUESTS: Request, HISTORY: History}
+_FIXED: dict[str, type[Record]] = {ROOT: Root, LEADER: Leader, PLAN: Plan, CONFIG: ConfigRecord}
+_LISTED: dict[str, type[Record]] = {MEMBERS: MemberRecord, REQUESTS: Request, HISTORY: History}
 
 
 DEPTH_MAX = 32
@@ -233,7 +236,7 @@ def decode(path: str, data: bytes) -> Record:
     kind = record_type(path)
     if kind is None:
         raise LookupError(f"no record lives at {path!r}")
-    raw = fields_of(data)
+    raw = parse_json(data)
     form = raw.get("format", FORMAT)
     if isinstance(form, int) and form > FORMAT:
         raise NewerFormatError(
@@ -249,7 +252,7 @@ def decode(path: str, data: bytes) -> Record:
     return msgspec.convert(_split_extra(kind, raw), type=kind)
 
 
-def fields_of(data: bytes) -> dict[str, Any]:
+def parse_json(data: bytes) -> dict[str, Any]:
     """Return what JSON says. Raises msgspec.MsgspecError for whatever else it is."""
     try:
         raw = msgspec.json.decode(data, type=dict[str, Any])

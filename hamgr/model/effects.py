@@ -40,14 +40,14 @@ class Read(Struct, frozen=True, kw_only=True):
     """Empty: all there are."""
 
 
-class KeepFacts(Struct, frozen=True, kw_only=True):
+class SaveClusterState(Struct, frozen=True, kw_only=True):
     """Keep on this node's disk what a restart must know: cluster id and plan revision (rule 25)."""
 
     cluster_id: str
     revision: int
 
 
-class KeepMaintenance(Struct, frozen=True, kw_only=True):
+class SaveMaintenance(Struct, frozen=True, kw_only=True):
     """Keep on disk that a group is in maintenance here, or no more. Answered by MaintenanceKept."""
 
     group: GroupName
@@ -63,19 +63,19 @@ class SetDeadline(Struct, frozen=True, kw_only=True):
     confirm: bool = False
 
 
-class ArmSwitch(Struct, frozen=True, kw_only=True):
+class ArmDeadman(Struct, frozen=True, kw_only=True):
     """From now on the switch withdraws this group's addresses when the deadline passes."""
 
     group: GroupName
 
 
-class DisarmSwitch(Struct, frozen=True, kw_only=True):
+class DisarmDeadman(Struct, frozen=True, kw_only=True):
     """The switch leaves this group alone: it is withdrawn, or in maintenance."""
 
     group: GroupName
 
 
-class ClaimAddresses(Struct, frozen=True, kw_only=True):
+class AddAddresses(Struct, frozen=True, kw_only=True):
     """Put the group's addresses on this node and announce them. Answered by AddressesClaimed."""
 
     group: GroupName
@@ -84,7 +84,7 @@ class ClaimAddresses(Struct, frozen=True, kw_only=True):
     """Conflict probe (RFC 5227, DAD): before, beside or none."""
 
 
-class WithdrawAddresses(Struct, frozen=True, kw_only=True):
+class RemoveAddresses(Struct, frozen=True, kw_only=True):
     """Take the group's addresses off this node, cut local TCP sockets on them, verify; done also if
     they were never there. Answered by AddressesWithdrawn."""
 
@@ -92,13 +92,13 @@ class WithdrawAddresses(Struct, frozen=True, kw_only=True):
     epoch: Epoch
 
 
-class LoosenAddresses(Struct, frozen=True, kw_only=True):
+class PinAddresses(Struct, frozen=True, kw_only=True):
     """Maintenance begins: unlimited lifetime, no renewal (rule 22)."""
 
     group: GroupName
 
 
-class TightenAddresses(Struct, frozen=True, kw_only=True):
+class UnpinAddresses(Struct, frozen=True, kw_only=True):
     """Maintenance ends: the addresses that are there get lifetimes and renewal again. Answered by
     AddressesClaimed: not ok if one is not there."""
 
@@ -132,7 +132,7 @@ class CancelService(Struct, frozen=True, kw_only=True):
     run: int
 
 
-class TellReplicas(Struct, frozen=True, kw_only=True):
+class NotifyReplicas(Struct, frozen=True, kw_only=True):
     """What rests here learns what has become of another node's replicas (OCF's notifications)."""
 
     group: GroupName
@@ -166,7 +166,7 @@ class CancelDevice(Struct, frozen=True, kw_only=True):
     run: int
 
 
-class Report(Struct, frozen=True, kw_only=True):
+class Log(Struct, frozen=True, kw_only=True):
     """One line for people: what changed, and why."""
 
     reason: Code
@@ -175,12 +175,12 @@ class Report(Struct, frozen=True, kw_only=True):
     facts: dict[str, str | int] = field(default_factory=dict)
 
 
-class BeginNewLife(Struct, frozen=True, kw_only=True):
+class BeginNewIncarnation(Struct, frozen=True, kw_only=True):
     """This incarnation is over, everything exclusive has stopped: clean up, start a new engine."""
 
     incarnation_above: int
     """The next incarnation must be greater than this."""
-    why: str = ""
+    reason: str = ""
 
 
 class Exit(Struct, frozen=True, kw_only=True):
@@ -191,21 +191,21 @@ Effect = (
     SendHeartbeat
     | Write
     | Read
-    | KeepFacts
-    | KeepMaintenance
+    | SaveClusterState
+    | SaveMaintenance
     | SetDeadline
-    | ArmSwitch
-    | DisarmSwitch
-    | ClaimAddresses
-    | WithdrawAddresses
-    | LoosenAddresses
-    | TightenAddresses
+    | ArmDeadman
+    | DisarmDeadman
+    | AddAddresses
+    | RemoveAddresses
+    | PinAddresses
+    | UnpinAddresses
     | RunService
     | CancelService
-    | TellReplicas
+    | NotifyReplicas
     | RunDevice
     | CancelDevice
-    | Report
-    | BeginNewLife
+    | Log
+    | BeginNewIncarnation
     | Exit
 )

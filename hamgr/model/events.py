@@ -5,14 +5,14 @@ from msgspec import Struct
 from hamgr.model.heartbeat import Heartbeat
 from hamgr.model.records import Record
 from hamgr.model.spec import ClusterSpec
-from hamgr.model.types import Duration, Epoch, Found, GroupName, Outcome, Power, ServiceName
+from hamgr.model.types import Duration, Epoch, GroupName, ObservedState, Outcome, Power, ServiceName
 
 
 class Tick(Struct, frozen=True, kw_only=True):
     """The deadline that the engine asked for has come."""
 
 
-class LoopWasLate(Struct, frozen=True, kw_only=True):
+class LoopDelayed(Struct, frozen=True, kw_only=True):
     """The node's own loop ran later than it should have (rule 8)."""
 
     lateness: Duration
@@ -54,22 +54,22 @@ class DeadlineSet(Struct, frozen=True, kw_only=True):
     serial: int
 
 
-class AddressesClaimed(Struct, frozen=True, kw_only=True):
+class AddressesAdded(Struct, frozen=True, kw_only=True):
     """A ClaimAddresses effect ended. Not ok: none of the group's addresses is left on this node."""
 
     group: GroupName
     epoch: Epoch
     ok: bool
-    why: str = ""
+    reason: str = ""
 
 
-class AddressesWithdrawn(Struct, frozen=True, kw_only=True):
+class AddressesRemoved(Struct, frozen=True, kw_only=True):
     """A WithdrawAddresses effect ended. Ok only if verified: none of the addresses is there."""
 
     group: GroupName
     epoch: Epoch
     ok: bool
-    why: str = ""
+    reason: str = ""
 
 
 class AddressesDisturbed(Struct, frozen=True, kw_only=True):
@@ -85,7 +85,7 @@ class ConditionChanged(Struct, frozen=True, kw_only=True):
 
     group: GroupName
     ok: bool
-    why: str = ""
+    reason: str = ""
 
 
 class ServiceAnswered(Struct, frozen=True, kw_only=True):
@@ -96,9 +96,9 @@ class ServiceAnswered(Struct, frozen=True, kw_only=True):
     service: ServiceName
     action: str
     ok: bool
-    why: str = ""
+    reason: str = ""
     """In words: "exit status 3", "no answer in 5 s"."""
-    found: Found = Found.UNKNOWN
+    found: ObservedState = ObservedState.UNKNOWN
     """probe and monitor: the state in which the service is."""
 
 
@@ -107,8 +107,8 @@ class ServiceChanged(Struct, frozen=True, kw_only=True):
 
     group: GroupName
     service: ServiceName
-    found: Found
-    why: str = ""
+    found: ObservedState
+    reason: str = ""
 
 
 class ServiceScored(Struct, frozen=True, kw_only=True):
@@ -118,7 +118,7 @@ class ServiceScored(Struct, frozen=True, kw_only=True):
     service: ServiceName
     score: int
     """Higher is better; less than 0: not at all, and why, where the number does not say it."""
-    why: str = ""
+    reason: str = ""
 
 
 class AttributeChanged(Struct, frozen=True, kw_only=True):
@@ -128,7 +128,7 @@ class AttributeChanged(Struct, frozen=True, kw_only=True):
     value: str | None
 
 
-class MaintenanceKept(Struct, frozen=True, kw_only=True):
+class MaintenanceSaved(Struct, frozen=True, kw_only=True):
     """A KeepMaintenance effect is on disk."""
 
     group: GroupName
@@ -151,25 +151,25 @@ class DeviceAnswered(Struct, frozen=True, kw_only=True):
     ok: bool
     power: Power = Power.UNKNOWN
     """What it says of the node's power, where it was asked (status)."""
-    why: str = ""
-    called_off: bool = False
+    reason: str = ""
+    cancelled: bool = False
     """The device was never asked (CancelDevice)."""
 
 
-class StopAsked(Struct, frozen=True, kw_only=True):
+class StopRequested(Struct, frozen=True, kw_only=True):
     """The agent was told to stop: hand over, say done, leave."""
 
-    why: str = ""
+    reason: str = ""
 
 
-News = (
-    LoopWasLate
+ChangeEvent = (
+    LoopDelayed
     | ZooKeeperChanged
     | RecordRead
     | WriteAnswered
     | DeadlineSet
-    | AddressesClaimed
-    | AddressesWithdrawn
+    | AddressesAdded
+    | AddressesRemoved
     | AddressesDisturbed
     | ConditionChanged
     | ServiceAnswered
@@ -177,8 +177,8 @@ News = (
     | ServiceScored
     | AttributeChanged
     | DeviceAnswered
-    | MaintenanceKept
+    | MaintenanceSaved
     | ConfigurationApplied
-    | StopAsked
+    | StopRequested
 )
-Event = Tick | HeartbeatReceived | News
+Event = Tick | HeartbeatReceived | ChangeEvent

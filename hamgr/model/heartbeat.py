@@ -21,35 +21,35 @@ import msgspec
 from msgspec import Meta, Struct
 from msgspec.structs import replace
 
-from hamgr.model.types import NEVER, NO_LIFE, Epoch, GroupName, Life, NodeName
+from hamgr.model.types import NEVER, NO_LEASE_ID, Epoch, GroupName, LeaseId, NodeName
 
 Number = Annotated[int, Meta(ge=0, lt=NEVER)]
 """Whatever counts or measures: decoding looks at its range."""
 Score = Annotated[int, Meta(gt=-NEVER, lt=NEVER)]
 STRAY = "without a right: "
 """How a word begins on what was found running where its group is not active."""
-WHY_MAX = 80
+REASON_MAX = 80
 
 
 class Echo(NamedTuple):
     """The newest heartbeat heard from the receiver: the credit, if it is credited."""
 
     incarnation: Number
-    round: Number
+    generation: Number
     sent: Number
     """On the receiver's own clock, in nanoseconds: the send time that its heartbeat carried."""
-    credited: bool
+    acked: bool
 
 
-class GroupWord(NamedTuple):
+class GroupReport(NamedTuple):
     """What the sender says of one group in which it has a right, or had one in this incarnation."""
 
     group: GroupName
     epoch: Number
     """The epoch under which it is active; 0 when it is not."""
-    done: Number
+    released: Number
     """Not active under any epoch up to this one, and never will be again in this incarnation."""
-    fit: bool
+    eligible: bool
     """Its own conditions for the group hold (carrier, services)."""
     armed: bool
     """The dead-man's switch guards the group (false in maintenance)."""
@@ -59,14 +59,14 @@ class GroupWord(NamedTuple):
     """Not fit for one reason alone: a service failed there beyond its limit, lately."""
     score: Score = 0
     """How well the node would do as the active one, by the word of its services."""
-    why: Annotated[str, Meta(max_length=WHY_MAX)] = ""
+    reason: Annotated[str, Meta(max_length=REASON_MAX)] = ""
     """Why it is not fit, or what does not go on there, in words; cut off at WHY_MAX bytes."""
     waits: bool = False
     """It has the right to start it, now or as heir, and another group keeps it from that. In
     maintenance: it has yet to find that nothing of it runs there."""
-    stuck: bool = False
+    stop_failed: bool = False
     """The node cannot get rid of it: a stop has failed, or it asks to be fenced."""
-    comes: bool = False
+    replica_starting: bool = False
     """Not fit yet for one reason alone: a replica has still to be started there."""
 
 
@@ -76,43 +76,43 @@ class Relay(NamedTuple):
     node: NodeName
     incarnation: Number
     group: GroupName
-    done: Number
+    released: Number
 
 
-class Accusation(NamedTuple):
+class Suspicion(NamedTuple):
     """The sender's promise never again to credit this node up to and including this round."""
 
     node: NodeName
     incarnation: Number
-    round: Number
+    generation: Number
 
     @property
-    def life(self) -> Life:
+    def lease_id(self) -> LeaseId:
         """The life that is accused, with all earlier ones."""
-        return Life(self.incarnation, self.round)
+        return LeaseId(self.incarnation, self.generation)
 
 
 FENCES_MAX = 2
 """Nodes of whose fencing a heartbeat speaks at most: until the plan has it."""
 
 
-class FenceWord(NamedTuple):
+class FenceReport(NamedTuple):
     """That the sender cuts a node off by its fence devices, or has done so (rule 13)."""
 
     node: NodeName
     incarnation: Number
-    round: Number
+    generation: Number
     confirmed: bool
-    at_work: bool = False
+    in_progress: bool = False
     """The sender is about to cut it off, or to switch it on again after that."""
 
     @property
-    def life(self) -> Life:
+    def lease_id(self) -> LeaseId:
         """The life that is over, with all earlier ones."""
-        return Life(self.incarnation, self.round)
+        return LeaseId(self.incarnation, self.generation)
 
 
-class Note(NamedTuple):
+class AttributeUpdate(NamedTuple):
     """An attribute `of` a node (empty: the receiver) that ZooKeeper does not carry to it now."""
 
     time: Number
@@ -131,16 +131,16 @@ class Heartbeat(Struct, frozen=True, kw_only=True, array_like=True, dict=True):
     """The cluster id, empty before it is known."""
     sender: Annotated[NodeName, Meta(min_length=1)]
     incarnation: Number
-    round: Number
+    generation: Number
     sequence: Number
     """Counted for each receiver."""
     sent: Number
     """On the sender's monotonic clock, in nanoseconds."""
-    answer: bool
+    is_reply: bool
     """Sent at once for a heartbeat of a holder or heir; never answered."""
-    seat: str
+    lease_state: str
     """The seat state, empty before it is known."""
-    lapsed: bool
+    expired: bool
     lease: Number
     """The lease length in use, in nanoseconds."""
     revision: Number
@@ -149,70 +149,70 @@ class Heartbeat(Struct, frozen=True, kw_only=True, array_like=True, dict=True):
     lateness: Number
     """The worst lateness of the sender's own loop in the last second."""
     echo: Echo | None
-    groups: tuple[GroupWord, ...] = ()
-    accusations: tuple[Accusation, ...] = ()
+    groups: tuple[GroupReport, ...] = ()
+    suspicions: tuple[Suspicion, ...] = ()
     relays: tuple[Relay, ...] = ()
-    credits: tuple[NodeName, ...] = ()
+    ackers: tuple[NodeName, ...] = ()
     """Voters whose credits the sender holds and which have not run out."""
     epochs: tuple[tuple[GroupName, Number], ...] = ()
     """The greatest epoch heard in use, for voters (rule 2)."""
     config: str = ""
     """Digest of the configuration in use."""
     version: str = ""
-    scars: tuple[NodeName, ...] = ()
+    stale_suspicions: tuple[NodeName, ...] = ()
     """Voters that accuse the sender's present life and yet hear it (rule 19)."""
-    part: Number = 0
+    fragment: Number = 0
     """Number of this part, from 0, where what is said does not fit into one datagram."""
-    parts: Number = 1
-    sound: bool = True
+    fragment_count: Number = 1
+    zk_usable: bool = True
     """The sender reads ZooKeeper, and trusts what it reads (rule 15: else it cannot lead)."""
-    wording: Number = 0
+    payload_id: Number = 0
     """Number of what the parts say together on groups: another one whenever that changes."""
     misses: bool = False
     """The sender has lately missed heartbeats of the receiver."""
-    leaving: bool = False
+    shutting_down: bool = False
     """It stops in order, and credits for as long as somebody needs it (rule 21)."""
-    fences: tuple[FenceWord, ...] = ()
-    notes: tuple[Note, ...] = ()
+    fences: tuple[FenceReport, ...] = ()
+    attribute_updates: tuple[AttributeUpdate, ...] = ()
     boot: str = ""
     """Names this boot of the sender's machine."""
     time: Number = 0
     """By the clock that all nodes share, in nanoseconds: attributes are dated by it."""
-    clears: bool = False
+    has_orphans: bool = False
     """Something is still to be stopped there that its configuration has no more."""
 
     @property
-    def life(self) -> Life:
+    def lease_id(self) -> LeaseId:
         """The incarnation and round that the sender speaks for."""
-        return Life(self.incarnation, self.round) if self.incarnation else NO_LIFE
+        return LeaseId(self.incarnation, self.generation) if self.incarnation else NO_LEASE_ID
 
     @cached_property
-    def essence(self) -> tuple[object, ...]:
+    def decision_fields(self) -> tuple[object, ...]:
         """What of it a decision may rest on, beside its time and its echo."""
         return (
             self.incarnation,
-            self.round,
-            self.lapsed,
-            self.seat,
+            self.generation,
+            self.expired,
+            self.lease_state,
             self.revision,
             self.voters,
             self.groups,
-            self.accusations,
+            self.suspicions,
             self.relays,
-            self.scars,
-            self.credits,
+            self.stale_suspicions,
+            self.ackers,
             self.epochs,
-            self.sound,
-            self.leaving,
+            self.zk_usable,
+            self.shutting_down,
             self.fences,
         )
 
-    def word(self, group: GroupName) -> GroupWord | None:
+    def report(self, group: GroupName) -> GroupReport | None:
         """Return the sender's word on one group, if it says any."""
         return self._words.get(group)
 
     @cached_property
-    def _words(self) -> dict[GroupName, GroupWord]:
+    def _words(self) -> dict[GroupName, GroupReport]:
         return {word.group: word for word in self.groups}
 
 
@@ -220,25 +220,27 @@ VOTERS_MAX = 7
 """Beyond seven, every voter more costs heartbeats and makes nothing safer (as in ZooKeeper)."""
 
 
-class Hearing:
+class Reassembler:
     """Puts together what one peer says in parts."""
 
-    __slots__ = ("_before", "_key", "_pieces", "is_whole")
+    __slots__ = ("_before", "_key", "_pieces", "is_complete")
 
     def __init__(self) -> None:
         self._key = (0, 0, 0)
-        self._pieces: dict[int, tuple[GroupWord, ...]] = {}
+        self._pieces: dict[int, tuple[GroupReport, ...]] = {}
         """The words of this wording's parts."""
-        self._before: tuple[GroupWord, ...] = ()
+        self._before: tuple[GroupReport, ...] = ()
         """What it said last that was heard as a whole."""
-        self.is_whole = False
+        self.is_complete = False
         """All parts of its present wording were heard."""
 
     def lacks(self, part: Heartbeat) -> bool:
         """Tell whether this part of its wording was not heard yet."""
-        return part.parts > 1 and not (self._key == _key(part) and part.part in self._pieces)
+        return part.fragment_count > 1 and not (
+            self._key == _key(part) and part.fragment in self._pieces
+        )
 
-    def put_together(self, part: Heartbeat) -> Heartbeat:
+    def add_fragment(self, part: Heartbeat) -> Heartbeat:
         """Return a heartbeat with all words of its wording; where one is missing, the one before.
 
         The part belongs to the newest heartbeat heard (rule 3).
@@ -247,27 +249,27 @@ class Hearing:
             self._before = ()
         if self._key != _key(part):
             self._key, self._pieces = _key(part), {}
-        if part.parts == 1:
-            self._before, self.is_whole = part.groups, True
+        if part.fragment_count == 1:
+            self._before, self.is_complete = part.groups, True
             return part
-        self._pieces[part.part] = part.groups
-        self.is_whole = len(self._pieces) == part.parts
+        self._pieces[part.fragment] = part.groups
+        self.is_complete = len(self._pieces) == part.fragment_count
         words = tuple(word for words in self._pieces.values() for word in words)
-        if self.is_whole:
+        if self.is_complete:
             self._before = words
         latest = {word.group: word for word in (*self._before, *words)}
         return replace(part, groups=tuple(latest.values()))
 
 
 def _key(part: Heartbeat) -> tuple[int, int, int]:
-    return part.incarnation, part.wording, part.parts
+    return part.incarnation, part.payload_id, part.fragment_count
 
 
 BODY_MAX = 1171
 """Bytes of an encoded heartbeat: 1,204 (see `wire`) less the head and the MAC."""
 ROOM_MIN = 256
 """Bytes that must be left for words and a note; the longest word on a group takes 148."""
-NOTE_BYTES = 97
+ATTRIBUTE_BYTES = 97
 """Are left free in every heartbeat: what a promotion score of another node takes at most."""
 
 _LARGEST = 2**63 - 1
@@ -286,30 +288,32 @@ def frame_bytes(nodes: Iterable[NodeName]) -> int:
     """
     names = sorted(nodes, key=len, reverse=True)
     voting = tuple(names[:VOTERS_MAX])
-    accused = tuple(Accusation(name, _NUMBER, _NUMBER) for name in names[VOTERS_MAX:])
+    accused = tuple(Suspicion(name, _NUMBER, _NUMBER) for name in names[VOTERS_MAX:])
     worst = Heartbeat(
         cluster="c" * 32,
         sender=names[0],
         incarnation=_NUMBER,
-        round=_NUMBER,
+        generation=_NUMBER,
         sequence=0,
         sent=_LARGEST,
-        answer=True,
-        seat="settling",
-        lapsed=True,
+        is_reply=True,
+        lease_state="settling",
+        expired=True,
         lease=_LARGEST,
         revision=_NUMBER,
         voters=_NUMBER,
         lateness=_LARGEST,
         echo=None,
-        accusations=accused,
-        credits=voting,
+        suspicions=accused,
+        ackers=voting,
         config="d" * 16,
         version="v" * 16,
-        scars=voting,
+        stale_suspicions=voting,
         boot="b" * 8,
         time=_LARGEST,
-        fences=tuple(FenceWord(name, _NUMBER, _NUMBER, True, True) for name in names[:FENCES_MAX]),
+        fences=tuple(
+            FenceReport(name, _NUMBER, _NUMBER, True, True) for name in names[:FENCES_MAX]
+        ),
     )
     return size(worst) + ADDRESS_BYTES
 
@@ -319,10 +323,10 @@ def size(said: object) -> int:
     return len(_ENCODER.encode(said))
 
 
-Said = GroupWord | Relay | tuple[GroupName, Epoch]
+Said = GroupReport | Relay | tuple[GroupName, Epoch]
 
 
-class Speech:
+class Fragmenter:
     """Splits what one node says, and numbers its wordings: evenly, or oddly."""
 
     def __init__(self, nodes: Iterable[NodeName], odd: bool = False) -> None:
@@ -333,12 +337,12 @@ class Speech:
 
     def configure(self, nodes: Iterable[NodeName]) -> None:
         """Make room for these names. What is said is dealt anew, under a number of its own."""
-        self._room = BODY_MAX - frame_bytes(nodes) - NOTE_BYTES
+        self._room = BODY_MAX - frame_bytes(nodes) - ATTRIBUTE_BYTES
         self._said: tuple[object, ...] = ()
 
     def split(self, body: Heartbeat) -> list[Heartbeat]:
         """Return the parts of a heartbeat that has yet to be addressed: mostly one, itself."""
-        if size(body) + ADDRESS_BYTES + NOTE_BYTES <= BODY_MAX:
+        if size(body) + ADDRESS_BYTES + ATTRIBUTE_BYTES <= BODY_MAX:
             return [body]
         said = (body.groups, body.epochs, body.relays)
         if said != self._said:
@@ -368,10 +372,10 @@ def _deal(said: Iterable[Said], limit: int) -> Iterable[list[Said]]:
 def _part(frame: Heartbeat, share: list[Said], number: int, of: int, wording: int) -> Heartbeat:
     return replace(
         frame,
-        part=number,
-        parts=of,
-        wording=wording,
-        groups=tuple(one for one in share if isinstance(one, GroupWord)),
+        fragment=number,
+        fragment_count=of,
+        payload_id=wording,
+        groups=tuple(one for one in share if isinstance(one, GroupReport)),
         relays=tuple(one for one in share if isinstance(one, Relay)),
-        epochs=tuple(one for one in share if not isinstance(one, GroupWord | Relay)),
+        epochs=tuple(one for one in share if not isinstance(one, GroupReport | Relay)),
     )

@@ -1,7 +1,7 @@
 """The records in ZooKeeper: typed here, JSON there (`hamgr.model.codec`).
 
 A path is relative to the cluster's root: "" is the root itself, then "leader", "plan",
-"seats/<node>", "config", "requests/<id>", "history/<plan revision>".
+"members/<node>", "config", "requests/<id>", "history/<plan revision>".
 
 What whoever puts an operator's request into ZooKeeper adds to it: an agent, or the CLI alone.
 """
@@ -13,15 +13,15 @@ from msgspec import Struct, field
 from msgspec.structs import replace
 
 from hamgr.model.timing import Timing
-from hamgr.model.types import Epoch, GroupName, Life, Maintenance, NodeName, SeatState
+from hamgr.model.types import Epoch, GroupName, LeaseId, Maintenance, MemberState, NodeName
 
-FORMAT = 1
+FORMAT = 2
 
 ROOT = ""
 LEADER = "leader"
 PLAN = "plan"
 CONFIG = "config"
-SEATS = "seats"
+MEMBERS = "members"
 REQUESTS = "requests"
 HISTORY = "history"
 
@@ -29,14 +29,14 @@ EPOCHS_SKIPPED = 1 << 20
 """By a rebuild: more than any cluster can have given after the copy was made."""
 
 
-class Stored(Struct, frozen=True, kw_only=True, dict=True):
+class BaseRecord(Struct, frozen=True, kw_only=True, dict=True):
     """What every record has: the fields of other versions are kept in `extra`."""
 
     format: int = FORMAT
     extra: dict[str, Any] = field(default_factory=dict)
 
 
-class Root(Stored, frozen=True, kw_only=True):
+class Root(BaseRecord, frozen=True, kw_only=True):
     """Which cluster this is: a random id, so that lost or restored data is noticed (rule 25)."""
 
     cluster_id: str
@@ -44,7 +44,7 @@ class Root(Stored, frozen=True, kw_only=True):
     """Ids that an operator's rebuild replaced."""
 
 
-class Leader(Stored, frozen=True, kw_only=True):
+class Leader(BaseRecord, frozen=True, kw_only=True):
     """Who plans. `node` is empty when the record is vacant."""
 
     term: int
@@ -52,61 +52,61 @@ class Leader(Stored, frozen=True, kw_only=True):
     incarnation: int = 0
 
 
-class Seat(Stored, frozen=True, kw_only=True):
+class MemberRecord(BaseRecord, frozen=True, kw_only=True):
     """A node's persistent record, changed only by compare-and-set on its version."""
 
     incarnation: int
-    round: int
-    state: SeatState
+    generation: int
+    state: MemberState
     by: NodeName
     """Who wrote it: the node itself, or the leader that declared it dead or renewed its round."""
-    why: str = ""
+    reason: str = ""
 
     @cached_property
-    def life(self) -> Life:
+    def lease_id(self) -> LeaseId:
         """The incarnation and round that this seat stands for."""
-        return Life(self.incarnation, self.round)
+        return LeaseId(self.incarnation, self.generation)
 
 
-class Right(Struct, frozen=True, kw_only=True, dict=True):
+class Grant(Struct, frozen=True, kw_only=True, dict=True):
     """Leave to be active for a group, given to one node in one round under one epoch."""
 
     node: NodeName
     incarnation: int
-    round: int
+    generation: int
     epoch: Epoch
 
     @cached_property
-    def life(self) -> Life:
+    def lease_id(self) -> LeaseId:
         """The incarnation and round that this right names."""
-        return Life(self.incarnation, self.round)
+        return LeaseId(self.incarnation, self.generation)
 
 
 class GroupPlan(Struct, frozen=True, kw_only=True, dict=True):
     """What the plan says of one group."""
 
-    holder: Right | None = None
-    heir: Right | None = None
-    leaving: tuple[Right, ...] = ()
+    holder: Grant | None = None
+    successor: Grant | None = None
+    revoked: tuple[Grant, ...] = ()
     handover: bool = False
     """The holder is told to release, and the heir to take over on its word (rule 12)."""
     maintenance: Maintenance = Maintenance.OFF
-    top_epoch: Epoch = 0
+    max_epoch: Epoch = 0
     """The greatest epoch ever given."""
-    unverified: tuple[Right, ...] = ()
+    unclean: tuple[Grant, ...] = ()
     """Rights that went out without their owner's word, where that matters (rules 13, 14): whoever
     becomes active next waits for `stop_within`, or fences their nodes."""
-    stuck: tuple[Epoch, ...] = ()
+    stop_failed: tuple[Epoch, ...] = ()
     """Rights whose nodes cannot get rid of the group: they are waited for until they are fenced, or
     somebody vouches for them (rule 13)."""
-    why: str = ""
+    reason: str = ""
     extra: dict[str, Any] = field(default_factory=dict)
 
     @cached_property
-    def rights(self) -> tuple[Right, ...]:
+    def grants(self) -> tuple[Grant, ...]:
         """Return every right that stands, the holder's first."""
-        first = [right for right in (self.holder, self.heir) if right is not None]
-        return (*first, *self.leaving)
+        first = [grant for grant in (self.holder, self.successor) if grant is not None]
+        return (*first, *self.revoked)
 
 
 UNPLANNED = GroupPlan()
@@ -118,23 +118,23 @@ class Voters(Struct, frozen=True, kw_only=True, dict=True):
 
     number: int
     names: tuple[NodeName, ...]
-    former: tuple[NodeName, ...] = ()
+    outgoing: tuple[NodeName, ...] = ()
     """These count beside the present ones when it is asked whether a round is blocked."""
-    coming: tuple[NodeName, ...] = ()
+    pending: tuple[NodeName, ...] = ()
     """These credit already, and do not count yet."""
 
     @cached_property
     def voting(self) -> tuple[NodeName, ...]:
         """Return all who credit and accuse."""
-        return (*self.names, *self.former, *self.coming)
+        return (*self.names, *self.outgoing, *self.pending)
 
 
-class Fenced(Struct, frozen=True, kw_only=True):
+class FenceRecord(Struct, frozen=True, kw_only=True):
     """That a fence device has cut a node off (rule 13)."""
 
     incarnation: int
-    round: int
-    times: int = 0
+    generation: int
+    count: int = 0
     """How often it was, of late and unless an operator wanted it: the leader forgets each after an
     hour."""
     by: NodeName = ""
@@ -142,12 +142,12 @@ class Fenced(Struct, frozen=True, kw_only=True):
     by_incarnation: int = 0
 
     @property
-    def life(self) -> Life:
+    def lease_id(self) -> LeaseId:
         """The life that this has ended, with all earlier ones."""
-        return Life(self.incarnation, self.round)
+        return LeaseId(self.incarnation, self.generation)
 
 
-class Plan(Stored, frozen=True, kw_only=True):
+class Plan(BaseRecord, frozen=True, kw_only=True):
     """Who holds and who inherits every group; written by the leader only."""
 
     revision: int
@@ -157,24 +157,24 @@ class Plan(Stored, frozen=True, kw_only=True):
     groups: dict[GroupName, GroupPlan] = field(default_factory=dict)
     standby: tuple[NodeName, ...] = ()
     """Nodes that an operator drained: they run no group."""
-    fences: dict[NodeName, Fenced] = {}
+    fences: dict[NodeName, FenceRecord] = {}
     """The last life of each node that fencing ended, as the plan has taken note of it."""
-    renew: NodeName = ""
+    generation_bump: NodeName = ""
     """A node that may claim in its present round, to be given a new one (rule 19)."""
-    why: str = ""
+    reason: str = ""
 
 
-class Config(Stored, frozen=True, kw_only=True):
+class ConfigRecord(BaseRecord, frozen=True, kw_only=True):
     """The configuration document as applied, in TOML; its seal is made with the cluster's key."""
 
     revision: int
     document: str
     digest: str = ""
     applied_by: str = ""
-    seal: str = ""
+    signature: str = ""
 
 
-class Request(Stored, frozen=True, kw_only=True):
+class Request(BaseRecord, frozen=True, kw_only=True):
     """What an operator asked for; the leader answers by writing `state` (open, done or refused) and
     `why`."""
 
@@ -187,7 +187,7 @@ class Request(Stored, frozen=True, kw_only=True):
     """Empty: every group (maintenance); its heir (switchover)."""
     incarnation: int = 0
     """fence, down: which life of the node is meant (`about`), and no later one."""
-    round: int = 0
+    generation: int = 0
     """The round that it had, by the leader's word: fence; down, done."""
     voters: tuple[NodeName, ...] = ()
     times: Timing | None = None
@@ -195,12 +195,12 @@ class Request(Stored, frozen=True, kw_only=True):
     """An operator's word that the owner is certainly down (maintenance-off)."""
     by: str = ""
     state: str = "open"
-    staying: tuple[GroupName, ...] = ()
+    remaining_groups: tuple[GroupName, ...] = ()
     """standby, done: what still runs on the node."""
-    why: str = ""
+    reason: str = ""
 
 
-class History(Stored, frozen=True, kw_only=True):
+class History(BaseRecord, frozen=True, kw_only=True):
     """One change of the plan, for people. Its time is the creation time of its node."""
 
     revision: int
@@ -208,16 +208,16 @@ class History(Stored, frozen=True, kw_only=True):
     lines: tuple[str, ...]
 
 
-Record = Root | Leader | Seat | Plan | Config | Request | History
+Record = Root | Leader | MemberRecord | Plan | ConfigRecord | Request | History
 
 
-def seat_path(node: NodeName) -> str:
+def member_path(node: NodeName) -> str:
     """Return the path of a node's seat."""
-    return f"{SEATS}/{node}"
+    return f"{MEMBERS}/{node}"
 
 
-def about(request: Request, seat: Record | None) -> Request:
+def bind_to_incarnation(request: Request, seat: Record | None) -> Request:
     """Name the life of a node that an operator means, as he says it: an old word ends no later."""
-    if request.kind in ("fence", "down") and isinstance(seat, Seat):
+    if request.kind in ("fence", "down") and isinstance(seat, MemberRecord):
         return replace(request, incarnation=seat.incarnation)
     return request

@@ -22,7 +22,7 @@ class NodeSpec(Struct, frozen=True, kw_only=True):
     name: NodeName
     voter: bool = True
     witness: bool = False
-    start_clean: bool = False
+    standby_after_fencing: bool = False
     """Once it was fenced it runs nothing before an operator has seen to it."""
     attributes: dict[str, str] = {}
     """What the file says of it; what is set while it runs takes its place."""
@@ -37,7 +37,7 @@ class ServiceSpec(Struct, frozen=True, kw_only=True):
     Every one that brings up has the one that takes down."""
     promotable: bool = False
     """Replicas are started on every node of the group, and promoted on the active one."""
-    tells: bool = False
+    has_status: bool = False
     """Its driver can tell whether it is stopped."""
     start_timeout: Duration = 30 * SECOND
     stop_timeout: Duration = 30 * SECOND
@@ -46,9 +46,9 @@ class ServiceSpec(Struct, frozen=True, kw_only=True):
     monitor_interval: Duration = 0
     """0: the service is not monitored."""
     monitor_timeout: Duration = 5 * SECOND
-    restarts: int = 3
+    max_restarts: int = 3
     """Failures within `window` that are mended on the spot."""
-    window: Duration = 60 * SECOND
+    restart_window: Duration = 60 * SECOND
     on_failure: OnFailure = OnFailure.MOVE
     """What the next one does; to move, the holder releases the group (rule 12)."""
 
@@ -80,7 +80,7 @@ class DeviceSpec(Struct, frozen=True, kw_only=True):
     """Before it is asked to cut off: the other side of a race goes first."""
     delay_max: Duration = 0
     """The most that chance adds to the delay."""
-    tells: bool = True
+    has_status: bool = True
     """It has the action status, by which `off` is verified."""
     reboot: bool = True
     """Whom it has cut off it switches on again."""
@@ -92,7 +92,7 @@ FORBIDDEN = -MANDATORY
 """As a preference: never on this node."""
 
 
-class Tie(Struct, frozen=True):
+class Constraint(Struct, frozen=True):
     """What a group wants of its distance to another group."""
 
     group: GroupName
@@ -112,14 +112,14 @@ class GroupSpec(Struct, frozen=True, kw_only=True):
     nodes: tuple[NodeName, ...]
     """In order of preference."""
     services: tuple[ServiceSpec, ...] = ()
-    everywhere: bool = False
+    clone: bool = False
     """It runs on all of its nodes, without a right; it has no addresses."""
     has_addresses: bool = True
     stop_within: Duration = 0
     """Time after a lapse by which everything of the group is certainly down (rule 14)."""
     fencing_required: bool = False
     """Rule 13: a fence device must confirm before another node takes over."""
-    needs: dict[str, str] = {}
+    node_attributes: dict[str, str] = {}
     """What a node's attributes must be, such as {"pingd": ">= 100"}: see speech.attributes."""
     prefer: dict[NodeName, int] = {}
     """Scores of nodes; 0 for those that are not named. FORBIDDEN and less: never there."""
@@ -130,11 +130,11 @@ class GroupSpec(Struct, frozen=True, kw_only=True):
     moves for a better score."""
     priority: int = 0
     """Who is placed first, where there is no room for all: the higher."""
-    beside: tuple[Tie, ...] = ()
+    colocate_with: tuple[Constraint, ...] = ()
     """`with`: on the node where these groups are."""
-    apart: tuple[Tie, ...] = ()
+    anti_colocate_with: tuple[Constraint, ...] = ()
     """Never on the same node as these groups."""
-    requires: tuple[GroupName, ...] = ()
+    start_after: tuple[GroupName, ...] = ()
     """Is not started before these are active somewhere."""
 
 
@@ -179,46 +179,49 @@ class ClusterSpec(Struct, frozen=True, kw_only=True, dict=True):
     def _nodes(self) -> dict[NodeName, NodeSpec]:
         return {node.name: node for node in self.nodes}
 
-    def targets(self, group: GroupSpec) -> list[GroupSpec]:
+    def colocation_targets(self, group: GroupSpec) -> list[GroupSpec]:
         """Return the groups that one must be with."""
         return [
             self._groups[tie.group]
-            for tie in group.beside
+            for tie in group.colocate_with
             if tie.mandatory and tie.group in self._groups
         ]
 
-    def follows(self, group: GroupSpec) -> bool:
+    def is_dependent(self, group: GroupSpec) -> bool:
         """Tell whether a group must be with one that is on one node: it never moves alone."""
-        return any([not target.everywhere for target in self.targets(group)])
+        return any([not target.clone for target in self.colocation_targets(group)])
 
-    def is_tied(self, name: GroupName) -> bool:
+    def has_mandatory_constraint(self, name: GroupName) -> bool:
         """Tell whether a group must be with another, or another with it, or apart from one."""
         return (
-            name in self.foes
-            or name in self.led
-            or (name in self._groups and self.follows(self._groups[name]))
+            name in self.anti_colocated
+            or name in self.dependents
+            or (name in self._groups and self.is_dependent(self._groups[name]))
         )
 
     @cached_property
-    def led(self) -> dict[GroupName, list[GroupName]]:
+    def dependents(self) -> dict[GroupName, list[GroupName]]:
         """Who must be with each group: they move together."""
         found: dict[GroupName, list[GroupName]] = {}
         for group in self.groups:
-            for target in self.targets(group):
+            for target in self.colocation_targets(group):
                 found.setdefault(target.name, []).append(group.name)
         return found
 
-    def near(self, group: GroupSpec) -> list[GroupName]:
+    def colocated(self, group: GroupSpec) -> list[GroupName]:
         """Return the groups on one node that must be with a group, or that it must be with."""
-        names = (*[one.name for one in self.targets(group)], *self.led.get(group.name, ()))
-        return [name for name in names if not self._groups[name].everywhere]
+        names = (
+            *[one.name for one in self.colocation_targets(group)],
+            *self.dependents.get(group.name, ()),
+        )
+        return [name for name in names if not self._groups[name].clone]
 
     @cached_property
-    def foes(self) -> dict[GroupName, tuple[GroupName, ...]]:
+    def anti_colocated(self) -> dict[GroupName, tuple[GroupName, ...]]:
         """Who must be apart from each group, whichever of both says so."""
         found: dict[GroupName, dict[GroupName, None]] = {}
         for group in self.groups:
-            for foe in (tie.group for tie in group.apart if tie.mandatory):
+            for foe in (tie.group for tie in group.anti_colocate_with if tie.mandatory):
                 found.setdefault(group.name, {})[foe] = None
                 found.setdefault(foe, {})[group.name] = None
         return {name: tuple(foes) for name, foes in found.items()}

@@ -15,32 +15,36 @@ class Timing(msgspec.Struct, frozen=True, kw_only=True):
     """Between two heartbeats to the same peer."""
     lease: Duration = 280 * MILLISECOND
     """How old the credits may be on which a node runs anything exclusive."""
-    detection: Duration = 350 * MILLISECOND
+    failure_timeout: Duration = 350 * MILLISECOND
     """Silence after which a voter accuses. 3.5 intervals: never near a multiple of the interval,
     or ordinary loss would accuse on jitter."""
-    claim: Duration = 2 * SECOND
+    lease_ttl: Duration = 2 * SECOND
     """How long a claim in ZooKeeper may stand unrenewed before it is taken for abandoned."""
 
     @property
-    def claim_good(self) -> Duration:
+    def zk_lease_validity(self) -> Duration:
         """Its owner trusts a claim this long after sending its last answered renewal (rule 6)."""
-        return self.claim * 9 // 10
+        return self.lease_ttl * 9 // 10
 
     @property
-    def comfortable(self) -> Duration:
+    def stable_margin(self) -> Duration:
         """Lease that must be left through ten intervals before a claim is given up (rule 7)."""
         return self.lease * 3 // 10
 
 
-def detection_for(lease: Duration) -> Duration:
+def min_failure_timeout(lease: Duration) -> Duration:
     """Return the shortest detection that is safe against a lease of this length (rule 24)."""
     return lease * 12 // 10 + 10 * MILLISECOND
 
 
-def timing_faults(timing: Timing) -> list[tuple[str, str]]:
+def timing_violations(timing: Timing) -> list[tuple[str, str]]:
     """Return each broken inequality as (name of the time, what it must be)."""
-    lease, detection, claim = _ms(timing.lease), _ms(timing.detection), _ms(timing.claim)
-    shortest, five = detection_for(timing.lease), 5 * timing.detection
+    lease, failure_timeout, claim = (
+        _ms(timing.lease),
+        _ms(timing.failure_timeout),
+        _ms(timing.lease_ttl),
+    )
+    shortest, five = min_failure_timeout(timing.lease), 5 * timing.failure_timeout
     inequalities = (
         ("interval", timing.interval >= 5 * MILLISECOND, "interval must be at least 5ms"),
         (
@@ -50,12 +54,12 @@ def timing_faults(timing: Timing) -> list[tuple[str, str]]:
         ),
         (
             "detection",
-            timing.detection >= shortest,
-            f"detection ({detection}) must be at least 1.2 x lease + 10ms ({_ms(shortest)})",
+            timing.failure_timeout >= shortest,
+            f"detection ({failure_timeout}) must be at least 1.2 x lease + 10ms ({_ms(shortest)})",
         ),
         (
             "claim",
-            timing.claim >= five,
+            timing.lease_ttl >= five,
             f"claim ({claim}) must be at least five times detection ({_ms(five)})",
         ),
     )
@@ -66,7 +70,7 @@ def _ms(duration: Duration) -> str:
     return f"{duration / MILLISECOND:g}ms"
 
 
-def times_for(interval: Duration) -> Timing:
+def timing_for_interval(interval: Duration) -> Timing:
     """Return the times that follow from a heartbeat interval: lease 2.8, detection 3.5 of it.
 
     What a take-over takes beside detection, and the 10 ms of room for the dead-man's switch, are
@@ -75,18 +79,22 @@ def times_for(interval: Duration) -> Timing:
     lateness. Below 20 ms, detection grows.
     """
     spared = max(0, Timing().interval - interval) // 16
-    detection = interval * 35 // 10 - spared // MILLISECOND * MILLISECOND
-    within = lease_within(detection) // MILLISECOND * MILLISECOND
+    failure_timeout = interval * 35 // 10 - spared // MILLISECOND * MILLISECOND
+    within = max_lease(failure_timeout) // MILLISECOND * MILLISECOND
     lease = max(interval * 225 // 100, min(interval * 28 // 10, within))
-    return Timing(interval=interval, lease=lease, detection=max(detection, detection_for(lease)))
+    return Timing(
+        interval=interval,
+        lease=lease,
+        failure_timeout=max(failure_timeout, min_failure_timeout(lease)),
+    )
 
 
-def lease_within(detection: Duration) -> Duration:
+def max_lease(failure_timeout: Duration) -> Duration:
     """Return the longest lease that is safe with a detection of this length (rule 24)."""
-    return (detection - 10 * MILLISECOND) * 10 // 12
+    return (failure_timeout - 10 * MILLISECOND) * 10 // 12
 
 
-def reset_within(timeout: Duration) -> Duration:
+def watchdog_reset_time(timeout: Duration) -> Duration:
     """Return how long after its last feeding a watchdog of this timeout has certainly reset.
 
     Two timeouts, since the kernel starts it over once when a process dies that has the device open

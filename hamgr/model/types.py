@@ -26,21 +26,21 @@ NEVER: Instant = 2**62
 """Later than every instant that a node can reach."""
 
 
-class Life(NamedTuple):
+class LeaseId(NamedTuple):
     """One incarnation of a node in one round: what credits, accusations and rights belong to."""
 
     incarnation: int
-    round: int
+    generation: int
 
 
-NO_LIFE = Life(0, 0)
+NO_LEASE_ID = LeaseId(0, 0)
 
 
-class SeatState(str, Enum):
+class MemberState(str, Enum):
     """What a node's seat in ZooKeeper says of it (PROTOCOL: Words)."""
 
-    CLAIMED = "claimed"
-    MEMBER = "member"
+    ZK_LEASE = "zk-lease"
+    ONLINE = "online"
     DEAD = "dead"
     LEFT = "left"
 
@@ -94,7 +94,7 @@ class Power(str, Enum):
     OFF = "off"
 
 
-class Found(str, Enum):
+class ObservedState(str, Enum):
     """In which state a service was found."""
 
     UNKNOWN = "unknown"
@@ -113,7 +113,7 @@ STOP_RETRY: Duration = 2 * SECOND
 """Between two attempts at a stop that failed."""
 RESTART_PAUSE: Duration = 5 * SECOND
 """Before each further restart of a service that failed beyond its limit and has nowhere to go."""
-CLAIM_RETRY: Duration = 1 * SECOND
+ADDRESS_RETRY: Duration = 1 * SECOND
 """Between two attempts at an address for which another machine answers."""
 
 
@@ -126,10 +126,10 @@ class Phase(str, Enum):
     STOPPING = "stopping"
 
 
-class Occasion(Struct, frozen=True):
+class Cause(Struct, frozen=True):
     """Why a group starts or stops: facts for the hooks' environment and for people."""
 
-    why: str
+    reason: str
     planned: bool = False
     origin: NodeName = ""
     target: NodeName = ""

@@ -7,7 +7,7 @@ from collections.abc import Collection
 
 from msgspec.structs import replace
 
-from hamgr.model.spec import FORBIDDEN, MANDATORY, ClusterSpec, GroupSpec, Tie
+from hamgr.model.spec import FORBIDDEN, MANDATORY, ClusterSpec, Constraint, GroupSpec
 from hamgr.model.types import GroupName, NodeName
 from hamgr.placement.model import UNPLACED, Ban, GroupState, PlacementInput
 
@@ -18,11 +18,11 @@ class Ties:
     def __init__(self, specs: dict[GroupName, GroupSpec]) -> None:
         self.followers: dict[GroupName, list[GroupName]] = {}
         """Who must be beside a group; not those that follow them."""
-        self.admirers: dict[GroupName, list[Tie]] = {}
+        self.admirers: dict[GroupName, list[Constraint]] = {}
         """Who would like to be beside a group."""
         self.foes: dict[GroupName, list[GroupName]] = {}
         """Who must be apart from a group, whichever of both says so."""
-        self.shy: dict[GroupName, list[Tie]] = {}
+        self.shy: dict[GroupName, list[Constraint]] = {}
         """Who would like to be apart from a group, whichever of both says so."""
         self.circles: dict[GroupName, int] = {}
         """Groups that are tied, directly or through others, have the same number; others none."""
@@ -38,21 +38,21 @@ class Ties:
         return name in self._wishful
 
     def _note_beside(self, policy: GroupSpec, specs: dict[GroupName, GroupSpec]) -> None:
-        for tie in policy.beside:
+        for tie in policy.colocate_with:
             if tie.group not in specs:
                 continue
             self._join(policy.name, tie.group)
             if tie.mandatory:
                 self.followers.setdefault(tie.group, []).append(policy.name)
             else:
-                self.admirers.setdefault(tie.group, []).append(Tie(policy.name, tie.score))
+                self.admirers.setdefault(tie.group, []).append(Constraint(policy.name, tie.score))
                 self._wishful[policy.name] = self._wishful[tie.group] = True
 
     def _note_apart(self, specs: dict[GroupName, GroupSpec]) -> None:
         """Where both say how much they want to be apart, the stronger wish counts."""
         scores: dict[GroupName, dict[GroupName, int]] = {}
         for name in sorted(specs):
-            for tie in specs[name].apart:
+            for tie in specs[name].anti_colocate_with:
                 if tie.group in specs and tie.group != name:
                     self._join(name, tie.group)
                     for one, other in ((name, tie.group), (tie.group, name)):
@@ -63,7 +63,7 @@ class Ties:
                 if score >= MANDATORY:
                     self.foes.setdefault(name, []).append(other)
                 else:
-                    self.shy.setdefault(name, []).append(Tie(other, score))
+                    self.shy.setdefault(name, []).append(Constraint(other, score))
                     self._wishful[name] = True
 
     def _join(self, one: GroupName, other: GroupName) -> None:
@@ -83,11 +83,11 @@ class Ties:
 def may_be_moved(file: ClusterSpec, group: GroupSpec) -> bool:
     """Tell whether policies may ask for a move of a group although its node is well."""
     return bool(
-        group.beside
-        or group.apart
+        group.colocate_with
+        or group.anti_colocate_with
         or group.failback is not None
-        or group.name in file.led
-        or group.name in file.foes
+        or group.name in file.dependents
+        or group.name in file.anti_colocated
     )
 
 
@@ -138,10 +138,10 @@ class Terms:
         """Return the groups, of one mode, that a group must be beside."""
         return [
             tie.group
-            for tie in policy.beside
+            for tie in policy.colocate_with
             if tie.mandatory
             and tie.group in self.specs
-            and self.specs[tie.group].everywhere is everywhere
+            and self.specs[tie.group].clone is everywhere
         ]
 
     def is_outweighed(self, follower: GroupName, target: GroupName) -> bool:
@@ -188,7 +188,7 @@ class Terms:
         return of_group or of_node
 
     def _tie_bar(self, policy: GroupSpec, node: NodeName) -> Ban | None:
-        for tie in policy.beside:
+        for tie in policy.colocate_with:
             if not tie.mandatory:
                 continue
             if tie.group not in self.specs:
@@ -231,7 +231,7 @@ class Terms:
         return (
             policy.priority >= priority
             and not waits
-            and not policy.everywhere
+            and not policy.clone
             and self.expects(foe, node)
             and not self.can_make_room(policy, {node: name}, priority)
         )
@@ -242,7 +242,7 @@ class Terms:
         found, queue = {policy.name: True}, [policy]
         while queue:
             one = queue.pop()
-            for other in (*one.requires, *self.targets(one, everywhere=False)):
+            for other in (*one.start_after, *self.targets(one, everywhere=False)):
                 if other in self.specs and other not in found:
                     found[other] = True
                     queue.append(self.specs[other])
@@ -295,7 +295,7 @@ class Terms:
 
         `soon`: also for what it requires and can be active soon.
         """
-        for required in policy.requires:
+        for required in policy.start_after:
             if required not in self.specs:
                 return f"{required} is not configured"
             if not self.state(required).up:
@@ -344,7 +344,7 @@ class Terms:
         if node not in policy.nodes:
             return NO
         fitness = fitness_by(self.ban(policy, node))
-        for tie in policy.beside:
+        for tie in policy.colocate_with:
             if fitness and tie.mandatory and tie.group not in self.assignments:
                 fitness = min(fitness, self.fitness(tie.group, node))
         return fitness
@@ -361,7 +361,7 @@ class Terms:
             ("service score", state.scores.get(node, 0)),
             ("node health", there.score if there is not None else 0),
         ]
-        for tie in policy.beside:
+        for tie in policy.colocate_with:
             if not tie.mandatory and tie.group not in beside and self.is_at(tie.group, node):
                 parts.append((f"with {tie.group}", tie.score))
         for tie in self.ties.admirers.get(policy.name, ()):
@@ -438,7 +438,7 @@ class Terms:
 def _as_met(ban: Ban, state: GroupState, node: NodeName) -> Ban:
     """Return a bar as a group meets it that is there already, or is not."""
     if ban.spares_running and (node == state.holder or node in state.up):
-        return Ban(ban.why, last_resort=True)
+        return Ban(ban.reason, last_resort=True)
     return ban
 
 
@@ -459,15 +459,11 @@ def as_important(specs: dict[GroupName, GroupSpec]) -> dict[GroupName, GroupSpec
     """Return policies by which what a group requires is at least as important as that group; not
     what runs everywhere, as each node decides by itself which of two such groups it has."""
     found = dict(specs)
-    queue = [policy for policy in specs.values() if policy.requires]
+    queue = [policy for policy in specs.values() if policy.start_after]
     while queue:
         policy = queue.pop()
-        for name in policy.requires:
-            if (
-                name in found
-                and not found[name].everywhere
-                and (found[name].priority < policy.priority)
-            ):
+        for name in policy.start_after:
+            if name in found and not found[name].clone and (found[name].priority < policy.priority):
                 found[name] = replace(found[name], priority=policy.priority)
                 queue.append(found[name])
     return found
@@ -481,11 +477,11 @@ def decision_order(specs: dict[GroupName, GroupSpec]) -> list[GroupName]:
     ask who requires whom.
     """
     specs = as_important(specs)
-    ranked = sorted(specs, key=lambda name: (-specs[name].priority, specs[name].everywhere, name))
-    beside = {name: [tie.group for tie in policy.beside] for name, policy in specs.items()}
+    ranked = sorted(specs, key=lambda name: (-specs[name].priority, specs[name].clone, name))
+    beside = {name: [tie.group for tie in policy.colocate_with] for name, policy in specs.items()}
     needs = {
         name: beside[name]
-        + [one for one in policy.requires if one in specs and not specs[one].everywhere]
+        + [one for one in policy.start_after if one in specs and not specs[one].clone]
         for name, policy in specs.items()
     }
     # Where both go in a circle, what a group is to be with counts.

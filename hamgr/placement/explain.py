@@ -37,7 +37,7 @@ def why_not(decision: Decision, node: NodeName, trouble: str = "") -> str:
     if node in decision.up and node in decision.assignment.nodes:
         return f"it is: {headline(decision)}"
     if node in decision.assignment.nodes:
-        if decision.why in AS_IT_IS or not (decision.everywhere or node == decision.holder):
+        if decision.reason in AS_IT_IS or not (decision.clone or node == decision.holder):
             return headline(decision)
         because = trouble or decision.assignment.waits
         return (
@@ -54,12 +54,12 @@ def _what(decision: Decision) -> str:
     if not nodes:
         return f"leaves {holder} and runs nowhere" if holder else "runs nowhere"
     ban = decision.candidates[0].ban if decision.candidates else None
-    last = ban is not None and ban.last_resort and decision.why not in AS_IT_IS
+    last = ban is not None and ban.last_resort and decision.reason not in AS_IT_IS
     resort = " as a last resort" if last else ""
-    as_is = decision.why in AS_IT_IS or all(node in decision.up for node in nodes)
-    if decision.everywhere:
+    as_is = decision.reason in AS_IT_IS or all(node in decision.up for node in nodes)
+    if decision.clone:
         return f"{'runs' if as_is else 'shall run'} on {', '.join(nodes)}{resort}"
-    if decision.why in AS_IT_IS and not decision.up:
+    if decision.reason in AS_IT_IS and not decision.up:
         return f"is left to {nodes[0]}"
     if holder == nodes[0]:
         return f"{'stays' if as_is else 'shall be'} on {holder}{resort}"
@@ -71,14 +71,14 @@ def _what(decision: Decision) -> str:
 def _because(decision: Decision) -> str:
     holder, node = decision.holder, decision.assignment.node
     if not node:
-        return decision.why or "no node can have it"
+        return decision.reason or "no node can have it"
     if holder and holder != node:
         left = [candidate for candidate in decision.candidates if candidate.node == holder]
         return f"{holder} " + (_left(decision, left[0]) if left else "is not among its nodes")
     best = _best_lost(decision)
     if best is not None:
         return f"{_would_score(decision, best)}, but {best.rejection}"
-    return decision.why
+    return decision.reason
 
 
 def _left(decision: Decision, holder: Candidate) -> str:
@@ -86,7 +86,7 @@ def _left(decision: Decision, holder: Candidate) -> str:
         return (
             f"scores {holder.score}, and {decision.assignment.node} {decision.candidates[0].score}"
         )
-    return f"is out ({holder.ban.why if holder.ban is not None else holder.rejection})"
+    return f"is out ({holder.ban.reason if holder.ban is not None else holder.rejection})"
 
 
 def _best_lost(decision: Decision) -> Candidate | None:
@@ -102,13 +102,13 @@ def _best_lost(decision: Decision) -> Candidate | None:
 
 
 def _against(decision: Decision, candidate: Candidate) -> str:
-    if decision.why in AS_IT_IS:
-        return decision.why
+    if decision.reason in AS_IT_IS:
+        return decision.reason
     chosen = decision.candidates[0]
     runs = chosen.node in decision.up
     if candidate.ban is not None:
         last = candidate.ban.last_resort and decision.assignment.nodes
-        return candidate.ban.why + (
+        return candidate.ban.reason + (
             f"; only if no other node can have it, and {chosen.node} can" if last else ""
         )
     if candidate.rejection:
@@ -136,7 +136,7 @@ def _line(decision: Decision, candidate: Candidate, width: int) -> str:
     barred = candidate.ban is not None and not candidate.ban.last_resort
     score = "-" if barred else str(candidate.score)
     parts = "" if barred else ", ".join(f"{name} {value}" for name, value in candidate.parts)
-    remark = candidate.ban.why if candidate.ban is not None else candidate.rejection
+    remark = candidate.ban.reason if candidate.ban is not None else candidate.rejection
     if candidate.ban is not None and candidate.ban.last_resort:
         remark += " (last resort)"
     mark = "*" if candidate.node in decision.assignment.nodes else " "

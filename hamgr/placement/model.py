@@ -14,7 +14,7 @@ from hamgr.model.types import NEVER, GroupName, Instant, NodeName
 class Ban(Struct, frozen=True):
     """Why a node cannot have a group, in words that follow "n1:"."""
 
-    why: str
+    reason: str
     last_resort: bool = False
     """The node is used if no other can have the group at all."""
     spares_running: bool = False
@@ -122,10 +122,10 @@ class Decision(Struct, frozen=True, kw_only=True):
     """Where it belonged."""
     up: tuple[NodeName, ...] = ()
     """Where it was active: completely started."""
-    everywhere: bool = False
+    clone: bool = False
     candidates: tuple[Candidate, ...] = ()
     """Every node of its list, the chosen one first, then by rank."""
-    why: str = ""
+    reason: str = ""
     """What decided, in one clause: "the highest score"."""
 
 

@@ -44,7 +44,7 @@ class Choice:
         self.unheeded: GroupName = ""
         """It must be beside this one, could run elsewhere alone, and is less important."""
         self.lost: dict[NodeName, str] = {}
-        self.why = ""
+        self.reason = ""
         self.wake: Instant = NEVER
 
     def make(self) -> NodeName:
@@ -65,7 +65,7 @@ class Choice:
             self._think_of_rivals(self._leave_last_node)
         best = self._best() if self.nodes else ""
         if best and best == self.holder and self.unheeded:
-            self.why += f"; {self.unheeded} would have it move, but is less important"
+            self.reason += f"; {self.unheeded} would have it move, but is less important"
         return best
 
     def parts(self, node: NodeName) -> Parts:
@@ -89,13 +89,13 @@ class Choice:
     def _names(self) -> list[GroupName]:
         return [member.name for member in self.members]
 
-    def _keep(self, kept: list[NodeName], lost: str, why: str) -> bool:
+    def _keep(self, kept: list[NodeName], lost: str, reason: str) -> bool:
         """Drop every other node, if any is left then: why that one is `lost`, and why one stays."""
         if not kept:
             return False
         if len(kept) < len(self.nodes):
             self.lost.update((node, lost) for node in self.nodes if node not in kept)
-            self.nodes, self.why = kept, why
+            self.nodes, self.reason = kept, reason
         return True
 
     def _drop_barred(self) -> None:
@@ -119,10 +119,10 @@ class Choice:
                 not terms.is_outweighed(name, self.policy.name)
                 and all(terms.fitness(name, node) == NO for node in self.nodes)
             ):
-                why = f"{name}, which must be with {self.policy.name}, could not run there"
-                self.lost.update((node, why) for node in self.nodes)
+                reason = f"{name}, which must be with {self.policy.name}, could not run there"
+                self.lost.update((node, reason) for node in self.nodes)
                 self.nodes = [self.holder]
-                self.why = f"{name} must be with it and could not run elsewhere"
+                self.reason = f"{name} must be with it and could not run elsewhere"
                 return
 
     @property
@@ -154,7 +154,7 @@ class Choice:
             soon = f"{coming[0]} is about to be able to have it"
             self.lost.update((node, soon) for node in taken)
             self.nodes = [node for node in self.nodes if node not in taken] or [self.holder]
-            self.why = f"{self._is_there(self.policy)}, and {soon}"
+            self.reason = f"{self._is_there(self.policy)}, and {soon}"
 
     def _drop_where_it_waits(self, member: GroupSpec) -> None:
         """Who runs does not go where it could not be started yet."""
@@ -168,19 +168,19 @@ class Choice:
         if any(waits.values()):
             it = "it" if member is self.policy else member.name
             self.lost.update(
-                (node, f"{it} could not be started there yet: {why}")
-                for node, why in waits.items()
-                if why
+                (node, f"{it} could not be started there yet: {reason}")
+                for node, reason in waits.items()
+                if reason
             )
             self.nodes = [node for node in self.nodes if not waits.get(node)] or [self.holder]
-            self.why = f"{self._is_there(member)}, and could not be started elsewhere yet"
+            self.reason = f"{self._is_there(member)}, and could not be started elsewhere yet"
 
     def _leave_room_while_it_waits(self) -> None:
         """Who cannot be started anywhere for now takes no node on which another one is, nor any
         that one without a place could have (rule 18)."""
         terms, name = self.terms, self.policy.name
-        why = "" if terms.state(name).up else self._what_it_waits_for()
-        for foe in terms.ties.foes[name] if why else ():
+        reason = "" if terms.state(name).up else self._what_it_waits_for()
+        for foe in terms.ties.foes[name] if reason else ():
             able = [
                 node
                 for node in terms.specs[foe].nodes
@@ -189,15 +189,16 @@ class Choice:
             there = [node for node in able if node in terms.foreseen[foe]] or able
             taken = [node for node in self.nodes if foe not in terms.assignments and node in there]
             if taken:
-                self.why = f"{why} ({foe}, which must be apart, goes on meanwhile)"
+                self.reason = f"{reason} ({foe}, which must be apart, goes on meanwhile)"
                 self.lost.update(
-                    (node, f"{foe}, which must be apart, has it as long as {why}") for node in taken
+                    (node, f"{foe}, which must be apart, has it as long as {reason}")
+                    for node in taken
                 )
                 self.nodes = [node for node in self.nodes if node not in taken]
 
     def _what_it_waits_for(self) -> str:
         policy, terms = self.policy, self.terms
-        for name in (policy.name, *policy.requires, *terms.targets(policy, everywhere=False)):
+        for name in (policy.name, *policy.start_after, *terms.targets(policy, everywhere=False)):
             node, since = terms.state(name).unfenced
             due = since + FENCING_PATIENCE
             if node and not terms.state(name).up and terms.situation.now >= due:
@@ -254,7 +255,7 @@ class Choice:
         """A follower may have to be beside another group too, which is not decided yet."""
         terms, known = self.terms, {member.name: True for member in self.members}
         for member in self.members[1:]:
-            for tie in member.beside:
+            for tie in member.colocate_with:
                 if tie.mandatory and tie.group not in terms.assignments and tie.group not in known:
                     known[tie.group] = True
                     self.members.append(terms.specs[tie.group])
@@ -263,7 +264,7 @@ class Choice:
         """Who runs on one of these nodes stays there, unless its failback lets it go."""
         for member in self.members:
             holder = self.terms.state(member.name).holder
-            if len(self.nodes) < 2 or holder not in self.nodes or member.everywhere:
+            if len(self.nodes) < 2 or holder not in self.nodes or member.clone:
                 continue
             itself = member is self.policy
             failback = "failback" if itself else f"{member.name}'s failback"
@@ -349,7 +350,7 @@ class Choice:
     def _give_way(self, member: GroupSpec, rival: GroupSpec) -> None:
         """Who runs moves for one that is as important and would have no node, or a last resort; if
         that one runs everywhere, it has to be more important."""
-        priority = max(member.priority, self.policy.priority) + rival.everywhere
+        priority = max(member.priority, self.policy.priority) + rival.clone
         if (
             self.holder
             and rival.priority >= priority
@@ -392,7 +393,7 @@ class Choice:
         """The highest score; among equals the holder, then the first of the group's list."""
         if len(self.nodes) == 1:
             targets = self.terms.targets(self.policy, everywhere=False)
-            self.why = self.why or (
+            self.reason = self.reason or (
                 f"it must be with {' and '.join(targets)}"
                 if targets
                 else "no other node can have it"
@@ -405,7 +406,7 @@ class Choice:
             for node, (score, _) in zip(self.nodes, scores, strict=True)
             if score == max(scores)[0]
         ]
-        self.why = (
+        self.reason = (
             "it has the highest score"
             if len(equals) == 1
             else f"{self._is_there(self.policy)}, and no node has a higher score"
@@ -425,7 +426,7 @@ def heirs(
     that one; `spots`: of the groups that were decided before.
     """
     assignment = terms.assignments[policy.name]
-    if policy.everywhere or not assignment or terms.state(policy.name).maintenance:
+    if policy.clone or not assignment or terms.state(policy.name).maintenance:
         return ()
     able = [node for node in policy.nodes if node != assignment[0] and _able(terms, policy, node)]
     if not able:
@@ -459,7 +460,7 @@ def _company(
     return sum(
         [
             tie.score
-            for tie in policy.beside
+            for tie in policy.colocate_with
             if not tie.mandatory
             and tie.group in assignments
             and terms.is_at(tie.group, own)
@@ -526,11 +527,11 @@ def place(situation: PlacementInput, account_for: Collection[GroupName] = ()) ->
                 assignment=assignments[name],
                 holder=terms.state(name).holder,
                 up=terms.state(name).up,
-                everywhere=terms.specs[name].everywhere,
+                clone=terms.specs[name].clone,
                 candidates=tuple(candidates),
-                why=why,
+                reason=reason,
             )
-            for name, (candidates, why) in placer.decisions.items()
+            for name, (candidates, reason) in placer.decisions.items()
         },
     )
 
@@ -562,10 +563,10 @@ class _Placer:
         bans = {node: terms.ban(policy, node) for node in policy.nodes} if asked else {}
         if policy.name in terms.assignments:
             assignment = terms.assignments[policy.name]
-            choice.why = terms.state(policy.name).fixed or MAINTAINED
-        elif policy.everywhere:
+            choice.reason = terms.state(policy.name).fixed or MAINTAINED
+        elif policy.clone:
             assignment = self._everywhere(policy)
-            choice.why = "wherever it can" if assignment else ""
+            choice.reason = "wherever it can" if assignment else ""
         else:
             node = choice.make()
             assignment = (node,) if node else ()
@@ -581,7 +582,7 @@ class _Placer:
                 for node in policy.nodes
             ]
             candidates.sort(key=lambda one: _rank(one, assignment))
-            self.decisions[policy.name] = candidates, choice.why
+            self.decisions[policy.name] = candidates, choice.reason
         terms.decide(policy.name, assignment)
 
     def _everywhere(self, policy: GroupSpec) -> tuple[NodeName, ...]:
@@ -607,7 +608,7 @@ def _waits(terms: Terms, policy: GroupSpec) -> str:
 
     Groups that run already are not asked: a failover of what they require does not stop them.
     """
-    if not policy.requires and not policy.beside:
+    if not policy.start_after and not policy.colocate_with:
         return ""
     up, assignment = terms.state(policy.name).up, terms.assignments[policy.name]
     return (

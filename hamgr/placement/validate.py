@@ -57,7 +57,7 @@ def _numbers(policy: GroupSpec) -> list[Fault]:
         found.append(("stickiness", f"{policy.stickiness} is negative; write 0 or more"))
     if policy.failback is not None and policy.failback < 0:
         found.append(("failback", "is a negative time; write 0s or more"))
-    for key, ties in (("with", policy.beside), ("apart", policy.apart)):
+    for key, ties in (("with", policy.colocate_with), ("apart", policy.anti_colocate_with)):
         found += [
             (
                 key,
@@ -73,9 +73,9 @@ def _numbers(policy: GroupSpec) -> list[Fault]:
 def _names(policy: GroupSpec, known: dict[GroupName, GroupSpec]) -> list[Fault]:
     found = []
     for key, names in (
-        ("with", [tie.group for tie in policy.beside]),
-        ("apart", [tie.group for tie in policy.apart]),
-        ("requires", list(policy.requires)),
+        ("with", [tie.group for tie in policy.colocate_with]),
+        ("apart", [tie.group for tie in policy.anti_colocate_with]),
+        ("requires", list(policy.start_after)),
     ):
         for number, name in enumerate(names):
             if name in names[:number]:
@@ -88,7 +88,7 @@ def _names(policy: GroupSpec, known: dict[GroupName, GroupSpec]) -> list[Fault]:
 
 
 def _mode(policy: GroupSpec) -> list[Fault]:
-    if not policy.everywhere:
+    if not policy.clone:
         return []
     found = []
     if policy.has_addresses:
@@ -110,15 +110,15 @@ def _mode(policy: GroupSpec) -> list[Fault]:
 
 
 def _circles(known: dict[GroupName, GroupSpec]) -> list[Fault]:
-    beside = {name: [tie.group for tie in policy.beside] for name, policy in known.items()}
+    beside = {name: [tie.group for tie in policy.colocate_with] for name, policy in known.items()}
     # What runs everywhere is to be up before who must be with it is started, as what is required.
     requires = {
         name: [
-            *policy.requires,
+            *policy.start_after,
             *(
                 tie.group
-                for tie in policy.beside
-                if tie.mandatory and tie.group in known and known[tie.group].everywhere
+                for tie in policy.colocate_with
+                if tie.mandatory and tie.group in known and known[tie.group].clone
             ),
         ]
         for name, policy in known.items()
@@ -168,7 +168,7 @@ def _contradictions(policy: GroupSpec, known: dict[GroupName, GroupSpec]) -> lis
         return []
     found = []
     for name in together:
-        for tie in known[name].apart:
+        for tie in known[name].anti_colocate_with:
             if tie.mandatory and tie.group in together:
                 found.append(
                     Fault(
@@ -188,9 +188,9 @@ def _contradictions(policy: GroupSpec, known: dict[GroupName, GroupSpec]) -> lis
 def _rivals(policy: GroupSpec, known: dict[GroupName, GroupSpec]) -> list[Fault]:
     """Find who must be apart from a group though both must be with a third one, on one node."""
     ours, found = _together(policy.name, known), []
-    for tie in policy.apart:
+    for tie in policy.anti_colocate_with:
         theirs = _together(tie.group, known)
-        common = [name for name in ours if name in theirs and not known[name].everywhere]
+        common = [name for name in ours if name in theirs and not known[name].clone]
         if tie.mandatory and common and tie.group not in ours and policy.name not in theirs:
             found.append(
                 Fault(
@@ -207,7 +207,7 @@ def _together(name: GroupName, known: dict[GroupName, GroupSpec]) -> Sequence[Gr
     found = {name: True}
     queue = [name]
     while queue:
-        for tie in known[queue.pop(0)].beside:
+        for tie in known[queue.pop(0)].colocate_with:
             if tie.mandatory and tie.group not in found:
                 found[tie.group] = True
                 queue.append(tie.group)

@@ -3,7 +3,7 @@
 import random
 from collections.abc import Callable
 
-from hamgr.model.events import AddressesClaimed, AddressesDisturbed, AddressesWithdrawn, Event
+from hamgr.model.events import AddressesAdded, AddressesDisturbed, AddressesRemoved, Event
 from hamgr.model.types import MICROSECOND, MILLISECOND, Duration, Epoch, GroupName, Instant
 from hamgr.simulation.clock import Scheduler
 from hamgr.simulation.kernel import Kernel
@@ -52,7 +52,7 @@ class AddressWork:
         claim = self._claims.pop(group, None)
         if claim is not None:
             self._kernel.recheck(group)
-            self._post(AddressesClaimed(group=group, epoch=claim, ok=False, why="withdrawn"))
+            self._post(AddressesAdded(group=group, epoch=claim, ok=False, reason="withdrawn"))
         if group in self._renewed:
             self._renewed.remove(group)
         self._later(group, NETLINK_TIME, self._withdrawn, group, epoch)
@@ -95,8 +95,8 @@ class AddressWork:
         if not ok:
             self._kernel.recheck(group)
         self._post(
-            AddressesClaimed(
-                group=group, epoch=epoch, ok=ok, why="" if ok else "a rival answered the probe"
+            AddressesAdded(
+                group=group, epoch=epoch, ok=ok, reason="" if ok else "a rival answered the probe"
             )
         )
 
@@ -107,7 +107,7 @@ class AddressWork:
         if ok:
             self._kernel.remove(group)
         self._post(
-            AddressesWithdrawn(group=group, epoch=epoch, ok=ok, why="" if ok else "netlink: EBUSY")
+            AddressesRemoved(group=group, epoch=epoch, ok=ok, reason="" if ok else "netlink: EBUSY")
         )
 
     def _tightened(self, group: GroupName, epoch: Epoch) -> None:
@@ -119,8 +119,8 @@ class AddressWork:
             if group not in self._renewed:
                 self._renewed.append(group)
         self._post(
-            AddressesClaimed(
-                group=group, epoch=epoch, ok=ok, why="" if ok else "the address is not there"
+            AddressesAdded(
+                group=group, epoch=epoch, ok=ok, reason="" if ok else "the address is not there"
             )
         )
 

@@ -14,11 +14,11 @@ from hamgr.model.events import (
     DeadlineSet,
     Event,
     HeartbeatReceived,
-    LoopWasLate,
-    MaintenanceKept,
+    LoopDelayed,
+    MaintenanceSaved,
     RecordRead,
     ServiceAnswered,
-    StopAsked,
+    StopRequested,
     Tick,
 )
 from hamgr.model.heartbeat import Heartbeat
@@ -27,10 +27,10 @@ from hamgr.model.types import (
     MICROSECOND,
     MILLISECOND,
     Duration,
-    Found,
     GroupName,
     Instant,
     NodeName,
+    ObservedState,
 )
 from hamgr.simulation.addresses import AddressWork
 from hamgr.simulation.clock import Action
@@ -50,12 +50,12 @@ SOCKET_BUFFER = 200
 """Datagrams that the kernel keeps for a frozen process."""
 ACTIONS = frozenset(
     {
-        fx.ClaimAddresses,
-        fx.WithdrawAddresses,
-        fx.LoosenAddresses,
-        fx.TightenAddresses,
+        fx.AddAddresses,
+        fx.RemoveAddresses,
+        fx.PinAddresses,
+        fx.UnpinAddresses,
         fx.RunService,
-        fx.KeepMaintenance,
+        fx.SaveMaintenance,
     }
 )
 """Effects that touch what a group runs."""
@@ -109,7 +109,7 @@ class Agent:
     def stop(self) -> None:
         """SIGTERM."""
         self._stopping = True
-        self.in_process(self.post, StopAsked(why="asked to stop"))
+        self.in_process(self.post, StopRequested(reason="asked to stop"))
 
     def die(self, flush: bool) -> None:
         """The process is gone; `flush`: the kernel still sends what it had written."""
@@ -144,7 +144,7 @@ class Agent:
         found = [
             self._read_datagram(args[0]) for action, args in self._mailbox if action == self.receive
         ]
-        return [(one.sender, one.incarnation) for one in found if not one.answer]
+        return [(one.sender, one.incarnation) for one in found if not one.is_reply]
 
     def _read_datagram(self, datagram: Datagram) -> Heartbeat:
         if isinstance(datagram, Heartbeat):
@@ -200,7 +200,7 @@ class Agent:
         now = max(self._due, self.host.clock.now())
         lateness = self.host.clock.now() - self._due
         if lateness > LATE:
-            self._handle(LoopWasLate(lateness=lateness), now)
+            self._handle(LoopDelayed(lateness=lateness), now)
         if self.engine is None:
             return
         self._handle(Tick(), now)
@@ -269,9 +269,9 @@ class Agent:
     def tell_conditions(self) -> None:
         """Tell the engine whether the interface of its addresses has a carrier."""
         carrier = self.host.carrier
-        why = "" if carrier else "no carrier"
+        reason = "" if carrier else "no carrier"
         for group in self._world.spec.groups:
-            self.post(ConditionChanged(group=group.name, ok=carrier, why=why))
+            self.post(ConditionChanged(group=group.name, ok=carrier, reason=reason))
 
     def _configure(self, spec: ClusterSpec, digest: str) -> None:
         self._world.note(self.host.name, f"GOES BY configuration {digest}")
@@ -299,22 +299,22 @@ class Agent:
             fx.SendHeartbeat: self._send,
             fx.Write: self._write,
             fx.Read: self._read,
-            fx.KeepFacts: self._keep_facts,
-            fx.KeepMaintenance: self._keep_maintenance,
+            fx.SaveClusterState: self._keep_facts,
+            fx.SaveMaintenance: self._keep_maintenance,
             fx.SetDeadline: self._set_deadline,
-            fx.ArmSwitch: self._arm,
-            fx.DisarmSwitch: self._disarm,
-            fx.ClaimAddresses: self._claim,
-            fx.WithdrawAddresses: self._withdraw,
-            fx.LoosenAddresses: self._loosen,
-            fx.TightenAddresses: self._tighten,
+            fx.ArmDeadman: self._arm,
+            fx.DisarmDeadman: self._disarm,
+            fx.AddAddresses: self._claim,
+            fx.RemoveAddresses: self._withdraw,
+            fx.PinAddresses: self._loosen,
+            fx.UnpinAddresses: self._tighten,
             fx.RunService: self._run_service,
             fx.CancelService: self._cancel_service,
             fx.RunDevice: self._run_device,
             fx.CancelDevice: self._cancel_device,
-            fx.TellReplicas: lambda _: None,
-            fx.Report: self._report,
-            fx.BeginNewLife: self._new_life,
+            fx.NotifyReplicas: lambda _: None,
+            fx.Log: self._report,
+            fx.BeginNewIncarnation: self._new_life,
             fx.Exit: self._exit,
         }
 
@@ -333,19 +333,19 @@ class Agent:
         assert self._session is not None
         self._session.read(effect.paths)
 
-    def _keep_facts(self, effect: fx.KeepFacts) -> None:
+    def _keep_facts(self, effect: fx.SaveClusterState) -> None:
         def write() -> None:
             self.host.disk.facts = (effect.cluster_id, effect.revision)
 
         self.disk_work.submit(write)
 
-    def _keep_maintenance(self, effect: fx.KeepMaintenance) -> None:
+    def _keep_maintenance(self, effect: fx.SaveMaintenance) -> None:
         def write() -> None:
             self.host.disk.save_maintenance(effect.group, effect.epoch, effect.on)
 
         life = self.engine
         self.disk_work.submit(
-            write, lambda: self._post_to(life, MaintenanceKept(group=effect.group, on=effect.on))
+            write, lambda: self._post_to(life, MaintenanceSaved(group=effect.group, on=effect.on))
         )
 
     def _set_deadline(self, effect: fx.SetDeadline) -> None:
@@ -363,7 +363,7 @@ class Agent:
             self._asked.remove(serial)
             self._later(100 * MICROSECOND, DeadlineSet(serial=serial))
 
-    def _arm(self, effect: fx.ArmSwitch) -> None:
+    def _arm(self, effect: fx.ArmDeadman) -> None:
         assert self._deadline > self.host.clock.now(), (
             f"{effect.group} armed, but the switch knows of no lease: it acts at once"
         )
@@ -372,28 +372,28 @@ class Agent:
         if self.host.switch is not None:
             self.host.switch.arm(effect.group)
 
-    def _disarm(self, effect: fx.DisarmSwitch) -> None:
+    def _disarm(self, effect: fx.DisarmDeadman) -> None:
         if effect.group in self._armed:
             self._armed.remove(effect.group)
         if self.host.switch is not None:
             self.host.switch.disarm(effect.group)
 
-    def _claim(self, effect: fx.ClaimAddresses) -> None:
+    def _claim(self, effect: fx.AddAddresses) -> None:
         assert self._addresses is not None
         assert effect.group in self._armed, f"{effect.group} claimed, but the switch is not armed"
         self._addresses.claim(effect.group, effect.epoch, effect.probe)
         self._world.watch.started(self.host, effect.group, effect.epoch)
 
-    def _withdraw(self, effect: fx.WithdrawAddresses) -> None:
+    def _withdraw(self, effect: fx.RemoveAddresses) -> None:
         assert self._addresses is not None
         self._addresses.withdraw(effect.group, effect.epoch)
         self._world.watch.changed(self.host, effect.group)
 
-    def _loosen(self, effect: fx.LoosenAddresses) -> None:
+    def _loosen(self, effect: fx.PinAddresses) -> None:
         assert self._addresses is not None
         self._addresses.loosen(effect.group)
 
-    def _tighten(self, effect: fx.TightenAddresses) -> None:
+    def _tighten(self, effect: fx.UnpinAddresses) -> None:
         assert self._addresses is not None
         self._addresses.tighten(effect.group, effect.epoch)
 
@@ -402,7 +402,9 @@ class Agent:
         if effect.action in UPWARD and effect.epoch:
             self._world.watch.started(self.host, effect.group, effect.epoch)
 
-    def _service_answered(self, run: fx.RunService, ok: bool, why: str, found: Found) -> None:
+    def _service_answered(
+        self, run: fx.RunService, ok: bool, reason: str, found: ObservedState
+    ) -> None:
         self._later(
             MILLISECOND,
             ServiceAnswered(
@@ -411,7 +413,7 @@ class Agent:
                 action=run.action,
                 service=run.service,
                 ok=ok,
-                why=why,
+                reason=reason,
                 found=found,
             ),
         )
@@ -430,14 +432,14 @@ class Agent:
         for host in self._world.hosts.values():
             host.device.cancel(self, effect.run)
 
-    def _report(self, effect: fx.Report) -> None:
+    def _report(self, effect: fx.Log) -> None:
         self._world.report(self.host, effect)
 
-    def _new_life(self, effect: fx.BeginNewLife) -> None:
+    def _new_life(self, effect: fx.BeginNewIncarnation) -> None:
         if self._stopping:
             return self._exit(fx.Exit())
         self._above = effect.incarnation_above
-        self._world.note(self.host.name, f"NEW LIFE above {self._above}: {effect.why}")
+        self._world.note(self.host.name, f"NEW LIFE above {self._above}: {effect.reason}")
         self._end_life(flush=True)
         return self._clean_later()
 

@@ -157,8 +157,8 @@ class Wellness:
             plan is None
             or spec is None
             or spec.fencing_required
-            or spec.everywhere
-            or (may_be_moved(world.spec, spec) or spec.requires or may_block(spec))
+            or spec.clone
+            or (may_be_moved(world.spec, spec) or spec.start_after or may_block(spec))
         ):
             return False
         planned = plan.groups.get(name)

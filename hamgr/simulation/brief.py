@@ -1,6 +1,6 @@
 """Records in a few words, for the story of a run."""
 
-from hamgr.model.records import GroupPlan, Leader, Plan, Record, Request, Right, Seat
+from hamgr.model.records import Grant, GroupPlan, Leader, MemberRecord, Plan, Record, Request
 from hamgr.model.types import GroupName, Maintenance
 
 
@@ -10,21 +10,21 @@ def brief(record: Record | None) -> str:
         return "nothing"
     if isinstance(record, Plan):
         groups = "; ".join(_group(name, record.groups[name]) for name in sorted(record.groups))
-        renew = f" renew {record.renew}" if record.renew else ""
-        return f"#{record.revision} {groups}{renew} ({record.why})"
-    if isinstance(record, Seat):
-        return f"{record.incarnation}.{record.round} {record.state.value}"
+        renew = f" renew {record.generation_bump}" if record.generation_bump else ""
+        return f"#{record.revision} {groups}{renew} ({record.reason})"
+    if isinstance(record, MemberRecord):
+        return f"{record.incarnation}.{record.generation} {record.state.value}"
     if isinstance(record, Leader):
         return f"{record.node or 'vacant'} term {record.term}"
     if isinstance(record, Request):
-        return f"{record.kind} {record.group}{record.node} {record.state} {record.why}"
+        return f"{record.kind} {record.group}{record.node} {record.state} {record.reason}"
     return type(record).__name__.lower()
 
 
 def _group(name: GroupName, group: GroupPlan) -> str:
-    words = [name, f"{_right(group.holder)} / {_right(group.heir)}"]
-    if group.leaving:
-        words.append("leaving " + " ".join(_right(right) for right in group.leaving))
+    words = [name, f"{_right(group.holder)} / {_right(group.successor)}"]
+    if group.revoked:
+        words.append("leaving " + " ".join(_right(grant) for grant in group.revoked))
     if group.handover:
         words.append("handover")
     if group.maintenance is not Maintenance.OFF:
@@ -32,7 +32,7 @@ def _group(name: GroupName, group: GroupPlan) -> str:
     return " ".join(words)
 
 
-def _right(right: Right | None) -> str:
-    if right is None:
+def _right(grant: Grant | None) -> str:
+    if grant is None:
         return "-"
-    return f"{right.node}({right.incarnation}.{right.round})e{right.epoch}"
+    return f"{grant.node}({grant.incarnation}.{grant.generation})e{grant.epoch}"

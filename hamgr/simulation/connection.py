@@ -8,13 +8,13 @@ from collections import deque
 from collections.abc import Callable
 from typing import Any, NamedTuple, Protocol
 
-from hamgr.model.records import REQUESTS, ROOT, SEATS
+from hamgr.model.records import MEMBERS, REQUESTS, ROOT
 from hamgr.model.types import MILLISECOND, Duration
 from hamgr.simulation.clock import Action, Scheduler
 from hamgr.simulation.zookeeper import Ensemble, Server
 
 RETRANSMISSION = 200 * MILLISECOND
-FOLDERS = (ROOT, SEATS, REQUESTS)
+FOLDERS = (ROOT, MEMBERS, REQUESTS)
 """Those of which clients want to know what lies in them."""
 
 

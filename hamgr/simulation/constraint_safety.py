@@ -6,7 +6,7 @@ be as old as a heartbeat that is still believed.
 
 from typing import TYPE_CHECKING
 
-from hamgr.model.effects import ClaimAddresses, RunService
+from hamgr.model.effects import AddAddresses, RunService
 from hamgr.model.heartbeat import Heartbeat
 from hamgr.model.spec import GroupSpec
 from hamgr.model.types import SECOND, Duration, Epoch, GroupName, Instant, NodeName
@@ -29,7 +29,7 @@ class TieConduct:
         self._world = world
         self._violate = violate
         self._required = tuple(
-            dict.fromkeys(name for group in world.spec.groups for name in group.requires)
+            dict.fromkeys(name for group in world.spec.groups for name in group.start_after)
         )
         self._said_up: dict[GroupName, Instant] = {}
         """When each group that others require was last said to be up, by anybody."""
@@ -38,11 +38,11 @@ class TieConduct:
     def sent(self, heartbeat: Heartbeat) -> None:
         """An engine sent a heartbeat."""
         for name in self._required:
-            word = heartbeat.word(name)
+            word = heartbeat.report(name)
             if word is not None and word.up:
                 self._said_up[name] = self._world.now
 
-    def does(self, host: "Host", effect: ClaimAddresses | RunService) -> None:
+    def does(self, host: "Host", effect: AddAddresses | RunService) -> None:
         """An engine wants a group started, or goes on with it."""
         group = self._world.spec.group(effect.group)
         if (
@@ -52,7 +52,7 @@ class TieConduct:
             or (isinstance(effect, RunService) and effect.action not in UPWARD)
         ):
             return
-        for foe in self._world.spec.foes.get(group.name, ()):
+        for foe in self._world.spec.anti_colocated.get(group.name, ()):
             if host.active(foe):
                 self._violate(
                     "together",
@@ -64,7 +64,7 @@ class TieConduct:
 
     def _check_required(self, host: "Host", group: GroupSpec) -> None:
         assert host.agent is not None
-        for name in group.requires:
+        for name in group.start_after:
             lately = self._world.now - self._said_up.get(name, -BELIEVED_FOR) < BELIEVED_FOR
             ours = host.agent.engine.controller.groups.get(name)
             if not lately and (ours is None or not ours.is_up()):

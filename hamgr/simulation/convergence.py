@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from typing import TYPE_CHECKING
 
 from hamgr.engine.inspect import Snapshot, snapshot
-from hamgr.model.records import REQUESTS, SEATS
+from hamgr.model.records import MEMBERS, REQUESTS
 from hamgr.model.spec import GroupSpec
 from hamgr.model.types import SECOND, Duration, GroupName, Instant, NodeName, Role
 from hamgr.placement.constraints import may_be_moved
@@ -58,7 +58,7 @@ class Peace:
             since = self._dark_since.pop(group, now)
             self.longest_dark = max(self.longest_dark, now - since)
             changes = self._changes.setdefault(group, [])
-            if now - self.began < self._world.spec.timing.detection:
+            if now - self.began < self._world.spec.timing.failure_timeout:
                 changes.clear()  # who wakes now from the last fault may serve for a moment more
             if not changes or changes[-1] != serving:
                 changes.append(serving)
@@ -72,7 +72,7 @@ class Peace:
         if (
             is_node
             and self._world.watch.on_claim(commit.by)
-            and all(path.startswith(f"{SEATS}/") for path in paths)
+            and all(path.startswith(f"{MEMBERS}/") for path in paths)
         ):
             return
         if not all(path.startswith(REQUESTS) for path in paths):
@@ -117,13 +117,13 @@ class Peace:
         """Say which groups are not where the policies of others want them."""
         for spec in self._world.spec.groups:
             here = self._served_by.get(spec.name, "")
-            for tie in spec.beside:
+            for tie in spec.colocate_with:
                 there = self._served_by.get(tie.group, "")
                 if here and here != there and not _everywhere(self._world, tie.group):
                     yield f"{spec.name} is on {here}, and {tie.group} on {there or 'no node'}"
-            for tie in spec.apart:
+            for tie in spec.anti_colocate_with:
                 there = self._served_by.get(tie.group, "")
-                if there and (here == there or (spec.everywhere and self._rests(spec, there))):
+                if there and (here == there or (spec.clone and self._rests(spec, there))):
                     yield f"{spec.name} and {tie.group} are both on {there}"
 
     def _rests(self, spec: GroupSpec, node: NodeName) -> bool:
@@ -134,21 +134,21 @@ class Peace:
         """Tell whether other groups may keep one from every node."""
         served = self._served_by
         return (
-            any(not served.get(tie.group, "") for tie in spec.beside)
-            or any(tie.group in served for tie in spec.apart)
-            or any(not served.get(name, "") for name in spec.requires)
+            any(not served.get(tie.group, "") for tie in spec.colocate_with)
+            or any(tie.group in served for tie in spec.anti_colocate_with)
+            or any(not served.get(name, "") for name in spec.start_after)
         )
 
     def _scars(self) -> list[str]:
         """Return who stands accused by a voter that hears it (rule 19)."""
-        detection, plan = self._world.spec.timing.detection, self._world.turmoil.plan()
+        detection, plan = self._world.spec.timing.failure_timeout, self._world.turmoil.plan()
         voting = plan.voters.voting if plan is not None else ()
         return [
             f"{snapshot.node} hears {peer.node} and accuses it"
             for snapshot in self._snapshots()
             if snapshot.node in voting
             for peer in snapshot.peers
-            if peer.accused and peer.heard_ago is not None and peer.heard_ago < detection
+            if peer.suspected and peer.last_seen_ago is not None and peer.last_seen_ago < detection
         ]
 
     def _snapshots(self) -> list[Snapshot]:
@@ -160,7 +160,7 @@ class Peace:
 
     def _expected(self, group: GroupName) -> bool:
         spec = self._world.spec.group(group)
-        if spec is None or spec.everywhere or self._may_be_nowhere(spec):
+        if spec is None or spec.clone or self._may_be_nowhere(spec):
             return False
         plan = self._world.turmoil.plan()
         standby = plan.standby if plan is not None else ()
@@ -177,4 +177,4 @@ class Peace:
 
 def _everywhere(world: "World", name: GroupName) -> bool:
     group = world.spec.group(name)
-    return group is not None and group.everywhere
+    return group is not None and group.clone

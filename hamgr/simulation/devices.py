@@ -44,7 +44,7 @@ class FenceDevice:
         """Call off what has not begun."""
         answer = self._delayed.pop((agent, run), None)
         if answer is not None:
-            answer(DeviceAnswered(run=run, ok=False, called_off=True))
+            answer(DeviceAnswered(run=run, ok=False, cancelled=True))
 
     def _begin(self, agent: "Agent", effect: RunDevice) -> None:
         answer = self._delayed.pop((agent, effect.run), None)
@@ -57,7 +57,7 @@ class FenceDevice:
             scheduler.after(
                 effect.timeout,
                 answer,
-                DeviceAnswered(run=effect.run, ok=False, why="no answer in time"),
+                DeviceAnswered(run=effect.run, ok=False, reason="no answer in time"),
             )
             return
         slowness = 2 if effect.action == "off" else 0.2
@@ -65,16 +65,16 @@ class FenceDevice:
         scheduler.after(takes, self._act, effect, answer)
 
     def _act(self, effect: RunDevice, answer: Answer) -> None:
-        why, power = "", Power.UNKNOWN
+        reason, power = "", Power.UNKNOWN
         if effect.action == "off":
-            why = self._cut()
+            reason = self._cut()
         elif self._rng.random() < self.fails / 4:
-            why = "device timed out"
+            reason = "device timed out"
         elif effect.action == "on":
             self._host.boot()
         else:
             power = Power.ON if self._host.powered and not self._host.condemned else Power.OFF
-        answer(DeviceAnswered(run=effect.run, ok=not why, why=why, power=power))
+        answer(DeviceAnswered(run=effect.run, ok=not reason, reason=reason, power=power))
 
     def _cut(self) -> str:
         """Cut the machine off; return what it says against that, or nothing."""

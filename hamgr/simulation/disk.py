@@ -4,7 +4,7 @@ import random
 from collections import deque
 from collections.abc import Callable
 
-from hamgr.model.records import Config
+from hamgr.model.records import ConfigRecord
 from hamgr.model.types import MILLISECOND, SECOND, Duration, Epoch, GroupName
 from hamgr.simulation.clock import Scheduler
 
@@ -27,7 +27,7 @@ class Disk:
         self.maintenance: dict[GroupName, Epoch] = {}
         self.rebooted = False
         """The machine was booted since the maintenance was kept."""
-        self.document: Config | None = None
+        self.document: ConfigRecord | None = None
         """The configuration that was applied last."""
 
     def save_maintenance(self, group: GroupName, epoch: Epoch, on: bool) -> None:

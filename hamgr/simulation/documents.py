@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 import msgspec
 
 from hamgr.model.events import RecordRead
-from hamgr.model.records import CONFIG, Config
+from hamgr.model.records import CONFIG, ConfigRecord
 from hamgr.model.spec import ClusterSpec
 from hamgr.model.types import MILLISECOND, SECOND, Duration, GroupName, Instant, Maintenance
 
@@ -26,9 +26,9 @@ REFUSED_FOR: Duration = 10 * SECOND
 """Of hamgr.agent.reconfigure: HEIRS_STEP_S, HEIRS_S, LOOK_S and AGAIN_S."""
 
 
-def document(spec: ClusterSpec, revision: int) -> Config:
+def document(spec: ClusterSpec, revision: int) -> ConfigRecord:
     """Return the record of a configuration."""
-    return Config(
+    return ConfigRecord(
         revision=revision,
         document=msgspec.json.encode(spec).decode(),
         digest=f"#{revision}",
@@ -36,7 +36,7 @@ def document(spec: ClusterSpec, revision: int) -> Config:
     )
 
 
-def spec_of(record: Config) -> ClusterSpec:
+def spec_of(record: ConfigRecord) -> ClusterSpec:
     """Return what a record says."""
     return msgspec.json.decode(record.document, type=ClusterSpec)
 
@@ -47,12 +47,12 @@ class Following:
     def __init__(self, agent: "Agent", enter: Callable[[ClusterSpec, str], None]) -> None:
         self._agent = agent
         self._enter = enter
-        self._record: Config | None = None
+        self._record: ConfigRecord | None = None
         self._busy = False
 
     def read(self, event: RecordRead) -> None:
         """Look at what was read, before the engine has seen it."""
-        if event.path == CONFIG and isinstance(event.record, Config):
+        if event.path == CONFIG and isinstance(event.record, ConfigRecord):
             self._record = event.record
             self._look_in(int(self._agent.rng.random() * CONSIDERING))
 
@@ -70,11 +70,11 @@ class Following:
         kept = host.disk.document
         if record is None:
             return
-        if engine is None or engine.knowledge.unsound():
+        if engine is None or engine.view.zk_problem():
             self._look_in(LOOK_AGAIN)
         elif kept is not None and kept.revision >= record.revision:
             if not engine.controller.is_config_checked:
-                self._enter(engine.knowledge.spec, kept.digest)
+                self._enter(engine.view.spec, kept.digest)
         elif host.disk.full or not self._is_usable(spec_of(record)):
             self._look_in(REFUSED_FOR)
         else:
@@ -83,15 +83,14 @@ class Following:
 
     def _is_usable(self, spec: ClusterSpec) -> bool:
         """Tell whether this node is named, and nothing changes that is in maintenance."""
-        knowledge, names = self._agent.engine.knowledge, [node.name for node in spec.nodes]
-        plan = knowledge.plan.groups if knowledge.plan is not None else {}
+        view, names = self._agent.engine.view, [node.name for node in spec.nodes]
+        plan = view.plan.groups if view.plan is not None else {}
         return self._agent.host.name in names and not any(
-            group.maintenance is not Maintenance.OFF
-            and spec.group(name) != knowledge.spec.group(name)
+            group.maintenance is not Maintenance.OFF and spec.group(name) != view.spec.group(name)
             for name, group in plan.items()
         )
 
-    def _wait_for_heirs(self, record: Config, until: Instant) -> None:
+    def _wait_for_heirs(self, record: ConfigRecord, until: Instant) -> None:
         agent = self._agent
         if (
             agent.engine is not None
@@ -102,7 +101,7 @@ class Following:
         else:
             agent.disk_work.submit(lambda: self._keep(record), lambda: self._take(record))
 
-    def _going(self, record: Config) -> list[GroupName]:
+    def _going(self, record: ConfigRecord) -> list[GroupName]:
         spec = spec_of(record)
         return [
             name
@@ -110,21 +109,21 @@ class Following:
             if rights.local.is_active and spec.group(name) is None
         ]
 
-    def _unaware(self, record: Config, group: GroupName) -> bool:
-        knowledge = self._agent.engine.knowledge
-        planned = knowledge.plan.groups.get(group) if knowledge.plan is not None else None
-        heir = planned.heir if planned is not None else None
-        peer = knowledge.liveness.peers.get(heir.node) if heir is not None else None
+    def _unaware(self, record: ConfigRecord, group: GroupName) -> bool:
+        view = self._agent.engine.view
+        planned = view.plan.groups.get(group) if view.plan is not None else None
+        successor = planned.successor if planned is not None else None
+        peer = view.detector.peers.get(successor.node) if successor is not None else None
         return (
             peer is not None
             and peer.heartbeat is not None
             and peer.heartbeat.config != record.digest
         )
 
-    def _keep(self, record: Config) -> None:
+    def _keep(self, record: ConfigRecord) -> None:
         self._agent.host.disk.document = record
 
-    def _take(self, record: Config) -> None:
+    def _take(self, record: ConfigRecord) -> None:
         self._busy = False
         if self._agent.engine is not None:
             self._enter(spec_of(record), record.digest)

@@ -4,7 +4,7 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING
 
 from hamgr.model.events import ServiceChanged
-from hamgr.model.types import MILLISECOND, SECOND, Found, NodeName
+from hamgr.model.types import MILLISECOND, SECOND, NodeName, ObservedState
 from hamgr.simulation.disk import Disk
 from hamgr.simulation.network import Weather
 from hamgr.simulation.operators import (
@@ -39,10 +39,10 @@ def _host(turmoil: "Turmoil", node: NodeName) -> "Host":
 
 
 def _cast(turmoil: "Turmoil", fault: Fault, target: NodeName, peer: NodeName) -> None:
-    for part in ("holder", "heir", "leader", "voter"):
+    for part in ("holder", "successor", "leader", "voter"):
         turmoil.cast[part] = turmoil.find(part)
     turmoil.cast["owner"] = turmoil.cast["holder"]
-    known = (turmoil.cast["holder"], turmoil.cast["heir"], turmoil.cast["voter"])
+    known = (turmoil.cast["holder"], turmoil.cast["successor"], turmoil.cast["voter"])
     others = [name for name in turmoil.world.hosts if name not in known]
     for number, name in enumerate(others, 2):
         turmoil.cast[f"voter{number}"] = name
@@ -306,7 +306,10 @@ def _service_dies(turmoil: "Turmoil", fault: Fault, target: NodeName, peer: Node
                 host.agent.in_process(
                     host.agent.post,
                     ServiceChanged(
-                        group=group.name, service=service.name, found=Found.STOPPED, why="it ended"
+                        group=group.name,
+                        service=service.name,
+                        found=ObservedState.STOPPED,
+                        reason="it ended",
                     ),
                 )
 

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 from msgspec import Struct
 from msgspec.structs import replace
 
-from hamgr.model.effects import Report
+from hamgr.model.effects import Log
 from hamgr.model.heartbeat import Heartbeat
 from hamgr.model.reasons import Code
 from hamgr.model.spec import ClusterSpec
@@ -33,7 +33,7 @@ UNTOLD = (Code.PEER_REACHABLE, Code.PEER_SUSPECTS, Code.LOOP_LATE, Code.CONFIGUR
 """What people need not read: the observer's own words tell who serves."""
 _OWN_NUMBERS = re.compile(r" \(life \d+\.\d+\)| in (?:round|term) \d+")
 """Lives, rounds and terms are not those of the live cluster; epochs are."""
-VARYING = ("silence_ms", "late_ms", "round", "incarnation")
+VARYING = ("silence_ms", "late_ms", "generation", "incarnation")
 """Facts by which the same report of two nodes may differ."""
 
 
@@ -82,7 +82,7 @@ class Observer(Watch):
     def sent(self, host: "Host", heartbeat: Heartbeat) -> None:
         """An engine sent a heartbeat."""
         super().sent(host, heartbeat)
-        if not heartbeat.answer:
+        if not heartbeat.is_reply:
             self.last_sent[host.name] = self.world.now
 
     def changed(self, host: "Host", group: GroupName) -> None:
@@ -164,13 +164,13 @@ class Calm(World):
         """Whether a node's client does not reach a server; one on itself it always does."""
         return server.host != node and super().is_cut_off(node, server, to_server)
 
-    def report(self, host: "Host", effect: Report) -> None:
+    def report(self, host: "Host", effect: Log) -> None:
         """An engine reported something."""
         if effect.reason in UNTOLD:
             return
         facts = {"group": effect.group, "peer": effect.node, **effect.facts}
         text = (
-            str(facts.get("why", ""))
+            str(facts.get("reason", ""))
             if effect.reason is Code.PLAN_WRITTEN
             else effect.reason.sentence(facts)
         )

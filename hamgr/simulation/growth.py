@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 from msgspec import Struct
 
 from hamgr.engine.leader import leader
-from hamgr.engine.lease import Standing
+from hamgr.engine.lease import LeaseState
 from hamgr.model.codec import encode
 from hamgr.model.records import HISTORY, PLAN, REQUESTS, Plan, Request
 from hamgr.model.types import Maintenance, NodeName
@@ -46,10 +46,8 @@ def grown_records(world: "World") -> Iterator[str]:
     if size > PLAN_BYTES_MAX:
         yield f"a plan of {size} bytes"
     for name, group in plan.groups.items():
-        if len(group.unverified) > UNVERIFIED_MAX or len(set(group.unverified)) < len(
-            group.unverified
-        ):
-            yield f"{len(group.unverified)} doubts about {name}"
+        if len(group.unclean) > UNVERIFIED_MAX or len(set(group.unclean)) < len(group.unclean):
+            yield f"{len(group.unclean)} doubts about {name}"
 
 
 def left_over(world: "World", dead: list[NodeName]) -> Iterator[str]:
@@ -76,13 +74,13 @@ def left_over(world: "World", dead: list[NodeName]) -> Iterator[str]:
 
 
 def _in_plan(plan: Plan) -> Iterator[str]:
-    if plan.renew:
-        yield f"{plan.renew} is still to be renewed"
-    if plan.voters.coming or plan.voters.former:
+    if plan.generation_bump:
+        yield f"{plan.generation_bump} is still to be renewed"
+    if plan.voters.pending or plan.voters.outgoing:
         yield "voters are still changing"
     for name, group in plan.groups.items():
-        if group.leaving:
-            yield f"{name}: {group.leaving[0].node} is still leaving"
+        if group.revoked:
+            yield f"{name}: {group.revoked[0].node} is still leaving"
         if group.handover:
             yield f"{name} is still to be handed over"
         if group.maintenance in (Maintenance.ENTERING, Maintenance.ENDING):
@@ -91,15 +89,15 @@ def _in_plan(plan: Plan) -> Iterator[str]:
 
 def _in_engine(host: "Host", plan: Plan | None) -> Iterator[str]:
     engine, name = host.agent.engine, host.name  # type: ignore[union-attr]
-    knowledge = engine.knowledge
+    view = engine.view
     there = {path for path in host.world.ensemble.tree if path.startswith(f"{REQUESTS}/")}
-    gone = [one for one in knowledge.requests if f"{REQUESTS}/{one}" not in there]
+    gone = [one for one in view.requests if f"{REQUESTS}/{one}" not in there]
     if gone:
         yield f"{name} knows of requests that are gone: {', '.join(gone)}"
-    if plan is not None and knowledge.plan != plan:
-        yield f"{name} goes by plan {knowledge.revision}, not {plan.revision}"
-    if engine.seat.standing not in (Standing.MEMBER, Standing.CLAIMED):
-        yield f"{name} is {engine.seat.standing.value}"
+    if plan is not None and view.plan != plan:
+        yield f"{name} goes by plan {view.revision}, not {plan.revision}"
+    if engine.lease_manager.state not in (LeaseState.ONLINE, LeaseState.ZK_LEASE):
+        yield f"{name} is {engine.lease_manager.state.value}"
     for rights in engine.controller.groups.values():
         if rights.keeping:
             yield f"{name} is still in a step of the maintenance of {rights.name}"

@@ -5,7 +5,7 @@ There is no secret in it: nodes, groups and services by name, the plan, seats, w
 
 from msgspec import Struct
 
-from hamgr.model.records import Plan, Seat
+from hamgr.model.records import MemberRecord, Plan
 from hamgr.model.spec import ClusterSpec
 from hamgr.model.types import GroupName, NodeName, ServiceName
 
@@ -20,7 +20,7 @@ class Unfit(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     node: NodeName
     failed: bool = False
     """Since a service failed there beyond its limit, and for nothing else."""
-    why: str = ""
+    reason: str = ""
 
 
 class Took(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -48,7 +48,7 @@ class Present(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     leader: NodeName = ""
     up: tuple[NodeName, ...]
     """Whose agents run."""
-    seats: dict[NodeName, Seat]
+    members: dict[NodeName, MemberRecord]
     active: dict[GroupName, tuple[NodeName, ...]]
     zookeeper: bool
     servers: tuple[NodeName, ...]

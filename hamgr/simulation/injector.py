@@ -14,11 +14,11 @@ from hamgr.model.records import (
     PLAN,
     REQUESTS,
     Leader,
+    MemberRecord,
     Plan,
     Request,
-    Seat,
-    about,
-    seat_path,
+    bind_to_incarnation,
+    member_path,
 )
 from hamgr.model.types import MILLISECOND, SECOND, GroupName, Maintenance, NodeName, Outcome
 from hamgr.simulation.availability import Wellness
@@ -86,16 +86,16 @@ class Turmoil:
         active = [name for name in names if self.world.hosts[name].active(group)]
         if active and holder not in active:
             holder = active[0]
-        heir = planned.heir.node if planned and planned.heir else ""
+        successor = planned.successor.node if planned and planned.successor else ""
         if part == "holder":
             return holder
-        if part == "heir":
-            return heir
+        if part == "successor":
+            return successor
         if part == "leader":
             leader = self.world.ensemble.tree.get(LEADER)
             return leader.record.node if leader and isinstance(leader.record, Leader) else ""
         if part == "voter":
-            names = [name for name in names if name not in (holder, heir)]
+            names = [name for name in names if name not in (holder, successor)]
         return self._rng.choice(names) if names else ""
 
     def plan(self) -> Plan | None:
@@ -111,8 +111,8 @@ class Turmoil:
         """An operator asks for something; tell whether ZooKeeper took it."""
         self._requests += 1
         name = f"r{self._requests}"
-        seat = self.world.ensemble.tree.get(seat_path(request.node))
-        record = about(replace(request, id=name, by="operator"), seat and seat.record)
+        seat = self.world.ensemble.tree.get(member_path(request.node))
+        record = bind_to_incarnation(replace(request, id=name, by="operator"), seat and seat.record)
         what = " ".join(
             word
             for word in (record.kind, record.group, record.node, ",".join(record.voters))
@@ -149,11 +149,11 @@ class Turmoil:
 
     def _awaited(self, fault: Fault, commit: Commit) -> bool:
         state, _, part = fault.when.partition(" ")
-        seat = seat_path(self.find(part)) if part else ""
+        seat = member_path(self.find(part)) if part else ""
         return any(
             path == fault.when
             or (
-                isinstance(stored.record, Seat)
+                isinstance(stored.record, MemberRecord)
                 and stored.record.state.value == state
                 and seat in ("", path)
             )

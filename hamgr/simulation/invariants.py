@@ -14,7 +14,7 @@ from hamgr.engine.inspect import snapshot
 from hamgr.model.effects import Effect, RunDevice, Write
 from hamgr.model.events import Event, HeartbeatReceived
 from hamgr.model.heartbeat import Heartbeat
-from hamgr.model.records import PLAN, Config, Plan
+from hamgr.model.records import PLAN, ConfigRecord, Plan
 from hamgr.model.spec import ClusterSpec
 from hamgr.model.types import MILLISECOND, Duration, Epoch, GroupName, Instant, NodeName
 from hamgr.simulation.brief import brief
@@ -183,7 +183,11 @@ class Watch:
             self.activations += 1
             self.world.turmoil.wellness.started(group, host.name)
             planned = self._plan.groups.get(group) if self._plan is not None else None
-            if planned is not None and planned.heir is not None and planned.heir.epoch == epoch:
+            if (
+                planned is not None
+                and planned.successor is not None
+                and planned.successor.epoch == epoch
+            ):
                 self.by_heirs += 1
         if not self._excused(host, group) and not self._has_lease(host, 0):
             self.violate("lease", f"{host.name} starts {group} without a lease")
@@ -232,7 +236,7 @@ class Watch:
                 if lost:
                     self.violate("plan", lost)
                 self._plan = stored.record
-            if isinstance(stored.record, Config):
+            if isinstance(stored.record, ConfigRecord):
                 self._applied(spec_of(stored.record))
         if self.world.story is not None:
             self.world.note(
@@ -321,7 +325,7 @@ class Watch:
             return "off..."
         now, timing = host.clock.now(), self.world.spec.timing
         on_claim = self._twins[host.name].on_claim(now)
-        whole = timing.claim_good if on_claim else timing.lease
+        whole = timing.zk_lease_validity if on_claim else timing.lease
         left = min(5, max(0, -(-5 * (self._deadline(host) - now) // whole)))
         letter = "C" if on_claim else "M" if left else "-"
         return letter + "#" * left + "." * (5 - left)
@@ -329,11 +333,11 @@ class Watch:
     def _heard(self, host: "Host") -> list[NodeName]:
         if not host.powered or host.agent is None or host.agent.engine is None:
             return []
-        detection = self.world.spec.timing.detection
+        detection = self.world.spec.timing.failure_timeout
         return [
             peer.node
             for peer in snapshot(host.agent.engine, host.clock.now()).peers
-            if peer.heard_ago is not None and peer.heard_ago < detection
+            if peer.last_seen_ago is not None and peer.last_seen_ago < detection
         ]
 
     def _voters(self) -> tuple[NodeName, ...]:
@@ -341,7 +345,7 @@ class Watch:
 
     def _deadline(self, host: "Host") -> Instant:
         twin = self._twins[host.name]
-        former = self._plan.voters.former if self._plan is not None else ()
+        former = self._plan.voters.outgoing if self._plan is not None else ()
         deadline = twin.deadline(self._voters())
         return max(deadline, twin.deadline(former)) if former else deadline
 
@@ -412,10 +416,10 @@ class Watch:
         for name, group in plan.groups.items():
             if group.maintenance.value != "off":
                 self._loose.add(name)
-            for right in group.rights:
-                self._own_epoch(name, right.epoch, right.node, right.incarnation)
-                if right.epoch > group.top_epoch:
-                    self.violate("plan", f"{name}: epoch {right.epoch} above the top epoch")
+            for grant in group.grants:
+                self._own_epoch(name, grant.epoch, grant.node, grant.incarnation)
+                if grant.epoch > group.max_epoch:
+                    self.violate("plan", f"{name}: epoch {grant.epoch} above the top epoch")
             former = before.groups.get(name) if before is not None else None
-            if former is not None and group.top_epoch < former.top_epoch:
-                self.violate("plan", f"{name}: top epoch fell to {group.top_epoch}")
+            if former is not None and group.max_epoch < former.max_epoch:
+                self.violate("plan", f"{name}: top epoch fell to {group.max_epoch}")

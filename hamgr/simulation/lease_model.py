@@ -7,9 +7,9 @@ bound: a node at work beyond it has no leave to be, whatever the node itself bel
 from hamgr.model.effects import Write
 from hamgr.model.events import Event, HeartbeatReceived, WriteAnswered
 from hamgr.model.heartbeat import Heartbeat
-from hamgr.model.records import Seat, seat_path
+from hamgr.model.records import MemberRecord, member_path
 from hamgr.model.timing import Timing
-from hamgr.model.types import NO_LIFE, Duration, Instant, NodeName, Outcome, SeatState
+from hamgr.model.types import NO_LEASE_ID, Duration, Instant, MemberState, NodeName, Outcome
 
 
 class LeaseTwin:
@@ -18,7 +18,7 @@ class LeaseTwin:
     def __init__(self, node: NodeName, timing: Timing) -> None:
         self._node = node
         self._timing = timing
-        self._life = NO_LIFE
+        self._life = NO_LEASE_ID
         self._leases: list[tuple[Instant, Duration]] = [(0, timing.lease)]
         """(since, length): what a heartbeat named is good for its credit (rule 24)."""
         self._credits: dict[NodeName, Instant] = {}
@@ -34,7 +34,7 @@ class LeaseTwin:
 
     def reborn(self) -> None:
         """A new life begins with nothing."""
-        self._life = NO_LIFE
+        self._life = NO_LEASE_ID
         self._leases = [(0, self.lease)]
         self._credits.clear()
         self._renewals.clear()
@@ -42,8 +42,8 @@ class LeaseTwin:
 
     def sent(self, heartbeat: Heartbeat) -> None:
         """The node sent a heartbeat: it says for which round it wants credits."""
-        if heartbeat.life != self._life:
-            self._life = heartbeat.life
+        if heartbeat.lease_id != self._life:
+            self._life = heartbeat.lease_id
             self._credits.clear()
         if heartbeat.lease != self.lease:
             self._leases.append((heartbeat.sent, heartbeat.lease))
@@ -51,8 +51,8 @@ class LeaseTwin:
     def write_sent(self, write: Write, now: Instant) -> None:
         """The node sent a transaction; one that turns its seat to `member` ends its claim."""
         for op in write.ops:
-            if op.path == seat_path(self._node) and isinstance(op.record, Seat):
-                claims = op.record.state is SeatState.CLAIMED
+            if op.path == member_path(self._node) and isinstance(op.record, MemberRecord):
+                claims = op.record.state is MemberState.ZK_LEASE
                 self._renewals[write.write] = (now, claims)
                 if not claims:
                     self._claim_until = 0
@@ -61,7 +61,7 @@ class LeaseTwin:
         """The node was handed an event."""
         if isinstance(event, HeartbeatReceived):
             echo = event.heartbeat.echo
-            if echo is not None and echo.credited and echo[:2] == self._life:
+            if echo is not None and echo.acked and echo[:2] == self._life:
                 sender = event.heartbeat.sender
                 since, length = self._leases[-1]
                 if echo.sent < since:
@@ -72,7 +72,7 @@ class LeaseTwin:
         elif isinstance(event, WriteAnswered):
             sent, claims = self._renewals.pop(event.write, (0, False))
             if claims and event.outcome is Outcome.DONE:
-                self._claim_until = max(self._claim_until, sent + self._timing.claim_good)
+                self._claim_until = max(self._claim_until, sent + self._timing.zk_lease_validity)
 
     def deadline(self, voters: tuple[NodeName, ...]) -> Instant:
         """Return until when the lease is good at best, with these voters."""

@@ -6,9 +6,9 @@ from typing import TYPE_CHECKING
 from msgspec.structs import replace
 
 from hamgr.model.effects import Op
-from hamgr.model.records import CONFIG, Config, Request
+from hamgr.model.records import CONFIG, ConfigRecord, Request
 from hamgr.model.spec import ClusterSpec, GroupSpec
-from hamgr.model.timing import times_for
+from hamgr.model.timing import timing_for_interval
 from hamgr.model.types import MILLISECOND, SECOND, Maintenance, NodeName
 from hamgr.simulation.documents import document
 from hamgr.simulation.scenario import Fault, group_of_kind
@@ -70,7 +70,7 @@ def change_voters(turmoil: "Turmoil", fault: Fault, target: NodeName, peer: Node
 def change_times(turmoil: "Turmoil", fault: Fault, target: NodeName, peer: NodeName) -> None:
     """Ask for other times (rule 24)."""
     interval = INTERVALS[int(fault.amount) % len(INTERVALS)] * MILLISECOND
-    turmoil.ask(Request(id="", kind="times", times=times_for(interval)))
+    turmoil.ask(Request(id="", kind="times", times=timing_for_interval(interval)))
 
 
 def configure(turmoil: "Turmoil", fault: Fault, target: NodeName, peer: NodeName) -> "Undo":
@@ -133,7 +133,7 @@ def apply(turmoil: "Turmoil", spec: ClusterSpec) -> None:
     plan = turmoil.plan()
     stored = turmoil.world.ensemble.tree.get(CONFIG)
     known = stored.record if stored is not None else None
-    revision = known.revision + 1 if isinstance(known, Config) else 1
+    revision = known.revision + 1 if isinstance(known, ConfigRecord) else 1
     maintained = [
         name
         for name, group in (plan.groups.items() if plan is not None else ())

@@ -53,11 +53,11 @@ class Fate(Struct, frozen=True, kw_only=True):
     before: str
     """Who served it, all of them where it runs everywhere; empty: nobody did."""
     after: str
-    everywhere: bool = False
-    heir: NodeName = ""
+    clone: bool = False
+    successor: NodeName = ""
     dark: Duration = 0
     """For how long nobody served it who did before; what stays dark is not counted to an end."""
-    why: str = ""
+    reason: str = ""
     """Why nobody serves it afterwards."""
 
     @property
@@ -66,7 +66,7 @@ class Fate(Struct, frozen=True, kw_only=True):
         return (
             bool(self.before and self.after)
             and not self.dark
-            and (self.everywhere or self.before == self.after)
+            and (self.clone or self.before == self.after)
         )
 
 
@@ -218,7 +218,7 @@ def _rest(world: Calm, began: Instant, quiet: Duration) -> None:
 
 
 def _served_by(world: Calm, group: GroupSpec) -> str:
-    if group.everywhere:
+    if group.clone:
         return " and ".join(world.watch.able(group.name))
     return world.watch.served.get(group.name, "")
 
@@ -227,16 +227,18 @@ def _fate(world: Calm, group: GroupSpec, before: str, dark: _Dark) -> Fate:
     after = _served_by(world, group)
     plan = world.turmoil.plan()
     planned = plan.groups.get(group.name) if plan is not None else None
-    heir = planned.heir.node if planned is not None and planned.heir is not None else ""
+    successor = (
+        planned.successor.node if planned is not None and planned.successor is not None else ""
+    )
     living = [name for name in seen(world) if name not in world.isolated]
     return Fate(
         name=group.name,
         before=before,
         after=after,
-        everywhere=group.everywhere,
+        clone=group.clone,
         dark=dark.of(group.name),
-        heir=heir if after and heir in living and heir != after else "",
-        why="" if after else _why_down(world, group.name),
+        successor=successor if after and successor in living and successor != after else "",
+        reason="" if after else _why_down(world, group.name),
     )
 
 
@@ -288,7 +290,9 @@ def _bar(world: Calm, node: NodeName, group: GroupName = "") -> str:
     if plan is not None and node in plan.standby:
         return "is in standby"
     view = next((one for one in seen(world)[node].groups if one.name == group), None)
-    return f"is not fit ({view.unfit_why})" if view is not None and not view.fit else ""
+    return (
+        f"is not fit ({view.ineligible_reason})" if view is not None and not view.eligible else ""
+    )
 
 
 def _assumptions(world: Calm, rounds: Sequence[Sequence[Happening]]) -> Iterator[str]:

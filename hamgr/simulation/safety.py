@@ -11,17 +11,17 @@ from typing import TYPE_CHECKING
 
 from hamgr.model import effects as fx
 from hamgr.model.heartbeat import Heartbeat
-from hamgr.model.records import LEADER, UNPLANNED, Leader, Plan, Right, Seat, seat_path
+from hamgr.model.records import LEADER, UNPLANNED, Grant, Leader, MemberRecord, Plan, member_path
 from hamgr.model.types import (
-    NO_LIFE,
+    NO_LEASE_ID,
     SECOND,
     Duration,
     GroupName,
     Instant,
-    Life,
+    LeaseId,
     Maintenance,
+    MemberState,
     NodeName,
-    SeatState,
 )
 from hamgr.simulation.constraint_safety import TieConduct
 from hamgr.simulation.service_safety import ServiceConduct
@@ -46,9 +46,9 @@ class Conduct:
         self._violate = violate
         self._plan: Plan | None = None
         self._leader: Leader | None = None
-        self._accused_by: dict[NodeName, dict[NodeName, Life]] = {}
+        self._accused_by: dict[NodeName, dict[NodeName, LeaseId]] = {}
         """Whom each node has accused, and up to which life."""
-        self._lives: dict[NodeName, tuple[Life, Life, Instant]] = {}
+        self._lives: dict[NodeName, tuple[LeaseId, LeaseId, Instant]] = {}
         """Of each seat: its life, the one before, and when that ended."""
         self._unsound_at: dict[NodeName, Instant] = {}
         self._loose: dict[tuple[NodeName, GroupName], bool] = {}
@@ -82,12 +82,12 @@ class Conduct:
 
     def sent(self, host: "Host", heartbeat: Heartbeat) -> None:
         """An engine sent a heartbeat."""
-        if not heartbeat.sound:
+        if not heartbeat.zk_usable:
             self._unsound_at[host.name] = self._world.now
         for word in heartbeat.groups:
-            if word.done and not word.epoch and host.active(word.group):
+            if word.released and not word.epoch and host.active(word.group):
                 self._violate("done", f"{host.name} says done for {word.group} while it runs there")
-        if heartbeat.lapsed and heartbeat.parts == 1:
+        if heartbeat.expired and heartbeat.fragment_count == 1:
             spoken = [word.group for word in heartbeat.groups if word.epoch]
             for group in self._world.watch.groups():
                 if group not in spoken and host.active(group):
@@ -96,11 +96,11 @@ class Conduct:
                     )
         self._ties.sent(heartbeat)
         accused = self._accused_by.setdefault(host.name, {})
-        if heartbeat.accusations:
+        if heartbeat.suspicions:
             assert host.agent is not None
-            for one in heartbeat.accusations:
-                if one.life > accused.get(one.node, NO_LIFE):
-                    accused[one.node] = one.life
+            for one in heartbeat.suspicions:
+                if one.lease_id > accused.get(one.node, NO_LEASE_ID):
+                    accused[one.node] = one.lease_id
                     # A machine that was paused cannot know that time has passed without it.
                     if host.woken_at != self._world.now and (
                         (one.node, one.incarnation) in host.agent.unread()
@@ -127,16 +127,16 @@ class Conduct:
         """An engine wants something done."""
         if isinstance(effect, fx.RunService):
             self.services.does(host, effect)
-        if isinstance(effect, fx.ClaimAddresses | fx.RunService):
+        if isinstance(effect, fx.AddAddresses | fx.RunService):
             self._ties.does(host, effect)
-        if isinstance(effect, fx.LoosenAddresses):
+        if isinstance(effect, fx.PinAddresses):
             self._loose[host.name, effect.group] = True
-        elif isinstance(effect, fx.TightenAddresses) or (
-            isinstance(effect, fx.KeepMaintenance) and not effect.on
+        elif isinstance(effect, fx.UnpinAddresses) or (
+            isinstance(effect, fx.SaveMaintenance) and not effect.on
         ):
             self._loose[host.name, effect.group] = False
         elif (
-            isinstance(effect, fx.ClaimAddresses | fx.WithdrawAddresses | fx.RunService)
+            isinstance(effect, fx.AddAddresses | fx.RemoveAddresses | fx.RunService)
             and getattr(effect, "action", "") not in LOOKS
             and self._loose.get((host.name, effect.group))
             and self._is_maintained(effect.group)
@@ -180,8 +180,8 @@ class Conduct:
         job = engine.controller.fencing.jobs.get(node)
         if job is None or job.failures:
             return
-        for said in engine.knowledge.liveness.heard(host.clock.now()):
-            if not said.lapsed and any(
+        for said in engine.view.detector.reachable_heartbeats(host.clock.now()):
+            if not said.expired and any(
                 word.node == node and not word.confirmed for word in said.fences
             ):
                 self._violate(
@@ -213,9 +213,9 @@ class Conduct:
                 self._take_plan(stored.record)
             elif path == LEADER and isinstance(stored.record, Leader):
                 self._take_leader(stored.record)
-            elif isinstance(stored.record, Seat):
-                node, life = path.partition("/")[2], stored.record.life
-                before = self._lives.get(node, (NO_LIFE, NO_LIFE, 0))[0]
+            elif isinstance(stored.record, MemberRecord):
+                node, life = path.partition("/")[2], stored.record.lease_id
+                before = self._lives.get(node, (NO_LEASE_ID, NO_LEASE_ID, 0))[0]
                 if life != before:
                     self._lives[node] = life, before, self._world.now
 
@@ -225,13 +225,13 @@ class Conduct:
         witnesses = [node.name for node in self._world.spec.nodes if node.witness]
         for name, group in plan.groups.items():
             former = before.groups.get(name, UNPLANNED) if before is not None else UNPLANNED
-            for right in group.rights:
-                if right.epoch > former.top_epoch and (
-                    right.node in plan.standby or right.node in witnesses
+            for grant in group.grants:
+                if grant.epoch > former.max_epoch and (
+                    grant.node in plan.standby or grant.node in witnesses
                 ):
                     self._violate(
                         "misplaced",
-                        f"{name} is given to {right.node}, which is in standby, or a witness",
+                        f"{name} is given to {grant.node}, which is in standby, or a witness",
                     )
 
     def _take_leader(self, leader: Leader) -> None:
@@ -249,11 +249,11 @@ class Conduct:
     def _lost_it(self, leader: Leader) -> bool:
         """Tell whether there is any reason to take the lead from a node (rule 15)."""
         tree = self._world.ensemble.tree
-        seat = tree.get(seat_path(leader.node), MISSING).record
+        seat = tree.get(member_path(leader.node), MISSING).record
         if (
-            not isinstance(seat, Seat)
+            not isinstance(seat, MemberRecord)
             or seat.incarnation != leader.incarnation
-            or (seat.state in (SeatState.DEAD, SeatState.LEFT))
+            or (seat.state in (MemberState.DEAD, MemberState.LEFT))
         ):
             return True
         if self._world.now - self._unsound_at.get(leader.node, -KNOWN_AFTER) < KNOWN_AFTER:
@@ -263,27 +263,31 @@ class Conduct:
             name
             for name in voters
             if name != leader.node
-            and (self._accuses(name, leader.node, seat.life) or self._is_gone(name))
+            and (self._accuses(name, leader.node, seat.lease_id) or self._is_gone(name))
         ]
         return len(against) >= len(voters) - len(voters) // 2
 
-    def _accuses(self, voter: NodeName, node: NodeName, life: Life) -> bool:
+    def _accuses(self, voter: NodeName, node: NodeName, life: LeaseId) -> bool:
         """Tell whether a voter accuses a life, or one that ended as a write was on its way."""
         _, before, ended_at = self._lives.get(node, (life, life, 0))
         lately = before if self._world.now - ended_at < KNOWN_AFTER else life
-        return self._accused_by.get(voter, {}).get(node, NO_LIFE) >= min(lately, life)
+        return self._accused_by.get(voter, {}).get(node, NO_LEASE_ID) >= min(lately, life)
 
     def _is_gone(self, node: NodeName) -> bool:
         """Tell whether a voter counts as an accuser without a word, or may have forgotten one.
 
         That its seat says something else by now may not have been read yet.
         """
-        seat = self._world.ensemble.tree.get(seat_path(node), MISSING).record
+        seat = self._world.ensemble.tree.get(member_path(node), MISSING).record
         agent = self._world.hosts[node].agent
-        life, before, ended_at = self._lives.get(node, (NO_LIFE, NO_LIFE, 0))
+        life, before, ended_at = self._lives.get(node, (NO_LEASE_ID, NO_LEASE_ID, 0))
         again = ended_at if life.incarnation != before.incarnation else 0
         young = agent is None or self._world.now - max(agent.born, again) < 2 * KNOWN_AFTER
-        return young or not isinstance(seat, Seat) or seat.state in (SeatState.DEAD, SeatState.LEFT)
+        return (
+            young
+            or not isinstance(seat, MemberRecord)
+            or seat.state in (MemberState.DEAD, MemberState.LEFT)
+        )
 
     def _is_maintained(self, group: GroupName) -> bool:
         planned = self._plan.groups.get(group) if self._plan is not None else None
@@ -298,12 +302,13 @@ def _asks_for_it(host: "Host") -> bool:
     )
 
 
-def _speaks_for(host: "Host", right: Right) -> bool:
+def _speaks_for(host: "Host", grant: Grant) -> bool:
     engine = host.agent.engine if host.agent is not None else None
     return (
         engine is not None
         and host.powered
         and not host.paused
-        and (engine.incarnation, engine.seat.round) == (right.incarnation, right.round)
+        and (engine.incarnation, engine.lease_manager.generation)
+        == (grant.incarnation, grant.generation)
         and host.woken_at < host.world.now - SECOND
     )

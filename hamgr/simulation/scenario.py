@@ -3,8 +3,8 @@
 from msgspec import Struct
 from msgspec.structs import replace
 
-from hamgr.model.spec import ClusterSpec, DeviceSpec, GroupSpec, NodeSpec, ServiceSpec, Tie
-from hamgr.model.timing import times_for
+from hamgr.model.spec import ClusterSpec, Constraint, DeviceSpec, GroupSpec, NodeSpec, ServiceSpec
+from hamgr.model.timing import timing_for_interval
 from hamgr.model.types import MILLISECOND, SECOND, Duration, Instant, OnFailure
 
 
@@ -23,7 +23,7 @@ class Fault(Struct, frozen=True, kw_only=True, omit_defaults=True):
     """0: it lasts until peace."""
     when: str = ""
     """Wait from `at` for a write of this record ("plan", "leader") or of a seat in this state
-    ("claimed", "member", "dead", "left"; "claimed @voter": of that one's), and strike in the same
+    ("zk-lease", "online", "dead", "left"; "zk-lease @voter": of that one's), and strike in the same
     instant."""
     amount: float = 0.0
     """What the kind makes of it: a probability, parts per million, or 1 for the graver variant."""
@@ -98,7 +98,7 @@ def cluster_spec(scenario: Scenario) -> ClusterSpec:
         name="simulated",
         nodes=nodes,
         groups=_with_policies(scenario, groups),
-        timing=times_for(scenario.interval),
+        timing=timing_for_interval(scenario.interval),
         fences_per_hour=1000,
         servers=tuple(
             names[i] if scenario.ensemble_inside and i < len(names) else "" for i in range(3)
@@ -116,12 +116,13 @@ def _device(name: str) -> DeviceSpec:
 
 def _with_policies(scenario: Scenario, groups: tuple[GroupSpec, ...]) -> tuple[GroupSpec, ...]:
     first, *others = groups
-    if scenario.failback and not first.everywhere:
+    if scenario.failback and not first.clone:
         first = replace(first, failback=scenario.failback, prefer={first.nodes[0]: 100})
     if others and scenario.tie == "requires":
-        others[0] = replace(others[0], requires=(first.name,))
+        others[0] = replace(others[0], start_after=(first.name,))
     elif others and scenario.tie:
-        others[0] = replace(others[0], **{scenario.tie: (Tie(first.name),)})
+        field = "colocate_with" if scenario.tie == "beside" else "anti_colocate_with"
+        others[0] = replace(others[0], **{field: (Constraint(first.name),)})
     return (first, *others)
 
 
@@ -134,7 +135,7 @@ def group_of_kind(name: str, kind: str, nodes: tuple[str, ...]) -> GroupSpec:
             name=name,
             nodes=nodes,
             services=(_unit("cache"), _unit("lb")),
-            everywhere=True,
+            clone=True,
             has_addresses=False,
         )
     if kind == "blocking":
@@ -144,7 +145,7 @@ def group_of_kind(name: str, kind: str, nodes: tuple[str, ...]) -> GroupSpec:
             stop_within=150 * MILLISECOND,
             services=(
                 _unit("db"),
-                replace(_unit("app"), on_failure=OnFailure.BLOCK, restarts=1),
+                replace(_unit("app"), on_failure=OnFailure.BLOCK, max_restarts=1),
                 _unit("web"),
             ),
         )
@@ -184,10 +185,10 @@ def _unit(name: str) -> ServiceSpec:
     return ServiceSpec(
         name=name,
         actions=("start", "stop"),
-        tells=True,
+        has_status=True,
         start_timeout=2 * SECOND,
         stop_timeout=2 * SECOND,
-        window=10 * SECOND,
+        restart_window=10 * SECOND,
     )
 
 
@@ -195,14 +196,14 @@ _REPLICATED = ServiceSpec(
     name="pg",
     actions=("start", "promote", "demote", "stop"),
     promotable=True,
-    tells=True,
+    has_status=True,
     start_timeout=2 * SECOND,
     stop_timeout=2 * SECOND,
     promote_timeout=2 * SECOND,
     demote_timeout=2 * SECOND,
     monitor_interval=SECOND,
     monitor_timeout=SECOND,
-    window=10 * SECOND,
+    restart_window=10 * SECOND,
 )
 
 

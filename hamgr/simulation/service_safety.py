@@ -9,7 +9,7 @@ from collections.abc import Iterator
 from typing import TYPE_CHECKING
 
 from hamgr.model.effects import RunService
-from hamgr.model.records import UNPLANNED, Plan, Right
+from hamgr.model.records import UNPLANNED, Grant, Plan
 from hamgr.model.spec import GroupSpec, ServiceSpec
 from hamgr.model.types import (
     SECOND,
@@ -51,16 +51,16 @@ class ServiceConduct:
         before, self._plan = self._plan, plan
         files_differ = self._world.reached["fault configure"]
         for group in self._world.spec.groups if not files_differ else ():
-            heir = plan.groups.get(group.name, UNPLANNED).heir
-            known = before.groups.get(group.name, UNPLANNED).top_epoch if before is not None else 0
+            successor = plan.groups.get(group.name, UNPLANNED).successor
+            known = before.groups.get(group.name, UNPLANNED).max_epoch if before is not None else 0
             if (
-                heir is not None
-                and heir.epoch > known
-                and _long_broken(self._world.hosts[heir.node], group, self._world.now)
+                successor is not None
+                and successor.epoch > known
+                and _long_broken(self._world.hosts[successor.node], group, self._world.now)
             ):
                 self._violate(
                     "misplaced",
-                    f"{heir.node} is named heir of {group.name}, and its "
+                    f"{successor.node} is named heir of {group.name}, and its "
                     "replica has long been broken",
                 )
 
@@ -75,21 +75,21 @@ class ServiceConduct:
         at = names.index(effect.service)
         if effect.epoch:
             self._in_order(host, effect, group, at)
-        elif group.everywhere:
+        elif group.clone:
             self._rests_in_order(host, effect, names[:at], names[at + 1 :])
         if (
             effect.action == "stop"
-            and group.everywhere
+            and group.clone
             and self._works(host, effect)
             and (
                 not any((group.name, name) in host.services.doubted for name in names[:at])
                 and not self._may_empty(host)
                 and host.agent is not None
-                and not self._is_kept_away(group, host.name, host.agent.engine.knowledge.plan)
+                and not self._is_kept_away(group, host.name, host.agent.engine.view.plan)
             )
         ):
             self._violate("needless", f"{host.name} stops {effect.service}, which works there")
-        if effect.action == "start" and group.services[at].tells and self._runs(host, effect):
+        if effect.action == "start" and group.services[at].has_status and self._runs(host, effect):
             self._violate("needless", f"{host.name} starts {effect.service}, which works there")
 
     def _in_order(self, host: "Host", effect: RunService, group: GroupSpec, at: int) -> None:
@@ -160,20 +160,18 @@ class ServiceConduct:
                     host.agent is None
                     or name in plan.standby
                     or not host.powered
-                    or (group.everywhere and self._is_kept_away(group, name, plan))
+                    or (group.clone and self._is_kept_away(group, name, plan))
                 ):
                     continue
                 for service in group.services:
-                    if (group.everywhere or service.promotable) and not _rests(
-                        host, group, service
-                    ):
+                    if (group.clone or service.promotable) and not _rests(host, group, service):
                         yield f"{service.name} of {group.name} does not run on {name}"
 
-    def _is_given_up(self, group: GroupName, right: Right) -> bool:
+    def _is_given_up(self, group: GroupName, grant: Grant) -> bool:
         """Tell whether a node leaves a right alone, of which no plan says so yet."""
-        agent = self._world.hosts[right.node].agent
+        agent = self._world.hosts[grant.node].agent
         rights = agent.engine.controller.groups.get(group) if agent and agent.engine else None
-        return rights is not None and rights.abandoned >= right.epoch
+        return rights is not None and rights.abandoned >= grant.epoch
 
     def _is_kept_away(self, group: GroupSpec, node: NodeName, plan: Plan | None) -> bool:
         """Tell whether a node belongs to a group that must be apart from one that is everywhere,
@@ -189,13 +187,13 @@ class ServiceConduct:
         }
         services = self._world.hosts[node].services
         if any(
-            not services.at_top(one) if one.everywhere else one.name not in here
-            for one in self._world.spec.targets(group)
+            not services.at_top(one) if one.clone else one.name not in here
+            for one in self._world.spec.colocation_targets(group)
         ):
             return True
         return any(
             foe in here or self._world.hosts[node].serving(foe)
-            for foe in self._world.spec.foes.get(group.name, ())
+            for foe in self._world.spec.anti_colocated.get(group.name, ())
         )
 
 

@@ -5,11 +5,19 @@ from collections.abc import Callable
 
 from hamgr.model.effects import RunService
 from hamgr.model.spec import GroupSpec
-from hamgr.model.types import MILLISECOND, Duration, Found, GroupName, Instant, Role, ServiceName
+from hamgr.model.types import (
+    MILLISECOND,
+    Duration,
+    GroupName,
+    Instant,
+    ObservedState,
+    Role,
+    ServiceName,
+)
 from hamgr.simulation.clock import Scheduler
 
 Key = tuple[GroupName, ServiceName]
-Answer = Callable[[RunService, bool, str, Found], None]
+Answer = Callable[[RunService, bool, str, ObservedState], None]
 
 QUICK: Duration = 40 * MILLISECOND
 SLOW: Duration = 400 * MILLISECOND
@@ -21,7 +29,11 @@ REACHES = {
 }
 UPWARD = ("start", "promote")
 LOOKS = ("monitor", "probe")
-FOUND = {Role.STOPPED: Found.STOPPED, Role.STARTED: Found.STARTED, Role.PROMOTED: Found.PROMOTED}
+FOUND = {
+    Role.STOPPED: ObservedState.STOPPED,
+    Role.STARTED: ObservedState.STARTED,
+    Role.PROMOTED: ObservedState.PROMOTED,
+}
 
 
 class Luck:
@@ -113,7 +125,7 @@ class Services:
         self._changed(effect.group)
         hangs = self.luck.hangs + self.luck.demote_hangs * (effect.action == "demote")
         if self._rng.random() < hangs:
-            return_at, ok, why = effect.timeout, False, "no answer in time"
+            return_at, ok, reason = effect.timeout, False, "no answer in time"
         else:
             spread = SLOW if self._rng.random() < 0.05 else QUICK
             if self.luck.slow and self._rng.random() < self.luck.slow:
@@ -121,8 +133,8 @@ class Services:
             drawn = MILLISECOND + int(self._rng.random() * spread)
             return_at = self.takes.get((*key, effect.action), drawn)
             ok = self._rng.random() >= self._chance(effect.action)
-            why = "" if ok else "exit status 1"
-        self._scheduler.after(return_at, self._when_awake, self._finish, number, ok, why)
+            reason = "" if ok else "exit status 1"
+        self._scheduler.after(return_at, self._when_awake, self._finish, number, ok, reason)
 
     def learn(self, group: GroupSpec) -> None:
         """Remember what of a group needs a right, for as long as it may run: its services may go
@@ -130,11 +142,7 @@ class Services:
         for one in group.services:
             key = group.name, one.name
             self._rest[key] = (
-                Role.PROMOTED
-                if group.everywhere
-                else Role.STARTED
-                if one.promotable
-                else Role.STOPPED
+                Role.PROMOTED if group.clone else Role.STARTED if one.promotable else Role.STOPPED
             )
             if "stop" not in one.actions:
                 self._bare[key] = None
@@ -197,19 +205,19 @@ class Services:
             "probe": luck.probe_fails,
         }[action]
 
-    def _finish(self, number: int, ok: bool, why: str) -> None:
+    def _finish(self, number: int, ok: bool, reason: str) -> None:
         if number not in self._runs:
             return
         effect, answer = self._runs.pop(number)
-        key, found = (effect.group, effect.service), Found.UNKNOWN
+        key, found = (effect.group, effect.service), ObservedState.UNKNOWN
         if effect.action in LOOKS:
             role = self._roles.get(key, Role.STOPPED)
-            found = Found.FAILED if key in self._unsure else FOUND[role]
-            content = found in (Found.STARTED, Found.PROMOTED) or (
+            found = ObservedState.FAILED if key in self._unsure else FOUND[role]
+            content = found in (ObservedState.STARTED, ObservedState.PROMOTED) or (
                 self._rng.random() < self.luck.lies
             )
             if ok and effect.action == "monitor" and not content:
-                ok, why = False, "not running"
+                ok, reason = False, "not running"
         elif ok:
             bare = effect.action == "demote" and key in self._bare
             self._roles[key] = Role.STOPPED if bare else REACHES[effect.action]
@@ -220,7 +228,7 @@ class Services:
         elif effect.action == "start":
             self.doubted.pop(key, None)
         self._changed(effect.group)
-        answer(effect, ok, why, found)
+        answer(effect, ok, reason, found)
         if (
             ok
             and effect.action == "start"

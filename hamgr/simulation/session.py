@@ -18,7 +18,7 @@ from typing import Any
 
 from hamgr.model.effects import Write
 from hamgr.model.events import Event, RecordRead, WriteAnswered, ZooKeeperChanged
-from hamgr.model.records import CONFIG, LEADER, PLAN, ROOT, seat_path
+from hamgr.model.records import CONFIG, LEADER, PLAN, ROOT, member_path
 from hamgr.model.types import MICROSECOND, MILLISECOND, SECOND, Duration, NodeName, Outcome
 from hamgr.simulation.clock import Action, Scheduler
 from hamgr.simulation.connection import FOLDERS, Connection, folder_of
@@ -71,7 +71,7 @@ class Session:
         self._in_process = in_process
         """Runs an action in the client's process: now, or when it is thawed."""
         self._timeout = timeout
-        self._seats = tuple(seat_path(name) for name in nodes)
+        self._seats = tuple(member_path(name) for name in nodes)
         self._connection: Connection | None = None
         self._pending: dict[int, Write] = {}
         self._known: dict[str, Stored] = {}

@@ -17,14 +17,14 @@ from hamgr.model.records import (
     PLAN,
     ROOT,
     UNPLANNED,
-    Fenced,
+    FenceRecord,
+    Grant,
     GroupPlan,
     Leader,
     Plan,
     Request,
-    Right,
     Root,
-    seat_path,
+    member_path,
 )
 from hamgr.model.spec import GroupSpec
 from hamgr.model.types import (
@@ -33,9 +33,9 @@ from hamgr.model.types import (
     Duration,
     GroupName,
     Maintenance,
+    MemberState,
     NodeName,
     Outcome,
-    SeatState,
 )
 from hamgr.simulation.faults import KINDS
 from hamgr.simulation.fixed_delays import Calm
@@ -71,7 +71,7 @@ def stage(present: Present) -> tuple[Calm, tuple[str, ...]]:
         if name not in present.up:
             world.hosts[name].crash()
             world.turmoil.crashed(name)
-    world.scheduler.run_until(world.now + 3 * present.plan.times.claim)
+    world.scheduler.run_until(world.now + 3 * present.plan.times.lease_ttl)
     return world, tuple(_differences(world))
 
 
@@ -99,7 +99,7 @@ def wait(world: Calm, is_so: Callable[[], bool], at_most: Duration) -> None:
 
 def _joining(present: Present) -> list[NodeName]:
     """Return who takes part: who is up, and who is down and has a right all the same."""
-    named = [right.node for group in present.plan.groups.values() for right in group.rights]
+    named = [grant.node for group in present.plan.groups.values() for grant in group.grants]
     return [node.name for node in present.spec.nodes if node.name in (*present.up, *named)]
 
 
@@ -108,8 +108,8 @@ def _only_stopped(present: Present, node: NodeName) -> bool:
 
     So it is if it left in order, or if ZooKeeper could not serve without those that are down.
     """
-    seat = present.seats.get(node)
-    if seat is not None and seat.state is SeatState.LEFT:
+    seat = present.members.get(node)
+    if seat is not None and seat.state is MemberState.LEFT:
         return True
     standing = sum(1 for host in present.servers if not host or host in present.up)
     return present.zookeeper and standing <= len(present.servers) // 2
@@ -126,8 +126,8 @@ def _seed(world: Calm) -> None:
         Op(kind="create", path=PLAN, record=empty),
     ]
     ops += [
-        Op(kind="create", path=seat_path(node), record=seat)
-        for node, seat in present.seats.items()
+        Op(kind="create", path=member_path(node), record=seat)
+        for node, seat in present.members.items()
         if node in names and node not in _joining(present)
     ]
     _put(world, *ops)
@@ -143,7 +143,7 @@ def _put(world: Calm, *ops: Op) -> None:
 def _all_members(world: Calm) -> bool:
     views = seen(world)
     return all(
-        name in views and views[name].lease == "member" for name in _joining(world.present)
+        name in views and views[name].lease == "online" for name in _joining(world.present)
     ) and any(view.leading for view in views.values())
 
 
@@ -156,9 +156,9 @@ def _make_unfit(world: Calm) -> None:
             rights = host.agent.engine.controller.groups.get(unfit.group)
             if rights is not None:
                 rights.backoff_until = host.clock.now() + UNFIT_FOR
-                rights.backoff_reason = unfit.why or "a service failed here beyond its limit"
+                rights.backoff_reason = unfit.reason or "a service failed here beyond its limit"
         else:
-            host.agent.post(ConditionChanged(group=unfit.group, ok=False, why=unfit.why))
+            host.agent.post(ConditionChanged(group=unfit.group, ok=False, reason=unfit.reason))
     world.scheduler.run_until(world.now + SECOND)
 
 
@@ -172,27 +172,27 @@ def _write_plan(world: Calm) -> None:
     before = world.turmoil.plan()
     assert before is not None
 
-    def alive(right: Right | None) -> Right | None:
-        view = views.get(right.node) if right is not None else None
+    def alive(grant: Grant | None) -> Grant | None:
+        view = views.get(grant.node) if grant is not None else None
         return (
-            right
-            if right is None or view is None
-            else replace(right, incarnation=view.incarnation, round=view.round)
+            grant
+            if grant is None or view is None
+            else replace(grant, incarnation=view.incarnation, generation=view.generation)
         )
 
     groups: dict[GroupName, GroupPlan] = {
         name: replace(
             group,
             holder=alive(group.holder),
-            heir=alive(group.heir),
-            leaving=tuple(right for one in group.leaving if (right := alive(one))),
-            unverified=(),
+            successor=alive(group.successor),
+            revoked=tuple(grant for one in group.revoked if (grant := alive(one))),
+            unclean=(),
             maintenance=Maintenance.OFF,
         )
         for name, group in present.plan.groups.items()
     }
     fences = {
-        node: Fenced(incarnation=0, round=0, times=fenced.times)  # lives are others here
+        node: FenceRecord(incarnation=0, generation=0, count=fenced.count)  # lives are others here
         for node, fenced in present.plan.fences.items()
     }
     plan = replace(
@@ -200,7 +200,7 @@ def _write_plan(world: Calm) -> None:
         revision=before.revision + 1,
         groups=groups,
         fences=fences,
-        renew="",
+        generation_bump="",
         standby=(),
     )
     stored = world.ensemble.tree
@@ -267,7 +267,7 @@ def _differences(world: Calm) -> Iterator[str]:
     views = seen(world)
     for name in (node.name for node in present.spec.nodes):
         standing = views[name].lease if name in views else "down"
-        if (name in present.up) != (standing in ("member", "claimed", "settling")):
+        if (name in present.up) != (standing in ("online", "zk-lease", "settling")):
             yield (
                 f"{name} is {'up' if name in present.up else 'down'} live, and {standing} in "
                 "the simulation"
@@ -292,12 +292,15 @@ def _differences(world: Calm) -> Iterator[str]:
 def _differing(world: Calm, spec: GroupSpec, live: GroupPlan, here: GroupPlan) -> Iterator[str]:
     name, nodes = spec.name, world.present.active.get(spec.name, ())
     active, served = " and ".join(nodes), world.watch.served.get(name, "")
-    if not (served in nodes if spec.everywhere and nodes else active == served):
+    if not (served in nodes if spec.clone and nodes else active == served):
         yield (
             f"{name} is active on {active or 'no node'} live, and on {served or 'no node'} in "
             "the simulation"
         )
-    for what, one, other in (("holder", live.holder, here.holder), ("heir", live.heir, here.heir)):
+    for what, one, other in (
+        ("holder", live.holder, here.holder),
+        ("successor", live.successor, here.successor),
+    ):
         if (one and one.node) != (other and other.node):
             yield (
                 f"the plan's {what} of {name} is {one.node if one else 'nobody'} live, and "

@@ -10,7 +10,7 @@ from collections.abc import Sequence
 import msgspec
 from msgspec.structs import asdict, replace
 
-from hamgr.model.codec import Wire
+from hamgr.model.codec import HeartbeatCodec
 from hamgr.model.effects import Op, Write
 from hamgr.model.heartbeat import Heartbeat
 from hamgr.model.records import Plan
@@ -29,7 +29,7 @@ class NewerHeartbeat(Heartbeat, frozen=True, kw_only=True, array_like=True):
     load: int = 0
 
 
-class NewerWire(Wire):
+class NewerWire(HeartbeatCodec):
     """What the newer version sends and understands."""
 
     def __init__(self, cluster: str, keys: Sequence[bytes]) -> None:
@@ -64,7 +64,7 @@ def _with_field(op: Op) -> Op:
     if not isinstance(op.record, Plan):
         return op
     groups = {
-        name: replace(group, extra={**group.extra, FIELD: group.top_epoch})
+        name: replace(group, extra={**group.extra, FIELD: group.max_epoch})
         for name, group in op.record.groups.items()
     }
     extra = {**op.record.extra, FIELD: op.record.revision}

@@ -11,8 +11,8 @@ from msgspec import Struct
 from hamgr.engine.engine import Engine
 from hamgr.engine.leader import leader
 from hamgr.model import heartbeat
-from hamgr.model.codec import Wire
-from hamgr.model.effects import Report
+from hamgr.model.codec import HeartbeatCodec
+from hamgr.model.effects import Log
 from hamgr.model.reasons import Code, describe_error
 from hamgr.model.spec import ClusterSpec
 from hamgr.model.types import MILLISECOND, SECOND, Duration, Instant, NodeName
@@ -69,7 +69,7 @@ class World:
         """How much longer messages between a node and the servers may take."""
         self.zookeeper_cuts: dict[tuple[NodeName, bool], int] = {}
         """(node, towards the server) → by how many faults that direction is cut."""
-        self.wire = Wire(self.spec.name, [KEY])
+        self.wire = HeartbeatCodec(self.spec.name, [KEY])
         upgrades = any(fault.kind == "upgrade" for fault in scenario.faults)
         self.encodes = upgrades or scenario.narrow or scenario.seed % ENCODED == 0
         """Heartbeats are encoded, signed and decoded, as on a real network."""
@@ -142,11 +142,11 @@ class World:
             lanes = "  ".join(self.watch.lane(host) for host in self.hosts.values())
             self.story.append(Line(self.now, node, text, lanes))
 
-    def report(self, host: Host, effect: Report) -> None:
+    def report(self, host: Host, effect: Log) -> None:
         """An engine reported something."""
         self.reached[f"reason {effect.reason.name}"] += 1
         if effect.reason is Code.PLANNING_FAILED:
-            self.watch.note_violation("raised", str(effect.facts["why"]))
+            self.watch.note_violation("raised", str(effect.facts["reason"]))
         if self.story is not None:
             facts = {"group": effect.group, "peer": effect.node, **effect.facts}
             group = f"{effect.group}: " if effect.group else ""

@@ -12,9 +12,9 @@ from hamgr.control import DEADMAN, DEADMAN_CHILD, AgentStatus
 from hamgr.engine.detector import majority
 from hamgr.engine.inspect import GroupView, PeerView, Snapshot
 from hamgr.model.heartbeat import VOTERS_MAX
-from hamgr.model.records import GroupPlan, Leader, Plan, Request, Root, Seat
+from hamgr.model.records import GroupPlan, Leader, MemberRecord, Plan, Request, Root
 from hamgr.model.spec import ClusterSpec, GroupSpec, NodeSpec
-from hamgr.model.types import MILLISECOND, SECOND, GroupName, NodeName, SeatState
+from hamgr.model.types import MILLISECOND, SECOND, GroupName, MemberState, NodeName
 from hamgr.ports import FenceTestRecord, WatchdogStatus
 from hamgr.status.model import (
     ClusterStatus,
@@ -51,9 +51,9 @@ from hamgr.status.problems import (
     with_tests,
 )
 
-NOT_ASKED = ProbeResult(asked=False, why="not asked")
+NOT_ASKED = ProbeResult(asked=False, reason="not asked")
 
-BACKING = ("member", "claimed")
+BACKING = ("online", "zk-lease")
 """The states of voters that credit others."""
 
 
@@ -67,13 +67,13 @@ def status_from_agent(status: AgentStatus, wire: Mapping[str, ProbeResult]) -> C
     )
     snapshot = status.snapshot
     if snapshot is None:
-        why = status.process.reason or f"the agent on {status.node} is {status.process.phase}"
+        reason = status.process.reason or f"the agent on {status.node} is {status.process.phase}"
         return ClusterStatus(
             source="agent",
             asked=asked,
             cluster=status.spec.name,
             node=status.node,
-            problems=(Problem(severity="unknown", text=why),),
+            problems=(Problem(severity="unknown", text=reason),),
             verdict="unknown",
         )
     nodes = with_tests(
@@ -146,14 +146,14 @@ def _node(status: AgentStatus, snapshot: Snapshot, spec: NodeSpec) -> NodeRow:
             standby=standby,
             leads=leads,
             incarnation=snapshot.incarnation,
-            round=snapshot.round,
-            accused_by=_accusers_of_us(snapshot),
+            generation=snapshot.generation,
+            suspected_by=_accusers_of_us(snapshot),
             version=status.process.version,
             keys=status.keys.get(spec.name, ()),
             note=_joined(["this node", *_marks(spec, standby)]),
         )
     peer = next((peer for peer in snapshot.peers if peer.node == spec.name), None)
-    seat = snapshot.seats.get(spec.name)
+    seat = snapshot.members.get(spec.name)
     peer = peer or PeerView(node=spec.name)
     unheard = _is_out_of_earshot(status, snapshot, peer)
     state, alive = _state(status, peer, seat, unheard)
@@ -165,10 +165,10 @@ def _node(status: AgentStatus, snapshot: Snapshot, spec: NodeSpec) -> NodeRow:
         witness=spec.witness,
         standby=standby,
         leads=leads,
-        heard_ms=None if peer.heard_ago is None else round(peer.heard_ago / MILLISECOND, 1),
+        heard_ms=None if peer.last_seen_ago is None else round(peer.last_seen_ago / MILLISECOND, 1),
         incarnation=peer.incarnation or (seat.incarnation if seat else 0),
-        round=peer.round or (seat.round if seat else 0),
-        accused_by=peer.accused_by,
+        generation=peer.generation or (seat.generation if seat else 0),
+        suspected_by=peer.suspected_by,
         version=peer.version,
         keys=status.keys.get(spec.name, ()),
         note=_joined(
@@ -191,16 +191,16 @@ def _is_out_of_earshot(status: AgentStatus, snapshot: Snapshot, peer: PeerView) 
 
 
 def _state(
-    status: AgentStatus, peer: PeerView, seat: Seat | None, unheard: bool
+    status: AgentStatus, peer: PeerView, seat: MemberRecord | None, unheard: bool
 ) -> tuple[str, bool]:
     """Return a word for another node's state, and whether it is alive as seen from here."""
     if not is_silent(peer, status):
-        return "lapsed" if peer.lapsed else peer.seat or "joining", True
-    if seat is not None and seat.state is SeatState.LEFT:
+        return "expired" if peer.expired else peer.lease_state or "joining", True
+    if seat is not None and seat.state is MemberState.LEFT:
         return "left", False
-    if seat is None and peer.heard_ago is None:
+    if seat is None and peer.last_seen_ago is None:
         return "never seen", False
-    if peer.accused or peer.blocked or (seat is not None and seat.state is SeatState.DEAD):
+    if peer.suspected or peer.evicted or (seat is not None and seat.state is MemberState.DEAD):
         return "down", False
     if unheard and seat is not None:
         return seat.state.value, True
@@ -209,7 +209,7 @@ def _state(
 
 def _accusers_of_us(snapshot: Snapshot) -> tuple[NodeName, ...]:
     mine = next((peer for peer in snapshot.peers if peer.node == snapshot.node), None)
-    return mine.accused_by if mine else ()
+    return mine.suspected_by if mine else ()
 
 
 def _marks(spec: NodeSpec, standby: bool) -> list[str]:
@@ -218,8 +218,8 @@ def _marks(spec: NodeSpec, standby: bool) -> list[str]:
 
 
 def _peer_marks(status: AgentStatus, peer: PeerView, alive: bool) -> Iterator[str]:
-    if peer.accused_by:
-        yield f"accused by {', '.join(peer.accused_by)}"
+    if peer.suspected_by:
+        yield f"accused by {', '.join(peer.suspected_by)}"
     if alive and (dark := dark_rings(peer, status)):
         yield f"silent on ring {', '.join(map(str, dark))}"
     if alive and peer.config and peer.config != status.process.config_digest:
@@ -248,11 +248,11 @@ def _group(
         if vip.group == spec.name
     )
     here = view is not None and view.phase == "active"
-    told = view.why if view is not None and view.phase != "inactive" else ""
+    told = view.reason if view is not None and view.phase != "inactive" else ""
     return GroupRow(
         name=spec.name,
         holder=holder,
-        heir=plan.heir.node if plan.heir else "",
+        successor=plan.successor.node if plan.successor else "",
         epoch=plan.holder.epoch if plan.holder else 0,
         active=active,
         moving=_moving(status, snapshot, spec, view),
@@ -266,8 +266,8 @@ def _group(
             status.layers.get(spec.name, ()) if here else _guard_heard(status, snapshot, spec)
         ),
         vips=vips,
-        why=told or plan.why or ("wherever it can" if spec.everywhere else ""),
-        everywhere=spec.everywhere,
+        reason=told or plan.reason or ("wherever it can" if spec.clone else ""),
+        everywhere=spec.clone,
     )
 
 
@@ -279,12 +279,12 @@ def _active(
     status: AgentStatus, snapshot: Snapshot, spec: GroupSpec, view: GroupView | None
 ) -> tuple[NodeName, ...]:
     """Return the nodes that say of themselves that all of it runs there, this one included."""
-    if spec.everywhere:  # a lease is nothing to it
+    if spec.clone:  # a lease is nothing to it
         active = [
             peer.node
             for peer in snapshot.peers
             if not is_silent(peer, status)
-            and any(word.group == spec.name and word.up for word in peer.words)
+            and any(word.group == spec.name and word.up for word in peer.reports)
         ]
     else:
         active = _with_epoch(status, snapshot, spec, up=True)
@@ -309,7 +309,7 @@ def _with_epoch(
     return [
         peer.node
         for peer in _speaking(status, snapshot)
-        if any(word.group == spec.name and word.epoch and word.up == up for word in peer.words)
+        if any(word.group == spec.name and word.epoch and word.up == up for word in peer.reports)
     ]
 
 
@@ -322,7 +322,7 @@ def _speaking(status: AgentStatus, snapshot: Snapshot) -> list[PeerView]:
     return [
         peer
         for peer in snapshot.peers
-        if not is_silent(peer, status) and not peer.lapsed and not peer.blocked
+        if not is_silent(peer, status) and not peer.expired and not peer.evicted
     ]
 
 
@@ -331,7 +331,7 @@ def _guard_heard(status: AgentStatus, snapshot: Snapshot, spec: GroupSpec) -> tu
     armed = any(
         word.group == spec.name and word.epoch and word.armed
         for peer in _speaking(status, snapshot)
-        for word in peer.words
+        for word in peer.reports
     )
     return (DEADMAN,) if armed else ()
 
@@ -400,12 +400,12 @@ def _node_problems(
             )
         elif not node.alive:
             yield away(node)
-        elif node.accused_by:
+        elif node.suspected_by:
             yield degraded(
-                f"{node.name} is heard, but accused by {', '.join(node.accused_by)}: "
+                f"{node.name} is heard, but accused by {', '.join(node.suspected_by)}: "
                 "one more accuser ends its lease"
             )
-        if node.alive and node.state == "lapsed":
+        if node.alive and node.state == "expired":
             yield degraded(f"{node.name} has no lease")
         if "differs" in node.note:
             yield degraded(f"{node.name} runs with another configuration")
@@ -432,15 +432,15 @@ def _zookeeper_trouble(status: AgentStatus, snapshot: Snapshot) -> str:
     if status.zookeeper_error:
         return f"ZooKeeper refuses this node ({status.zookeeper_error})"
     if _until_rebuilt(snapshot):
-        return f"ZooKeeper's data cannot be built on ({snapshot.zookeeper_why})"
-    if snapshot.zookeeper_why == _UNREAD:
+        return f"ZooKeeper's data cannot be built on ({snapshot.zookeeper_reason})"
+    if snapshot.zookeeper_reason == _UNREAD:
         return "ZooKeeper is not read yet"
     return "no ZooKeeper server answers this node"
 
 
 def _until_rebuilt(snapshot: Snapshot) -> str:
     """Name the remedy for data that was read, and is not believed (rule 25)."""
-    if snapshot.zookeeper_why in ("", _AWAY, _UNREAD):
+    if snapshot.zookeeper_reason in ("", _AWAY, _UNREAD):
         return ""
     return (
         " until `hamgr rebuild`, on one node, writes it anew, or a server that lags has caught up"
@@ -448,9 +448,9 @@ def _until_rebuilt(snapshot: Snapshot) -> str:
 
 
 def _zookeeper(status: AgentStatus, snapshot: Snapshot) -> str:
-    why = status.zookeeper_error or snapshot.zookeeper_why
-    why = "no server answers" if why == _AWAY else why
-    return "connected" if snapshot.zookeeper else f"down ({why})" if why else "down"
+    reason = status.zookeeper_error or snapshot.zookeeper_reason
+    reason = "no server answers" if reason == _AWAY else reason
+    return "connected" if snapshot.zookeeper else f"down ({reason})" if reason else "down"
 
 
 def _group_problems(
@@ -478,9 +478,9 @@ def _group_problems(
     if group.maintenance != "off":
         yield degraded(f"{group.name} is in maintenance ({group.maintenance}): nothing takes over")
     elif (
-        not group.heir
+        not group.successor
         and len(spec.nodes) > 1
-        and not spec.everywhere
+        and not spec.clone
         and not makes_room(status, snapshot, spec)
     ):
         yield degraded(f"{group.name} has no heir: nobody can take over at once")
@@ -492,7 +492,7 @@ def _group_problems(
             f"{status.watchdog.error}"
         )
     view = next((view for view in snapshot.groups if view.name == group.name), None)
-    if view is not None and (view.phase != "inactive" or spec.everywhere):
+    if view is not None and (view.phase != "inactive" or spec.clone):
         yield from _service_problems(status.node, view)
     if view is not None:
         yield from fit_problems(snapshot, spec, group, view)
@@ -504,32 +504,32 @@ def _service_problems(node: NodeName, view: GroupView) -> Iterator[Problem]:
         works = service.state in ("started", "promoted")
         # A failure that is ignored is forgotten when it has aged.
         if (
-            service.why
+            service.reason
             if works and service.failures
-            else (not works and (service.why or service.failures))
+            else (not works and (service.reason or service.failures))
         ):
             count = service.failures
             times = f", failed {count} time{'s'[count == 1 :]}" if count else ""
-            why = f": {service.why}" if service.why else ""
+            reason = f": {service.reason}" if service.reason else ""
             remedy = f"; `hamgr clear {view.name}` ends that" * (service.state == "blocked")
             yield degraded(
-                f"{service.name} of {view.name} is {service.state} on {node}{times}{why}{remedy}"
+                f"{service.name} of {view.name} is {service.state} on {node}{times}{reason}{remedy}"
             )
 
 
 def _troubles(status: AgentStatus, snapshot: Snapshot, group: GroupRow) -> dict[NodeName, str]:
     """Return what does not go on by itself, or takes its time, by the word of each node."""
     said = [
-        (peer.node, word.why)
+        (peer.node, word.reason)
         for peer in _speaking(status, snapshot)
-        for word in peer.words
+        for word in peer.reports
         if word.group == group.name
     ]
-    said += [(snapshot.node, view.trouble) for view in snapshot.groups if view.name == group.name]
-    return {node: why for node, why in said if why}
+    said += [(snapshot.node, view.problem) for view in snapshot.groups if view.name == group.name]
+    return {node: reason for node, reason in said if reason}
 
 
-AGENT_NOT_ASKED = ProbeResult(asked=False, why="no agent was asked")
+AGENT_NOT_ASKED = ProbeResult(asked=False, reason="no agent was asked")
 
 
 def named(
@@ -598,10 +598,10 @@ def status_from_records(
     root: Root | None,
     leader: Leader | None,
     plan: Plan | None,
-    seats: dict[NodeName, Seat],
+    members: dict[NodeName, MemberRecord],
     requests: Sequence[Request],
     sessions: Sequence[NodeName],
-    why: str,
+    reason: str,
     here: Here = NOWHERE,
     unreadable: Sequence[str] = (),
     tests: Tests = NO_TESTS,
@@ -609,7 +609,7 @@ def status_from_records(
     """Return what ZooKeeper says; why is why the agent was not asked."""
     nodes = with_tests(
         [
-            _node_from_records(node, seats.get(node.name), plan, leader, node.name in sessions)
+            _node_from_records(node, members.get(node.name), plan, leader, node.name in sessions)
             for node in spec.nodes
         ],
         spec,
@@ -621,7 +621,7 @@ def status_from_records(
         for group in spec.groups
     )
     problems = (
-        degraded(why),
+        degraded(reason),
         *map(failed, unreadable),
         *_left_behind(groups, here),
         *_problems_from_records(nodes, groups, leader, here),
@@ -629,7 +629,7 @@ def status_from_records(
     )
     return ClusterStatus(
         source="zookeeper",
-        asked=f"ZooKeeper, since {why}",
+        asked=f"ZooKeeper, since {reason}",
         cluster=spec.name,
         cluster_id=root.cluster_id if root else "",
         node=here.node,
@@ -662,7 +662,7 @@ def nothing(
         GroupRow(
             name=name,
             holder="",
-            heir="",
+            successor="",
             epoch=0,
             active=(),
             phase="",
@@ -687,7 +687,7 @@ def nothing(
         cluster=cluster,
         node=here.node,
         groups=groups,
-        problems=(*wrong, *(Problem(severity="unknown", text=why) for why in whys)),
+        problems=(*wrong, *(Problem(severity="unknown", text=reason) for reason in whys)),
         verdict="failed" if any(one.severity == "failed" for one in wrong) else "unknown",
     )
 
@@ -713,15 +713,21 @@ def _left_behind(groups: Sequence[GroupRow], here: Here) -> Iterator[Problem]:
 
 
 def _node_from_records(
-    spec: NodeSpec, seat: Seat | None, plan: Plan | None, leader: Leader | None, session: bool
+    spec: NodeSpec,
+    seat: MemberRecord | None,
+    plan: Plan | None,
+    leader: Leader | None,
+    session: bool,
 ) -> NodeRow:
-    alive = session and seat is not None and seat.state in (SeatState.MEMBER, SeatState.CLAIMED)
+    alive = (
+        session and seat is not None and seat.state in (MemberState.ONLINE, MemberState.ZK_LEASE)
+    )
     if seat is None:
         state = "joining" if session else "never seen"
-    elif seat.state is SeatState.DEAD:
+    elif seat.state is MemberState.DEAD:
         state = "down"
     else:
-        state = seat.state.value if alive or seat.state is SeatState.LEFT else "silent"
+        state = seat.state.value if alive or seat.state is MemberState.LEFT else "silent"
     standby = plan is not None and spec.name in plan.standby
     marks = [
         "witness" if spec.witness else "" if spec.voter else "no vote",
@@ -737,7 +743,7 @@ def _node_from_records(
         standby=standby,
         leads=leader is not None and leader.node == spec.name,
         incarnation=seat.incarnation if seat else 0,
-        round=seat.round if seat else 0,
+        generation=seat.generation if seat else 0,
         note=", ".join(mark for mark in marks if mark),
     )
 
@@ -755,14 +761,14 @@ def _group_from_records(
     return GroupRow(
         name=spec.name,
         holder=holder,
-        heir=group.heir.node if group.heir else "",
+        successor=group.successor.node if group.successor else "",
         epoch=group.holder.epoch if group.holder else 0,
         active=(holder,) if holder in alive else (),
         phase="",
         maintenance=group.maintenance.value,
         handover=group.handover,
-        why=group.why,
-        everywhere=spec.everywhere,
+        reason=group.reason,
+        everywhere=spec.clone,
         vips=tuple(here.row(vip, holder) for vip in vips),
     )
 

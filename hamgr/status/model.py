@@ -27,7 +27,7 @@ class ProbeResult(Struct, frozen=True, kw_only=True):
     """Whose it is; empty when it is not known."""
     answers: tuple[ProbeReply, ...] = ()
     """All that answered within 200 ms, in the order in which they did."""
-    why: str = ""
+    reason: str = ""
     """Why it was not asked."""
 
 
@@ -49,7 +49,7 @@ class GroupRow(Struct, frozen=True, kw_only=True):
 
     name: GroupName
     holder: NodeName
-    heir: NodeName
+    successor: NodeName
     epoch: Epoch
     """The holder's."""
     active: tuple[NodeName, ...]
@@ -66,7 +66,7 @@ class GroupRow(Struct, frozen=True, kw_only=True):
     guarded_by: tuple[str, ...] = ()
     """The layers that the active node really has, as far as can be told from here."""
     vips: tuple[VipRow, ...] = ()
-    why: str = ""
+    reason: str = ""
     everywhere: bool = False
     """It runs on each of its nodes, and has no holder, heir or epoch. From ZooKeeper it is not
     known where."""
@@ -90,8 +90,8 @@ class NodeRow(Struct, frozen=True, kw_only=True):
     leads: bool = False
     heard_ms: float | None = None
     incarnation: int = 0
-    round: int = 0
-    accused_by: tuple[NodeName, ...] = ()
+    generation: int = 0
+    suspected_by: tuple[NodeName, ...] = ()
     version: str = ""
     keys: tuple[str, ...] = ()
     """Fingerprints of the keys by its last heartbeat, the one that signs first; empty: unknown."""

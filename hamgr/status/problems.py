@@ -63,7 +63,7 @@ def wire_problems(group: GroupRow, vip: VipRow, asker: NodeName) -> Iterator[Pro
     wire = vip.wire
     if not wire.asked:
         if vip.interface:
-            yield degraded(f"nobody knows who answers for {vip.address}: {wire.why}")
+            yield degraded(f"nobody knows who answers for {vip.address}: {wire.reason}")
         return
     others = [one for one in wire.answers if not asker or one.node != asker]
     names = list(dict.fromkeys(one.node or one.mac for one in others))
@@ -93,7 +93,7 @@ _APPLY = "hamgr config apply changes it"
 
 def differences(spec: ClusterSpec, plan: Plan | None) -> Iterator[Problem]:
     """Tell of what plan and configuration say otherwise: an apply that was not finished."""
-    if plan is None or plan.voters.former or plan.voters.coming:
+    if plan is None or plan.voters.outgoing or plan.voters.pending:
         return
     if {*spec.voters} != {*plan.voters.names}:
         yield degraded(
@@ -111,8 +111,8 @@ def _times(times: Timing) -> str:
     named = (
         ("interval", times.interval),
         ("lease", times.lease),
-        ("detection", times.detection),
-        ("claim", times.claim),
+        ("detection", times.failure_timeout),
+        ("claim", times.lease_ttl),
     )
     return ", ".join(f"{name} {value / MILLISECOND:g} ms" for name, value in named)
 
@@ -120,16 +120,16 @@ def _times(times: Timing) -> str:
 def _waits(group: GroupRow, troubles: dict[NodeName, str]) -> str:
     """Return what the next owner says that it waits for, or whoever says so while there is none,
     with the remedy if there is one."""
-    for owner in (group.holder, group.heir) if group.holder else troubles:
-        _, waits, why = troubles.get(owner, "").partition(WAITS)
+    for owner in (group.holder, group.successor) if group.holder else troubles:
+        _, waits, reason = troubles.get(owner, "").partition(WAITS)
         if waits:
-            node, _, doubt = why.partition(" ")
+            node, _, doubt = reason.partition(" ")
             remedy = (
                 f"; if {node} is switched off, say so: hamgr fence --confirm {node}"
                 if doubt.startswith(NOT_FENCED) and node not in group.moving
                 else ""
             )
-            return f": {owner if group.moving else 'it'} waits, {why}{remedy}"
+            return f": {owner if group.moving else 'it'} waits, {reason}{remedy}"
     return ""
 
 
@@ -162,7 +162,7 @@ def owner_problems(
             else ""
         )
         yield failed(f"{group.name} is active nowhere{where}{_waits(group, troubles)}")
-    elif planned and group.active[0] not in (group.holder, group.heir):
+    elif planned and group.active[0] not in (group.holder, group.successor):
         yield failed(
             f"{group.name} is active on {group.active[0]}, but the plan has it on "
             f"{group.holder or 'no node'}"
@@ -171,7 +171,7 @@ def owner_problems(
 
 def is_silent(peer: PeerView, status: AgentStatus) -> bool:
     """Tell whether nothing is heard of a node, on any ring."""
-    return peer.heard_ago is None or peer.heard_ago > status.spec.timing.detection
+    return peer.last_seen_ago is None or peer.last_seen_ago > status.spec.timing.failure_timeout
 
 
 def dark_rings(peer: PeerView, status: AgentStatus) -> list[int]:
@@ -181,7 +181,7 @@ def dark_rings(peer: PeerView, status: AgentStatus) -> list[int]:
     return [
         number
         for number, ago in enumerate(agos, 1)
-        if ago is None or ago > status.spec.timing.detection
+        if ago is None or ago > status.spec.timing.failure_timeout
     ]
 
 
@@ -207,7 +207,7 @@ def heard_elsewhere(status: AgentStatus, snapshot: Snapshot) -> dict[NodeName, N
         node: peer.node
         for peer in snapshot.peers
         if not is_silent(peer, status)
-        for node in peer.credits
+        for node in peer.ackers
         if node in silent
     }
 
@@ -232,7 +232,7 @@ def _from_here(status: AgentStatus, address: str, wire: ProbeResult) -> ProbeRes
         ):
             return ProbeResult(
                 asked=False,
-                why=f"cannot tell from {status.node}, which hears nobody on "
+                reason=f"cannot tell from {status.node}, which hears nobody on "
                 f"ring {ring}, in that network",
             )
     return wire
@@ -261,25 +261,29 @@ def fit_problems(
     operators want it so."""
     node, plan = snapshot.node, snapshot.plan
     rests = plan is not None and node in plan.standby and view.phase == "inactive"
-    if not view.fit and node in spec.nodes and not rests and not _is_spared(node, group, view):
-        yield degraded(f"{node} cannot run {group.name}: {view.unfit_why or 'unfit'}")
+    if not view.eligible and node in spec.nodes and not rests and not _is_spared(node, group, view):
+        yield degraded(f"{node} cannot run {group.name}: {view.ineligible_reason or 'unfit'}")
 
 
 def fit_notes(status: AgentStatus, groups: tuple[GroupRow, ...]) -> Iterator[str]:
     """Yield a line for each group of which this node is no heir by its replica's score alone."""
     rows = {group.name: group for group in groups}
     for view in status.snapshot.groups if status.snapshot else ():
-        if view.name in rows and not view.fit and _is_spared(status.node, rows[view.name], view):
-            yield f"{status.node} is not fit to be heir of {view.name}: {view.unfit_why}"
+        if (
+            view.name in rows
+            and not view.eligible
+            and _is_spared(status.node, rows[view.name], view)
+        ):
+            yield f"{status.node} is not fit to be heir of {view.name}: {view.ineligible_reason}"
 
 
 def makes_room(status: AgentStatus, snapshot: Snapshot, spec: GroupSpec) -> bool:
     """Tell whether a less important group, which must be apart, would leave its node for this one:
     the plan has no heir there before it does, as the file wants it."""
     groups = snapshot.plan.groups if snapshot.plan is not None else {}
-    beside = status.spec.targets(spec)
+    beside = status.spec.colocation_targets(spec)
     nodes = [node for node in spec.nodes if all(node in one.nodes for one in beside)]
-    for foe in map(status.spec.group, status.spec.foes.get(spec.name, ())):
+    for foe in map(status.spec.group, status.spec.anti_colocated.get(spec.name, ())):
         holder = groups[foe.name].holder if foe is not None and foe.name in groups else None
         if (
             foe is not None
@@ -299,61 +303,65 @@ def heard_problems(
     unfit."""
     standby = snapshot.plan.standby if snapshot.plan is not None else ()
     for peer in snapshot.peers if group.maintenance == "off" else ():
-        for word in peer.words if peer.node in spec.nodes and not is_silent(peer, status) else ():
-            if word.group != spec.name or not word.why or peer.node in group.moving:
+        for word in peer.reports if peer.node in spec.nodes and not is_silent(peer, status) else ():
+            if word.group != spec.name or not word.reason or peer.node in group.moving:
                 continue
-            if word.why.startswith(WAITS) or (peer.node in standby and not word.epoch):
+            if word.reason.startswith(WAITS) or (peer.node in standby and not word.epoch):
                 continue
-            if not word.fit and not _is_kept_back(peer.node, group, word.why, spec):
-                yield degraded(f"{peer.node} cannot run {spec.name}: {word.why}")
-            elif word.fit:
-                yield degraded(f"{spec.name} on {peer.node}: {word.why}")
+            if not word.eligible and not _is_kept_back(peer.node, group, word.reason, spec):
+                yield degraded(f"{peer.node} cannot run {spec.name}: {word.reason}")
+            elif word.eligible:
+                yield degraded(f"{spec.name} on {peer.node}: {word.reason}")
 
 
 def gone_problems(status: AgentStatus, snapshot: Snapshot) -> Iterator[Problem]:
     """Yield what still runs of groups that the configuration has no more."""
     known = {group.name for group in status.spec.groups}
     said = [
-        (peer.node, word.group, word.why)
+        (peer.node, word.group, word.reason)
         for peer in snapshot.peers
         if not is_silent(peer, status)
-        for word in peer.words
+        for word in peer.reports
         if word.epoch
     ]
-    said += [(snapshot.node, view.name, view.trouble) for view in snapshot.groups if view.epoch]
+    said += [(snapshot.node, view.name, view.problem) for view in snapshot.groups if view.epoch]
     gone = [one for one in said if one[1] not in known]
-    for node, group, why in gone:
+    for node, group, reason in gone:
         yield degraded(
             f"{group} is in the configuration no more, and still runs on {node}: "
-            f"{why or 'it is being stopped'}"
+            f"{reason or 'it is being stopped'}"
         )
-    clearing = [peer.node for peer in snapshot.peers if peer.clears and not is_silent(peer, status)]
-    for node in (*([snapshot.node] if snapshot.clears else ()), *clearing):
+    clearing = [
+        peer.node for peer in snapshot.peers if peer.has_orphans and not is_silent(peer, status)
+    ]
+    for node in (*([snapshot.node] if snapshot.has_orphans else ()), *clearing):
         if node not in [one[0] for one in gone]:
             yield degraded(f"{node} still stops services that are in the configuration no more")
 
 
-def _is_kept_back(node: NodeName, group: GroupRow, why: str, spec: GroupSpec) -> bool:
+def _is_kept_back(node: NodeName, group: GroupRow, reason: str, spec: GroupSpec) -> bool:
     """Tell whether another node is kept back by the score of its replica, or by what the group
     needs, and a third is heir."""
     return (
-        group.heir not in ("", node)
+        group.successor not in ("", node)
         and node not in group.active
-        and why.startswith((_LACKS, *(_SCORES.format(service.name) for service in spec.services)))
+        and reason.startswith(
+            (_LACKS, *(_SCORES.format(service.name) for service in spec.services))
+        )
     )
 
 
 def _is_spared(node: NodeName, group: GroupRow, view: GroupView) -> bool:
     """Tell whether a replica that works here is kept back by its score, or this node by what the
     group needs, and another one is heir."""
-    if view.phase != "inactive" or group.heir in ("", node):
+    if view.phase != "inactive" or group.successor in ("", node):
         return False
-    return view.unfit_why.startswith(_LACKS) or (
+    return view.ineligible_reason.startswith(_LACKS) or (
         any(
-            one.state == "started" and view.unfit_why.startswith(_SCORES.format(one.name))
+            one.state == "started" and view.ineligible_reason.startswith(_SCORES.format(one.name))
             for one in view.services
         )
-        and all(one.state in ("started", "stopped") and not one.why for one in view.services)
+        and all(one.state in ("started", "stopped") and not one.reason for one in view.services)
     )
 
 
@@ -535,11 +543,13 @@ def _heard(status: AgentStatus) -> dict[NodeName, tuple[str, ...]]:
     """Return the keys of each other node that is heard now."""
     if status.snapshot is None:
         return {}
-    detection = status.spec.timing.detection
+    detection = status.spec.timing.failure_timeout
     return {
         peer.node: status.keys[peer.node]
         for peer in status.snapshot.peers
-        if peer.heard_ago is not None and peer.heard_ago <= detection and status.keys.get(peer.node)
+        if peer.last_seen_ago is not None
+        and peer.last_seen_ago <= detection
+        and status.keys.get(peer.node)
     }
 
 

@@ -8,7 +8,7 @@ from hamgr.lab import document
 from hamgr.lab.lab import Lab
 from hamgr.lab.node import AGENT
 from hamgr.lab.spec import GROUP, LabError, address
-from hamgr.model.codec import Drop, Wire
+from hamgr.model.codec import DropReason, HeartbeatCodec
 from hamgr.model.types import Instant
 from tests.bench.settings import Setting
 
@@ -59,7 +59,7 @@ class Hamgr:
     def __init__(self, setting: Setting, lab: Lab) -> None:
         self.setting = setting
         self.lab = lab
-        self._wire = Wire(lab.spec.name, read_keys(lab.directory / document.KEY))
+        self._wire = HeartbeatCodec(lab.spec.name, read_keys(lab.directory / document.KEY))
         self._nodes = {
             address(node, ring): node
             for node in lab.spec.node_names
@@ -84,7 +84,7 @@ class Hamgr:
         if packet[_PROTOCOL_AT] != _UDP or target is None:
             return False
         found = self._wire.decode(packet[(packet[0] & 15) * 4 + _UDP_HEADER :], target)
-        return not isinstance(found, Drop) and not found.answer
+        return not isinstance(found, DropReason) and not found.is_reply
 
     def switch_over(self, owner: str) -> Instant:
         """Ask for a switchover on the owner, as an operator does."""

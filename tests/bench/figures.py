@@ -85,7 +85,7 @@ class Failure(Struct, frozen=True, kw_only=True):
     system: str
     interval_ms: float
     scenario: str
-    why: str
+    reason: str
 
 
 class Results(Struct, kw_only=True):

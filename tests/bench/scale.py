@@ -11,8 +11,8 @@ import time
 from collections import Counter
 
 from hamgr.engine.engine import Engine
-from hamgr.model.codec import Wire, encode
-from hamgr.model.effects import ClaimAddresses, Effect, SendHeartbeat, Write
+from hamgr.model.codec import HeartbeatCodec, encode
+from hamgr.model.effects import AddAddresses, Effect, SendHeartbeat, Write
 from hamgr.model.events import Event, HeartbeatReceived
 from hamgr.model.heartbeat import VOTERS_MAX
 from hamgr.model.records import PLAN
@@ -23,7 +23,7 @@ from tests.unit.engine.cluster import HEARTBEAT_TAKES, Cluster
 SIZES = (3, 7, 16, 100, 1000)
 GROUPS = ((3, 100), (3, 1000), (7, 1000))
 """(nodes, groups)."""
-WIRE = Wire("scale", [b"k" * 32])
+WIRE = HeartbeatCodec("scale", [b"k" * 32])
 JOINING = 6 * SECOND
 MEASURED = SECOND
 UDP_AND_IP_BYTES = 28
@@ -126,7 +126,7 @@ class Timed(Counted):
         kind = "other"
         if isinstance(effect, Write) and any(op.path == PLAN for op in effect.ops):
             kind = "plan"
-        elif isinstance(effect, ClaimAddresses):
+        elif isinstance(effect, AddAddresses):
             kind = "take over"
         self.longest_ns[kind] = max(self.longest_ns[kind], self.took_ns)
         super()._carry_out(node, engine, effect)

@@ -108,7 +108,7 @@ def text(results: Results) -> Iterator[str]:
         yield from (
             "",
             f"failed: {failure.system} at {failure.interval_ms:g} ms, "
-            f"{failure.scenario}: {failure.why.splitlines()[0]}",
+            f"{failure.scenario}: {failure.reason.splitlines()[0]}",
         )
 
 

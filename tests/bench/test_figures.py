@@ -148,7 +148,7 @@ def test_a_longer_silence_of_the_same_node_hides_no_phases() -> None:
 def report(at_ms: float, reason: str, **facts: Any) -> dict[str, Any]:
     return {
         "at": int(at_ms * MS),
-        "effects": [["Report", {"reason": reason, "group": "app", "facts": facts}]],
+        "effects": [["Log", {"reason": reason, "group": "app", "facts": facts}]],
     }
 
 
@@ -156,9 +156,9 @@ def test_an_account_takes_the_phases_from_the_recorders() -> None:
     from hamgr.model.reasons import Code
 
     told = [
-        report(410, Code.SUSPECTED.value, peer="n1", incarnation=1, round=1, silence_ms=350),
-        report(412, Code.PEER_SUSPECTS.value, peer="n3", accused="n1", incarnation=1, round=1),
-        report(413, Code.STARTING.value, epoch=2, why="n1 is blocked"),
+        report(410, Code.SUSPECTED.value, peer="n1", incarnation=1, generation=1, silence_ms=350),
+        report(412, Code.PEER_SUSPECTS.value, peer="n3", accused="n1", incarnation=1, generation=1),
+        report(413, Code.STARTING.value, epoch=2, reason="n1 is blocked"),
     ]
     run = account(SETTING, "node_crash", 0, observed(recorders={"n2": told}))
     assert run.phases == {
@@ -232,7 +232,7 @@ def test_what_is_kept_and_what_keepalived_does_is_not_held_against_anybody() -> 
 
 def test_a_run_of_ours_without_a_figure_is_a_limit_that_was_not_kept() -> None:
     failures = [
-        Failure(system=system, interval_ms=100, scenario="two_voters", why="not served")
+        Failure(system=system, interval_ms=100, scenario="two_voters", reason="not served")
         for system in (HAMGR, HAMGR, KEEPALIVED)
     ]
     [found] = verdicts(Results(failures=failures))
@@ -324,7 +324,7 @@ def test_a_run_that_comes_to_nothing_is_noted_and_the_next_has_a_fresh_lab(
     assert [run.run for run in results.runs] == [0, 2] and labs == [0, 1]
     [failure] = results.failures
     assert failure.scenario == "node_crash"
-    assert str(error) in failure.why and failure.why.strip()
+    assert str(error) in failure.reason and failure.reason.strip()
     assert any("node_crash: " in line and "\n" not in line for line in said)
     assert any(line.startswith("failed: hamgr at 100 ms, node_crash: ") for line in text(results))
 
@@ -337,7 +337,7 @@ def test_what_is_left_out_after_two_failures_is_told(monkeypatch: pytest.MonkeyP
     results = Results()
     [turn] = turns.turns(["node_crash", "graceful_stop"], 2, SETTINGS[:1])
     turns.take(turn, results, print)
-    assert [(one.scenario, one.why) for one in results.failures] == [
+    assert [(one.scenario, one.reason) for one in results.failures] == [
         ("node_crash", "no lab"),
         ("node_crash", "no lab"),
         *[("graceful_stop", "left out, after 2 failures")] * 2,

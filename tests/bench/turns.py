@@ -139,19 +139,24 @@ def take(turn: Turn, results: Results, say: Say) -> None:
                     del steps[0]
         except (LabError, OSError) as error:  # a system that dies cuts the connections to it
             failures += 1
-            why = str(error) if isinstance(error, LabError) else f"{type(error).__name__}: {error}"
-            _failed(turn, _name(steps.pop(0)) if steps else "the end", why, results, say)
+            reason = (
+                str(error) if isinstance(error, LabError) else f"{type(error).__name__}: {error}"
+            )
+            _failed(turn, _name(steps.pop(0)) if steps else "the end", reason, results, say)
     for step in steps:
         _failed(turn, _name(step), f"left out, after {failures} failures", results, say)
 
 
-def _failed(turn: Turn, name: str, why: str, results: Results, say: Say) -> None:
+def _failed(turn: Turn, name: str, reason: str, results: Results, say: Say) -> None:
     results.failures.append(
         Failure(
-            system=turn.setting.system, interval_ms=turn.setting.interval_ms, scenario=name, why=why
+            system=turn.setting.system,
+            interval_ms=turn.setting.interval_ms,
+            scenario=name,
+            reason=reason,
         )
     )
-    say(f"{turn.setting}  {name}: {why.splitlines()[0]}")
+    say(f"{turn.setting}  {name}: {reason.splitlines()[0]}")
 
 
 Step = tuple[Scenario | None, int]

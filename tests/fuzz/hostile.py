@@ -14,11 +14,11 @@ from msgspec.structs import replace
 
 from hamgr.adapters.udp import UdpTransport
 from hamgr.engine.engine import Engine
-from hamgr.engine.lease import HOLDING, Standing
-from hamgr.engine.view import Knowledge
+from hamgr.engine.lease import LEASED_STATES, LeaseState
+from hamgr.engine.view import ClusterView
 from hamgr.model import effects as fx
 from hamgr.model import events as ev
-from hamgr.model.codec import PARTS_MAX
+from hamgr.model.codec import FRAGMENTS_MAX
 from hamgr.model.heartbeat import Echo
 from hamgr.model.spec import ClusterSpec, GroupSpec, NodeSpec, ServiceSpec
 from hamgr.model.types import MILLISECOND, NEVER, Instant, Outcome
@@ -49,14 +49,14 @@ class Receiver:
     """
 
     def __init__(self, script: Script) -> None:
-        self.knowledge = Knowledge(SPEC, "n1", 1, 0, "c1", 1)
+        self.view = ClusterView(SPEC, "n1", 1, 0, "c1", 1)
         self.now: Instant = 0
         self._begin(script)
 
     def _begin(self, script: Script) -> None:
-        known = self.knowledge
+        known = self.view
         self.transport = UdpTransport(known.node, ADDRESSES, 7410, WIRE, self.post)
-        heard = {name: peer.heartbeat for name, peer in known.liveness.peers.items()}
+        heard = {name: peer.heartbeat for name, peer in known.detector.peers.items()}
         self.peers = Peers(script, known.node, self.now, heard)
 
     def step(self) -> None:
@@ -71,20 +71,20 @@ class Receiver:
 
     def post(self, event: ev.Event) -> None:
         assert isinstance(event, ev.HeartbeatReceived)
-        self.knowledge.hear(event.heartbeat, event.ring, self.now)
-        self.knowledge.liveness.accuse_silent(self.now)
+        self.view.receive(event.heartbeat, event.ring, self.now)
+        self.view.detector.suspect_unreachable(self.now)
 
     def check(self) -> None:
         """Look at what is left when the script is over."""
-        known = self.knowledge
-        assert known.epochs.keys() <= GROUPS and known.liveness.peers.keys() <= {*NODES}
-        said = [(node, group) for group, words in known.words.items() for node in words]
+        known = self.view
+        assert known.epochs.keys() <= GROUPS and known.detector.peers.keys() <= {*NODES}
+        said = [(node, group) for group, words in known.reports.items() for node in words]
         for node, group in (*said, *known.dones):
             assert node in NODES and group in GROUPS
-        for peer in known.liveness.peers.values():
-            hearing = peer.hearing
-            assert all(number < hearing._key[2] <= PARTS_MAX for number in hearing._pieces)
-            assert peer.accused <= peer.known
+        for peer in known.detector.peers.values():
+            hearing = peer.reassembler
+            assert all(number < hearing._key[2] <= FRAGMENTS_MAX for number in hearing._pieces)
+            assert peer.suspected <= peer.known
 
 
 def seeds() -> tuple[bytes, ...]:
@@ -97,7 +97,7 @@ def seeds() -> tuple[bytes, ...]:
         cluster.crash("n1")
         cluster.advance(400 * MILLISECOND)
         for node in ("n2", "n3"):
-            sent = cluster.engines[node].voice.heartbeats(["n1"], cluster.now)
+            sent = cluster.engines[node].heartbeats.heartbeats(["n1"], cluster.now)
             bodies = [msgspec.msgpack.encode(one.heartbeat) for one in sent]
             # A Victim's script begins with the choice of its engine.
             found += [b"".join(map(saying, bodies)), bytes(1) + b"".join(map(saying, bodies))]
@@ -129,7 +129,7 @@ class Victim(Receiver):
     def __init__(self, script: Script) -> None:
         pickled, self.now = script.pick(engines())
         self.engine: Engine = pickle.loads(pickled)
-        self.knowledge = self.engine.knowledge
+        self.view = self.engine.view
         self._begin(script)
         self._version = 1000
         self._armed = {
@@ -137,7 +137,7 @@ class Victim(Receiver):
         }
 
     def step(self) -> None:
-        self.peers.life = self.engine.seat.life
+        self.peers.lease_id = self.engine.lease_manager.lease_id
         super().step()
         if self.engine.deadline() <= self.now:
             self.post(ev.Tick())
@@ -158,15 +158,15 @@ class Victim(Receiver):
         match effect:
             case fx.SendHeartbeat(to=to, heartbeat=said):
                 assert WIRE.decode(WIRE.encode(said, to), to) == said
-            case fx.ArmSwitch(group=group):
+            case fx.ArmDeadman(group=group):
                 self._armed.add(group)
-            case fx.DisarmSwitch(group=group):
+            case fx.DisarmDeadman(group=group):
                 self._armed.discard(group)
-            case fx.ClaimAddresses(group=group, epoch=epoch):
+            case fx.AddAddresses(group=group, epoch=epoch):
                 assert group in self._armed
-                return [ev.AddressesClaimed(group=group, epoch=epoch, ok=True)]
-            case fx.WithdrawAddresses(group=group, epoch=epoch):
-                return [ev.AddressesWithdrawn(group=group, epoch=epoch, ok=True)]
+                return [ev.AddressesAdded(group=group, epoch=epoch, ok=True)]
+            case fx.RemoveAddresses(group=group, epoch=epoch):
+                return [ev.AddressesRemoved(group=group, epoch=epoch, ok=True)]
             case fx.RunService(run=run, group=group, service=service, action=action):
                 assert group in self._armed or action != "promote"
                 return [
@@ -191,9 +191,11 @@ class Victim(Receiver):
         )
 
     def _check_lease(self) -> None:
-        seat, timing = self.engine.seat, self.knowledge.timing
-        if seat.standing in HOLDING:
-            most = timing.lease if seat.standing is not Standing.CLAIMED else timing.claim_good
+        seat, timing = self.engine.lease_manager, self.view.timing
+        if seat.state in LEASED_STATES:
+            most = (
+                timing.lease if seat.state is not LeaseState.ZK_LEASE else timing.zk_lease_validity
+            )
             assert seat.deadline <= self.now + most
 
 

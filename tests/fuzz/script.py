@@ -11,16 +11,24 @@ from typing import Any
 
 import msgspec
 
-from hamgr.engine.lease import Standing
-from hamgr.model.codec import DATAGRAM_MAX, Wire
-from hamgr.model.heartbeat import BODY_MAX, Accusation, Echo, FenceWord, GroupWord, Heartbeat, Relay
+from hamgr.engine.lease import LeaseState
+from hamgr.model.codec import DATAGRAM_MAX, HeartbeatCodec
+from hamgr.model.heartbeat import (
+    BODY_MAX,
+    Echo,
+    FenceReport,
+    GroupReport,
+    Heartbeat,
+    Relay,
+    Suspicion,
+)
 from hamgr.model.records import EPOCHS_SKIPPED
-from hamgr.model.types import MILLISECOND, NEVER, SECOND, Duration, Instant, Life
+from hamgr.model.types import MILLISECOND, NEVER, SECOND, Duration, Instant, LeaseId
 
-WIRE = Wire("t", [b"k" * 32])
+WIRE = HeartbeatCodec("t", [b"k" * 32])
 NODES = ("n1", "n2", "n3")
 NAMES = (*NODES, "n9", "crm", "erp", "fenced", "strange", "", "n" * 60, "\0", "c1", "c2")
-SEATS = ("", *(standing.value for standing in Standing), "king")
+MEMBERS = ("", *(standing.value for standing in LeaseState), "king")
 NUMBERS = (
     0,
     1,
@@ -58,12 +66,12 @@ FIRST = Heartbeat(
     cluster="c1",
     sender="n9",
     incarnation=1,
-    round=1,
+    generation=1,
     sequence=0,
     sent=0,
-    answer=False,
-    seat="member",
-    lapsed=False,
+    is_reply=False,
+    lease_state="online",
+    expired=False,
     lease=280 * MILLISECOND,
     revision=1,
     voters=1,
@@ -119,7 +127,7 @@ class Peers:
         self, script: Script, node: str, now: Instant, heard: dict[str, Heartbeat | None]
     ) -> None:
         self.script, self.node, self.now = script, node, now
-        self.life = Life(1, 1)
+        self.lease_id = LeaseId(1, 1)
         """What the node counts as its own life: an echo names it."""
         self._said = {
             peer: said or msgspec.structs.replace(FIRST, sender=peer)
@@ -162,7 +170,7 @@ class Peers:
         changes: dict[str, Any] = {
             "sequence": self._saying.sequence + 1,
             "sent": self.now,
-            "echo": Echo(*self.life, self.now - MILLISECOND, True),
+            "echo": Echo(*self.lease_id, self.now - MILLISECOND, True),
         }
         for _ in range(self.script.byte() % 8):
             field = self.script.pick(FIELDS)
@@ -175,9 +183,9 @@ class Peers:
         match field:
             case "cluster" | "sender" | "config" | "version":
                 return script.pick(NAMES)
-            case "seat":
-                return script.pick(SEATS)
-            case "answer" | "lapsed" | "sound" | "misses" | "leaving":
+            case "lease_state":
+                return script.pick(MEMBERS)
+            case "is_reply" | "expired" | "zk_usable" | "misses" | "shutting_down":
                 return bool(script.byte() & 1)
             case "echo":
                 return (
@@ -189,9 +197,9 @@ class Peers:
                 )
             case "groups":
                 return script.list(self._word)
-            case "accusations":
+            case "suspicions":
                 return script.list(
-                    lambda: Accusation(script.pick(NAMES), self._number(), self._number())
+                    lambda: Suspicion(script.pick(NAMES), self._number(), self._number())
                 )
             case "relays":
                 return script.list(
@@ -201,20 +209,20 @@ class Peers:
                 )
             case "fences":
                 return script.list(
-                    lambda: FenceWord(
+                    lambda: FenceReport(
                         script.pick(NAMES), self._number(), self._number(), bool(script.byte() & 1)
                     )
                 )
             case "epochs":
                 return script.list(lambda: (script.pick(NAMES), self._number()))
-            case "credits" | "scars":
+            case "ackers" | "stale_suspicions":
                 return script.list(lambda: script.pick(NAMES))
         return self._number()
 
-    def _word(self) -> GroupWord:
+    def _word(self) -> GroupReport:
         flags = self.script.byte()
         fit, armed, up, failed, waits, stuck = (bool(flags >> bit & 1) for bit in range(6))
-        return GroupWord(
+        return GroupReport(
             self.script.pick(NAMES),
             self._number(),
             self._number(),

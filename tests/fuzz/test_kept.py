@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from hamgr.model.codec import Drop
+from hamgr.model.codec import DropReason
 from tests.fuzz.corpus import load
 from tests.fuzz.hostile import TARGETS, datagrams, play, seeds, seen
 from tests.fuzz.reach import fewest
@@ -23,7 +23,7 @@ def test_no_input_does_any_harm(target: str) -> None:
     for data in (*load(target), *seeds()):
         total.update(seen(play(TARGETS[target], data)))
     assert datagrams(total) > 50
-    assert total.keys() == {"received", *(f"dropped.{drop.value}" for drop in Drop)}, (
+    assert total.keys() == {"received", *(f"dropped.{drop.value}" for drop in DropReason)}, (
         "one at least is dropped for each reason"
     )
 

@@ -11,7 +11,7 @@ from hamgr.model.types import MILLISECOND, SECOND, Duration
 from hamgr.simulation.scenario import Fault, Scenario
 from tests.simulator.incidents import INCIDENTS, Incident, faults_of
 
-AIMED = ("holder", "heir", "leader", "voter", "random")
+AIMED = ("holder", "successor", "leader", "voter", "random")
 NEEDS_PEER = ("cut", "cut_both")
 EVERYWHERE = ("zk_down", "zk_leaderless", "zk_slow", "ring_down")
 KINDS_OF_GROUPS = (

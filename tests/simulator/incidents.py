@@ -121,8 +121,8 @@ INCIDENTS: dict[str, Incident] = {
         (
             CAST,
             Step(5, "isolate", OWNER, "", 900),
-            Step(700, "stall_agent", OWNER, "", 3000, when="member"),
-            Step(700, "mute", OWNER, "", 3000, when="member"),
+            Step(700, "stall_agent", OWNER, "", 3000, when="online"),
+            Step(700, "mute", OWNER, "", 3000, when="online"),
         ),
         inside=False,
     ),
@@ -131,8 +131,8 @@ INCIDENTS: dict[str, Incident] = {
             CAST,
             Step(5, "isolate", HEIR, "", 600),
             Step(20, "isolate", OWNER, "", 900),
-            Step(500, "stall_agent", OWNER, "", 4000, when="member"),
-            Step(900, "stall_agent", HEIR, "", 2000, when="member"),
+            Step(500, "stall_agent", OWNER, "", 4000, when="online"),
+            Step(900, "stall_agent", HEIR, "", 2000, when="online"),
         ),
         inside=False,
     ),
@@ -229,7 +229,7 @@ INCIDENTS: dict[str, Incident] = {
         (
             CAST,
             Step(5, "cut", OWNER, VOTER, 430),
-            Step(300, "zk_replies_lost", OWNER, "", 9000, when="claimed"),
+            Step(300, "zk_replies_lost", OWNER, "", 9000, when="zk-lease"),
             Step(1500, "cut", OWNER, VOTER, 430),
             Step(2300, "cut", OWNER, HEIR, 6000),
         ),
@@ -301,7 +301,7 @@ INCIDENTS: dict[str, Incident] = {
             Step(2100, "zk_cut", VOTER, "", 1500),
             Step(2200, "cut_both", VOTER, HEIR, 6000),
             Step(2205, "kill_agent", VOTER),
-            Step(2300, "wake", OWNER, when="claimed @voter"),
+            Step(2300, "wake", OWNER, when="zk-lease @voter"),
             Step(9000, "resume", VOTER),
         ),
         nodes_max=3,
@@ -328,8 +328,8 @@ INCIDENTS: dict[str, Incident] = {
         (
             CAST,
             Step(5, "isolate", HEIR, "", 600),
-            Step(500, "zk_replies_lost", HEIR, "", 1500, when="claimed"),
-            Step(2500, "zk_replies_lost", "holder", "", 1500, when="member"),
+            Step(500, "zk_replies_lost", HEIR, "", 1500, when="zk-lease"),
+            Step(2500, "zk_replies_lost", "holder", "", 1500, when="online"),
         )
     ),
     # Power, ZooKeeper's own leader with it, and nobody to write.

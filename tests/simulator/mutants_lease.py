@@ -11,16 +11,16 @@ from msgspec.structs import replace
 
 from hamgr.engine import detector, grants, sender
 from hamgr.engine import lease as seat
-from hamgr.engine import view as knowledge
-from hamgr.engine.detector import Liveness
+from hamgr.engine import view as view
+from hamgr.engine.detector import FailureDetector
 from hamgr.engine.engine import Engine
 from hamgr.engine.leader import election, inputs, planner, reconfigure
 from hamgr.engine.lease import Lease
-from hamgr.engine.view import Knowledge
+from hamgr.engine.view import ClusterView
 from hamgr.model.effects import Effect, SetDeadline
-from hamgr.model.records import GroupPlan, Right
-from hamgr.model.timing import Timing, times_for
-from hamgr.model.types import NO_LIFE, Outcome, SeatState
+from hamgr.model.records import Grant, GroupPlan
+from hamgr.model.timing import Timing, timing_for_interval
+from hamgr.model.types import NO_LEASE_ID, MemberState, Outcome
 from hamgr.simulation import scenario as scenarios
 from hamgr.simulation.agent import Agent
 
@@ -33,11 +33,11 @@ def put(stack: ExitStack, owner: Any, name: str, wrong: Any) -> None:
 def acts_on_own_accusation(stack: ExitStack) -> None:
     """(a) Rule 9."""
 
-    def blocked(self: Knowledge, node: str, life: Any, now: int) -> tuple[str, ...]:
-        accusers = self.liveness.accusers(node, life, now)
+    def blocked(self: ClusterView, node: str, life: Any, now: int) -> tuple[str, ...]:
+        accusers = self.detector.suspecters(node, life, now)
         return accusers if self.node in accusers else ()
 
-    put(stack, Knowledge, "blocked", blocked)
+    put(stack, ClusterView, "evicted_by", blocked)
 
 
 def one_accusation_less(stack: ExitStack) -> None:
@@ -52,13 +52,13 @@ def one_accusation_less(stack: ExitStack) -> None:
 
 def forgets_the_heir(stack: ExitStack) -> None:
     """(c) Rule 18."""
-    right = planner._remove_ended_grants
+    grant = planner._remove_ended_grants
 
     def drop_out(draft: Any, spec: Any, group: GroupPlan) -> GroupPlan:
         holder = group.holder
         if holder is not None and draft.is_ended(holder, spec.name, group.maintenance):
-            group = replace(group, heir=None)
-        return right(draft, spec, group)
+            group = replace(group, successor=None)
+        return grant(draft, spec, group)
 
     put(stack, planner, "_remove_ended_grants", drop_out)
 
@@ -73,12 +73,12 @@ def detection_below_lease(stack: ExitStack) -> None:
     """(g) PROTOCOL: Times."""
 
     def times(interval: int) -> Timing:
-        right = times_for(interval)
-        return replace(right, lease=right.detection, detection=right.lease * 8 // 10)
+        grant = timing_for_interval(interval)
+        return replace(grant, lease=grant.failure_timeout, failure_timeout=grant.lease * 8 // 10)
 
-    put(stack, scenarios, "times_for", times)
-    put(stack, Liveness, "_detection", lambda self, heartbeat: self.timing.detection)
-    put(stack, knowledge, "_unsafe", lambda plan: "")
+    put(stack, scenarios, "timing_for_interval", times)
+    put(stack, FailureDetector, "_detection", lambda self, heartbeat: self.timing.failure_timeout)
+    put(stack, view, "_unsafe", lambda plan: "")
 
 
 def credits_after_lapse(stack: ExitStack) -> None:
@@ -89,77 +89,77 @@ def credits_after_lapse(stack: ExitStack) -> None:
             self._keeper = keeper
 
         def __getattr__(self, name: str) -> Any:
-            return (lambda now: True) if name == "holds" else getattr(self._keeper, name)
+            return (lambda now: True) if name == "is_valid" else getattr(self._keeper, name)
 
-    right = sender.Voice.credits
+    grant = sender.HeartbeatBuilder.acks_heartbeat
 
     def credits(self: Any, peer: Any, now: int) -> bool:
         keeper = self._seat
         self._seat = Holds(keeper)
         try:
-            return right(self, peer, now)
+            return grant(self, peer, now)
         finally:
             self._seat = keeper
 
-    put(stack, sender.Voice, "credits", credits)
+    put(stack, sender.HeartbeatBuilder, "acks_heartbeat", credits)
 
 
 def accusations_withdrawn(stack: ExitStack) -> None:
     """(i) Rule 8."""
-    right = Liveness.hear
+    grant = FailureDetector.receive
 
-    def hear(self: Liveness, heartbeat: Any, ring: int, now: int) -> bool:
-        is_news = right(self, heartbeat, ring, now)
+    def hear(self: FailureDetector, heartbeat: Any, ring: int, now: int) -> bool:
+        is_news = grant(self, heartbeat, ring, now)
         if is_news:
-            self.peers[heartbeat.sender].accused = NO_LIFE
+            self.peers[heartbeat.sender].suspected = NO_LEASE_ID
         return is_news
 
-    put(stack, Liveness, "hear", hear)
+    put(stack, FailureDetector, "receive", hear)
 
 
 def restarted_voter_credits(stack: ExitStack) -> None:
     """(j) Rule 2."""
-    put(stack, Liveness, "knows", lambda self, peer, now: True)
+    put(stack, FailureDetector, "may_ack", lambda self, peer, now: True)
 
 
 def credits_whom_it_just_met(stack: ExitStack) -> None:
     """(bb) Rule 2: counted from the voter's own start."""
-    init, right = Liveness.__init__, Liveness.hear
+    init, grant = FailureDetector.__init__, FailureDetector.receive
 
     def begin(self: Any, node: Any, incarnation: int, peers: Any, timing: Any, now: int) -> None:
         init(self, node, incarnation, peers, timing, now)
         self.begun = now
 
     def hear(self: Any, heartbeat: Any, ring: int, now: int) -> bool:
-        is_news = right(self, heartbeat, ring, now)
-        self.peers[heartbeat.sender].met_at = self.begun
+        is_news = grant(self, heartbeat, ring, now)
+        self.peers[heartbeat.sender].first_seen_at = self.begun
         return is_news
 
-    put(stack, Liveness, "__init__", begin)
-    put(stack, Liveness, "hear", hear)
+    put(stack, FailureDetector, "__init__", begin)
+    put(stack, FailureDetector, "receive", hear)
 
 
 def stale_accusations(stack: ExitStack) -> None:
     """(k) Rule 9."""
-    put(stack, Liveness, "is_fresh", lambda self, peer, now: True)
+    put(stack, FailureDetector, "is_fresh", lambda self, peer, now: True)
 
 
 def dead_voters_at_once(stack: ExitStack) -> None:
     """(l) Rule 17."""
 
-    def is_gone(self: Knowledge, node: str, now: int) -> bool:
-        seen = self.seats.get(node)
-        return seen is not None and seen.seat.state in (SeatState.DEAD, SeatState.LEFT)
+    def is_gone(self: ClusterView, node: str, now: int) -> bool:
+        seen = self.members.get(node)
+        return seen is not None and seen.record.state in (MemberState.DEAD, MemberState.LEFT)
 
-    put(stack, Knowledge, "is_gone", is_gone)
+    put(stack, ClusterView, "is_gone", is_gone)
 
 
 def switch_told_too_late(stack: ExitStack) -> None:
     """(m) Rule 7."""
-    right = Engine.handle
+    grant = Engine.handle
 
     def handle(self: Engine, event: Any, now: int) -> list[Effect]:
-        effects = right(self, event, now)
+        effects = grant(self, event, now)
         raised = max(
             getattr(self, "_raised", 0),
             *(one.deadline for one in effects if isinstance(one, SetDeadline)),
@@ -176,10 +176,10 @@ def switch_told_too_late(stack: ExitStack) -> None:
 
 def armed_before_the_deadline(stack: ExitStack) -> None:
     """Rules 4, 22: a switch that is armed without a lease acts at once."""
-    right = Engine.handle
+    grant = Engine.handle
 
     def handle(self: Engine, event: Any, now: int) -> list[Effect]:
-        return sorted(right(self, event, now), key=lambda one: isinstance(one, SetDeadline))
+        return sorted(grant(self, event, now), key=lambda one: isinstance(one, SetDeadline))
 
     put(stack, Engine, "handle", handle)
 
@@ -188,65 +188,65 @@ def lapse_is_not_final(stack: ExitStack) -> None:
     """(n) Rule 4."""
 
     def check(self: Any, now: int, effects: list[Effect]) -> None:
-        held, holds = self.__dict__.get("held", False), self.seat.holds(now)
+        held, holds = self.__dict__.get("held", False), self.seat.is_valid(now)
         self.__dict__["held"] = holds
         self._say_now |= held and not holds
 
     put(stack, Engine, "_check_lease", check)
-    put(stack, grants, "_is_usable", lambda own, right, knowledge: True)
+    put(stack, grants, "_is_usable", lambda own, grant, view: True)
 
 
 def claim_dated_from_answer(stack: ExitStack) -> None:
     """(o) Rule 6."""
-    right = seat.SeatKeeper.answered
+    grant = seat.LeaseManager.answered
 
     def answered(self: Any, write: int, outcome: Outcome, versions: Any, now: int) -> bool:
         if self.pending is not None and self.pending.write == write:
             self.pending = self.pending._replace(sent=now)
-        return right(self, write, outcome, versions, now)
+        return grant(self, write, outcome, versions, now)
 
-    put(stack, seat.SeatKeeper, "answered", answered)
+    put(stack, seat.LeaseManager, "answered", answered)
 
 
 def heir_beside_a_claim(stack: ExitStack) -> None:
     """(p) Rule 18."""
-    right = planner._plan_successor
+    grant = planner._plan_successor
 
     def care_for_heir(draft: Any, spec: Any, group: GroupPlan, wanted: str, frozen: bool) -> None:
-        seats = dict(draft.knowledge.seats)
-        for name, seen in seats.items():
-            if seen.seat.state is SeatState.CLAIMED:
-                draft.knowledge.seats[name] = seen._replace(
-                    seat=replace(seen.seat, state=SeatState.MEMBER)
+        members = dict(draft.view.members)
+        for name, seen in members.items():
+            if seen.record.state is MemberState.ZK_LEASE:
+                draft.view.members[name] = seen._replace(
+                    record=replace(seen.record, state=MemberState.ONLINE)
                 )
         try:
-            right(draft, spec, group, wanted, frozen)
+            grant(draft, spec, group, wanted, frozen)
         finally:
-            draft.knowledge.seats.update(seats)
+            draft.view.members.update(members)
 
     put(stack, planner, "_plan_successor", care_for_heir)
 
 
 def claim_renewed_by_reading(stack: ExitStack) -> None:
     """(q) Rule 6."""
-    right = seat.SeatKeeper.seat_read
+    grant = seat.LeaseManager.seat_read
 
     def seat_read(self: Any, now: int) -> None:
-        right(self, now)
+        grant(self, now)
         seen = self.seat
         if (
-            self.standing is seat.Standing.CLAIMED
+            self.standing is seat.LeaseState.ZK_LEASE
             and seen is not None
-            and (seen.state is SeatState.CLAIMED)
+            and (seen.state is MemberState.ZK_LEASE)
         ):
-            self.lease.claim_until(now + self._knowledge.timing.claim_good)
+            self.lease.extend_zk_lease(now + self._view.timing.zk_lease_validity)
 
-    put(stack, seat.SeatKeeper, "seat_read", seat_read)
+    put(stack, seat.LeaseManager, "seat_read", seat_read)
 
     handle = Engine.handle
 
     def handle_and_read(self: Any, event: Any, now: int) -> list[Effect]:
-        if self.seat.standing is seat.Standing.CLAIMED and self.knowledge.connected:
+        if self.seat.state is seat.LeaseState.ZK_LEASE and self.view.connected:
             self.seat.seat_read(now)
         return handle(self, event, now)
 
@@ -266,28 +266,28 @@ def done_when_stopping_begins(stack: ExitStack) -> None:
 
 def renewed_for_one_group(stack: ExitStack) -> None:
     """(s) Rule 19."""
-    right = reconfigure._write_new_generation
+    grant = reconfigure._write_new_generation
 
     def carry_over(draft: Any, node: str, owned: dict[str, GroupPlan]) -> None:
-        right(draft, node, dict(list(owned.items())[:1]))
+        grant(draft, node, dict(list(owned.items())[:1]))
 
     put(stack, reconfigure, "_write_new_generation", carry_over)
 
 
 def accuses_one_round_only(stack: ExitStack) -> None:
     """(t) Rule 8."""
-    right = sender.Voice.credits
+    grant = sender.HeartbeatBuilder.acks_heartbeat
 
     def credits(self: Any, peer: Any, now: int) -> bool:
-        accused = peer.accused
-        if peer.heartbeat is not None and accused > peer.heartbeat.life:
-            peer.accused = NO_LIFE
+        accused = peer.suspected
+        if peer.heartbeat is not None and accused > peer.heartbeat.lease_id:
+            peer.suspected = NO_LEASE_ID
         try:
-            return right(self, peer, now)
+            return grant(self, peer, now)
         finally:
-            peer.accused = accused
+            peer.suspected = accused
 
-    put(stack, sender.Voice, "credits", credits)
+    put(stack, sender.HeartbeatBuilder, "acks_heartbeat", credits)
 
 
 def leftovers_stay(stack: ExitStack) -> None:
@@ -299,22 +299,22 @@ def acts_on_its_old_round(stack: ExitStack) -> None:
     """(aa) Rule 5."""
 
     def has_ended(self: Any, life: Any) -> bool:
-        return bool(life.incarnation != self._knowledge.incarnation)
+        return bool(life.incarnation != self._view.incarnation)
 
-    put(stack, seat.SeatKeeper, "has_ended", has_ended)
+    put(stack, seat.LeaseManager, "has_ended", has_ended)
     put(
         stack,
         grants,
         "_names_own_lease",
-        lambda right, knowledge, keeper: (
-            right.node == knowledge.node and right.incarnation == knowledge.incarnation
+        lambda grant, view, keeper: (
+            grant.node == view.node and grant.incarnation == view.incarnation
         ),
     )
 
 
 def credits_from_their_arrival(stack: ExitStack) -> None:
     """Words: a credit's time is the send time of the heartbeat."""
-    right = Lease.credit
+    grant = Lease.add_ack
     heard = Engine._heard
 
     def hear(self: Any, heartbeat: Any, ring: int, now: int, effects: Any) -> None:
@@ -322,37 +322,40 @@ def credits_from_their_arrival(stack: ExitStack) -> None:
         heard(self, heartbeat, ring, now, effects)
 
     def credit(self: Any, voter: str, sent: int) -> None:
-        right(self, voter, max(sent, self.__dict__.get("now", sent)))
+        grant(self, voter, max(sent, self.__dict__.get("now", sent)))
 
     put(stack, Engine, "_heard", hear)
-    put(stack, Lease, "credit", credit)
+    put(stack, Lease, "add_ack", credit)
 
 
 def never_heard_never_accused(stack: ExitStack) -> None:
     """(y) Rule 8."""
-    right = Liveness.accuse_silent
+    grant = FailureDetector.suspect_unreachable
 
-    def accuse(self: Liveness, now: int) -> Any:
+    def accuse(self: FailureDetector, now: int) -> Any:
         for peer in self.peers.values():
             if peer.heartbeat is None:
-                peer.suspect_at = now + self.timing.detection
-        return right(self, now)
+                peer.suspect_at = now + self.timing.failure_timeout
+        return grant(self, now)
 
-    put(stack, Liveness, "accuse_silent", accuse)
+    put(stack, FailureDetector, "suspect_unreachable", accuse)
 
 
 def scars_stay(stack: ExitStack) -> None:
     """(z) Rule 19."""
-    put(stack, sender.Voice, "scars", lambda self, now: ())
+    put(stack, sender.HeartbeatBuilder, "stale_suspicions", lambda self, now: ())
 
 
 def epochs_given_twice(stack: ExitStack) -> None:
     """Rule 18."""
 
-    def new_right(draft: Any, node: str, group: GroupPlan) -> Right:
-        life = draft.knowledge.seats[node].seat.life
-        return Right(
-            node=node, incarnation=life.incarnation, round=life.round, epoch=max(1, group.top_epoch)
+    def new_right(draft: Any, node: str, group: GroupPlan) -> Grant:
+        life = draft.view.members[node].seat.lease_id
+        return Grant(
+            node=node,
+            incarnation=life.incarnation,
+            generation=life.generation,
+            epoch=max(1, group.max_epoch),
         )
 
     put(stack, planner, "_new_grant", new_right)

@@ -10,19 +10,19 @@ from msgspec.structs import replace
 
 from hamgr.engine import controller, fencing, grants, group, view
 from hamgr.engine import grants as rights
-from hamgr.engine.detector import Liveness
+from hamgr.engine.detector import FailureDetector
 from hamgr.engine.fencing import FenceIntent, Fencing, UncleanGrants
 from hamgr.engine.leader import draft, inputs, planner, requests
 from hamgr.engine.leader import inputs as situation
 from hamgr.engine.leader import leader as leadership
 from hamgr.engine.leader.election import Election
 from hamgr.engine.leader.leader import Leadership
-from hamgr.engine.lease import SeatKeeper, Standing
-from hamgr.engine.view import Knowledge
-from hamgr.model.effects import Effect, KeepMaintenance, LoosenAddresses
+from hamgr.engine.lease import LeaseManager, LeaseState
+from hamgr.engine.view import ClusterView
+from hamgr.model.effects import Effect, PinAddresses, SaveMaintenance
 from hamgr.model.records import GroupPlan, Voters
 from hamgr.model.spec import GroupSpec
-from hamgr.model.timing import Timing, times_for
+from hamgr.model.timing import Timing, timing_for_interval
 from hamgr.model.types import Instant
 from hamgr.simulation import scenario as scenarios
 from tests.simulator.mutants_lease import put
@@ -30,15 +30,15 @@ from tests.simulator.mutants_lease import put
 
 def next_heir_beside_a_leaving_one(stack: ExitStack) -> None:
     """(e) The leader names the next heir beside one that is leaving (rule 18)."""
-    right = planner._plan_successor
+    grant = planner._plan_successor
 
     def care(draft: Any, spec: Any, plan: GroupPlan, wanted: str, frozen: bool) -> None:
-        right(draft, spec, replace(plan, leaving=()), wanted, frozen)
+        grant(draft, spec, replace(plan, revoked=()), wanted, frozen)
         after = draft.plan.groups.get(spec.name)
-        if plan.leaving and after is not None and not set(plan.leaving) <= set(after.leaving):
-            kept = (*plan.leaving, *after.leaving)
+        if plan.revoked and after is not None and not set(plan.revoked) <= set(after.revoked):
+            kept = (*plan.revoked, *after.revoked)
             draft.plan = replace(
-                draft.plan, groups={**draft.plan.groups, spec.name: replace(after, leaving=kept)}
+                draft.plan, groups={**draft.plan.groups, spec.name: replace(after, revoked=kept)}
             )
 
     put(stack, planner, "_plan_successor", care)
@@ -46,21 +46,21 @@ def next_heir_beside_a_leaving_one(stack: ExitStack) -> None:
 
 def leaving_rights_forgotten(stack: ExitStack) -> None:
     """(f) The plan drops rights that are leaving (rule 18)."""
-    right = planner._remove_ended_grants
+    grant = planner._remove_ended_grants
 
     def drop_out(draft: Any, spec: Any, plan: GroupPlan) -> GroupPlan:
-        return right(draft, spec, replace(plan, leaving=()))
+        return grant(draft, spec, replace(plan, revoked=()))
 
     put(stack, planner, "_remove_ended_grants", drop_out)
 
 
 def seats_unchecked(stack: ExitStack) -> None:
     """(l) A node is declared dead without checking its accusers' seats (rule 17)."""
-    right = draft.Draft.declare_dead
+    grant = draft.Draft.declare_dead
 
     def declare_dead(self: Any, node: str) -> bool:
         before = dict(self.checks)
-        found = right(self, node)
+        found = grant(self, node)
         self.checks = before
         return found
 
@@ -71,42 +71,42 @@ def no_room_for_drift(stack: ExitStack) -> None:
     """(v) Detection is as long as the lease, which clocks that drift do not forgive."""
 
     def times(interval: int) -> Timing:
-        right = times_for(interval)
-        return replace(right, detection=right.lease)
+        grant = timing_for_interval(interval)
+        return replace(grant, failure_timeout=grant.lease)
 
-    put(stack, scenarios, "times_for", times)
-    put(stack, Liveness, "_detection", lambda self, heartbeat: self.timing.detection)
+    put(stack, scenarios, "timing_for_interval", times)
+    put(stack, FailureDetector, "_detection", lambda self, heartbeat: self.timing.failure_timeout)
     put(stack, view, "_unsafe", lambda plan: "")
 
 
 def woken_goes_on(stack: ExitStack) -> None:
     """(w) Who hears a higher epoch, or its own round blocked, goes on (rule 11)."""
-    right = rights.stop_reason
+    grant = rights.stop_reason
 
     def stop_reason(*args: Any) -> str:
-        why = right(*args)
-        heard = why.endswith("is in use") or why.startswith("own round is blocked")
-        return "" if heard else why
+        reason = grant(*args)
+        heard = reason.endswith("is in use") or reason.startswith("own round is blocked")
+        return "" if heard else reason
 
     put(stack, controller, "stop_reason", stop_reason)
 
 
 def lateness_not_forgiven(stack: ExitStack) -> None:
     """(x) A late loop adds nothing to anybody's allowance (rule 8)."""
-    put(stack, Liveness, "forgive", lambda self, lateness: None)
+    put(stack, FailureDetector, "extend_timeouts", lambda self, lateness: None)
 
 
 def one_accuser_takes_the_lead(stack: ExitStack) -> None:
     """(z) Whoever accuses the leader takes the record (rule 15)."""
-    right = Election.why
+    grant = Election.reason
 
-    def why(self: Any, own: Any, now: Instant) -> str:
-        leader = self._knowledge.leader
-        peer = self._knowledge.liveness.peers.get(leader.node) if leader is not None else None
-        accused = "accused by one" if peer is not None and peer.is_accused else ""
-        return right(self, own, now) or accused
+    def reason(self: Any, own: Any, now: Instant) -> str:
+        leader = self._view.leader
+        peer = self._view.detector.peers.get(leader.node) if leader is not None else None
+        accused = "accused by one" if peer is not None and peer.is_suspected else ""
+        return grant(self, own, now) or accused
 
-    put(stack, Election, "why", why)
+    put(stack, Election, "reason", reason)
 
 
 def deaf_leader_stays(stack: ExitStack) -> None:
@@ -116,31 +116,35 @@ def deaf_leader_stays(stack: ExitStack) -> None:
 
 def lost_answer_to_member(stack: ExitStack) -> None:
     """(z) `member` is written once, and a lost answer never made up for (rule 7)."""
-    right, act = SeatKeeper._own_seat_read, SeatKeeper.act
+    grant, act = LeaseManager._own_seat_read, LeaseManager.act
 
     def read(self: Any, seen: Any) -> None:
-        if self.standing is not Standing.SETTLING:
-            right(self, seen)
+        if self.standing is not LeaseState.SETTLING:
+            grant(self, seen)
 
     def act_once(self: Any, now: Instant, **how: Any) -> list[Effect]:
         asked = getattr(self, "_asked_member", None)
-        if self.standing is Standing.SETTLING and asked == self.round and not self.renewed_to():
+        if (
+            self.standing is LeaseState.SETTLING
+            and asked == self.generation
+            and not self.renewed_to()
+        ):
             return []
         effects = act(self, now, **how)
-        if self.pending is not None and self.pending.kind == "member":
-            self._asked_member = self.round
+        if self.pending is not None and self.pending.kind == "online":
+            self._asked_member = self.generation
         return effects
 
-    put(stack, SeatKeeper, "_own_seat_read", read)
-    put(stack, SeatKeeper, "act", act_once)
+    put(stack, LeaseManager, "_own_seat_read", read)
+    put(stack, LeaseManager, "act", act_once)
 
 
 def standby_overlooked(stack: ExitStack) -> None:
     """A group is given to nodes in standby."""
-    right = inputs.ineligibility
+    grant = inputs.ineligibility
 
     def ineligibility(node: Any, spec: Any, known: Any, says: Any, standby: Any) -> str:
-        return right(node, spec, known, says, ())
+        return grant(node, spec, known, says, ())
 
     put(stack, planner, "ineligibility", ineligibility)
     of_node = inputs.node_ineligibility
@@ -153,10 +157,10 @@ def standby_overlooked(stack: ExitStack) -> None:
 
 def fence_not_awaited(stack: ExitStack) -> None:
     """Whoever may take over does so beside the fence (rule 13)."""
-    right = UncleanGrants.resolve
+    grant = UncleanGrants.resolve
 
     def resolve(self: Any, spec: GroupSpec, *rest: Any) -> tuple[list[Effect], str]:
-        effects, waits = right(self, spec, *rest)
+        effects, waits = grant(self, spec, *rest)
         return effects, "" if spec.fencing_required else waits
 
     put(stack, UncleanGrants, "resolve", resolve)
@@ -164,10 +168,10 @@ def fence_not_awaited(stack: ExitStack) -> None:
 
 def stop_within_not_awaited(stack: ExitStack) -> None:
     """Whoever may take over does so at once, whatever runs on elsewhere (rule 14)."""
-    right = UncleanGrants.resolve
+    grant = UncleanGrants.resolve
 
     def resolve(self: Any, spec: GroupSpec, *rest: Any) -> tuple[list[Effect], str]:
-        effects, waits = right(self, spec, *rest)
+        effects, waits = grant(self, spec, *rest)
         return effects, waits if spec.fencing_required else ""
 
     put(stack, UncleanGrants, "resolve", resolve)
@@ -188,10 +192,10 @@ def fenced_by_all(stack: ExitStack) -> None:
 
 def fenced_in_a_duel(stack: ExitStack) -> None:
     """Whoever is being cut off, or should be, cuts off the other one all the same (rule 13)."""
-    right, wants = Fencing._other_fencer, fencing.request_for_stop_failures
+    grant, wants = Fencing._other_fencer, fencing.request_for_stop_failures
 
     def who_is_at(self: Any, node: str, now: Instant) -> str:
-        return "" if node == self._knowledge.node else right(self, node, now)
+        return "" if node == self._view.node else grant(self, node, now)
 
     def request_for_stop_failures(found: Any, *rest: Any, own_stop_failed: bool) -> None:
         wants(found, *rest, own_stop_failed=False)
@@ -216,8 +220,8 @@ def fenced_without_a_lease(stack: ExitStack) -> None:
     """Whoever has lost its lease goes on fencing the others (rule 13)."""
 
     def fence(self: Any, now: Instant, *_: Any) -> list[Effect]:
-        for peer in self._knowledge.liveness.peers.values():
-            if peer.is_accused and self.fencing.devices(peer.node):
+        for peer in self._view.detector.peers.values():
+            if peer.is_suspected and self.fencing.devices(peer.node):
                 self._intents.setdefault(peer.node, FenceIntent(peer.known, True, "it is silent"))
         effects: list[Effect] = self.fencing.act(self._intents, now)
         return effects
@@ -228,33 +232,33 @@ def fenced_without_a_lease(stack: ExitStack) -> None:
 def fenced_on_own_accusation(stack: ExitStack) -> None:
     """An owner is fenced on one accusation (rule 13)."""
 
-    def blocked(self: Knowledge, node: str, life: Any, now: int) -> tuple[str, ...]:
-        accusers = self.liveness.accusers(node, life, now)
+    def blocked(self: ClusterView, node: str, life: Any, now: int) -> tuple[str, ...]:
+        accusers = self.detector.suspecters(node, life, now)
         return accusers if self.node in accusers else ()
 
-    put(stack, Knowledge, "blocked", blocked)
+    put(stack, ClusterView, "evicted_by", blocked)
 
 
 def failed_stop_taken_for_done(stack: ExitStack) -> None:
     """A service whose stop failed counts as stopped (PROTOCOL: done)."""
-    right = group.LocalGroup.service_answered
+    grant = group.LocalGroup.service_answered
 
     def answered(self: Any, event: Any, now: Instant) -> list[Effect]:
         down = event.action in ("demote", "stop")
-        return right(self, replace(event, ok=event.ok or down), now)
+        return grant(self, replace(event, ok=event.ok or down), now)
 
     put(stack, group.LocalGroup, "service_answered", answered)
 
 
 def group_forgotten_with_its_file(stack: ExitStack) -> None:
     """A group that goes from the file goes from mind, and runs on (rule 17)."""
-    right = controller.GroupController.configure
+    grant = controller.GroupController.configure
 
     def configure(self: Any, now: Instant) -> None:
-        names = [spec.name for spec in self._knowledge.spec.groups]
+        names = [spec.name for spec in self._view.spec.groups]
         for name in [name for name in self.groups if name not in names]:
             del self.groups[name]
-        right(self, now)
+        grant(self, now)
 
     put(stack, controller.GroupController, "configure", configure)
 
@@ -286,29 +290,29 @@ def times_change_at_once(stack: ExitStack) -> None:
         return "", "the plan"
 
     put(stack, requests, "change_timing", change)
-    put(stack, Liveness, "_detection", lambda self, heartbeat: self.timing.detection)
-    put(stack, Liveness, "set_timing", lambda self, timing: setattr(self, "timing", timing))
+    put(stack, FailureDetector, "_detection", lambda self, heartbeat: self.timing.failure_timeout)
+    put(stack, FailureDetector, "set_timing", lambda self, timing: setattr(self, "timing", timing))
 
 
 def unknown_fields_dropped(stack: ExitStack) -> None:
     """A plan is written without the fields that its writer does not know."""
-    right = Leadership._write_plan
+    grant = Leadership._write_plan
 
     def write(self: Any, plan: Any, *rest: Any) -> list[Effect]:
         groups = {name: replace(one, extra={}) for name, one in plan.groups.items()}
-        return right(self, replace(plan, groups=groups, extra={}), *rest)
+        return grant(self, replace(plan, groups=groups, extra={}), *rest)
 
     put(stack, leadership.Leadership, "_write_plan", write)
 
 
 def lapse_stops_what_is_maintained(stack: ExitStack) -> None:
     """A lapse stops what is in maintenance (rule 22)."""
-    right = rights.stop_reason
+    grant = rights.stop_reason
 
     def stop_reason(own: Any, *args: Any) -> str:
         maintained, own.maintenance_epoch = own.maintenance_epoch, 0
         try:
-            return right(own, *args)
+            return grant(own, *args)
         finally:
             own.maintenance_epoch = maintained
 
@@ -317,13 +321,13 @@ def lapse_stops_what_is_maintained(stack: ExitStack) -> None:
 
 def maintenance_before_it_is_kept(stack: ExitStack) -> None:
     """The switch is disarmed before the disk knows why (rule 22)."""
-    right = grants.advance_maintenance
+    grant = grants.advance_maintenance
 
     def advance_maintenance(own: Any, *args: Any) -> list[Effect]:
-        effects = right(own, *args)
-        if any(isinstance(one, KeepMaintenance) and one.on for one in effects):
+        effects = grant(own, *args)
+        if any(isinstance(one, SaveMaintenance) and one.on for one in effects):
             own.keeping, own.maintenance_epoch = False, own.local.epoch
-            effects += [*own.local.disarm(), LoosenAddresses(group=own.name)]
+            effects += [*own.local.disarm(), PinAddresses(group=own.name)]
         return effects
 
     put(stack, grants, "advance_maintenance", advance_maintenance)

@@ -5,7 +5,7 @@ from typing import Any
 
 from hamgr.engine import controller, eligibility, group
 from hamgr.engine import grants as rights
-from hamgr.engine.lease import HOLDING
+from hamgr.engine.lease import LEASED_STATES
 from hamgr.engine.service import LocalService, merge_services
 from hamgr.model.effects import Effect
 from hamgr.model.spec import GroupSpec
@@ -24,11 +24,11 @@ def stopped_in_order(stack: ExitStack) -> None:
 
 
 def _reversed(stack: ExitStack, name: str) -> None:
-    right = getattr(group.LocalGroup, name)
+    grant = getattr(group.LocalGroup, name)
 
     def wrong(self: Any, now: Instant) -> list[Effect]:
         self.services = self.services[::-1]
-        effects: list[Effect] = right(self, now)
+        effects: list[Effect] = grant(self, now)
         self.services = self.services[::-1]
         return effects
 
@@ -51,21 +51,21 @@ def broken_replica_inherits(stack: ExitStack) -> None:
 
 def lapse_stops_what_rests(stack: ExitStack) -> None:
     """Without a lease nothing may rest."""
-    right = controller.GroupController._update_hosting
+    grant = controller.GroupController._update_hosting
 
     def host(self: Any, rights: Any, plan: Any, stopping: bool) -> None:
-        right(self, rights, plan, stopping)
-        rights.local.hosting &= self._seat.standing in HOLDING
+        grant(self, rights, plan, stopping)
+        rights.local.hosting &= self._seat.state in LEASED_STATES
 
     put(stack, controller.GroupController, "_update_hosting", host)
 
 
 def nothing_is_probed(stack: ExitStack) -> None:
     """A new agent takes for stopped what it has not started."""
-    right = merge_services
+    grant = merge_services
 
     def all_known(*of: Any) -> list[LocalService]:
-        found = right(*of)
+        found = grant(*of)
         for service in found:
             service.known = True
         return found
@@ -88,11 +88,11 @@ def required_not_awaited(stack: ExitStack) -> None:
 
 def apart_not_looked_at(stack: ExitStack) -> None:
     """An heir does not look which other groups it has taken over already."""
-    right = eligibility.start_wait_reason
+    grant = eligibility.start_wait_reason
 
     def start_wait_reason(spec: GroupSpec, *rest: Any) -> str:
-        why = right(spec, *rest)
-        return "" if "apart" in why else why
+        reason = grant(spec, *rest)
+        return "" if "apart" in reason else reason
 
     put(stack, controller, "start_wait_reason", start_wait_reason)
 

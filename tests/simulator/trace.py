@@ -1,7 +1,7 @@
 """The story of one run, for people: a lane for each node, and beside them what happened.
 
     ms         n1           n2           what happened
-      7012.3   C##### -3 .  M###.. 13 a  n1   WROTE seats/n1=1.2 claimed
+      7012.3   C##### -3 .  M###.. 13 a  n1   WROTE members/n1=1.2 claimed
 
 A lane shows the lease by the plain twin's count, in fifths of `lease` (a claim: of its good time),
 whom the node hears, and for which groups it is active.
@@ -85,7 +85,7 @@ def _state(world: World, name: NodeName) -> str:
     elif host.agent.engine is not None:
         seen = snapshot(host.agent.engine, host.clock.now())
         words.append(
-            f"{seen.incarnation}.{seen.round} {seen.lease}, "
+            f"{seen.incarnation}.{seen.generation} {seen.lease}, "
             f"{seen.lease_left / MILLISECOND:.0f} ms left"
         )
         if host.agent.frozen:

@@ -9,8 +9,8 @@ from typing import Any
 from hamgr.adapters.zookeeper import ZooKeeper
 from hamgr.model.effects import Op, Write
 from hamgr.model.events import Event, RecordRead, WriteAnswered, ZooKeeperChanged
-from hamgr.model.records import Leader, Record, Seat
-from hamgr.model.types import Outcome, SeatState
+from hamgr.model.records import Leader, MemberRecord, Record
+from hamgr.model.types import MemberState, Outcome
 from tests.support.zookeeper import Server, ensemble
 
 TIMEOUT_S = 60
@@ -125,7 +125,7 @@ def lead(term: int, version: int) -> Op:
     return Op(kind="set", path="leader", version=version, record=Leader(term=term))
 
 
-SEAT = Seat(incarnation=1, round=1, state=SeatState.CLAIMED, by="n1")
+SEAT = MemberRecord(incarnation=1, generation=1, state=MemberState.ZK_LEASE, by="n1")
 
 
 def story(told: Callable[..., Coroutine[Any, Any, None]]) -> Callable[..., None]:

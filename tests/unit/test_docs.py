@@ -305,7 +305,9 @@ def test_the_variables_of_hooks_are_explained_and_no_others() -> None:
 
 def test_what_keeps_a_node_from_being_fenced_is_explained() -> None:
     page = (ROOT / "docs/commands.md").read_text()
-    assert [why for why in HINDERS.values() if f"n1 is not fenced: {why}`" not in page] == []
+    assert [
+        reason for reason in HINDERS.values() if f"n1 is not fenced: {reason}`" not in page
+    ] == []
 
 
 def test_the_readme_names_every_package_that_make_installs_and_no_other() -> None:

@@ -39,12 +39,12 @@ class Catalogue:
                 f"{name} is not installed here: {error.strerror}; {remedy}"
             ) from error
         except (MetadataError, subprocess.TimeoutExpired) as error:
-            why = (
+            reason = (
                 f"no answer in {self._within_s:g} s"
                 if isinstance(error, subprocess.TimeoutExpired)
                 else error
             )
-            raise AgentUnknownError(f"{name} does not say what it takes: {why}") from error
+            raise AgentUnknownError(f"{name} does not say what it takes: {reason}") from error
 
     def plugs(self, device: Device) -> dict[str, str]:
         """Return the plugs that a device knows (its agent's action `list`), each with its other

@@ -80,12 +80,12 @@ class Devices:
         loop = asyncio.get_running_loop()
         device = self._devices.get(effect.device)
         if device is None or effect.node not in device.plugs:
-            why = (
+            reason = (
                 "no such fence device is configured on this node"
                 if device is None
                 else f"fence device {effect.device} is not configured for {effect.node}"
             )
-            loop.call_soon(self._answer, effect, False, why)
+            loop.call_soon(self._answer, effect, False, reason)
             return
         delay = effect.delay + random.randint(0, effect.delay_max)
         if not delay:
@@ -108,7 +108,7 @@ class Devices:
         for queue, order in waits:
             queue.remove(order)
         if timer is not None or waits:
-            answer = DeviceAnswered(run=run, ok=False, why=CALLED_OFF, called_off=True)
+            answer = DeviceAnswered(run=run, ok=False, reason=CALLED_OFF, cancelled=True)
             asyncio.get_running_loop().call_soon(self._post, answer)
 
     def abort_all(self) -> None:
@@ -192,8 +192,10 @@ class Devices:
         self._answer(effect, ok, words(ended, secrets, well=ok), power)
         self._next(device.name)
 
-    def _answer(self, effect: RunDevice, ok: bool, why: str, power: Power = Power.UNKNOWN) -> None:
-        self._post(DeviceAnswered(run=effect.run, ok=ok, power=power, why=why))
+    def _answer(
+        self, effect: RunDevice, ok: bool, reason: str, power: Power = Power.UNKNOWN
+    ) -> None:
+        self._post(DeviceAnswered(run=effect.run, ok=ok, power=power, reason=reason))
 
 
 def _power(ended: CommandResult) -> Power:

@@ -27,7 +27,7 @@ from hamgr.adapters.net.lan import Announcer, Lan, Paced
 from hamgr.adapters.net.netlink import Monitor, Presence
 from hamgr.adapters.net.vip import Nic, Place, Vip
 from hamgr.adapters.runtime.periodic import Errand
-from hamgr.model.events import AddressesClaimed, AddressesDisturbed, AddressesWithdrawn
+from hamgr.model.events import AddressesAdded, AddressesDisturbed, AddressesRemoved
 from hamgr.model.types import NEVER, Epoch, GroupName, Instant
 from hamgr.ports import Post
 
@@ -410,16 +410,16 @@ class Addresses:
         withdrawn = self._groups[group]
         if withdrawn.state is State.PROBING:
             self._post(
-                AddressesClaimed(
+                AddressesAdded(
                     group=group,
                     epoch=withdrawn.epoch,
                     ok=False,
-                    why="withdrawn while the wire was asked",
+                    reason="withdrawn while the wire was asked",
                 )
             )
         self._let_go(withdrawn, State.IDLE)
         fault = self._kernel.take_off(withdrawn.vips, reset=self._may_hold())
-        self._post(AddressesWithdrawn(group=group, epoch=epoch, ok=not fault, why=fault))
+        self._post(AddressesRemoved(group=group, epoch=epoch, ok=not fault, reason=fault))
         asyncio.get_running_loop().call_soon(self._kernel.cut, withdrawn.vips)
 
     def pin(self, group: GroupName) -> None:
@@ -510,17 +510,17 @@ class Addresses:
         else:
             group.enter(State.HELD)
             self._announcer.begin(group.name)
-            self._post(AddressesClaimed(group=group.name, epoch=group.epoch, ok=True))
+            self._post(AddressesAdded(group=group.name, epoch=group.epoch, ok=True))
 
-    def _fail(self, group: Group, why: str) -> None:
+    def _fail(self, group: Group, reason: str) -> None:
         self._let_go(group, State.IDLE)
         left = self._kernel.remove(group.vips, reset=False)
         self._post(
-            AddressesClaimed(
+            AddressesAdded(
                 group=group.name,
                 epoch=group.epoch,
                 ok=False,
-                why="; ".join(filter(None, (why, left))),
+                reason="; ".join(filter(None, (reason, left))),
             )
         )
 
@@ -598,16 +598,18 @@ class Addresses:
         for vip in self._owner:
             self._guard.removed(vip)
 
-    def _look_again(self, why: str) -> None:
+    def _look_again(self, reason: str) -> None:
         before = self.withdrawal_messages(), self.macs()
         try:
             self._look()
             self._blind = ""
         except OSError as error:
-            self._look_soon(why)
+            self._look_soon(reason)
             if str(error) != self._blind:
                 self._blind = str(error)
-                logger.error("%s, and the interfaces cannot be read: %s; trying again", why, error)
+                logger.error(
+                    "%s, and the interfaces cannot be read: %s; trying again", reason, error
+                )
         if (self.withdrawal_messages(), self.macs()) != before:
             self._interfaces_changed()
 

@@ -91,7 +91,7 @@ def homeless(vips: Sequence[Vip], others: Sequence[Vip]) -> list[str]:
     nics, addresses = _seen()
     own = _own(addresses, (*vips, *others))
     found = (place_for(vip, nics, own) for vip in vips)
-    return [why for why in found if isinstance(why, str)]
+    return [reason for reason in found if isinstance(reason, str)]
 
 
 def _seen() -> tuple[dict[int, Nic], list[Presence]]:
@@ -147,7 +147,7 @@ class LinkWatch:
         self._missing.pop(group, None)
         self._stop_recovery(group)
         if self._told.pop(group, None):
-            self._post(ConditionChanged(group=group, ok=True, why="not configured any more"))
+            self._post(ConditionChanged(group=group, ok=True, reason="not configured any more"))
 
     def see_all(self, nics: Mapping[int, Nic]) -> None:
         """Take note of the state of every interface that there is."""
@@ -187,7 +187,7 @@ class LinkWatch:
             self._stop_recovery(group)
             if fault != self._told.get(group):
                 self._told[group] = fault
-                self._post(ConditionChanged(group=group, ok=False, why=fault))
+                self._post(ConditionChanged(group=group, ok=False, reason=fault))
         elif group in self._told and group not in self._recovering:
             self._recovering[group] = asyncio.get_running_loop().call_later(
                 STEADY_S, self._recovered, group
@@ -198,7 +198,7 @@ class LinkWatch:
         was = self._told.pop(group)
         self._post(
             ConditionChanged(
-                group=group, ok=True, why=f"well for {STEADY_S:g} s; before that, {was}"
+                group=group, ok=True, reason=f"well for {STEADY_S:g} s; before that, {was}"
             )
         )
 

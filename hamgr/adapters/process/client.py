@@ -65,7 +65,7 @@ class CommandResult(NamedTuple):
         return " / ".join(filter(None, lines))[-SUMMARY_CHARS_MAX:]
 
     @property
-    def why(self) -> str:
+    def reason(self) -> str:
         """Return how it went, in words: "exit status 3: no such table"."""
         if self.ok or self.exec_failed:
             return self.summary
@@ -215,7 +215,7 @@ class CommandRunner:
         )
         self._running[number] = (self._running[number][0], timer)
 
-    def _lost(self, why: str) -> None:
+    def _lost(self, reason: str) -> None:
         """Give the runner up, which makes it kill what it runs; the next run starts another."""
         if self._socket is not None:
             asyncio.get_running_loop().remove_reader(self._socket.fileno())
@@ -224,9 +224,9 @@ class CommandRunner:
         lost, self._running = self._running, {}
         for done, timer in lost.values():
             timer.cancel()
-            done(CommandResult(None, why))
+            done(CommandResult(None, reason))
         if lost:
-            log.warning("%d commands are given up: %s", len(lost), why)
+            log.warning("%d commands are given up: %s", len(lost), reason)
 
 
 def _gone(process: "subprocess.Popen[bytes]") -> None:

@@ -87,10 +87,10 @@ class Child:
             self.end(f"no answer in {self._timeout_s:g} s")
         return False
 
-    def end(self, why: str) -> None:
+    def end(self, reason: str) -> None:
         """Ask the whole group to end."""
         if not self.ending:
-            self.ending = why
+            self.ending = reason
             self.step_at = time.monotonic() + GRACE_S
             self._signal(signal.SIGTERM)
 

@@ -25,7 +25,7 @@ from pathlib import Path
 from hamgr.adapters.watchdog.device import KernelDevice, Opener
 from hamgr.adapters.watchdog.feeder import Holder, Settings
 from hamgr.adapters.watchdog.orphan import Leftover
-from hamgr.model.timing import reset_within
+from hamgr.model.timing import watchdog_reset_time
 from hamgr.model.types import SECOND, Duration, GroupName, Instant
 from hamgr.ports import WatchdogStatus
 
@@ -112,7 +112,7 @@ class KernelWatchdog:
         promised = [promise for group in self._armed if (promise := self._promises.get(group, 0))]
         if self._settings is None or not promised:
             return self._lapse
-        return self._lapse + max(0, min(promised) - reset_within(self._settings.timeout))
+        return self._lapse + max(0, min(promised) - watchdog_reset_time(self._settings.timeout))
 
     def progress(self, now: Instant) -> None:
         """All is handled that came or was due: feed if it is time, and, as seen then, a right."""

@@ -47,11 +47,11 @@ class TamedConnection(ConnectionHandler):  # type: ignore[misc]  # kazoo has no 
                 self._invoke(timeouts[1] / 1000, Exists("/", None), xid=1)  # milliseconds
                 return timeouts
         except (ConnectionDropped, HandshakeError, AccessError, RuntimeError, *REFUSALS) as error:
-            why = in_words(error, self._access)
-            if why and not isinstance(error, AccessError):
-                why = f"{server} {why}"
-            self._failed(server, why)
-            raise ConnectionDropped(why or str(error)) from error
+            reason = in_words(error, self._access)
+            if reason and not isinstance(error, AccessError):
+                reason = f"{server} {reason}"
+            self._failed(server, reason)
+            raise ConnectionDropped(reason or str(error)) from error
         except self.handler.timeout_exception:
             self._failed(server, "")
             raise

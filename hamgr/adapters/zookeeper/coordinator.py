@@ -35,7 +35,7 @@ from hamgr.adapters.zookeeper.tree import ATTRIBUTES, FENCE_TESTS, Happened, Tre
 from hamgr.model.codec import encode
 from hamgr.model.effects import Op, Write
 from hamgr.model.events import RecordRead, WriteAnswered, ZooKeeperChanged
-from hamgr.model.records import CONFIG, LEADER, PLAN, REQUESTS, ROOT, SEATS, seat_path
+from hamgr.model.records import CONFIG, LEADER, MEMBERS, PLAN, REQUESTS, ROOT, member_path
 from hamgr.model.types import NodeName, Outcome
 from hamgr.ports import Post
 
@@ -45,7 +45,7 @@ SESSION_TIMEOUT_S = 4.0
 READ_AGAIN_S = 0.2
 """Before a read that was not answered is repeated, while the connection lasts."""
 
-_WATCHED = (ROOT, SEATS, REQUESTS)
+_WATCHED = (ROOT, MEMBERS, REQUESTS)
 _FIXED = (ROOT, LEADER, PLAN, CONFIG)
 _CONFLICT = (BadVersionError, NoNodeError, NodeExistsError, NotEmptyError)
 _BYSTANDERS = (RolledBackError, RuntimeInconsistency)
@@ -77,7 +77,7 @@ class ZooKeeper:
 
         `hosts` are "host:port". Raises ValueError if the cluster's name cannot be a path.
         """
-        self._seats = tuple(seat_path(name) for name in nodes)
+        self._seats = tuple(member_path(name) for name in nodes)
         self._post = post
         self._session_timeout_s = session_timeout_s
         self._new_session = functools.partial(
@@ -119,8 +119,8 @@ class ZooKeeper:
         """Send one transaction; exactly one WriteAnswered follows, within the deadline."""
         assert all(op.version >= 0 for op in write.ops if op.kind != "create"), write
         future = (
-            _not_sent(self._permission.why)
-            if self._permission.why
+            _not_sent(self._permission.reason)
+            if self._permission.reason
             else self._submit(functools.partial(self._transaction, write.ops))
         )
         future.add_done_callback(functools.partial(self._wrote, write))
@@ -157,11 +157,11 @@ class ZooKeeper:
     @property
     def access_error(self) -> str:
         """In words, who does not let this node in, or write, and why; empty if nobody refuses."""
-        if self._permission.why:
-            return self._permission.why
-        why = next(filter(None, reversed(self._words.values())), "")
+        if self._permission.reason:
+            return self._permission.reason
+        reason = next(filter(None, reversed(self._words.values())), "")
         silent = ", ".join(server for server, word in self._words.items() if not word)
-        return f"{why}; no answer from {silent}" if why and silent else why
+        return f"{reason}; no answer from {silent}" if reason and silent else reason
 
     @property
     def tree(self) -> Tree:
@@ -241,7 +241,7 @@ class ZooKeeper:
 
         Records are followed all the same while they can be read.
         """
-        usable = self._connected and not self._permission.why
+        usable = self._connected and not self._permission.reason
         if usable != self._usable:
             self._usable = usable
             self._post(ZooKeeperChanged(connected=usable))
@@ -252,14 +252,14 @@ class ZooKeeper:
         if self._usable:
             self.announce_again()
 
-    def _failed(self, session: Session, server: str, why: str) -> None:
+    def _failed(self, session: Session, server: str, reason: str) -> None:
         """Keep the last word of each server; say once in an outage what it has against us."""
         if session is self._session and not self._connected:
-            if why and why not in self._logged:
-                log.warning("ZooKeeper: %s", why)
-                self._logged.add(why)
+            if reason and reason not in self._logged:
+                log.warning("ZooKeeper: %s", reason)
+                self._logged.add(reason)
             self._words.pop(server, None)
-            self._words[server] = why
+            self._words[server] = reason
 
     def _current(self) -> Session:
         if self._session is None or not self._connected:
@@ -393,9 +393,9 @@ class ZooKeeper:
             self.read(tuple(op.path for op in write.ops))
 
 
-def _not_sent(why: str) -> "asyncio.Future[Any]":
+def _not_sent(reason: str) -> "asyncio.Future[Any]":
     future: asyncio.Future[Any] = asyncio.get_running_loop().create_future()
-    future.set_exception(NotSent(why))
+    future.set_exception(NotSent(reason))
     return future
 
 

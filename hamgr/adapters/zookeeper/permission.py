@@ -28,13 +28,13 @@ from hamgr.adapters.zookeeper.access import Access
 from hamgr.adapters.zookeeper.client import NotSent
 from hamgr.adapters.zookeeper.session import NotAnswered
 from hamgr.adapters.zookeeper.tree import ATTRIBUTES, BASE, FENCE_TESTS, SESSIONS, Tree
-from hamgr.model.records import HISTORY, REQUESTS, ROOT, SEATS
+from hamgr.model.records import HISTORY, MEMBERS, REQUESTS, ROOT
 
 log = logging.getLogger(__name__)
 
 ASK_AGAIN_S = 5.0
 DENIED = (NoAuthError, InvalidACLError, BadArgumentsError)
-_FOLDERS = (ROOT, SEATS, REQUESTS, HISTORY, SESSIONS, ATTRIBUTES, FENCE_TESTS)
+_FOLDERS = (ROOT, MEMBERS, REQUESTS, HISTORY, SESSIONS, ATTRIBUTES, FENCE_TESTS)
 _OUTSIDE = 2
 """BASE and ROOT are made in folders that may be others'; what is in ROOT is the cluster's."""
 
@@ -57,7 +57,7 @@ class Permission:
         self._again: asyncio.TimerHandle | None = None
         self._protecting: asyncio.Task[None] | None = None
         self._protected = not access.set_acls
-        self.why = ""
+        self.reason = ""
         """In words, why this node may not write; empty while nothing says so."""
 
     def ask(self) -> None:
@@ -72,11 +72,11 @@ class Permission:
         """Take in that a write was denied."""
         self._deny(f"this node may not write there: {_remedy(error, self._access.user)}")
 
-    def _deny(self, why: str) -> None:
+    def _deny(self, reason: str) -> None:
         self._ask_later()
-        if not self.why:
-            self.why = why
-            log.error("ZooKeeper: %s", why)
+        if not self.reason:
+            self.reason = reason
+            log.error("ZooKeeper: %s", reason)
             self._changed()
 
     def stop(self) -> None:
@@ -115,8 +115,8 @@ class Permission:
             self._allow()
 
     def _allow(self) -> None:
-        if self.why:
-            self.why = ""
+        if self.reason:
+            self.reason = ""
             log.info("ZooKeeper lets this node write again")
             self._changed()
         if not self._protected and (self._protecting is None or self._protecting.done()):

@@ -59,7 +59,7 @@ def deadline_for(timing: Timing) -> float:
 
     Half the claim at most: a renewal that hangs leaves time for another through another server.
     """
-    return min(DEADLINE_S, timing.claim / SECOND / 2)
+    return min(DEADLINE_S, timing.lease_ttl / SECOND / 2)
 
 
 class NotAnswered(TimeoutError):
@@ -188,19 +188,19 @@ class Session:
         if not self._over:
             self._changed(self, connected)
 
-    def _not_let_in(self, server: str, why: str) -> None:
+    def _not_let_in(self, server: str, reason: str) -> None:
         if not self._over:
-            self._failed(self, server, why)
+            self._failed(self, server, reason)
 
     def _late(self, future: "asyncio.Future[Any]", sent: float) -> None:
         self._fail(future, f"no answer in {self._deadline_s:g} s")
         if self._heard < sent and not self._over:
             self._stalled(self)
 
-    def _fail(self, future: "asyncio.Future[Any]", why: str) -> None:
+    def _fail(self, future: "asyncio.Future[Any]", reason: str) -> None:
         self._waiting.pop(future).cancel()
         if not future.done():
-            future.set_exception(NotAnswered(why))
+            future.set_exception(NotAnswered(reason))
 
     def _answered(self, future: "asyncio.Future[Any]", result: Any) -> None:
         self._in_flight -= 1

@@ -11,7 +11,7 @@ from kazoo.exceptions import NodeExistsError, NoNodeError
 from hamgr.adapters.zookeeper.access import OPEN, Access, AccessError
 from hamgr.adapters.zookeeper.client import NotSent
 from hamgr.adapters.zookeeper.session import Session
-from hamgr.model.codec import decode, encode, fields_of
+from hamgr.model.codec import decode, encode, parse_json
 from hamgr.model.events import RecordRead
 from hamgr.model.records import HISTORY, ROOT, Record
 from hamgr.model.records import History as HistoryRecord
@@ -97,7 +97,7 @@ class Tree:
             except NoNodeError:
                 continue  # it left meanwhile
             try:
-                said[name] = fields_of(data)
+                said[name] = parse_json(data)
             except msgspec.MsgspecError:
                 said[name] = {}
         return said
@@ -167,7 +167,7 @@ async def connected(
         access=access,
         changed=lambda _, there: up.set() if there else up.clear(),
         stalled=lambda _: None,
-        failed=lambda _, server, why: words.update({server: why}),
+        failed=lambda _, server, reason: words.update({server: reason}),
     )
     tree = Tree(cluster, lambda: session)
     session.start()

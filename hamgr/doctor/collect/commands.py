@@ -19,7 +19,9 @@ def hook_commands(services: Mapping[Key, Service]) -> HookCommands:
                 group=group,
                 service=name,
                 faults={
-                    key: why for key, program in _programs(service) if (why := _fault(program))
+                    key: reason
+                    for key, program in _programs(service)
+                    if (reason := _fault(program))
                 },
             )
             for (group, name), service in services.items()

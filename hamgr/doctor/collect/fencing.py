@@ -111,15 +111,15 @@ def _answered(
     powers, silences, refusal = {}, {}, ""
     for (action, node), answer in answers.items():
         if action == "monitor":
-            refusal = "" if answer.ok else answer.why
+            refusal = "" if answer.ok else answer.reason
         elif answer.power is Power.UNKNOWN:
-            silences[node] = answer.why
+            silences[node] = answer.reason
         else:
             powers[node] = answer.power.value
     if silences and device.agent and not refusal:
         known = catalogue.plugs(device)
         silences = {
-            node: why + _strange(device.plugs[node], known) for node, why in silences.items()
+            node: reason + _strange(device.plugs[node], known) for node, reason in silences.items()
         }
     return FenceDevice(
         name=seen.name,

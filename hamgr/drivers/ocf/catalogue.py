@@ -47,12 +47,12 @@ class AgentCatalogue:
                 f"{name} is not installed here: {path}: {error.strerror}; {self._remedy(name)}"
             ) from error
         except (MetadataError, subprocess.TimeoutExpired) as error:
-            why = (
+            reason = (
                 f"it does not answer in {self._within_s:g} s"
                 if isinstance(error, subprocess.TimeoutExpired)
                 else error
             )
-            raise AgentUnknownError(f"{name} does not say what it takes: {why}") from error
+            raise AgentUnknownError(f"{name} does not say what it takes: {reason}") from error
         return self._asked[key]
 
     def _remedy(self, name: str) -> str:

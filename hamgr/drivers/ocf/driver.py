@@ -44,9 +44,9 @@ from hamgr.drivers.ocf.peers import ClusterTopology, ServiceLocations, single_no
 from hamgr.drivers.ocf.results import Verdict, interpret
 from hamgr.drivers.ocf.shims import ShimServer
 from hamgr.drivers.ocf.started import StartParameters
-from hamgr.model.effects import RunService, TellReplicas
+from hamgr.model.effects import NotifyReplicas, RunService
 from hamgr.model.events import AttributeChanged, ServiceAnswered, ServiceScored
-from hamgr.model.types import SECOND, Found, GroupName, NodeName, ServiceName
+from hamgr.model.types import SECOND, GroupName, NodeName, ObservedState, ServiceName
 from hamgr.ports import Post
 
 log = logging.getLogger(__name__)
@@ -54,10 +54,10 @@ log = logging.getLogger(__name__)
 Key = tuple[GroupName, ServiceName]
 _TOLD_BEFORE, _TOLD_AFTER = ("stop", "promote", "demote"), ("start", "promote", "demote")
 _BECOMES = {
-    "start": Found.STARTED,
-    "demote": Found.STARTED,
-    "promote": Found.PROMOTED,
-    "stop": Found.STOPPED,
+    "start": ObservedState.STARTED,
+    "demote": ObservedState.STARTED,
+    "promote": ObservedState.PROMOTED,
+    "stop": ObservedState.STOPPED,
 }
 PREEMPT_AFTER_S = 2.0
 """How long an action that changes something waits for a notification of others. One that only looks
@@ -87,7 +87,7 @@ class OcfDriver:
         self._agents = dict(agents)
         self._attributes = attributes
         self._look: Callable[[], ClusterTopology] = lambda: single_node_topology(node)
-        self._here: dict[Key, Found] = {}
+        self._here: dict[Key, ObservedState] = {}
         """What this node's own actions found last: newer than what others say of it."""
         self._unable: dict[Key, str] = {}
         """What cannot run here, by the last probe, and why."""
@@ -143,7 +143,7 @@ class OcfDriver:
         agent = self._agents.get((effect.group, effect.service))
         if agent is None:
             asyncio.get_running_loop().call_soon(
-                self._answer, effect, Verdict(False, why="no resource agent is configured")
+                self._answer, effect, Verdict(False, reason="no resource agent is configured")
             )
             return
         self._tasks[effect.run] = asyncio.create_task(self._carry_out(effect, agent))
@@ -155,7 +155,7 @@ class OcfDriver:
         if run in self._numbers:
             self._runs.cancel(self._numbers[run])
 
-    def tell(self, effect: TellReplicas) -> None:
+    def tell(self, effect: NotifyReplicas) -> None:
         """Tell the group's replicas here what became of another node's; nothing follows."""
         for key, agent in self._agents.items():
             if (
@@ -184,7 +184,7 @@ class OcfDriver:
         except Exception as error:
             # No lease depends on this service: it must not end the agent.
             log.exception("%s of %s of group %s", effect.action, effect.service, effect.group)
-            judged = Verdict(False, why=f"the driver has failed: {error!r}")
+            judged = Verdict(False, reason=f"the driver has failed: {error!r}")
         self._telling.go_on(key)
         del self._tasks[effect.run]
         self._given_up.pop(effect.run, None)
@@ -228,7 +228,7 @@ class OcfDriver:
         former = self._started.get(name)
         if former is None or former == agent.parameters:
             return agent
-        before, found = replace(agent, parameters=former), list[Found]()
+        before, found = replace(agent, parameters=former), list[ObservedState]()
         if effect.action == "monitor" and self._in_vain.get(name) == agent.parameters:
             return before
         for one in (agent, before):
@@ -236,10 +236,15 @@ class OcfDriver:
                 effect, AgentCall(one, name, "monitor", effect.timeout), deadline
             )
             found.append(interpret("probe", ended, agent.promotable, effect.active).found)
-        if found[0] not in (Found.STARTED, Found.PROMOTED) and found[1] is not Found.STOPPED:
+        if (
+            found[0] not in (ObservedState.STARTED, ObservedState.PROMOTED)
+            and found[1] is not ObservedState.STOPPED
+        ):
             self._in_vain[name] = agent.parameters
             return before
-        await self._started.note(name, agent.parameters if found[0] is not Found.STOPPED else None)
+        await self._started.note(
+            name, agent.parameters if found[0] is not ObservedState.STOPPED else None
+        )
         return agent
 
     def _call_of(self, effect: RunService, agent: ResourceAgent) -> AgentCall:
@@ -277,7 +282,7 @@ class OcfDriver:
                 effect.group,
                 effect.action,
                 kind,
-                ended.why,
+                ended.reason,
             )
 
     async def _call(self, effect: RunService, call: AgentCall, deadline: float) -> CommandResult:
@@ -318,10 +323,10 @@ class OcfDriver:
         )
         return number, ended
 
-    async def _tell_replica(self, key: Key, effect: TellReplicas) -> None:
+    async def _tell_replica(self, key: Key, effect: NotifyReplicas) -> None:
         """Tell one service here of another node's; only if it runs, and as a replica."""
         agent = self._agents.get(key)
-        if agent is None or self._here.get(key) is not Found.STARTED:
+        if agent is None or self._here.get(key) is not ObservedState.STARTED:
             return
         until = asyncio.get_running_loop().time() + NOTIFY_TIMEOUT_S
         for kind in ("pre", "post") if effect.action == "promote" else ("post",):
@@ -334,7 +339,7 @@ class OcfDriver:
                     key[0],
                     effect.action,
                     effect.node,
-                    end.why,
+                    end.reason,
                 )
             if self._told.pop(key, None) is None or end.ending:
                 return
@@ -342,10 +347,10 @@ class OcfDriver:
                 self._marks.told(key, effect)
 
     def _start_telling(
-        self, key: Key, agent: ResourceAgent, effect: TellReplicas, kind: str, until: float
+        self, key: Key, agent: ResourceAgent, effect: NotifyReplicas, kind: str, until: float
     ) -> "tuple[int, asyncio.Future[CommandResult]]":
         """The lists of replicas are as they were before the change, as with Pacemaker."""
-        was = Found.STARTED if effect.action == "promote" else Found.PROMOTED
+        was = ObservedState.STARTED if effect.action == "promote" else ObservedState.PROMOTED
         call = AgentCall(
             agent,
             instance_name(*key),
@@ -375,17 +380,19 @@ class OcfDriver:
         """Keep what is known of this node from its own actions."""
         key = (effect.group, effect.service)
         found = judged.found
-        if judged.ok and found is Found.UNKNOWN:
-            found = _BECOMES.get(effect.action, Found.UNKNOWN)
-        if found not in (Found.UNKNOWN, Found.ABSENT):
+        if judged.ok and found is ObservedState.UNKNOWN:
+            found = _BECOMES.get(effect.action, ObservedState.UNKNOWN)
+        if found not in (ObservedState.UNKNOWN, ObservedState.ABSENT):
             self._here[key] = found
-        if judged.ok and (effect.action == "probe" or found in (Found.STARTED, Found.PROMOTED)):
+        if judged.ok and (
+            effect.action == "probe" or found in (ObservedState.STARTED, ObservedState.PROMOTED)
+        ):
             self._note_ability(key, judged)  # a service before it may have brought what was missing
 
     def _note_ability(self, key: Key, judged: Verdict) -> None:
         before = self._unable.pop(key, "")
         if judged.unable:
-            self._unable[key] = judged.why
+            self._unable[key] = judged.reason
         if before != self._unable.get(key, ""):
             self._post_score(key)
 
@@ -416,8 +423,8 @@ class OcfDriver:
         agent = self._agents.get(key)
         if agent is None:
             return
-        points, why = self._score(key, agent)
-        self._post(ServiceScored(group=key[0], service=key[1], score=points, why=why))
+        points, reason = self._score(key, agent)
+        self._post(ServiceScored(group=key[0], service=key[1], score=points, reason=reason))
 
     def _score(self, key: Key, agent: ResourceAgent) -> tuple[int, str]:
         if key in self._unable:
@@ -440,7 +447,7 @@ class OcfDriver:
                 service=effect.service,
                 action=effect.action,
                 ok=judged.ok,
-                why=judged.why,
+                reason=judged.reason,
                 found=judged.found,
             )
         )
@@ -456,14 +463,16 @@ def _settle(future: "asyncio.Future[CommandResult]", ended: CommandResult) -> No
         future.set_result(ended)
 
 
-def _with(replicas: ServiceLocations, node: NodeName, found: Found | None) -> ServiceLocations:
+def _with(
+    replicas: ServiceLocations, node: NodeName, found: ObservedState | None
+) -> ServiceLocations:
     """Return where a service runs, with one node as it was found."""
     if found is None:
         return replicas
     promoted = tuple(one for one in replicas.promoted if one != node)
     unpromoted = tuple(one for one in replicas.unpromoted if one != node)
-    if found is Found.PROMOTED:
+    if found is ObservedState.PROMOTED:
         promoted = (*promoted, node)
-    elif found in (Found.STARTED, Found.FAILED):
+    elif found in (ObservedState.STARTED, ObservedState.FAILED):
         unpromoted = (*unpromoted, node)
     return replace(replicas, promoted=promoted, unpromoted=unpromoted)

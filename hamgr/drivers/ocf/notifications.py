@@ -28,7 +28,7 @@ from typing import NamedTuple
 
 from hamgr.attributes.store import CLUSTER, Attributes, InvalidAttributeError, Lifetime
 from hamgr.drivers.ocf.agent import instance_name
-from hamgr.model.effects import TellReplicas
+from hamgr.model.effects import NotifyReplicas
 from hamgr.model.types import Epoch, GroupName, NodeName, ServiceName
 
 log = logging.getLogger(__name__)
@@ -55,7 +55,7 @@ class NotificationMarkers:
         self._began[key] = primaries
         self._set(self._node, instance_name(*key) + NOTIFIED, None, Lifetime.REBOOT)
 
-    def told(self, key: Key, effect: TellReplicas) -> None:
+    def told(self, key: Key, effect: NotifyReplicas) -> None:
         """A service here was told of a promotion, or demotion."""
         self._began.pop(key, None)
         if effect.action == "promote":
@@ -63,7 +63,7 @@ class NotificationMarkers:
                 self._node, instance_name(*key) + NOTIFIED, str(effect.epoch), Lifetime.REBOOT
             )
 
-    def knows(self, key: Key, effect: TellReplicas) -> bool:
+    def knows(self, key: Key, effect: NotifyReplicas) -> bool:
         """Whether a service here knows of this already."""
         if effect.action != "promote":
             return False
@@ -73,7 +73,7 @@ class NotificationMarkers:
             self._node, instance_name(*key) + NOTIFIED, Lifetime.REBOOT
         )
 
-    def ready(self, key: Key, effect: TellReplicas) -> bool:
+    def ready(self, key: Key, effect: NotifyReplicas) -> bool:
         """Whether what the primary left for its replicas has come."""
         return effect.action != "promote" or effect.epoch <= self._epoch(
             CLUSTER, instance_name(*key) + PROMOTED, Lifetime.FOREVER
@@ -100,7 +100,7 @@ servers has died with the old primary (1 to 4 s)."""
 
 
 class _Told(NamedTuple):
-    effect: TellReplicas
+    effect: NotifyReplicas
     since: float
 
 
@@ -109,9 +109,9 @@ class NotificationQueue:
 
     def __init__(
         self,
-        tell: Callable[[Key, TellReplicas], Coroutine[None, None, None]],
+        tell: Callable[[Key, NotifyReplicas], Coroutine[None, None, None]],
         end: Callable[[Key], None],
-        ready: Callable[[Key, TellReplicas], bool],
+        ready: Callable[[Key, NotifyReplicas], bool],
     ) -> None:
         """`tell` runs one to its end, and `end` has the one under way end now.
 
@@ -124,13 +124,13 @@ class NotificationQueue:
         self._running: dict[Key, asyncio.Task[None]] = {}
         self._last: dict[Key, _Told] = {}
         """By service: what was begun last."""
-        self._late: dict[Key, TellReplicas] = {}
+        self._late: dict[Key, NotifyReplicas] = {}
         """By service: what was told without the primary's own words."""
         self._timers: dict[Key, asyncio.TimerHandle] = {}
         self._acting: Counter[Key] = Counter()
         self._closed = False
 
-    def add(self, key: Key, effect: TellReplicas) -> None:
+    def add(self, key: Key, effect: NotifyReplicas) -> None:
         """Tell a service, when its turn has come."""
         waiting = self._waiting[key]
         for old in [

@@ -8,7 +8,7 @@ from typing import NamedTuple
 
 from hamgr.adapters.process.client import SUMMARY_CHARS_MAX, SUMMARY_LINES_MAX, CommandResult
 from hamgr.drivers.ocf.environment import REASON_PREFIX
-from hamgr.model.types import Found
+from hamgr.model.types import ObservedState
 
 OK, GENERIC, ARGS, UNIMPLEMENTED, PERM, INSTALLED, CONFIGURED, NOT_RUNNING = range(8)
 PROMOTED, FAILED_PROMOTED = 8, 9
@@ -28,11 +28,11 @@ DESCRIPTIONS = {
     DEGRADED_PROMOTED: "promoted, but degraded",
 }
 _FOUND = {
-    OK: Found.STARTED,
-    DEGRADED: Found.STARTED,
-    PROMOTED: Found.PROMOTED,
-    DEGRADED_PROMOTED: Found.PROMOTED,
-    NOT_RUNNING: Found.STOPPED,
+    OK: ObservedState.STARTED,
+    DEGRADED: ObservedState.STARTED,
+    PROMOTED: ObservedState.PROMOTED,
+    DEGRADED_PROMOTED: ObservedState.PROMOTED,
+    NOT_RUNNING: ObservedState.STOPPED,
 }
 _CANNOT_RUN_HERE = frozenset({INSTALLED, ARGS})
 """What says this when it is probed does not run (pcmk_xe_mask_probe_failure of Pacemaker)."""
@@ -55,8 +55,8 @@ class Verdict(NamedTuple):
     """How an action ended."""
 
     ok: bool
-    found: Found = Found.UNKNOWN
-    why: str = ""
+    found: ObservedState = ObservedState.UNKNOWN
+    reason: str = ""
     unable: bool = False
     """probe: nothing runs here, and nothing can."""
 
@@ -67,14 +67,14 @@ def interpret(action: str, ended: CommandResult, promotable: bool, active: bool)
         # Pacemaker's executor says the same of an agent that is not there.
         ended = CommandResult(INSTALLED, "", ended.tail)
     if ended.ending or ended.code is None or ended.code < 0:
-        return Verdict(False, why=_told(ended.how, ended))
+        return Verdict(False, reason=_told(ended.how, ended))
     match action:
         case "probe":
             return _probed(ended.code, ended, promotable)
         case "monitor":
             return _monitored(ended.code, ended, promotable, active)
     ok = ended.code in _DONE[action]
-    found = Found.ABSENT if ended.code in _NOT_HERE else Found.UNKNOWN
+    found = ObservedState.ABSENT if ended.code in _NOT_HERE else ObservedState.UNKNOWN
     return Verdict(ok, found, _told("" if ended.code == OK else describe_code(ended.code), ended))
 
 
@@ -89,37 +89,37 @@ def describe_code(code: int) -> str:
 
 def _probed(code: int, ended: CommandResult, promotable: bool) -> Verdict:
     if code in _CANNOT_RUN_HERE:
-        return Verdict(True, Found.STOPPED, _told(describe_code(code), ended), unable=True)
+        return Verdict(True, ObservedState.STOPPED, _told(describe_code(code), ended), unable=True)
     found = _found(code, promotable)
     quiet = code in (OK, NOT_RUNNING, PROMOTED)
     return Verdict(
-        found is not Found.FAILED, found, "" if quiet else _told(describe_code(code), ended)
+        found is not ObservedState.FAILED, found, "" if quiet else _told(describe_code(code), ended)
     )
 
 
 def _monitored(code: int, ended: CommandResult, promotable: bool, active: bool) -> Verdict:
     if code == UNIMPLEMENTED:
         # Pacemaker: a recurring action that is not implemented causes no recovery.
-        return Verdict(True, Found.UNKNOWN, _told(describe_code(code), ended))
+        return Verdict(True, ObservedState.UNKNOWN, _told(describe_code(code), ended))
     found = _found(code, promotable)
-    wanted = Found.PROMOTED if promotable and active else Found.STARTED
+    wanted = ObservedState.PROMOTED if promotable and active else ObservedState.STARTED
     if found is wanted:
         return Verdict(True, found, _told(describe_code(code), ended) if code in _FINE_BUT else "")
     return Verdict(False, found, _told(_wrong(found, code), ended))
 
 
-def _wrong(found: Found, code: int) -> str:
+def _wrong(found: ObservedState, code: int) -> str:
     match found:
-        case Found.STARTED:
+        case ObservedState.STARTED:
             return "runs, but is not promoted"
-        case Found.PROMOTED:
+        case ObservedState.PROMOTED:
             return "is promoted, and should not be"
     return describe_code(code)
 
 
-def _found(code: int, promotable: bool) -> Found:
-    found = _FOUND.get(code, Found.FAILED)
-    return Found.STARTED if found is Found.PROMOTED and not promotable else found
+def _found(code: int, promotable: bool) -> ObservedState:
+    found = _FOUND.get(code, ObservedState.FAILED)
+    return ObservedState.STARTED if found is ObservedState.PROMOTED and not promotable else found
 
 
 def _told(how: str, ended: CommandResult) -> str:

@@ -105,10 +105,10 @@ class Bus:
             raise CallFailedError(self.trouble)
         await self._there.wait()
 
-    def drop(self, why: str) -> None:
+    def drop(self, reason: str) -> None:
         """Break the connection, so that everything is begun anew."""
         if self._bus is not None and self._bus.connected:
-            self._why = why
+            self._why = reason
             self._bus.disconnect()
 
     async def call(

@@ -169,11 +169,11 @@ class Manager:
         await self.bus.call("Subscribe")
         await self._came()
 
-    def _lost(self, why: ConnectionLostError) -> None:
+    def _lost(self, reason: ConnectionLostError) -> None:
         jobs, self._jobs = self._jobs, {}
         for job in jobs.values():
             if not job.done():
-                job.set_exception(why)
+                job.set_exception(reason)
 
     def _heard(self, signal: Message) -> None:
         if signal.member == "JobRemoved" and self._waiting:

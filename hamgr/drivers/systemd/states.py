@@ -7,13 +7,13 @@ unit's is in systemd.exec(5), $SERVICE_RESULT.
 from typing import NamedTuple
 
 from hamgr.adapters.process.client import signal_name
-from hamgr.model.types import Found
+from hamgr.model.types import ObservedState
 
 _FOUND = {
-    "active": Found.STARTED,
-    "reloading": Found.STARTED,
-    "refreshing": Found.STARTED,
-    "inactive": Found.STOPPED,
+    "active": ObservedState.STARTED,
+    "reloading": ObservedState.STARTED,
+    "refreshing": ObservedState.STARTED,
+    "inactive": ObservedState.STOPPED,
 }
 """By ActiveState. A unit serves while it reloads. All others (failed, activating, deactivating,
 maintenance) have something running or left that does not work."""
@@ -65,16 +65,16 @@ class ExitInfo(NamedTuple):
     """ExecMainStatus: an exit status or a signal."""
 
 
-def service_state(active: str) -> Found:
+def service_state(active: str) -> ObservedState:
     """Return what an ActiveState comes to."""
-    return _FOUND.get(active, Found.FAILED)
+    return _FOUND.get(active, ObservedState.FAILED)
 
 
 def describe_exit(end: ExitInfo) -> str:
     """Say how the main process ended; nothing if it did not, or there was none."""
     if end.code == CLD_EXITED:
-        why = _PROGRAM.get(end.status)
-        return f"exit status {end.status}" + (f": {why}" if why else "")
+        reason = _PROGRAM.get(end.status)
+        return f"exit status {end.status}" + (f": {reason}" if reason else "")
     if end.code in (CLD_KILLED, CLD_DUMPED):
         core = ", with a core dump" if end.code == CLD_DUMPED else ""
         return f"killed by {signal_name(end.status)}{core}"

@@ -15,7 +15,7 @@ from hamgr.drivers.systemd.errors import CallFailedError, ConnectionLostError
 from hamgr.drivers.systemd.watched import WatchedUnit
 from hamgr.model.effects import RunService
 from hamgr.model.events import ServiceAnswered, ServiceChanged
-from hamgr.model.types import SECOND, Found, GroupName, ServiceName
+from hamgr.model.types import SECOND, GroupName, ObservedState, ServiceName
 from hamgr.ports import Post
 
 if TYPE_CHECKING:
@@ -38,8 +38,8 @@ class Verdict(NamedTuple):
     """How an action went."""
 
     ok: bool
-    why: str = ""
-    found: Found = Found.UNKNOWN
+    reason: str = ""
+    found: ObservedState = ObservedState.UNKNOWN
 
 
 Act = Callable[[RunService, WatchedUnit], Awaitable[Verdict]]
@@ -142,7 +142,7 @@ class SystemdDriver:
             self._end(run, "the agent ends")
         await asyncio.gather(*tasks, return_exceptions=True)
         for unit in self._watched.values():
-            if unit.known and unit.found is Found.STOPPED:
+            if unit.known and unit.found is ObservedState.STOPPED:
                 self._guard.take(unit.name)
         if self._manager is not None:
             await self._manager.bus.close()
@@ -167,8 +167,8 @@ class SystemdDriver:
                     return await self._until_answered(act, effect, unit)
         except TimeoutError:
             silent = unit.state if effect.action in _CHANGING else "systemd does not answer"
-            why = self._manager.bus.trouble or silent
-            return Verdict(False, f"no answer in {effect.timeout / SECOND:g} s: {why}")
+            reason = self._manager.bus.trouble or silent
+            return Verdict(False, f"no answer in {effect.timeout / SECOND:g} s: {reason}")
         except CallFailedError as error:
             return Verdict(False, str(error))
 
@@ -185,12 +185,12 @@ class SystemdDriver:
     async def _start(self, effect: RunService, unit: WatchedUnit) -> Verdict:
         seen = await self._look(unit)
         if seen.load != "loaded":
-            return Verdict(False, f"{unit.name} is {seen.load}", Found.ABSENT)
+            return Verdict(False, f"{unit.name} is {seen.load}", ObservedState.ABSENT)
         before = unit.invocation
         result = await self._systemd.do("StartUnit", unit.name, unit.queued, MODE)
         seen = await self._look(unit)
         found = states.service_state(seen.active)
-        if found is Found.STARTED:
+        if found is ObservedState.STARTED:
             return Verdict(True, found=found)
         return Verdict(False, _why_not(seen, unit, result, unit.invocation != before), found)
 
@@ -206,13 +206,13 @@ class SystemdDriver:
                 False, f"it is still {seen.words}{job}", states.service_state(seen.active)
             )
         if left:
-            return Verdict(False, _leftovers(seen, left), Found.FAILED)
-        return Verdict(True, found=Found.STOPPED)
+            return Verdict(False, _leftovers(seen, left), ObservedState.FAILED)
+        return Verdict(True, found=ObservedState.STOPPED)
 
     async def _monitor(self, effect: RunService, unit: WatchedUnit) -> Verdict:
         seen = await self._look(unit)
         found = states.service_state(seen.active)
-        if found is Found.STARTED:
+        if found is ObservedState.STARTED:
             return Verdict(True, found=found)
         return Verdict(
             not effect.active, ": ".join(filter(None, (seen.words, unit.failure))), found
@@ -223,8 +223,8 @@ class SystemdDriver:
         seen = await self._look(unit)
         found = states.service_state(seen.active)
         if left and seen.at_rest:
-            return Verdict(True, _leftovers(seen, left), Found.FAILED)
-        return Verdict(True, "" if found is Found.STARTED else seen.words, found)
+            return Verdict(True, _leftovers(seen, left), ObservedState.FAILED)
+        return Verdict(True, "" if found is ObservedState.STARTED else seen.words, found)
 
     # ---- what is known of units
 
@@ -275,7 +275,7 @@ class SystemdDriver:
                 if name == unit.name:
                     self._post(
                         ServiceChanged(
-                            group=group, service=service, found=change.found, why=change.why
+                            group=group, service=service, found=change.found, reason=change.reason
                         )
                     )
 
@@ -386,16 +386,16 @@ class SystemdDriver:
 
     # ---- the end of runs
 
-    def _end(self, run: int, why: str) -> None:
+    def _end(self, run: int, reason: str) -> None:
         if run in self._runs:
-            self._ended_by[run] = why
+            self._ended_by[run] = reason
             self._runs[run].cancel()
 
     def _answer(self, effect: RunService, task: "asyncio.Task[Verdict]") -> None:
         del self._runs[effect.run]
-        why = self._ended_by.pop(effect.run, "cancelled")
+        reason = self._ended_by.pop(effect.run, "cancelled")
         if task.cancelled():
-            verdict = Verdict(False, why)
+            verdict = Verdict(False, reason)
         elif error := task.exception():
             log.error(
                 "%s of %s ended in a fault of hamgr", effect.action, effect.service, exc_info=error
@@ -410,7 +410,7 @@ class SystemdDriver:
                 service=effect.service,
                 action=effect.action,
                 ok=verdict.ok,
-                why=verdict.why,
+                reason=verdict.reason,
                 found=verdict.found,
             )
         )

@@ -11,14 +11,14 @@ from typing import Any, NamedTuple
 
 from hamgr.drivers.systemd import states
 from hamgr.drivers.systemd.states import ExitInfo
-from hamgr.model.types import Found
+from hamgr.model.types import ObservedState
 
 
 class UnitChange(NamedTuple):
     """In which state a unit is now, and why."""
 
-    found: Found
-    why: str
+    found: ObservedState
+    reason: str
 
 
 class WatchedUnit:
@@ -49,7 +49,7 @@ class WatchedUnit:
         self._job = 0
         self._touched = 0
         """The newest job that anybody queued since the last judgement."""
-        self._told: tuple[Found, bytes] | None = None
+        self._told: tuple[ObservedState, bytes] | None = None
         self._restarts_told = 0
 
     @property
@@ -68,7 +68,7 @@ class WatchedUnit:
         return self._told is not None
 
     @property
-    def found(self) -> Found:
+    def found(self) -> ObservedState:
         """What its state comes to."""
         return states.service_state(self._active)
 
@@ -113,33 +113,33 @@ class WatchedUnit:
         """Return what has to be told, once."""
         if self._told is None or self.ours or self._job:
             return None
-        why = self._reason() if self._differs() else ""
+        reason = self._reason() if self._differs() else ""
         self.settle()
-        return UnitChange(self.found, why) if why else None
+        return UnitChange(self.found, reason) if reason else None
 
     def _differs(self) -> bool:
         assert self._told is not None
         found, invocation = self._told
-        if self.found is Found.STARTED:
-            return found is not Found.STARTED or invocation != self.invocation
+        if self.found is ObservedState.STARTED:
+            return found is not ObservedState.STARTED or invocation != self.invocation
         return found is not self.found
 
     def _reason(self) -> str:
-        if self.found is Found.STARTED:
+        if self.found is ObservedState.STARTED:
             return self._started()
-        if self.found is Found.STOPPED:
+        if self.found is ObservedState.STOPPED:
             if self.unheard:
                 return "stopped while hamgr could not hear of it"
             if self._touched:
                 return f"stopped by {self._whose()}"
             ended = states.describe_exit(self._end)
             return f"it ended by itself: {ended}" if ended else "it ended by itself"
-        why = self.failure or self.state
-        return f"{why}, in a job of {self._whose()}" if self._touched else why
+        reason = self.failure or self.state
+        return f"{reason}, in a job of {self._whose()}" if self._touched else reason
 
     def _started(self) -> str:
         assert self._told is not None
-        again = "restarted" if self._told[0] is Found.STARTED else "started"
+        again = "restarted" if self._told[0] is ObservedState.STARTED else "started"
         if self._restarts > self._restarts_told:
             return f"{again} by systemd (Restart=)"
         if self._touched:

@@ -12,42 +12,40 @@ from hamgr.engine.leader.inputs import (
     is_ended_by_member_record,
     zk_lease_expiry,
 )
-from hamgr.engine.view import Knowledge
-from hamgr.model.heartbeat import GroupWord, Heartbeat
-from hamgr.model.records import Fenced, GroupPlan, Plan, Request, Right, Seat
+from hamgr.engine.view import ClusterView
+from hamgr.model.heartbeat import GroupReport, Heartbeat
+from hamgr.model.records import FenceRecord, Grant, GroupPlan, MemberRecord, Plan, Request
 from hamgr.model.types import (
     NEVER,
     SECOND,
     Duration,
     GroupName,
     Instant,
-    Life,
+    LeaseId,
     Maintenance,
+    MemberState,
     NodeName,
-    SeatState,
 )
 
-LIVE_STATES = (SeatState.CLAIMED, SeatState.MEMBER)
+LIVE_STATES = (MemberState.ZK_LEASE, MemberState.ONLINE)
 
 
 class Draft:
     """A plan in the making, with the seats that its transaction checks and writes."""
 
-    def __init__(
-        self, knowledge: Knowledge, own: Heartbeat, led_since: Instant, now: Instant
-    ) -> None:
-        assert knowledge.plan is not None
-        self.knowledge = knowledge
+    def __init__(self, view: ClusterView, own: Heartbeat, led_since: Instant, now: Instant) -> None:
+        assert view.plan is not None
+        self.view = view
         self.own = own
         self.led_since = led_since
         self.acked_at: Instant = now
         """When every living node was first heard to have read the present plan."""
         self.now = now
-        self.plan: Plan = replace(knowledge.plan, groups=dict(knowledge.plan.groups))
+        self.plan: Plan = replace(view.plan, groups=dict(view.plan.groups))
         """Its groups are this draft's own until it is written."""
         self.checks: dict[NodeName, int] = {}
         """Seats that must still be at this version."""
-        self.seats: dict[NodeName, tuple[Seat, int]] = {}
+        self.members: dict[NodeName, tuple[MemberRecord, int]] = {}
         """Seats that are written, with the version that must be there."""
         self._not_evicted: set[NodeName] = (
             set()
@@ -61,31 +59,31 @@ class Draft:
         self.lines: list[str] = []
         self.unplaced_since: dict[GroupName, Instant] = {}
         """Since when groups have no holder that could have one."""
-        self.placer = Placer(knowledge, lambda: self.plan, self.says, now)
+        self.placer = Placer(view, lambda: self.plan, self.says, now)
         self.wake: Instant = NEVER
         """When the same question may have another answer, without any event."""
 
     def says(self, node: NodeName) -> Heartbeat | None:
         """Return a node's newest word on itself, if it is heard."""
-        mine = node == self.knowledge.node
-        return self.own if mine else self.knowledge.liveness.says(node, self.now)
+        mine = node == self.view.node
+        return self.own if mine else self.view.detector.last_heartbeat(node, self.now)
 
-    def word(self, right: Right, group: GroupName) -> GroupWord | None:
+    def word(self, grant: Grant, group: GroupName) -> GroupReport | None:
         """Return what a right's own incarnation says of a group, if it is heard."""
-        said = self.says(right.node)
-        if said is None or said.incarnation != right.incarnation:
+        said = self.says(grant.node)
+        if said is None or said.incarnation != grant.incarnation:
             return None
-        return said.word(group)
+        return said.report(group)
 
-    def is_waiting(self, right: Right, group: GroupName) -> bool:
+    def is_waiting(self, grant: Grant, group: GroupName) -> bool:
         """Tell whether a right's node says that something keeps it from starting a group there."""
-        word = self.word(right, group)
+        word = self.word(grant, group)
         return word is not None and word.waits
 
     def has_read(self, node: NodeName) -> bool:
         """Tell whether a node is heard to have read the plan as it stands in ZooKeeper."""
         heartbeat = self.says(node)
-        return heartbeat is not None and heartbeat.revision >= self.knowledge.revision
+        return heartbeat is not None and heartbeat.revision >= self.view.revision
 
     def wake_at(self, at: Instant) -> None:
         """Ask to be asked again at this instant."""
@@ -94,52 +92,54 @@ class Draft:
     def set_group(self, name: GroupName, group: GroupPlan, line: str) -> GroupPlan:
         """Put a changed group into the plan, with the line that says why."""
         self.lines.append(f"{name}: {line}")
-        named = [right.epoch for right in (*group.rights, *group.unverified)]
+        named = [grant.epoch for grant in (*group.grants, *group.unclean)]
         self.plan.groups[name] = changed = replace(
-            group, why=line, stuck=tuple(epoch for epoch in group.stuck if epoch in named)
+            group,
+            reason=line,
+            stop_failed=tuple(epoch for epoch in group.stop_failed if epoch in named),
         )
         return changed
 
-    def answer(self, request: Request, state: str, why: str) -> None:
+    def answer(self, request: Request, state: str, reason: str) -> None:
         """Answer an operator's request."""
-        self.requests[request.id] = replace(request, state=state, why=why)
+        self.requests[request.id] = replace(request, state=state, reason=reason)
 
     def check_member(self, node: NodeName) -> bool:
         """Make the transaction depend on a seat as it was read; False if it never was."""
-        seen = self.knowledge.seats.get(node)
+        seen = self.view.members.get(node)
         if seen is None:
             return False
         self.checks[node] = seen.version
         return True
 
-    def is_ended(self, right: Right, group: GroupName, maintenance: Maintenance) -> bool:
+    def is_ended(self, grant: Grant, group: GroupName, maintenance: Maintenance) -> bool:
         """Tell whether a right can certainly not be used any more (rule 17)."""
-        knowledge = self.knowledge
+        view = self.view
         if maintenance is Maintenance.ON:
             return False
         if maintenance is Maintenance.ENDING:
             # Only its node's own word counts, whichever incarnation speaks it (rule 22).
-            if right.node == self.own.sender:
-                return self._is_released_locally(right, group)
-            incarnation, done = knowledge.dones.get((right.node, group), (0, 0))
-            return incarnation >= right.incarnation and done >= right.epoch
+            if grant.node == self.own.sender:
+                return self._is_released_locally(grant, group)
+            incarnation, done = view.dones.get((grant.node, group), (0, 0))
+            return incarnation >= grant.incarnation and done >= grant.epoch
         return (
-            self.is_released(right, group)
-            or is_ended_by_member_record(right, knowledge)
-            or self.declare_dead(right.node)
+            self.is_released(grant, group)
+            or is_ended_by_member_record(grant, view)
+            or self.declare_dead(grant.node)
         )
 
-    def is_released(self, right: Right, group: GroupName) -> bool:
+    def is_released(self, grant: Grant, group: GroupName) -> bool:
         """Tell whether a right's owner said `done` for it; we may be that owner."""
-        if right.node == self.own.sender:
-            return right.incarnation == self.own.incarnation and self._is_released_locally(
-                right, group
+        if grant.node == self.own.sender:
+            return grant.incarnation == self.own.incarnation and self._is_released_locally(
+                grant, group
             )
-        return self.knowledge.said_done(right, group)
+        return self.view.has_released(grant, group)
 
-    def _is_released_locally(self, right: Right, group: GroupName) -> bool:
-        word = self.own.word(group)
-        return word is not None and word.done >= right.epoch
+    def _is_released_locally(self, grant: Grant, group: GroupName) -> bool:
+        word = self.own.report(group)
+        return word is not None and word.released >= grant.epoch
 
     def declare_evicted_dead(self) -> None:
         """Write blocked nodes `dead` that hold no right too, so that they count as gone (rule 17)."""
@@ -148,30 +148,30 @@ class Draft:
             for group in self.plan.groups.values()
             if group.maintenance is not Maintenance.OFF and group.holder is not None
         ]
-        for node in self.knowledge.spec.nodes:
+        for node in self.view.spec.nodes:
             if node.name not in maintained and node.name != self.own.sender:
                 self.declare_dead(node.name)
 
     def declare_dead(self, node: NodeName) -> bool:
         """Write a node's seat `dead` if its round is blocked; False if it cannot be relied on."""
-        if node in self.seats:
-            return self.seats[node][0].state is SeatState.DEAD
+        if node in self.members:
+            return self.members[node][0].state is MemberState.DEAD
         if node not in self._not_evicted and self._declare_if_evicted(node):
             return True
         self._not_evicted.add(node)
         return False
 
     def _declare_if_evicted(self, node: NodeName) -> bool:
-        knowledge, seen = self.knowledge, self.knowledge.seats.get(node)
-        if node == knowledge.node or seen is None or seen.seat.state not in LIVE_STATES:
+        view, seen = self.view, self.view.members.get(node)
+        if node == view.node or seen is None or seen.record.state not in LIVE_STATES:
             return False
         # Only those count whose seats the transaction can check.
         accusers = [
             one
-            for one in evicting_voters(knowledge, node, seen.seat.life, self.now)
-            if one in knowledge.seats
+            for one in evicting_voters(view, node, seen.record.lease_id, self.now)
+            if one in view.members
         ]
-        if not knowledge.electorate.blocks(node, accusers):
+        if not view.quorum.evicts(node, accusers):
             return False
         if not self.write_dead(node, f"blocked, accused by {', '.join(accusers)}"):
             return False
@@ -179,17 +179,17 @@ class Draft:
             self.check_member(voter)
         return True
 
-    def write_dead(self, node: NodeName, why: str) -> bool:
+    def write_dead(self, node: NodeName, reason: str) -> bool:
         """Write a node's seat `dead`, unless it may still renew a claim or is not alive by it."""
-        seen = self.knowledge.seats.get(node)
-        if seen is None or seen.seat.state not in LIVE_STATES:
+        seen = self.view.members.get(node)
+        if seen is None or seen.record.state not in LIVE_STATES:
             return False
-        if self.now < (abandoned := zk_lease_expiry(seen, self.knowledge)):
+        if self.now < (abandoned := zk_lease_expiry(seen, self.view)):
             self.wake_at(abandoned)
             return False
-        dead = replace(seen.seat, state=SeatState.DEAD, by=self.knowledge.node, why=why)
-        self.seats[node] = (dead, seen.version)
-        self.lines.append(f"{node}: {why}")
+        dead = replace(seen.record, state=MemberState.DEAD, by=self.view.node, reason=reason)
+        self.members[node] = (dead, seen.version)
+        self.lines.append(f"{node}: {reason}")
         return True
 
 
@@ -213,39 +213,39 @@ class FenceCounter:
 
         Who shall start clean waits for an operator.
         """
-        knowledge = draft.knowledge
-        for node, life in knowledge.fenced.ended.items():
+        view = draft.view
+        for node, lease_id in view.fenced.ended.items():
             noted = draft.plan.fences.get(node)
-            if knowledge.spec.node(node) is not None and (noted is None or noted.life < life):
-                self._add(draft, node, life, noted.times if noted is not None else 0)
+            if view.spec.node(node) is not None and (noted is None or noted.lease_id < lease_id):
+                self._add(draft, node, lease_id, noted.count if noted is not None else 0)
         for node, noted in tuple(draft.plan.fences.items()):
             since = self._since.setdefault(node, [])
-            since += [draft.now] * (noted.times - len(since))
-            del since[noted.times :]
+            since += [draft.now] * (noted.count - len(since))
+            del since[noted.count :]
             young = [at for at in since if draft.now < at + HOUR]
             if young:
                 draft.wake_at(young[0] + HOUR)
-            if len(young) < noted.times:
+            if len(young) < noted.count:
                 self._since[node] = young
-                _set_fence_record(draft, node, replace(noted, times=len(young)))
+                _set_fence_record(draft, node, replace(noted, count=len(young)))
                 draft.lines.append(f"{node} was fenced an hour ago: that counts no more")
-            there = knowledge.liveness.says(node, draft.now)
-            is_back = there is not None and there.life > noted.life
-            if noted.by and (is_back or node not in pending_power_ons(knowledge, draft.now)):
+            there = view.detector.last_heartbeat(node, draft.now)
+            is_back = there is not None and there.lease_id > noted.lease_id
+            if noted.by and (is_back or node not in pending_power_ons(view, draft.now)):
                 _set_fence_record(
                     draft, node, replace(draft.plan.fences[node], by="", by_incarnation=0)
                 )
                 draft.lines.append(f"{node} is back" if is_back else f"fencing {node} is over")
 
-    def _add(self, draft: Draft, node: NodeName, life: Life, times: int) -> None:
-        work = pending_power_ons(draft.knowledge, draft.now).get(node)
+    def _add(self, draft: Draft, node: NodeName, lease_id: LeaseId, times: int) -> None:
+        work = pending_power_ons(draft.view, draft.now).get(node)
         _set_fence_record(
             draft,
             node,
-            Fenced(
-                incarnation=life.incarnation,
-                round=life.round,
-                times=times + (not _was_requested(draft, node, life)),
+            FenceRecord(
+                incarnation=lease_id.incarnation,
+                generation=lease_id.generation,
+                count=times + (not _was_requested(draft, node, lease_id)),
                 by=work.by if work is not None else "",
                 by_incarnation=work.incarnation if work is not None else 0,
             ),
@@ -256,19 +256,21 @@ class FenceCounter:
 def standby_after_fencing(draft: Draft, node: NodeName) -> str:
     """Have a node whose life was ended by others wait for an operator, if it shall start clean;
     return that in words."""
-    spec = draft.knowledge.spec.node(node)
-    if spec is None or not spec.start_clean or node in draft.plan.standby:
+    spec = draft.view.spec.node(node)
+    if spec is None or not spec.standby_after_fencing or node in draft.plan.standby:
         return ""
     draft.plan = replace(draft.plan, standby=(*draft.plan.standby, node))
     return f", and waits for `hamgr resume {node}`"
 
 
-def _set_fence_record(draft: Draft, node: NodeName, noted: Fenced) -> None:
+def _set_fence_record(draft: Draft, node: NodeName, noted: FenceRecord) -> None:
     draft.plan = replace(draft.plan, fences={**draft.plan.fences, node: noted})
 
 
-def _was_requested(draft: Draft, node: NodeName, life: Life) -> bool:
+def _was_requested(draft: Draft, node: NodeName, lease_id: LeaseId) -> bool:
     return any(
-        request.kind == "fence" and request.node == node and request.incarnation == life.incarnation
-        for request, _ in draft.knowledge.requests.values()
+        request.kind == "fence"
+        and request.node == node
+        and request.incarnation == lease_id.incarnation
+        for request, _ in draft.view.requests.values()
     )

@@ -10,10 +10,10 @@ from hamgr.engine.leader.inputs import (
     zk_lease_expiry,
     zk_lease_wait,
 )
-from hamgr.engine.view import Knowledge, SeatSeen
+from hamgr.engine.view import ClusterView, KnownMember
 from hamgr.model.heartbeat import Heartbeat
-from hamgr.model.records import UNPLANNED, seat_path
-from hamgr.model.types import NEVER, Instant, Life, NodeName, SeatState
+from hamgr.model.records import UNPLANNED, member_path
+from hamgr.model.types import NEVER, Instant, LeaseId, MemberState, NodeName
 
 OwnHeartbeat = Callable[[Instant], Heartbeat]
 """What this node says of itself at an instant."""
@@ -22,37 +22,42 @@ OwnHeartbeat = Callable[[Instant], Heartbeat]
 class Election:
     """Judges the present leader."""
 
-    def __init__(self, knowledge: Knowledge) -> None:
-        self._knowledge = knowledge
+    def __init__(self, view: ClusterView) -> None:
+        self._view = view
         self._problem: tuple[str, Instant] = ("", NEVER)
         """What is wrong with the leader, and since when."""
         self._confirmed_down_since: Instant = NEVER
         self.wake: Instant = NEVER
         """When the answer may be another one without any event."""
 
-    def why(self, own: OwnHeartbeat, now: Instant) -> str:
+    def reason(self, own: OwnHeartbeat, now: Instant) -> str:
         """Say why the leader record may be taken, or nothing."""
         self.wake = NEVER
-        knowledge = self._knowledge
-        leader = knowledge.leader
+        view = self._view
+        leader = view.leader
         if leader is None or not leader.node:
             return self._no_leader(now)
-        seen = knowledge.seats.get(leader.node)
+        seen = view.members.get(leader.node)
         if seen is None:
-            missing = seat_path(leader.node) in knowledge.versions
+            missing = member_path(leader.node) in view.versions
             return f"{leader.node} has no seat" if missing else ""
-        life = max(seen.seat.life, Life(leader.incarnation, 0))  # a seat of before it led is old
-        if seen.seat.life == life and seen.seat.state in (SeatState.DEAD, SeatState.LEFT):
-            return f"the seat of {leader.node} says {seen.seat.state.value}"
-        if life.incarnation != leader.incarnation:
+        lease_id = max(
+            seen.record.lease_id, LeaseId(leader.incarnation, 0)
+        )  # a seat of before it led is old
+        if seen.record.lease_id == lease_id and seen.record.state in (
+            MemberState.DEAD,
+            MemberState.LEFT,
+        ):
+            return f"the seat of {leader.node} says {seen.record.state.value}"
+        if lease_id.incarnation != leader.incarnation:
             return f"{leader.node} has begun another life"
         if self._holds_zk_lease(seen, now) and not self._misses_eligible_node(
             leader.node, own, now
         ):
             return ""
         # Where few voters are left, the dead ones alone may block anybody: hear for oneself too.
-        if not knowledge.liveness.is_heard(leader.node, now) and (
-            evicting_voters(knowledge, leader.node, life, now)
+        if not view.detector.is_reachable(leader.node, now) and (
+            evicting_voters(view, leader.node, lease_id, now)
         ):
             return f"{leader.node} is blocked"
         return self._confirmed_down(leader.node, now) or self._after_failure_timeout(
@@ -64,20 +69,20 @@ class Election:
     def _no_leader(self, now: Instant) -> str:
         """Whoever hears no majority would give the record up again, and takes it only where an
         operator waits for an answer."""
-        knowledge = self._knowledge
-        asked = any(request.state == "open" for request, _ in knowledge.requests.values())
-        if not asked and not is_majority_reachable(knowledge, now):
+        view = self._view
+        asked = any(request.state == "open" for request, _ in view.requests.values())
+        if not asked and not is_majority_reachable(view, now):
             return ""
-        return "there was none" if knowledge.leader is None else "the record was vacant"
+        return "there was none" if view.leader is None else "the record was vacant"
 
-    def _holds_zk_lease(self, seen: SeatSeen, now: Instant) -> bool:
+    def _holds_zk_lease(self, seen: KnownMember, now: Instant) -> bool:
         """Tell whether a leader's seat is renewed, where we have no majority without it: with the
         link between two cut, each is blocked for the other, and each would take the lead in turn.
         """
-        knowledge = self._knowledge
-        abandoned = zk_lease_expiry(seen, knowledge)
+        view = self._view
+        abandoned = zk_lease_expiry(seen, view)
         if now >= abandoned or (
-            len(knowledge.voters_left(now)) > 2 and is_majority_reachable(knowledge, now)
+            len(view.remaining_voters(now)) > 2 and is_majority_reachable(view, now)
         ):
             return False
         self.wake = min(self.wake, abandoned)
@@ -86,30 +91,30 @@ class Election:
     def _misses_eligible_node(self, leader: NodeName, own: OwnHeartbeat, now: Instant) -> bool:
         """Tell whether a leader has no group, and leaves to nobody one that we could have: it does
         not hear that."""
-        knowledge = self._knowledge
-        if knowledge.is_drained() or any(
-            right.node == leader for group in knowledge.planned.values() for right in group.rights
+        view = self._view
+        if view.is_standby() or any(
+            grant.node == leader for group in view.planned.values() for grant in group.grants
         ):
             return False
         said = own(now)
         words = {
-            spec.name: said.word(spec.name)
-            for spec in knowledge.spec.groups
-            if knowledge.node in spec.nodes
-            and not spec.everywhere
-            and knowledge.planned.get(spec.name, UNPLANNED).holder is None
+            spec.name: said.report(spec.name)
+            for spec in view.spec.groups
+            if view.node in spec.nodes
+            and not spec.clone
+            and view.planned.get(spec.name, UNPLANNED).holder is None
         }
-        return any(word is not None and word.fit for word in words.values())
+        return any(word is not None and word.eligible for word in words.values())
 
     def _confirmed_down(self, leader: NodeName, now: Instant) -> str:
         """Say that all who are silent are down by an operator's word, the leader among them, which
         has not answered him (rule 15)."""
-        silent, said = unreachable_and_confirmed_down(self._knowledge, now)
+        silent, said = unreachable_and_confirmed_down(self._view, now)
         if leader not in silent or not silent <= said:
             self._confirmed_down_since = NEVER
             return ""
         self._confirmed_down_since = min(self._confirmed_down_since, now)
-        due = self._confirmed_down_since + zk_lease_wait(self._knowledge.timing)
+        due = self._confirmed_down_since + zk_lease_wait(self._view.timing)
         self.wake = min(self.wake, due)
         return f"{leader} is down by an operator's word" if now >= due else ""
 
@@ -117,87 +122,89 @@ class Election:
         """Return what is wrong with the leader once that has been so for `detection`."""
         if self._problem[0] != fault:
             self._problem = fault, now
-        due = self._problem[1] + self._knowledge.timing.detection
+        due = self._problem[1] + self._view.timing.failure_timeout
         if fault and now < due:
             self.wake = min(self.wake, due)
         return fault if now >= due else ""
 
     def _lacks_zookeeper(self, leader: NodeName, now: Instant) -> str:
         """Say that the leader, by its own word, lacks ZooKeeper."""
-        said = self._knowledge.liveness.says(leader, now)  # a silent one may have changed its mind
-        return f"{leader} cannot use ZooKeeper" if said is not None and not said.sound else ""
+        said = self._view.detector.last_heartbeat(
+            leader, now
+        )  # a silent one may have changed its mind
+        return f"{leader} cannot use ZooKeeper" if said is not None and not said.zk_usable else ""
 
     def _stop_failed_on_leader(self, leader: NodeName, own: OwnHeartbeat, now: Instant) -> str:
         """Say that the leader cannot get rid of a group, and names nobody who would cut it off and
         take over, since it does not hear the one that we know (rule 15)."""
-        knowledge = self._knowledge
-        if not knowledge.liveness.is_heard(leader, now) or not any(
-            leader in device.nodes for device in knowledge.spec.devices
+        view = self._view
+        if not view.detector.is_reachable(leader, now) or not any(
+            leader in device.nodes for device in view.spec.devices
         ):
             return ""
         kept = [
             spec
-            for spec in knowledge.spec.groups
-            if (group := knowledge.planned.get(spec.name, UNPLANNED)).stuck
-            and group.heir is None
+            for spec in view.spec.groups
+            if (group := view.planned.get(spec.name, UNPLANNED)).stop_failed
+            and group.successor is None
             and group.holder is not None
             and group.holder.node == leader
-            and group.holder.epoch in group.stuck
+            and group.holder.epoch in group.stop_failed
         ]
-        if not kept or any(word.stuck for word in own(now).groups):
+        if not kept or any(word.stop_failed for word in own(now).groups):
             return ""
 
         def says(node: NodeName) -> Heartbeat | None:
-            return own(now) if node == knowledge.node else knowledge.liveness.says(node, now)
+            return own(now) if node == view.node else view.detector.last_heartbeat(node, now)
 
-        standby = knowledge.plan.standby if knowledge.plan is not None else ()
+        standby = view.plan.standby if view.plan is not None else ()
         for spec in kept:
             for node in spec.nodes:
                 said = None if node == leader else says(node)
                 if (
                     said is not None
-                    and (leader in knowledge.liveness.accusers(node, said.life, now))
-                    and not node_ineligibility(node, knowledge, says, standby)
-                    and (not reported_ineligibility(said.word(spec.name)))
+                    and (leader in view.detector.suspecters(node, said.lease_id, now))
+                    and not node_ineligibility(node, view, says, standby)
+                    and (not reported_ineligibility(said.report(spec.name)))
                 ):
                     return f"{leader} cannot get rid of {spec.name}, and does not hear {node}"
         return ""
 
 
-def peer_has_newer_config(knowledge: Knowledge, now: Instant) -> bool:
+def peer_has_newer_config(view: ClusterView, now: Instant) -> bool:
     """Tell whether the applied configuration cannot be used here, and a voter that could lead has
     it: we would plan nothing of what is new in it (rule 15)."""
-    return bool(knowledge.refused) and any(
-        said.config == knowledge.refused
-        and said.sound
-        and not said.lapsed
-        and said.sender in knowledge.voters.names
-        for said in knowledge.liveness.heard(now)
+    return bool(view.refused) and any(
+        said.config == view.refused
+        and said.zk_usable
+        and not said.expired
+        and said.sender in view.voters.names
+        for said in view.detector.reachable_heartbeats(now)
     )
 
 
-def is_majority_reachable(knowledge: Knowledge, now: Instant) -> bool:
+def is_majority_reachable(view: ClusterView, now: Instant) -> bool:
     """Tell whether we hear a majority of the voters that are left, ourselves counted; where these
     are two it is always so."""
-    names = knowledge.voters_left(now)
-    heard = sum(knowledge.liveness.is_heard(name, now) for name in names)
+    names = view.remaining_voters(now)
+    heard = sum(view.detector.is_reachable(name, now) for name in names)
     return len(names) <= 2 or heard >= majority(names)
 
 
 def unreachable_and_confirmed_down(
-    knowledge: Knowledge, now: Instant
+    view: ClusterView, now: Instant
 ) -> tuple[set[NodeName], set[NodeName]]:
     """Return the voters that are left and not heard, and whom operators say to be down just now."""
     silent = {
         name
-        for name in knowledge.voters_left(now)
-        if name != knowledge.node and not knowledge.liveness.is_heard(name, now)
+        for name in view.remaining_voters(now)
+        if name != view.node and not view.detector.is_reachable(name, now)
     }
     return silent, {
         request.node
-        for request, _ in knowledge.requests.values()
+        for request, _ in view.requests.values()
         if request.kind == "down"
         and request.state == "open"
-        and request.node in knowledge.seats
-        and knowledge.seats[request.node].seat.incarnation <= request.incarnation
+        and request.node in view.members
+        and view.members[request.node].record.incarnation <= request.incarnation
     }

@@ -8,9 +8,9 @@ from collections.abc import Callable, Collection, Iterable, Mapping
 from msgspec.structs import replace
 
 from hamgr.engine import view
-from hamgr.engine.view import Knowledge, SeatSeen
-from hamgr.model.heartbeat import GroupWord, Heartbeat
-from hamgr.model.records import UNPLANNED, GroupPlan, Plan, Right
+from hamgr.engine.view import ClusterView, KnownMember
+from hamgr.model.heartbeat import GroupReport, Heartbeat
+from hamgr.model.records import UNPLANNED, Grant, GroupPlan, Plan
 from hamgr.model.spec import GroupSpec
 from hamgr.model.timing import Timing
 from hamgr.model.types import (
@@ -18,10 +18,10 @@ from hamgr.model.types import (
     Duration,
     GroupName,
     Instant,
-    Life,
+    LeaseId,
     Maintenance,
+    MemberState,
     NodeName,
-    SeatState,
 )
 from hamgr.placement.constraints import may_be_moved
 from hamgr.placement.explain import move_reason
@@ -49,51 +49,53 @@ HeartbeatLookup = Callable[[NodeName], Heartbeat | None]
 def ineligibility(
     node: NodeName,
     group: GroupSpec,
-    knowledge: Knowledge,
+    view: ClusterView,
     says: HeartbeatLookup,
     standby: Collection[NodeName],
 ) -> str:
     """Say why a node cannot be given a group now, or nothing if it can."""
     if node not in group.nodes:
         return "not among the group's nodes"
-    why = node_ineligibility(node, knowledge, says, standby)
+    reason = node_ineligibility(node, view, says, standby)
     said = says(node)
-    return why or (reported_ineligibility(said.word(group.name)) if said is not None else "")
+    return reason or (reported_ineligibility(said.report(group.name)) if said is not None else "")
 
 
 def node_ineligibility(
-    node: NodeName, knowledge: Knowledge, says: HeartbeatLookup, standby: Collection[NodeName]
+    node: NodeName, view: ClusterView, says: HeartbeatLookup, standby: Collection[NodeName]
 ) -> str:
     """Say why a node cannot be given any group now, or nothing."""
-    spec = knowledge.spec.node(node)
+    spec = view.spec.node(node)
     if spec is None:
         return "not configured"
     if spec.witness:
         return "a witness runs no group"
     if node in standby:
         return IN_STANDBY
-    seen = knowledge.seats.get(node)
+    seen = view.members.get(node)
     if seen is None:
         return "has never joined"
-    if seen.seat.state is SeatState.DEAD:
+    if seen.record.state is MemberState.DEAD:
         return "it fell silent, and was declared dead"
-    if seen.seat.state is SeatState.LEFT:
+    if seen.record.state is MemberState.LEFT:
         return "its agent was stopped"
     heartbeat = says(node)
     if heartbeat is None:
         return NOT_HEARD
-    if heartbeat.lapsed:
+    if heartbeat.expired:
         return "its lease has lapsed"
-    if heartbeat.leaving:
+    if heartbeat.shutting_down:
         return "it is about to leave"
-    return BETWEEN_ROUNDS if heartbeat.life != seen.seat.life else ""
+    return BETWEEN_ROUNDS if heartbeat.lease_id != seen.record.lease_id else ""
 
 
-def reported_ineligibility(word: GroupWord | None) -> str:
+def reported_ineligibility(word: GroupReport | None) -> str:
     """Say why a node, by its own word, cannot have a group, or nothing."""
-    if word is None or word.fit:
+    if word is None or word.eligible:
         return ""
-    return word.why or (FAILED_LATELY if word.failed else "its own conditions for the group fail")
+    return word.reason or (
+        FAILED_LATELY if word.failed else "its own conditions for the group fail"
+    )
 
 
 def nodes_being_fenced(heard: Iterable[Heartbeat]) -> set[NodeName]:
@@ -101,51 +103,54 @@ def nodes_being_fenced(heard: Iterable[Heartbeat]) -> set[NodeName]:
     group: no other is moved there if it can be elsewhere."""
     heard = tuple(heard)
     return {word.node for said in heard for word in said.fences if not word.confirmed} | {
-        said.sender for said in heard if any([word.stuck for word in said.groups])
+        said.sender for said in heard if any([word.stop_failed for word in said.groups])
     }
 
 
-def reported_problem(word: GroupWord | None) -> str:
+def reported_problem(word: GroupReport | None) -> str:
     """Return what does not go on of a group though it is up; or nothing."""
-    return word.why if word is not None and word.up and word.fit else ""
+    return word.reason if word is not None and word.up and word.eligible else ""
 
 
-def is_last_resort(word: GroupWord | None) -> bool:
+def is_last_resort(word: GroupReport | None) -> bool:
     """Tell whether a node is to be given a group if no other can have it."""
-    return word is not None and not word.fit and word.failed
+    return word is not None and not word.eligible and word.failed
 
 
 def successor_ineligibility(
-    node: NodeName, holder: NodeName, knowledge: Knowledge, says: HeartbeatLookup, now: Instant
+    node: NodeName, holder: NodeName, view: ClusterView, says: HeartbeatLookup, now: Instant
 ) -> str:
     """Say why a node that is fit would be a weak heir, or nothing (rules 18, 19)."""
-    seen = knowledge.seats.get(node)
-    if seen is None or seen.seat.state is not SeatState.MEMBER:
+    seen = view.members.get(node)
+    if seen is None or seen.record.state is not MemberState.ONLINE:
         return "still on a claim"
     # The holder's own credit is not counted on (see `outlives`), so nor is its accusation.
     accusers = [
-        one for one in knowledge.liveness.accusers(node, seen.seat.life, now) if one != holder
+        one for one in view.detector.suspecters(node, seen.record.lease_id, now) if one != holder
     ]
     if accusers:
         return f"accused by {', '.join(accusers)}"
     heartbeat = says(node)
-    if heartbeat is not None and not has_quorum_without_holder(heartbeat, holder, knowledge, says):
+    if heartbeat is not None and not has_quorum_without_holder(heartbeat, holder, view, says):
         return "its lease rests on the holder"
     return ""
 
 
 def is_partitioned(
-    node: NodeName, holder: NodeName, knowledge: Knowledge, says: HeartbeatLookup
+    node: NodeName, holder: NodeName, view: ClusterView, says: HeartbeatLookup
 ) -> bool:
     """Tell whether one of two nodes accuses the other, whom others may hear: a holder would not
     know its heir to be ready, or that one not that it was released (rule 12)."""
     for one, other in ((node, holder), (holder, node)):
-        said, seen = says(one), knowledge.seats.get(other)
+        said, seen = says(one), view.members.get(other)
         if (
             said is not None
             and seen is not None
             and any(
-                [word.node == other and word.life >= seen.seat.life for word in said.accusations]
+                [
+                    word.node == other and word.lease_id >= seen.record.lease_id
+                    for word in said.suspicions
+                ]
             )
         ):
             return True
@@ -153,21 +158,21 @@ def is_partitioned(
 
 
 def has_quorum_without_holder(
-    heartbeat: Heartbeat, holder: NodeName, knowledge: Knowledge, says: HeartbeatLookup
+    heartbeat: Heartbeat, holder: NodeName, view: ClusterView, says: HeartbeatLookup
 ) -> bool:
     """Tell whether a node has credits from a majority that does not need the holder (rule 18).
 
     Where so few voters are left that nobody could, it is not asked (rule 20).
     """
-    electorate = knowledge.electorate
+    quorum = view.quorum
     alive = [
         voter
-        for voter in electorate.names
-        if voter != holder and (said := says(voter)) is not None and not said.lapsed
+        for voter in quorum.names
+        if voter != holder and (said := says(voter)) is not None and not said.expired
     ]
-    if len(alive) < electorate.majority:
+    if len(alive) < quorum.majority:
         return True
-    return electorate.is_majority({*heartbeat.credits, heartbeat.sender} - {holder})
+    return quorum.is_majority({*heartbeat.ackers, heartbeat.sender} - {holder})
 
 
 EligibleSince = dict[tuple[GroupName, NodeName], Instant]
@@ -175,64 +180,64 @@ EligibleSince = dict[tuple[GroupName, NodeName], Instant]
 
 
 def effective_plan(
-    knowledge: Knowledge, says: HeartbeatLookup, now: Instant, plan: Plan | None = None
+    view: ClusterView, says: HeartbeatLookup, now: Instant, plan: Plan | None = None
 ) -> Plan | None:
     """Return the plan with every group at the heir that takes it over: that one has begun to, or
     will, as nobody else can (rule 18). The leader notes it later, and without ZooKeeper not at all.
     """
-    plan = plan or knowledge.plan
+    plan = plan or view.plan
     if plan is None:
         return None
     groups = dict(plan.groups)
     for name, group in plan.groups.items():
-        holder, heir = group.holder, group.heir
-        said = says(heir.node) if heir is not None else None
-        if heir is None or said is None:
+        holder, successor = group.holder, group.successor
+        said = says(successor.node) if successor is not None else None
+        if successor is None or said is None:
             continue
-        word = said.word(name)
+        word = said.report(name)
         is_barred = bool(reported_ineligibility(word)) and not is_last_resort(word)
         is_lost = (
             holder is not None
             and not is_barred
             and says(holder.node) is None
-            and has_ended(holder, knowledge, now)
+            and has_ended(holder, view, now)
         )
-        takes_over = is_lost or (word is not None and word.epoch == heir.epoch)
-        if takes_over and not knowledge.said_done(heir, name):
+        takes_over = is_lost or (word is not None and word.epoch == successor.epoch)
+        if takes_over and not view.has_released(successor, name):
             groups[name] = replace(
                 group,
-                holder=heir,
-                heir=None,
+                holder=successor,
+                successor=None,
                 handover=False,
-                unverified=(),
-                why=f"{heir.node} takes over, which the plan has yet to note",
+                unclean=(),
+                reason=f"{successor.node} takes over, which the plan has yet to note",
             )
     return replace(plan, groups=groups)
 
 
-def has_ended(right: Right, knowledge: Knowledge, now: Instant) -> bool:
+def has_ended(grant: Grant, view: ClusterView, now: Instant) -> bool:
     """Tell whether the round of a right is over: by its node's seat, or since it is blocked and its
     node does not live by a claim that it renews (rule 17)."""
-    if is_ended_by_member_record(right, knowledge):
+    if is_ended_by_member_record(grant, view):
         return True
-    seen = knowledge.seats.get(right.node)
-    claims = seen is not None and now < zk_lease_expiry(seen, knowledge)
-    return not claims and bool(evicting_voters(knowledge, right.node, right.life, now))
+    seen = view.members.get(grant.node)
+    claims = seen is not None and now < zk_lease_expiry(seen, view)
+    return not claims and bool(evicting_voters(view, grant.node, grant.lease_id, now))
 
 
 def zk_lease_wait(timing: Timing) -> Duration:
     """Return how long a leader must have seen one seat version to overrule a claim (rule 17)."""
-    return timing.claim * 11 // 10
+    return timing.lease_ttl * 11 // 10
 
 
-def zk_lease_expiry(seen: SeatSeen, knowledge: Knowledge) -> Instant:
+def zk_lease_expiry(seen: KnownMember, view: ClusterView) -> Instant:
     """Return until when a seat's node may live by its claim, if that is not renewed (rule 17)."""
-    claimed = seen.seat.state is SeatState.CLAIMED
-    return seen.since + zk_lease_wait(knowledge.timing) if claimed else 0
+    claimed = seen.record.state is MemberState.ZK_LEASE
+    return seen.since + zk_lease_wait(view.timing) if claimed else 0
 
 
 def evicting_voters(
-    knowledge: Knowledge, node: NodeName, life: Life, now: Instant
+    view: ClusterView, node: NodeName, lease_id: LeaseId, now: Instant
 ) -> tuple[NodeName, ...]:
     """Return the accusers if a life is blocked (rule 9), where dead and left voters count too
     (rule 17); or nothing.
@@ -240,23 +245,19 @@ def evicting_voters(
     They count only once this node has seen that seat version for `detection`: their last credits
     must have run out.
     """
-    gone = [
-        voter
-        for voter in knowledge.voters.voting
-        if voter != node and knowledge.is_gone(voter, now)
-    ]
-    accusers = tuple(dict.fromkeys((*knowledge.liveness.accusers(node, life, now), *gone)))
-    return accusers if knowledge.electorate.blocks(node, accusers) else ()
+    gone = [voter for voter in view.voters.voting if voter != node and view.is_gone(voter, now)]
+    accusers = tuple(dict.fromkeys((*view.detector.suspecters(node, lease_id, now), *gone)))
+    return accusers if view.quorum.evicts(node, accusers) else ()
 
 
-def is_ended_by_member_record(right: Right, knowledge: Knowledge) -> bool:
+def is_ended_by_member_record(grant: Grant, view: ClusterView) -> bool:
     """Tell whether the seat of a right's node shows that its round is over (rule 17)."""
-    seen = knowledge.seats.get(right.node)
+    seen = view.members.get(grant.node)
     return seen is not None and (
-        seen.seat.life > right.life
+        seen.record.lease_id > grant.lease_id
         or (
-            seen.seat.incarnation == right.incarnation
-            and seen.seat.state in (SeatState.DEAD, SeatState.LEFT)
+            seen.record.incarnation == grant.incarnation
+            and seen.record.state in (MemberState.DEAD, MemberState.LEFT)
         )
     )
 
@@ -266,12 +267,12 @@ class Placer:
 
     def __init__(
         self,
-        knowledge: Knowledge,
+        view: ClusterView,
         plan: Callable[[], Plan | None],
         says: HeartbeatLookup,
         now: Instant,
     ) -> None:
-        self._knowledge = knowledge
+        self._view = view
         self._plan = plan
         self._says = says
         self._now = now
@@ -282,7 +283,7 @@ class Placer:
         """Where operators move groups: others go by that already."""
         self.eligible_since: EligibleSince = {}
         self._cut_off = nodes_being_fenced(
-            said for node in knowledge.spec.nodes if (said := says(node.name)) is not None
+            said for node in view.spec.nodes if (said := says(node.name)) is not None
         )
 
     def assignment(self, group: GroupName) -> Assignment:
@@ -312,7 +313,7 @@ class Placer:
         if group in self.requested:
             asked = [
                 request.by
-                for request, _ in self._knowledge.requests.values()
+                for request, _ in self._view.requests.values()
                 if (request.kind, request.group, request.state) == ("switchover", group, "open")
             ]
             return f": {asked[-1]} asks for it" if any(asked) else ""
@@ -320,8 +321,8 @@ class Placer:
             self._accounts = self._decide(
                 [
                     spec.name
-                    for spec in self._knowledge.spec.groups
-                    if may_be_moved(self._knowledge.spec, spec)
+                    for spec in self._view.spec.groups
+                    if may_be_moved(self._view.spec, spec)
                 ]
             ).decisions
         decision = self._accounts.get(group)
@@ -333,7 +334,7 @@ class Placer:
 
     def decision_if_moved(self, group: GroupName, target: NodeName) -> Decision | None:
         """Return what would become of a group that an operator moves to this node."""
-        other = Placer(self._knowledge, self._plan, self._says, self._now)
+        other = Placer(self._view, self._plan, self._says, self._now)
         other.requested = {**self.requested, group: target}
         return other.decision(group)
 
@@ -349,15 +350,19 @@ class Placer:
         self._placement = self._accounts = None
 
     def _decide(self, account_for: Collection[GroupName]) -> Placement:
-        knowledge = self._knowledge
-        plan = effective_plan(knowledge, self._says, self._now, self._plan())
+        view = self._view
+        plan = effective_plan(view, self._says, self._now, self._plan())
         nodes: dict[NodeName, NodeState] = {}
         if plan is not None:
-            for node in knowledge.spec.nodes:
-                why = node_ineligibility(node.name, knowledge, self._says, plan.standby)
+            for node in view.spec.nodes:
+                reason = node_ineligibility(node.name, view, self._says, plan.standby)
                 nodes[node.name] = NodeState(
-                    ban=Ban(why, spares_running=why == IN_STANDBY, transient=why == BETWEEN_ROUNDS)
-                    if why
+                    ban=Ban(
+                        reason,
+                        spares_running=reason == IN_STANDBY,
+                        transient=reason == BETWEEN_ROUNDS,
+                    )
+                    if reason
                     else None,
                     score=_health_score(self._says(node.name)),
                 )
@@ -365,10 +370,8 @@ class Placer:
             PlacementInput(
                 now=self._now,
                 nodes=nodes,
-                specs=tuple([self._policy(spec) for spec in knowledge.spec.groups]),
-                groups={
-                    spec.name: self._state(spec, plan, nodes) for spec in knowledge.spec.groups
-                },
+                specs=tuple([self._policy(spec) for spec in view.spec.groups]),
+                groups={spec.name: self._state(spec, plan, nodes) for spec in view.spec.groups},
             ),
             account_for,
         )
@@ -387,30 +390,33 @@ class Placer:
         ails = ""
         fences = plan.fences if plan is not None else {}
         holder = self.requested.get(spec.name, "") or (
-            group.holder.node if group.holder is not None and not spec.everywhere else ""
+            group.holder.node if group.holder is not None and not spec.clone else ""
         )
         for node in spec.nodes:
             said = self._says(node)
-            word = said.word(spec.name) if said is not None else None
+            word = said.report(spec.name) if said is not None else None
             ill = nodes[node].score if node in nodes else 0
-            score, why = (word.score if word is not None else 0) - ill, reported_ineligibility(word)
+            score, reason = (
+                (word.score if word is not None else 0) - ill,
+                reported_ineligibility(word),
+            )
             if node == holder:
                 ails = reported_problem(word)
-            if score > 0 or (score and not why):
+            if score > 0 or (score and not reason):
                 scores[node] = score
-            if why:
+            if reason:
                 # Who has it gives it up of its own accord, and only to one that is fit (rule 12).
                 bans[node] = Ban(
-                    why,
+                    reason,
                     last_resort=is_last_resort(word),
                     spares_running=True,
-                    transient=word is not None and word.comes,
+                    transient=word is not None and word.replica_starting,
                 )
-            elif node in self._cut_off and node != holder and not spec.everywhere:
+            elif node in self._cut_off and node != holder and not spec.clone:
                 bans[node] = Ban(CUT_OFF, last_resort=True)
             if spec.failback is not None and (spec.name, node) in self.eligible_since:
                 since[node] = self.eligible_since[spec.name, node]
-            if node in fences and fences[node].times >= self._knowledge.spec.fences_per_hour:
+            if node in fences and fences[node].count >= self._view.spec.fences_per_hour:
                 since[node] = NEVER  # nobody could take over from there
         return GroupState(
             holder=holder,
@@ -420,39 +426,37 @@ class Placer:
             scores=scores,
             eligible_since=since,
             maintenance=group.maintenance in (Maintenance.ON, Maintenance.ENDING),
-            fixed="" if spec.everywhere else self._fixed(spec, group),
+            fixed="" if spec.clone else self._fixed(spec, group),
             unfenced=self._unfenced(spec, group),
         )
 
     def _unfenced(self, spec: GroupSpec, group: GroupPlan) -> tuple[NodeName, Instant]:
         """Return the former owner that a group waits for until it is cut off, and since when that
         one is gone; or nothing."""
-        for right in group.unverified if spec.fencing_required or group.stuck else ():
-            seen = self._knowledge.seats.get(right.node)
-            if seen is not None and not view.is_over(right, spec.name, self._knowledge):
-                return right.node, seen.since
+        for grant in group.unclean if spec.fencing_required or group.stop_failed else ():
+            seen = self._view.members.get(grant.node)
+            if seen is not None and not view.is_stop_confirmed(grant, spec.name, self._view):
+                return grant.node, seen.since
         return "", 0
 
     def _fixed(self, spec: GroupSpec, group: GroupPlan) -> str:
         """Say why others have to arrange themselves with where a group is, or nothing: it neither
         stops nor can be ended there, or nobody knows yet whether it is."""
-        file, holder = self._knowledge.spec, group.holder
+        file, holder = self._view.spec, group.holder
         said = self._says(holder.node) if holder is not None else None
-        word = said.word(spec.name) if said is not None else None
-        if (
-            holder is not None
-            and said is None
-            and not has_ended(holder, self._knowledge, self._now)
-        ):
+        word = said.report(spec.name) if said is not None else None
+        if holder is not None and said is None and not has_ended(holder, self._view, self._now):
             return UNHEARD
-        if holder is None or word is None or not word.stuck or word.epoch != holder.epoch:
+        if holder is None or word is None or not word.stop_failed or word.epoch != holder.epoch:
             return ""
         can_be_fenced = any(holder.node in device.nodes for device in file.devices)
         is_tied = (
-            spec.beside
-            or spec.apart
+            spec.colocate_with
+            or spec.anti_colocate_with
             or any(
-                tie.group == spec.name for one in file.groups for tie in (*one.beside, *one.apart)
+                tie.group == spec.name
+                for one in file.groups
+                for tie in (*one.colocate_with, *one.anti_colocate_with)
             )
         )
         return STUCK if is_tied and not can_be_fenced else ""
@@ -460,13 +464,11 @@ class Placer:
     def _up(self, spec: GroupSpec, group: GroupPlan) -> tuple[NodeName, ...]:
         found = []
         for node in (
-            spec.nodes
-            if spec.everywhere
-            else ([group.holder.node] if group.holder is not None else [])
+            spec.nodes if spec.clone else ([group.holder.node] if group.holder is not None else [])
         ):
             said = self._says(node)
-            word = said.word(spec.name) if said is not None else None
-            epoch = group.holder.epoch if group.holder is not None and not spec.everywhere else 0
+            word = said.report(spec.name) if said is not None else None
+            epoch = group.holder.epoch if group.holder is not None and not spec.clone else 0
             if word is not None and word.up and word.epoch == epoch:
                 found.append(node)
         return tuple(found)
@@ -476,4 +478,6 @@ def _health_score(said: Heartbeat | None) -> int:
     """Return what a node's health takes from its score for every group: a node that services bar is
     not fit, so what a fit one has less than 0 is health."""
     words = said.groups if said is not None else ()
-    return min([0, *(word.score for word in words if word.score < 0 and (word.fit or word.failed))])
+    return min(
+        [0, *(word.score for word in words if word.score < 0 and (word.eligible or word.failed))]
+    )

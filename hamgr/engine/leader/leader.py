@@ -21,10 +21,10 @@ from hamgr.engine.leader.inputs import EligibleSince
 from hamgr.engine.leader.planner import plan_group, planned_groups
 from hamgr.engine.leader.rebalance import Rebalancer
 from hamgr.engine.leader.requests import end_maintenance, process_requests
-from hamgr.engine.lease import SeatKeeper
-from hamgr.engine.view import Knowledge
+from hamgr.engine.lease import LeaseManager
+from hamgr.engine.view import ClusterView
 from hamgr.model import records as rec
-from hamgr.model.effects import Effect, Op, Report, Write
+from hamgr.model.effects import Effect, Log, Op, Write
 from hamgr.model.reasons import Code, describe_error
 from hamgr.model.types import (
     NEVER,
@@ -32,9 +32,9 @@ from hamgr.model.types import (
     Duration,
     GroupName,
     Instant,
+    MemberState,
     NodeName,
     Outcome,
-    SeatState,
 )
 
 HISTORY_KEPT = 200
@@ -60,8 +60,8 @@ class PendingWrite(NamedTuple):
 class Leadership:
     """Whether this node leads, and what it writes while it does."""
 
-    def __init__(self, knowledge: Knowledge, number: Callable[[], int], fresh_id: str) -> None:
-        self._knowledge = knowledge
+    def __init__(self, view: ClusterView, number: Callable[[], int], fresh_id: str) -> None:
+        self._view = view
         self._number = number
         self._fresh_id = fresh_id
         self._pending: PendingWrite | None = None
@@ -83,20 +83,20 @@ class Leadership:
         self._fences = FenceCounter()
         self._bumped_at: dict[str, Instant] = {}
         """When the round of each seat was renewed by us last."""
-        self._election = Election(knowledge)
+        self._election = Election(view)
         self._needed_since: Instant = NEVER
         self._not_before: Instant = 0
         self._backoff_until: Instant = 0
-        self._quorum_reachable_at: Instant = knowledge.started
+        self._quorum_reachable_at: Instant = view.started
 
     @property
     def is_leader(self) -> bool:
         """Tell whether the leader record, as last read, names this incarnation."""
-        leader = self._knowledge.leader
+        leader = self._view.leader
         return (
             leader is not None
-            and leader.node == self._knowledge.node
-            and leader.incarnation == self._knowledge.incarnation
+            and leader.node == self._view.node
+            and leader.incarnation == self._view.incarnation
         )
 
     @property
@@ -106,7 +106,7 @@ class Leadership:
 
     def on_rebuild(self, now: Instant) -> None:
         """ZooKeeper's data was written anew: leave all the time to write their seats (rule 25)."""
-        self._not_before = now + self._knowledge.timing.detection
+        self._not_before = now + self._view.timing.failure_timeout
 
     def wake(self) -> Instant:
         """Return when `act` may have something to do without any event."""
@@ -129,26 +129,27 @@ class Leadership:
             return []
         self._pending = None
         if outcome is not Outcome.DONE:
-            self._retry_at = self._wake = now + self._knowledge.timing.interval
+            self._retry_at = self._wake = now + self._view.timing.interval
             if outcome is Outcome.CONFLICT:
-                self._knowledge.contradicted(pending.ops)
+                self._view.note_conflict(pending.ops)
             return []
         for op, version in zip(pending.ops, versions, strict=True):
             if op.record is not None:
-                self._knowledge.take(op.path, op.record, version, now)
+                self._view.apply_record(op.path, op.record, version, now)
         if pending.kind == "plan":
             self._bumped_at |= {
                 op.path: now
                 for op in pending.ops
-                if isinstance(op.record, rec.Seat) and op.record.state is SeatState.CLAIMED
+                if isinstance(op.record, rec.MemberRecord)
+                and op.record.state is MemberState.ZK_LEASE
             }
             return self._planned(pending)
-        leader = self._knowledge.leader
+        leader = self._view.leader
         if pending.kind == "take" and leader is not None:
             self._led_since, self._unplaced_since = now, {}
             self._taken.append(now)
             return [
-                Report(reason=Code.ELECTED, facts={"term": leader.term, "why": pending.lines[0]})
+                Log(reason=Code.ELECTED, facts={"term": leader.term, "reason": pending.lines[0]})
             ]
         return []
 
@@ -158,7 +159,7 @@ class Leadership:
         history = rec.History(revision=plan.revision, by=plan.by, lines=pending.lines)
         path = f"{rec.HISTORY}/{plan.revision}"
         effects: list[Effect] = [
-            Report(reason=Code.PLAN_WRITTEN, facts={"revision": plan.revision, "why": plan.why}),
+            Log(reason=Code.PLAN_WRITTEN, facts={"revision": plan.revision, "reason": plan.reason}),
             Write(write=self._number(), ops=(Op(kind="create", path=path, record=history),)),
         ]
         if plan.revision > HISTORY_KEPT:
@@ -167,7 +168,7 @@ class Leadership:
             effects.append(Write(write=self._number(), ops=(op,)))
         return effects
 
-    def act(self, own: OwnHeartbeat, seat: SeatKeeper, now: Instant) -> list[Effect]:
+    def act(self, own: OwnHeartbeat, seat: LeaseManager, now: Instant) -> list[Effect]:
         """Return what leading, or wanting to lead, asks for now.
 
         What raises here has written nothing, and each leader after us would meet the same: that
@@ -177,150 +178,150 @@ class Leadership:
             return self._act(own, seat, now)
         except Exception as error:  # a bug of ours, whatever its kind
             self._backoff_until = now + ERROR_BACKOFF
-            bug = Report(reason=Code.PLANNING_FAILED, facts={"why": describe_error(error)})
+            bug = Log(reason=Code.PLANNING_FAILED, facts={"reason": describe_error(error)})
             return [bug, *self._act(own, seat, now)]
 
-    def _act(self, own: OwnHeartbeat, seat: SeatKeeper, now: Instant) -> list[Effect]:
-        holds = seat.holds(now)
+    def _act(self, own: OwnHeartbeat, seat: LeaseManager, now: Instant) -> list[Effect]:
+        holds = seat.is_valid(now)
         self._zk_lease_renewal_pending = seat.pending is not None and seat.pending.kind == "renew"
         self._lease_invalid_since = NEVER if holds else min(self._lease_invalid_since, now)
         self._wake = max(self._retry_at, self._not_before)
         if self._pending is not None or now < self._wake:
             return []
         self._wake = NEVER
-        if self._knowledge.unsound():
+        if self._view.zk_problem():
             return []
-        outdated = self._knowledge.timing.detection * peer_has_newer_config(self._knowledge, now)
+        outdated = self._view.timing.failure_timeout * peer_has_newer_config(self._view, now)
         if now < self._backoff_until or outdated:
             self._wake = max(self._backoff_until, now + outdated)
             vacate = self.resign_op()
             return [] if vacate is None else self._write("vacate", (vacate,))
-        if self._knowledge.root is None:
+        if self._view.root is None:
             return self._create_root(now)
         if self.is_leader:
             return self._lead(own, holds, now)
-        why = self._election.why(own, now) if holds and self._knowledge.votes else ""
+        reason = self._election.reason(own, now) if holds and self._view.is_voter else ""
         self._wake = min(self._wake, self._election.wake)
-        if not why:
+        if not reason:
             self._wanted_since = None
             return []
-        return self._take_when_due(why, now)
+        return self._take_when_due(reason, now)
 
     def _create_root(self, now: Instant) -> list[Effect]:
         """Found the cluster, if nobody has been heard to know one (rule 25)."""
-        due = self._knowledge.started + self._knowledge.timing.detection
+        due = self._view.started + self._view.timing.failure_timeout
         if now < due:
             self._wake = due
             return []
         root = rec.Root(cluster_id=self._fresh_id)
         return self._write("root", (Op(kind="create", path=rec.ROOT, record=root),))
 
-    def _take_when_due(self, why: str, now: Instant) -> list[Effect]:
-        timing = self._knowledge.timing
+    def _take_when_due(self, reason: str, now: Instant) -> list[Effect]:
+        timing = self._view.timing
         if self._wanted_since is None:
             self._wanted_since = now
         due = self._wanted_since + self._preceding_voters(now) * timing.interval
-        self._taken = [at for at in self._taken if now - at < 10 * timing.detection]
+        self._taken = [at for at in self._taken if now - at < 10 * timing.failure_timeout]
         if len(self._taken) >= 2:
-            due = max(due, self._taken[0] + 10 * timing.detection)
+            due = max(due, self._taken[0] + 10 * timing.failure_timeout)
         if now < due:
             self._wake = due
             return []
-        knowledge, leader = self._knowledge, self._knowledge.leader
+        view, leader = self._view, self._view.leader
         record = rec.Leader(
             term=(leader.term if leader is not None else 0) + 1,
-            node=knowledge.node,
-            incarnation=knowledge.incarnation,
+            node=view.node,
+            incarnation=view.incarnation,
         )
         lead = Op(
             kind="create" if leader is None else "set",
             path=rec.LEADER,
-            version=knowledge.leader_version,
+            version=view.leader_version,
             record=record,
         )
-        seen = knowledge.seats.get(leader.node) if leader is not None else None
+        seen = view.members.get(leader.node) if leader is not None else None
         seat = (
             ()
             if leader is None or seen is None
-            else (Op(kind="check", path=rec.seat_path(leader.node), version=seen.version),)
+            else (Op(kind="check", path=rec.member_path(leader.node), version=seen.version),)
         )
-        return self._write("take", (lead, *seat), (why,))
+        return self._write("take", (lead, *seat), (reason,))
 
     def _preceding_voters(self, now: Instant) -> int:
         """Count the voters before us in the configuration that are heard with a valid lease."""
-        node, names = self._knowledge.node, self._knowledge.voters.names
+        node, names = self._view.node, self._view.voters.names
         before = names[: names.index(node)] if node in names else names
-        words = [self._knowledge.liveness.says(name, now) for name in before]
-        return sum(said is not None and not said.lapsed and said.round > 0 for said in words)
+        words = [self._view.detector.last_heartbeat(name, now) for name in before]
+        return sum(said is not None and not said.expired and said.generation > 0 for said in words)
 
     def resign_op(self) -> Op | None:
         """Return the operation that gives the record up, or None if it is not ours."""
-        leader = self._knowledge.leader
+        leader = self._view.leader
         if leader is None or not self.is_leader:
             return None
         return Op(
             kind="set",
             path=rec.LEADER,
-            version=self._knowledge.leader_version,
+            version=self._view.leader_version,
             record=replace(leader, node="", incarnation=0),
         )
 
     def _lead(self, own: OwnHeartbeat, holds: bool, now: Instant) -> list[Effect]:
-        knowledge = self._knowledge
-        late = self._lease_invalid_since + knowledge.timing.detection
-        if now >= late or not knowledge.votes or not self._has_quorum(now):
+        view = self._view
+        late = self._lease_invalid_since + view.timing.failure_timeout
+        if now >= late or not view.is_voter or not self._has_quorum(now):
             op = self.resign_op()
             assert op is not None
             return self._write("vacate", (op,))
         if not holds:
             self._wake = min(self._wake, late)
             return []
-        if knowledge.plan is None:
+        if view.plan is None:
             plan = rec.Plan(
                 revision=1,
-                by=knowledge.node,
-                times=knowledge.spec.timing,
-                voters=rec.Voters(number=1, names=knowledge.spec.voters),
-                why="first plan",
+                by=view.node,
+                times=view.spec.timing,
+                voters=rec.Voters(number=1, names=view.spec.voters),
+                reason="first plan",
             )
-            return self._write_plan(plan, (), (plan.why,))
+            return self._write_plan(plan, (), (plan.reason,))
         draft = self._draft(own, now)
         self._wake = min(self._wake, draft.wake)
         return self._submit(draft)
 
     def _has_quorum(self, now: Instant) -> bool:
         """Rule 15: a leader deaf to a majority for `detection` gives way."""
-        if is_majority_reachable(self._knowledge, now):
+        if is_majority_reachable(self._view, now):
             self._quorum_reachable_at = now
             return True
         # is_heard has waited for detection already; this is for the moment just after the start.
-        due = max(self._quorum_reachable_at, self._led_since) + self._knowledge.timing.detection
+        due = max(self._quorum_reachable_at, self._led_since) + self._view.timing.failure_timeout
         self._wake = min(self._wake, due)
         return now < due
 
     def _draft(self, own: OwnHeartbeat, now: Instant) -> Draft:
-        knowledge = self._knowledge
-        draft = Draft(knowledge, own(now), self._led_since, now)
+        view = self._view
+        draft = Draft(view, own(now), self._led_since, now)
         draft.unplaced_since = self._unplaced_since
-        if reconfigure.all_have_read(draft, revision=knowledge.revision):
-            if self._acked[0] != knowledge.revision:
-                self._acked = (knowledge.revision, now)
+        if reconfigure.all_have_read(draft, revision=view.revision):
+            if self._acked[0] != view.revision:
+                self._acked = (view.revision, now)
             draft.acked_at = self._acked[1]
-        for name in knowledge.requests:
+        for name in view.requests:
             self._request_since.setdefault(name, now)
         changes = process_requests(draft, self._request_since)
         reconfigure.finish_voter_change(draft)
         self._fences.note(draft)
         end_maintenance(draft)
         if changes.settling:
-            draft.wake_at(now + knowledge.timing.interval)
+            draft.wake_at(now + view.timing.interval)
         else:
             self._rebalancer.plan_moves(draft, changes.moves)
         bump_node = draft.bump_node = self._node_to_bump(draft, now)
-        voters_change = changes.frozen or bool(draft.plan.voters.former)
+        voters_change = changes.frozen or bool(draft.plan.voters.outgoing)
         for spec in planned_groups(draft):
             group = draft.plan.groups.get(spec.name)
-            owned = group is not None and any(right.node == bump_node for right in group.rights)
+            owned = group is not None and any(grant.node == bump_node for grant in group.grants)
             entering = group is not None and group.maintenance.value == "entering"
             plan_group(
                 draft,
@@ -337,10 +338,10 @@ class Leadership:
 
     def _node_to_bump(self, draft: Draft, now: Instant) -> NodeName:
         """Return the node whose round is being renewed; each once in ten `detection` (rule 19)."""
-        pause = 10 * self._knowledge.timing.detection
+        pause = 10 * self._view.timing.failure_timeout
         for node in reconfigure.nodes_to_bump(draft) or [self._required_voter_due(draft, pause)]:
-            due = self._bumped_at.get(rec.seat_path(node), now - pause) + pause
-            if now >= due or node == draft.plan.renew:
+            due = self._bumped_at.get(rec.member_path(node), now - pause) + pause
+            if now >= due or node == draft.plan.generation_bump:
                 return node
             draft.wake_at(due)
         return ""
@@ -358,52 +359,50 @@ class Leadership:
         return node if draft.now >= due else ""
 
     def _submit(self, draft: Draft) -> list[Effect]:
-        knowledge = self._knowledge
+        view = self._view
         extra = [
-            Op(kind="set", path=rec.seat_path(node), version=version, record=seat)
-            for node, (seat, version) in draft.seats.items()
+            Op(kind="set", path=rec.member_path(node), version=version, record=seat)
+            for node, (seat, version) in draft.members.items()
         ]
         extra += [
             Op(
                 kind="check",
-                path=rec.seat_path(node),
-                version=version + (self._zk_lease_renewal_pending and node == knowledge.node),
+                path=rec.member_path(node),
+                version=version + (self._zk_lease_renewal_pending and node == view.node),
             )
             for node, version in draft.checks.items()
-            if node not in draft.seats
+            if node not in draft.members
         ]
         answers = [
             Op(
                 kind="set",
                 path=f"{rec.REQUESTS}/{name}",
                 record=request,
-                version=knowledge.requests[name][1],
+                version=view.requests[name][1],
             )
             for name, request in draft.requests.items()
         ]
-        if draft.plan == knowledge.plan and not draft.seats:
+        if draft.plan == view.plan and not draft.members:
             if answers:
                 return self._write("answer", tuple(answers))
             return self._prune_requests()
         plan = replace(
             draft.plan,
             revision=draft.plan.revision + 1,
-            by=knowledge.node,
-            why=_summarize(draft.lines),
+            by=view.node,
+            reason=_summarize(draft.lines),
         )
         return self._write_plan(plan, (*extra, *answers), tuple(draft.lines))
 
     def _prune_requests(self) -> list[Effect]:
         answered = sorted(
-            name
-            for name, (request, _) in self._knowledge.requests.items()
-            if request.state != "open"
+            name for name, (request, _) in self._view.requests.items() if request.state != "open"
         )
         if len(answered) <= REQUESTS_KEPT:
             return []
         oldest = min(answered, key=lambda name: self._request_since.get(name, 0))
         self._request_since.pop(oldest, None)
-        version = self._knowledge.requests[oldest][1]
+        version = self._view.requests[oldest][1]
         return self._write(
             "prune", (Op(kind="delete", path=f"{rec.REQUESTS}/{oldest}", version=version),)
         )
@@ -412,12 +411,12 @@ class Leadership:
         self, plan: rec.Plan, extra: tuple[Op, ...], lines: tuple[str, ...]
     ) -> list[Effect]:
         """Rule 16: one transaction, under the leader record's and the plan's version."""
-        knowledge = self._knowledge
-        lead = Op(kind="check", path=rec.LEADER, version=knowledge.leader_version)
-        if knowledge.plan is None:
+        view = self._view
+        lead = Op(kind="check", path=rec.LEADER, version=view.leader_version)
+        if view.plan is None:
             op = Op(kind="create", path=rec.PLAN, record=plan)
         else:
-            op = Op(kind="set", path=rec.PLAN, version=knowledge.plan_version, record=plan)
+            op = Op(kind="set", path=rec.PLAN, version=view.plan_version, record=plan)
         return self._write("plan", (lead, op, *extra), lines)
 
     def _write(self, kind: str, ops: tuple[Op, ...], lines: tuple[str, ...] = ()) -> list[Effect]:

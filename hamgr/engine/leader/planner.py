@@ -22,10 +22,18 @@ from hamgr.engine.leader.inputs import (
     reported_ineligibility,
     successor_ineligibility,
 )
-from hamgr.engine.view import Knowledge, is_stuck, without_right
-from hamgr.model.records import UNPLANNED, GroupPlan, Right
+from hamgr.engine.view import ClusterView, is_stop_failed, unplanned_stop_failures
+from hamgr.model.records import UNPLANNED, Grant, GroupPlan
 from hamgr.model.spec import GroupSpec
-from hamgr.model.types import SECOND, Duration, GroupName, Instant, Maintenance, NodeName, SeatState
+from hamgr.model.types import (
+    SECOND,
+    Duration,
+    GroupName,
+    Instant,
+    Maintenance,
+    MemberState,
+    NodeName,
+)
 
 SETTLING_INTERVALS = 20
 """For so long at most, from when it began to lead or to go by a file."""
@@ -37,50 +45,54 @@ def must_wait(draft: Draft, spec: GroupSpec) -> bool:
     """Tell whether a group that is nowhere cannot be given to a node yet: what it must be with is
     nowhere either, or it, what it requires, or one that comes before it and must be apart, waits
     for replicas (rule 18)."""
-    file = draft.knowledge.spec
+    file = draft.view.spec
     return (
         is_config_propagating(draft)
-        or any(_has_no_holder(draft, one.name) for one in file.targets(spec) if not one.everywhere)
-        or any(_awaits_replicas(draft, one) for one in (spec.name, *spec.requires))
+        or any(
+            _has_no_holder(draft, one.name)
+            for one in file.colocation_targets(spec)
+            if not one.clone
+        )
+        or any(_awaits_replicas(draft, one) for one in (spec.name, *spec.start_after))
         or any(
             _awaits_replicas(draft, foe) and draft.placer.order(foe) < draft.placer.order(spec.name)
-            for foe in (file.foes.get(spec.name, ()) if spec.nodes else ())
+            for foe in (file.anti_colocated.get(spec.name, ()) if spec.nodes else ())
         )
     )
 
 
 def awaits_better_node(draft: Draft, spec: GroupSpec, best: NodeName) -> bool:
     """Tell whether another node may yet prove better: a while, for who was not heard (rule 18)."""
-    standby, seats = draft.plan.standby, draft.knowledge.seats
+    standby, members = draft.plan.standby, draft.view.members
     lacking = [
         node
         for node in spec.nodes
-        if node not in draft.seats
-        and node_ineligibility(node, draft.knowledge, draft.says, standby) not in ("", IN_STANDBY)
-        and not (node in seats and seats[node].seat.state in (SeatState.DEAD, SeatState.LEFT))
+        if node not in draft.members
+        and node_ineligibility(node, draft.view, draft.says, standby) not in ("", IN_STANDBY)
+        and not (
+            node in members and members[node].record.state in (MemberState.DEAD, MemberState.LEFT)
+        )
     ]
     has_data = any([service.promotable for service in spec.services])
-    is_new = draft.plan.groups.get(spec.name, UNPLANNED).top_epoch == 0
+    is_new = draft.plan.groups.get(spec.name, UNPLANNED).max_epoch == 0
     first = max(spec.nodes, key=lambda node: spec.prefer.get(node, 0))
     is_open = (lacking and (has_data or (is_new and best != first))) or (
         is_new and best != draft.placer.assignment(spec.name).node
     )
-    return bool(is_open) and _is_settling(
-        draft, max(draft.led_since, draft.knowledge.configured_at)
-    )
+    return bool(is_open) and _is_settling(draft, max(draft.led_since, draft.view.configured_at))
 
 
 def nodes_with_starting_replica(
-    spec: GroupSpec, knowledge: Knowledge, says: HeartbeatLookup, standby: Collection[NodeName]
+    spec: GroupSpec, view: ClusterView, says: HeartbeatLookup, standby: Collection[NodeName]
 ) -> list[NodeName]:
     """Return the nodes where a group's replicas are being started, and may prove the best."""
     return [
         node
         for node in spec.nodes
         if (said := says(node)) is not None
-        and (word := said.word(spec.name)) is not None
-        and word.comes
-        and not node_ineligibility(node, knowledge, says, standby)
+        and (word := said.report(spec.name)) is not None
+        and word.replica_starting
+        and not node_ineligibility(node, view, says, standby)
     ]
 
 
@@ -88,8 +100,8 @@ def is_config_propagating(draft: Draft) -> bool:
     """Tell whether a new file may not have come to all nodes yet, which judge by the former one."""
     return any(
         (said := draft.says(node.name)) is not None and said.config != draft.own.config
-        for node in draft.knowledge.spec.nodes
-    ) and _is_settling(draft, draft.knowledge.configured_at)
+        for node in draft.view.spec.nodes
+    ) and _is_settling(draft, draft.view.configured_at)
 
 
 def _has_no_holder(draft: Draft, name: GroupName) -> bool:
@@ -97,12 +109,12 @@ def _has_no_holder(draft: Draft, name: GroupName) -> bool:
 
 
 def _awaits_replicas(draft: Draft, name: GroupName) -> bool:
-    spec = draft.knowledge.spec.group(name)
+    spec = draft.view.spec.group(name)
     if (
         spec is None
-        or spec.everywhere
+        or spec.clone
         or not _has_no_holder(draft, name)
-        or not nodes_with_starting_replica(spec, draft.knowledge, draft.says, draft.plan.standby)
+        or not nodes_with_starting_replica(spec, draft.view, draft.says, draft.plan.standby)
     ):
         return False
     until = draft.unplaced_since.setdefault(name, draft.now) + REPLICA_WAIT_MAX
@@ -112,7 +124,7 @@ def _awaits_replicas(draft: Draft, name: GroupName) -> bool:
 
 
 def _is_settling(draft: Draft, since: Instant) -> bool:
-    settled = since + SETTLING_INTERVALS * draft.knowledge.timing.interval
+    settled = since + SETTLING_INTERVALS * draft.view.timing.interval
     if draft.now < settled:
         draft.wake_at(settled)
     return draft.now < settled
@@ -124,7 +136,7 @@ def planned_groups(draft: Draft) -> list[GroupSpec]:
     Nobody can be given such a one: its rights go out like all others, and its epochs and doubts
     are remembered in case it comes back.
     """
-    specs = [spec for spec in draft.knowledge.spec.groups if not spec.everywhere]
+    specs = [spec for spec in draft.view.spec.groups if not spec.clone]
     names = {spec.name for spec in specs}
     return [
         *specs,
@@ -158,69 +170,69 @@ def plan_group(draft: Draft, spec: GroupSpec, wanted: NodeName, frozen: bool) ->
         _plan_successor(draft, spec, group, wanted, frozen)
 
 
-def _clear_unclean(draft: Draft, spec: GroupSpec, group: GroupPlan, holder: Right) -> GroupPlan:
+def _clear_unclean(draft: Draft, spec: GroupSpec, group: GroupPlan, holder: Grant) -> GroupPlan:
     """Whoever is active has waited for its predecessors, but for one that is heard only now to be
     stuck: that is still to be fenced."""
     stuck = tuple(
-        right
-        for right in group.unverified
-        if right.epoch in group.stuck and not _has_stopped(draft, spec, right)
+        grant
+        for grant in group.unclean
+        if grant.epoch in group.stop_failed and not _has_stopped(draft, spec, grant)
     )
-    if stuck == group.unverified:
+    if stuck == group.unclean:
         return group
     return draft.set_group(
         spec.name,
-        replace(group, unverified=stuck),
+        replace(group, unclean=stuck),
         f"{holder.node} has waited for its predecessors",
     )
 
 
 def _record_stop_failures(draft: Draft, spec: GroupSpec, group: GroupPlan) -> GroupPlan:
     """Remember who cannot get rid of the group, for those who never heard it say so (rule 13)."""
-    late = without_right(spec.name, draft.knowledge, draft.now)
+    late = unplanned_stop_failures(spec.name, draft.view, draft.now)
     if late:
-        nodes = ", ".join(right.node for right in late)
+        nodes = ", ".join(grant.node for grant in late)
         group = draft.set_group(
             spec.name,
-            replace(group, unverified=(*group.unverified, *late)),
+            replace(group, unclean=(*group.unclean, *late)),
             f"{nodes} still has it, without a right",
         )
     stuck = []
-    for right in (*group.rights, *group.unverified):
-        word = draft.word(right, spec.name)
+    for grant in (*group.grants, *group.unclean):
+        word = draft.word(grant, spec.name)
         if (
-            word.stuck and word.epoch == right.epoch
+            word.stop_failed and word.epoch == grant.epoch
             if word is not None
-            else (is_stuck(right, spec.name, draft.knowledge))
+            else (is_stop_failed(grant, spec.name, draft.view))
         ):
-            stuck.append(right.epoch)
-    if tuple(stuck) == group.stuck:
+            stuck.append(grant.epoch)
+    if tuple(stuck) == group.stop_failed:
         return group
     news = [
-        right.epoch
-        for right in (*group.rights, *group.unverified)
-        if (right.epoch in stuck) is not (right.epoch in group.stuck)
+        grant.epoch
+        for grant in (*group.grants, *group.unclean)
+        if (grant.epoch in stuck) is not (grant.epoch in group.stop_failed)
     ]
     nodes = ", ".join(
-        right.node for right in (*group.rights, *group.unverified) if right.epoch in news
+        grant.node for grant in (*group.grants, *group.unclean) if grant.epoch in news
     )
-    is_so = not any(epoch in group.stuck for epoch in news)
+    is_so = not any(epoch in group.stop_failed for epoch in news)
     return draft.set_group(
         spec.name,
-        replace(group, stuck=tuple(stuck)),
+        replace(group, stop_failed=tuple(stuck)),
         f"{nodes} {'cannot get' if is_so else 'has got'} rid of it",
     )
 
 
 def _apply_confirmations(draft: Draft, spec: GroupSpec, group: GroupPlan) -> GroupPlan:
     """Wait no longer for nodes that are down by somebody's word."""
-    gone = [right for right in group.unverified if right.node in draft.confirmed_down]
+    gone = [grant for grant in group.unclean if grant.node in draft.confirmed_down]
     if not gone:
         return group
-    rest = tuple(right for right in group.unverified if right not in gone)
+    rest = tuple(grant for grant in group.unclean if grant not in gone)
     return draft.set_group(
         spec.name,
-        replace(group, unverified=rest),
+        replace(group, unclean=rest),
         f"{gone[0].node} is down by {draft.confirmed_down[gone[0].node]}",
     )
 
@@ -228,36 +240,36 @@ def _apply_confirmations(draft: Draft, spec: GroupSpec, group: GroupPlan) -> Gro
 def _record_takeover(draft: Draft, spec: GroupSpec, group: GroupPlan) -> GroupPlan:
     """Rule 18: an heir, or a leaving right above the holder, that is seen active is the holder."""
     above = group.holder.epoch if group.holder is not None else 0
-    for right in (group.heir, *group.leaving):
-        if right is None or right.epoch <= above or not is_reported_active(draft, right, spec.name):
+    for grant in (group.successor, *group.revoked):
+        if grant is None or grant.epoch <= above or not is_reported_active(draft, grant, spec.name):
             continue
-        others = tuple(one for one in group.rights if one != right)
+        others = tuple(one for one in group.grants if one != grant)
         changed = replace(
-            group, holder=right, heir=None, handover=False, leaving=others, unverified=()
+            group, holder=grant, successor=None, handover=False, revoked=others, unclean=()
         )
         group = draft.set_group(
-            spec.name, changed, f"{right.node} takes over under epoch {right.epoch}"
+            spec.name, changed, f"{grant.node} takes over under epoch {grant.epoch}"
         )
-        above = right.epoch
+        above = grant.epoch
     return group
 
 
-def is_reported_active(draft: Draft, right: Right, group: GroupName, *, up: bool = False) -> bool:
+def is_reported_active(draft: Draft, grant: Grant, group: GroupName, *, up: bool = False) -> bool:
     """Tell whether a right's own incarnation says that it is active under it; `up`: wholly."""
     own = draft.own
-    mine = (right.node, right.incarnation) == (own.sender, own.incarnation)
-    word = own.word(group) if mine else draft.knowledge.word(right, group)
-    return word is not None and word.epoch == right.epoch and (word.up or not up)
+    mine = (grant.node, grant.incarnation) == (own.sender, own.incarnation)
+    word = own.report(group) if mine else draft.view.report(grant, group)
+    return word is not None and word.epoch == grant.epoch and (word.up or not up)
 
 
 def _remove_ended_grants(draft: Draft, spec: GroupSpec, group: GroupPlan) -> GroupPlan:
     """Take out of the plan what is out, and let the heir inherit (rules 17, 18)."""
     leaving = tuple(
-        one for one in group.leaving if not draft.is_ended(one, spec.name, group.maintenance)
+        one for one in group.revoked if not draft.is_ended(one, spec.name, group.maintenance)
     )
-    if leaving != group.leaving:
-        gone = [one for one in group.leaving if one not in leaving]
-        changed = replace(_record_unclean(draft, spec, group, gone), leaving=leaving)
+    if leaving != group.revoked:
+        gone = [one for one in group.revoked if one not in leaving]
+        changed = replace(_record_unclean(draft, spec, group, gone), revoked=leaving)
         said = all(draft.is_released(one, spec.name) for one in gone)
         group = draft.set_group(
             spec.name,
@@ -265,51 +277,56 @@ def _remove_ended_grants(draft: Draft, spec: GroupSpec, group: GroupPlan) -> Gro
             f"{', '.join(one.node for one in gone)} "
             f"{'has given up its former right' if said else 'is out'}",
         )
-    if group.heir is not None and draft.is_ended(group.heir, spec.name, group.maintenance):
-        gone = [] if _successor_never_started(draft, spec, group) else [group.heir]
-        changed = replace(_record_unclean(draft, spec, group, gone), heir=None, handover=False)
-        group = draft.set_group(spec.name, changed, f"heir {group.heir.node} is out")
-    holder, heir = group.holder, group.heir
+    if group.successor is not None and draft.is_ended(
+        group.successor, spec.name, group.maintenance
+    ):
+        gone = [] if _successor_never_started(draft, spec, group) else [group.successor]
+        changed = replace(_record_unclean(draft, spec, group, gone), successor=None, handover=False)
+        group = draft.set_group(spec.name, changed, f"heir {group.successor.node} is out")
+    holder, successor = group.holder, group.successor
     if (
         holder is None
         or not draft.is_ended(holder, spec.name, group.maintenance)
-        or (heir is None and group.leaving)
+        or (successor is None and group.revoked)
     ):
         return group
-    if heir is not None and is_stranded(heir, draft.knowledge, draft.now):
-        draft.wake_at(draft.now + draft.knowledge.timing.interval)
+    if successor is not None and is_stranded(successor, draft.view, draft.now):
+        draft.wake_at(draft.now + draft.view.timing.interval)
         return group
-    word = draft.word(heir, spec.name) if heir is not None else None
-    if (why := reported_ineligibility(word)) and not is_last_resort(word):
+    word = draft.word(successor, spec.name) if successor is not None else None
+    if (reason := reported_ineligibility(word)) and not is_last_resort(word):
         # It does not use its right, and as the holder it would have to.
-        return revoke_successor(draft, spec, why)
+        return revoke_successor(draft, spec, reason)
     changed = replace(
-        _record_unclean(draft, spec, group, [holder]), holder=heir, heir=None, handover=False
+        _record_unclean(draft, spec, group, [holder]),
+        holder=successor,
+        successor=None,
+        handover=False,
     )
-    why = "" if group.handover else reported_ineligibility(draft.word(holder, spec.name))
-    inherits = f", {heir.node} inherits" if heir is not None else ""
+    reason = "" if group.handover else reported_ineligibility(draft.word(holder, spec.name))
+    inherits = f", {successor.node} inherits" if successor is not None else ""
     return draft.set_group(
-        spec.name, changed, f"{holder.node} is out{why and f' ({why})'}{inherits}"
+        spec.name, changed, f"{holder.node} is out{reason and f' ({reason})'}{inherits}"
     )
 
 
 def _successor_never_started(draft: Draft, spec: GroupSpec, group: GroupPlan) -> bool:
     """Tell whether an heir has certainly not begun: it needs our credits, and we, the holder, have
     not said `done`."""
-    holder, heir, own = group.holder, group.heir, draft.own
+    holder, successor, own = group.holder, group.successor, draft.own
     return (
-        heir is not None
+        successor is not None
         and holder is not None
         and (
             (holder.node, holder.incarnation) == (own.sender, own.incarnation)
             and not draft.is_released(holder, spec.name)
-            and is_stranded(heir, draft.knowledge, draft.now)
+            and is_stranded(successor, draft.view, draft.now)
         )
     )
 
 
 def _record_unclean(
-    draft: Draft, spec: GroupSpec, group: GroupPlan, gone: list[Right]
+    draft: Draft, spec: GroupSpec, group: GroupPlan, gone: list[Grant]
 ) -> GroupPlan:
     """Remember who went out without a word, where that does not mean stopped (rules 13, 14)."""
     silent = tuple(
@@ -317,28 +334,28 @@ def _record_unclean(
         for one in gone
         if not _has_stopped(draft, spec, one)
         and one.node not in draft.confirmed_down
-        and (spec.stop_within or spec.fencing_required or one.epoch in group.stuck)
+        and (spec.stop_within or spec.fencing_required or one.epoch in group.stop_failed)
     )
-    return replace(group, unverified=(*group.unverified, *silent))
+    return replace(group, unclean=(*group.unclean, *silent))
 
 
-def _has_stopped(draft: Draft, spec: GroupSpec, right: Right) -> bool:
+def _has_stopped(draft: Draft, spec: GroupSpec, grant: Grant) -> bool:
     """Tell whether nothing of a right runs any more: by its node's word, its seat or a fence."""
-    knowledge = draft.knowledge
+    view = draft.view
     return (
-        draft.is_released(right, spec.name)
-        or knowledge.stopped_by_seat(right)
-        or knowledge.is_fenced(right.node, right.life)
+        draft.is_released(grant, spec.name)
+        or view.is_stopped_by_member_record(grant)
+        or view.is_fenced(grant.node, grant.lease_id)
     )
 
 
 def _assign_holder(draft: Draft, spec: GroupSpec, group: GroupPlan) -> GroupPlan:
     """Give the group to the best node that can have it; every other right is out (rule 18)."""
-    if group.heir is not None or group.leaving or not spec.nodes or must_wait(draft, spec):
+    if group.successor is not None or group.revoked or not spec.nodes or must_wait(draft, spec):
         return group
     assignment = draft.placer.assignment(spec.name)
     # Who must be with another waits until it can be there: heirs are for the other's death.
-    others = () if draft.knowledge.spec.follows(spec) else assignment.successors
+    others = () if draft.view.spec.is_dependent(spec) else assignment.successors
     bans = {
         node: draft_ineligibility(draft, spec, node)
         for node in (*assignment.nodes, *others)
@@ -351,73 +368,76 @@ def _assign_holder(draft: Draft, spec: GroupSpec, group: GroupPlan) -> GroupPlan
         return group
     if awaits_better_node(draft, spec, fit[0]):
         return group
-    right = _new_grant(draft, fit[0], group)
-    draft.check_member(right.node)
-    changed = replace(group, holder=right, top_epoch=right.epoch, handover=False)
-    return draft.set_group(spec.name, changed, f"{right.node} is holder, epoch {right.epoch}")
+    grant = _new_grant(draft, fit[0], group)
+    draft.check_member(grant.node)
+    changed = replace(group, holder=grant, max_epoch=grant.epoch, handover=False)
+    return draft.set_group(spec.name, changed, f"{grant.node} is holder, epoch {grant.epoch}")
 
 
 def is_last_resort_node(draft: Draft, spec: GroupSpec, node: NodeName) -> bool:
     """Tell whether a node can have a group only if no other can: it is never its heir."""
     said = draft.says(node)
-    barred = node in draft.seats or node_ineligibility(
-        node, draft.knowledge, draft.says, draft.plan.standby
+    barred = node in draft.members or node_ineligibility(
+        node, draft.view, draft.says, draft.plan.standby
     )
-    return not barred and said is not None and is_last_resort(said.word(spec.name))
+    return not barred and said is not None and is_last_resort(said.report(spec.name))
 
 
 def draft_ineligibility(draft: Draft, spec: GroupSpec, node: NodeName) -> str:
     """Say why a node cannot be given a group by this draft, or nothing if it can."""
-    if node in draft.seats:
+    if node in draft.members:
         return "declared dead"
-    return ineligibility(node, spec, draft.knowledge, draft.says, draft.plan.standby)
+    return ineligibility(node, spec, draft.view, draft.says, draft.plan.standby)
 
 
 def _can_read_plan(draft: Draft, node: NodeName) -> bool:
     """Tell whether a node would read that it was given something (rule 18)."""
     said = draft.says(node)
-    return said is not None and said.sound
+    return said is not None and said.zk_usable
 
 
 def anti_colocated_on(draft: Draft, spec: GroupSpec, node: NodeName) -> list[GroupSpec]:
     """Return the groups that may still run on a node, and must be apart from this one, or from one
     that it must be with: it does not go there alone."""
-    known, found = draft.knowledge.spec, []
-    for name in known.foes.get(spec.name, ()):
+    known, found = draft.view.spec, []
+    for name in known.anti_colocated.get(spec.name, ()):
         group, foe = draft.plan.groups.get(name, UNPLANNED), known.group(name)
         if foe is not None and any(
-            right is not None and right.node == node for right in (group.holder, *group.leaving)
+            grant is not None and grant.node == node for grant in (group.holder, *group.revoked)
         ):
             found.append(foe)
-    for target in known.targets(spec) if not found else ():
-        if not target.everywhere:
+    for target in known.colocation_targets(spec) if not found else ():
+        if not target.clone:
             found += anti_colocated_on(draft, target, node)
     return found
 
 
-def _new_grant(draft: Draft, node: NodeName, group: GroupPlan) -> Right:
-    life = draft.knowledge.seats[node].seat.life
-    return Right(
-        node=node, incarnation=life.incarnation, round=life.round, epoch=group.top_epoch + 1
+def _new_grant(draft: Draft, node: NodeName, group: GroupPlan) -> Grant:
+    lease_id = draft.view.members[node].record.lease_id
+    return Grant(
+        node=node,
+        incarnation=lease_id.incarnation,
+        generation=lease_id.generation,
+        epoch=group.max_epoch + 1,
     )
 
 
 def _plan_successor(
     draft: Draft, spec: GroupSpec, group: GroupPlan, wanted: NodeName, frozen: bool
 ) -> None:
-    holder, heir = group.holder, group.heir
+    holder, successor = group.holder, group.successor
     assert holder is not None
     # A thousand groups need no thousand answers.
-    asked = wanted or (heir is None and _may_have_successor(draft, group))
+    asked = wanted or (successor is None and _may_have_successor(draft, group))
     best = best_successor(draft, spec, holder.node, wanted) if asked and not frozen else ""
-    if heir is None:
+    if successor is None:
         if best and _may_have_successor(draft, group) and not draft.declare_dead(best):
             _assign_successor(draft, spec, group, best)
         elif _lacks_voters_for_successor(draft, group):
             _release_without_successor(draft, spec, group, wanted)
         return
-    bans = draft_ineligibility(draft, spec, heir.node) or _constraint_violation(
-        draft, spec, heir.node
+    bans = draft_ineligibility(draft, spec, successor.node) or _constraint_violation(
+        draft, spec, successor.node
     )
     if group.handover and wanted and not bans:
         return
@@ -430,35 +450,35 @@ def _plan_successor(
         group = draft.set_group(
             spec.name, replace(group, handover=False), f"{holder.node} need not hand over any more"
         )
-    if frozen or bans or (wanted and best and best != heir.node):
-        why = bans or (f"{best} shall be heir" if not frozen else "no heir may stand now")
-        revoke_successor(draft, spec, why)
-    elif (wanted == heir.node if wanted else _is_unused(draft, group, spec.name)) and (
-        _may_hand_over(draft, spec, holder, heir)
+    if frozen or bans or (wanted and best and best != successor.node):
+        reason = bans or (f"{best} shall be heir" if not frozen else "no heir may stand now")
+        revoke_successor(draft, spec, reason)
+    elif (wanted == successor.node if wanted else _is_unused(draft, group, spec.name)) and (
+        _may_hand_over(draft, spec, holder, successor)
     ):
         draft.set_group(
             spec.name,
             replace(group, handover=True),
-            f"{holder.node} hands over to {heir.node}{draft.placer.move_cause(spec.name)}",
+            f"{holder.node} hands over to {successor.node}{draft.placer.move_cause(spec.name)}",
         )
 
 
 def _is_unused(draft: Draft, group: GroupPlan, name: GroupName) -> bool:
     """Tell whether a holder leaves its right alone, as it is not fit any more (rule 10)."""
     word = draft.word(group.holder, name) if group.holder is not None else None
-    return word is not None and word.waits and not word.fit and not group.handover
+    return word is not None and word.waits and not word.eligible and not group.handover
 
 
-def _may_hand_over(draft: Draft, spec: GroupSpec, holder: Right, heir: Right) -> bool:
+def _may_hand_over(draft: Draft, spec: GroupSpec, holder: Grant, successor: Grant) -> bool:
     """Tell whether a group can be taken over at once, with all that must go along."""
     return (
-        _is_ready_to_take_over(draft, heir)
+        _is_ready_to_take_over(draft, successor)
         and draft.has_read(holder.node)
         and (
             draft.is_waiting(holder, spec.name)
             or (
                 is_reported_active(draft, holder, spec.name)
-                and _targets_follow(draft, spec, heir.node, at_once=True)
+                and _targets_follow(draft, spec, successor.node, at_once=True)
                 and not unfenced_grantee_reason(draft, spec.name)
             )
         )
@@ -468,32 +488,32 @@ def _may_hand_over(draft: Draft, spec: GroupSpec, holder: Right, heir: Right) ->
 def unfenced_grantee_reason(draft: Draft, name: GroupName) -> str:
     """Say which node keeps an active group from being started elsewhere, or nothing (rule 13)."""
     group = draft.plan.groups.get(name, UNPLANNED)
-    stuck = [right.node for right in group.unverified if right.epoch in group.stuck]
+    stuck = [grant.node for grant in group.unclean if grant.epoch in group.stop_failed]
     if group.holder is None or not stuck or not is_reported_active(draft, group.holder, name):
         return ""  # whoever is not active yet waits, which is not for ever
     return f"{stuck[0]} may still run it, and is not fenced"
 
 
-def revoke_successor(draft: Draft, spec: GroupSpec, why: str) -> GroupPlan:
+def revoke_successor(draft: Draft, spec: GroupSpec, reason: str) -> GroupPlan:
     """Take an heir's right back: it is leaving until its node says that it will not use it."""
     group = draft.plan.groups[spec.name]
-    heir = group.heir
-    assert heir is not None
+    successor = group.successor
+    assert successor is not None
     return draft.set_group(
         spec.name,
-        replace(group, heir=None, leaving=(*group.leaving, heir)),
-        f"heir {heir.node} is withdrawn: {why}",
+        replace(group, successor=None, revoked=(*group.revoked, successor)),
+        f"heir {successor.node} is withdrawn: {reason}",
     )
 
 
-def _constraint_violation(draft: Draft, spec: GroupSpec, heir: NodeName) -> str:
+def _constraint_violation(draft: Draft, spec: GroupSpec, successor: NodeName) -> str:
     """Say why an heir must not take over, by where other groups are, or nothing."""
-    if not spec.beside and spec.name not in draft.knowledge.spec.foes:
+    if not spec.colocate_with and spec.name not in draft.view.spec.anti_colocated:
         return ""
     assignment = draft.placer.assignment(spec.name)
-    able = (heir in assignment.nodes or heir in assignment.successors) and _targets_follow(
-        draft, spec, heir
-    )
+    able = (
+        successor in assignment.nodes or successor in assignment.successors
+    ) and _targets_follow(draft, spec, successor)
     return "" if able else "other groups keep it from there"
 
 
@@ -502,19 +522,19 @@ def _targets_follow(
 ) -> bool:
     """Tell whether what a group must be with is on a node, or would take over there: they have one
     heir (rule 18). One without any is no bar, unless the group is to leave `at_once`."""
-    for target in draft.knowledge.spec.targets(spec):
+    for target in draft.view.spec.colocation_targets(spec):
         group = draft.plan.groups.get(target.name)
-        if target.everywhere or group is None:
+        if target.clone or group is None:
             continue
-        owners = [right.node for right in (group.holder, group.heir) if right is not None]
-        if node not in owners and (at_once or group.heir is not None):
+        owners = [grant.node for grant in (group.holder, group.successor) if grant is not None]
+        if node not in owners and (at_once or group.successor is not None):
             return False
     return True
 
 
 def best_successor(draft: Draft, spec: GroupSpec, holder: NodeName, wanted: NodeName) -> str:
     """Return the best heir: the wanted node if it can be, else by strength, hearing and place."""
-    fit, knowledge = _eligible_alternatives(draft, spec, holder), draft.knowledge
+    fit, view = _eligible_alternatives(draft, spec, holder), draft.view
     if wanted:
         return (
             wanted
@@ -523,9 +543,7 @@ def best_successor(draft: Draft, spec: GroupSpec, holder: NodeName, wanted: Node
             else ""
         )
     strong = [node for node in fit if not _successor_ineligibility(draft, node, holder)]
-    return min(
-        strong, default="", key=lambda node: is_partitioned(node, holder, knowledge, draft.says)
-    )
+    return min(strong, default="", key=lambda node: is_partitioned(node, holder, view, draft.says))
 
 
 def _eligible_alternatives(draft: Draft, spec: GroupSpec, holder: NodeName) -> list[NodeName]:
@@ -544,9 +562,9 @@ def _eligible_alternatives(draft: Draft, spec: GroupSpec, holder: NodeName) -> l
 def _lacks_voters_for_successor(draft: Draft, group: GroupPlan) -> bool:
     """Tell whether a holder lives on its claim for good, since the voters that are left are no
     majority: an heir could not act on its silence (rule 18)."""
-    knowledge = draft.knowledge
-    left = knowledge.voters_left(draft.now)
-    return not knowledge.electorate.is_majority(left) and not group.leaving and not group.handover
+    view = draft.view
+    left = view.remaining_voters(draft.now)
+    return not view.quorum.is_majority(left) and not group.revoked and not group.handover
 
 
 def _release_without_successor(
@@ -557,51 +575,56 @@ def _release_without_successor(
     assert group.holder is not None
     holder = group.holder.node
     asked = wanted if draft.placer.requested.get(spec.name) == wanted else ""  # no mere preference
-    why = f"it is to be on {asked}" if asked else draft_ineligibility(draft, spec, holder)
-    others = _eligible_alternatives(draft, spec, holder) if why and draft.has_read(holder) else []
+    reason = f"it is to be on {asked}" if asked else draft_ineligibility(draft, spec, holder)
+    others = (
+        _eligible_alternatives(draft, spec, holder) if reason and draft.has_read(holder) else []
+    )
     if asked in others or (others and not asked):
-        draft.set_group(spec.name, replace(group, handover=True), f"{holder} stops: {why}")
+        draft.set_group(spec.name, replace(group, handover=True), f"{holder} stops: {reason}")
 
 
 def _successor_ineligibility(draft: Draft, node: NodeName, holder: NodeName) -> str:
-    return successor_ineligibility(node, holder, draft.knowledge, draft.says, draft.now)
+    return successor_ineligibility(node, holder, draft.view, draft.says, draft.now)
 
 
 def _may_have_successor(draft: Draft, group: GroupPlan) -> bool:
     """Tell whether nothing is leaving, and the holder is a `member` in its round (rule 18)."""
     holder = group.holder
-    held = draft.knowledge.seats.get(holder.node) if holder is not None else None
+    held = draft.view.members.get(holder.node) if holder is not None else None
     return (
-        not group.leaving
+        not group.revoked
         and holder is not None
         and held is not None
-        and held.seat.life == holder.life
-        and held.seat.state is SeatState.MEMBER
+        and held.record.lease_id == holder.lease_id
+        and held.record.state is MemberState.ONLINE
     )
 
 
 def _assign_successor(draft: Draft, spec: GroupSpec, group: GroupPlan, node: NodeName) -> None:
     """Rule 18: holder and heir are both `member` in the rounds named, by the transaction too."""
     holder = group.holder
-    assert holder is not None and not group.leaving
-    if draft.knowledge.seats[node].seat.state is not SeatState.MEMBER or holder.node in draft.seats:
+    assert holder is not None and not group.revoked
+    if (
+        draft.view.members[node].record.state is not MemberState.ONLINE
+        or holder.node in draft.members
+    ):
         return
-    right = _new_grant(draft, node, group)
+    grant = _new_grant(draft, node, group)
     draft.check_member(holder.node)
     draft.check_member(node)
     draft.set_group(
         spec.name,
-        replace(group, heir=right, top_epoch=right.epoch),
-        f"{node} is heir, epoch {right.epoch}",
+        replace(group, successor=grant, max_epoch=grant.epoch),
+        f"{node} is heir, epoch {grant.epoch}",
     )
 
 
-def _is_ready_to_take_over(draft: Draft, heir: Right) -> bool:
+def _is_ready_to_take_over(draft: Draft, successor: Grant) -> bool:
     """Tell whether the heir knows that it is heir, and would be able to act on the release."""
-    heartbeat = draft.says(heir.node)
+    heartbeat = draft.says(successor.node)
     return (
         heartbeat is not None
-        and draft.has_read(heir.node)
-        and heartbeat.life == heir.life
-        and not heartbeat.lapsed
+        and draft.has_read(successor.node)
+        and heartbeat.lease_id == successor.lease_id
+        and not heartbeat.expired
     )

@@ -47,16 +47,16 @@ class Rebalancer:
         soon as there is an heir. One that must be with another never moves alone, though.
         """
         on_their_way = {
-            name: group.heir.node
+            name: group.successor.node
             for name, group in draft.plan.groups.items()
-            if group.handover and group.heir is not None
+            if group.handover and group.successor is not None
         }
         moves |= _partitioned_handovers(draft, moves)
         draft.placer.reset({**on_their_way, **moves}, self.eligible_since)
         specs = [
             spec
-            for spec in draft.knowledge.spec.groups
-            if may_be_moved(draft.knowledge.spec, spec) and not spec.everywhere
+            for spec in draft.view.spec.groups
+            if may_be_moved(draft.view.spec, spec) and not spec.clone
         ]
         if not specs:
             return
@@ -77,13 +77,13 @@ class Rebalancer:
                 or holder in assignment.nodes
                 or (
                     group.maintenance is not Maintenance.OFF
-                    or node_ineligibility(holder, draft.knowledge, draft.says, standby=())
+                    or node_ineligibility(holder, draft.view, draft.says, standby=())
                 )
             ):
                 continue
             makes_room = _must_break_deadlock(draft, spec)
-            if makes_room and group.heir is not None:
-                moves[spec.name] = group.heir.node
+            if makes_room and group.successor is not None:
+                moves[spec.name] = group.successor.node
             elif (
                 makes_room
                 or not assignment.node
@@ -92,7 +92,7 @@ class Rebalancer:
                 self._stop_group(draft, spec)
             elif (
                 not draft_ineligibility(draft, spec, holder)
-                or draft.knowledge.spec.follows(spec)
+                or draft.view.spec.is_dependent(spec)
                 or (draft.is_waiting(group.holder, spec.name))
             ):
                 moves[spec.name] = assignment.node
@@ -103,15 +103,15 @@ class Rebalancer:
         often fails on all nodes at once, and comes back likewise (rule 18)."""
         up = {
             (node, spec.name)
-            for spec in draft.knowledge.spec.groups
-            if spec.everywhere
+            for spec in draft.view.spec.groups
+            if spec.clone
             for node in spec.nodes
             if (said := draft.says(node)) is not None
-            and (word := said.word(spec.name)) is not None
+            and (word := said.report(spec.name)) is not None
             and word.up
         }
         if up != self._up and draft.now >= self._quiet_at:
-            self._quiet_at = draft.now + draft.knowledge.timing.interval * 11 // 10
+            self._quiet_at = draft.now + draft.view.timing.interval * 11 // 10
         self._up = up
         if draft.now < self._quiet_at:
             draft.wake_at(self._quiet_at)
@@ -119,16 +119,16 @@ class Rebalancer:
 
     def replace_successors(self, draft: Draft, moves: dict[GroupName, NodeName]) -> None:
         """Replace an heir by one that has long been better: nothing moves for that (rule 18)."""
-        detection = draft.knowledge.timing.detection
-        if draft.now < self._compared_at + detection:
+        failure_timeout = draft.view.timing.failure_timeout
+        if draft.now < self._compared_at + failure_timeout:
             if self._better_since:
-                draft.wake_at(self._compared_at + detection)
+                draft.wake_at(self._compared_at + failure_timeout)
             return
         self._compared_at = draft.now
         before, self._better_since = self._better_since, {}
         scored = {
             word.group
-            for said in (draft.own, *draft.knowledge.liveness.heard(draft.now))
+            for said in (draft.own, *draft.view.detector.reachable_heartbeats(draft.now))
             for word in said.groups
             if word.score
         }
@@ -142,9 +142,9 @@ class Rebalancer:
             if since[0] != better:
                 since = better, draft.now
             self._better_since[spec.name] = since
-            if draft.now - since[1] >= SUCCESSOR_REPLACEMENT_TIMEOUTS * detection:
+            if draft.now - since[1] >= SUCCESSOR_REPLACEMENT_TIMEOUTS * failure_timeout:
                 revoke_successor(draft, spec, f"{better} would be a better one")
-            draft.wake_at(self._compared_at + detection)
+            draft.wake_at(self._compared_at + failure_timeout)
 
     def _stop_group(self, draft: Draft, spec: GroupSpec) -> None:
         """Have a group stop that can be nowhere, or not yet, or where no heir can be: its holder
@@ -152,8 +152,8 @@ class Rebalancer:
         group, stops = draft.plan.groups[spec.name], self._stops.get(spec.name, [])
         if (
             group.holder is None
-            or group.heir is not None
-            or group.leaving
+            or group.successor is not None
+            or group.revoked
             or group.handover
             or (not draft.has_read(group.holder.node))
         ):
@@ -193,32 +193,32 @@ def _partitioned_handovers(
 ) -> dict[GroupName, NodeName]:
     """Return where groups go whose holders are to leave them, and cannot by themselves: these and
     their heirs do not hear each other. One that must be with another never moves alone."""
-    known, found = draft.knowledge.spec, {}
-    for said in (draft.own, *draft.knowledge.liveness.heard(draft.now)):
+    known, found = draft.view.spec, {}
+    for said in (draft.own, *draft.view.detector.reachable_heartbeats(draft.now)):
         for word in said.groups:
             spec, group = known.group(word.group), draft.plan.groups.get(word.group, UNPLANNED)
             if (
                 word.epoch
-                and not word.fit
+                and not word.eligible
                 and word.group not in moves
                 and (
                     spec is not None
-                    and not known.follows(spec)
-                    and group.heir is not None
+                    and not known.is_dependent(spec)
+                    and group.successor is not None
                     and group.maintenance is Maintenance.OFF
-                    and is_partitioned(group.heir.node, said.sender, draft.knowledge, draft.says)
+                    and is_partitioned(group.successor.node, said.sender, draft.view, draft.says)
                 )
             ):
-                found[word.group] = group.heir.node
+                found[word.group] = group.successor.node
     return found
 
 
 def _clone_targets_are_up(draft: Draft, spec: GroupSpec, node: NodeName) -> bool:
     """Tell whether what runs everywhere, and this group must be with, is up there."""
-    said, known = draft.says(node), draft.knowledge.spec
-    for target in known.targets(spec):
-        word = said.word(target.name) if said is not None else None
-        if target.everywhere and not (word is not None and word.up):
+    said, known = draft.says(node), draft.view.spec
+    for target in known.colocation_targets(spec):
+        word = said.report(target.name) if said is not None else None
+        if target.clone and not (word is not None and word.up):
             return False
     return True
 
@@ -260,25 +260,25 @@ def _groups_to_leave_first(draft: Draft, spec: GroupSpec) -> list[GroupSpec]:
 def _better_successor(draft: Draft, spec: GroupSpec, is_scored: bool) -> NodeName:
     """Return who should be heir in place of one that is well, or nothing."""
     group = draft.plan.groups.get(spec.name, UNPLANNED)
-    holder, heir = group.holder, group.heir
+    holder, successor = group.holder, group.successor
     if (
         holder is None
-        or heir is None
+        or successor is None
         or group.handover
-        or group.leaving
+        or group.revoked
         or (group.maintenance is not Maintenance.OFF)
     ):
         return ""
     others = [node for node in spec.nodes if node != holder.node]
     if (
         others
-        and others[0] == heir.node
+        and others[0] == successor.node
         and not spec.prefer
         and not is_scored
         and not any(service.promotable for service in spec.services)
-        and (not may_be_moved(draft.knowledge.spec, spec))
-        and not is_partitioned(heir.node, holder.node, draft.knowledge, draft.says)
+        and (not may_be_moved(draft.view.spec, spec))
+        and not is_partitioned(successor.node, holder.node, draft.view, draft.says)
     ):
         return ""  # spares a thousand groups the question
     best = best_successor(draft, spec, holder.node, "")
-    return best if best != heir.node else ""
+    return best if best != successor.node else ""

@@ -16,15 +16,15 @@ from collections.abc import Iterator
 
 from msgspec.structs import replace
 
-from hamgr.engine.detector import Electorate, majority
+from hamgr.engine.detector import Quorum, majority
 from hamgr.engine.leader.draft import LIVE_STATES, Draft
-from hamgr.engine.view import Knowledge
+from hamgr.engine.view import ClusterView
 from hamgr.model import records as rec
 from hamgr.model.effects import Op
 from hamgr.model.heartbeat import VOTERS_MAX, Heartbeat
 from hamgr.model.records import GroupPlan, Request, Voters
-from hamgr.model.timing import timing_faults
-from hamgr.model.types import Instant, Life, NodeName, SeatState
+from hamgr.model.timing import timing_violations
+from hamgr.model.types import Instant, LeaseId, MemberState, NodeName
 
 Answer = tuple[str, str]
 """("done" | "refused" | "" for not yet | FREEZE, what was done or what it waits for)."""
@@ -35,14 +35,14 @@ FREEZE = "freeze"
 def nodes_to_bump(draft: Draft) -> list[NodeName]:
     """Return the active nodes that shall claim in their rounds, one after the other (19, 21)."""
     return (
-        [draft.plan.renew]
-        if draft.plan.renew
+        [draft.plan.generation_bump]
+        if draft.plan.generation_bump
         else [
             owner.sender
             for owner in _holder_heartbeats(draft)
-            if owner.scars
+            if owner.stale_suspicions
             or any(
-                one.leaving and not any(word.epoch for word in one.groups)
+                one.shutting_down and not any(word.epoch for word in one.groups)
                 for one in _required_ackers(draft, owner)
             )
         ]
@@ -59,7 +59,7 @@ def required_suspected_voter(draft: Draft) -> NodeName:
             one.sender
             for owner in _holder_heartbeats(draft)
             for one in _required_ackers(draft, owner)
-            if one.scars and one.sound and not any(word.epoch for word in one.groups)
+            if one.stale_suspicions and one.zk_usable and not any(word.epoch for word in one.groups)
         ),
         "",
     )
@@ -67,24 +67,24 @@ def required_suspected_voter(draft: Draft) -> NodeName:
 
 def _holder_heartbeats(draft: Draft) -> Iterator[Heartbeat]:
     """Yield what the holders in their present rounds say of themselves."""
-    for node, life in dict.fromkeys(
-        (group.holder.node, group.holder.life)
+    for node, lease_id in dict.fromkeys(
+        (group.holder.node, group.holder.lease_id)
         for group in draft.plan.groups.values()
         if group.holder and group.maintenance.value == "off"
     ):
-        heartbeat, seen = draft.says(node), draft.knowledge.seats.get(node)
-        if heartbeat is None or seen is None or seen.seat.life != life:
+        heartbeat, seen = draft.says(node), draft.view.members.get(node)
+        if heartbeat is None or seen is None or seen.record.lease_id != lease_id:
             continue
-        if heartbeat.life == life and heartbeat.sound and not heartbeat.lapsed:
+        if heartbeat.lease_id == lease_id and heartbeat.zk_usable and not heartbeat.expired:
             yield heartbeat
 
 
 def _required_ackers(draft: Draft, owner: Heartbeat) -> Iterator[Heartbeat]:
     """Yield what those say without whose credits an owner would have no majority."""
-    backers = {owner.sender, *owner.credits} if owner.seat != "claimed" else set()
-    for name in owner.credits if backers else ():
+    backers = {owner.sender, *owner.ackers} if owner.lease_state != "zk-lease" else set()
+    for name in owner.ackers if backers else ():
         said = draft.says(name)
-        if said is not None and not draft.knowledge.electorate.is_majority(backers - {name}):
+        if said is not None and not draft.view.quorum.is_majority(backers - {name}):
             yield said
 
 
@@ -94,47 +94,51 @@ def bump_generation(draft: Draft, node: NodeName) -> None:
     The planner withdraws the heirs of its groups; then the node may claim in its present round;
     then seat and rights move on together, in one transaction.
     """
-    seen, heartbeat = draft.knowledge.seats.get(node), draft.says(node)
+    seen, heartbeat = draft.view.members.get(node), draft.says(node)
     owned = {
         name: group
         for name, group in draft.plan.groups.items()
-        if any(right.node == node for right in group.rights)
+        if any(grant.node == node for grant in group.grants)
     }
     if (
         seen is None
-        or seen.seat.state not in LIVE_STATES
-        or node in draft.seats
-        or (heartbeat is None or heartbeat.lapsed or not heartbeat.sound)
+        or seen.record.state not in LIVE_STATES
+        or node in draft.members
+        or (heartbeat is None or heartbeat.expired or not heartbeat.zk_usable)
     ):
-        if draft.plan.renew:
-            draft.lines.append(f"{draft.plan.renew} needs no new round any more")
-            draft.plan = replace(draft.plan, renew="")
+        if draft.plan.generation_bump:
+            draft.lines.append(f"{draft.plan.generation_bump} needs no new round any more")
+            draft.plan = replace(draft.plan, generation_bump="")
         return
-    if any(group.heir is not None or group.leaving for group in owned.values()):
+    if any(group.successor is not None or group.revoked for group in owned.values()):
         return
-    if seen.seat.state is SeatState.MEMBER:
-        if draft.plan.renew != node:
-            draft.plan = replace(draft.plan, renew=node)
+    if seen.record.state is MemberState.ONLINE:
+        if draft.plan.generation_bump != node:
+            draft.plan = replace(draft.plan, generation_bump=node)
             draft.lines.append(f"{node} may claim in its round, to be given a new one")
         return
     _write_new_generation(draft, node, owned)
 
 
 def _write_new_generation(draft: Draft, node: NodeName, owned: dict[str, GroupPlan]) -> None:
-    seen = draft.knowledge.seats[node]
-    old = seen.seat.life
-    new = Life(old.incarnation, old.round + 1)
-    by = draft.knowledge.node
-    seat = replace(seen.seat, round=new.round, by=by, why="accused, but heard: a new round")
-    draft.seats[node] = (seat, seen.version)
+    seen = draft.view.members[node]
+    old = seen.record.lease_id
+    new = LeaseId(old.incarnation, old.generation + 1)
+    by = draft.view.node
+    seat = replace(
+        seen.record, generation=new.generation, by=by, reason="accused, but heard: a new round"
+    )
+    draft.members[node] = (seat, seen.version)
     if not owned:
-        draft.lines.append(f"{node} goes on in round {new.round}")
+        draft.lines.append(f"{node} goes on in round {new.generation}")
     for name, group in owned.items():
         holder = group.holder
-        if holder is not None and (holder.node, holder.life) == (node, old):
-            holder = replace(holder, round=new.round)
-        draft.set_group(name, replace(group, holder=holder), f"{node} goes on in round {new.round}")
-    draft.plan = replace(draft.plan, renew="")
+        if holder is not None and (holder.node, holder.lease_id) == (node, old):
+            holder = replace(holder, generation=new.generation)
+        draft.set_group(
+            name, replace(group, holder=holder), f"{node} goes on in round {new.generation}"
+        )
+    draft.plan = replace(draft.plan, generation_bump="")
 
 
 def change_voters(draft: Draft, request: Request) -> Answer:
@@ -144,29 +148,29 @@ def change_voters(draft: Draft, request: Request) -> Answer:
     then, with no heir standing and nothing leaving, they count.
     """
     voters, coming = draft.plan.voters, request.voters
-    if voters.former:
+    if voters.outgoing:
         return "", "every node to read the new voters"
     if set(coming) == set(voters.names):
         return "done", f"the voters are {', '.join(voters.names)}"
     fault = _voters_error(draft, coming)
     if fault:
         return "refused", fault
-    if voters.coming != coming:
+    if voters.pending != coming:
         draft.plan = replace(
-            draft.plan, voters=replace(voters, number=voters.number + 1, coming=coming)
+            draft.plan, voters=replace(voters, number=voters.number + 1, pending=coming)
         )
         draft.lines.append(f"{', '.join(coming)} shall be the voters, and credit from now on")
         return "", "every node to read the coming voters"
     if not all_have_read(draft, voters=voters.number):
         return "", "every node to read the coming voters"
-    weak = _node_without_quorum(draft, Electorate(coming))
+    weak = _node_without_quorum(draft, Quorum(coming))
     if weak:
         return "", f"{weak} to be credited by most of {', '.join(coming)}"
     for name, group in draft.plan.groups.items():
-        if group.heir is not None or group.leaving:
+        if group.successor is not None or group.revoked:
             return FREEZE, f"{name} to have no heir"
     draft.plan = replace(
-        draft.plan, voters=Voters(number=voters.number + 1, names=coming, former=voters.names)
+        draft.plan, voters=Voters(number=voters.number + 1, names=coming, outgoing=voters.names)
     )
     draft.lines.append(f"voters become {', '.join(coming)}")
     return "", "every node to read the new voters"
@@ -178,7 +182,7 @@ def _voters_error(draft: Draft, coming: tuple[NodeName, ...]) -> str:
         return "a voter is named twice"
     if len({*coming, *names}) > VOTERS_MAX:
         return f"more than {VOTERS_MAX} voters, old and new: change fewer at once"
-    unknown = [name for name in coming if draft.knowledge.spec.node(name) is None]
+    unknown = [name for name in coming if draft.view.spec.node(name) is None]
     if unknown or not coming:
         return f"there is no node {', '.join(unknown) or 'named'}"
     for name, group in draft.plan.groups.items():
@@ -187,12 +191,13 @@ def _voters_error(draft: Draft, coming: tuple[NodeName, ...]) -> str:
     return ""
 
 
-def _node_without_quorum(draft: Draft, electorate: Electorate) -> NodeName:
+def _node_without_quorum(draft: Draft, quorum: Quorum) -> NodeName:
     """Return a living node whose credits would be no lease with these voters, or nothing."""
     for node in _live_nodes(draft):
         heartbeat = draft.says(node)
         if heartbeat is not None and (
-            heartbeat.seat != "claimed" and not electorate.is_majority({node, *heartbeat.credits})
+            heartbeat.lease_state != "zk-lease"
+            and not quorum.is_majority({node, *heartbeat.ackers})
         ):
             return node
     return ""
@@ -201,9 +206,9 @@ def _node_without_quorum(draft: Draft, electorate: Electorate) -> NodeName:
 def cancel_voter_change(draft: Draft) -> None:
     """Nobody asks for the coming voters any more: they leave no trace."""
     voters = draft.plan.voters
-    if voters.coming:
+    if voters.pending:
         draft.plan = replace(
-            draft.plan, voters=replace(voters, number=voters.number + 1, coming=())
+            draft.plan, voters=replace(voters, number=voters.number + 1, pending=())
         )
         draft.lines.append(f"the voters stay {', '.join(voters.names)}")
 
@@ -211,8 +216,8 @@ def cancel_voter_change(draft: Draft) -> None:
 def finish_voter_change(draft: Draft) -> None:
     """Forget the former voters once every holder and member has read the new ones (rule 23)."""
     voters = draft.plan.voters
-    if voters.former and all_have_read(draft, voters=voters.number):
-        draft.plan = replace(draft.plan, voters=replace(voters, former=()))
+    if voters.outgoing and all_have_read(draft, voters=voters.number):
+        draft.plan = replace(draft.plan, voters=replace(voters, outgoing=()))
         draft.lines.append(f"voters are {', '.join(voters.names)}")
 
 
@@ -226,21 +231,21 @@ def change_timing(draft: Draft, request: Request) -> Answer:
     target, times = request.times, draft.plan.times
     if target is None:
         return "refused", "no times given"
-    faults = [sentence for _, sentence in timing_faults(target)]
-    if target.claim != times.claim:
+    faults = [sentence for _, sentence in timing_violations(target)]
+    if target.lease_ttl != times.lease_ttl:
         faults.append("claim cannot be changed while the cluster runs")
     if faults:
         return "refused", "; ".join(faults)
     if times == target:
-        return "done", f"lease {times.lease} ns, detection {times.detection} ns"
-    if not all_have_read(draft, revision=draft.knowledge.revision):
+        return "done", f"lease {times.lease} ns, detection {times.failure_timeout} ns"
+    if not all_have_read(draft, revision=draft.view.revision):
         return "", "every node to read the times"
-    if times.detection < target.detection:
-        step = replace(times, detection=target.detection)
+    if times.failure_timeout < target.failure_timeout:
+        step = replace(times, failure_timeout=target.failure_timeout)
     elif (times.lease, times.interval) != (target.lease, target.interval):
         step = replace(times, lease=target.lease, interval=target.interval)
     else:
-        due = draft.acked_at + times.detection
+        due = draft.acked_at + times.failure_timeout
         if draft.now < due:
             draft.wake_at(due)
             return "", "the old lease to pass"
@@ -261,60 +266,60 @@ def all_have_read(draft: Draft, revision: int = 0, voters: int = 0) -> bool:
 
 def _live_nodes(draft: Draft) -> list[NodeName]:
     """Return the nodes with a living seat; one that was taken out of the file has no say."""
-    peers = draft.knowledge.liveness.peers
+    peers = draft.view.detector.peers
     return [
         node
-        for node, seen in draft.knowledge.seats.items()
-        if seen.seat.state in LIVE_STATES and (node in peers or node == draft.own.sender)
+        for node, seen in draft.view.members.items()
+        if seen.record.state in LIVE_STATES and (node in peers or node == draft.own.sender)
     ]
 
 
 def rebuild_transaction(
-    knowledge: Knowledge, cluster_id: str, down: tuple[NodeName, ...]
+    view: ClusterView, cluster_id: str, down: tuple[NodeName, ...]
 ) -> tuple[tuple[Op, ...], str]:
     """Return what writes root, leader and plan anew, and a sentence; asked once nothing refuses it.
 
     `cluster_id`: the new random id. `down`: nodes that the operator vouches for as powered off.
     """
-    assert knowledge.plan is not None
-    plan = _rebuilt_plan(knowledge.plan, knowledge.node)
+    assert view.plan is not None
+    plan = _rebuilt_plan(view.plan, view.node)
     root = rec.Root(
         cluster_id=cluster_id,
-        follows=(*(knowledge.root.follows if knowledge.root else ()), knowledge.cluster_id),
+        follows=(*(view.root.follows if view.root else ()), view.cluster_id),
     )
-    leader = rec.Leader(term=(knowledge.leader.term if knowledge.leader else 0) + 1)
+    leader = rec.Leader(term=(view.leader.term if view.leader else 0) + 1)
     ops = (
-        _put(rec.ROOT, knowledge, root),
-        _put(rec.LEADER, knowledge, leader),
-        _put(rec.PLAN, knowledge, plan),
-        *_dead_member_ops(knowledge, down),
+        _put(rec.ROOT, view, root),
+        _put(rec.LEADER, view, leader),
+        _put(rec.PLAN, view, plan),
+        *_dead_member_ops(view, down),
     )
-    return ops, f"plan {knowledge.plan.revision} is written anew as plan {plan.revision}"
+    return ops, f"plan {view.plan.revision} is written anew as plan {plan.revision}"
 
 
-def rebuild_refusal(knowledge: Knowledge, down: tuple[NodeName, ...], now: Instant) -> str:
+def rebuild_refusal(view: ClusterView, down: tuple[NodeName, ...], now: Instant) -> str:
     """Say why a rebuild would not be safe now, or not needed, or nothing."""
-    if not knowledge.unsound():
+    if not view.zk_problem():
         return "ZooKeeper has this cluster's data: there is nothing to rebuild"
-    if not knowledge.connected or not knowledge.root_read or rec.PLAN not in knowledge.versions:
+    if not view.connected or not view.root_read or rec.PLAN not in view.versions:
         return "this node cannot read ZooKeeper, which has to serve before"
-    if knowledge.plan is None:
+    if view.plan is None:
         return "this node knows no plan"
-    peers, heard = knowledge.liveness.peers, [knowledge.node]
+    peers, heard = view.detector.peers, [view.node]
     for node in down:
         # Declared dead, it would lose rights on which it may be active.
-        if knowledge.liveness.is_heard(node, now):
+        if view.detector.is_reachable(node, now):
             return f"{node} is heard: it is not down"
         if node not in peers:
             return f"{node}, said to be down, is no node of this cluster"
     for node, peer in peers.items():
-        if knowledge.liveness.is_heard(node, now) and peer.heartbeat is not None:
-            if peer.heartbeat.revision > knowledge.plan.revision:
+        if view.detector.is_reachable(node, now) and peer.heartbeat is not None:
+            if peer.heartbeat.revision > view.plan.revision:
                 return f"{node} knows a newer plan: rebuild from there"
             heard.append(node)
         elif node not in down:
             return f"{node} is not heard: see that it is powered off, and say so (--down {node})"
-    names = knowledge.voters.names
+    names = view.voters.names
     if sum(name in heard for name in names) < majority(names):
         return "no majority of voters is heard"
     return ""
@@ -322,7 +327,7 @@ def rebuild_refusal(knowledge: Knowledge, down: tuple[NodeName, ...], now: Insta
 
 def _rebuilt_plan(plan: rec.Plan, by: str) -> rec.Plan:
     groups: dict[str, rec.GroupPlan] = {
-        name: replace(group, top_epoch=group.top_epoch + rec.EPOCHS_SKIPPED)
+        name: replace(group, max_epoch=group.max_epoch + rec.EPOCHS_SKIPPED)
         for name, group in plan.groups.items()
     }
     return replace(
@@ -330,28 +335,28 @@ def _rebuilt_plan(plan: rec.Plan, by: str) -> rec.Plan:
         revision=plan.revision + rec.EPOCHS_SKIPPED,
         by=by,
         groups=groups,
-        why="rebuilt by an operator",
+        reason="rebuilt by an operator",
     )
 
 
-def _put(path: str, knowledge: Knowledge, record: rec.Record) -> Op:
-    version = knowledge.versions.get(path, -1)
+def _put(path: str, view: ClusterView, record: rec.Record) -> Op:
+    version = view.versions.get(path, -1)
     if version >= 0:
         return Op(kind="set", path=path, version=version, record=record)
     return Op(kind="create", path=path, record=record)
 
 
-def _dead_member_ops(knowledge: Knowledge, down: tuple[NodeName, ...]) -> list[Op]:
+def _dead_member_ops(view: ClusterView, down: tuple[NodeName, ...]) -> list[Op]:
     """Declare dead whom the operator vouches for: their rights would stand for ever else."""
     ops = []
     for node in dict.fromkeys(down):
-        life = max(knowledge.liveness.peers[node].known, Life(1, 0))
-        seat = rec.Seat(
-            incarnation=life.incarnation,
-            round=life.round,
-            state=SeatState.DEAD,
-            by=knowledge.node,
-            why="down by an operator's word",
+        lease_id = max(view.detector.peers[node].known, LeaseId(1, 0))
+        seat = rec.MemberRecord(
+            incarnation=lease_id.incarnation,
+            generation=lease_id.generation,
+            state=MemberState.DEAD,
+            by=view.node,
+            reason="down by an operator's word",
         )
-        ops.append(_put(rec.seat_path(node), knowledge, seat))
+        ops.append(_put(rec.member_path(node), view, seat))
     return ops

@@ -29,9 +29,9 @@ from hamgr.engine.leader.reconfigure import (
     change_voters,
 )
 from hamgr.model.heartbeat import STRAY
-from hamgr.model.records import UNPLANNED, GroupPlan, Request, Right
+from hamgr.model.records import UNPLANNED, Grant, GroupPlan, Request
 from hamgr.model.spec import GroupSpec
-from hamgr.model.types import SECOND, Duration, GroupName, Instant, Life, Maintenance, NodeName
+from hamgr.model.types import SECOND, Duration, GroupName, Instant, LeaseId, Maintenance, NodeName
 from hamgr.placement.constraints import may_be_moved
 from hamgr.placement.explain import headline, why_not
 from hamgr.placement.model import UNHEARD
@@ -60,7 +60,7 @@ class RequestedChanges(Struct):
 
 def requested_groups(draft: Draft, request: Request) -> list[GroupName]:
     """Return the groups that a request is about; one that is not there is refused."""
-    names = [group.name for group in draft.knowledge.spec.groups]
+    names = [group.name for group in draft.view.spec.groups]
     if request.group and request.group not in names:
         draft.answer(request, "refused", f"there is no group {request.group!r}")
         return []
@@ -79,14 +79,14 @@ def wait_or_answer(
 
 def voters_not_suspecting(draft: Draft, node: NodeName) -> list[NodeName]:
     """Return the voters that have not accused a node which we do not hear: it may be well."""
-    knowledge = draft.knowledge
-    seat = knowledge.seats.get(node)
-    if seat is None or seat.seat.state not in LIVE_STATES:
+    view = draft.view
+    seat = view.members.get(node)
+    if seat is None or seat.record.state not in LIVE_STATES:
         return []
-    accusers = knowledge.liveness.accusers(node, seat.seat.life, draft.now)
+    accusers = view.detector.suspecters(node, seat.record.lease_id, draft.now)
     return [
         voter
-        for voter in knowledge.voters.voting
+        for voter in view.voters.voting
         if voter not in (node, *accusers) and draft.says(voter) is not None
     ]
 
@@ -118,7 +118,7 @@ def maintenance_on(draft: Draft, request: Request, changes: RequestedChanges) ->
             changed = replace(group, maintenance=Maintenance.ENTERING)
             group = draft.set_group(name, changed, "enters maintenance")
         reads = group.holder is None or draft.has_read(group.holder.node)
-        bare = group.heir is None and not group.leaving and not group.handover
+        bare = group.successor is None and not group.revoked and not group.handover
         if group.maintenance is Maintenance.ENDING or (
             group.maintenance is Maintenance.ENTERING and bare and reads
         ):
@@ -137,24 +137,24 @@ def _is_stepping_down(draft: Draft, group: GroupPlan, name: GroupName) -> bool:
     """Tell whether a holder stops of its own accord, for an heir: withdrawing that one would leave
     the group down for as long as maintenance lasts."""
     heartbeat = draft.says(group.holder.node) if group.holder is not None else None
-    word = heartbeat.word(name) if heartbeat is not None else None
+    word = heartbeat.report(name) if heartbeat is not None else None
     return (
         group.maintenance is Maintenance.OFF
-        and group.heir is not None
+        and group.successor is not None
         and word is not None
         and heartbeat is not None
         and not word.up
-        and not word.stuck
-        and (heartbeat.leaving or not word.fit)
+        and not word.stop_failed
+        and (heartbeat.shutting_down or not word.eligible)
     )
 
 
 def _is_inactive(draft: Draft, name: GroupName) -> bool:
     """Tell whether nothing of a group on one node is active, which maintenance leaves as it is."""
-    spec, holder = draft.knowledge.spec.group(name), draft.plan.groups.get(name, UNPLANNED).holder
+    spec, holder = draft.view.spec.group(name), draft.plan.groups.get(name, UNPLANNED).holder
     return (
         spec is not None
-        and not spec.everywhere
+        and not spec.clone
         and not (holder is not None and is_reported_active(draft, holder, name))
     )
 
@@ -162,7 +162,7 @@ def _is_inactive(draft: Draft, name: GroupName) -> bool:
 def _armed(draft: Draft, group: GroupPlan, name: GroupName) -> bool | None:
     """Return whether a group's holder says that its switch guards it; None if it is silent."""
     heartbeat = draft.says(group.holder.node) if group.holder is not None else None
-    word = heartbeat.word(name) if heartbeat is not None else None
+    word = heartbeat.report(name) if heartbeat is not None else None
     return word.armed if word is not None else None
 
 
@@ -237,17 +237,17 @@ def _no_unexpected_instances(
     }
     late = [
         (said.sender, word)
-        for said in (draft.own, *draft.knowledge.liveness.heard(draft.now))
+        for said in (draft.own, *draft.view.detector.reachable_heartbeats(draft.now))
         for word in said.groups
-        if said.sound and word.waits and word.group in kept
+        if said.zk_usable and word.waits and word.group in kept
     ]
     for node, word in late:
-        if word.why.startswith(STRAY):
+        if word.reason.startswith(STRAY):
             draft.answer(
                 request,
                 "refused",
                 (
-                    f"{word.group}: {word.why.removeprefix(STRAY)} on {node}, which has no right to "
+                    f"{word.group}: {word.reason.removeprefix(STRAY)} on {node}, which has no right to "
                     "that; stop or demote it there, then say `hamgr maintenance off` again"
                 ),
             )
@@ -280,8 +280,8 @@ def end_maintenance(draft: Draft) -> None:
             continue
         holder = group.holder
         if holder is None or draft.is_ended(holder, name, group.maintenance):
-            spec = draft.knowledge.spec.group(name)
-            found = "" if spec is not None and spec.everywhere else ", nothing was in place"
+            spec = draft.view.spec.group(name)
+            found = "" if spec is not None and spec.clone else ", nothing was in place"
             draft.set_group(
                 name,
                 replace(group, maintenance=Maintenance.OFF, holder=None),
@@ -295,11 +295,11 @@ def end_maintenance(draft: Draft) -> None:
                 f"{holder.node} is down by {draft.confirmed_down[holder.node]}",
             )
             continue
-        heartbeat, seen = draft.says(holder.node), draft.knowledge.seats.get(holder.node)
+        heartbeat, seen = draft.says(holder.node), draft.view.members.get(holder.node)
         if (
             heartbeat is None
             and seen is not None
-            and draft.knowledge.is_fenced(holder.node, max(holder.life, seen.seat.life))
+            and draft.view.is_fenced(holder.node, max(holder.lease_id, seen.record.lease_id))
         ):
             draft.set_group(
                 name,
@@ -307,15 +307,17 @@ def end_maintenance(draft: Draft) -> None:
                 f"{holder.node} was fenced",
             )
             continue
-        word = heartbeat.word(name) if heartbeat is not None else None
-        if heartbeat is None or word is None or seen is None or heartbeat.lapsed:
+        word = heartbeat.report(name) if heartbeat is not None else None
+        if heartbeat is None or word is None or seen is None or heartbeat.expired:
             continue
         # One that has not read `ending` may yet disarm for the `on` before it.
         if not draft.has_read(holder.node):
             continue
-        if word.armed and word.epoch == holder.epoch and seen.seat.life == heartbeat.life:
+        if word.armed and word.epoch == holder.epoch and seen.record.lease_id == heartbeat.lease_id:
             draft.check_member(holder.node)
-            same = replace(holder, incarnation=heartbeat.incarnation, round=heartbeat.round)
+            same = replace(
+                holder, incarnation=heartbeat.incarnation, generation=heartbeat.generation
+            )
             draft.set_group(
                 name,
                 replace(group, maintenance=Maintenance.OFF, holder=same),
@@ -332,10 +334,10 @@ def process_requests(draft: Draft, since: dict[str, Instant]) -> RequestedChange
 
     `since`: when this leader first saw each request, for its patience.
     """
-    changes, settles = RequestedChanges(since), draft.knowledge.timing.detection
+    changes, settles = RequestedChanges(since), draft.view.timing.failure_timeout
     opened = sorted(
         (since.get(name, draft.now), name, request)
-        for name, (request, _) in draft.knowledge.requests.items()
+        for name, (request, _) in draft.view.requests.items()
         if request.state == "open"
     )
     for at, (seen, _, request) in enumerate(opened, 1):
@@ -381,10 +383,10 @@ def _enforce_timeout(
 
 def _drain_obstacle(draft: Draft, node: NodeName) -> str:
     """Say what has to come about before a node can hand anything over, or nothing."""
-    if not is_majority_reachable(draft.knowledge, draft.now):
+    if not is_majority_reachable(draft.view, draft.now):
         return "a majority of the voters is heard again"
     said = draft.says(node)
-    if said is None or not said.sound:
+    if said is None or not said.zk_usable:
         return (
             f"{node} can use ZooKeeper again"
             if said is not None
@@ -395,15 +397,15 @@ def _drain_obstacle(draft: Draft, node: NodeName) -> str:
         for name, group in draft.plan.groups.items()
         if group.holder is not None
         and group.holder.node == node
-        and group.holder.epoch in group.stuck
+        and group.holder.epoch in group.stop_failed
     ]
     if stuck:
         return f"{node} has got rid of {', '.join(stuck)}, or is fenced"
     unsure = {
-        right.node: True
+        grant.node: True
         for group in draft.plan.groups.values()
         if group.holder is not None and group.holder.node == node
-        for right in group.unverified
+        for grant in group.unclean
     }
     return f"it is certain that {', '.join(unsure)} has stopped" if unsure else ""
 
@@ -411,7 +413,7 @@ def _drain_obstacle(draft: Draft, node: NodeName) -> str:
 def _is_under_way(draft: Draft, request: Request) -> bool:
     """Tell whether it cannot be taken back any more, however long a service takes to stop."""
     if request.kind == "voters":
-        return bool(draft.plan.voters.former)
+        return bool(draft.plan.voters.outgoing)
     if request.kind == "standby":
         return not _drain_obstacle(draft, request.node)
     if request.kind == "fence":
@@ -420,12 +422,12 @@ def _is_under_way(draft: Draft, request: Request) -> bool:
     return (
         request.kind == "switchover"
         and group.holder is not None
-        and (group.holder.epoch not in group.stuck)
+        and (group.holder.epoch not in group.stop_failed)
         and (
             group.handover
             or (
                 group.holder.node == request.node
-                and not group.unverified
+                and not group.unclean
                 and not draft.placer.assignment(request.group).waits
             )
         )
@@ -435,14 +437,16 @@ def _is_under_way(draft: Draft, request: Request) -> bool:
 
 def _is_being_fenced(draft: Draft, node: NodeName) -> bool:
     """Tell whether somebody says that its devices are cutting a node off."""
-    return node in nodes_being_fenced((draft.own, *draft.knowledge.liveness.heard(draft.now)))
+    return node in nodes_being_fenced(
+        (draft.own, *draft.view.detector.reachable_heartbeats(draft.now))
+    )
 
 
-def _refuse(draft: Draft, request: Request, changes: RequestedChanges, why: str) -> None:
+def _refuse(draft: Draft, request: Request, changes: RequestedChanges, reason: str) -> None:
     """Answer no, and wish no more of it: what is refused is not carried out later (rule 12)."""
     if request.kind == "maintenance-on" and (entered := disarmed(draft)):
-        why += f"; in maintenance are {', '.join(entered)}"
-    draft.answer(request, "refused", why)
+        reason += f"; in maintenance are {', '.join(entered)}"
+    draft.answer(request, "refused", reason)
     if request.kind == "voters":
         changes.voters = changes.frozen = False
     elif request.kind == "switchover":
@@ -466,18 +470,18 @@ def _supersedes(later: Request, earlier: Request) -> bool:
 
 
 def _switchover(draft: Draft, request: Request, changes: RequestedChanges) -> None:
-    spec = draft.knowledge.spec.group(request.group)
+    spec = draft.view.spec.group(request.group)
     if spec is None:
         return draft.answer(request, "refused", f"there is no group {request.group!r}")
-    if spec.everywhere:
+    if spec.clone:
         return draft.answer(request, "refused", f"{spec.name} runs everywhere, and does not move")
     group = draft.plan.groups.get(spec.name, UNPLANNED)
     if group.holder is None:
-        why = _target_refusal(draft, spec, request.node) if request.node else ""
-        return draft.answer(request, "refused", why or f"{spec.name} is active nowhere")
+        reason = _target_refusal(draft, spec, request.node) if request.node else ""
+        return draft.answer(request, "refused", reason or f"{spec.name} is active nowhere")
     target = request.node or (
-        group.heir.node
-        if group.heir is not None
+        group.successor.node
+        if group.successor is not None
         else best_successor(draft, spec, group.holder.node, "")
     )
     if not target:
@@ -502,22 +506,22 @@ def _switchover(draft: Draft, request: Request, changes: RequestedChanges) -> No
         waits = draft.placer.assignment(spec.name).waits
         changes.waits[request.id] = (
             _handover_wait(draft, group, target, target)
-            if group.unverified
+            if group.unclean
             else f"{target} to become active{waits and f': {waits}'}"
         )
         return None
     if group.maintenance is not Maintenance.OFF and not group.handover:
         return draft.answer(request, "refused", f"{spec.name} is in maintenance")
-    why = (
+    reason = (
         ""
         if group.handover
         else unfenced_grantee_reason(draft, spec.name)
         or (_move_refusal(draft, spec, group.holder, target))
     )
-    if why:
+    if reason:
         if not is_reported_active(draft, group.holder, spec.name, up=True):
-            why += f"; {spec.name} is not up yet, and is to be on {group.holder.node}"
-        return draft.answer(request, "refused", why)
+            reason += f"; {spec.name} is not up yet, and is to be on {group.holder.node}"
+        return draft.answer(request, "refused", reason)
     if not request.node:
         draft.requests[request.id] = replace(request, node=target)
     changes.moves[spec.name] = target
@@ -527,8 +531,8 @@ def _switchover(draft: Draft, request: Request, changes: RequestedChanges) -> No
 
 def _stopped_dependents(draft: Draft, spec: GroupSpec) -> Iterator[str]:
     """Yield what must be with a group, and cannot be where that is now."""
-    for one in draft.knowledge.spec.groups:
-        follows = spec in draft.knowledge.spec.targets(one)
+    for one in draft.view.spec.groups:
+        follows = spec in draft.view.spec.colocation_targets(one)
         decision = draft.placer.decision(one.name) if follows else None
         if decision is not None and not decision.assignment.nodes:
             yield headline(decision)
@@ -538,9 +542,9 @@ def _handover_wait(draft: Draft, group: GroupPlan, holder: NodeName, target: Nod
     """Say what keeps a group from being handed over."""
     if not draft.has_read(holder):
         return f"{holder} to read the plan"
-    if group.holder is not None and group.holder.epoch in group.stuck:
+    if group.holder is not None and group.holder.epoch in group.stop_failed:
         return f"{holder} to get rid of it, or to be fenced: `hamgr status` says what is wrong"
-    unsure = ", ".join(right.node for right in group.unverified)
+    unsure = ", ".join(grant.node for grant in group.unclean)
     return (
         f"{holder}, which has to be sure first that {unsure} has stopped: see its fence "
         "devices, or say `hamgr fence --confirm` if it is down for certain"
@@ -549,11 +553,11 @@ def _handover_wait(draft: Draft, group: GroupPlan, holder: NodeName, target: Nod
     )
 
 
-def _move_refusal(draft: Draft, spec: GroupSpec, holder: Right, target: NodeName) -> str:
+def _move_refusal(draft: Draft, spec: GroupSpec, holder: Grant, target: NodeName) -> str:
     """Say why a group cannot be moved to a node, or nothing if it can."""
-    if why := _target_refusal(draft, spec, target):
-        return why
-    if not (may_be_moved(draft.knowledge.spec, spec) or spec.requires):
+    if reason := _target_refusal(draft, spec, target):
+        return reason
+    if not (may_be_moved(draft.view.spec, spec) or spec.start_after):
         return ""
     decision = draft.placer.decision_if_moved(spec.name, target)
     if decision is None or decision.assignment.node != target:
@@ -565,14 +569,14 @@ def _move_refusal(draft: Draft, spec: GroupSpec, holder: Right, target: NodeName
 
 
 def _target_refusal(draft: Draft, spec: GroupSpec, target: NodeName) -> str:
-    why = draft_ineligibility(draft, spec, target) or (
+    reason = draft_ineligibility(draft, spec, target) or (
         CUT_OFF if _is_being_fenced(draft, target) else ""
     )
-    return f"{target} cannot take it: {why}" if why else ""
+    return f"{target} cannot take it: {reason}" if reason else ""
 
 
 def _standby(draft: Draft, request: Request, changes: RequestedChanges) -> None:
-    if draft.knowledge.spec.node(request.node) is None:
+    if draft.view.spec.node(request.node) is None:
         return draft.answer(request, "refused", f"there is no node {request.node!r}")
     if request.node not in draft.plan.standby:
         draft.plan = replace(draft.plan, standby=(*draft.plan.standby, request.node))
@@ -592,24 +596,26 @@ def _standby(draft: Draft, request: Request, changes: RequestedChanges) -> None:
 
 def _complete_standby(draft: Draft, request: Request, staying: dict[GroupName, str]) -> None:
     """Answer that a node is in standby, and which groups stay there, and why."""
-    why = [f"{request.node} is in standby"]
-    why += [f"{name} stays there, {tie}" for name, tie in staying.items()]
-    why += [
+    reason = [f"{request.node} is in standby"]
+    reason += [f"{name} stays there, {tie}" for name, tie in staying.items()]
+    reason += [
         f"{name} is not up yet on {group.holder.node}"
         for name, group in draft.plan.groups.items()
         if group.holder is not None
         and group.maintenance is Maintenance.OFF
         and not is_reported_active(draft, group.holder, name, up=True)
     ]
-    why += [
+    reason += [
         headline(decision)
-        for spec in draft.knowledge.spec.groups
+        for spec in draft.view.spec.groups
         if request.node in spec.nodes
         and draft.plan.groups.get(spec.name, UNPLANNED).holder is None
-        and not spec.everywhere
+        and not spec.clone
         and (decision := draft.placer.decision(spec.name)) is not None
     ]
-    return draft.answer(replace(request, staying=tuple(staying)), "done", "; ".join(why))
+    return draft.answer(
+        replace(request, remaining_groups=tuple(staying)), "done", "; ".join(reason)
+    )
 
 
 def _reason_to_stay(draft: Draft, name: GroupName, node: NodeName) -> str:
@@ -620,7 +626,7 @@ def _reason_to_stay(draft: Draft, name: GroupName, node: NodeName) -> str:
         return "it is in maintenance"
     if still := unfenced_grantee_reason(draft, name):
         return f"as {still}"
-    spec = draft.knowledge.spec.group(name)
+    spec = draft.view.spec.group(name)
     bans = (
         {one: draft_ineligibility(draft, spec, one) for one in spec.nodes}
         if spec is not None
@@ -628,10 +634,10 @@ def _reason_to_stay(draft: Draft, name: GroupName, node: NodeName) -> str:
     )
     if "" in bans.values():
         decision = draft.placer.decision(name)
-        if decision is None or node not in decision.assignment.nodes or decision.why == UNHEARD:
+        if decision is None or node not in decision.assignment.nodes or decision.reason == UNHEARD:
             return ""
         bans = {
-            one.node: one.ban.why if one.ban is not None else one.rejection
+            one.node: one.ban.reason if one.ban is not None else one.rejection
             for one in decision.candidates
         }
     told = ", ".join(f"{other}: {ban}" for other, ban in bans.items() if other != node)
@@ -639,7 +645,7 @@ def _reason_to_stay(draft: Draft, name: GroupName, node: NodeName) -> str:
 
 
 def _resume(draft: Draft, request: Request, changes: RequestedChanges) -> None:
-    if draft.knowledge.spec.node(request.node) is None:
+    if draft.view.spec.node(request.node) is None:
         return draft.answer(request, "refused", f"there is no node {request.node!r}")
     moves = []
     if request.node in draft.plan.standby:
@@ -656,28 +662,30 @@ def _resume(draft: Draft, request: Request, changes: RequestedChanges) -> None:
 
 def _fence(draft: Draft, request: Request, changes: RequestedChanges) -> None:
     """Who fences does so by the request alone (hamgr.engine.fencing): this answers it."""
-    knowledge, node = draft.knowledge, request.node
-    if knowledge.spec.node(node) is None:
+    view, node = draft.view, request.node
+    if view.spec.node(node) is None:
         return draft.answer(request, "refused", f"there is no node {node!r}")
-    if not any(node in device.nodes for device in knowledge.spec.devices):
+    if not any(node in device.nodes for device in view.spec.devices):
         return draft.answer(request, "refused", f"no fence device can cut {node} off")
-    seen = knowledge.seats.get(node)
+    seen = view.members.get(node)
     if seen is None:
         return draft.answer(request, "refused", f"{node} has never joined")
-    life = seen.seat.life
-    if request.round and knowledge.is_fenced(node, Life(request.incarnation, request.round)):
+    lease_id = seen.record.lease_id
+    if request.generation and view.is_fenced(
+        node, LeaseId(request.incarnation, request.generation)
+    ):
         return draft.answer(request, "done", f"{node} was cut off")
-    if life.incarnation > request.incarnation and not _is_being_fenced(draft, node):
+    if lease_id.incarnation > request.incarnation and not _is_being_fenced(draft, node):
         return draft.answer(request, "refused", _incarnation_mismatch(request))
-    if not request.round:
-        if knowledge.is_fenced(node, life):
+    if not request.generation:
+        if view.is_fenced(node, lease_id):
             return draft.answer(
                 request,
                 "refused",
                 f"{node} is cut off already, and has not been back since: see what is wrong there",
             )
-        draft.requests[request.id] = replace(request, round=life.round)
-    by = first_fencing_voter(node, knowledge, draft.now)
+        draft.requests[request.id] = replace(request, generation=lease_id.generation)
+    by = first_fencing_voter(node, view, draft.now)
     changes.waits[request.id] = f"{node} to be cut off by " + (
         f"{by}, whose log says what its devices say" if by else "another voter: none is heard"
     )
@@ -692,20 +700,20 @@ def _incarnation_mismatch(request: Request) -> str:
 
 def _down(draft: Draft, request: Request, changes: RequestedChanges) -> None:
     """An operator vouches for a node: refused as long as anybody hears it (rule 13)."""
-    node, seen = request.node, draft.knowledge.seats.get(request.node)
+    node, seen = request.node, draft.view.members.get(request.node)
     groups = [
         group
         for group in draft.plan.groups.values()
         if group.maintenance in (Maintenance.OFF, Maintenance.ENDING)
     ]
-    rights = [right for group in groups for right in group.rights if right.node == node]
-    doubted = any(right.node == node for group in groups for right in group.unverified)
-    if draft.knowledge.spec.node(node) is None and not rights and not doubted:
+    rights = [grant for group in groups for grant in group.grants if grant.node == node]
+    doubted = any(grant.node == node for group in groups for grant in group.unclean)
+    if draft.view.spec.node(node) is None and not rights and not doubted:
         return draft.answer(request, "refused", f"there is no node {node!r}")
     if draft.says(node) is not None:
         how = "leads" if node == draft.own.sender else f"is heard by {draft.own.sender}"
         return draft.answer(request, "refused", f"{node} is not down: it {how}")
-    if seen is not None and seen.seat.incarnation > request.incarnation:
+    if seen is not None and seen.record.incarnation > request.incarnation:
         return draft.answer(request, "refused", _incarnation_mismatch(request))
     if hear := voters_not_suspecting(draft, node):
         changes.waits[request.id] = f"{', '.join(hear)} to hear {node} no more"
@@ -717,7 +725,7 @@ def _down(draft: Draft, request: Request, changes: RequestedChanges) -> None:
     if rights:
         changes.waits[request.id] = f"the rights of {node} to go out"
         return None
-    request = replace(request, round=seen.seat.round if seen is not None else 0)
+    request = replace(request, generation=seen.record.generation if seen is not None else 0)
     return draft.answer(
         request,
         "done",
@@ -728,10 +736,10 @@ def _down(draft: Draft, request: Request, changes: RequestedChanges) -> None:
 def _confirm_down_without_quorum(draft: Draft, request: Request) -> str:
     """Without a majority nobody else can say that a node is dead: its seat says so by an operator's
     word, once he has said it of every voter that is silent (rule 13). Return what is missing."""
-    knowledge = draft.knowledge
-    if is_majority_reachable(knowledge, draft.now):
+    view = draft.view
+    if is_majority_reachable(view, draft.now):
         return ""
-    silent, said = unreachable_and_confirmed_down(knowledge, draft.now)
+    silent, said = unreachable_and_confirmed_down(view, draft.now)
     if silent <= said:
         draft.write_dead(request.node, f"down by {confirmed_by(request)}")
         return ""
@@ -743,28 +751,28 @@ def _groups_to_drain(draft: Draft) -> dict[GroupName, tuple[NodeName, NodeName]]
     """Return each group whose owner is in standby, with that owner and who can take it, if any."""
     found = {}
     for name, group in draft.plan.groups.items():
-        spec, holder = draft.knowledge.spec.group(name), group.holder
+        spec, holder = draft.view.spec.group(name), group.holder
         if (
             spec is not None
             and holder is not None
             and holder.node in draft.plan.standby
             and (group.handover or holder.node not in draft.placer.assignment(name).nodes)
         ):
-            heir = group.heir.node if group.heir is not None else ""
-            if draft.knowledge.spec.is_tied(name) and not group.handover:
-                heir = draft.placer.assignment(name).node or heir
-            found[name] = holder.node, heir or best_successor(draft, spec, holder.node, "")
+            successor = group.successor.node if group.successor is not None else ""
+            if draft.view.spec.has_mandatory_constraint(name) and not group.handover:
+                successor = draft.placer.assignment(name).node or successor
+            found[name] = holder.node, successor or best_successor(draft, spec, holder.node, "")
     return found
 
 
 def _clear(draft: Draft, request: Request, changes: RequestedChanges) -> None:
     """Each node does it by itself as it reads the request, and says so by being fit again."""
-    if request.node and draft.knowledge.spec.node(request.node) is None:
+    if request.node and draft.view.spec.node(request.node) is None:
         return draft.answer(request, "refused", f"there is no node {request.node!r}")
     names, waits = requested_groups(draft, request), []
-    for node in draft.knowledge.spec.nodes:
+    for node in draft.view.spec.nodes:
         heartbeat = draft.says(node.name) if request.node in ("", node.name) else None
-        words = [heartbeat.word(name) for name in names] if heartbeat is not None else []
+        words = [heartbeat.report(name) for name in names] if heartbeat is not None else []
         if any(word is not None and word.failed for word in words):
             waits.append(f"{node.name} to forget its failures")
     return wait_or_answer(draft, request, changes, waits, f"forgotten: {', '.join(names)}")
@@ -772,12 +780,12 @@ def _clear(draft: Draft, request: Request, changes: RequestedChanges) -> None:
 
 def _change(draft: Draft, request: Request, changes: RequestedChanges) -> None:
     change = change_voters if request.kind == "voters" else change_timing
-    state, why = change(draft, request)
+    state, reason = change(draft, request)
     if state in ("done", "refused"):
-        return draft.answer(request, state, why)
+        return draft.answer(request, state, reason)
     if request.kind == "voters":
         changes.voters, changes.frozen = True, state == FREEZE
-    changes.waits[request.id] = why
+    changes.waits[request.id] = reason
     return None
 
 

@@ -272,7 +272,7 @@ def _declare_dead(cluster: str) -> None:
 
     zk = KazooClient("127.0.0.1:2181")
     zk.start()
-    path = f"/hamgr/{cluster}/seats/n1"
+    path = f"/hamgr/{cluster}/members/n1"
     while True:
         data, stat = zk.get(path)
         dead = json.dumps({**json.loads(data), "state": "dead", "by": "test"}).encode()

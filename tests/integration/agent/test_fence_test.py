@@ -65,7 +65,7 @@ def test_a_success_is_in_zookeeper_and_a_failure_is_said(running: Machine) -> No
     failed = running.hamgr("fence", "n2", "--test", "--json", *here)
     assert failed.returncode == 1
     answer = json.loads(failed.stdout)
-    assert (answer["state"], answer["why"]) == (
+    assert (answer["state"], answer["reason"]) == (
         "failed",
         "pdu: exit status 1: plug 4: no such outlet",
     )

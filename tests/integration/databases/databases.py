@@ -93,8 +93,10 @@ class Parts(NamedTuple):
             (plan for plan in plans if plan), key=lambda plan: int(plan["revision"]), default=None
         )
         found = newest["groups"].get("app", {}) if newest is not None else {}
-        holder, heir = ((found.get(part) or {}).get("node", "") for part in ("holder", "heir"))
-        return holder, heir
+        holder, successor = (
+            (found.get(part) or {}).get("node", "") for part in ("holder", "successor")
+        )
+        return holder, successor
 
     def settled(self, heir_score: str = "") -> tuple[str, str, str]:
         """Return owner, heir and the third, once there are such and the owner is promoted.
@@ -104,20 +106,20 @@ class Parts(NamedTuple):
         """
 
         def ready() -> bool:
-            owner, heir = self.plan()
-            return bool(owner and heir) and heir_score in (
+            owner, successor = self.plan()
+            return bool(owner and successor) and heir_score in (
                 "",
-                attribute(self.lab, heir, "master-app-db", owner),
+                attribute(self.lab, successor, "master-app-db", owner),
             )
 
         wait(ready, self.plan, 2 * LONG_S)
-        owner, heir = self.plan()
-        [third] = set(NODES) - {owner, heir}
+        owner, successor = self.plan()
+        [third] = set(NODES) - {owner, successor}
         wait(
             lambda: states(self.lab, owner).get("db") == "promoted",
             lambda: said(self.lab, owner, "status"),
         )
-        return owner, heir, third
+        return owner, successor, third
 
 
 def attribute(lab: Lab, node: str, name: str, asked: str = "") -> str:

@@ -220,15 +220,15 @@ def three(agent: str, **how: int) -> Iterator[Cluster]:
 def test_mysql_on_three_nodes() -> None:
     with three("mysql") as cluster:
         lab = cluster.lab
-        owner, heir, third = cluster.parts.settled()
-        for node in (heir, third):
+        owner, successor, third = cluster.parts.settled()
+        for node in (successor, third):
             cluster.replicates(node, owner)
             wait_attribute(lab, node, SCORE, "3600", owner)
         took_over, third = crashes(cluster, owner)
-        assert took_over == heir
-        cluster.replicates(owner, heir)
-        owner, heir, third = cluster.parts.settled()
-        switches_over(cluster, owner, heir, third)
+        assert took_over == successor
+        cluster.replicates(owner, successor)
+        owner, successor, third = cluster.parts.settled()
+        switches_over(cluster, owner, successor, third)
 
 
 def test_mariadb_on_three_nodes() -> None:
@@ -245,9 +245,9 @@ def test_mariadb_on_three_nodes() -> None:
         owner, third = crashes(cluster, owner)
         wait_said(lab, owner, "app has no heir", "status")
         lab.hamgr(owner, "attribute", third, SCORE, "100", "--reboot")
-        owner, heir, third = cluster.parts.settled()
-        switches_over(cluster, owner, heir, third)
-        wait_attribute(lab, owner, SCORE, "", heir)
+        owner, successor, third = cluster.parts.settled()
+        switches_over(cluster, owner, successor, third)
+        wait_attribute(lab, owner, SCORE, "", successor)
 
 
 def crashes(cluster: Cluster, owner: str) -> tuple[str, str]:
@@ -271,26 +271,26 @@ def crashes(cluster: Cluster, owner: str) -> tuple[str, str]:
         LONG_S,
     )
     sys.stdout.write(f"after a crash: {time.monotonic() - began:.1f} s without (pytest -rP)\n")
-    heir = cluster.promoted()
-    [third] = {asking, other} - {heir}
-    cluster.replicates(third, heir)
+    successor = cluster.promoted()
+    [third] = {asking, other} - {successor}
+    cluster.replicates(third, successor)
     info = attribute(lab, "@cluster", "app-db_REPL_INFO", third)
-    assert info.partition("|")[0] == ADDRESSES[heir], "the new primary's word has come"
+    assert info.partition("|")[0] == ADDRESSES[successor], "the new primary's word has come"
     cluster.sql(third, "insert into kept.t values (43)")
     cluster.has(third, "85")
     lab.boot(owner)
     started(lab, owner)
-    cluster.replicates(owner, heir)
+    cluster.replicates(owner, successor)
     cluster.has(owner, "85")
-    return heir, third
+    return successor, third
 
 
-def switches_over(cluster: Cluster, owner: str, heir: str, third: str) -> None:
+def switches_over(cluster: Cluster, owner: str, successor: str, third: str) -> None:
     """What was the primary replicates afterwards, as does the third."""
     done = cluster.lab.hamgr(owner, "switchover", "app", "--yes")
     assert done.returncode == 0, done.stdout + done.stderr
-    cluster.replicates(owner, heir)
-    cluster.replicates(third, heir)
+    cluster.replicates(owner, successor)
+    cluster.replicates(third, successor)
     cluster.sql(third, "insert into kept.t values (44)")
     for node in NODES:
         cluster.has(node, "129")

@@ -17,7 +17,7 @@ import pytest
 
 from hamgr.attributes.store import Lifetime
 from hamgr.drivers.ocf import ClusterTopology, LocalAttributes, ResourceAgent, ServiceLocations
-from hamgr.model.types import Found
+from hamgr.model.types import ObservedState
 from tests.integration.ocf.ocf_service import INSTANCE, Service, serve, service
 from tests.support.netns import PATIENCE_S, eventually
 
@@ -67,7 +67,7 @@ async def until(service: Service, what: str, value: str | None, node: str = "n1"
     async with asyncio.timeout(PATIENCE_S):
         while service.attributes.get(node, what, lifetime) != value:
             told = await service.run("monitor", active=False)
-            assert told.found in (Found.STARTED, Found.PROMOTED), told
+            assert told.found in (ObservedState.STARTED, ObservedState.PROMOTED), told
 
 
 # ---- PostgreSQL
@@ -131,18 +131,18 @@ def test_postgresql_lives_and_its_death_is_noticed(folder: Path) -> None:
     path = created(folder, "n1")
 
     async def then(service: Service) -> None:
-        assert await service.found() == (True, Found.STOPPED)
+        assert await service.found() == (True, ObservedState.STOPPED)
         for _ in range(2):
             told = await service.run("start")
             assert told.ok, told
-        assert await service.found("monitor") == (True, Found.STARTED)
+        assert await service.found("monitor") == (True, ObservedState.STARTED)
         assert sql(path, "select 7") == "7"
         await gone(int((path / "data" / "postmaster.pid").read_text().split()[0]))
-        assert await service.found("monitor") == (False, Found.STOPPED)
+        assert await service.found("monitor") == (False, ObservedState.STOPPED)
         assert (await service.run("start")).ok
         for _ in range(2):
             assert (await service.run("stop")).ok
-        assert await service.found() == (True, Found.STOPPED)
+        assert await service.found() == (True, ObservedState.STOPPED)
 
     serve(folder, pgsql(path), then)
 
@@ -164,7 +164,7 @@ async def becomes_primary(n1: Service) -> None:
     assert n1.scores[-1].score == 1000
     told = await n1.run("promote")
     assert told.ok, told
-    assert await n1.found("monitor") == (True, Found.PROMOTED)
+    assert await n1.found("monitor") == (True, ObservedState.PROMOTED)
 
 
 def test_postgresql_replicates_and_its_replica_takes_over(folder: Path) -> None:
@@ -206,17 +206,19 @@ def test_postgresql_replicates_and_its_replica_takes_over(folder: Path) -> None:
             n2.driver.see(lambda: both)
             await until(n1, f"{INSTANCE}-data-status", "STREAMING|ASYNC", "n2")
             assert n2.scores[-1].score == 100, "the primary says that its replica may follow"
-            assert await n2.found("monitor", active=False) == (True, Found.STARTED)
+            assert await n2.found("monitor", active=False) == (True, ObservedState.STARTED)
             await gone(int((data / "data" / "postmaster.pid").read_text().split()[0]))
             n2.driver.see(lambda: picture(promoted=(), unpromoted=("n2",)))
             await until(n2, f"master-{INSTANCE}", "1000", "n2")
             told = await n2.run("promote")
             assert told.ok, told
-            assert await n2.found("monitor") == (True, Found.PROMOTED)
+            assert await n2.found("monitor") == (True, ObservedState.PROMOTED)
             assert sql(other, "select answer from kept") == "42"
             assert (await n2.run("demote")).ok
             assert n2.scores[-1].score == -1000000
-            assert await n2.found() == (True, Found.STOPPED), "this agent demotes by stopping"
+            assert await n2.found() == (True, ObservedState.STOPPED), (
+                "this agent demotes by stopping"
+            )
 
     asyncio.run(story())
 
@@ -226,7 +228,7 @@ def test_postgresql_without_its_data_says_why(folder: Path) -> None:
 
     async def then(service: Service) -> None:
         told = await service.run("start")
-        assert not told.ok and "exit status 5" in told.why and str(path / "data") in told.why
+        assert not told.ok and "exit status 5" in told.reason and str(path / "data") in told.reason
 
     serve(folder, pgsql(path), then)
 
@@ -280,21 +282,21 @@ def mariadb(folder: Path) -> ResourceAgent:
 
 def test_mariadb_is_promoted_by_its_own_score(folder: Path) -> None:
     async def then(service: Service) -> None:
-        assert await service.found() == (True, Found.STOPPED)
+        assert await service.found() == (True, ObservedState.STOPPED)
         told = await service.run("start")
         assert told.ok, told
         await until(service, f"master-{INSTANCE}", "100")
         assert service.scores[-1].score == 100
         assert (await service.run("promote")).ok
-        assert await service.found("monitor") == (True, Found.PROMOTED)
+        assert await service.found("monitor") == (True, ObservedState.PROMOTED)
         assert (await service.run("demote")).ok
         assert service.scores[-1].score == -1
-        assert await service.found("monitor", active=False) == (True, Found.STARTED)
+        assert await service.found("monitor", active=False) == (True, ObservedState.STARTED)
         await gone(int((folder / "maria" / "pid").read_text()))
-        assert await service.found("monitor", active=False) == (False, Found.STOPPED)
+        assert await service.found("monitor", active=False) == (False, ObservedState.STOPPED)
         assert (await service.run("start")).ok
         for _ in range(2):
             assert (await service.run("stop")).ok
-        assert await service.found() == (True, Found.STOPPED)
+        assert await service.found() == (True, ObservedState.STOPPED)
 
     serve(folder, mariadb(folder), then)

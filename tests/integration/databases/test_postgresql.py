@@ -114,15 +114,15 @@ class Cluster(NamedTuple):
     def streams(
         self,
         owner: str,
-        heir: str,
+        successor: str,
         third: str,
         status: str = "STREAMING|ASYNC",
         score: str = "-INFINITY",
     ) -> None:
         """Wait until the primary has judged both replicas, and they know of it."""
-        for asked in (owner, heir, third):
-            wait_attribute(self.lab, heir, STATUS, "STREAMING|SYNC", asked)
-            wait_attribute(self.lab, heir, SCORE, "100", asked)
+        for asked in (owner, successor, third):
+            wait_attribute(self.lab, successor, STATUS, "STREAMING|SYNC", asked)
+            wait_attribute(self.lab, successor, SCORE, "100", asked)
             wait_attribute(self.lab, third, STATUS, status, asked)
             wait_attribute(self.lab, third, SCORE, score, asked)
         assert attribute(self.lab, owner, STATUS, third) == "LATEST"
@@ -130,10 +130,10 @@ class Cluster(NamedTuple):
 
     def in_step(self) -> tuple[str, str, str]:
         """Return owner, heir and third, once both replicas stream; with a table of one row."""
-        owner, heir, third = self.parts.settled("100")
-        self.streams(owner, heir, third)
+        owner, successor, third = self.parts.settled("100")
+        self.streams(owner, successor, third)
         self.sql(third, "create table kept as select 42 as answer")
-        return owner, heir, third
+        return owner, successor, third
 
     def sql(self, node: str, query: str) -> str:
         """Return what the primary answers, asked from a node at the address that moves."""
@@ -174,8 +174,8 @@ def cluster() -> Iterator[Cluster]:
 
 def test_postgresql_on_three_nodes(cluster: Cluster) -> None:
     lab = cluster.lab
-    owner, heir, third = cluster.parts.settled("100")
-    cluster.streams(owner, heir, third)
+    owner, successor, third = cluster.parts.settled("100")
+    cluster.streams(owner, successor, third)
     shown = wait_said(
         lab,
         third,
@@ -186,20 +186,20 @@ def test_postgresql_on_three_nodes(cluster: Cluster) -> None:
     cluster.sql(third, "create table kept as select 42 as answer")
     began = time.monotonic()
     lab.crash(owner)
-    wait(lambda: answer(cluster, third) == "42", lambda: said(lab, heir, "explain", "app"))
+    wait(lambda: answer(cluster, third) == "42", lambda: said(lab, successor, "explain", "app"))
     sys.stdout.write(f"after a crash: {time.monotonic() - began:.1f} s without (pytest -rP)\n")
     assert cluster.sql(third, "select pg_is_in_recovery()") == "f"
-    comes_back(cluster, owner, heir, third)
+    comes_back(cluster, owner, successor, third)
     switches_over(cluster)
 
 
 def test_maintenance_ends_beside_replicas_and_not_beside_a_second_primary(cluster: Cluster) -> None:
     """Rule 22."""
     lab = cluster.lab
-    owner, heir, third = cluster.in_step()
+    owner, successor, third = cluster.in_step()
     for switch in ("on", "off"):
         assert lab.hamgr(owner, "maintenance", switch, "--yes").returncode == 0
-    assert cluster.parts.settled("100") == (owner, heir, third)
+    assert cluster.parts.settled("100") == (owner, successor, third)
     assert lab.hamgr(owner, "maintenance", "on", "--yes").returncode == 0
     lab.output(
         third, [*POSTGRES, PG_BIN / "pg_ctl", "promote", "-D", cluster.base / third / "data"]
@@ -207,7 +207,7 @@ def test_maintenance_ends_beside_replicas_and_not_beside_a_second_primary(cluste
     assert f"db is promoted on {third}, which has no right to that" in said(
         lab, owner, "maintenance", "off", "--yes"
     )
-    assert answer(cluster, heir) == "42"
+    assert answer(cluster, successor) == "42"
 
 
 def test_without_zookeeper_no_replica_is_promoted_that_the_primary_has_lost(
@@ -215,27 +215,27 @@ def test_without_zookeeper_no_replica_is_promoted_that_the_primary_has_lost(
 ) -> None:
     """Nobody else could be named instead, and what was committed since would be gone."""
     lab = cluster.lab
-    owner, heir, third = cluster.in_step()
+    owner, successor, third = cluster.in_step()
     lab.zookeeper_down()
     rules = cluster.base / owner / "data" / "pg_hba.conf"
-    rules.write_text(f"host replication all 10.77.1.1{heir[1]}/32 reject\n" + TRUST)
+    rules.write_text(f"host replication all 10.77.1.1{successor[1]}/32 reject\n" + TRUST)
     cluster.sql(third, "select pg_reload_conf()")
     cluster.sql(
         third,
         "select pg_terminate_backend(pid) from pg_stat_replication "
-        f"where application_name = '{heir}'",
+        f"where application_name = '{successor}'",
     )
-    wait_attribute(lab, heir, SCORE, "-INFINITY", heir)
-    wait_attribute(lab, heir, STATUS, "DISCONNECT", heir)
+    wait_attribute(lab, successor, SCORE, "-INFINITY", successor)
+    wait_attribute(lab, successor, STATUS, "DISCONNECT", successor)
     wait_attribute(lab, third, SCORE, "100", third)
     cluster.sql(third, "insert into kept values (43)")
     lab.crash(owner)
-    shown = wait_said(lab, heir, f"{owner} is", "status")
+    shown = wait_said(lab, successor, f"{owner} is", "status")
     sys.stdout.write(shown)
-    lab.zookeeper_up(heir, third)
+    lab.zookeeper_up(successor, third)
     wait(
-        lambda: answer(cluster, heir, "sum(answer)") == "85",
-        lambda: said(lab, heir, "explain", "app"),
+        lambda: answer(cluster, successor, "sum(answer)") == "85",
+        lambda: said(lab, successor, "explain", "app"),
     )
     assert cluster.parts.plan()[0] == third
 
@@ -243,10 +243,10 @@ def test_without_zookeeper_no_replica_is_promoted_that_the_primary_has_lost(
 def test_a_replica_that_a_cut_link_keeps_from_the_primary_is_not_promoted(cluster: Cluster) -> None:
     """Both of them are up, and ZooKeeper says so. Who sees no primary takes itself for the next."""
     lab = cluster.lab
-    owner, heir, third = cluster.in_step()
-    lab.block(owner, heir)
-    wait_attribute(lab, heir, STATUS, "DISCONNECT", heir)
-    wait_attribute(lab, heir, SCORE, "-INFINITY", heir)
+    owner, successor, third = cluster.in_step()
+    lab.block(owner, successor)
+    wait_attribute(lab, successor, STATUS, "DISCONNECT", successor)
+    wait_attribute(lab, successor, SCORE, "-INFINITY", successor)
     wait_attribute(lab, third, SCORE, "100", third)
     cluster.sql(third, "insert into kept values (43)")
     lab.crash(owner)
@@ -279,35 +279,35 @@ def answer(cluster: Cluster, node: str, asked: str = "answer") -> str:
     return done.stdout.strip()
 
 
-def comes_back(cluster: Cluster, old: str, owner: str, heir: str) -> None:
+def comes_back(cluster: Cluster, old: str, owner: str, successor: str) -> None:
     """The old primary does not start by itself: its data may be newer than what was promoted."""
     lab = cluster.lab
-    wait_attribute(lab, heir, SCORE, "100", owner)
+    wait_attribute(lab, successor, SCORE, "100", owner)
     lab.boot(old)
     started(lab, old)
     locked = f"{cluster.base}/disk/tmp/PGSQL.lock"
     for words in (["status"], ["explain", "app"], ["why-not", "app", old]):
         wait_said(lab, old, "My data may be inconsistent", *words)
     assert locked in said(lab, old, "status")
-    for node in (owner, heir):
+    for node in (owner, successor):
         assert attribute(lab, old, STATUS, node) == "DISCONNECT"
         assert attribute(lab, old, "app-db-status", node) != "PRI", "that was before the boot"
     cluster.clone(old)
     assert lab.hamgr(owner, "clear", "app", "--yes").returncode == 0
-    cluster.streams(owner, heir, old)
-    assert cluster.parts.plan() == (owner, heir)
+    cluster.streams(owner, successor, old)
+    assert cluster.parts.plan() == (owner, successor)
 
 
 def switches_over(cluster: Cluster) -> None:
     """The agent demotes by stopping. It leaves its lock, which the operator takes away."""
     lab = cluster.lab
-    owner, heir, third = cluster.parts.settled("100")
+    owner, successor, third = cluster.parts.settled("100")
     cluster.sql(third, "insert into kept values (43)")
     done = lab.hamgr(owner, "switchover", "app", "--yes")
     assert done.returncode == 0, done.stdout + done.stderr
     assert cluster.sql(third, "select sum(answer), pg_is_in_recovery() from kept") == "85|f"
     wait_said(lab, owner, "PGSQL.lock", "status")
-    wait_attribute(lab, third, SCORE, "100", heir)
+    wait_attribute(lab, third, SCORE, "100", successor)
     (cluster.base / owner / "tmp" / "PGSQL.lock").unlink()
     assert lab.hamgr(owner, "clear", "app", "--yes").returncode == 0
-    cluster.streams(heir, third, owner)
+    cluster.streams(successor, third, owner)

@@ -98,7 +98,7 @@ async def main() -> None:
         lambda event: say(event=repr(event)),
         run_dir=lock.path.parent,
         lock_fd=lock.fileno(),
-        on_death=lambda why: say(death=why),
+        on_death=lambda reason: say(death=reason),
         promise=lambda group: promises.get(group, Promise()),
     )
     for name, addresses in vips.items():

@@ -160,18 +160,18 @@ def test_a_misspelt_agent_is_told_with_the_one_that_is_meant() -> None:
 
 
 @pytest.mark.parametrize(
-    ("script", "why"),
+    ("script", "reason"),
     [
         ("echo hello", "no element resource-agent"),
         ("echo '<resource-agent name=\"x\"><a></resource-agent>'", "no XML"),
         ("exec sleep 1000", "no answer in 0.5 s"),
     ],
 )
-def test_an_agent_that_says_nothing_usable(tmp_path: Path, script: str, why: str) -> None:
+def test_an_agent_that_says_nothing_usable(tmp_path: Path, script: str, reason: str) -> None:
     agent = tmp_path / "fence_x"
     agent.write_text(f"#!/bin/sh\n{script}\n")
     agent.chmod(0o755)
-    with pytest.raises(AgentUnknownError, match=why):
+    with pytest.raises(AgentUnknownError, match=reason):
         Catalogue(tmp_path, within_s=0.5).metadata("fence_x")
 
 
@@ -193,11 +193,11 @@ def test_a_real_agent_is_asked(tmp_path: Path) -> None:
     async def then(devices: Asked) -> None:
         assert (await devices.ask("on")).ok
         status = await devices.ask("status")
-        assert (status.ok, status.power, status.why) == (True, Power.ON, "Status: ON")
+        assert (status.ok, status.power, status.reason) == (True, Power.ON, "Status: ON")
         off = await devices.ask("off")
-        assert (off.ok, off.why) == (True, "Success: Powered OFF")
+        assert (off.ok, off.reason) == (True, "Success: Powered OFF")
         status = await devices.ask("status")
-        assert (status.ok, status.power, status.why) == (True, Power.OFF, "Status: OFF")
+        assert (status.ok, status.power, status.reason) == (True, Power.OFF, "Status: OFF")
         monitor = await devices.ask("monitor")
         assert (monitor.ok, monitor.power) == (True, Power.UNKNOWN)
 
@@ -207,4 +207,4 @@ def test_a_real_agent_is_asked(tmp_path: Path) -> None:
 @needs_agents
 def test_a_real_agent_that_fails_says_why() -> None:
     answer = once(device("fence_dummy", type="fail"))
-    assert not answer.ok and answer.why.startswith("exit status 1"), json.dumps(answer.why)
+    assert not answer.ok and answer.reason.startswith("exit status 1"), json.dumps(answer.reason)

@@ -86,7 +86,7 @@ def test_power_is_cut_seen_and_given_again(room: Room) -> None:
         assert (await devices.ask("status")).power is Power.ON
         before = room.machine.pids()
         off = await devices.ask("off")
-        assert (off.ok, off.why) == (True, "Success: Powered OFF")
+        assert (off.ok, off.reason) == (True, "Success: Powered OFF")
         assert not room.machine.populated, "its processes are dead, not only told to end"
         assert (await devices.ask("status")).power is Power.OFF
         assert room.machine.populated is False
@@ -101,7 +101,7 @@ def test_power_is_cut_seen_and_given_again(room: Room) -> None:
 def test_to_look_switches_nothing(room: Room) -> None:
     async def then(devices: Asked) -> None:
         monitor = await devices.ask("monitor")
-        assert (monitor.ok, monitor.power, monitor.why) == (True, Power.UNKNOWN, "")
+        assert (monitor.ok, monitor.power, monitor.reason) == (True, Power.UNKNOWN, "")
         assert (await devices.ask("status")).power is Power.OFF
 
     with room.board() as board:
@@ -112,7 +112,7 @@ def test_to_look_switches_nothing(room: Room) -> None:
 def test_to_cut_off_who_is_off_is_done_at_once(room: Room) -> None:
     async def then(devices: Asked) -> None:
         off = await devices.ask("off")
-        assert (off.ok, off.why) == (True, "Success: Already OFF")
+        assert (off.ok, off.reason) == (True, "Success: Already OFF")
 
     with room.board():
         room.story(then)
@@ -122,7 +122,7 @@ def test_a_board_that_says_off_and_does_nothing_is_found_out(room: Room) -> None
     async def then(devices: Asked) -> None:
         assert (await devices.ask("on")).ok
         off = await devices.ask("off")
-        assert not off.ok and off.why.startswith("exit status 1: ") and "OFF" in off.why
+        assert not off.ok and off.reason.startswith("exit status 1: ") and "OFF" in off.reason
         assert (await devices.ask("status")).power is Power.ON
 
     with room.board("off"):
@@ -137,7 +137,7 @@ def test_a_wrong_password_is_said_and_not_shown(room: Room) -> None:
         answers.append(await devices.ask("status"))
         answer = answers[0]
         assert (answer.ok, answer.power) == (False, Power.UNKNOWN)
-        assert answer.why == (
+        assert answer.reason == (
             "exit status 1: Failed: Unable to obtain correct plug status or plug is not available"
         )
 
@@ -151,7 +151,7 @@ def test_a_board_out_of_reach_is_no_answer_in_time(room: Room) -> None:
     async def then(devices: Asked) -> None:
         answer = await devices.ask("off", within=2 * SECOND)
         assert (answer.ok, answer.power) == (False, Power.UNKNOWN)
-        assert answer.why.startswith("no answer in 2 s")
+        assert answer.reason.startswith("no answer in 2 s")
 
     with room.board() as board:
         room.lan.unplug("board")

@@ -71,8 +71,8 @@ def other(*than: str) -> str:
     return next(node for node in NODES if node not in than)
 
 
-def heir(at: Room, name: str) -> str:
-    found = at.scene._replace(group=name).plan["heir"]
+def successor(at: Room, name: str) -> str:
+    found = at.scene._replace(group=name).plan["successor"]
     return str(found["node"]) if found else ""
 
 
@@ -87,7 +87,7 @@ def back(at: Room, node: str, since: Instant) -> None:
         lambda: any((did.node, did.what) == (node, "on") for did in at.power.did(since)),
         lambda: at.power.did(since),
     )
-    wait(lambda: standing() == "member", standing)
+    wait(lambda: standing() == "online", standing)
 
 
 def on_one_node(at: Room, node: str, *names: str) -> None:
@@ -99,8 +99,8 @@ def on_one_node(at: Room, node: str, *names: str) -> None:
 def test_two_heirs_of_a_crashed_node_go_by_one_fence(at: Room) -> None:
     on_one_node(at, "n1", "app", "db")
     wait(
-        lambda: (heir(at, "app"), heir(at, "db")) == ("n2", "n3"),
-        lambda: (heir(at, "app"), heir(at, "db")),
+        lambda: (successor(at, "app"), successor(at, "db")) == ("n2", "n3"),
+        lambda: (successor(at, "app"), successor(at, "db")),
     )
     since = at.lab.crash("n1")
     assert (at.wait_elsewhere("app", "n1"), at.wait_elsewhere("db", "n1")) == ("n2", "n3")
@@ -134,8 +134,8 @@ def test_who_cannot_stop_a_group_is_fenced_and_comes_back_as_a_plain_member(at: 
     operate(at.scene, other(owner), "switchover", "app")
     target = at.wait_elsewhere("app", owner)
     confirmed_first(at, owner, since, "app")
-    why = at.told(since, Code.FENCING)[0].facts["why"]
-    assert why.startswith("it cannot get rid of app: apps does not stop: exit status 1")
+    reason = at.told(since, Code.FENCING)[0].facts["reason"]
+    assert reason.startswith("it cannot get rid of app: apps does not stop: exit status 1")
     wait_said(at.lab, target, f"app: {owner} cannot get rid of it", "history")
     at.lab.mend_hooks()
     back(at, owner, since)
@@ -168,8 +168,8 @@ def test_a_service_that_asks_for_it_has_its_node_fenced(at: Room) -> None:
     (here(at.lab, owner) / "web-webs").unlink()
     target = at.wait_elsewhere("web", owner)
     confirmed_first(at, owner, since, "web")
-    why = at.told(since, Code.FENCING)[0].facts["why"]
-    assert why.startswith("it cannot get rid of web: webs asks for its node to be fenced")
+    reason = at.told(since, Code.FENCING)[0].facts["reason"]
+    assert reason.startswith("it cannot get rid of web: webs asks for its node to be fenced")
     wait_said(at.lab, target, f"web: {owner} cannot get rid of it", "history")
     one_owner(at, since)
 
@@ -185,7 +185,7 @@ def test_where_no_device_answers_only_an_operators_word_releases_a_group(at: Roo
     wait_said(
         lab, asks, f"if {owner} is switched off, say so: hamgr fence --confirm {owner}", "status"
     )
-    waits_for = heir(at, "app") if at.holder("app") == owner else at.holder("app")
+    waits_for = successor(at, "app") if at.holder("app") == owner else at.holder("app")
     wait_said(lab, waits_for, f"{owner} is not fenced", "explain", "app")
     wait_said(lab, waits_for, f"{owner} is not fenced", "why-not", "app", waits_for)
     assert at.active("app") == []
@@ -212,10 +212,10 @@ def test_nothing_starts_until_a_device_does_what_it_says(at: Room, how: str) -> 
     at.power.network(up=how != "away")
     since = at.lab.freeze_all(owner)
     failed = at.wait_told(since, Code.FENCE_FAILED)
-    assert failed.facts["why"].startswith("strip: ")
+    assert failed.facts["reason"].startswith("strip: ")
     first, second = at.told(since, Code.FENCING)[:2]
     assert (first.facts["devices"], second.facts["devices"]) == (f"ipmi-{owner}", STRIP)
-    assert second.facts["why"].startswith(f"ipmi-{owner}: ")
+    assert second.facts["reason"].startswith(f"ipmi-{owner}: ")
     assert at.active("app") == []
     if how != LATE:
         assert at.power.cuts(since) == []
@@ -272,7 +272,7 @@ def test_a_node_that_starts_clean_waits_for_a_word_after_an_operator_had_it_fenc
         operate(at.scene, asks, "fence", owner)
         at.wait_elsewhere("app", owner)
         confirmed_first(at, owner, since, "app")
-        assert at.told(since, Code.FENCING)[0].facts["why"] == "an operator asked for it"
+        assert at.told(since, Code.FENCING)[0].facts["reason"] == "an operator asked for it"
         wait_said(lab, asks, f"{owner} was fenced, and waits for `hamgr resume {owner}`", "history")
         back(at, owner, since)
         wait_said(lab, asks, "in standby", "why-not", "app", owner)

@@ -125,7 +125,7 @@ def acts(lab: Lab, since: Instant, group: str = "app") -> list[Act]:
 def noticed(lab: Lab, node: str, service: str, since: Instant) -> list[str]:
     """Return what an agent was told of a service that nobody had asked about."""
     return [
-        f"{entry['fields']['found']}: {entry['fields']['why']}"
+        f"{entry['fields']['found']}: {entry['fields']['reason']}"
         for entry in lab.nodes[node].recorder()
         if entry["event"] == "ServiceChanged"
         and entry["at"] > since
@@ -265,9 +265,9 @@ STAYS = "it runs there, and failback is never"
 def why_not(lab: Lab, asked: str, group: str, node: str) -> str:
     """Return the reason that a node gives why a group is not to be on another one."""
     first, *_ = said(lab, asked, "why-not", group, node).splitlines()
-    before, found, why = first.partition(f"{group} is not to be on {node}: ")
+    before, found, reason = first.partition(f"{group} is not to be on {node}: ")
     assert found and not before, first
-    return why
+    return reason
 
 
 def start_again(lab: Lab, node: str) -> Instant:

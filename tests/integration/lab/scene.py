@@ -122,15 +122,15 @@ def another(scene: Scene, *than: str) -> str:
     return next(name for name in scene.lab.nodes if name not in than)
 
 
-def took_over(scene: Scene, target: str, owner: str, since: Instant, why: str) -> None:
+def took_over(scene: Scene, target: str, owner: str, since: Instant, reason: str) -> None:
     """Assert that a node started once, and on this evidence about the owner."""
     (start,) = [
         one
         for one in scene.told(since, Code.STARTING)
         if (one.node, one.group) == (target, scene.group)
     ]
-    assert start.facts["why"].startswith(why.format(owner))
-    if why == HANDED_OVER:
+    assert start.facts["reason"].startswith(reason.format(owner))
+    if reason == HANDED_OVER:
         accusers = [
             one.node
             for one in scene.told(since, Code.SUSPECTED)

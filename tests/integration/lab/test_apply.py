@@ -164,7 +164,7 @@ def test_what_is_said_to_move_moves_just_there_and_waits_for_no_lease(scene: Sce
     with lab.probe(vips(PLAIN)[0]) as client:
         owner, since = client.wait_served(SOON_S), time.monotonic_ns()
         moving = scene._replace(client=client, group=PLAIN)
-        heir = moving.plan["heir"]["node"]
+        successor = moving.plan["successor"]["node"]
         others, its_own = base(lab).split(f"[group.{PLAIN}]")
         text = f"{others}[group.{PLAIN}]" + re.sub(
             rf'"{owner}", |, "{owner}"', "", its_own, count=1
@@ -173,14 +173,14 @@ def test_what_is_said_to_move_moves_just_there_and_waits_for_no_lease(scene: Sce
         assert verdict == 1
         assert found["consequences"][0] == {
             "what": "moves",
-            "text": f"{PLAIN} moves from {owner} to {heir}",
+            "text": f"{PLAIN} moves from {owner} to {successor}",
         }
         assert client.served_by == owner, "the difference changes nothing"
         done(lab, text)
-        assert moving.served_elsewhere(owner) == heir
-        took_over(moving, heir, owner, since, HANDED_OVER)
+        assert moving.served_elsewhere(owner) == successor
+        took_over(moving, successor, owner, since, HANDED_OVER)
         seen = moving.finish()
-        assert seen.nodes == [owner, heir] and seen.outage().ms < UNNOTICED_MS
+        assert seen.nodes == [owner, successor] and seen.outage().ms < UNNOTICED_MS
     noticed_nothing(scene, stays, since)
     assert scene.shared() == 0
 
@@ -198,7 +198,7 @@ def test_times_shrink_and_grow_under_a_client(scene: Scene) -> None:
         )
         scene.look_on(1.0)
     rights = plan(lab)["groups"]["app"]
-    chosen = {rights[right]["node"] for right in ("holder", "heir")}
+    chosen = {rights[right]["node"] for right in ("holder", "successor")}
     assert not [one for one in scene.told(since, Code.LEASE_EXPIRED) if one.node in chosen]
     assert not [one for one in scene.told(since, Code.SUSPECTED) if one.facts["peer"] in chosen]
     noticed_nothing(scene, owner, since)
@@ -233,7 +233,7 @@ def test_a_voter_goes_and_comes_again(scene: Scene) -> None:
 def test_what_cannot_be_applied_is_refused_and_nothing_happens(scene: Scene) -> None:
     lab, owner, since = scene.lab, scene.client.served_by, time.monotonic_ns()
     before, text = digests(lab), base(lab)
-    for bad, status, why in (
+    for bad, status, reason in (
         (text.replace("[heartbeat]", "[heartbet]"), UNUSABLE, "heartbet: unknown key"),
         (
             text.replace(f'name = "{lab.spec.name}"', 'name = "other"', 1),
@@ -263,7 +263,7 @@ def test_what_cannot_be_applied_is_refused_and_nothing_happens(scene: Scene) -> 
         ),
     ):
         came = apply(lab, bad)
-        assert came.returncode == status and why in came.stdout, came.stdout + came.stderr
+        assert came.returncode == status and reason in came.stdout, came.stdout + came.stderr
     assert digests(lab) == before
     noticed_nothing(scene, owner, since)
 

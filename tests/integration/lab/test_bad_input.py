@@ -16,7 +16,7 @@ from hamgr.lab.document import KEY
 from hamgr.lab.lab import Lab
 from hamgr.lab.node import AGENT, Node
 from hamgr.lab.spec import CLIENT, GROUP, address
-from hamgr.model.codec import Wire
+from hamgr.model.codec import HeartbeatCodec
 from hamgr.model.heartbeat import Heartbeat
 from hamgr.model.reasons import Code
 from tests.integration.lab.apart import raised_apart, small_state_dir, start_apart
@@ -90,12 +90,12 @@ def heartbeat(sender: str) -> Heartbeat:
         cluster="",
         sender=sender,
         incarnation=1,
-        round=1,
+        generation=1,
         sequence=1,
         sent=1,
-        answer=False,
-        seat="member",
-        lapsed=False,
+        is_reply=False,
+        lease_state="online",
+        expired=False,
         lease=1,
         revision=1,
         voters=1,
@@ -111,17 +111,17 @@ def test_datagrams_that_are_no_heartbeats_are_counted_and_told_and_cost_nothing(
     serving = owner(lab)
     peer = another(scene, serving)
     keys = read_keys(lab.directory / KEY)
-    good = Wire(lab.spec.name, keys).encode(heartbeat(peer), serving)
+    good = HeartbeatCodec(lab.spec.name, keys).encode(heartbeat(peer), serving)
     bad = {
         "foreign": (b"\0", b"noise" * 50, b"x" * 65_507, good[:20], b"hamg" + bytes(1300)),
         "mac": (
             good[:-1],
             good[:-1] + bytes(1),
             good + b"\0",
-            Wire(lab.spec.name, keys).encode(heartbeat(peer), "another"),
+            HeartbeatCodec(lab.spec.name, keys).encode(heartbeat(peer), "another"),
         ),
-        "cluster": (Wire("foreign", keys).encode(heartbeat(peer), serving),),
-        "key": (Wire(lab.spec.name, [bytes(32)]).encode(heartbeat(peer), serving),),
+        "cluster": (HeartbeatCodec("foreign", keys).encode(heartbeat(peer), serving),),
+        "key": (HeartbeatCodec(lab.spec.name, [bytes(32)]).encode(heartbeat(peer), serving),),
         "format": (good[:4] + b"\x63" + good[5:],),
     }
     count = 300

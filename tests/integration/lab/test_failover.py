@@ -87,19 +87,19 @@ def switch_over(scene: Scene, owner: str) -> None:
 
 
 def test_after_a_crash_the_heir_serves(scene: Scene) -> None:
-    owner, heir = scene.client.served_by, scene.plan["heir"]["node"]
+    owner, successor = scene.client.served_by, scene.plan["successor"]["node"]
     with scene.lab.probe(VIP6) as second_client:
         second_client.wait_served(SOON_S, by=[owner])
         since = time.monotonic_ns()
         scene.lab.crash(owner)
-        assert scene.served_elsewhere(owner) == heir
-        second_client.wait_served(SOON_S, by=[heir])
-        took_over(scene, heir, owner, since, CUT_OFF)
+        assert scene.served_elsewhere(owner) == successor
+        second_client.wait_served(SOON_S, by=[successor])
+        took_over(scene, successor, owner, since, CUT_OFF)
         for seen in (scene.finish(), second_client.finish()):
-            assert seen.nodes == [owner, heir]
+            assert seen.nodes == [owner, successor]
             assert seen.outage().ms < FAILOVER_MS
-    [group] = json.loads(scene.lab.hamgr(heir, "status", "--json").stdout)["groups"]
-    assert f"{owner} is blocked" in group["why"], "power was cut, so nobody can have handed over"
+    [group] = json.loads(scene.lab.hamgr(successor, "status", "--json").stdout)["groups"]
+    assert f"{owner} is blocked" in group["reason"], "power was cut, so nobody can have handed over"
     assert scene.shared() == 0
 
 
@@ -116,12 +116,12 @@ def test_after_a_crash_the_heir_serves(scene: Scene) -> None:
     ids=lambda value: getattr(value, "__name__", ""),
 )
 def test_an_owner_that_cannot_go_on_lets_go_before_another_takes_over(
-    scene: Scene, fault: Callable[[Lab, str], int], why: str
+    scene: Scene, fault: Callable[[Lab, str], int], reason: str
 ) -> None:
     owner, since = scene.client.served_by, time.monotonic_ns()
     fault(scene.lab, owner)
     target = scene.served_elsewhere(owner)
-    took_over(scene, target, owner, since, why)
+    took_over(scene, target, owner, since, reason)
     scene.lab.heal()
     assert scene.plan["holder"]["node"] == target
     assert scene.shared() == 0
@@ -131,13 +131,17 @@ def test_an_owner_that_cannot_go_on_lets_go_before_another_takes_over(
 
 
 def test_an_orderly_stop_hands_over_and_the_client_hardly_notices(scene: Scene) -> None:
-    owner, heir, since = scene.client.served_by, scene.plan["heir"]["node"], time.monotonic_ns()
+    owner, successor, since = (
+        scene.client.served_by,
+        scene.plan["successor"]["node"],
+        time.monotonic_ns(),
+    )
     scene.lab.stop_agent(owner)
-    assert scene.served_elsewhere(owner) == heir
-    took_over(scene, heir, owner, since, HANDED_OVER)
+    assert scene.served_elsewhere(owner) == successor
+    took_over(scene, successor, owner, since, HANDED_OVER)
     assert scene.shared() == 0
     seen = scene.finish()
-    assert seen.nodes == [owner, heir]
+    assert seen.nodes == [owner, successor]
     assert seen.outage().ms < UNNOTICED_MS
 
 
@@ -184,33 +188,37 @@ def patient() -> Iterator[Scene]:
 
 
 def test_one_accuser_is_not_enough(patient: Scene) -> None:
-    owner, heir = patient.client.served_by, patient.plan["heir"]["node"]
-    patient.lab.block(owner, heir, one_way=True)
+    owner, successor = patient.client.served_by, patient.plan["successor"]["node"]
+    patient.lab.block(owner, successor, one_way=True)
 
     def accused() -> bool:
-        status = patient.lab.nodes[heir].status()
+        status = patient.lab.nodes[successor].status()
         return status is not None and any(
             peer["node"] == owner and peer["accused"] for peer in status["snapshot"]["peers"]
         )
 
-    patient.lab.nodes[heir].wait(accused, SOON_S, "does not accuse", AGENT)
+    patient.lab.nodes[successor].wait(accused, SOON_S, "does not accuse", AGENT)
     patient.lab.heal()
     noticed_nothing(patient, owner)
 
 
 def test_zookeeper_down_moves_nothing_and_the_heir_takes_over_without_it(scene: Scene) -> None:
-    owner, heir, since = scene.client.served_by, scene.plan["heir"]["node"], time.monotonic_ns()
+    owner, successor, since = (
+        scene.client.served_by,
+        scene.plan["successor"]["node"],
+        time.monotonic_ns(),
+    )
     scene.lab.zookeeper_down()
     scene.lab.wait_status(lambda snapshot: not snapshot["zookeeper"], "do not miss ZooKeeper")
     scene.look_on(LONGER_THAN_A_CLAIM_S)
     assert [one.end for one in scene.tenures()] == [NEVER] * 2
     crashed = scene.lab.crash(owner)
-    assert scene.served_elsewhere(owner) == heir
-    took_over(scene, heir, owner, since, CUT_OFF)
+    assert scene.served_elsewhere(owner) == successor
+    took_over(scene, successor, owner, since, CUT_OFF)
     assert scene.shared() == 0
     scene.lab.heal()
     seen = scene.finish()
-    assert seen.nodes == [owner, heir]
+    assert seen.nodes == [owner, successor]
     assert [gap for gap in seen.gaps() if gap.ms > UNNOTICED_MS and gap.end < crashed] == []
     assert seen.outage(crashed).ms < FAILOVER_MS
 
@@ -221,54 +229,62 @@ def test_the_owner_crashes_with_zookeepers_leader(scene: Scene) -> None:
         operate(scene, leader, "switchover", GROUP, "--to", leader)
         scene.client.wait_served(SOON_S, by=[leader])
         scene.lab.wait_settled()
-    heir, since = scene.plan["heir"]["node"], time.monotonic_ns()
+    successor, since = scene.plan["successor"]["node"], time.monotonic_ns()
     scene.lab.crash(leader)
-    assert scene.served_elsewhere(leader) == heir
-    took_over(scene, heir, leader, since, CUT_OFF)
+    assert scene.served_elsewhere(leader) == successor
+    took_over(scene, successor, leader, since, CUT_OFF)
     assert scene.shared() == 0
     assert scene.finish().outage(since).ms < FAILOVER_MS
 
 
 def test_a_switchover_goes_where_it_is_told_or_to_the_heir(scene: Scene) -> None:
-    owner, heir, since = scene.client.served_by, scene.plan["heir"]["node"], time.monotonic_ns()
-    third = another(scene, owner, heir)
+    owner, successor, since = (
+        scene.client.served_by,
+        scene.plan["successor"]["node"],
+        time.monotonic_ns(),
+    )
+    third = another(scene, owner, successor)
     operate(scene, third, "switchover", GROUP, "--to", third)
     assert scene.served_elsewhere(owner) == third
     took_over(scene, third, owner, since, HANDED_OVER)
     scene.lab.wait_settled()
-    heir, again = scene.plan["heir"]["node"], time.monotonic_ns()
+    successor, again = scene.plan["successor"]["node"], time.monotonic_ns()
     operate(scene, owner, "switchover", GROUP)
-    assert scene.served_elsewhere(third) == heir
-    took_over(scene, heir, third, again, HANDED_OVER)
+    assert scene.served_elsewhere(third) == successor
+    took_over(scene, successor, third, again, HANDED_OVER)
     assert scene.shared() == 0
     seen = scene.finish()
-    assert seen.nodes == [owner, third, heir]
+    assert seen.nodes == [owner, third, successor]
     assert seen.outage().ms < UNNOTICED_MS
 
 
 def test_a_node_on_standby_gives_everything_away_until_it_resumes(scene: Scene) -> None:
-    owner, heir, since = scene.client.served_by, scene.plan["heir"]["node"], time.monotonic_ns()
-    third = another(scene, owner, heir)
+    owner, successor, since = (
+        scene.client.served_by,
+        scene.plan["successor"]["node"],
+        time.monotonic_ns(),
+    )
+    third = another(scene, owner, successor)
     operate(scene, owner, "standby", owner)
-    assert scene.served_elsewhere(owner) == heir
-    took_over(scene, heir, owner, since, HANDED_OVER)
+    assert scene.served_elsewhere(owner) == successor
+    took_over(scene, successor, owner, since, HANDED_OVER)
     scene.lab.wait_status(lambda snapshot: heir_in(snapshot) == third, f"do not name {third} heir")
-    refused = scene.lab.hamgr(heir, "switchover", GROUP, "--to", owner, "--yes")
+    refused = scene.lab.hamgr(successor, "switchover", GROUP, "--to", owner, "--yes")
     assert refused.returncode == 1 and "standby" in refused.stdout + refused.stderr
-    operate(scene, heir, "resume", owner)
+    operate(scene, successor, "resume", owner)
     scene.lab.wait_settled()
-    assert scene.client.served_by == heir, "nothing moves back by itself"
-    operate(scene, heir, "switchover", GROUP, "--to", owner)
-    assert scene.served_elsewhere(heir) == owner
+    assert scene.client.served_by == successor, "nothing moves back by itself"
+    operate(scene, successor, "switchover", GROUP, "--to", owner)
+    assert scene.served_elsewhere(successor) == owner
     assert scene.shared() == 0
     seen = scene.finish()
-    assert seen.nodes == [owner, heir, owner]
+    assert seen.nodes == [owner, successor, owner]
     assert seen.outage().ms < UNNOTICED_MS
 
 
 def heir_in(snapshot: dict[str, Any]) -> str:
     """Return the heir by an agent's plan; empty: none."""
-    return str((snapshot["plan"]["groups"][GROUP]["heir"] or {}).get("node", ""))
+    return str((snapshot["plan"]["groups"][GROUP]["successor"] or {}).get("node", ""))
 
 
 @pytest.mark.long  # ZooKeeper's connections stall for as long as the kernel backs off
@@ -300,7 +316,7 @@ def test_an_orderly_stop_hands_over_while_frames_are_lost(scene: Scene) -> None:
     assert all(tenure.end < NEVER for tenure in scene.tenures(owner))
     took_over(scene, scene.served_elsewhere(owner), owner, since, HANDED_OVER)
     scene.lab.wait_status(
-        lambda snapshot: snapshot["seats"][owner]["state"] == "left",
+        lambda snapshot: snapshot["members"][owner]["state"] == "left",
         f"do not read that {owner} has left",
     )
     assert scene.shared() == 0
@@ -343,14 +359,14 @@ def test_in_maintenance_the_agent_is_restarted_and_the_client_notices_nothing(
 def test_a_second_whole_lab_fails_over_and_the_first_feels_nothing(scene: Scene) -> None:
     first = scene.client.served_by
     with raised("next") as lab, settled(lab) as beside:
-        owner, heir = beside.client.served_by, beside.plan["heir"]["node"]
+        owner, successor = beside.client.served_by, beside.plan["successor"]["node"]
         beside.lab.crash(owner)
-        assert beside.served_elsewhere(owner) == heir
+        assert beside.served_elsewhere(owner) == successor
         noticed_nothing(scene, first)
         with scene.lab.probe() as client:
             client.wait_served(SOON_S, by=[first])
             scene.lab.crash(first)
             client.wait_served(SOON_S, other_than=[first])
-        assert beside.finish().nodes == [owner, heir]
+        assert beside.finish().nodes == [owner, successor]
         assert beside.shared() == 0
     assert traces(scene.lab.spec.name)["namespaces"] != []

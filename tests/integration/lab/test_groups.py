@@ -73,10 +73,10 @@ def test_the_crash_of_one_owner_moves_its_group_and_the_other_feels_nothing(
     move(two, "n2")
     with one.lab.watch() as eyes, one.lab.probe(vips(TWO)[0]) as client:
         client.wait_served(SOON_S, by=["n2"])
-        heir, since = one.plan["heir"]["node"], time.monotonic_ns()
+        successor, since = one.plan["successor"]["node"], time.monotonic_ns()
         one.lab.crash("n1")
-        assert one.served_elsewhere("n1") == heir
-        took_over(one, heir, "n1", since, CUT_OFF)
+        assert one.served_elsewhere("n1") == successor
+        took_over(one, successor, "n1", since, CUT_OFF)
         one.lab.heal()
         noticed_nothing(two._replace(client=client, eyes=eyes), "n2", since)
     assert one.shared() == 0
@@ -89,10 +89,10 @@ def test_the_crash_of_the_owner_of_both_moves_both_each_to_its_own_heir(
     one, two = scenes
     owner = one.client.served_by
     move(two, owner)
-    heirs, since = [scene.plan["heir"]["node"] for scene in scenes], time.monotonic_ns()
+    heirs, since = [scene.plan["successor"]["node"] for scene in scenes], time.monotonic_ns()
     one.lab.crash(owner)
     assert [scene.served_elsewhere(owner) for scene in scenes] == heirs
-    for scene, heir in zip(scenes, heirs, strict=True):
-        took_over(scene, heir, owner, since, CUT_OFF)
+    for scene, successor in zip(scenes, heirs, strict=True):
+        took_over(scene, successor, owner, since, CUT_OFF)
         assert scene.finish().outage(since).ms < FAILOVER_MS
     assert one.shared() == 0

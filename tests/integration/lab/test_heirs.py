@@ -48,10 +48,13 @@ class Pair(NamedTuple):
     def heirs(self) -> dict[str, str]:
         """Return the heir of each group; empty while it has none that has power."""
         found = {
-            name: (scene.plan["heir"] or {"node": ""})["node"]
+            name: (scene.plan["successor"] or {"node": ""})["node"]
             for name, scene in self.groups.items()
         }
-        return {name: "" if heir in self.lab.faults.off else heir for name, heir in found.items()}
+        return {
+            name: "" if successor in self.lab.faults.off else successor
+            for name, successor in found.items()
+        }
 
     def way(self, name: str, since: Instant) -> list[str]:
         """Return the nodes that have had a group's address since then, in order."""
@@ -98,8 +101,8 @@ def test_both_survive_the_crash_of_any_node_and_then_of_another(
     ways = {name: [node] for name, node in HOME.items()}
     for crashed in (first, second):
         wait(lambda: all(pair.heirs().values()), pair.heirs)
-        for name, heir in pair.heirs().items():
-            ways[name] += [heir] if ways[name][-1] == crashed else []
+        for name, successor in pair.heirs().items():
+            ways[name] += [successor] if ways[name][-1] == crashed else []
         lab.crash(crashed)
         for name, scene in pair.groups.items():
             scene.client.wait_served(SOON_S, by=ways[name][-1:])

@@ -105,11 +105,11 @@ def never_two_at_once(scene: Scene, since: Instant) -> bool:
 def test_after_a_crash_the_heirs_promote_has_a_higher_epoch_and_nobodys_wish(scene: Scene) -> None:
     owner, plan, since = scene.client.served_by, scene.plan, time.monotonic_ns()
     scene.lab.crash(owner)
-    assert scene.served_elsewhere(owner) == plan["heir"]["node"]
+    assert scene.served_elsewhere(owner) == plan["successor"]["node"]
     (promote,) = runs(scene, "promote", since)
     assert (promote.node, promote.epoch, promote.planned) == (
-        plan["heir"]["node"],
-        plan["heir"]["epoch"],
+        plan["successor"]["node"],
+        plan["successor"]["epoch"],
         False,
     )
     assert promote.epoch > plan["holder"]["epoch"]
@@ -127,7 +127,7 @@ def test_a_switchover_demotes_the_old_before_it_promotes_the_new(scene: Scene) -
     target = scene.served_elsewhere(owner)
     (demote,), (promote,) = runs(scene, "demote", since), runs(scene, "promote", since)
     assert (demote.node, demote.epoch) == (owner, plan["holder"]["epoch"])
-    assert (promote.node, promote.epoch) == (target, plan["heir"]["epoch"])
+    assert (promote.node, promote.epoch) == (target, plan["successor"]["epoch"])
     assert demote.planned and promote.planned
     assert (promote.facts["from"], promote.facts["to"]) == (owner, target)
     assert last_address(scene, owner)[1] < demote.begin, "the address leaves first"
@@ -154,16 +154,20 @@ def test_a_monitor_that_fails_is_mended_on_the_spot_first_and_moves_the_group_th
 def test_a_promote_that_fails_on_the_heir_is_tried_again_and_then_the_third_serves(
     fresh: Scene,
 ) -> None:
-    owner, heir, since = fresh.client.served_by, fresh.plan["heir"]["node"], time.monotonic_ns()
-    third = another(fresh, owner, heir)
-    fresh.lab.hook(heir, "promote", FAIL)
+    owner, successor, since = (
+        fresh.client.served_by,
+        fresh.plan["successor"]["node"],
+        time.monotonic_ns(),
+    )
+    third = another(fresh, owner, successor)
+    fresh.lab.hook(successor, "promote", FAIL)
     fresh.lab.crash(owner)
     fresh.client.wait_served(LONG_S, by=[third])
     tries = runs(fresh, "promote", since)
-    assert [run.node for run in tries] == [heir, heir, third]
+    assert [run.node for run in tries] == [successor, successor, third]
     assert [run.ok for run in tries] == [False, False, True]
     assert never_two_at_once(fresh, since)
-    assert heir not in [tenure.node for tenure in fresh.eyes.tenures(VIP)]
+    assert successor not in [tenure.node for tenure in fresh.eyes.tenures(VIP)]
     assert fresh.finish().nodes == [owner, third]
 
 
@@ -208,7 +212,7 @@ def test_while_a_demote_hangs_nothing_starts_elsewhere_and_status_says_why(scene
     wait_run(scene, "demote", since, owner, count=2)
     shown = group_on(scene, owner)
     assert shown["phase"] == "stopping" and shown["done"] < plan["holder"]["epoch"]
-    assert shown["services"][0]["why"] == "no answer in 2 s"
+    assert shown["services"][0]["reason"] == "no answer in 2 s"
     told = f"diary of app is demoting on {owner}: no answer in 2 s"
     assert told in scene.lab.hamgr(owner, "status").stdout
     assert runs(scene, "promote", since) == []
@@ -225,19 +229,23 @@ def test_while_a_demote_hangs_nothing_starts_elsewhere_and_status_says_why(scene
 def test_an_agent_killed_while_it_promotes_leaves_nothing_behind_and_another_promotes(
     scene: Scene,
 ) -> None:
-    owner, heir, since = scene.client.served_by, scene.plan["heir"]["node"], time.monotonic_ns()
-    scene.lab.hook(heir, "promote", HANG)
+    owner, successor, since = (
+        scene.client.served_by,
+        scene.plan["successor"]["node"],
+        time.monotonic_ns(),
+    )
+    scene.lab.hook(successor, "promote", HANG)
     ask_for_switchover(scene, owner)
-    stuck = wait_run(scene, "promote", since, heir)
-    scene.lab.kill_agent(heir)
-    target = scene.client.wait_served(SOON_S, other_than=[heir])
+    stuck = wait_run(scene, "promote", since, successor)
+    scene.lab.kill_agent(successor)
+    target = scene.client.wait_served(SOON_S, other_than=[successor])
     promote = wait_run(scene, "promote", since, target, ended=True)
     assert promote.ok and promote.epoch > stuck.epoch
-    assert [run.end for run in runs(scene, "promote", since, heir)] == [NEVER]
-    assert heir not in [tenure.node for tenure in scene.eyes.tenures(VIP)]
+    assert [run.end for run in runs(scene, "promote", since, successor)] == [NEVER]
+    assert successor not in [tenure.node for tenure in scene.eyes.tenures(VIP)]
     restarted = time.monotonic_ns()
-    scene.lab.start_agent(heir)
-    cleaned = wait_run(scene, "demote", restarted, heir, ended=True)
+    scene.lab.start_agent(successor)
+    cleaned = wait_run(scene, "demote", restarted, successor, ended=True)
     assert cleaned.ok and cleaned.epoch == 0
     assert scene.shared() == 0
 

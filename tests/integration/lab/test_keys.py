@@ -151,7 +151,7 @@ def test_a_bad_key_file_is_refused_in_words_and_the_old_keys_stay(lab: Lab) -> N
     right, keys = file.read_text(), shown(lab, serving)
     with settled(lab) as scene:
         try:
-            for text, mode, why in (
+            for text, mode, reason in (
                 ("not a key\n", 0o600, "is not made of hex digits"),
                 ("", 0o600, "0 keys"),
                 (right, 0o644, "run chmod 600"),
@@ -161,8 +161,8 @@ def test_a_bad_key_file_is_refused_in_words_and_the_old_keys_stay(lab: Lab) -> N
                 file.chmod(mode)
                 reload(lab, node)
                 wait(
-                    lambda why=why: any(
-                        why in line and line.endswith("; the keys in use stay")
+                    lambda reason=reason: any(
+                        reason in line and line.endswith("; the keys in use stay")
                         for line in lab.nodes[node].tail(AGENT).splitlines()
                     )
                 )

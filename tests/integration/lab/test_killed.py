@@ -149,12 +149,12 @@ def test_the_next_agent_knows_where_the_one_was_that_was_killed_in_this_step(
     scene: Scene, step: str
 ) -> None:
     lab, (action, service) = scene.lab, step.split()
-    owner, heir, since = scene.client.served_by, heir_of(scene), time.monotonic_ns()
-    victim = heir if step in UP else owner
+    owner, successor, since = scene.client.served_by, heir_of(scene), time.monotonic_ns()
+    victim = successor if step in UP else owner
     other = another(scene, victim)
     with never_twice(lab):
         hold(lab, victim, action, service)
-        hand_over(lab, "app", heir)
+        hand_over(lab, "app", successor)
         wait(lambda: is_held(lab, victim, action, service, since), lambda: did(lab, victim, since))
         if step in UP and service in AGENTS:
             act_unheard(lab, victim, service)

@@ -139,7 +139,7 @@ def test_what_runs_everywhere_outlives_a_lapse_and_standby_empties_a_node(pair: 
     lab, since = pair.lab, time.monotonic_ns()
     assert [states(lab, node, "lb")["lbs"] for node in NODES] == ["started"] * 3
     lab.isolate("n3")
-    wait(lambda: standing(lab, "n3") in ("", "joining", "lapsed"), lambda: standing(lab, "n3"))
+    wait(lambda: standing(lab, "n3") in ("", "joining", "expired"), lambda: standing(lab, "n3"))
     wait_said(lab, "n1", "it fell silent, and was declared dead", "why-not", "lb", "n3")
     lab.heal()
     assert moves(lab, since, "lb") == []
@@ -224,7 +224,7 @@ def test_in_a_failover_too_a_group_waits_for_what_it_requires_and_says_so(pair: 
     lab, since = pair.lab, time.monotonic_ns()
     wait(
         lambda: all(
-            (scene.plan["heir"] or {"node": ""})["node"] == "n3"
+            (scene.plan["successor"] or {"node": ""})["node"] == "n3"
             for scene in (pair.app._replace(group="db"), pair.app._replace(group="web"))
         ),
         lambda: pair.app.plan,
@@ -236,11 +236,15 @@ def test_in_a_failover_too_a_group_waits_for_what_it_requires_and_says_so(pair: 
         "web shall be on n3, and is not up yet: db is not active\n"
     )
     assert moves(lab, since, "web") == []
-    why = "dbs is being started, for more than "
+    reason = "dbs is being started, for more than "
     for node in ("n2", "n3"):
-        wait_said(lab, node, f"db shall be on n3, and is not up yet: {why}", "why-not", "db", "n3")
+        wait_said(
+            lab, node, f"db shall be on n3, and is not up yet: {reason}", "why-not", "db", "n3"
+        )
         told = said(lab, node, "explain", "db")
-        assert f"n3: {why}" in told and "db shall be on n3: " in told and "runs there" not in told
+        assert (
+            f"n3: {reason}" in told and "db shall be on n3: " in told and "runs there" not in told
+        )
     lab.mend_hooks()
     wait(lambda: there(lab, "n3", "webs", "web"), lambda: states(lab, "n3", "web"))
     assert max(run.end for run in ended(lab, "dbs", "start", since, "n3")) < min(

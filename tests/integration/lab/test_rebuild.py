@@ -64,7 +64,7 @@ def rebuilt(lab: Lab, scene: Scene) -> None:
     assert "rebuild: done: plan " in done.stdout
     lab.wait_settled()
     assert scene.plan["holder"] == before, "under its own epoch, as before"
-    assert scene.plan["heir"]["epoch"] > before["epoch"]
+    assert scene.plan["successor"]["epoch"] > before["epoch"]
     wait(lambda: status(lab)["health"] == "healthy")
 
 
@@ -84,8 +84,8 @@ def test_a_restored_copy_is_not_believed_and_a_node_that_died_has_to_be_vouched_
     lab: Lab,
 ) -> None:
     with settled(lab) as scene:
-        owner, heir = scene.client.served_by, scene.plan["heir"]["node"]
-        third = next(node for node in lab.nodes if node not in (owner, heir))
+        owner, successor = scene.client.served_by, scene.plan["successor"]["node"]
+        third = next(node for node in lab.nodes if node not in (owner, successor))
         copies = {}
         lab.zookeeper_down()
         for node in lab.nodes:
@@ -94,7 +94,7 @@ def test_a_restored_copy_is_not_believed_and_a_node_that_died_has_to_be_vouched_
             shutil.copytree(folder, copy)
         lab.zookeeper_up()
         lab.wait_settled()
-        moved = lab.hamgr(owner, "switchover", "app", "--to", heir, "--yes")
+        moved = lab.hamgr(owner, "switchover", "app", "--to", successor, "--yes")
         assert moved.returncode == 0, moved.stdout + moved.stderr
         lab.wait_settled()
         since = time.monotonic_ns()
@@ -109,17 +109,17 @@ def test_a_restored_copy_is_not_believed_and_a_node_that_died_has_to_be_vouched_
         for folder in folders:
             back(folder)
         lab.zookeeper_up(*(node for node in lab.nodes if node != third))
-        wait(lambda: "its plan has revision" in problems(lab, heir))
-        refused = lab.hamgr(heir, "rebuild", "--yes")
+        wait(lambda: "its plan has revision" in problems(lab, successor))
+        refused = lab.hamgr(successor, "rebuild", "--yes")
         assert refused.returncode == 1
         assert f"{third} is not heard: see that it is powered off, and say so (--down {third})" in (
             refused.stdout
         )
-        done = lab.hamgr(heir, "rebuild", "--down", third, "--yes")
+        done = lab.hamgr(successor, "rebuild", "--down", third, "--yes")
         assert done.returncode == 0, done.stdout + done.stderr
         lab.heal()
         assert not scene.told(since, Code.STARTING, Code.STOPPING)
-        assert scene.client.served_by == heir
+        assert scene.client.served_by == successor
         assert scene.shared() == 0
 
 
@@ -134,10 +134,10 @@ def test_data_that_is_in_order_is_not_rebuilt(lab: Lab) -> None:
 
 def test_after_a_rebuild_a_crash_is_survived_as_before(lab: Lab) -> None:
     with settled(lab) as scene:
-        owner, heir = scene.client.served_by, scene.plan["heir"]["node"]
+        owner, successor = scene.client.served_by, scene.plan["successor"]["node"]
         since = time.monotonic_ns()
         lab.crash(owner)
-        assert scene.served_elsewhere(owner) == heir
-        took_over(scene, heir, owner, since, CUT_OFF)
+        assert scene.served_elsewhere(owner) == successor
+        took_over(scene, successor, owner, since, CUT_OFF)
         lab.heal()
         assert scene.shared() == 0

@@ -64,8 +64,8 @@ def test_a_balancer_is_mended_in_order_and_loses_the_address_if_it_does_not_stop
     lab, owner, since = scene.lab, scene.client.served_by, time.monotonic_ns()
     lab.hook(owner, "stop", FAIL, "door")
     (here(lab, owner) / "lb-door").unlink()
-    heir = scene.served_elsewhere(owner)
-    assert why_not(lab, heir, "lb", owner).startswith("door does not stop: exit status 1")
+    successor = scene.served_elsewhere(owner)
+    assert why_not(lab, successor, "lb", owner).startswith("door does not stop: exit status 1")
     lab.mend_hooks()
     wait(lambda: there(lab, owner, "proxy"), lambda: did(lab, owner, since, "lb"))
     assert [*dict.fromkeys(did(lab, owner, since, "lb"))] == [

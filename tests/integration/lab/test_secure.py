@@ -66,21 +66,25 @@ def lab() -> Iterator[Lab]:
 
 
 def test_a_crash_and_a_switchover_go_as_they_do_elsewhere(scene: Scene) -> None:
-    owner, heir, since = scene.client.served_by, scene.plan["heir"]["node"], time.monotonic_ns()
+    owner, successor, since = (
+        scene.client.served_by,
+        scene.plan["successor"]["node"],
+        time.monotonic_ns(),
+    )
     scene.lab.crash(owner)
-    assert scene.served_elsewhere(owner) == heir
-    took_over(scene, heir, owner, since, CUT_OFF)
+    assert scene.served_elsewhere(owner) == successor
+    took_over(scene, successor, owner, since, CUT_OFF)
     scene.lab.heal()
     crashed = scene.finish()
-    assert crashed.nodes == [owner, heir]
+    assert crashed.nodes == [owner, successor]
     assert crashed.outage().ms < FAILOVER_MS
     with scene.lab.probe() as client:
-        client.wait_served(10, by=[heir])
-        third, again = another(scene, owner, heir), time.monotonic_ns()
+        client.wait_served(10, by=[successor])
+        third, again = another(scene, owner, successor), time.monotonic_ns()
         operate(scene, third, "switchover", GROUP, "--to", third)
         moved = scene._replace(client=client)
-        assert moved.served_elsewhere(heir) == third
-        took_over(moved, third, heir, again, HANDED_OVER)
+        assert moved.served_elsewhere(successor) == third
+        took_over(moved, third, successor, again, HANDED_OVER)
         assert moved.finish().outage().ms < UNNOTICED_MS
     assert scene.shared() == 0
 
@@ -123,7 +127,7 @@ def test_who_has_no_user_reads_every_record_and_writes_none(scene: Scene) -> Non
         root,
         f"{root}/plan",
         f"{root}/leader",
-        f"{root}/seats/n1",
+        f"{root}/members/n1",
         f"{root}/sessions/n2",
         f"{root}/history/1",
     }

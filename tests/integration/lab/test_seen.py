@@ -137,11 +137,16 @@ def test_netlink_messages_are_read(address: str) -> None:
 
 
 def snapshot(*, switch: bool = True, **changes: object) -> dict[str, object]:
-    group = {"holder": {"node": "n1"}, "heir": {"node": "n2"}, "leaving": [], "handover": False}
+    group = {
+        "holder": {"node": "n1"},
+        "successor": {"node": "n2"},
+        "revoked": [],
+        "handover": False,
+    }
     whole: dict[str, object] = {
         "zookeeper": True,
-        "zookeeper_why": "",
-        "lease": "member",
+        "zookeeper_reason": "",
+        "lease": "online",
         "voters": ["n1"],
         "peers": [],
         "plan": {"revision": 3, "groups": {"app": group | dict(changes.pop("app", {}))}},
@@ -156,30 +161,30 @@ def snapshot(*, switch: bool = True, **changes: object) -> dict[str, object]:
         ({"n1": snapshot(), "n2": snapshot()}, ""),
         ({"n1": None, "n2": snapshot()}, "n1: the agent does not answer"),
         ({"n1": snapshot(switch=False)}, "n1: has no dead-man's switch"),
-        ({"n1": snapshot(lease="claimed")}, "n1: lives on no credits, but is claimed"),
+        ({"n1": snapshot(lease="zk-lease")}, "n1: lives on no credits, but is claimed"),
         (
-            {"n1": snapshot(zookeeper=False, zookeeper_why="refused")},
+            {"n1": snapshot(zookeeper=False, zookeeper_reason="refused")},
             "n1: not connected to ZooKeeper: refused",
         ),
         (
-            {"n1": snapshot(peers=[{"node": "n3", "credited": True, "accused_by": ["n2"]}])},
+            {"n1": snapshot(peers=[{"node": "n3", "acked": True, "suspected_by": ["n2"]}])},
             "n1: n3 is accused by n2",
         ),
         (
-            {"n1": snapshot(peers=[{"node": "n3", "credited": False, "accused_by": []}])},
+            {"n1": snapshot(peers=[{"node": "n3", "acked": False, "suspected_by": []}])},
             "n1: does not credit n3",
         ),
         (
             {
                 "n1": snapshot(
-                    voters=["n3"], peers=[{"node": "n3", "credited": False, "accused_by": []}]
+                    voters=["n3"], peers=[{"node": "n3", "acked": False, "suspected_by": []}]
                 )
             },
             "",
         ),
-        ({"n1": snapshot(app={"heir": None})}, "n1: app has no heir"),
+        ({"n1": snapshot(app={"successor": None})}, "n1: app has no heir"),
         ({"n1": snapshot(app={"holder": None})}, "n1: app has no holder"),
-        ({"n1": snapshot(app={"leaving": [{}]})}, "n1: app is on its way"),
+        ({"n1": snapshot(app={"revoked": [{}]})}, "n1: app is on its way"),
         ({"n1": snapshot(plan=None)}, "n1: there is no plan for app"),
         (
             {"n1": snapshot(), "n2": snapshot(plan={"revision": 2, "groups": {}})},
@@ -241,8 +246,8 @@ def test_a_lab_is_abandoned_when_nobody_is_left_to_take_it_down(tmp_path: Path) 
 
 
 def test_a_demo_in_which_zookeeper_is_not_missed_says_so(monkeypatch: pytest.MonkeyPatch) -> None:
-    def never(lab: Lab, reached: object, within_s: float, why: Callable[[], str]) -> None:
-        raise LabError(why())
+    def never(lab: Lab, reached: object, within_s: float, reason: Callable[[], str]) -> None:
+        raise LabError(reason())
 
     monkeypatch.setattr(Lab, "_wait", never)
     monkeypatch.setattr(Lab, "wait_settled", lambda lab: None)
@@ -258,7 +263,7 @@ def told(at: int, reason: Code, **facts: object) -> dict[str, object]:
         "fields": {},
         "effects": [
             ["SendHeartbeat", {}],
-            ["Report", {"reason": reason.value, "group": "", "facts": facts}],
+            ["Log", {"reason": reason.value, "group": "", "facts": facts}],
         ],
     }
 
@@ -269,11 +274,11 @@ def test_a_timeline_and_its_phases_add_up_to_the_outage() -> None:
     recorders = {
         "n2": [
             told(500, Code.SUSPECTED, peer="n1", silence_ms=350),
-            told(1290, Code.SUSPECTED, peer="n1", incarnation=1, round=1, silence_ms=350),
-            told(1294, Code.PEER_SUSPECTS, peer="n3", accused="n1", incarnation=1, round=1),
-            told(1296, Code.STARTING, epoch=2, why="n1 is blocked"),
+            told(1290, Code.SUSPECTED, peer="n1", incarnation=1, generation=1, silence_ms=350),
+            told(1294, Code.PEER_SUSPECTS, peer="n3", accused="n1", incarnation=1, generation=1),
+            told(1296, Code.STARTING, epoch=2, reason="n1 is blocked"),
         ],
-        "n3": [told(1285, Code.SUSPECTED, peer="n1", incarnation=1, round=1, silence_ms=350)],
+        "n3": [told(1285, Code.SUSPECTED, peer="n1", incarnation=1, generation=1, silence_ms=350)],
     }
     passed = passage(gap, [tenure], recorders, (990 * MILLISECOND, "power cut"))
     assert passed.phases == {
@@ -301,7 +306,7 @@ def test_a_timeline_and_its_phases_add_up_to_the_outage() -> None:
 def test_a_switchover_has_a_timeline_and_phases_of_its_own() -> None:
     gap = Gap(1000 * MILLISECOND, 1004 * MILLISECOND, "n1", "n2")
     tenure = watch.Tenure("n2", "10.77.1.100", 1003 * MILLISECOND, NEVER)
-    leaves = [told(1001, Code.STOPPING, epoch=1, why="handover")]
+    leaves = [told(1001, Code.STOPPING, epoch=1, reason="handover")]
     asked = (995 * MILLISECOND, "asked for")
     passed = passage(gap, [], {"n1": leaves}, asked)
     assert passed.phases == {}
@@ -311,7 +316,7 @@ def test_a_switchover_has_a_timeline_and_phases_of_its_own() -> None:
         [tenure],
         {
             "n1": [*leaves, told(1001, Code.STOPPED, epoch=1)],
-            "n2": [told(1002, Code.STARTING, epoch=2, why="n1 said done")],
+            "n2": [told(1002, Code.STARTING, epoch=2, reason="n1 said done")],
         },
         asked,
     )
@@ -332,7 +337,7 @@ def test_a_late_watcher_costs_no_phase(
     recorders = {
         "n2": [
             told(1290, Code.SUSPECTED, peer="n1", silence_ms=350),
-            told(1296, Code.STARTING, epoch=2, why="n1 is blocked"),
+            told(1296, Code.STARTING, epoch=2, reason="n1 is blocked"),
         ]
     }
     passed = passage(gap, [tenure], recorders, (990 * MILLISECOND, "power cut"))

@@ -117,16 +117,17 @@ def heir_of(scene: Scene, lasting: bool = False) -> str:
 
     One that lasts is the best: another one is replaced in time.
     """
-    owner, heir = scene.client.served_by, [""]
+    owner, successor = scene.client.served_by, [""]
 
     def named() -> bool:
-        heir[0] = (scene.plan["heir"] or {"node": ""})["node"]
-        return heir[0] != "" and (
-            not lasting or f"if {owner} dies: {heir[0]}" in said(scene.lab, owner, "explain", "app")
+        successor[0] = (scene.plan["successor"] or {"node": ""})["node"]
+        return successor[0] != "" and (
+            not lasting
+            or f"if {owner} dies: {successor[0]}" in said(scene.lab, owner, "explain", "app")
         )
 
     wait(named, lambda: said(scene.lab, owner, "explain", "app"))
-    return heir[0]
+    return successor[0]
 
 
 def running(scene: Scene, node: str) -> set[str]:
@@ -187,16 +188,16 @@ def test_a_switchover_stops_in_reverse_and_starts_in_order(scene: Scene) -> None
 def test_after_a_crash_the_heir_starts_all_of_it_and_nobody_else_does_a_thing(
     scene: Scene, crashed: set[str]
 ) -> None:
-    owner, heir, since = scene.client.served_by, heir_of(scene), time.monotonic_ns()
+    owner, successor, since = scene.client.served_by, heir_of(scene), time.monotonic_ns()
     scene.lab.crash(owner)
     crashed.add(owner)
-    assert out(scene, owner, heir) in GONE
+    assert out(scene, owner, successor) in GONE
     assert runs(scene.lab, "disk", "start", since) == [], "stop_within has not passed yet"
-    assert scene.served_elsewhere(owner) == heir
-    assert did(scene.lab, heir, since) == UP
-    assert did(scene.lab, another(scene, owner, heir), since) == []
+    assert scene.served_elsewhere(owner) == successor
+    assert did(scene.lab, successor, since) == UP
+    assert did(scene.lab, another(scene, owner, successor), since) == []
     scene.lab.heal()
-    all_on(scene, heir)
+    all_on(scene, successor)
     assert did(scene.lab, owner, since) == ["start data", "start queue"], "replicas alone"
     assert scene.shared() == 0
 
@@ -204,7 +205,11 @@ def test_after_a_crash_the_heir_starts_all_of_it_and_nobody_else_does_a_thing(
 def test_what_fails_is_restarted_with_what_follows_it_and_beyond_the_limit_the_group_moves(
     scene: Scene,
 ) -> None:
-    owner, heir, since = scene.client.served_by, heir_of(scene, lasting=True), time.monotonic_ns()
+    owner, successor, since = (
+        scene.client.served_by,
+        heir_of(scene, lasting=True),
+        time.monotonic_ns(),
+    )
     (here(scene.lab, owner) / "work.state").unlink()
     wait(
         lambda: did(scene.lab, owner, since) == ["stop work", "start work"],
@@ -238,7 +243,7 @@ def test_what_fails_is_restarted_with_what_follows_it_and_beyond_the_limit_the_g
     assert "queue failed: exit status 1: it does not run" in said(
         scene.lab, target, "explain", "app"
     )
-    assert target == heir
+    assert target == successor
     assert "stop disk" in did(scene.lab, owner, again)
     assert did(scene.lab, target, since) == UP
     assert never_two(scene, "disk", since)
@@ -272,9 +277,9 @@ def test_what_starts_nowhere_is_explained_and_starts_once_it_can(scene: Scene) -
     for name in scene.lab.nodes:
         scene.lab.hook(name, "start", FAIL, "disk")
     ask_for_switchover(scene, others[0])
-    why = "disk failed 2 times: exit status 1: start shall fail on"
+    reason = "disk failed 2 times: exit status 1: start shall fail on"
     wait(
-        lambda: any(why in said(scene.lab, name, "explain", "app") for name in others),
+        lambda: any(reason in said(scene.lab, name, "explain", "app") for name in others),
         lambda: [said(scene.lab, name, "explain", "app") for name in others],
     )
     assert scene.client.served_by == ""
@@ -336,22 +341,26 @@ def kill_main(scene: Scene, node: str) -> None:
 def test_a_unit_that_is_killed_is_restarted_with_what_follows_and_the_next_time_the_group_moves(
     scene: Scene,
 ) -> None:
-    owner, heir, since = scene.client.served_by, heir_of(scene, lasting=True), time.monotonic_ns()
+    owner, successor, since = (
+        scene.client.served_by,
+        heir_of(scene, lasting=True),
+        time.monotonic_ns(),
+    )
     kill_main(scene, owner)
     wait(lambda: did(scene.lab, owner, since) == AGAIN, lambda: did(scene.lab, owner, since))
     all_on(scene, owner)
     assert noticed(scene.lab, owner, "cache", since) == ["failed: killed by SIGKILL"]
-    assert f"app stays on {owner}: {STAYS}" in said(scene.lab, heir, "explain", "app")
+    assert f"app stays on {owner}: {STAYS}" in said(scene.lab, successor, "explain", "app")
     again = time.monotonic_ns()
     kill_main(scene, owner)
-    assert scene.served_elsewhere(owner) == heir
-    all_on(scene, heir)
+    assert scene.served_elsewhere(owner) == successor
+    all_on(scene, successor)
     assert did(scene.lab, owner, again) == DOWN
-    assert did(scene.lab, heir, since) == UP
-    why = "cache failed 2 times: killed by SIGKILL"
-    assert f"{why} (last resort)" in said(scene.lab, heir, "explain", "app")
-    assert f"app is not to be on {owner}: {why}; only if no other node can have it" in said(
-        scene.lab, heir, "why-not", "app", owner
+    assert did(scene.lab, successor, since) == UP
+    reason = "cache failed 2 times: killed by SIGKILL"
+    assert f"{reason} (last resort)" in said(scene.lab, successor, "explain", "app")
+    assert f"app is not to be on {owner}: {reason}; only if no other node can have it" in said(
+        scene.lab, successor, "why-not", "app", owner
     )
 
 
@@ -369,9 +378,9 @@ def test_a_unit_that_does_not_start_is_tried_again_and_then_the_next_node_has_th
     all_on(scene, final)
     assert did(scene.lab, owner, since)[: len(DOWN)] == DOWN
     assert did(scene.lab, target, since) == [*UP[:4], "stop cache", "start cache", *DOWN[1:]]
-    why = "cache failed 2 times: it failed: a command like ExecStartPre= failed"
-    assert f"{why[:80]} (last resort)" in said(scene.lab, final, "explain", "app")
-    assert f"app is not to be on {target}: {why}" in said(
+    reason = "cache failed 2 times: it failed: a command like ExecStartPre= failed"
+    assert f"{reason[:80]} (last resort)" in said(scene.lab, final, "explain", "app")
+    assert f"app is not to be on {target}: {reason}" in said(
         scene.lab, final, "why-not", "app", target
     )
 
@@ -382,13 +391,13 @@ def test_a_unit_whose_stop_hangs_has_nothing_started_elsewhere_until_it_is_down(
     owner, target, since = scene.client.served_by, heir_of(scene), time.monotonic_ns()
     spoil(scene.lab, owner, "stop", HANGS)
     ask_for_switchover(scene, target)
-    why = "no answer in 2 s: it is deactivating (stop)"
-    told = wait_said(scene.lab, target, f"{owner}: cache does not stop: {why}", "explain", "app")
+    reason = "no answer in 2 s: it is deactivating (stop)"
+    told = wait_said(scene.lab, target, f"{owner}: cache does not stop: {reason}", "explain", "app")
     assert f"{owner} hands over to {target}" in told and f"stays on {owner}" not in told
     assert f"app is on its way to {target}: {owner} hands over, and has yet to stop" in said(
         scene.lab, target, "why-not", "app", target
     )
-    assert why in said(scene.lab, owner, "status")
+    assert reason in said(scene.lab, owner, "status")
     assert {act.node for act in acts(scene.lab, since)} == {owner}
     assert scene.client.served_by == "" and there(scene.lab, owner, "cache")
     mend(scene.lab)

@@ -20,8 +20,8 @@ MODEL_MS = 600.0
 what a busy machine adds."""
 
 
-def heir(snapshot: dict[str, Any]) -> str:
-    planned = snapshot["plan"]["groups"][GROUP]["heir"]
+def successor(snapshot: dict[str, Any]) -> str:
+    planned = snapshot["plan"]["groups"][GROUP]["successor"]
     return str(planned["node"]) if planned is not None else ""
 
 
@@ -38,7 +38,9 @@ def test_who_is_foretold_to_take_over_takes_over() -> None:
         assert scene.plan["holder"]["node"] == owner, "nothing was touched"
         lab.crash(owner)
         assert scene.served_elsewhere(owner) == fate["after"]
-        lab.wait_status(lambda seen: heir(seen) == fate["heir"], "do not name the heir foretold")
+        lab.wait_status(
+            lambda seen: successor(seen) == fate["successor"], "do not name the heir foretold"
+        )
         assert abs(scene.finish().outage().ms - fate["dark_ms"]) < MODEL_MS
         again = lab.hamgr(fate["after"], "simulate", "--zookeeper-down", "--json")
         assert again.returncode == 0, again.stdout + again.stderr

@@ -78,8 +78,8 @@ def test_a_process_that_wakes_without_a_lease_puts_nothing_back(lan):
     assert a.silent(within_s=1.2), "a renewal and the removal it has slept through were due"
     assert not lan.has("a", V4[0]) and not lan.has("a", V6[0])
     a.tell("add", "g", 2, "none")
-    failed = a.event("AddressesClaimed", ok=False)
-    assert "lease" in failed["why"] and not lan.has("a", V4[0])
+    failed = a.event("AddressesAdded", ok=False)
+    assert "lease" in failed["reason"] and not lan.has("a", V4[0])
 
 
 def test_renewal_ends_with_the_lease(lan):
@@ -138,8 +138,8 @@ def test_a_withdrawal_is_not_taken_for_a_removal_by_others(lan):
     a = VipHost(lan, "a", g=[V4, V6])
     a.claim()
     a.tell("reclaim", "g")
-    a.event("AddressesWithdrawn", ok=True)
-    a.event("AddressesClaimed", epoch=2, ok=True)
+    a.event("AddressesRemoved", ok=True)
+    a.event("AddressesAdded", epoch=2, ok=True)
     assert a.silent(within_s=0.3), "the kernel tells of the removal only now"
 
 
@@ -216,7 +216,7 @@ def test_maintenance_makes_lifetimes_unlimited_and_ends_with_what_is_there(lan):
     restarted = VipHost(lan, "a", g=[V4, V6])
     assert restarted.tell("clean", ["g"]) is None
     restarted.tell("unpin", "g", 1)
-    restarted.event("AddressesClaimed", group="g", epoch=1, ok=True)
+    restarted.event("AddressesAdded", group="g", epoch=1, ok=True)
     assert lan.ip("a", "address show dev eth0").count("valid_lft 2sec") == 2
 
 
@@ -242,7 +242,7 @@ def test_maintenance_begins_when_the_kernel_lets_it_and_not_after_its_end(lan):
         assert not unlimited(lan, V4) and not unlimited(lan, V6)
     a.tell("may_change_addresses", True)
     a.tell("unpin", "h", 1)
-    a.event("AddressesClaimed", group="h", ok=True)
+    a.event("AddressesAdded", group="h", ok=True)
     eventually(lambda: unlimited(lan, V4))
     assert a.silent(within_s=0.6) and not unlimited(lan, V6)
 
@@ -254,8 +254,8 @@ def test_maintenance_cannot_end_with_an_address_that_is_gone(lan):
     lan.ip("a", f"address del {V4[0]}/32 dev eth0")
     assert a.silent(within_s=0.3), "in maintenance nothing is put back"
     a.tell("unpin", "g", 1)
-    failed = a.event("AddressesClaimed", ok=False)
-    assert V4[0] in failed["why"] and not lan.has("a", V6[0])
+    failed = a.event("AddressesAdded", ok=False)
+    assert V4[0] in failed["reason"] and not lan.has("a", V6[0])
 
 
 def test_the_switch_can_withdraw_with_the_messages_it_was_given(lan):

@@ -57,8 +57,8 @@ def test_frozen_between_the_decision_to_claim_and_the_kernel(lan, owners):
     frozen_until_another_took_over(lan, a, b)
     a.thaw()
     a.result()
-    failed = a.event("AddressesClaimed", epoch=1, ok=False)
-    assert "lease" in failed["why"]
+    failed = a.event("AddressesAdded", epoch=1, ok=False)
+    assert "lease" in failed["reason"]
     has_nothing_and_says_nothing(lan, a, b)
 
 

@@ -40,8 +40,8 @@ def test_a_conflict_is_found_before_the_claim(lan, vip):
     squat(lan, "b", vip)
     a = VipHost(lan, "a", g=[vip])
     a.tell("add", "g", 1, "before")
-    failed = a.event("AddressesClaimed", group="g", epoch=1, ok=False)
-    assert lan.mac("b") in failed["why"] and vip[0] in failed["why"]
+    failed = a.event("AddressesAdded", group="g", epoch=1, ok=False)
+    assert lan.mac("b") in failed["reason"] and vip[0] in failed["reason"]
     assert not lan.has("a", vip[0]) and a.silent(within_s=0.3)
 
 
@@ -50,7 +50,7 @@ def test_a_probe_without_an_answer_ends_in_the_claim(lan, vip):
     begin = time.monotonic()
     a.tell("add", "g", 1, "before")
     assert not lan.has("a", vip[0]), "the wire is asked first"
-    claimed = a.event("AddressesClaimed", group="g", epoch=1, ok=True)
+    claimed = a.event("AddressesAdded", group="g", epoch=1, ok=True)
     assert claimed["at"] - begin >= 0.24 and lan.has("a", vip[0])
 
 
@@ -58,8 +58,8 @@ def test_a_probe_can_be_cut_short(lan):
     a = VipHost(lan, "a", g=[V4])
     a.tell("add", "g", 1, "before")
     a.tell("remove", "g", 1)
-    a.event("AddressesClaimed", epoch=1, ok=False)
-    a.event("AddressesWithdrawn", epoch=1, ok=True)
+    a.event("AddressesAdded", epoch=1, ok=False)
+    a.event("AddressesRemoved", epoch=1, ok=True)
     assert a.silent(within_s=0.5) and not lan.has("a", V4[0])
 
 
@@ -67,7 +67,7 @@ def test_beside_the_claim_a_conflict_is_reported_and_answered(lan, vip):
     squat(lan, "b", vip)
     a = VipHost(lan, "a", g=[vip])
     a.tell("add", "g", 1, "beside")
-    a.event("AddressesClaimed", ok=True)
+    a.event("AddressesAdded", ok=True)
     rival = a.event("AddressesDisturbed", group="g", what="rival")
     assert lan.mac("b") in rival["detail"] and lan.has("a", vip[0])
 
@@ -151,20 +151,20 @@ def test_a_rival_through_ones_own_second_interface_is_none(lan):
     second_interface(lan)
     a = VipHost(lan, "a", g=[V4])
     a.tell("add", "g", 1, "beside")
-    a.event("AddressesClaimed", ok=True)
+    a.event("AddressesAdded", ok=True)
     assert a.silent(within_s=1.5)
 
 
 def test_loss_of_the_link_is_reported_at_once_and_its_return_when_it_lasts(lan):
     a = VipHost(lan, "a", g=[V4, V6])
     lan.unplug("a")
-    a.event("ConditionChanged", group="g", ok=False, why="eth0 has no carrier")
+    a.event("ConditionChanged", group="g", ok=False, reason="eth0 has no carrier")
     lan.plug("a")
     plugged = time.monotonic()
     back = a.event("ConditionChanged", group="g", ok=True)
-    assert back["at"] - plugged > 0.9 and "no carrier" in back["why"]
+    assert back["at"] - plugged > 0.9 and "no carrier" in back["reason"]
     lan.ip("a", "link set eth0 down")
-    a.event("ConditionChanged", group="g", ok=False, why="eth0 is down")
+    a.event("ConditionChanged", group="g", ok=False, reason="eth0 is down")
 
 
 def test_a_flapping_link_is_reported_once(lan):
@@ -187,9 +187,9 @@ def test_a_flapping_link_is_reported_once(lan):
 def test_no_interface_in_the_subnet_is_told_with_the_remedy(lan):
     a = VipHost(lan, "a", g=[("192.0.2.100", 24, None)])
     told = a.event("ConditionChanged", group="g", ok=False)
-    assert "192.0.2.0/24" in told["why"] and "name the interface" in told["why"]
+    assert "192.0.2.0/24" in told["reason"] and "name the interface" in told["reason"]
     a.tell("add", "g", 1, "none")
-    assert "192.0.2.0/24" in a.event("AddressesClaimed", ok=False)["why"]
+    assert "192.0.2.0/24" in a.event("AddressesAdded", ok=False)["reason"]
     lan.ip("a", "address add 192.0.2.1/24 dev eth0")
     a.event("interfaces")
     a.event("ConditionChanged", group="g", ok=True)
@@ -212,7 +212,7 @@ def replace_interface(lan: Segment, a: VipHost) -> None:
     """Another eth0: another index, another MAC."""
     lan.ip("switch", "link del port-a")
     gone = a.event("ConditionChanged", ok=False)
-    assert "eth0 is gone" in gone["why"] or "down" in gone["why"]
+    assert "eth0 is gone" in gone["reason"] or "down" in gone["reason"]
     lan.ip("switch", "link add port-a type veth peer name eth0 netns " + lan.namespace("a"))
     lan.ip("switch", "link set port-a master br0 up")
     lan.ip("a", "link set eth0 up")
@@ -368,5 +368,5 @@ def test_an_address_that_the_kernel_refuses_leaves_none_of_the_group(lan):
     lan.run("a", "sh", "-c", "echo 1 > /proc/sys/net/ipv6/conf/eth0/disable_ipv6")
     a = VipHost(lan, "a", g=[V4, (V6[0], 64, "eth0")])
     a.tell("add", "g", 1, "none")
-    failed = a.event("AddressesClaimed", ok=False)
-    assert V6[0] in failed["why"] and not lan.has("a", V4[0])
+    failed = a.event("AddressesAdded", ok=False)
+    assert V6[0] in failed["reason"] and not lan.has("a", V4[0])

@@ -80,12 +80,12 @@ class VipHost:
     def claim(self, group: str = "g", epoch: int = 1, probe: str = "none") -> dict[str, Any]:
         """Claim, and wait until it is done."""
         self.tell("add", group, epoch, probe)
-        return self.event("AddressesClaimed", group=group, epoch=epoch, ok=True)
+        return self.event("AddressesAdded", group=group, epoch=epoch, ok=True)
 
     def withdraw(self, group: str = "g", epoch: int = 1) -> dict[str, Any]:
         """Withdraw, and wait until it is done."""
         self.tell("remove", group, epoch)
-        return self.event("AddressesWithdrawn", group=group, epoch=epoch, ok=True)
+        return self.event("AddressesRemoved", group=group, epoch=epoch, ok=True)
 
     def _read(self) -> None:
         assert self.process.stdout is not None

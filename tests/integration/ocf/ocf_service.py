@@ -14,7 +14,7 @@ from hamgr.drivers.ocf import LocalAttributes, OcfDriver, ResourceAgent
 from hamgr.drivers.ocf.agent import OCF_ROOT
 from hamgr.model.effects import RunService
 from hamgr.model.events import AttributeChanged, Event, ServiceAnswered, ServiceScored
-from hamgr.model.types import SECOND, Found
+from hamgr.model.types import SECOND, ObservedState
 from tests.support.netns import PATIENCE_S
 
 LONG = 60 * SECOND
@@ -74,7 +74,7 @@ class Service:
         self.start(action, within, active)
         return await self.answer()
 
-    async def found(self, action: str = "probe", active: bool = True) -> tuple[bool, Found]:
+    async def found(self, action: str = "probe", active: bool = True) -> tuple[bool, ObservedState]:
         """Return whether a probe or monitor is content, and what it finds."""
         told = await self.run(action, active=active)
         return told.ok, told.found

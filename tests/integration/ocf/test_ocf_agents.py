@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from hamgr.drivers.ocf import ResourceAgent
-from hamgr.model.types import SECOND, Found
+from hamgr.model.types import SECOND, ObservedState
 from tests.integration.ocf.ocf_service import Service, serve
 from tests.support.netns import Segment, eventually
 from tests.unit.drivers.test_hook import written
@@ -33,17 +33,17 @@ async def killed(pid: int) -> None:
 
 async def lives(service: Service) -> None:
     """A whole life, as every agent must have it (OCF resource agent API, section 3.4)."""
-    assert await service.found() == (True, Found.STOPPED)
+    assert await service.found() == (True, ObservedState.STOPPED)
     assert (await service.run("stop")).ok, "what does not run is stopped"
     for _ in range(2):
         told = await service.run("start")
         assert told.ok, told
-        assert await service.found("monitor") == (True, Found.STARTED)
-    assert await service.found() == (True, Found.STARTED)
+        assert await service.found("monitor") == (True, ObservedState.STARTED)
+    assert await service.found() == (True, ObservedState.STARTED)
     for _ in range(2):
         told = await service.run("stop")
         assert told.ok, told
-        assert await service.found("monitor") == (False, Found.STOPPED)
+        assert await service.found("monitor") == (False, ObservedState.STOPPED)
 
 
 def test_dummy_lives(tmp_path: Path) -> None:
@@ -55,9 +55,9 @@ def test_a_dummy_that_went_is_noticed_with_words(tmp_path: Path) -> None:
         assert (await service.run("start")).ok
         (tmp_path / "state").unlink()
         told = await service.run("monitor")
-        assert (told.ok, told.found, told.why) == (
+        assert (told.ok, told.found, told.reason) == (
             False,
-            Found.STOPPED,
+            ObservedState.STOPPED,
             "not running (exit status 7)",
         )
 
@@ -67,7 +67,7 @@ def test_a_dummy_that_went_is_noticed_with_words(tmp_path: Path) -> None:
 def test_a_dummy_that_takes_too_long_is_ended(tmp_path: Path) -> None:
     async def then(service: Service) -> None:
         told = await service.run("start", SECOND)
-        assert not told.ok and told.why.startswith("no answer in 1 s")
+        assert not told.ok and told.reason.startswith("no answer in 1 s")
 
     serve(tmp_path, dummy(tmp_path, op_sleep="60"), then)
 
@@ -77,8 +77,8 @@ def test_a_file_system_for_one_node_is_not_mounted_everywhere(tmp_path: Path) ->
 
     async def then(service: Service) -> None:
         told = await service.run("start")
-        assert (told.ok, told.found) == (False, Found.ABSENT)
-        assert "NOT cluster-aware" in told.why
+        assert (told.ok, told.found) == (False, ObservedState.ABSENT)
+        assert "NOT cluster-aware" in told.reason
 
     (tmp_path / "disk").touch()
     serve(
@@ -102,18 +102,18 @@ def test_a_file_system_for_one_node_is_not_mounted_everywhere(tmp_path: Path) ->
 
 def test_stateful_is_promoted_and_demoted_and_scores_itself(tmp_path: Path) -> None:
     async def then(service: Service) -> None:
-        assert await service.found() == (True, Found.STOPPED)
+        assert await service.found() == (True, ObservedState.STOPPED)
         assert (await service.run("start")).ok
-        assert await service.found("monitor", active=False) == (True, Found.STARTED)
-        assert await service.found("monitor", active=True) == (False, Found.STARTED)
+        assert await service.found("monitor", active=False) == (True, ObservedState.STARTED)
+        assert await service.found("monitor", active=True) == (False, ObservedState.STARTED)
         assert (await service.run("promote")).ok
-        assert await service.found("monitor", active=True) == (True, Found.PROMOTED)
-        assert await service.found("monitor", active=False) == (False, Found.PROMOTED)
-        assert await service.found() == (True, Found.PROMOTED)
+        assert await service.found("monitor", active=True) == (True, ObservedState.PROMOTED)
+        assert await service.found("monitor", active=False) == (False, ObservedState.PROMOTED)
+        assert await service.found() == (True, ObservedState.PROMOTED)
         assert (await service.run("demote")).ok
-        assert await service.found() == (True, Found.STARTED)
+        assert await service.found() == (True, ObservedState.STARTED)
         assert (await service.run("stop")).ok
-        assert await service.found() == (True, Found.STOPPED)
+        assert await service.found() == (True, ObservedState.STOPPED)
         assert [one.score for one in service.scores] == [5, 10, 5, -1]
         assert "start" in notified(tmp_path) and "promote" in notified(tmp_path)
 
@@ -161,17 +161,17 @@ def on_node(lan: Segment, tmp_path: Path, parameters: dict[str, str], then) -> N
 
 
 async def starts(service: Service) -> None:
-    assert await service.found() == (True, Found.STOPPED)
+    assert await service.found() == (True, ObservedState.STOPPED)
     for _ in range(2):
         told = await service.run("start")
         assert told.ok, told
-    assert await service.found("monitor") == (True, Found.STARTED)
+    assert await service.found("monitor") == (True, ObservedState.STARTED)
 
 
 async def stops(service: Service) -> None:
     for _ in range(2):
         assert (await service.run("stop")).ok
-    assert await service.found() == (True, Found.STOPPED)
+    assert await service.found() == (True, ObservedState.STOPPED)
 
 
 def test_an_address_comes_and_goes(lan: Segment, tmp_path: Path) -> None:
@@ -194,11 +194,11 @@ def test_an_address_comes_and_goes(lan: Segment, tmp_path: Path) -> None:
     ],
 )
 def test_wrong_parameters_are_told_by_the_agent(
-    lan: Segment, tmp_path: Path, parameters: dict[str, str], why: str
+    lan: Segment, tmp_path: Path, parameters: dict[str, str], reason: str
 ) -> None:
     async def then(service: Service) -> None:
         told = await service.run("start")
-        assert (told.ok, told.why) == (False, why)
+        assert (told.ok, told.reason) == (False, reason)
 
     on_node(lan, tmp_path, parameters, then)
 
@@ -259,7 +259,9 @@ def test_a_server_lives(tmp_path: Path, agent) -> None:
     serve(tmp_path, agent(tmp_path), lives)
 
 
-@pytest.mark.parametrize("agent, found", [(nginx, Found.STOPPED), (haproxy, Found.FAILED)])
+@pytest.mark.parametrize(
+    "agent, found", [(nginx, ObservedState.STOPPED), (haproxy, ObservedState.FAILED)]
+)
 def test_a_server_that_dies_is_noticed_and_started_again(tmp_path: Path, agent, found) -> None:
     """The agent "anything" takes a process file without its process for a failure."""
 
@@ -271,7 +273,7 @@ def test_a_server_that_dies_is_noticed_and_started_again(tmp_path: Path, agent, 
         (tmp_path / "web.sock").unlink(missing_ok=True)  # a port would be free by itself
         assert await service.found("monitor") == (False, found)
         assert (await service.run("start")).ok
-        assert await service.found("monitor") == (True, Found.STARTED)
+        assert await service.found("monitor") == (True, ObservedState.STARTED)
         assert (await service.run("stop")).ok
 
     serve(tmp_path, agent(tmp_path), then)
@@ -281,8 +283,8 @@ def test_a_server_with_a_wrong_configuration_says_why(tmp_path: Path) -> None:
     async def then(service: Service) -> None:
         (tmp_path / "conf").write_text("nonsense;")
         told = await service.run("start")
-        assert not told.ok and told.why.startswith("not installed here (exit status 5): ")
-        assert 'unknown directive "nonsense"' in told.why
+        assert not told.ok and told.reason.startswith("not installed here (exit status 5): ")
+        assert 'unknown directive "nonsense"' in told.reason
 
     serve(tmp_path, nginx(tmp_path), then)
 
@@ -290,7 +292,7 @@ def test_a_server_with_a_wrong_configuration_says_why(tmp_path: Path) -> None:
 def test_a_server_that_is_not_installed_cannot_run_here(tmp_path: Path) -> None:
     async def then(service: Service) -> None:
         told = await service.run("probe")
-        assert (told.ok, told.found) == (True, Found.STOPPED)
+        assert (told.ok, told.found) == (True, ObservedState.STOPPED)
         assert not (await service.run("start")).ok
 
     serve(

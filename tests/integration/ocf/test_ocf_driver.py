@@ -11,7 +11,7 @@ from hamgr.attributes.store import Lifetime
 from hamgr.drivers.ocf import ClusterTopology, ResourceAgent, ServiceLocations
 from hamgr.drivers.ocf.results import interpret
 from hamgr.drivers.registry import agents
-from hamgr.model.types import MILLISECOND, SECOND, Found
+from hamgr.model.types import MILLISECOND, SECOND, ObservedState
 from tests.integration.ocf.ocf_service import GROUP, NODE, SERVICE, Service, serve, write_agent
 from tests.unit.config.files import reading
 from tests.unit.config.test_services import HOOK
@@ -30,55 +30,67 @@ HANGS = "trap '' TERM; echo $$ >{0}/pid; while :; do sleep 1; done"
 @pytest.mark.parametrize(
     "code, ok, found, why",
     [
-        (0, True, Found.STARTED, ""),
-        (7, True, Found.STOPPED, ""),
-        (8, True, Found.PROMOTED, ""),
-        (190, True, Found.STARTED, "runs, but degraded (exit status 190): slow"),
-        (191, True, Found.PROMOTED, "promoted, but degraded (exit status 191): slow"),
-        (5, True, Found.STOPPED, "not installed here (exit status 5): slow"),
-        (1, False, Found.FAILED, "failed (exit status 1): slow"),
-        (2, True, Found.STOPPED, "cannot work with these parameters here (exit status 2): slow"),
-        (4, False, Found.FAILED, "not permitted here (exit status 4): slow"),
-        (6, False, Found.FAILED, "wrongly configured (exit status 6): slow"),
-        (9, False, Found.FAILED, "failed while promoted (exit status 9): slow"),
-        (55, False, Found.FAILED, "exit status 55: slow"),
-        (-9, False, Found.UNKNOWN, "killed by SIGKILL: slow"),
+        (0, True, ObservedState.STARTED, ""),
+        (7, True, ObservedState.STOPPED, ""),
+        (8, True, ObservedState.PROMOTED, ""),
+        (190, True, ObservedState.STARTED, "runs, but degraded (exit status 190): slow"),
+        (191, True, ObservedState.PROMOTED, "promoted, but degraded (exit status 191): slow"),
+        (5, True, ObservedState.STOPPED, "not installed here (exit status 5): slow"),
+        (1, False, ObservedState.FAILED, "failed (exit status 1): slow"),
+        (
+            2,
+            True,
+            ObservedState.STOPPED,
+            "cannot work with these parameters here (exit status 2): slow",
+        ),
+        (4, False, ObservedState.FAILED, "not permitted here (exit status 4): slow"),
+        (6, False, ObservedState.FAILED, "wrongly configured (exit status 6): slow"),
+        (9, False, ObservedState.FAILED, "failed while promoted (exit status 9): slow"),
+        (55, False, ObservedState.FAILED, "exit status 55: slow"),
+        (-9, False, ObservedState.UNKNOWN, "killed by SIGKILL: slow"),
     ],
 )
-def test_a_probe_finds(code: int, ok: bool, found: Found, why: str) -> None:
+def test_a_probe_finds(code: int, ok: bool, found: ObservedState, reason: str) -> None:
     told = interpret("probe", CommandResult(code, "", "slow\n"), promotable=True, active=False)
-    assert (told.ok, told.found, told.why) == (ok, found, why)
+    assert (told.ok, told.found, told.reason) == (ok, found, reason)
     assert told.unable is (code in (2, 5))
 
 
 @pytest.mark.parametrize(
     "code, active, promotable, ok, found, why",
     [
-        (0, True, False, True, Found.STARTED, ""),
-        (8, True, False, True, Found.STARTED, ""),
-        (8, True, True, True, Found.PROMOTED, ""),
-        (0, False, True, True, Found.STARTED, ""),
-        (191, True, True, True, Found.PROMOTED, "promoted, but degraded (exit status 191): x"),
-        (0, True, True, False, Found.STARTED, "runs, but is not promoted: x"),
-        (8, False, True, False, Found.PROMOTED, "is promoted, and should not be: x"),
-        (7, True, True, False, Found.STOPPED, "not running (exit status 7): x"),
-        (1, True, True, False, Found.FAILED, "failed (exit status 1): x"),
-        (5, True, False, False, Found.FAILED, "not installed here (exit status 5): x"),
+        (0, True, False, True, ObservedState.STARTED, ""),
+        (8, True, False, True, ObservedState.STARTED, ""),
+        (8, True, True, True, ObservedState.PROMOTED, ""),
+        (0, False, True, True, ObservedState.STARTED, ""),
+        (
+            191,
+            True,
+            True,
+            True,
+            ObservedState.PROMOTED,
+            "promoted, but degraded (exit status 191): x",
+        ),
+        (0, True, True, False, ObservedState.STARTED, "runs, but is not promoted: x"),
+        (8, False, True, False, ObservedState.PROMOTED, "is promoted, and should not be: x"),
+        (7, True, True, False, ObservedState.STOPPED, "not running (exit status 7): x"),
+        (1, True, True, False, ObservedState.FAILED, "failed (exit status 1): x"),
+        (5, True, False, False, ObservedState.FAILED, "not installed here (exit status 5): x"),
         (
             3,
             True,
             False,
             True,
-            Found.UNKNOWN,
+            ObservedState.UNKNOWN,
             "the agent does not know this action (exit status 3): x",
         ),
     ],
 )
 def test_a_monitor_is_content(
-    code: int, active: bool, promotable: bool, ok: bool, found: Found, why: str
+    code: int, active: bool, promotable: bool, ok: bool, found: ObservedState, reason: str
 ) -> None:
     told = interpret("monitor", CommandResult(code, "", "x"), promotable, active)
-    assert (told.ok, told.found, told.why) == (ok, found, why)
+    assert (told.ok, told.found, told.reason) == (ok, found, reason)
 
 
 @pytest.mark.parametrize(
@@ -93,13 +105,19 @@ def test_actions_are_done(action: str, done: set[int]) -> None:
 @pytest.mark.parametrize("action", ["start", "promote", "stop"])
 def test_some_ends_say_that_trying_again_is_no_use(action: str) -> None:
     ends = {code: interpret(action, CommandResult(code), True, True).found for code in range(10)}
-    assert {code for code, found in ends.items() if found is Found.ABSENT} == {2, 3, 4, 5, 6}
+    assert {code for code, found in ends.items() if found is ObservedState.ABSENT} == {
+        2,
+        3,
+        4,
+        5,
+        6,
+    }
 
 
 def test_the_agents_own_reason_is_told() -> None:
     output = "INFO: starting\nocf-exit-reason:no x\nERROR: no x\nERROR: no y\nINFO: bye\n"
     told = interpret("start", CommandResult(5, "", output), False, True)
-    assert told.why == "not installed here (exit status 5): no x / no y"
+    assert told.reason == "not installed here (exit status 5): no x / no y"
 
 
 # ---- what an agent is given
@@ -223,7 +241,7 @@ def test_one_that_runs_everywhere_is_told_so(tmp_path: Path) -> None:
     peers = ClusterTopology(
         nodes=("n1", "n2", "n3"), online=("n1", "n2"), of=lambda *_: ServiceLocations()
     )
-    found = environment(tmp_path, replace(THING, everywhere=True), "start", peers)
+    found = environment(tmp_path, replace(THING, clone=True), "start", peers)
     meta = {name.removeprefix("OCF_RESKEY_CRM_meta_"): value for name, value in found.items()}
     assert (meta["clone_max"], meta["clone_node_max"], meta["notify"]) == ("3", "1", "false")
     assert not {"promotable", "promoted_max"} & meta.keys()
@@ -291,7 +309,7 @@ def test_without_notify_it_is_told_nothing(tmp_path: Path) -> None:
 def test_a_notify_that_hangs_leaves_half_of_the_time_to_the_action(tmp_path: Path) -> None:
     async def then(thing: Service) -> None:
         told = await thing.run("promote", 2 * SECOND)
-        assert (told.ok, told.why) == (True, "promoted")
+        assert (told.ok, told.reason) == (True, "promoted")
 
     serve(
         tmp_path,
@@ -308,7 +326,7 @@ def test_a_notify_that_hangs_leaves_half_of_the_time_to_the_action(tmp_path: Pat
 
 def test_the_timeout_that_is_named_is_that_of_the_file(tmp_path: Path) -> None:
     async def then(thing: Service) -> None:
-        assert (await thing.run("promote", SECOND)).why == "no answer in 1 s"
+        assert (await thing.run("promote", SECOND)).reason == "no answer in 1 s"
 
     serve(tmp_path, PROMOTABLE, then, write_agent(tmp_path, "exec sleep 1000"))
 
@@ -319,7 +337,7 @@ def test_one_that_is_cancelled_while_it_is_told_is_never_started(tmp_path: Path)
         await written(tmp_path / "told")
         thing.driver.cancel(run)
         told = await thing.answer()
-        assert (told.ok, told.why) == (False, "cancelled") and not (tmp_path / "done").exists()
+        assert (told.ok, told.reason) == (False, "cancelled") and not (tmp_path / "done").exists()
         assert (await thing.run("probe")).ok
 
     serve(
@@ -338,7 +356,7 @@ def test_one_that_is_cancelled_while_it_is_told_is_never_started(tmp_path: Path)
 def test_one_that_is_cancelled_at_once_is_never_started(tmp_path: Path) -> None:
     async def then(thing: Service) -> None:
         thing.driver.cancel(thing.start("start"))
-        assert (await thing.answer()).why == "cancelled"
+        assert (await thing.answer()).reason == "cancelled"
         assert not (tmp_path / "done").exists()
 
     serve(tmp_path, THING, then, write_agent(tmp_path, f"touch {tmp_path}/done"))
@@ -350,7 +368,11 @@ def test_one_that_hangs_is_killed_at_its_timeout(tmp_path: Path, action: str) ->
         thing.start(action, 300 * MILLISECOND)
         pid = int(await written(tmp_path / "pid"))
         told = await thing.answer()
-        assert (told.ok, told.found, told.why) == (False, Found.UNKNOWN, "no answer in 0.3 s")
+        assert (told.ok, told.found, told.reason) == (
+            False,
+            ObservedState.UNKNOWN,
+            "no answer in 0.3 s",
+        )
         await dies(pid)
 
     serve(tmp_path, THING, then, write_agent(tmp_path, HANGS.format(tmp_path)))
@@ -362,7 +384,7 @@ def test_closing_kills_what_runs_and_starts_nothing_more(tmp_path: Path) -> None
         pid = int(await written(tmp_path / "pid"))
         await thing.driver.close()
         told = await thing.answer()
-        assert (told.ok, told.why) == (False, "the agent ends")
+        assert (told.ok, told.reason) == (False, "the agent ends")
         await dies(pid)
         assert thing.answers.empty() and not (tmp_path / "done").exists()
 
@@ -408,15 +430,17 @@ def test_an_agent_that_is_not_there_is_stopped_and_cannot_run(tmp_path: Path) ->
     async def then(thing: Service) -> None:
         told = await thing.run("probe")
         path = tmp_path / "root" / "resource.d" / "test" / "thing"
-        assert (told.ok, told.found) == (True, Found.STOPPED)
-        assert told.why == (
+        assert (told.ok, told.found) == (True, ObservedState.STOPPED)
+        assert told.reason == (
             f"not installed here (exit status 5): cannot run {path}: No such file or directory"
         )
-        assert await thing.found() == (True, Found.STOPPED)
-        assert [(one.score, one.why) for one in thing.scores] == [(-1000000, told.why)], "once"
+        assert await thing.found() == (True, ObservedState.STOPPED)
+        assert [(one.score, one.reason) for one in thing.scores] == [(-1000000, told.reason)], (
+            "once"
+        )
         assert not (await thing.run("start")).ok
         write_agent(tmp_path, "exit 7")
-        assert await thing.found() == (True, Found.STOPPED)
+        assert await thing.found() == (True, ObservedState.STOPPED)
         assert [one.score for one in thing.scores] == [-1000000, 0]
 
     serve(tmp_path, THING, then, tmp_path / "root")
@@ -426,7 +450,7 @@ def test_what_has_no_agent_is_answered_for(tmp_path: Path) -> None:
     async def then(thing: Service) -> None:
         thing.driver.configure({})
         told = await thing.run("start")
-        assert (told.ok, told.why) == (False, "no resource agent is configured")
+        assert (told.ok, told.reason) == (False, "no resource agent is configured")
 
     serve(tmp_path, THING, then, write_agent(tmp_path, ""))
 
@@ -434,7 +458,7 @@ def test_what_has_no_agent_is_answered_for(tmp_path: Path) -> None:
 def test_a_mistake_of_the_drivers_own_is_answered_for(tmp_path: Path) -> None:
     async def then(thing: Service) -> None:
         told = await thing.run("start")
-        assert not told.ok and told.why.startswith("the driver has failed: AttributeError(")
+        assert not told.ok and told.reason.startswith("the driver has failed: AttributeError(")
 
     wrong: dict[str, str] = {"port": 80}  # type: ignore[dict-item]
     serve(
@@ -448,8 +472,8 @@ def test_a_mistake_of_the_drivers_own_is_answered_for(tmp_path: Path) -> None:
 def test_only_the_end_of_a_long_output_is_told(tmp_path: Path) -> None:
     async def then(thing: Service) -> None:
         told = await thing.run("start")
-        assert not told.ok and told.why.startswith("failed (exit status 1): ")
-        assert told.why.endswith("noise / last words") and len(told.why) < 400
+        assert not told.ok and told.reason.startswith("failed (exit status 1): ")
+        assert told.reason.endswith("noise / last words") and len(told.reason) < 400
 
     serve(
         tmp_path,
@@ -464,7 +488,7 @@ def test_what_could_not_run_and_was_started_all_the_same_can_run(tmp_path: Path)
 
     async def then(thing: Service) -> None:
         thing.attributes.set("n1", "master-crm-app", "7", Lifetime.REBOOT)
-        assert (await thing.run("probe")).found is Found.STOPPED
+        assert (await thing.run("probe")).found is ObservedState.STOPPED
         assert thing.scores[-1].score == -1000000
         (tmp_path / "disk").touch()
         assert (await thing.run("start")).ok

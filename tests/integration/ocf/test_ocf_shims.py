@@ -191,7 +191,7 @@ def test_what_is_no_score_keeps_the_node_from_being_promoted(tmp_path: Path) -> 
     async def then(thing: Service) -> None:
         await thing.shim("crm_attribute", "-l", "forever", "-n", "master-crm-app", "-v", "7")
         await thing.shim("crm_attribute", "-p", "-v", "high")
-        assert [(one.score, one.why) for one in thing.scores] == [
+        assert [(one.score, one.reason) for one in thing.scores] == [
             (7, ""),
             (-1000000, "promotion score 'high' is no number"),
         ]

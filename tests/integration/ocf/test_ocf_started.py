@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 
 from hamgr.drivers.ocf import ResourceAgent
-from hamgr.model.types import Found
+from hamgr.model.types import ObservedState
 from tests.integration.ocf.ocf_service import GROUP, SERVICE, Service, serve, write_agent
 
 pytestmark = pytest.mark.real
@@ -39,10 +39,12 @@ def test_what_only_its_former_parameters_find_goes_by_them_until_it_is_stopped(
             await goes_on(service)
 
     async def goes_on(service: Service) -> None:
-        assert await service.found() == await service.found("monitor") == (True, Found.STARTED)
+        assert (
+            await service.found() == await service.found("monitor") == (True, ObservedState.STARTED)
+        )
         assert old.exists() and not new.exists()
         assert (await service.run("stop")).ok
-        assert await service.found() == (True, Found.STOPPED)
+        assert await service.found() == (True, ObservedState.STOPPED)
         assert (await service.run("start")).ok
         assert new.exists() and not old.exists()
 
@@ -59,9 +61,9 @@ def test_it_is_looked_for_with_new_parameters_once_and_not_at_each_monitor(tmp_p
     async def then(service: Service) -> None:
         assert (await service.run("start")).ok
         service.driver.configure({KEY: thing(tmp_path / "new")})
-        assert await service.found("monitor") == (True, Found.STARTED)
+        assert await service.found("monitor") == (True, ObservedState.STARTED)
         known = len(log.read_text().splitlines())
-        assert await service.found("monitor") == (True, Found.STARTED)
+        assert await service.found("monitor") == (True, ObservedState.STARTED)
         assert len(log.read_text().splitlines()) == known + 1
 
     serve(tmp_path, thing(tmp_path / "old"), then, root)
@@ -74,7 +76,7 @@ def test_parameters_with_which_the_agent_fails_take_nothing_from_what_runs(tmp_p
     async def then(service: Service) -> None:
         assert (await service.run("start")).ok
         service.driver.configure({KEY: thing(tmp_path / "new", "none")})
-        assert await service.found("monitor") == (True, Found.STARTED)
+        assert await service.found("monitor") == (True, ObservedState.STARTED)
         assert (await service.run("stop")).ok
         assert not old.exists()
 
@@ -87,13 +89,13 @@ def test_others_are_used_at_once_and_what_has_gone_is_forgotten(tmp_path: Path) 
     async def then(service: Service) -> None:
         assert (await service.run("start")).ok
         service.driver.configure({KEY: thing(file, "blue")})
-        assert await service.found("monitor") == (True, Found.STARTED)
+        assert await service.found("monitor") == (True, ObservedState.STARTED)
         assert file.read_text() == "blue\n"
         file.unlink()
         service.driver.configure({KEY: thing(new)})
-        assert await service.found("monitor") == (False, Found.STOPPED)
+        assert await service.found("monitor") == (False, ObservedState.STOPPED)
         file.touch()  # somebody else's
-        assert await service.found() == (True, Found.STOPPED)
+        assert await service.found() == (True, ObservedState.STOPPED)
 
     serve(tmp_path, thing(file), then, root)
 

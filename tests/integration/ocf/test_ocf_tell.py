@@ -8,7 +8,7 @@ import pytest
 
 from hamgr.attributes.store import CLUSTER, Lifetime
 from hamgr.drivers.ocf import ClusterTopology, ResourceAgent, ServiceLocations, notifications
-from hamgr.model.effects import TellReplicas
+from hamgr.model.effects import NotifyReplicas
 from hamgr.model.types import SECOND
 from tests.integration.ocf import ocf_service
 from tests.integration.ocf.ocf_service import GROUP, INSTANCE, SERVICE, Service, write_agent
@@ -28,8 +28,8 @@ echo "$1 $OCF_RESKEY_CRM_meta_notify_type-$OCF_RESKEY_CRM_meta_notify_operation"
 
 def told(
     node: str = "n2", action: str = "promote", epoch: int = 5, group: str = GROUP
-) -> TellReplicas:
-    return TellReplicas(group=group, node=node, action=action, epoch=epoch)
+) -> NotifyReplicas:
+    return NotifyReplicas(group=group, node=node, action=action, epoch=epoch)
 
 
 def serve(

@@ -9,7 +9,7 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from hamgr.model.spec import GroupSpec, Tie
+from hamgr.model.spec import Constraint, GroupSpec
 from hamgr.model.types import GroupName, NodeName
 from hamgr.placement.constraints import decision_order
 from hamgr.placement.model import UNPLACED, PlacementInput
@@ -102,11 +102,11 @@ def _chooses_freely(situation: PlacementInput, here: Places, there: Places) -> s
         alone = alone if name in kept else without(alone, name)
     alone = _barred(alone, first, _left_for_others(situation, first))
     for name in order[: order.index(first)]:
-        if not specs[name].everywhere:
+        if not specs[name].clone:
             alone = _barred(
                 alone, name, [node for node in specs[name].nodes if node not in here[name]]
             )
-    if simulate(alone)[first] != here[first] or specs[first].everywhere:
+    if simulate(alone)[first] != here[first] or specs[first].clone:
         return None
     bound = _barred(
         situation, first, [node for node in specs[first].nodes if node not in here[first]]
@@ -127,7 +127,7 @@ def _left_for_others(situation: PlacementInput, name: GroupName) -> list[NodeNam
 
 
 def _follows(policy: GroupSpec, kept: list[GroupName]) -> bool:
-    return any(tie.mandatory and tie.group in kept for tie in policy.beside)
+    return any(tie.mandatory and tie.group in kept for tie in policy.colocate_with)
 
 
 def _policies(
@@ -140,7 +140,7 @@ def _running_requires_nothing(situation: PlacementInput) -> PlacementInput:
     return _policies(
         situation,
         lambda policy: (
-            replace(policy, requires=())
+            replace(policy, start_after=())
             if situation.groups.get(policy.name, UNPLACED).up
             else policy
         ),
@@ -163,32 +163,38 @@ def _breaks(name: GroupName, specs: dict[GroupName, GroupSpec], now: PlacementIn
         return now.groups.get(group, UNPLACED).up
 
     node = now.groups[name].holder
-    rivals = [tie.group for tie in specs[name].apart if tie.mandatory]
-    rivals += [one.name for one in specs.values() if Tie(name) in one.apart]
-    return any(node not in up(tie.group) for tie in specs[name].beside if tie.mandatory) or any(
-        node in up(rival) for rival in rivals
-    )
+    rivals = [tie.group for tie in specs[name].anti_colocate_with if tie.mandatory]
+    rivals += [one.name for one in specs.values() if Constraint(name) in one.anti_colocate_with]
+    return any(
+        node not in up(tie.group) for tie in specs[name].colocate_with if tie.mandatory
+    ) or any(node in up(rival) for rival in rivals)
 
 
 def _no_advice(situation: PlacementInput) -> PlacementInput:
-    def rules(ties: tuple[Tie, ...]) -> tuple[Tie, ...]:
+    def rules(ties: tuple[Constraint, ...]) -> tuple[Constraint, ...]:
         return tuple(tie for tie in ties if tie.mandatory)
 
     return _policies(
         situation,
-        lambda policy: replace(policy, beside=rules(policy.beside), apart=rules(policy.apart)),
+        lambda policy: replace(
+            policy,
+            colocate_with=rules(policy.colocate_with),
+            anti_colocate_with=rules(policy.anti_colocate_with),
+        ),
     )
 
 
 def _one_target(situation: PlacementInput) -> PlacementInput:
-    return _policies(situation, lambda policy: replace(policy, beside=policy.beside[:1]))
+    return _policies(
+        situation, lambda policy: replace(policy, colocate_with=policy.colocate_with[:1])
+    )
 
 
 def _not_promotable(situation: PlacementInput) -> PlacementInput:
     tied = {
         name
         for policy in situation.specs
-        for tie in (*policy.beside, *policy.apart)
+        for tie in (*policy.colocate_with, *policy.anti_colocate_with)
         for name in (policy.name, tie.group)
     }
     return replace(
@@ -206,24 +212,29 @@ def _followers_barred(situation: PlacementInput) -> PlacementInput:
     """Bar groups that must be with others from where groups that they must be apart from go."""
     places, groups = ours(situation), dict(situation.groups)
     for policy in situation.specs:
-        rivals = [tie.group for tie in policy.apart if tie.mandatory]
-        rivals += [one.name for one in situation.specs if Tie(policy.name) in one.apart]
+        rivals = [tie.group for tie in policy.anti_colocate_with if tie.mandatory]
+        rivals += [
+            one.name for one in situation.specs if Constraint(policy.name) in one.anti_colocate_with
+        ]
         taken = {node: BARRED for rival in rivals for node in places[rival]}
-        if any(tie.mandatory for tie in policy.beside):
+        if any(tie.mandatory for tie in policy.colocate_with):
             state = groups.get(policy.name, UNPLACED)
             groups[policy.name] = replace(state, bans={**taken, **state.bans})
     return replace(situation, groups=groups)
 
 
 def _clones_not_apart(situation: PlacementInput) -> PlacementInput:
-    everywhere = [policy.name for policy in situation.specs if policy.everywhere]
+    everywhere = [policy.name for policy in situation.specs if policy.clone]
     return _policies(
         situation,
         lambda policy: (
             policy
-            if not policy.everywhere
+            if not policy.clone
             else replace(
-                policy, apart=tuple(tie for tie in policy.apart if tie.group not in everywhere)
+                policy,
+                anti_colocate_with=tuple(
+                    tie for tie in policy.anti_colocate_with if tie.group not in everywhere
+                ),
             )
         ),
     )
@@ -237,7 +248,7 @@ def _followers_as_important(situation: PlacementInput) -> PlacementInput:
                 priorities[name] = max(
                     [
                         policy.priority,
-                        *(priorities[tie.group] for tie in policy.beside if tie.mandatory),
+                        *(priorities[tie.group] for tie in policy.colocate_with if tie.mandatory),
                     ]
                 )
     return _policies(situation, lambda one: replace(one, priority=priorities[one.name]))
@@ -248,7 +259,7 @@ def _followers_that_meet(situation: PlacementInput) -> PlacementInput:
     places, smaller = ours(situation), situation
     for policy in situation.specs:
         if not places[policy.name] and any(
-            tie.mandatory and places[tie.group] for tie in policy.beside
+            tie.mandatory and places[tie.group] for tie in policy.colocate_with
         ):
             smaller = without(smaller, policy.name)
     return smaller
@@ -256,7 +267,7 @@ def _followers_that_meet(situation: PlacementInput) -> PlacementInput:
 
 def _nowhere_yet(situation: PlacementInput) -> PlacementInput:
     """Have what runs everywhere up nowhere: then whoever goes with it waits on each node."""
-    everywhere = {policy.name for policy in situation.specs if policy.everywhere}
+    everywhere = {policy.name for policy in situation.specs if policy.clone}
     return replace(
         situation,
         groups={

@@ -122,7 +122,7 @@ class _Cib:
         return is_promotable(self.situation, name)
 
     def _rsc(self, name: GroupName) -> str:
-        clone = self.specs[name].everywhere or self._promotable(name)
+        clone = self.specs[name].clone or self._promotable(name)
         return f"{name}-clone" if clone else name
 
     def _role(self, key: str, name: GroupName) -> dict[str, str]:
@@ -131,14 +131,14 @@ class _Cib:
     def _nodes(self, parent: Element) -> None:
         for number, (name, state) in enumerate(self.situation.nodes.items(), 1):
             node = SubElement(parent, "node", {"id": str(number), "uname": name})
-            if state.ban is not None and state.ban.why == "in standby":
+            if state.ban is not None and state.ban.reason == "in standby":
                 self._set(node, "instance_attributes", {"standby": "on"})
 
     def _resources(self, parent: Element) -> None:
         for policy in sorted(self.situation.specs, key=lambda one: one.name):
             meta = {"priority": str(policy.priority)}
             promotable = self._promotable(policy.name)
-            if policy.everywhere or promotable:
+            if policy.clone or promotable:
                 parent_here = SubElement(parent, "clone", {"id": f"{policy.name}-clone"})
                 self._set(
                     parent_here,
@@ -173,8 +173,8 @@ class _Cib:
 
     def _led(self, policy: GroupSpec) -> bool:
         """Tell whether the order of a group's nodes does not count."""
-        return policy.everywhere or any(
-            tie.mandatory and not self.specs[tie.group].everywhere for tie in policy.beside
+        return policy.clone or any(
+            tie.mandatory and not self.specs[tie.group].clone for tie in policy.colocate_with
         )
 
     def _locations(self, policy: GroupSpec) -> None:
@@ -210,10 +210,10 @@ class _Cib:
         )
 
     def _colocations(self, policy: GroupSpec) -> None:
-        for tie in policy.beside:
+        for tie in policy.colocate_with:
             score = "INFINITY" if tie.mandatory else str(tie.score * SCALE)
             self._colocation(policy.name, tie.group, score)
-        for tie in policy.apart:
+        for tie in policy.anti_colocate_with:
             score = "-INFINITY" if tie.mandatory else str(-tie.score * SCALE)
             first, then = sorted((policy.name, tie.group), key=self.order.index)
             self._colocation(then, first, score)
@@ -233,7 +233,7 @@ class _Cib:
         )
 
     def _orders(self, policy: GroupSpec) -> None:
-        for required in policy.requires:
+        for required in policy.start_after:
             actions = {
                 key: "promote" if self._promotable(name) else "start"
                 for key, name in (("first-action", required), ("then-action", policy.name))
@@ -252,7 +252,7 @@ class _Cib:
 
     def _status(self, parent: Element) -> None:
         for number, (name, state) in enumerate(self.situation.nodes.items(), 1):
-            heard = state.ban is None or state.ban.why == "in standby"
+            heard = state.ban is None or state.ban.reason == "in standby"
             there = SubElement(
                 parent,
                 "node_state",

@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 
 from hamgr.adapters.process import cgroup
-from hamgr.model.types import MILLISECOND, Found
+from hamgr.model.types import MILLISECOND, ObservedState
 from tests.integration.systemd.units import SHORT, Driver, booted, driven, install
 
 pytestmark = pytest.mark.real
@@ -24,18 +24,26 @@ def node(tmp_path_factory):
 def test_a_unit_is_started_watched_and_stopped(node, unit):
     async def then(one: Driver) -> None:
         told = await one.run("probe", unit)
-        assert (told.ok, told.found, told.why) == (True, Found.STOPPED, "inactive (dead)")
+        assert (told.ok, told.found, told.reason) == (
+            True,
+            ObservedState.STOPPED,
+            "inactive (dead)",
+        )
         told = await one.run("start", unit)
-        assert (told.ok, told.why, told.found) == (True, "", Found.STARTED)
+        assert (told.ok, told.reason, told.found) == (True, "", ObservedState.STARTED)
         assert await one.show("ActiveState", unit) == "active"
         for action in ("monitor", "probe", "start"):
             told = await one.run(action, unit)
-            assert (told.ok, told.why, told.found) == (True, "", Found.STARTED)
+            assert (told.ok, told.reason, told.found) == (True, "", ObservedState.STARTED)
         told = await one.run("stop", unit)
-        assert (told.ok, told.why, told.found) == (True, "", Found.STOPPED)
+        assert (told.ok, told.reason, told.found) == (True, "", ObservedState.STOPPED)
         assert await one.show("ActiveState", unit) == "inactive"
         told = await one.run("monitor", unit)
-        assert (told.ok, told.why, told.found) == (False, "inactive (dead)", Found.STOPPED)
+        assert (told.ok, told.reason, told.found) == (
+            False,
+            "inactive (dead)",
+            ObservedState.STOPPED,
+        )
         assert (await one.run("monitor", unit, active=False)).ok
         assert (await one.run("stop", unit)).ok
 
@@ -60,9 +68,9 @@ def test_the_control_groups_of_units_are_known_before_they_run(node):
 def test_a_slow_start_is_over_when_the_unit_says_so(node):
     async def then(one: Driver) -> None:
         one.begin("start", "slow")
-        while (told := await one.run_beside("probe", "slow")).why != "activating (start)":
-            assert told.found is Found.STOPPED
-        assert told.found is Found.FAILED
+        while (told := await one.run_beside("probe", "slow")).reason != "activating (start)":
+            assert told.found is ObservedState.STOPPED
+        assert told.found is ObservedState.FAILED
         one.touch("go-slow.service")
         assert (await one.answer()).ok
         assert (await one.run("stop", "slow")).ok
@@ -71,7 +79,7 @@ def test_a_slow_start_is_over_when_the_unit_says_so(node):
 
 
 @pytest.mark.parametrize(
-    ("unit", "why"),
+    ("unit", "reason"),
     [
         ("exits", "it failed: exit status 7"),
         ("crashes", "it failed: killed by SIGSEGV"),
@@ -103,10 +111,10 @@ def test_a_slow_start_is_over_when_the_unit_says_so(node):
         ("no name", "no name.service is no name of a unit"),
     ],
 )
-def test_why_a_unit_does_not_start_is_told(node, unit, why):
+def test_why_a_unit_does_not_start_is_told(node, unit, reason):
     async def then(one: Driver) -> None:
         told = await one.run("start", unit)
-        assert (told.ok, told.why) == (False, why)
+        assert (told.ok, told.reason) == (False, reason)
         told = await one.run("stop", unit)
         assert told.ok or unit == "no name"
 
@@ -115,8 +123,8 @@ def test_why_a_unit_does_not_start_is_told(node, unit, why):
 
 def test_a_unit_that_is_started_too_often_says_so(node):
     async def then(one: Driver) -> None:
-        assert (await one.run("start", "often")).why == "it failed: exit status 1"
-        assert (await one.run("start", "often")).why == (
+        assert (await one.run("start", "often")).reason == "it failed: exit status 1"
+        assert (await one.run("start", "often")).reason == (
             "systemd did not try: it was started too often in a short time (StartLimitBurst=)"
         )
 
@@ -126,10 +134,10 @@ def test_a_unit_that_is_started_too_often_says_so(node):
 def test_a_masked_unit_is_stopped_and_cannot_be_started(node):
     async def then(one: Driver) -> None:
         told = await one.run("start", "masked")
-        assert (told.ok, told.why) == (False, "masked.service is masked")
+        assert (told.ok, told.reason) == (False, "masked.service is masked")
         assert (await one.run("stop", "masked")).ok
         told = await one.run("probe", "masked")
-        assert (told.ok, told.found) == (True, Found.STOPPED)
+        assert (told.ok, told.found) == (True, ObservedState.STOPPED)
 
     (node.root / "etc/systemd/system/masked.service").symlink_to("/dev/null")
     driven(node, then, "masked")
@@ -142,7 +150,7 @@ def test_a_unit_whose_file_is_gone_can_still_be_stopped(node):
         await one.ctl("daemon-reload")
         assert (await one.run("monitor", "gone")).ok
         assert (await one.run("stop", "gone")).ok
-        assert (await one.run("start", "gone")).why == "gone.service is not-found"
+        assert (await one.run("start", "gone")).reason == "gone.service is not-found"
 
     install(node, {"gone": "ExecStart=/bin/sleep 1000"})
     driven(node, then, "gone")
@@ -163,9 +171,9 @@ def test_other_types_of_units_are_started_and_stopped_too(node, unit, text):
         guard = (node.inside / f"run/systemd/system/{unit}.d/50-hamgr.conf").read_text()
         assert "Before=hamgr.service" in guard and "Restart" not in guard
         assert (await one.run("start", unit)).ok
-        assert (await one.run("monitor", unit)).found is Found.STARTED
+        assert (await one.run("monitor", unit)).found is ObservedState.STARTED
         await one.ctl("stop", unit)
-        assert (await one.change()).why == "stopped by somebody else"
+        assert (await one.change()).reason == "stopped by somebody else"
         assert (await one.run("stop", unit)).ok
         await one.ctl("stop", "simple.service")
 
@@ -177,7 +185,7 @@ def test_other_types_of_units_are_started_and_stopped_too(node, unit, text):
 def test_a_unit_cannot_be_promoted(node, action):
     async def then(one: Driver) -> None:
         told = await one.run(action, "simple")
-        assert not told.ok and told.why.startswith(f"the driver systemd has no action {action}")
+        assert not told.ok and told.reason.startswith(f"the driver systemd has no action {action}")
 
     driven(node, then, "simple")
 
@@ -194,12 +202,12 @@ def test_a_start_that_hangs_is_given_up_and_not_called_stopped(node, by):
         if by == "cancel":
             one.units.cancel(run)
         told = await one.answer()
-        assert (told.ok, told.why) == (
+        assert (told.ok, told.reason) == (
             False,
             {"timeout": "no answer in 0.3 s: it is activating (start)", "cancel": "cancelled"}[by],
         )
         told = await one.run("probe", "hangs")
-        assert (told.found, told.why) == (Found.FAILED, "activating (start)")
+        assert (told.found, told.reason) == (ObservedState.FAILED, "activating (start)")
         assert "hangs.service" not in await one.ctl("list-jobs")
         assert (await one.run("stop", "hangs")).ok
         assert await one.show("ActiveState", "hangs") == "inactive"
@@ -228,7 +236,7 @@ def test_a_stop_that_systemd_has_to_end_with_sigkill_is_a_stop(node):
         assert (await one.run("start", "stubborn")).ok
         await one.appears("up-stubborn.service")
         told = await one.run("stop", "stubborn")
-        assert (told.ok, told.found) == (True, Found.STOPPED)
+        assert (told.ok, told.found) == (True, ObservedState.STOPPED)
         assert await one.show("Result", "stubborn") == "timeout"
 
     driven(node, then, "stubborn")
@@ -239,14 +247,14 @@ def test_processes_that_outlive_their_unit_keep_it_from_being_stopped(node):
         assert (await one.run("start", "leaves")).ok
         await one.appears("up-leaves.service")
         told = await one.run("stop", "leaves")
-        assert not told.ok and told.found is Found.FAILED
-        assert told.why.startswith("it is inactive (dead), but process ")
-        assert told.why.endswith(" is left in its control group (KillMode=, SendSIGKILL=)")
-        assert (await one.run("probe", "leaves")).found is Found.FAILED
+        assert not told.ok and told.found is ObservedState.FAILED
+        assert told.reason.startswith("it is inactive (dead), but process ")
+        assert told.reason.endswith(" is left in its control group (KillMode=, SendSIGKILL=)")
+        assert (await one.run("probe", "leaves")).found is ObservedState.FAILED
         await one.ctl("kill", "--kill-whom=all", "leaves.service")
         while not (told := await one.run("stop", "leaves")).ok:
             pass
-        assert told.found is Found.STOPPED
+        assert told.found is ObservedState.STOPPED
 
     driven(node, then, "leaves")
 
@@ -255,7 +263,7 @@ def test_many_units_at_once_and_each_is_answered_once(node):
     names = [f"many@{number}" for number in range(40)]
 
     async def then(one: Driver) -> None:
-        for action, state in (("start", Found.STARTED), ("stop", Found.STOPPED)):
+        for action, state in (("start", ObservedState.STARTED), ("stop", ObservedState.STOPPED)):
             for name in names:
                 one.begin(action, name)
             told = [await one.answer() for _ in names]
@@ -272,7 +280,7 @@ def test_closing_answers_for_what_runs(node):
             pass
         await one.units.close()
         told = await one.answer()
-        assert (told.ok, told.why) == (False, "the agent ends")
+        assert (told.ok, told.reason) == (False, "the agent ends")
         assert "hangs.service" not in await one.ctl("list-jobs")
         await one.ctl("stop", "hangs.service")
 

@@ -3,7 +3,7 @@
 import pytest
 
 from hamgr.doctor.collect import machine
-from hamgr.model.types import Found
+from hamgr.model.types import ObservedState
 from tests.integration.systemd.systemd_node import ROOT, SystemdNode, skip_unless_it_runs
 from tests.integration.systemd.units import Driver, driven, drop_in, install
 
@@ -60,7 +60,7 @@ def test_systemd_leaves_units_to_the_agent_until_that_has_ended(node):
             pass
         assert (await one.run("monitor", "mine")).ok
         told = await one.run("stop", "mine")
-        assert (told.ok, told.found) == (True, Found.STOPPED)
+        assert (told.ok, told.found) == (True, ObservedState.STOPPED)
         assert (await one.run("monitor", "other")).ok
         assert (await one.run("stop", "other")).ok
         one.touch("end")

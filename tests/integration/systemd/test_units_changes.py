@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from hamgr.model.types import Found
+from hamgr.model.types import ObservedState
 from tests.integration.systemd.units import (
     SHORT,
     Driver,
@@ -33,25 +33,25 @@ def test_a_main_process_that_is_killed_is_told(node):
     async def then(one: Driver) -> None:
         await started(one, "simple")
         await kill(one, "simple")
-        assert await one.change() == told("simple", Found.FAILED, "killed by SIGKILL")
-        assert (await one.run("monitor", "simple")).why == "failed (failed): killed by SIGKILL"
+        assert await one.change() == told("simple", ObservedState.FAILED, "killed by SIGKILL")
+        assert (await one.run("monitor", "simple")).reason == "failed (failed): killed by SIGKILL"
         await stopped(one, "simple")
 
     driven(node, then, "simple")
 
 
 @pytest.mark.parametrize(
-    ("unit", "found", "why"),
+    ("unit", "found", "reason"),
     [
-        ("says", Found.FAILED, "exit status 3"),
-        ("ends", Found.STOPPED, "it ended by itself: exit status 0"),
+        ("says", ObservedState.FAILED, "exit status 3"),
+        ("ends", ObservedState.STOPPED, "it ended by itself: exit status 0"),
     ],
 )
-def test_a_main_process_that_ends_is_told(node, unit, found, why):
+def test_a_main_process_that_ends_is_told(node, unit, found, reason):
     async def then(one: Driver) -> None:
         await started(one, unit)
         one.touch(f"end-{unit}.service")
-        assert await one.change() == told(unit, found, why)
+        assert await one.change() == told(unit, found, reason)
 
     driven(node, then, unit)
 
@@ -60,7 +60,7 @@ def test_a_unit_that_fails_is_told_of_before_its_last_commands_have_ended(node):
     async def then(one: Driver) -> None:
         await started(one, "lingers")
         await kill(one, "lingers")
-        assert await one.change() == told("lingers", Found.FAILED, "killed by SIGKILL")
+        assert await one.change() == told("lingers", ObservedState.FAILED, "killed by SIGKILL")
         assert await one.show("ActiveState", "lingers") == "deactivating"
         one.touch("end-lingers.service")
         await stopped(one, "lingers")
@@ -72,8 +72,10 @@ def test_a_restart_by_systemd_is_told_where_an_operator_wants_it(node):
     async def then(one: Driver) -> None:
         await started(one, "always")
         await kill(one, "always")
-        assert await one.change() == told("always", Found.FAILED, "killed by SIGKILL")
-        assert await one.change() == told("always", Found.STARTED, "started by systemd (Restart=)")
+        assert await one.change() == told("always", ObservedState.FAILED, "killed by SIGKILL")
+        assert await one.change() == told(
+            "always", ObservedState.STARTED, "started by systemd (Restart=)"
+        )
         await stopped(one, "always")
 
     overriding = node.root / "etc/systemd/system/always.service.d"
@@ -89,7 +91,7 @@ def test_nobody_restarts_what_hamgr_looks_after(node):
     async def then(one: Driver) -> None:
         await started(one, "always")
         await kill(one, "always")
-        assert await one.change() == told("always", Found.FAILED, "killed by SIGKILL")
+        assert await one.change() == told("always", ObservedState.FAILED, "killed by SIGKILL")
         assert await one.show("ActiveState", "always") == "failed"
         await stopped(one, "always")
 
@@ -103,15 +105,21 @@ def test_what_somebody_does_with_systemctl_is_told(node):
     async def then(one: Driver) -> None:
         await started(one, "simple")
         await one.ctl("stop", "simple.service")
-        assert await one.change() == told("simple", Found.STOPPED, "stopped by somebody else")
+        assert await one.change() == told(
+            "simple", ObservedState.STOPPED, "stopped by somebody else"
+        )
         await one.ctl("start", "simple.service")
-        assert await one.change() == told("simple", Found.STARTED, "started by somebody else")
+        assert await one.change() == told(
+            "simple", ObservedState.STARTED, "started by somebody else"
+        )
         await one.ctl("restart", "simple.service")
-        assert await one.change() == told("simple", Found.STARTED, "restarted by somebody else")
+        assert await one.change() == told(
+            "simple", ObservedState.STARTED, "restarted by somebody else"
+        )
         await kill(one, "simple")
-        assert await one.change() == told("simple", Found.FAILED, "killed by SIGKILL")
+        assert await one.change() == told("simple", ObservedState.FAILED, "killed by SIGKILL")
         await one.ctl("reset-failed", "simple.service")
-        assert (await one.change()).found is Found.STOPPED
+        assert (await one.change()).found is ObservedState.STOPPED
 
     driven(node, then, "simple")
 
@@ -122,9 +130,9 @@ def test_a_stop_by_somebody_else_that_systemd_has_to_end_is_told_so(node):
         await one.appears("up-stubborn.service")
         await one.ctl("stop", "stubborn.service")
         change = await one.change()
-        assert change.found is Found.FAILED
-        assert change.why.startswith("timeout: ")
-        assert change.why.endswith(", in a job of somebody else")
+        assert change.found is ObservedState.FAILED
+        assert change.reason.startswith("timeout: ")
+        assert change.reason.endswith(", in a job of somebody else")
         await stopped(one, "stubborn")
 
     driven(node, then, "stubborn")
@@ -141,17 +149,17 @@ def test_a_stop_that_was_given_up_goes_on_and_its_end_is_told(node, by):
         if by == "cancel":
             one.units.cancel(run)
         answered = await one.answer()
-        assert (answered.ok, answered.why) == (
+        assert (answered.ok, answered.reason) == (
             False,
             {
                 "timeout": "no answer in 0.3 s: it is deactivating (stop-sigterm)",
                 "cancel": "cancelled",
             }[by],
         )
-        assert (await one.run("probe", "dawdles")).found is Found.FAILED
+        assert (await one.run("probe", "dawdles")).found is ObservedState.FAILED
         one.touch("end-dawdles.service")
         assert await one.change() == told(
-            "dawdles", Found.STOPPED, "stopped by hamgr, later than it could wait"
+            "dawdles", ObservedState.STOPPED, "stopped by hamgr, later than it could wait"
         )
         for name in ("end", "up"):
             (node.inside / f"run/{name}-dawdles.service").unlink()
@@ -167,7 +175,7 @@ def test_what_hamgr_does_itself_is_answered_and_not_told_of(node):
         assert not (await one.run("start", "exits")).ok
         await started(one, "simple")
         await kill(one, "simple")
-        assert (await one.change()).found is Found.FAILED
+        assert (await one.change()).found is ObservedState.FAILED
 
     driven(node, then, "simple", "exits")
 
@@ -192,7 +200,7 @@ def test_nothing_is_asked_while_nothing_happens(node, monkeypatch):
         monkeypatch.setattr(type(bus), "call", lambda self, member, *_, **__: calls.append(member))
         await one.ctl("start", "once.service")
         await kill(one, "simple")
-        assert (await one.change()).why == "killed by SIGKILL"
+        assert (await one.change()).reason == "killed by SIGKILL"
         assert calls == []
         monkeypatch.undo()
         await one.ctl("stop", "once.service")
@@ -223,7 +231,7 @@ def test_a_unit_that_runs_stays_guarded_when_the_agent_ends(node):
     assert drop_in(node, "always").exists()
 
     async def again(one: Driver) -> None:
-        assert (await one.run("probe", "always")).found is Found.STARTED
+        assert (await one.run("probe", "always")).found is ObservedState.STARTED
         await stopped(one, "always")
 
     driven(node, again, "always")
@@ -232,7 +240,7 @@ def test_a_unit_that_runs_stays_guarded_when_the_agent_ends(node):
 def test_a_unit_that_is_loaded_already_is_guarded_too(node):
     async def then(one: Driver) -> None:
         assert await one.show("Restart", "always") == "no"
-        assert (await one.run("probe", "always")).found is Found.STARTED
+        assert (await one.run("probe", "always")).found is ObservedState.STARTED
         await stopped(one, "always")
 
     node.do("systemctl", "start", "always.service")
@@ -249,7 +257,7 @@ def test_a_unit_that_is_no_longer_ours_is_left_alone(node):
         assert not drop_in(node, "always").exists() and drop_in(node, "simple").exists()
         assert await one.show("Restart", "always") == "always"
         await one.ctl("stop", "always.service")
-        assert (await one.run("start", "always")).why == "it has no systemd unit"
+        assert (await one.run("start", "always")).reason == "it has no systemd unit"
         await started(one, "simple")
         await stopped(one, "simple")
 

@@ -9,7 +9,7 @@ import pytest
 from hamgr.drivers.systemd import SystemdDriver
 from hamgr.model.effects import RunService
 from hamgr.model.events import Event, ServiceAnswered
-from hamgr.model.types import SECOND, Found
+from hamgr.model.types import SECOND, ObservedState
 from tests.integration.systemd.systemd_node import SystemdNode
 from tests.integration.systemd.units import (
     SHORT,
@@ -54,15 +54,15 @@ def test_what_happened_while_the_bus_was_away_is_told(node):
             "systemctl stop once.service && systemctl restart always.service",
         )
         changes = {change.service: change for change in [await one.change() for _ in range(3)]}
-        assert changes["simple"] == told("simple", Found.FAILED, "killed by SIGKILL")
+        assert changes["simple"] == told("simple", ObservedState.FAILED, "killed by SIGKILL")
         assert changes["once"] == told(
-            "once", Found.STOPPED, "stopped while hamgr could not hear of it"
+            "once", ObservedState.STOPPED, "stopped while hamgr could not hear of it"
         )
         assert changes["always"] == told(
-            "always", Found.STARTED, "restarted while hamgr could not hear of it"
+            "always", ObservedState.STARTED, "restarted while hamgr could not hear of it"
         )
         await kill(one, "always")
-        assert (await one.change()).found is Found.FAILED
+        assert (await one.change()).found is ObservedState.FAILED
 
     driven(node, then, "simple", "once", "always")
 
@@ -75,7 +75,7 @@ def test_a_start_goes_on_over_a_restart_of_the_bus(node):
         await restart_bus(one)
         one.touch("go-slow.service")
         answered = await one.answer()
-        assert (answered.ok, answered.found) == (True, Found.STARTED)
+        assert (answered.ok, answered.found) == (True, ObservedState.STARTED)
         await stopped(one, "slow")
         (node.inside / "run/go-slow.service").unlink()
 
@@ -90,9 +90,9 @@ def test_a_start_goes_on_while_systemd_executes_itself_anew(node):
         await one.ctl("daemon-reexec")
         one.touch("go-hangs.service")
         answered = await one.answer()
-        assert (answered.ok, answered.found) == (True, Found.STARTED)
+        assert (answered.ok, answered.found) == (True, ObservedState.STARTED)
         await kill(one, "hangs")
-        assert await one.change() == told("hangs", Found.FAILED, "killed by SIGKILL")
+        assert await one.change() == told("hangs", ObservedState.FAILED, "killed by SIGKILL")
         await one.ctl("daemon-reload")
         await stopped(one, "hangs")
 
@@ -108,7 +108,7 @@ def test_a_failure_while_systemd_executes_itself_anew_is_told(node):
         node.do("kill", "-KILL", pid)
         os.kill(node.leader, signal.SIGCONT)
         await anew
-        assert await one.change() == told("simple", Found.FAILED, "killed by SIGKILL")
+        assert await one.change() == told("simple", ObservedState.FAILED, "killed by SIGKILL")
         await stopped(one, "simple")
 
     driven(node, then, "simple")
@@ -119,8 +119,8 @@ def test_a_run_says_what_is_missing_while_there_is_no_bus(node):
         await started(one, "simple")
         await one.ctl("stop", "dbus.socket", "dbus.service")
         answered = await one.run("monitor", "simple", within=SHORT)
-        assert not answered.ok and answered.found is Found.UNKNOWN
-        assert answered.why == (
+        assert not answered.ok and answered.found is ObservedState.UNKNOWN
+        assert answered.reason == (
             f"no answer in 0.3 s: nobody answers at {node.inside}/run/dbus/system_bus_socket: the "
             "system bus is stopped"
         )
@@ -152,7 +152,7 @@ def test_one_that_hangs_costs_the_loop_nothing(node, whom):
             os.kill(node.leader, signal.SIGCONT)
             node.do("kill", "-CONT", freeze[-1])
         for _ in runs:
-            assert (await one.answer()).why == "no answer in 0.3 s: systemd does not answer"
+            assert (await one.answer()).reason == "no answer in 0.3 s: systemd does not answer"
         assert sorted(turns)[len(turns) // 2] < SHORT / SECOND / 10
         await stopped(one, "simple")
 
@@ -172,8 +172,8 @@ def test_without_a_system_bus_it_says_so(tmp_path):
         async with driver(Nowhere(tmp_path), "simple") as one:
             for action in ("start", "stop", "monitor", "probe"):
                 answered = await one.run(action, "simple")
-                assert (answered.ok, answered.found) == (False, Found.UNKNOWN)
-                assert answered.why == (
+                assert (answered.ok, answered.found) == (False, ObservedState.UNKNOWN)
+                assert answered.reason == (
                     f"no system bus at {nowhere.parent}/run/dbus/system_bus_socket: systemd does "
                     "not run here"
                 )
@@ -198,7 +198,7 @@ def test_what_a_unit_did_before_the_first_connection_is_no_change(node, tmp_path
         units.run(
             RunService(run=1, group="g", service="simple", action="stop", epoch=1, timeout=SECOND)
         )
-        assert (await told.get()).why.startswith("no system bus at ")
+        assert (await told.get()).reason.startswith("no system bus at ")
         bus.symlink_to(node.inside / "run/dbus/system_bus_socket")
         while True:
             units.run(
@@ -210,8 +210,8 @@ def test_what_a_unit_did_before_the_first_connection_is_no_change(node, tmp_path
             assert isinstance(answered, ServiceAnswered)
             if answered.ok:
                 break
-            assert answered.why.startswith("no system bus at ")
-        assert answered.found is Found.STOPPED
+            assert answered.reason.startswith("no system bus at ")
+        assert answered.found is ObservedState.STOPPED
         await units.close()
         assert told.empty()
 
@@ -228,7 +228,7 @@ def test_the_bus_is_where_the_environment_says(tmp_path, monkeypatch):
         )
         answered = await told.get()
         await units.close()
-        assert answered.why.startswith(f"no system bus at {tmp_path}/elsewhere: ")
+        assert answered.reason.startswith(f"no system bus at {tmp_path}/elsewhere: ")
 
     monkeypatch.setenv("DBUS_SYSTEM_BUS_ADDRESS", f"unix:path={tmp_path}/elsewhere")
     asyncio.run(story())

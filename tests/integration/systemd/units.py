@@ -8,7 +8,7 @@ from pathlib import Path
 from hamgr.drivers.systemd import SystemdDriver
 from hamgr.model.effects import RunService
 from hamgr.model.events import Event, ServiceAnswered, ServiceChanged
-from hamgr.model.types import MILLISECOND, SECOND, Duration, Found
+from hamgr.model.types import MILLISECOND, SECOND, Duration, ObservedState
 from tests.integration.systemd.systemd_node import SystemdNode, skip_unless_it_runs
 
 LONG = 60 * SECOND
@@ -189,8 +189,8 @@ async def kill(one: Driver, unit: str) -> None:
     await one.ctl("kill", "--kill-whom=main", "--signal=KILL", f"{unit}.service")
 
 
-def told(unit: str, found: Found, why: str) -> ServiceChanged:
-    return ServiceChanged(group="g", service=unit, found=found, why=why)
+def told(unit: str, found: ObservedState, reason: str) -> ServiceChanged:
+    return ServiceChanged(group="g", service=unit, found=found, reason=reason)
 
 
 async def main_pid(one: Driver, unit: str) -> str:

@@ -25,8 +25,8 @@ OTHER = '[node.n2]\naddresses = ["10.0.2.16"]\n'
 def made_of():
     try:
         return kit()
-    except CannotBeHad as why:
-        pytest.skip(f"no virtual machine: {why}")
+    except CannotBeHad as reason:
+        pytest.skip(f"no virtual machine: {reason}")
 
 
 @pytest.fixture

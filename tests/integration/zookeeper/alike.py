@@ -147,7 +147,7 @@ class Story:
         """Return what is there, as a client sees it whose server is up to date."""
         node = next(iter(self._real.clients.values()))
         paths = ["", "leader", "config"]
-        for folder in ("seats", "requests", "history"):
+        for folder in ("members", "requests", "history"):
             paths += [f"{folder}/{name}" for name in await node.zk.tree.names(folder)]
         reads = [await node.zk.tree.record(path) for path in paths]
         return {read.path: (read.record, read.version) for read in reads if read.record is not None}

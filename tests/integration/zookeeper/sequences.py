@@ -9,15 +9,15 @@ from hamgr.model.records import (
     CONFIG,
     LEADER,
     ROOT,
-    Config,
+    ConfigRecord,
     History,
     Leader,
+    MemberRecord,
     Record,
     Request,
     Root,
-    Seat,
 )
-from hamgr.model.types import SeatState
+from hamgr.model.types import MemberState
 
 NAMES = ("n1", "n2", "n3")
 PATHS = (
@@ -25,9 +25,9 @@ PATHS = (
     LEADER,
     LEADER,
     CONFIG,
-    "seats/n1",
-    "seats/n2",
-    "seats/other",
+    "members/n1",
+    "members/n2",
+    "members/other",
     "requests/a",
     "requests/b",
     "history/1",
@@ -141,10 +141,10 @@ def record_for(path: str, rng: random.Random) -> Record:
     if path == LEADER:
         return Leader(term=number, node="n1")
     if path == CONFIG:
-        return Config(revision=number, document=f"# {number}")
+        return ConfigRecord(revision=number, document=f"# {number}")
     folder, _, name = path.partition("/")
-    if folder == "seats":
-        return Seat(incarnation=1, round=number, state=SeatState.CLAIMED, by=name)
+    if folder == "members":
+        return MemberRecord(incarnation=1, generation=number, state=MemberState.ZK_LEASE, by=name)
     if folder == "requests":
         return Request(id=name, kind="standby", node=f"n{number}")
     return History(revision=1, by="n1", lines=(f"{number}",))

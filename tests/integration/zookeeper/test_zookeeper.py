@@ -43,7 +43,7 @@ def server() -> Iterator[Server]:
 @story
 async def test_missing_records_are_told_as_missing(server: Server) -> None:
     async with nodes([server]) as (n1,):
-        for path in ("", "leader", "plan", "config", "seats/n1", "seats/n2"):
+        for path in ("", "leader", "plan", "config", "members/n1", "members/n2"):
             assert await n1.read(path) == RecordRead(path=path, record=None, version=-1)
         assert n1.told[0] == ZooKeeperChanged(connected=True)
 
@@ -86,10 +86,10 @@ async def test_after_a_conflict_the_paths_are_read_again(server: Server) -> None
 @story
 async def test_a_transaction_is_written_whole_or_not_at_all(server: Server) -> None:
     async with nodes([server]) as (n1,):
-        await n1.write(create("leader", Leader(term=1)), create("seats/n1", SEAT))
+        await n1.write(create("leader", Leader(term=1)), create("members/n1", SEAT))
         stale = Op(kind="check", path="leader", version=3)
         fresh = Op(kind="check", path="leader", version=0)
-        seat = Op(kind="set", path="seats/n1", version=0, record=SEAT)
+        seat = Op(kind="set", path="members/n1", version=0, record=SEAT)
         extra = create("history/1", History(revision=1, by="n1", lines=("x",)))
         assert (await n1.write(stale, seat, extra)).outcome is CONFLICT
         assert (await n1.write(seat, extra, stale)).outcome is CONFLICT
@@ -166,7 +166,7 @@ async def test_only_news_is_told_unless_it_is_asked_for(server: Server) -> None:
         assert len(n1.reads("leader")) == told + 2
 
 
-@pytest.mark.parametrize("path", ["requests/x", "plan", "config", "seats/n2"])
+@pytest.mark.parametrize("path", ["requests/x", "plan", "config", "members/n2"])
 def test_znode_without_data_is_reported_and_skipped(
     server: Server, path: str, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -244,11 +244,11 @@ async def test_history_comes_in_order_with_its_times(server: Server) -> None:
 async def test_a_command_sees_records_sessions_and_may_ask(server: Server) -> None:
     cluster = uuid.uuid4().hex
     async with nodes([server], "n1", cluster=cluster) as (n1,):
-        await n1.write(create("seats/n1", SEAT))
+        await n1.write(create("members/n1", SEAT))
         async with connected([server.host], cluster) as tree:
-            assert await tree.names("seats") == ["n1"]
-            assert (await tree.record("seats/n1")).record == SEAT
-            assert (await tree.record("seats/n2")).record is None
+            assert await tree.names("members") == ["n1"]
+            assert (await tree.record("members/n1")).record == SEAT
+            assert (await tree.record("members/n2")).record is None
             await announced(n1, ["n1"])
             assert (await tree.sessions())["n1"]["node"] == "n1"
             asked = Request(id="r", kind="resume", node="n1")
@@ -270,7 +270,7 @@ def test_a_command_is_told_when_no_server_is_there() -> None:
 def test_a_call_takes_half_a_claim_at_most() -> None:
     """A renewal that hangs in one server must leave time for another (rule 6)."""
     assert deadline_for(Timing()) == 1.0
-    assert deadline_for(Timing(claim=400 * MILLISECOND)) == 0.2
+    assert deadline_for(Timing(lease_ttl=400 * MILLISECOND)) == 0.2
 
 
 @pytest.mark.parametrize("name", ["", "a/b", "..", "."])

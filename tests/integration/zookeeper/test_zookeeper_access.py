@@ -76,7 +76,7 @@ async def fill(node: Node) -> None:
     for write in (
         create("", Root(cluster_id="a")),
         create("leader", Leader(term=1)),
-        create("seats/n1", SEAT),
+        create("members/n1", SEAT),
         create("requests/r", Request(id="r", kind="resume")),
         create("history/1", History(revision=1, by="n1", lines=("x",))),
     ):
@@ -118,8 +118,8 @@ def test_everything_that_is_made_is_writable_by_the_user_alone(
             "/hamgr",
             "",
             "/leader",
-            "/seats",
-            "/seats/n1",
+            "/members",
+            "/members/n1",
             "/sessions",
             "/sessions/n1",
             "/requests",

@@ -162,7 +162,7 @@ async def test_a_frozen_server_is_left_for_another(servers: list[Server]) -> Non
         up = await n1.change(up=True, since=await n1.change(up=False))
         told = [
             await n1.read(path, since=up)
-            for path in ("", "leader", "plan", "config", "seats/n1", "seats/n2")
+            for path in ("", "leader", "plan", "config", "members/n1", "members/n2")
         ]
         assert [read.version for read in told] == [-1, 0, -1, -1, -1, -1]
         await written(n1, "leader")
@@ -177,7 +177,7 @@ async def test_when_its_server_dies_another_is_read_again(servers: list[Server])
         await n1.read("requests/r")
         next(server for server in servers if server.sessions()).kill()
         up = await n1.change(up=True, since=await n1.change(up=False))
-        for path in ("", "leader", "plan", "config", "seats/n1", "seats/n2", "requests/r"):
+        for path in ("", "leader", "plan", "config", "members/n1", "members/n2", "requests/r"):
             await n1.read(path, since=up)
         await written(n1, "leader")
 
@@ -200,14 +200,14 @@ async def written(node: Node, path: str) -> None:
 @story
 async def test_a_session_that_expires_is_followed_by_another(server: Server) -> None:
     async with nodes([server]) as (n1,):
-        await n1.read("seats/n2")
+        await n1.read("members/n2")
         session = n1.zk._current()
         double = KazooClient(hosts=server.host, client_id=session._client.client_id)
         await asyncio.to_thread(double.start)
         await asyncio.to_thread(double.stop)  # ends the session, as its expiry would
         await asyncio.to_thread(double.close)
         up = await n1.change(up=True, since=await n1.change(up=False))
-        for path in ("", "leader", "plan", "config", "seats/n1", "seats/n2"):
+        for path in ("", "leader", "plan", "config", "members/n1", "members/n2"):
             await n1.read(path, since=up)
         assert (await n1.write(create("leader", Leader(term=1)))).outcome is DONE
         await announced(n1, ["n1"])

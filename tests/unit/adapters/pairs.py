@@ -7,11 +7,11 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
 from hamgr.adapters.udp import UdpTransport
-from hamgr.model.codec import Wire
+from hamgr.model.codec import HeartbeatCodec
 from hamgr.model.events import Event, HeartbeatReceived
 from hamgr.model.heartbeat import Heartbeat
 
-WIRE = Wire("crm", [bytes(32)])
+WIRE = HeartbeatCodec("crm", [bytes(32)])
 
 
 def heartbeat(sender: str, sequence: int = 1) -> Heartbeat:
@@ -19,12 +19,12 @@ def heartbeat(sender: str, sequence: int = 1) -> Heartbeat:
         cluster="",
         sender=sender,
         incarnation=1,
-        round=1,
+        generation=1,
         sequence=sequence,
         sent=1,
-        answer=False,
-        seat="member",
-        lapsed=False,
+        is_reply=False,
+        lease_state="online",
+        expired=False,
         lease=1,
         revision=1,
         voters=1,

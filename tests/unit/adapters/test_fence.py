@@ -41,7 +41,7 @@ def test_exit_statuses_mean_what_the_api_says(
 
 
 @pytest.mark.parametrize(
-    ("script", "why"),
+    ("script", "reason"),
     [
         ("echo Status: OFF; exit 2", "Status: OFF"),
         (
@@ -54,13 +54,13 @@ def test_exit_statuses_mean_what_the_api_says(
         ("exit 1", "exit status 1"),
     ],
 )
-def test_the_last_line_that_says_something_is_told(script: str, why: str) -> None:
-    assert once(scripted(script), "status").why == why
+def test_the_last_line_that_says_something_is_told(script: str, reason: str) -> None:
+    assert once(scripted(script), "status").reason == reason
 
 
 def test_what_is_not_there_says_what_to_do() -> None:
     device = scripted("", command=(), agent="fence_of_nobody")
-    assert once(device).why == (
+    assert once(device).reason == (
         "cannot run /usr/sbin/fence_of_nobody: No such file or directory; "
         "install its package (Debian: fence-agents)"
     )
@@ -68,11 +68,11 @@ def test_what_is_not_there_says_what_to_do() -> None:
 
 def test_an_unknown_device_or_node_is_answered_for() -> None:
     async def then(devices: Asked) -> None:
-        assert (await devices.ask(device="gone")).why == (
+        assert (await devices.ask(device="gone")).reason == (
             "no such fence device is configured on this node"
         )
         answer = await devices.ask(node="n9")
-        assert not answer.ok and answer.why == "fence device d is not configured for n9"
+        assert not answer.ok and answer.reason == "fence device d is not configured for n9"
 
     story(then, scripted("exit 0"))
 
@@ -133,7 +133,9 @@ def test_a_secret_in_an_error_is_hidden(form: str) -> None:
     device = scripted("", command=("/bin/bash", "-c", script), secrets={"password": Told(SECRET)})
     answer = once(device)
     assert not answer.ok
-    assert MASK in answer.why and "tr0ub4" not in answer.why and "dHIwdWI0" not in answer.why
+    assert (
+        MASK in answer.reason and "tr0ub4" not in answer.reason and "dHIwdWI0" not in answer.reason
+    )
 
 
 def test_a_secret_that_the_kept_output_cuts_in_two_is_hidden() -> None:
@@ -142,7 +144,7 @@ def test_a_secret_that_the_kept_output_cuts_in_two_is_hidden() -> None:
         "tr '\\0' a; exit 1"
     )
     answer = once(scripted(script, secrets={"password": Told(SECRET)}))
-    assert answer.why == "exit status 1: " + "a" * 300
+    assert answer.reason == "exit status 1: " + "a" * 300
 
 
 def test_no_secret_stands_on_a_command_line_or_in_an_environment(tmp_path: Path) -> None:
@@ -182,7 +184,7 @@ def test_a_secret_that_could_not_be_read_is_tried_again_when_it_is_needed(tmp_pa
     async def then(devices: Asked) -> None:
         answer = await devices.ask()
         assert not answer.ok
-        assert answer.why.startswith("fence device d: password: ") and str(file) in answer.why
+        assert answer.reason.startswith("fence device d: password: ") and str(file) in answer.reason
         file.write_text("there")
         assert (await devices.ask()).ok
 
@@ -198,7 +200,7 @@ def test_one_that_hangs_is_killed_with_all_that_it_started(tmp_path: Path) -> No
     async def then(devices: Asked) -> None:
         answer = await devices.ask(within=SECOND)
         assert (answer.ok, answer.power) == (False, Power.UNKNOWN)
-        assert answer.why == "no answer in 1 s"
+        assert answer.reason == "no answer in 1 s"
         await dies(int((tmp_path / "child").read_text()))
 
     story(then, device)
@@ -209,7 +211,7 @@ def test_success_that_comes_too_late_is_none() -> None:
     for action in ("off", "status"):
         answer = once(scripted("trap 'exit 0' TERM; sleep 1000 & wait"), action, SECOND // 2)
         assert (answer.ok, answer.power) == (False, Power.UNKNOWN)
-        assert answer.why.startswith("no answer in 0.5 s")
+        assert answer.reason.startswith("no answer in 0.5 s")
 
 
 def test_what_it_leaves_behind_switches_nothing_later(tmp_path: Path) -> None:
@@ -292,7 +294,7 @@ def test_a_delay_keeps_no_other_node_waiting() -> None:
         ((_, timer),) = devices.devices._delayed.values()
         devices.devices.abort_all()
         assert timer.cancelled()
-        assert (await devices.answer(delayed)).why == GIVEN_UP
+        assert (await devices.answer(delayed)).reason == GIVEN_UP
 
     story(then, scripted("exit 0"))
 
@@ -310,11 +312,11 @@ def test_only_what_has_not_begun_is_called_off(tmp_path: Path) -> None:
         await written(tmp_path / "log")
         for run in (begun, waits, delayed, 4):
             devices.devices.cancel(run)
-        assert (await devices.answer(waits)).called_off
-        assert (await devices.answer(delayed)).called_off
+        assert (await devices.answer(waits)).cancelled
+        assert (await devices.answer(delayed)).cancelled
         (tmp_path / "go").touch()
         answer = await devices.answer(begun)
-        assert answer.ok and not answer.called_off
+        assert answer.ok and not answer.cancelled
         assert (await devices.ask("off", "n1")).ok, "the next is done"
         assert (tmp_path / "log").read_text().split() == ["n1", "n1"]
 
@@ -387,7 +389,7 @@ def test_a_runner_that_dies_is_started_again() -> None:
         assert process is not None
         os.kill(process.pid, 9)
         answer = await devices.answer(run)
-        assert not answer.ok and answer.why == "the runner of commands died"
+        assert not answer.ok and answer.reason == "the runner of commands died"
         devices.devices.configure([scripted("exit 0")])
         assert (await devices.ask()).ok
 

@@ -15,7 +15,7 @@ import pytest
 
 from hamgr.adapters.systemd import JournalHandler, Notifier, StreamHandler, log_handler
 from hamgr.agent.dispatch import report
-from hamgr.model.effects import Report
+from hamgr.model.effects import Log
 from hamgr.model.reasons import Code
 from hamgr.model.types import SECOND
 
@@ -117,11 +117,11 @@ def entry(listener) -> dict[bytes, bytes]:
 def test_a_report_of_the_engine_becomes_fields_of_the_journal(listener, logger):
     logger.addHandler(JournalHandler(listener.getsockname()))
     report(
-        Report(
+        Log(
             reason=Code.STARTING,
             group="crm",
             node="n1",
-            facts={"epoch": 7, "why": "the holder is out"},
+            facts={"epoch": 7, "reason": "the holder is out"},
         )
     )
     said = entry(listener)
@@ -138,7 +138,7 @@ def test_a_report_of_the_engine_becomes_fields_of_the_journal(listener, logger):
 
 def test_what_does_not_apply_is_no_field(listener, logger):
     logger.addHandler(JournalHandler(listener.getsockname()))
-    report(Report(reason=Code.LEASE_EXPIRED, facts={"round": 2, "why": "no credits"}))
+    report(Log(reason=Code.LEASE_EXPIRED, facts={"generation": 2, "reason": "no credits"}))
     said = entry(listener)
     assert b"HAMGR_GROUP" not in said
     assert said[b"PRIORITY"] == b"4"

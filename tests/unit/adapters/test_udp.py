@@ -13,7 +13,7 @@ import pytest
 from msgspec.structs import replace
 
 from hamgr.adapters.udp import DRAINED_MAX, OUTAGE, UdpTransport
-from hamgr.model.codec import Wire, fingerprint
+from hamgr.model.codec import HeartbeatCodec, fingerprint
 from hamgr.model.events import HeartbeatReceived
 from hamgr.model.types import SECOND
 from tests.unit.adapters.pairs import WIRE, Pair, heartbeat, loopback, pair
@@ -60,7 +60,7 @@ def test_what_is_not_ours_is_counted_by_reason() -> None:
                 (loopback(), good),
                 (source, b"noise"),
                 (source, good[:-1] + b"\xff"),
-                (source, Wire("other", [bytes(32)]).encode(heartbeat("n1"), "n2")),
+                (source, HeartbeatCodec("other", [bytes(32)]).encode(heartbeat("n1"), "n2")),
                 (source, WIRE.encode(heartbeat("n1"), "n3")),
                 (source, b"x" * 3000),
             ]
@@ -167,14 +167,14 @@ def test_keys_are_exchanged_on_the_fly_and_told_of_every_node() -> None:
                 1,
             ):
                 for name in ("n1", "n2"):  # one after the other: they differ by a stage meanwhile
-                    both.node[name].use(Wire("crm", keys))
+                    both.node[name].use(HeartbeatCodec("crm", keys))
                     both.node["n1"].send("n2", heartbeat("n1", 2 * number + (name == "n2")))
                     await both.inbox["n2"].next()
                 assert both.node["n2"].keys() == {"n1": told, "n2": told}
             assert both.node["n1"].keys() == {"n1": (other,)}, "n2 was never heard"
-            both.node["n1"].use(Wire("crm", [old]))
+            both.node["n1"].use(HeartbeatCodec("crm", [old]))
             both.node["n1"].send("n2", heartbeat("n1", 10))
-            both.node["n1"].use(Wire("crm", [new]))
+            both.node["n1"].use(HeartbeatCodec("crm", [new]))
             both.node["n1"].send("n2", heartbeat("n1", 11))
             await both.inbox["n2"].next()
             assert both.node["n2"].counters() == {"received": 9, "dropped.key": 1, "lost.n1.0": 1}

@@ -9,13 +9,13 @@ import pytest
 from hamgr.adapters.watchdog import KernelWatchdog, device
 from hamgr.adapters.watchdog.feeder import Settings
 from hamgr.adapters.watchdog.orphan import EVERY, MARKER, Leftover
-from hamgr.model.timing import reset_within
+from hamgr.model.timing import watchdog_reset_time
 from hamgr.model.types import SECOND
 from tests.support.netns import eventually
 
 TIMEOUT = 10 * SECOND
 PROMISE = 60 * SECOND
-RESERVE = reset_within(TIMEOUT)
+RESERVE = watchdog_reset_time(TIMEOUT)
 NOW = 1000 * SECOND
 
 

@@ -15,7 +15,7 @@ from hamgr.agent.reconfigure import ConfigManager, Parts
 from hamgr.engine.eligibility import has_orphans
 from hamgr.model.effects import Write
 from hamgr.model.events import ConfigurationApplied, Event, RecordRead, WriteAnswered
-from hamgr.model.records import CONFIG, PLAN, Config
+from hamgr.model.records import CONFIG, PLAN, ConfigRecord
 from hamgr.model.spec import ClusterSpec
 from hamgr.model.types import Outcome
 from tests.unit.engine.test_scripts import Story
@@ -26,15 +26,15 @@ SPEC = ClusterSpec(name="crm", nodes=())
 class Stage:
     """One agent whose engine leads, or not."""
 
-    def __init__(self, own: Config, leads: bool = False) -> None:
+    def __init__(self, own: ConfigRecord, leads: bool = False) -> None:
         self.done: list[str] = []
         self.outcome = Outcome.DONE
-        self.why: dict[str, str] = {}
-        self.knowledge = SimpleNamespace(
-            unsound=lambda: "", plan=None, spec=SPEC, refused="", liveness=SimpleNamespace(peers={})
+        self.reason: dict[str, str] = {}
+        self.view = SimpleNamespace(
+            unsound=lambda: "", plan=None, spec=SPEC, refused="", detector=SimpleNamespace(peers={})
         )
         self.engine: Any = SimpleNamespace(
-            knowledge=self.knowledge,
+            view=self.view,
             leadership=SimpleNamespace(leads=leads),
             activity=SimpleNamespace(groups={}, is_current=True),
         )
@@ -60,14 +60,14 @@ class Stage:
             answers=self.answers,
         )  # type: ignore[arg-type]
 
-    def consider(self, config: Config, plan: object) -> Any:
+    def consider(self, config: ConfigRecord, plan: object) -> Any:
         self.done.append(f"consider {config.document}")
 
         async def widen() -> None:
             self.done.append("widen")
 
         return SimpleNamespace(
-            refusal=self.why.get(config.document, ""),
+            refusal=self.reason.get(config.document, ""),
             digest=config.document,
             spec=SPEC,
             widen=widen,
@@ -75,7 +75,7 @@ class Stage:
 
     def hear(self, event: Event) -> None:
         assert isinstance(event, ConfigurationApplied)
-        self.knowledge.refused = event.refused
+        self.view.refused = event.refused
         self.done.append(f"tell {event.digest}" + (event.refused and f", not {event.refused}"))
 
     async def narrow(self) -> None:
@@ -86,19 +86,19 @@ class Stage:
         event = WriteAnswered(write=write.write, outcome=self.outcome)
         asyncio.get_running_loop().call_soon(self.answers.take, event)
 
-    def reads(self, record: Config | None, version: int = 0) -> None:
+    def reads(self, record: ConfigRecord | None, version: int = 0) -> None:
         self.applying.read(RecordRead(path=CONFIG, record=record, version=version))
 
 
-def config(revision: int, document: str = "new") -> Config:
-    return Config(revision=revision, document=document, digest=document, applied_by="root@n9")
+def config(revision: int, document: str = "new") -> ConfigRecord:
+    return ConfigRecord(revision=revision, document=document, digest=document, applied_by="root@n9")
 
 
-OWN = Config(revision=4, document="old", digest="old")
+OWN = ConfigRecord(revision=4, document="old", digest="old")
 
 
 def on_stage(
-    story: Callable[[Stage], Awaitable[None]], own: Config = OWN, leads: bool = False
+    story: Callable[[Stage], Awaitable[None]], own: ConfigRecord = OWN, leads: bool = False
 ) -> Stage:
     async def run() -> Stage:
         stage = Stage(own, leads)
@@ -172,18 +172,18 @@ def test_drivers_know_a_group_that_was_removed_until_its_last_service_is_stopped
 
 @pytest.mark.parametrize(("applied", "told"), [(OWN, "old"), (config(5), "new"), (None, "old")])
 def test_a_new_engine_hears_which_document_counts_before_anything_starts_by_its_own(
-    applied: Config | None, told: str
+    applied: ConfigRecord | None, told: str
 ) -> None:
     """A node that was down while parameters changed started its replicas by the former ones, and
     one of them was promoted (bug)."""
 
     async def story(stage: Stage) -> None:
         stage.engine.controller.is_config_checked = False
-        stage.knowledge.spec, stage.knowledge.unsound = SPEC, lambda: "not read yet"
+        stage.view.spec, stage.view.zk_problem = SPEC, lambda: "not read yet"
         stage.reads(applied)
         await settles()
         assert not stage.done
-        stage.knowledge.unsound = lambda: ""
+        stage.view.zk_problem = lambda: ""
         stage.applying.read(RecordRead(path=PLAN, record=None, version=0))
         await settles()
 
@@ -192,19 +192,19 @@ def test_a_new_engine_hears_which_document_counts_before_anything_starts_by_its_
 
 def test_what_goes_waits_until_the_heir_knows(monkeypatch: pytest.MonkeyPatch) -> None:
     """It would take the group over for a moment."""
-    heir = SimpleNamespace(heartbeat=SimpleNamespace(config="old"))
-    group = SimpleNamespace(heir=SimpleNamespace(node="n2"))
+    successor = SimpleNamespace(heartbeat=SimpleNamespace(config="old"))
+    group = SimpleNamespace(successor=SimpleNamespace(node="n2"))
 
     async def story(stage: Stage) -> None:
-        stage.knowledge.plan = SimpleNamespace(groups={"web": group})
-        stage.knowledge.liveness.peers["n2"] = heir
+        stage.view.plan = SimpleNamespace(groups={"web": group})
+        stage.view.detector.peers["n2"] = successor
         stage.engine.controller.groups["web"] = SimpleNamespace(
             declined=False, local=SimpleNamespace(is_active=True, services=[])
         )
         stage.reads(config(5))
         await settles()
         assert stage.done == ["consider new", "widen"]
-        heir.heartbeat.config = "new"
+        successor.heartbeat.config = "new"
         await settles()
 
     assert "tell new" in on_stage(story).done
@@ -219,16 +219,19 @@ def test_a_leader_writes_its_own_where_there_is_none_or_an_older_one() -> None:
 
     first, second = on_stage(story, leads=True).written
     assert [(op.kind, op.record) for op in first.ops] == [
-        ("create", Config(revision=4, document="old", digest="old", applied_by="the first leader"))
+        (
+            "create",
+            ConfigRecord(revision=4, document="old", digest="old", applied_by="the first leader"),
+        )
     ]
     assert [(op.kind, op.version) for op in second.ops] == [("set", 7)]
     assert on_stage(story).written == [], "who does not lead writes nothing"
 
 
-@pytest.mark.parametrize("why", ("not connected", "another cluster's data"))
-def test_data_that_cannot_be_built_on_is_neither_followed_nor_written(why: str) -> None:
+@pytest.mark.parametrize("reason", ("not connected", "another cluster's data"))
+def test_data_that_cannot_be_built_on_is_neither_followed_nor_written(reason: str) -> None:
     async def story(stage: Stage) -> None:
-        stage.knowledge.unsound = lambda: why
+        stage.view.zk_problem = lambda: reason
         stage.reads(config(5))
         await settles()
         stage.reads(None, -1)
@@ -245,14 +248,14 @@ def test_what_is_refused_is_looked_at_again_and_taken_once_it_can_be(
     monkeypatch.setattr(module, "AGAIN_S", 0.1)
 
     async def story(stage: Stage) -> None:
-        stage.why["new"] = "eth9 is missing"
+        stage.reason["new"] = "eth9 is missing"
         stage.reads(config(5))
         await settles()
         refusal = stage.applying.refusal
-        assert refusal is not None and refusal.why == "eth9 is missing"
+        assert refusal is not None and refusal.reason == "eth9 is missing"
         assert {*stage.done} == {"consider new", "tell old, not new"}
         assert stage.applying.own == OWN
-        stage.why.clear()
+        stage.reason.clear()
         await settles()
         assert stage.applying.refusal is None
 
@@ -261,7 +264,7 @@ def test_what_is_refused_is_looked_at_again_and_taken_once_it_can_be(
 
 
 @pytest.mark.parametrize(
-    ("revision", "refusal", "outcome", "why"),
+    ("revision", "refusal", "outcome", "reason"),
     (
         (5, "", Outcome.DONE, ""),
         (
@@ -276,21 +279,21 @@ def test_what_is_refused_is_looked_at_again_and_taken_once_it_can_be(
     ),
 )
 def test_applying_takes_the_place_of_the_one_before_or_says_why_not(
-    revision: int, refusal: str, outcome: Outcome, why: str
+    revision: int, refusal: str, outcome: Outcome, reason: str
 ) -> None:
     said: list[str] = []
 
     async def story(stage: Stage) -> None:
         stage.reads(config(4, "old"), 7)
-        stage.why["newer"], stage.outcome = refusal, outcome
+        stage.reason["newer"], stage.outcome = refusal, outcome
         try:
             await stage.applying.apply(config(revision, "newer"), said.append)
         except ConnectionError as error:
             said.append(str(error))
 
     stage = on_stage(story)
-    if why:
-        assert len(said) == 1 and said[0].startswith(why)
+    if reason:
+        assert len(said) == 1 and said[0].startswith(reason)
     else:
         assert said == ["revision 5 is applied, and every node takes it over"]
         assert [(op.kind, op.version) for op in stage.written[0].ops] == [("set", 7)]

@@ -14,12 +14,12 @@ from hamgr.agent.cleanup import Cleanup
 from hamgr.model.effects import RunService
 from hamgr.model.events import ServiceAnswered
 from hamgr.model.spec import ClusterSpec, GroupSpec, ServiceSpec
-from hamgr.model.timing import times_for
-from hamgr.model.types import MILLISECOND, Found
+from hamgr.model.timing import timing_for_interval
+from hamgr.model.types import MILLISECOND, ObservedState
 
 
 def _spec(*groups: GroupSpec) -> ClusterSpec:
-    return ClusterSpec(name="c", nodes=(), groups=groups, timing=times_for(1))
+    return ClusterSpec(name="c", nodes=(), groups=groups, timing=timing_for_interval(1))
 
 
 class Dog:
@@ -133,8 +133,8 @@ class Gone:
                 service=effect.service,
                 action=effect.action,
                 ok=effect.action == "probe",
-                why="no such file",
-                found=Found.STARTED if effect.action == "probe" else Found.ABSENT,
+                reason="no such file",
+                found=ObservedState.STARTED if effect.action == "probe" else ObservedState.ABSENT,
             ),
         )
 
@@ -150,7 +150,7 @@ def test_a_command_that_is_not_on_the_node_keeps_it_out_only_if_there_is_somethi
     group = GroupSpec(
         name="crm",
         nodes=("n1", "n2"),
-        services=(ServiceSpec(name="db", actions=("start", "stop"), tells=tells),),
+        services=(ServiceSpec(name="db", actions=("start", "stop"), has_status=tells),),
     )
 
     services = Gone(answers := PendingCalls())
@@ -183,7 +183,7 @@ class Stubborn:
                 service=effect.service,
                 action=effect.action,
                 ok=self.killed.is_set(),
-                why="it goes on",
+                reason="it goes on",
             )
         )
 
@@ -228,7 +228,7 @@ class Told:
                 service=effect.service,
                 action=effect.action,
                 ok=True,
-                found=Found.STARTED,
+                found=ObservedState.STARTED,
             ),
         )
 
@@ -238,14 +238,17 @@ def test_what_rests_goes_on_unless_the_file_has_it_no_more() -> None:
 
     def replica(name: str) -> ServiceSpec:
         return ServiceSpec(
-            name=name, actions=("start", "stop", "promote", "demote"), promotable=True, tells=True
+            name=name,
+            actions=("start", "stop", "promote", "demote"),
+            promotable=True,
+            has_status=True,
         )
 
     def balancer(*names: str) -> GroupSpec:
         return GroupSpec(
             name="lb",
             nodes=("n1",),
-            everywhere=True,
+            clone=True,
             services=tuple(ServiceSpec(name=name, actions=("start", "stop")) for name in names),
         )
 

@@ -21,7 +21,7 @@ from hamgr.control import (
     ProcessStatus,
 )
 from hamgr.engine.inspect import Explanation
-from hamgr.model.records import Config, Request
+from hamgr.model.records import ConfigRecord, Request
 from hamgr.model.spec import ClusterSpec, NodeSpec
 
 STATUS = AgentStatus(
@@ -41,10 +41,10 @@ async def reloads() -> tuple[str, ...]:
 async def leads(request: Request, progress: Callable[[str], None], within: float) -> Request | None:
     progress("before the leader")
     await asyncio.sleep(0)
-    return Request(id=request.id, kind=request.kind, state="done", why="n2 took over")
+    return Request(id=request.id, kind=request.kind, state="done", reason="n2 took over")
 
 
-async def applies(config: Config, progress: Callable[[str], None]) -> Config:
+async def applies(config: ConfigRecord, progress: Callable[[str], None]) -> ConfigRecord:
     if not config.document:
         raise ConnectionError("this node cannot use it")
     progress("every node takes it over")
@@ -82,7 +82,7 @@ def desk(**parts: Any) -> ControlHandlers:
             "explain": lambda group, node: Explanation(lines=(group, node)),
             "status": lambda: STATUS,
             "ask": leads,
-            "stop": lambda why: None,
+            "stop": lambda reason: None,
             "reload": reloads,
             "recorder": lambda count: [{"at": 1}] * count,
             "configuration": dict,
@@ -180,7 +180,7 @@ def test_a_request_is_followed_to_its_end(tmp_path: Path) -> None:
         async with Client(tmp_path) as client:
             assert await client.ask(ORDER) == {"progress": "before the leader"}
             answer = (await client.answer())["answer"]
-            assert (answer["state"], answer["why"]) == ("done", "n2 took over")
+            assert (answer["state"], answer["reason"]) == ("done", "n2 took over")
 
     served(tmp_path, story)
 
@@ -203,7 +203,7 @@ def test_a_test_of_fence_devices_is_followed_or_refused_in_words(tmp_path: Path)
             order = {"do": "fence-test", "node": "n2", "within_s": 1e9}
             assert await client.ask(order) == {"progress": "ipmi: n2 is on"}
             answer = (await client.answer())["answer"]
-            assert (answer["state"], answer["by"], answer["why"]) == (
+            assert (answer["state"], answer["by"], answer["reason"]) == (
                 "passed",
                 "n1",
                 f"{module.WITHIN_S_MAX:g} s",
@@ -232,7 +232,7 @@ def test_stop(tmp_path: Path) -> None:
 
     async def story(control: ControlServer) -> None:
         async with Client(tmp_path) as client:
-            assert await client.ask({"do": "stop", "why": "maintenance"}) == {"stopping": True}
+            assert await client.ask({"do": "stop", "reason": "maintenance"}) == {"stopping": True}
 
     served(tmp_path, story, stop=words.append)
     assert words == ["maintenance"]

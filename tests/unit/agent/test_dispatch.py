@@ -10,29 +10,29 @@ import pytest
 from hamgr.agent.disk import DiskWorker
 from hamgr.agent.dispatch import Dispatcher, Ports
 from hamgr.model.effects import (
-    ArmSwitch,
-    BeginNewLife,
+    AddAddresses,
+    ArmDeadman,
+    BeginNewIncarnation,
     CancelDevice,
     CancelService,
-    ClaimAddresses,
-    DisarmSwitch,
+    DisarmDeadman,
     Effect,
     Exit,
-    KeepFacts,
-    KeepMaintenance,
-    LoosenAddresses,
+    Log,
+    NotifyReplicas,
+    PinAddresses,
     Read,
-    Report,
+    RemoveAddresses,
     RunDevice,
     RunService,
+    SaveClusterState,
+    SaveMaintenance,
     SendHeartbeat,
     SetDeadline,
-    TellReplicas,
-    TightenAddresses,
-    WithdrawAddresses,
+    UnpinAddresses,
     Write,
 )
-from hamgr.model.events import DeadlineSet, Event, MaintenanceKept, ServiceAnswered, WriteAnswered
+from hamgr.model.events import DeadlineSet, Event, MaintenanceSaved, ServiceAnswered, WriteAnswered
 from hamgr.model.heartbeat import Heartbeat
 from hamgr.model.reasons import Code
 from hamgr.model.types import Outcome
@@ -41,12 +41,12 @@ BEAT = Heartbeat(
     cluster="",
     sender="n1",
     incarnation=1,
-    round=1,
+    generation=1,
     sequence=1,
     sent=1,
-    answer=False,
-    seat="member",
-    lapsed=False,
+    is_reply=False,
+    lease_state="online",
+    expired=False,
     lease=1,
     revision=1,
     voters=1,
@@ -78,7 +78,7 @@ class Bench:
         )
 
 
-TOLD = TellReplicas(group="crm", node="n2", action="promote", epoch=3)
+TOLD = NotifyReplicas(group="crm", node="n2", action="promote", epoch=3)
 TABLE: list[tuple[Effect, list[tuple[Any, ...]]]] = [
     (SendHeartbeat(to="n2", heartbeat=BEAT), [("transport.send", "n2", BEAT)]),
     (WRITE, [("coordinator.write", WRITE)]),
@@ -91,24 +91,24 @@ TABLE: list[tuple[Effect, list[tuple[Any, ...]]]] = [
             ("addresses.hold_until", 9),
         ],
     ),
-    (ArmSwitch(group="crm"), [("deadman.arm", "crm"), ("watchdog.arm", "crm")]),
-    (DisarmSwitch(group="crm"), [("deadman.disarm", "crm"), ("watchdog.disarm", "crm")]),
+    (ArmDeadman(group="crm"), [("deadman.arm", "crm"), ("watchdog.arm", "crm")]),
+    (DisarmDeadman(group="crm"), [("deadman.disarm", "crm"), ("watchdog.disarm", "crm")]),
     (
-        ClaimAddresses(group="crm", epoch=2, probe="beside"),
+        AddAddresses(group="crm", epoch=2, probe="beside"),
         [("addresses.add", "crm", 2, "beside")],
     ),
-    (WithdrawAddresses(group="crm", epoch=2), [("addresses.remove", "crm", 2)]),
-    (LoosenAddresses(group="crm"), [("addresses.pin", "crm")]),
-    (TightenAddresses(group="crm", epoch=2), [("addresses.unpin", "crm", 2)]),
+    (RemoveAddresses(group="crm", epoch=2), [("addresses.remove", "crm", 2)]),
+    (PinAddresses(group="crm"), [("addresses.pin", "crm")]),
+    (UnpinAddresses(group="crm", epoch=2), [("addresses.unpin", "crm", 2)]),
     (RUN, [("services.run", RUN)]),
     (CancelService(run=5), [("services.cancel", 5)]),
     (TOLD, [("services.tell", TOLD)]),
-    (KeepFacts(cluster_id="5f3a", revision=7), [("store.save_revision", "5f3a", 7)]),
-    (KeepMaintenance(group="crm", epoch=2, on=True), [("store.save_maintenance", "crm", 2, True)]),
-    (Report(reason=Code.ZK_LEASE_ACQUIRED, node="n1", facts={"round": 2}), []),
+    (SaveClusterState(cluster_id="5f3a", revision=7), [("store.save_revision", "5f3a", 7)]),
+    (SaveMaintenance(group="crm", epoch=2, on=True), [("store.save_maintenance", "crm", 2, True)]),
+    (Log(reason=Code.ZK_LEASE_ACQUIRED, node="n1", facts={"generation": 2}), []),
     (CUT_OFF, [("devices.run", CUT_OFF)]),
     (CancelDevice(run=5), [("devices.cancel", 5)]),
-    (BeginNewLife(incarnation_above=3), []),
+    (BeginNewIncarnation(incarnation_above=3), []),
     (Exit(), []),
 ]
 
@@ -139,14 +139,14 @@ def test_the_table_knows_every_effect() -> None:
 
 def test_maintenance_is_confirmed_when_it_is_on_disk() -> None:
     bench = Bench()
-    performed(bench, KeepMaintenance(group="crm", epoch=2, on=True))
-    assert bench.posted == [MaintenanceKept(group="crm", on=True)]
+    performed(bench, SaveMaintenance(group="crm", epoch=2, on=True))
+    assert bench.posted == [MaintenanceSaved(group="crm", on=True)]
 
 
 def test_the_end_of_a_life_is_passed_on() -> None:
     bench = Bench()
-    performed(bench, BeginNewLife(incarnation_above=3), Exit())
-    assert bench.ended == [BeginNewLife(incarnation_above=3), Exit()]
+    performed(bench, BeginNewIncarnation(incarnation_above=3), Exit())
+    assert bench.ended == [BeginNewIncarnation(incarnation_above=3), Exit()]
 
 
 def test_a_life_is_over_when_all_that_it_asked_for_is_answered() -> None:
@@ -174,7 +174,7 @@ def test_a_life_is_over_when_all_that_it_asked_for_is_answered() -> None:
 
 def test_a_report_is_one_line_with_its_facts(caplog: pytest.LogCaptureFixture) -> None:
     with caplog.at_level("INFO"):
-        performed(Bench(), Report(reason=Code.ACTIVE, group="crm", node="n1", facts={"epoch": 3}))
+        performed(Bench(), Log(reason=Code.ACTIVE, group="crm", node="n1", facts={"epoch": 3}))
     (line,) = caplog.records
     assert line.getMessage() == "crm: n1: active under epoch 3"
     assert (line.reason, line.facts) == ("ACTIVE", {"epoch": 3})  # type: ignore[attr-defined]

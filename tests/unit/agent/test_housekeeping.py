@@ -9,12 +9,12 @@ from hypothesis import strategies as st
 from hamgr.agent.disk import DiskWorker
 from hamgr.agent.housekeeping import COLLECTION, OVERDUE, QUIET, ROOM, Housekeeping
 from hamgr.agent.recorder import Recorder, read
-from hamgr.model.effects import Effect, Report, RunService, SetDeadline, Write
-from hamgr.model.events import StopAsked, Tick
+from hamgr.model.effects import Effect, Log, RunService, SetDeadline, Write
+from hamgr.model.events import StopRequested, Tick
 from hamgr.model.reasons import Code
 from hamgr.model.types import MILLISECOND, NEVER, SECOND, Instant
 
-ACCUSED = Report(reason=Code.SUSPECTED)
+ACCUSED = Log(reason=Code.SUSPECTED)
 
 
 class House:
@@ -122,7 +122,7 @@ def test_a_stop_is_given_the_time_that_its_services_may_take_and_no_more() -> No
     house = House()
     house.tick(10 * SECOND)
     assert house.told == ["STATUS=member in round 1"]
-    house.house.record(house.now, StopAsked(why="asked to"), [])
+    house.house.record(house.now, StopRequested(reason="asked to"), [])
     for _ in range(600):
         house.tick(SECOND)
     extensions = [line for line in house.told if line == "EXTEND_TIMEOUT_USEC=10000000"]

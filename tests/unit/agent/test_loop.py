@@ -10,9 +10,9 @@ from hamgr.model.events import (
     ConditionChanged,
     DeadlineSet,
     Event,
-    LoopWasLate,
+    LoopDelayed,
     RecordRead,
-    StopAsked,
+    StopRequested,
     Tick,
     WriteAnswered,
     ZooKeeperChanged,
@@ -122,40 +122,40 @@ def test_only_one_timer_is_armed_at_a_time() -> None:
     world = begun()
     for number in range(5):
         world.due = world.now + (number + 2) * MILLISECOND
-        world.loop.post(StopAsked())
+        world.loop.post(StopRequested())
     assert world.armed().at == world.now + 6 * MILLISECOND
 
 
 def test_effects_are_carried_out_before_what_they_post_is_handled() -> None:
     world = begun()
-    world.answers = {StopAsked: [effect("a"), effect("b")], DeadlineSet: [effect("c")]}
+    world.answers = {StopRequested: [effect("a"), effect("b")], DeadlineSet: [effect("c")]}
 
     def post_at_once(done: Effect) -> None:
         if done == effect("a"):
             world.loop.post(DeadlineSet(serial=1))
-            assert world.events() == ["StopAsked"], "handled in the middle of another's effects"
+            assert world.events() == ["StopRequested"], "handled in the middle of another's effects"
 
     world.on_effect = post_at_once
-    world.loop.post(StopAsked())
+    world.loop.post(StopRequested())
     assert world.done == [effect("a"), effect("b"), effect("c")]
-    assert world.events() == ["StopAsked", "DeadlineSet"]
+    assert world.events() == ["StopRequested", "DeadlineSet"]
 
 
 def test_an_event_is_handled_before_post_returns() -> None:
     world = begun()
-    world.loop.post(StopAsked())
-    assert world.events() == ["StopAsked"]
+    world.loop.post(StopRequested())
+    assert world.events() == ["StopRequested"]
 
 
 def test_a_late_loop_tells_so_before_anything_received() -> None:
     world = begun()
     late = world.due + 40 * MILLISECOND
     world.now = late
-    world.loop.post(StopAsked())  # asyncio runs readers before timers
+    world.loop.post(StopRequested())  # asyncio runs readers before timers
     assert world.told == [
-        (LoopWasLate(lateness=40 * MILLISECOND), late),
+        (LoopDelayed(lateness=40 * MILLISECOND), late),
         (Tick(), late),
-        (StopAsked(), late),
+        (StopRequested(), late),
     ]
     assert world.loop.worst_lateness == 40 * MILLISECOND
 
@@ -168,15 +168,15 @@ def test_lateness_below_the_threshold_is_not_worth_a_word() -> None:
 
 def test_slow_effects_count_as_lateness() -> None:
     world = begun()
-    world.answers = {StopAsked: [effect("slow")]}
+    world.answers = {StopRequested: [effect("slow")]}
     due = world.due
 
     def stall(done: Effect) -> None:
         world.now = due + 300 * MILLISECOND
 
     world.on_effect = stall
-    world.loop.post(StopAsked())
-    assert world.told[1][0] == LoopWasLate(lateness=300 * MILLISECOND)
+    world.loop.post(StopRequested())
+    assert world.told[1][0] == LoopDelayed(lateness=300 * MILLISECOND)
 
 
 def test_a_deadline_in_the_past_does_not_hold_the_loop_up() -> None:
@@ -195,8 +195,8 @@ def test_a_bug_of_the_engine_ends_the_feeding_once() -> None:
         raise bug
 
     world.handle = raises  # type: ignore[method-assign]
-    world.loop.post(StopAsked())
-    world.loop.post(StopAsked())
+    world.loop.post(StopRequested())
+    world.loop.post(StopRequested())
     assert world.errors == [bug]
     assert world.loop.engine is None
     assert all(timer.cancelled for timer in world.timers)
@@ -204,13 +204,13 @@ def test_a_bug_of_the_engine_ends_the_feeding_once() -> None:
 
 def test_an_effect_that_raises_is_a_bug_too() -> None:
     world = begun()
-    world.answers = {StopAsked: [effect("a"), effect("b")]}
+    world.answers = {StopRequested: [effect("a"), effect("b")]}
 
     def raises(done: Effect) -> None:
         raise KeyError("no such group")
 
     world.on_effect = raises
-    world.loop.post(StopAsked())
+    world.loop.post(StopRequested())
     assert len(world.errors) == 1
     assert world.done == [effect("a")], "nothing goes on after a bug"
 
@@ -271,11 +271,11 @@ def test_what_is_intercepted_does_not_reach_the_engine() -> None:
 def test_everything_handled_is_recorded_in_its_order() -> None:
     world = begun()
     world.now = world.due + 40 * MILLISECOND
-    world.loop.post(StopAsked())
+    world.loop.post(StopRequested())
     assert [type(event).__name__ for event in world.recorded[-3:]] == [
-        "LoopWasLate",
+        "LoopDelayed",
         "Tick",
-        "StopAsked",
+        "StopRequested",
     ]
 
 
@@ -283,10 +283,10 @@ def test_housekeeping_comes_when_the_engine_has_nothing_left_to_do() -> None:
     world = begun()
     calls: list[tuple[Instant, list[str]]] = []
     world.loop.idle = lambda now, due: calls.append((due, world.events()))
-    world.answers = {StopAsked: [effect("a")]}
+    world.answers = {StopRequested: [effect("a")]}
     world.on_effect = lambda done: world.loop.post(DeadlineSet(serial=1))
-    world.loop.post(StopAsked())
-    assert calls == [(world.due, ["StopAsked", "DeadlineSet"])], "not between the two"
+    world.loop.post(StopRequested())
+    assert calls == [(world.due, ["StopRequested", "DeadlineSet"])], "not between the two"
     at = world.due
     world.wake(at)
-    assert calls[1:] == [(at + 100 * MILLISECOND, ["StopAsked", "DeadlineSet", "Tick"])]
+    assert calls[1:] == [(at + 100 * MILLISECOND, ["StopRequested", "DeadlineSet", "Tick"])]

@@ -19,7 +19,7 @@ from hamgr.ports import FenceTestRecord
 from tests.unit.engine.cluster import SPEC, Cluster, settled
 
 IPMI = DeviceSpec(name="ipmi", nodes=("n1", "n2", "n3"), timeout=10 * SECOND)
-PDU = DeviceSpec(name="pdu", nodes=("n1",), level=2, tells=False)
+PDU = DeviceSpec(name="pdu", nodes=("n1",), level=2, has_status=False)
 REQUEST = Request(id="7", kind="fence", node="n1")
 ON = DeviceAnswered(run=0, ok=True, power=Power.ON)
 
@@ -131,15 +131,15 @@ def test_a_success_is_noted_for_every_node() -> None:
 
 
 @pytest.mark.parametrize(
-    ("answers", "state", "why"),
+    ("answers", "state", "reason"),
     [
         (
-            {"ipmi_monitor": DeviceAnswered(run=0, ok=False, why="no answer in 3 s")},
+            {"ipmi_monitor": DeviceAnswered(run=0, ok=False, reason="no answer in 3 s")},
             "failed",
             "ipmi: no answer in 3 s",
         ),
         (
-            {"ipmi_status": DeviceAnswered(run=0, ok=False, why="exit status 1")},
+            {"ipmi_status": DeviceAnswered(run=0, ok=False, reason="exit status 1")},
             "failed",
             "ipmi: exit status 1",
         ),
@@ -151,18 +151,21 @@ def test_a_success_is_noted_for_every_node() -> None:
         ),
         ({"ipmi_monitor": None}, "unknown", "ipmi: no answer within 0.05 s"),
         (
-            {"ipmi_monitor": None, "pdu_monitor": DeviceAnswered(run=0, ok=False, why="refused")},
+            {
+                "ipmi_monitor": None,
+                "pdu_monitor": DeviceAnswered(run=0, ok=False, reason="refused"),
+            },
             "failed",
             "pdu: refused",
         ),
     ],
 )
 def test_one_that_is_not_well_is_said_and_nothing_is_noted(
-    answers: dict[str, DeviceAnswered | None], state: str, why: str
+    answers: dict[str, DeviceAnswered | None], state: str, reason: str
 ) -> None:
     story = Story(IPMI, PDU, **answers)
     result = story.test(within_s=0.05, cycle=REQUEST)
-    assert (result.state, result.reason) == (state, why)
+    assert (result.state, result.reason) == (state, reason)
     assert (story.tests, result.cycle) == ({}, None)
     assert f"{REQUESTS}/7" not in story.cluster.tree, "what does not answer is not tried in earnest"
 
@@ -186,7 +189,7 @@ def test_two_actions_fit_into_the_time_that_there_is() -> None:
 
 
 @pytest.mark.parametrize(
-    ("node", "why"),
+    ("node", "reason"),
     [
         (
             "n2",
@@ -197,11 +200,11 @@ def test_two_actions_fit_into_the_time_that_there_is() -> None:
         ("n9", "there is no node 'n9'"),
     ],
 )
-def test_who_cannot_be_tested_here(node: str, why: str) -> None:
+def test_who_cannot_be_tested_here(node: str, reason: str) -> None:
     story = Story(replace(IPMI, nodes=("n1", "n2")))
     with pytest.raises(ConnectionError) as caught:
         story.test(node)
-    assert (str(caught.value), story.asked) == (why, [])
+    assert (str(caught.value), story.asked) == (reason, [])
 
 
 def test_a_real_cycle_is_followed_until_the_node_is_back() -> None:
@@ -291,7 +294,7 @@ def test_a_device_that_is_wired_to_another_machine_has_failed() -> None:
 
 
 @pytest.mark.parametrize(
-    ("before", "why"),
+    ("before", "reason"),
     [
         (
             lambda cluster: cluster.crash("n1"),
@@ -304,12 +307,12 @@ def test_a_device_that_is_wired_to_another_machine_has_failed() -> None:
     ],
 )
 def test_a_cycle_that_would_show_nothing_is_not_begun(
-    before: Callable[[Cluster], None], why: str
+    before: Callable[[Cluster], None], reason: str
 ) -> None:
     story = Story(IPMI)
     before(story.cluster)
     story.cluster.advance(SECOND)
-    with pytest.raises(ConnectionError, match=why):
+    with pytest.raises(ConnectionError, match=reason):
         story.test(cycle=REQUEST)
     assert story.asked == []
 

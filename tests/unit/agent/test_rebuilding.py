@@ -63,7 +63,7 @@ def asked(
 def test_the_plan_that_is_known_is_written_far_above(monkeypatch: pytest.MonkeyPatch) -> None:
     cluster = lost()
     engine = cluster.engines["n2"]
-    known = engine.knowledge.plan
+    known = engine.view.plan
     assert known is not None
     answer, said, (write,) = asked(engine, cluster.now, Outcome.DONE, monkeypatch)
     (plan,) = [op.record for op in write.ops if op.path == PLAN]
@@ -74,7 +74,7 @@ def test_the_plan_that_is_known_is_written_far_above(monkeypatch: pytest.MonkeyP
 
 
 @pytest.mark.parametrize(
-    ("outcome", "why"),
+    ("outcome", "reason"),
     [
         (Outcome.CONFLICT, "ZooKeeper's data changed meanwhile"),
         (Outcome.UNKNOWN, "it may be done yet: see hamgr status"),
@@ -82,11 +82,11 @@ def test_the_plan_that_is_known_is_written_far_above(monkeypatch: pytest.MonkeyP
     ],
 )
 def test_what_zookeeper_does_not_take_is_told(
-    outcome: Outcome, why: str, monkeypatch: pytest.MonkeyPatch
+    outcome: Outcome, reason: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     cluster = lost()
     answer, _, _ = asked(cluster.engines["n2"], cluster.now, outcome, monkeypatch)
-    assert answer.startswith("refused: ") and why in answer
+    assert answer.startswith("refused: ") and reason in answer
 
 
 def test_it_is_refused_where_it_is_not_needed_or_not_safe(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -101,5 +101,5 @@ def test_it_is_refused_where_it_is_not_needed_or_not_safe(monkeypatch: pytest.Mo
     assert "n3 is not heard: see that it is powered off, and say so (--down n3)" in answer
     assert written == more == []
     answer, _, (write,) = asked(engine, cluster.now, Outcome.DONE, monkeypatch, down=("n3",))
-    assert answer.startswith("plan ") and write.ops[-1].path == "seats/n3"
+    assert answer.startswith("plan ") and write.ops[-1].path == "members/n3"
     assert asked(None, 0, Outcome.DONE, monkeypatch)[0].startswith("refused: this node is just")

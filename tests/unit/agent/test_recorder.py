@@ -8,8 +8,8 @@ import pytest
 
 from hamgr.agent import recorder as module
 from hamgr.agent.recorder import Recorder, read, segments
-from hamgr.model.effects import Report, SetDeadline
-from hamgr.model.events import LoopWasLate, StopAsked
+from hamgr.model.effects import Log, SetDeadline
+from hamgr.model.events import LoopDelayed, StopRequested
 from hamgr.model.reasons import Code
 from hamgr.model.types import SECOND
 
@@ -22,7 +22,7 @@ def opened(directory: Path, segment_bytes: int = module.SEGMENT_BYTES) -> Record
 
 def keep(recorder: Recorder, *instants: int) -> None:
     for at in instants:
-        recorder.record(at, LoopWasLate(lateness=at), [])
+        recorder.record(at, LoopDelayed(lateness=at), [])
     recorder.write(recorder.take(max(instants)))
 
 
@@ -34,20 +34,25 @@ def test_an_entry_comes_back_as_it_was(tmp_path: Path) -> None:
     recorder = opened(tmp_path)
     recorder.record(
         7,
-        StopAsked(why="SIGTERM"),
+        StopRequested(reason="SIGTERM"),
         [
             SetDeadline(deadline=9, serial=2),
-            Report(reason=Code.LEFT, node="n1", facts={"why": "SIGTERM"}),
+            Log(reason=Code.LEFT, node="n1", facts={"reason": "SIGTERM"}),
         ],
     )
     recorder.write(recorder.take(8))
     (entry,) = read(tmp_path)
-    assert (entry.at, entry.event, entry.fields) == (7, "StopAsked", {"why": "SIGTERM"})
+    assert (entry.at, entry.event, entry.fields) == (7, "StopRequested", {"reason": "SIGTERM"})
     assert entry.effects == (
         ("SetDeadline", {"deadline": 9, "serial": 2, "confirm": False}),
         (
-            "Report",
-            {"reason": Code.LEFT.value, "group": "", "node": "n1", "facts": {"why": "SIGTERM"}},
+            "Log",
+            {
+                "reason": Code.LEFT.value,
+                "group": "",
+                "node": "n1",
+                "facts": {"reason": "SIGTERM"},
+            },
         ),
     )
 
@@ -95,8 +100,8 @@ def test_segments_without_numbers_are_read_by_their_times(tmp_path: Path) -> Non
     """As a former version wrote them."""
     for path, at in zip(segments(tmp_path), (5, 3), strict=True):
         recorder = opened(tmp_path / path.name)
-        recorder.record(at, LoopWasLate(lateness=at), [])
-        entry = msgspec.msgpack.encode([at, "LoopWasLate", {"lateness": at}, []])
+        recorder.record(at, LoopDelayed(lateness=at), [])
+        entry = msgspec.msgpack.encode([at, "LoopDelayed", {"lateness": at}, []])
         recorder.write(b"\x92" + msgspec.msgpack.encode([at, 7]) + entry)
         (tmp_path / path.name / "recorder.0").rename(tmp_path / f"{path.name}.old")
         (tmp_path / path.name).rmdir()
@@ -158,7 +163,7 @@ def test_a_disk_that_takes_nothing_costs_bounded_memory(
     monkeypatch.setattr(module, "BUFFER_BYTES_MAX", 1_000)
     recorder = opened(tmp_path)
     for at in range(1_000):
-        recorder.record(at, LoopWasLate(lateness=at), [])
+        recorder.record(at, LoopDelayed(lateness=at), [])
     assert recorder.lost > 900
     assert len(recorder.take(1)) < 1_200
 
@@ -166,8 +171,8 @@ def test_a_disk_that_takes_nothing_costs_bounded_memory(
 def test_the_tail_needs_no_disk(tmp_path: Path) -> None:
     recorder = opened(tmp_path)
     for at in range(5):
-        recorder.record(at, StopAsked(why=str(at)), [])
-    assert [entry["fields"]["why"] for entry in recorder.tail(2)] == ["3", "4"]
+        recorder.record(at, StopRequested(reason=str(at)), [])
+    assert [entry["fields"]["reason"] for entry in recorder.tail(2)] == ["3", "4"]
 
 
 def test_nothing_recorded_is_nothing_to_write(tmp_path: Path) -> None:

@@ -66,12 +66,12 @@ def test_a_request_whose_answer_was_lost_is_made_again_until_it_is_there() -> No
 
 
 @pytest.mark.parametrize(
-    ("outcome", "why"),
+    ("outcome", "reason"),
     [
         (Outcome.REFUSED, "this node is not connected to it"),
         (Outcome.CONFLICT, "the cluster has no data there yet"),
     ],
 )
-def test_what_was_never_taken_is_an_error(outcome: Outcome, why: str) -> None:
-    with pytest.raises(ConnectionError, match=f"ZooKeeper did not take the request: {why}"):
+def test_what_was_never_taken_is_an_error(outcome: Outcome, reason: str) -> None:
+    with pytest.raises(ConnectionError, match=f"ZooKeeper did not take the request: {reason}"):
         ask(outcome)

@@ -45,7 +45,7 @@ class Cluster:
     """Three of them: heartbeats every 100 ms, and ZooKeeper beside."""
 
     def __init__(self, *cut: str, loss: float = 0, seed: int = 0) -> None:
-        self.now, self.sent, self.lapsed = 0, list[Heartbeat](), ""
+        self.now, self.sent, self.expired = 0, list[Heartbeat](), ""
         self.zookeeper, self.dice, self.loss = Records(), Random(seed), loss
         self.mute: set[tuple[str, str]] = set()
         """Who is not heard by whom."""
@@ -81,8 +81,8 @@ class Cluster:
             replace(
                 heartbeat(sender.attributes.name),
                 incarnation=sender.incarnation,
-                sound=sound,
-                lapsed=sender.attributes.name == self.lapsed,
+                zk_usable=sound,
+                expired=sender.attributes.name == self.expired,
                 sent=sender.clock + self.now,
                 echo=sender.heard.get(to),
             ),

@@ -255,9 +255,9 @@ def test_names_that_are_gone_take_no_room() -> None:
         ("n1", "a", "x" * 4097, "the value of an attribute has at most 4096 bytes"),
     ],
 )
-def test_what_is_too_much_is_refused(node: str, name: str, value: str, why: str) -> None:
+def test_what_is_too_much_is_refused(node: str, name: str, value: str, reason: str) -> None:
     n1 = Node("n1")
-    with pytest.raises(InvalidAttributeError, match=why):
+    with pytest.raises(InvalidAttributeError, match=reason):
         n1.set(node, name, value, REBOOT)
     assert n1.names() == ("n1", CLUSTER_RECORD) and n1.of("n1") == {"disk": "ssd"}
 
@@ -269,11 +269,11 @@ def test_what_is_too_much_is_refused(node: str, name: str, value: str, why: str)
         (63, 4096, "the attributes of a node take at most 256 KiB in all"),
     ],
 )
-def test_so_is_too_much_in_all(count: int, size: int, why: str) -> None:
+def test_so_is_too_much_in_all(count: int, size: int, reason: str) -> None:
     n1 = Node("n1")
     for number in range(count):
         n1.set("n1", f"a{number}", "x" * size, REBOOT)
-    with pytest.raises(InvalidAttributeError, match=why):
+    with pytest.raises(InvalidAttributeError, match=reason):
         n1.set("n1", "more", "x" * size, REBOOT)
     n1.set("n1", "a0", "y", REBOOT)
     n1.set("n2", "more", "x" * size, REBOOT)

@@ -199,9 +199,9 @@ def test_what_an_owner_thought_of_others_is_void_once_it_has_lost_its_lease() ->
     cluster["n2"].set("n2", SCORE, "100", REBOOT)
     cluster.beat(SOON)
     cluster["n1"].set("n2", SCORE, f"-{INFINITY}", REBOOT)
-    cluster.lapsed = "n1"
+    cluster.expired = "n1"
     cluster.beat()
-    cluster.lapsed = ""
+    cluster.expired = ""
     cluster.beat(SOON)
     for name in cluster.members:
         cluster.connect(name, True)
@@ -213,7 +213,7 @@ def test_what_an_owner_thought_of_others_is_void_once_it_has_lost_its_lease() ->
 def test_who_never_had_a_lease_is_heard_as_others_are() -> None:
     """Its agent was restarted without ZooKeeper (bug: what was set there was gone at once)."""
     cluster = Cluster("n1", "n2", "n3")
-    cluster.lapsed = "n3"
+    cluster.expired = "n3"
     cluster.members["n3"].restart()
     cluster.beat(SOON)
     cluster["n3"].set("n2", SCORE, "-9", REBOOT)

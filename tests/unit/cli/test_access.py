@@ -109,11 +109,11 @@ def test_a_lab_is_secure_when_asked_to_be(
         ),
     ],
 )
-def test_status_says_who_refuses_this_node(refusal: str, why: str, problem: str) -> None:
-    view = cluster.status(cluster.snapshot(zookeeper=False, zookeeper_why="not connected"))
+def test_status_says_who_refuses_this_node(refusal: str, reason: str, problem: str) -> None:
+    view = cluster.status(cluster.snapshot(zookeeper=False, zookeeper_reason="not connected"))
     cluster_status = build.status_from_agent(replace(view, zookeeper_error=refusal), {})
-    assert cluster_status.zookeeper == f"down ({why})"
-    assert f"zookeeper down ({why})   heartbeats" in render.text(cluster_status, 200)
+    assert cluster_status.zookeeper == f"down ({reason})"
+    assert f"zookeeper down ({reason})   heartbeats" in render.text(cluster_status, 200)
     assert (
         f"{problem}: nothing stops for that, and a fit heir can take over once, but "
         "nothing can be planned"

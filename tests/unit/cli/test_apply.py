@@ -17,7 +17,7 @@ from hamgr.cli.apply import diff
 from hamgr.config.keys import new_key, read_keys, sign_config
 from hamgr.config.load import cluster_spec, digest, parse
 from hamgr.config.schema import Document
-from hamgr.model.records import Config, Plan, Voters
+from hamgr.model.records import ConfigRecord, Plan, Voters
 from tests.unit.config.files import GOOD
 from tests.unit.status import cluster
 
@@ -44,7 +44,7 @@ def asked(text: str, tmp_path: Path, agent: Callable[[bytes], Path]) -> Asked:
     file.write_text(text)
     key = read_keys(tmp_path / "cluster.key")[0]
     known = document(text)
-    spec, own = cluster_spec(known), Config(revision=7, document=text, digest=digest(known))
+    spec, own = cluster_spec(known), ConfigRecord(revision=7, document=text, digest=digest(known))
     plan = Plan(revision=9, by="n1", voters=Voters(number=1, names=spec.voters), times=spec.timing)
     peers = tuple(cluster.peer(name, config=own.digest) for name in ("n1", "n3"))
     status = cluster.status(cluster.snapshot(plan=plan, peers=peers))
@@ -59,7 +59,7 @@ def asked(text: str, tmp_path: Path, agent: Callable[[bytes], Path]) -> Asked:
         **changes: Any,
     ) -> Result:
         record = replace(own, **changes)
-        said = tuple(replace(peer, clears=peer.node == clears) for peer in peers)
+        said = tuple(replace(peer, has_orphans=peer.node == clears) for peer in peers)
         there = cluster.snapshot(plan=plan, peers=said)
         answer = {
             "status": replace(status, snapshot=there),

@@ -165,7 +165,7 @@ def test_without_anybody_to_ask_it_cannot_be_told_what_is_applied(
         assert result.exit_code == 3
         assert result.output.startswith("it cannot be told what is applied: no agent runs here")
     told = json.loads(run("diff", file, "--json", *nobody).output)
-    assert told["verdict"] == "unknown" and "no agent runs here" in told["why"]
+    assert told["verdict"] == "unknown" and "no agent runs here" in told["reason"]
 
 
 def test_the_faults_of_a_file_are_told_even_then(file: Path, tmp_path: Path) -> None:

@@ -59,4 +59,4 @@ def test_nobody_is_asked_where_nobody_sits(agent: Agent) -> None:
     run_dir = agent(DONE)
     code, output = run(fence, run_dir, "n1", "--confirm", "--json")
     assert code == 1
-    assert json.loads(output.splitlines()[-1])["why"] == operate.NOBODY_TO_ASK
+    assert json.loads(output.splitlines()[-1])["reason"] == operate.NOBODY_TO_ASK

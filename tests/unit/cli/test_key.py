@@ -102,7 +102,7 @@ def test_drop_removes_the_old_key(machine: Machine) -> None:
 
 
 @pytest.mark.parametrize(
-    ("file", "n3", "words", "why"),
+    ("file", "n3", "words", "reason"),
     [
         ((OLD, NEW), BEFORE, ("use", NEW_ID), f"not yet every node (n3) has key {NEW_ID}"),
         (
@@ -118,7 +118,7 @@ def test_drop_removes_the_old_key(machine: Machine) -> None:
     ids=["use", "drop", "drop the signing one", "use before add", "a third key"],
 )
 def test_what_comes_too_early_is_refused_whatever_is_said(
-    machine: Machine, file: tuple[bytes, ...], n3: Stage, words: tuple[str, str], why: str
+    machine: Machine, file: tuple[bytes, ...], n3: Stage, words: tuple[str, str], reason: str
 ) -> None:
     machine.has(*file)
     ids = tuple(map(fingerprint, file))
@@ -126,14 +126,16 @@ def test_what_comes_too_early_is_refused_whatever_is_said(
     step, what = words
     done = machine.run(step, machine.new) if step == "add" else machine.run(step, what, "--yes")
     assert (done.exit_code, machine.keys) == (1, file)
-    assert f"not done: {why}" in done.stderr or why in done.stderr
+    assert f"not done: {reason}" in done.stderr or reason in done.stderr
 
 
 @pytest.mark.parametrize("step", ["use", "drop"])
 def test_a_node_that_is_not_heard_is_asked_about(machine: Machine, step: str) -> None:
     file, key, then = ((OLD, NEW), NEW_ID, USED) if step == "use" else ((NEW, OLD), OLD_ID, AFTER)
     machine.has(*file)
-    machine.answers(n1=USED, n2=then, n3=USED, peers=(peer("n1"), peer("n3", heard_ago=9 * SECOND)))
+    machine.answers(
+        n1=USED, n2=then, n3=USED, peers=(peer("n1"), peer("n3", last_seen_ago=9 * SECOND))
+    )
     done = machine.run(step, key)
     assert (done.exit_code, machine.keys) == (1, file)
     assert "Not heard now: n3. Do the same there before the agent starts" in done.output
@@ -218,7 +220,7 @@ def test_no_stage_of_a_rotation_is_a_problem(keys: dict[str, Stage]) -> None:
 
 
 def test_a_node_that_is_not_heard_now_is_no_problem_of_the_key() -> None:
-    view = snapshot(peers=(peer("n1"), peer("n3", heard_ago=9 * SECOND)))
+    view = snapshot(peers=(peer("n1"), peer("n3", last_seen_ago=9 * SECOND)))
     keys = {"n1": AFTER, "n2": AFTER, "n3": BEFORE}
     assert [*problems.key_problems(cluster.status(view, keys=keys))] == []
     assert problems.accepting(cluster.status(view, keys=keys), NEW_ID) == (("n1",), (), ("n3",))

@@ -21,8 +21,8 @@ def lines(*answers: dict[str, Any]) -> bytes:
     return b"".join(json.dumps(answer).encode() + b"\n" for answer in answers)
 
 
-def answered(state: str, why: str) -> dict[str, Any]:
-    return {"answer": {"id": "7", "kind": "switchover", "state": state, "why": why}}
+def answered(state: str, reason: str) -> dict[str, Any]:
+    return {"answer": {"id": "7", "kind": "switchover", "state": state, "reason": reason}}
 
 
 PROGRESS = {"progress": "plan 7: n1 hands over to n2"}
@@ -126,14 +126,14 @@ def test_json_is_one_line(agent: Agent) -> None:
         "group": "crm",
         "node": "",
         "state": "done",
-        "why": "n2 is active",
+        "reason": "n2 is active",
         "source": "agent",
-        "staying": [],
+        "remaining_groups": [],
     }
 
 
 STAYS = answered("done", "n1 is in standby; crm stays there, no other node can take it")
-STAYS["answer"] |= {"kind": "standby", "node": "n1", "staying": ["crm"]}
+STAYS["answer"] |= {"kind": "standby", "node": "n1", "remaining_groups": ["crm"]}
 
 
 def test_a_node_with_a_group_that_stays_is_not_free_to_be_switched_off(agent: Agent) -> None:
@@ -146,7 +146,7 @@ def test_a_node_with_a_group_that_stays_is_not_free_to_be_switched_off(agent: Ag
 
 def test_a_script_is_told_which_groups_stay(agent: Agent) -> None:
     code, output = run(standby, agent(lines(STAYS)), "n1", "--yes", "--json")
-    assert (code, json.loads(output)["staying"]) == (4, ["crm"])
+    assert (code, json.loads(output)["remaining_groups"]) == (4, ["crm"])
 
 
 @pytest.mark.parametrize(
@@ -230,7 +230,7 @@ def test_a_switchover_that_may_not_come_up_says_so_before_it_asks(
                     "lines": [],
                     "now": [],
                     "decision": None,
-                    "ails": "report failed: exit status 1",
+                    "problem": "report failed: exit status 1",
                 }
             }
         )
@@ -250,7 +250,7 @@ def test_json_is_one_object_also_when_nobody_can_be_asked(agent: Agent) -> None:
     assert "crm is stopped where it runs" in result.stderr
     answer = json.loads(result.stdout)
     assert (answer["state"], answer["source"]) == ("refused", "nothing")
-    assert "give --yes" in answer["why"]
+    assert "give --yes" in answer["reason"]
     assert not (run_dir / "asked").exists()
 
 

@@ -12,30 +12,34 @@ from tests.unit.status.cluster import plan, snapshot
 
 
 @pytest.mark.parametrize(
-    ("maintenance", "why", "line"),
+    ("maintenance", "reason", "line"),
     [
         (Maintenance.ON, "is in maintenance", "crm: is in maintenance"),
         (Maintenance.ENTERING, "enters maintenance", "crm: enters maintenance"),
         (Maintenance.ON, "n1 goes on in round 2", "crm: in maintenance; n1 goes on in round 2"),
     ],
 )
-def test_maintenance_is_said_once(maintenance: Maintenance, why: str, line: str) -> None:
-    view = snapshot(plan=plan(maintenance=maintenance, why=why))
+def test_maintenance_is_said_once(maintenance: Maintenance, reason: str, line: str) -> None:
+    view = snapshot(plan=plan(maintenance=maintenance, reason=reason))
     assert line in render.text(build.status_from_agent(cluster.status(view), {}), 200).splitlines()
 
 
 @pytest.mark.parametrize(
-    ("why", "line"),
+    ("reason", "line"),
     [
         ("n1 released", "crm: active here for 41.0 s, since n1 released it"),
         ("n1 is out", "crm: active here for 41.0 s; n1 is out"),
     ],
 )
-def test_an_owner_says_for_how_long_it_is_that_and_not_its_predecessor(why: str, line: str) -> None:
+def test_an_owner_says_for_how_long_it_is_that_and_not_its_predecessor(
+    reason: str, line: str
+) -> None:
     status = cluster.on_the_owner()
     assert status.snapshot is not None
     [view] = status.snapshot.groups
-    status = replace(status, snapshot=replace(status.snapshot, groups=(replace(view, why=why),)))
+    status = replace(
+        status, snapshot=replace(status.snapshot, groups=(replace(view, reason=reason),))
+    )
     assert line in render.text(build.status_from_agent(status, {}), 200).splitlines()
 
 

@@ -16,11 +16,11 @@ from msgspec.structs import replace
 
 from hamgr.cli.main import main
 from hamgr.client import initial_state as taking
-from hamgr.model.heartbeat import GroupWord
-from hamgr.model.records import Fenced, GroupPlan, Plan, Right, Seat, Voters
+from hamgr.model.heartbeat import GroupReport
+from hamgr.model.records import FenceRecord, Grant, GroupPlan, MemberRecord, Plan, Voters
 from hamgr.model.spec import ClusterSpec, GroupSpec, NodeSpec, ServiceSpec
 from hamgr.model.timing import Timing
-from hamgr.model.types import Maintenance, SeatState
+from hamgr.model.types import Maintenance, MemberState
 from hamgr.simulation.initial_state import Present, Took, Unfit
 from hamgr.simulation.prediction import Happening, foresee
 from tests.unit.status import cluster
@@ -28,13 +28,15 @@ from tests.unit.status import cluster
 FORETOLD = Path(__file__).parent / "foretold"
 
 
-def right(node: str, epoch: int) -> Right:
-    return Right(node=node, incarnation=6, round=2, epoch=epoch)
+def right(node: str, epoch: int) -> Grant:
+    return Grant(node=node, incarnation=6, generation=2, epoch=epoch)
 
 
-def seats(names: tuple[str, ...], **states: SeatState) -> dict[str, Seat]:
+def members(names: tuple[str, ...], **states: MemberState) -> dict[str, MemberRecord]:
     return {
-        name: Seat(incarnation=6, round=2, by=name, state=states.get(name, SeatState.MEMBER))
+        name: MemberRecord(
+            incarnation=6, generation=2, by=name, state=states.get(name, MemberState.ONLINE)
+        )
         for name in names
     }
 
@@ -56,9 +58,11 @@ def state(nodes: int = 3, **changes: Any) -> Present:
         voters=Voters(number=1, names=names),
         times=Timing(),
         groups={
-            "crm": GroupPlan(holder=right("n1", 7), heir=right("n2", 8), top_epoch=8),
+            "crm": GroupPlan(holder=right("n1", 7), successor=right("n2", 8), max_epoch=8),
             "web": GroupPlan(
-                holder=right("n2", 3), heir=right(names[-1] if nodes > 2 else "n1", 4), top_epoch=4
+                holder=right("n2", 3),
+                successor=right(names[-1] if nodes > 2 else "n1", 4),
+                max_epoch=4,
             ),
         },
     )
@@ -72,7 +76,7 @@ def state(nodes: int = 3, **changes: Any) -> Present:
             plan=plan,
             leader="n2",
             up=names,
-            seats=seats(names),
+            members=members(names),
             zookeeper=True,
             active={"crm": ("n1",), "web": ("n2",)},
             servers=(names if nodes > 2 else ("", "", "")),
@@ -89,18 +93,18 @@ def planned(present: Present, **group: Any) -> Present:
     return replace(present, plan=replace(present.plan, groups=groups))
 
 
-ONE_DOWN = planned(state(), heir=right("n3", 8))
+ONE_DOWN = planned(state(), successor=right("n3", 8))
 ONE_DOWN = replace(
     ONE_DOWN,
     up=("n1", "n3"),
     leader="n1",
     active={"crm": ("n1",), "web": ("n3",)},
-    seats=seats(("n1", "n2", "n3"), n2=SeatState.DEAD),
+    members=members(("n1", "n2", "n3"), n2=MemberState.DEAD),
     plan=replace(
         ONE_DOWN.plan,
         groups={
             **ONE_DOWN.plan.groups,
-            "web": GroupPlan(holder=right("n3", 5), heir=right("n1", 6), top_epoch=6),
+            "web": GroupPlan(holder=right("n3", 5), successor=right("n1", 6), max_epoch=6),
         },
     ),
 )
@@ -114,7 +118,7 @@ BALANCED = replace(
             GroupSpec(
                 name="lb",
                 nodes=("n1", "n2", "n3"),
-                everywhere=True,
+                clone=True,
                 has_addresses=False,
                 services=(ServiceSpec(name="proxy", actions=("start", "stop")),),
             ),
@@ -122,19 +126,20 @@ BALANCED = replace(
     ),
     active={**state().active, "lb": ("n1", "n2", "n3")},
 )
-DRAINED = planned(state(), heir=None)
+DRAINED = planned(state(), successor=None)
 DRAINED = replace(
     DRAINED,
     plan=replace(
         DRAINED.plan,
         standby=("n1", "n2"),
-        groups={**DRAINED.plan.groups, "web": GroupPlan(holder=right("n3", 5), top_epoch=5)},
+        groups={**DRAINED.plan.groups, "web": GroupPlan(holder=right("n3", 5), max_epoch=5)},
     ),
     active={"crm": ("n1",), "web": ("n3",)},
     spec=replace(SPEC, groups=(replace(SPEC.groups[0], nodes=("n1", "n2")), SPEC.groups[1])),
 )
 FENCED = replace(
-    state(), plan=replace(state().plan, fences={"n3": Fenced(incarnation=6, round=1, times=1)})
+    state(),
+    plan=replace(state().plan, fences={"n3": FenceRecord(incarnation=6, generation=1, count=1)}),
 )
 CASES: dict[str, tuple[Present, str, int]] = {
     "owner_crashes": (state(), "--crash n1", 1),
@@ -151,11 +156,15 @@ CASES: dict[str, tuple[Present, str, int]] = {
     "owner_is_stopped": (state(), "--stop n1", 1),
     "of_two_nodes_the_owner_crashes": (state(2), "--crash n1", 1),
     "of_two_nodes_and_zookeeper_down": (state(2), "--zookeeper-down --crash n1", 2),
-    "in_maintenance": (planned(state(), maintenance=Maintenance.ON, heir=None), "--crash n1", 2),
+    "in_maintenance": (
+        planned(state(), maintenance=Maintenance.ON, successor=None),
+        "--crash n1",
+        2,
+    ),
     "heir_unfit": (
         replace(
-            planned(state(), heir=right("n3", 8)),
-            unfit=(Unfit(group="crm", node="n2", failed=True, why="a service failed here"),),
+            planned(state(), successor=right("n3", 8)),
+            unfit=(Unfit(group="crm", node="n2", failed=True, reason="a service failed here"),),
         ),
         "--crash n1 --then --crash n3",
         2,
@@ -203,7 +212,7 @@ def test_the_json_has_all_that_the_text_says(saved: Path) -> None:
     assert (told["schema"], told["verdict"], told["differences"]) == (1, "moves", [])
     assert told["rounds"][0]["happenings"] == [{"kind": "crash", "node": "n1"}]
     crm, web = told["groups"]
-    assert (crm["before"], crm["after"], crm["heir"]) == ("n1", "n2", "n3")
+    assert (crm["before"], crm["after"], crm["successor"]) == ("n1", "n2", "n3")
     assert 2400 < crm["dark_ms"] < 3000
     assert web["dark_ms"] == 0
     steps = [(step["kind"], step["nodes"]) for step in told["rounds"][0]["steps"]]
@@ -211,7 +220,7 @@ def test_the_json_has_all_that_the_text_says(saved: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("old", "new", "why"),
+    ("old", "new", "reason"),
     [
         ('"revision": 31', '"revision": "x"', "Expected `int`, got `str` - at `plan.revision`"),
         ('"zookeeper": true,', "", "missing required field `zookeeper`"),
@@ -231,12 +240,12 @@ def test_the_json_has_all_that_the_text_says(saved: Path) -> None:
     ],
 )
 def test_a_file_that_cannot_be_used_is_told_by_its_key(
-    saved: Path, old: str, new: str, why: str
+    saved: Path, old: str, new: str, reason: str
 ) -> None:
     saved.write_text(saved.read_text().replace(old, new))
     said = simulate("--from", str(saved), "--crash", "n1")
     assert said.exit_code == 3
-    assert why in said.stderr
+    assert reason in said.stderr
     assert str(saved) in said.stderr
     assert "save" in said.stderr
 
@@ -259,8 +268,8 @@ def test_nobody_to_ask(tmp_path: Path) -> None:
 def test_what_the_agent_says_becomes_the_state(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
-    peer = cluster.peer("n1", words=(GroupWord("crm", 7, 0, False, True),))
-    status = cluster.status(cluster.snapshot(peers=(peer, cluster.peer("n3", heard_ago=None))))
+    peer = cluster.peer("n1", reports=(GroupReport("crm", 7, 0, False, True),))
+    status = cluster.status(cluster.snapshot(peers=(peer, cluster.peer("n3", last_seen_ago=None))))
     text = """
         [cluster]
         name = "crm"

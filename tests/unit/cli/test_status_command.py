@@ -43,7 +43,7 @@ def canned(answer: AgentStatus) -> bytes:
     [
         (cluster.status(), 0),
         (on_the_owner(), 1),
-        (cluster.status(snapshot(peers=(peer("n1", words=()), peer("n3")))), 2),
+        (cluster.status(snapshot(peers=(peer("n1", reports=()), peer("n3")))), 2),
         (replace(cluster.status(), snapshot=None), 3),
     ],
 )

@@ -19,7 +19,7 @@ Agent = Callable[[bytes], Path]
 
 @pytest.mark.parametrize("command", COMMANDS, ids=" ".join)
 @pytest.mark.parametrize(
-    ("answer", "why"),
+    ("answer", "reason"),
     [
         (msgspec.json.encode({"status": cluster.status()})[:200], "broke off in the middle of an"),
         (b"rubbish\n", "broke off in the middle of an answer"),
@@ -35,7 +35,7 @@ def test_an_answer_that_cannot_be_read_is_told(
     monkeypatch: pytest.MonkeyPatch,
     command: Sequence[str],
     answer: bytes,
-    why: str,
+    reason: str,
 ) -> None:
     """After an upgrade, say, when the agent has not been restarted yet."""
 
@@ -55,7 +55,7 @@ def test_an_answer_that_cannot_be_read_is_told(
         main, [*command, "--run-dir", str(agent(answer)), "--config", str(file)]
     )
     assert isinstance(done.exception, SystemExit | None), repr(done.exception)
-    assert why in " ".join(done.output.split())
+    assert reason in " ".join(done.output.split())
 
 
 def test_the_lab_takes_half_an_answer_for_none(agent: Agent) -> None:

@@ -16,7 +16,7 @@ from hamgr.cli.history import history
 from hamgr.cli.status import status
 from hamgr.client import zookeeper
 from hamgr.config.load import cluster_spec, parse
-from hamgr.model.records import Config
+from hamgr.model.records import ConfigRecord
 from tests.support.records import tree
 from tests.unit.config.files import GOOD
 
@@ -40,7 +40,7 @@ def said(monkeypatch: pytest.MonkeyPatch) -> Said:
 
 
 @pytest.mark.parametrize(
-    ("config", "why"),
+    ("config", "reason"),
     [
         (
             NEWER,
@@ -50,7 +50,7 @@ def said(monkeypatch: pytest.MonkeyPatch) -> Said:
     ],
 )
 def test_what_cannot_be_read_is_not_taken_for_what_is_not_there(
-    said: Said, tmp_path: Path, config: bytes, why: str
+    said: Said, tmp_path: Path, config: bytes, reason: str
 ) -> None:
     said(config=config)
     file = tmp_path / "hamgr.toml"
@@ -58,7 +58,7 @@ def test_what_cannot_be_read_is_not_taken_for_what_is_not_there(
     words = [str(file), "--run-dir", str(tmp_path), "--config", str(file)]
     found = CliRunner().invoke(diff, words)
     assert found.exit_code == 3
-    assert why in found.output and "no configuration of the cluster yet" not in found.output
+    assert reason in found.output and "no configuration of the cluster yet" not in found.output
     said()
     assert "no configuration of the cluster yet" in CliRunner().invoke(diff, words).output
 
@@ -67,7 +67,7 @@ def test_over_what_cannot_be_read_nothing_is_applied(said: Said) -> None:
     assert GIVEN is not None
     said(config=NEWER)
     with pytest.raises(zookeeper.ZooKeeperUnavailable, match="a newer version of hamgr wrote it"):
-        zookeeper.write_config(GIVEN, Config(revision=10, document=GOOD))
+        zookeeper.write_config(GIVEN, ConfigRecord(revision=10, document=GOOD))
 
 
 @pytest.mark.parametrize("session", [b"", b"[]", b'{"macs": 7}', b'{"macs": null}'], ids=str)
@@ -95,7 +95,7 @@ def test_what_stands_in_zookeeper_does_nothing_to_the_terminal(
 ) -> None:
     """Anybody may have written it, and it is root who reads it."""
     assert GIVEN is not None
-    group = {"why": f"why {ESCAPE}"}
+    group = {"reason": f"why {ESCAPE}"}
     said(
         plan=record(
             revision=9,

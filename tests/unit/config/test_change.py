@@ -13,7 +13,7 @@ from hamgr.config.diff import (
 from hamgr.config.forecast import forecast
 from hamgr.config.load import cluster_spec, parse
 from hamgr.config.schema import Document
-from hamgr.model.records import GroupPlan, Plan, Right, Voters
+from hamgr.model.records import Grant, GroupPlan, Plan, Voters
 from hamgr.model.timing import Timing
 
 FILE = """
@@ -53,12 +53,12 @@ def document(text: str) -> Document:
 OLD = document(FILE)
 
 
-def plan(holder: str = "n1", heir: str = "n2", **changes) -> Plan:
+def plan(holder: str = "n1", successor: str = "n2", **changes) -> Plan:
     rights = [
-        Right(node=node, incarnation=1, round=1, epoch=epoch) if node else None
-        for epoch, node in enumerate((holder, heir), 1)
+        Grant(node=node, incarnation=1, generation=1, epoch=epoch) if node else None
+        for epoch, node in enumerate((holder, successor), 1)
     ]
-    groups = {"crm": GroupPlan(holder=rights[0], heir=rights[1])}
+    groups = {"crm": GroupPlan(holder=rights[0], successor=rights[1])}
     return Plan(
         **{
             "revision": 9,
@@ -235,9 +235,9 @@ def test_changed_parameters_restart_nothing() -> None:
 
 def test_nothing_moves_to_a_node_in_standby() -> None:
     without_n1 = FILE.replace('nodes = ["n1", "n2", "n3"]', 'nodes = ["n2", "n3"]')
-    assert "crm moves from n1 to n3" in happens(without_n1, heir="", standby=("n2",))
+    assert "crm moves from n1 to n3" in happens(without_n1, successor="", standby=("n2",))
     assert "crm is stopped on n1: none of its nodes is there to take it" in happens(
-        without_n1, heir="", standby=("n2", "n3")
+        without_n1, successor="", standby=("n2", "n3")
     )
 
 
@@ -249,7 +249,7 @@ def test_an_owner_whose_group_nobody_else_can_take_stops_it() -> None:
 
 
 @pytest.mark.parametrize(
-    ("new", "why"),
+    ("new", "reason"),
     (
         (FILE.replace('name = "crm"', 'name = "erp"', 1), "cluster.name: another name is another"),
         (FILE + "[heartbeat]\nport = 7411\n", "heartbeat.port: nodes that have changed"),
@@ -263,9 +263,9 @@ def test_an_owner_whose_group_nobody_else_can_take_stops_it() -> None:
         ),
     ),
 )
-def test_what_a_running_cluster_cannot_take_over(new: str, why: str) -> None:
+def test_what_a_running_cluster_cannot_take_over(new: str, reason: str) -> None:
     (fault,) = unsupported_changes(OLD, document(new))
-    assert f"{fault.key}: {fault.text}".startswith(why)
+    assert f"{fault.key}: {fault.text}".startswith(reason)
 
 
 @pytest.mark.parametrize(
@@ -281,7 +281,7 @@ def test_what_a_running_cluster_cannot_take_over(new: str, why: str) -> None:
     ],
 )
 def test_a_tie_that_moves_what_runs_is_told(tie: str, told: str) -> None:
-    there = Right(node="n2", incarnation=1, round=1, epoch=1)
+    there = Grant(node="n2", incarnation=1, generation=1, epoch=1)
     both = plan(groups={**plan().groups, "web": GroupPlan(holder=there)})
     found = forecast(document(FILE + WEB), document(FILE + WEB + tie), both, ("n1", "n2", "n3"))
     assert [one.text for one in found if one.what in ("moves", "stops")] == [told] * bool(told)
@@ -408,11 +408,11 @@ def test_one_ring_may_change_while_the_other_stays() -> None:
 
 
 @pytest.mark.parametrize(
-    ("new", "planned", "why"),
+    ("new", "planned", "reason"),
     (
         (
             FILE.replace("[node.n3]", "[node.n4]").replace(', "n3"]', ', "n4"]'),
-            {"heir": "n3"},
+            {"successor": "n3"},
             [
                 "node.n3: it has a right in crm; put it in standby first (hamgr standby n3), and stop hamgr "
                 "there"
@@ -444,8 +444,8 @@ def test_one_ring_may_change_while_the_other_stays() -> None:
         ),
     ),
 )
-def test_what_no_leader_would_grant(new: str, planned: dict, why: list[str]) -> None:
-    assert [*conflicts_with_plan(plan(**planned), document(new))] == why
+def test_what_no_leader_would_grant(new: str, planned: dict, reason: list[str]) -> None:
+    assert [*conflicts_with_plan(plan(**planned), document(new))] == reason
 
 
 def test_what_is_in_maintenance_keeps_its_nodes_addresses_and_services() -> None:

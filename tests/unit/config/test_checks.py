@@ -292,7 +292,7 @@ def test_the_longest_times_can_be_written_out_again() -> None:
             (
                 INTERVAL,
                 f'interval = "10s"\nfailure_timeout = "10m"\n[zookeeper]\nlease_ttl = "'
-                f'{TimeSpan(document.timing.claim)}"',
+                f'{TimeSpan(document.timing.lease_ttl)}"',
             )
         ).errors
         == ()

@@ -90,13 +90,13 @@ def test_a_command_is_split_like_a_shell_does_it_or_taken_as_it_is() -> None:
 
 def test_times_follow_from_the_interval() -> None:
     times = document(('interval = "100ms"', 'interval = "50ms"')).timing
-    assert (times.interval, times.detection) == (50 * MILLISECOND, 172 * MILLISECOND)
+    assert (times.interval, times.failure_timeout) == (50 * MILLISECOND, 172 * MILLISECOND)
     assert times.lease * 1.2 == 162 * MILLISECOND, "2.8 intervals would leave less than 10 ms"
-    assert times.claim == 2 * SECOND
+    assert times.lease_ttl == 2 * SECOND
     quick = document(('interval = "100ms"', 'interval = "10ms"')).timing
-    assert (quick.lease, quick.detection) == (22.5 * MILLISECOND, 37 * MILLISECOND)
+    assert (quick.lease, quick.failure_timeout) == (22.5 * MILLISECOND, 37 * MILLISECOND)
     slow = document(('interval = "100ms"', 'interval = "1s"')).timing
-    assert slow.claim == 5 * slow.detection
+    assert slow.lease_ttl == 5 * slow.failure_timeout
 
 
 def test_times_that_are_given_are_used() -> None:
@@ -106,8 +106,8 @@ def test_times_that_are_given_are_used() -> None:
             'lease = "250ms"\nfailure_timeout = "400ms"\n[zookeeper]\nlease_ttl = "3s"',
         )
     ).timing
-    assert (times.lease, times.detection) == (250 * MILLISECOND, 400 * MILLISECOND)
-    assert times.claim == 3 * SECOND
+    assert (times.lease, times.failure_timeout) == (250 * MILLISECOND, 400 * MILLISECOND)
+    assert times.lease_ttl == 3 * SECOND
 
 
 def test_spec_has_all_that_decisions_depend_on() -> None:

@@ -63,7 +63,7 @@ def test_devices_are_given_to_the_core_in_its_own_units() -> None:
             level=2,
             retries=0,
             timeout=20 * SECOND,
-            tells=False,
+            has_status=False,
             reboot=False,
         ),
     )
@@ -91,7 +91,7 @@ def test_what_holds_for_all_devices_and_for_a_node() -> None:
     read = document(text + more)
     spec = cluster_spec(read)
     assert (spec.fences_per_hour, spec.priority_delay) == (2, 5 * SECOND)
-    assert [node.start_clean for node in spec.nodes] == [False, False, True]
+    assert [node.standby_after_fencing for node in spec.nodes] == [False, False, True]
     assert str(read.fencing.test_interval) == "90d"
 
 
@@ -272,7 +272,7 @@ def test_a_secret_is_one_line_for_its_owner_alone(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("content", "mode", "why"),
+    ("content", "mode", "reason"),
     [
         (b"secret\n", 0o640, "chmod 600"),
         (b"a\nb\n", 0o600, "one line"),
@@ -282,7 +282,7 @@ def test_a_secret_is_one_line_for_its_owner_alone(tmp_path: Path) -> None:
     ],
 )
 def test_a_secret_that_cannot_be_used_is_a_fault_where_files_are_looked_at(
-    tmp_path: Path, content: bytes, mode: int, why: str
+    tmp_path: Path, content: bytes, mode: int, reason: str
 ) -> None:
     file = tmp_path / "password"
     file.write_bytes(content)
@@ -291,7 +291,7 @@ def test_a_secret_that_cannot_be_used_is_a_fault_where_files_are_looked_at(
     assert parse(text).errors == (), "without files"
     (fault,) = parse(text, files=True).errors
     assert fault.key == "fence.ipmi-n1.secrets.password"
-    assert why in fault.text and str(file) in fault.text
+    assert reason in fault.text and str(file) in fault.text
     if content == b"secret\n":
         assert "secret\n" not in fault.text
 

@@ -4,11 +4,11 @@ import pytest
 from msgspec.structs import replace
 
 from hamgr.config.keys import has_valid_signature, sign_config
-from hamgr.model.records import Config
+from hamgr.model.records import ConfigRecord
 
 KEY, OTHER_KEY = bytes(range(32)), bytes(range(1, 33))
 CONFIG = sign_config(
-    Config(revision=2, document="[cluster]", digest="d", applied_by="root@n1"), KEY
+    ConfigRecord(revision=2, document="[cluster]", digest="d", applied_by="root@n1"), KEY
 )
 
 

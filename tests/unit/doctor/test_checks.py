@@ -197,7 +197,7 @@ CASES: list[tuple[str, dict[str, Any], Severity, str, str]] = [
     ),
     (
         "rings",
-        {"agent": view(peers=(peer("n1"), peer("n3", heard_ago=9 * SECOND)))},
+        {"agent": view(peers=(peer("n1"), peer("n3", last_seen_ago=9 * SECOND)))},
         FAULT,
         "n3",
         "not heard for 9.0 s on any ring",
@@ -498,7 +498,7 @@ CASES: list[tuple[str, dict[str, Any], Severity, str, str]] = [
     ),
     (
         "connected",
-        {"agent": view(zookeeper=False, zookeeper_why="not connected")},
+        {"agent": view(zookeeper=False, zookeeper_reason="not connected")},
         FAULT,
         "n2",
         "the agent is without ZooKeeper: not connected",
@@ -507,7 +507,7 @@ CASES: list[tuple[str, dict[str, Any], Severity, str, str]] = [
         "connected",
         {
             "agent": replace(
-                view(zookeeper=False, zookeeper_why="not connected"),
+                view(zookeeper=False, zookeeper_reason="not connected"),
                 zookeeper_error="a:1 does not let user hamgr in",
             )
         },

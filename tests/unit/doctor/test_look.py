@@ -313,7 +313,7 @@ def test_without_an_agent_a_node_is_who_the_environment_says(
     nobody = Missing("no agent runs here")
     monkeypatch.delenv("HAMGR_NODE", raising=False)
     found = gather._here(config, gather.read(config), nobody)
-    assert isinstance(found, Missing) and "set HAMGR_NODE" in found.why
+    assert isinstance(found, Missing) and "set HAMGR_NODE" in found.reason
     monkeypatch.setenv("HAMGR_NODE", "n3")
     found = gather._here(config, gather.read(config), nobody)
     assert isinstance(found, Here) and found.node == "n3"

@@ -115,10 +115,10 @@ def test_what_a_hook_starts_is_in_the_control_group_of_its_group(tmp_path: Path)
     async def story() -> None:
         """What stops a service is not in there: it would be killed with it."""
         async with driver("cat /proc/self/cgroup", home) as with_hook:
-            assert f"0::/{home.name}/group-g" in (await with_hook.run()).why.split(" / ")
+            assert f"0::/{home.name}/group-g" in (await with_hook.run()).reason.split(" / ")
             command, _ = with_hook.hooks._commands.values()
             with_hook.hooks.configure({Action("g", "app", "stop"): command})
-            assert home.name not in (await with_hook.run("stop")).why
+            assert home.name not in (await with_hook.run("stop")).reason
 
     try:
         asyncio.run(story())
@@ -150,12 +150,12 @@ async def dies(pid: int) -> None:
 def test_success_is_told_with_the_last_words() -> None:
     told = once("echo first; echo second")
     assert told == ServiceAnswered(
-        run=1, group="g", service="app", action="promote", ok=True, why="first / second"
+        run=1, group="g", service="app", action="promote", ok=True, reason="first / second"
     )
 
 
 @pytest.mark.parametrize(
-    ("script", "why"),
+    ("script", "reason"),
     [
         ("exit 3", "exit status 3"),
         (
@@ -174,23 +174,23 @@ def test_success_is_told_with_the_last_words() -> None:
         ("printf '\\377\\376'; exit 1", "exit status 1: \ufffd\ufffd"),
     ],
 )
-def test_failure_is_told_in_words(script: str | tuple[str, ...], why: str) -> None:
+def test_failure_is_told_in_words(script: str | tuple[str, ...], reason: str) -> None:
     told = once(script)
-    assert (told.ok, told.why) == (False, why)
+    assert (told.ok, told.reason) == (False, reason)
 
 
 def test_a_command_that_is_no_program_is_told(tmp_path: Path) -> None:
     script = tmp_path / "promote"
     script.write_bytes(b"\x00\x01")
     script.chmod(script.stat().st_mode | stat.S_IXUSR)
-    assert once((str(script),)).why == f"cannot run {script}: Exec format error"
+    assert once((str(script),)).reason == f"cannot run {script}: Exec format error"
 
 
 def test_an_action_without_a_command_is_done_at_once() -> None:
     async def then(driver: Driver) -> None:
         for action in ("demote", "monitor"):
             told = await driver.run(action)
-            assert (told.action, told.ok, told.why) == (action, True, "")
+            assert (told.action, told.ok, told.reason) == (action, True, "")
 
     hooked("exit 1", then)
 
@@ -208,7 +208,7 @@ def test_a_replica_is_judged_by_its_score_as_soon_as_it_was_looked_at() -> None:
 
 def test_only_the_end_of_a_long_output_is_told() -> None:
     told = once("yes noise | head -100000; echo last words; exit 1")
-    assert told.why.endswith("noise / last words") and len(told.why) < 400
+    assert told.reason.endswith("noise / last words") and len(told.reason) < 400
 
 
 def test_many_run_at_once_and_each_is_answered_once() -> None:
@@ -225,7 +225,7 @@ def test_many_run_at_once_and_each_is_answered_once() -> None:
 
 def test_its_facts_are_in_the_environment() -> None:
     told = once("env | grep ^HAMGR_ | sort | tr '\\n' ' ' | cut -c 1-280")
-    assert told.why.split() == [
+    assert told.reason.split() == [
         "HAMGR_ACTION=promote",
         "HAMGR_CLUSTER=crm",
         "HAMGR_DEADLINE=60",
@@ -253,7 +253,7 @@ def test_it_gets_nothing_that_is_the_agents_own(monkeypatch: pytest.MonkeyPatch)
         monkeypatch.setenv(name, "the agent's")
     monkeypatch.setenv("SITE", "kept")
     told = once("env | grep -c 'the agent'; echo $SITE")
-    assert told.why == "0 / kept"
+    assert told.reason == "0 / kept"
 
 
 def test_it_inherits_no_descriptor() -> None:
@@ -262,7 +262,7 @@ def test_it_inherits_no_descriptor() -> None:
     try:
         # 3 is the folder itself, open for reading it
         assert (
-            once("ls /proc/self/fd | tr '\\n' ' '; readlink /proc/$$/fd/0").why
+            once("ls /proc/self/fd | tr '\\n' ' '; readlink /proc/$$/fd/0").reason
             == "0 1 2 3 /dev/null"
         )
     finally:
@@ -272,7 +272,7 @@ def test_it_inherits_no_descriptor() -> None:
 
 def test_it_leads_a_session_of_its_own() -> None:
     told = once("ps -o pid=,pgid=,sid= -p $$")
-    pid, group, session = told.why.split()
+    pid, group, session = told.reason.split()
     assert pid == group == session != str(os.getsid(0))
 
 
@@ -296,7 +296,7 @@ def test_whoever_ignores_sigterm_is_killed_with_all_its_children(tmp_path: Path,
         if by == "cancel":
             driver.hooks.cancel(run)
         told = await driver.answer()
-        assert (told.ok, told.why) == (
+        assert (told.ok, told.reason) == (
             False,
             "no answer in 0.5 s" if by == "timeout" else "cancelled",
         )
@@ -322,7 +322,7 @@ def test_who_ends_on_sigterm_may_say_so(tmp_path: Path) -> None:
     told = once(
         "trap 'echo gave up cleanly; exit 1' TERM; sleep 1000 & wait", timeout=200 * MILLISECOND
     )
-    assert (told.ok, told.why) == (False, "no answer in 0.2 s: gave up cleanly")
+    assert (told.ok, told.reason) == (False, "no answer in 0.2 s: gave up cleanly")
 
 
 def test_a_timeout_is_a_failure_even_if_the_hook_then_says_ok() -> None:
@@ -352,7 +352,7 @@ def test_what_it_leaves_running_goes_on(tmp_path: Path) -> None:
 
 
 def test_a_hook_that_never_stops_writing_is_ended_in_time() -> None:
-    assert once("yes", timeout=300 * MILLISECOND).why.startswith("no answer in 0.3 s")
+    assert once("yes", timeout=300 * MILLISECOND).reason.startswith("no answer in 0.3 s")
 
 
 def test_cancelling_what_has_ended_does_nothing() -> None:
@@ -370,7 +370,7 @@ def test_closing_kills_what_runs(tmp_path: Path) -> None:
         driver.start()
         pids = [int(await written(tmp_path / name)) for name in ("child", "grandchild")]
         await driver.hooks.close()
-        assert (await driver.answer()).why == "the agent ends"
+        assert (await driver.answer()).reason == "the agent ends"
         for pid in pids:
             await dies(pid)
 
@@ -406,8 +406,8 @@ def test_a_runner_that_dies_fails_its_hooks_and_is_replaced() -> None:
         assert driver.hooks._runs.process is not None
         driver.hooks._runs.process.kill()
         told = await driver.answer()
-        assert (told.ok, told.why) == (False, "the runner of commands died")
-        assert (await driver.run(within=100 * MILLISECOND)).why == "no answer in 0.1 s"
+        assert (told.ok, told.reason) == (False, "the runner of commands died")
+        assert (await driver.run(within=100 * MILLISECOND)).reason == "no answer in 0.1 s"
 
     hooked("sleep 5", then)
 
@@ -422,7 +422,7 @@ def test_an_agent_that_was_frozen_does_not_blame_the_runner(
         for _ in range(5):
             driver.start(timeout=200 * MILLISECOND)
         asyncio.get_running_loop().call_soon(time.sleep, 1.5)
-        assert [(await driver.answer()).why for _ in range(5)] == [""] * 5
+        assert [(await driver.answer()).reason for _ in range(5)] == [""] * 5
 
     hooked("exit 0", then)
 

@@ -105,10 +105,10 @@ def test_rubbish_around_it_is_no_hindrance(before: str, after: str) -> None:
         ),
     ],
 )
-def test_what_is_no_meta_data_is_refused_in_words(text: str, why: str) -> None:
+def test_what_is_no_meta_data_is_refused_in_words(text: str, reason: str) -> None:
     with pytest.raises(MetadataError) as error:
         parse(text)
-    assert str(error.value) == why
+    assert str(error.value) == reason
 
 
 @pytest.mark.parametrize(
@@ -264,11 +264,11 @@ def test_an_agent_is_asked_once_until_it_changes(tmp_path: Path) -> None:
         ("ocf:../../bin:sh", "", "'ocf:../../bin:sh' names no resource agent"),
     ],
 )
-def test_who_does_not_answer_is_told(tmp_path: Path, name: str, script: str, why: str) -> None:
+def test_who_does_not_answer_is_told(tmp_path: Path, name: str, script: str, reason: str) -> None:
     root = write_agent(tmp_path, script)
     with pytest.raises(AgentUnknownError) as error:
         AgentCatalogue(root, within_s=0.2).metadata(name)
-    assert str(error.value).startswith(why.format(root))
+    assert str(error.value).startswith(reason.format(root))
 
 
 @pytest.mark.real

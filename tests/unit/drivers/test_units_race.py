@@ -14,7 +14,7 @@ from hamgr.drivers.systemd.errors import CallFailedError
 from hamgr.drivers.systemd.manager import Manager, UnitStatus
 from hamgr.model.effects import RunService
 from hamgr.model.events import Event, ServiceAnswered
-from hamgr.model.types import SECOND, Found
+from hamgr.model.types import SECOND, ObservedState
 
 PATH = "/org/freedesktop/systemd1/unit/app_2eservice"
 FAILED = {"ActiveState": "failed", "SubState": "failed", "Job": (0, "/")}
@@ -60,7 +60,7 @@ def test_a_failure_that_overtakes_the_look_after_a_start_is_seen(tmp_path: Path)
     asyncio.run(story())
     (answered,) = told
     assert isinstance(answered, ServiceAnswered)
-    assert (answered.ok, answered.found) == (False, Found.FAILED)
+    assert (answered.ok, answered.found) == (False, ObservedState.FAILED)
 
 
 @pytest.mark.parametrize(

@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 from hamgr.drivers.systemd import states
 from hamgr.drivers.systemd.states import ExitInfo
 from hamgr.drivers.systemd.watched import WatchedUnit
-from hamgr.model.types import Found
+from hamgr.model.types import ObservedState
 
 FIRST, SECOND = b"first", b"second"
 
@@ -20,23 +20,23 @@ FIRST, SECOND = b"first", b"second"
 @pytest.mark.parametrize(
     ("active", "found"),
     [
-        ("active", Found.STARTED),
-        ("reloading", Found.STARTED),
-        ("refreshing", Found.STARTED),
-        ("inactive", Found.STOPPED),
-        ("failed", Found.FAILED),
-        ("activating", Found.FAILED),
-        ("deactivating", Found.FAILED),
-        ("maintenance", Found.FAILED),
-        ("invented", Found.FAILED),
+        ("active", ObservedState.STARTED),
+        ("reloading", ObservedState.STARTED),
+        ("refreshing", ObservedState.STARTED),
+        ("inactive", ObservedState.STOPPED),
+        ("failed", ObservedState.FAILED),
+        ("activating", ObservedState.FAILED),
+        ("deactivating", ObservedState.FAILED),
+        ("maintenance", ObservedState.FAILED),
+        ("invented", ObservedState.FAILED),
     ],
 )
-def test_a_state_comes_to(active: str, found: Found) -> None:
+def test_a_state_comes_to(active: str, found: ObservedState) -> None:
     assert states.service_state(active) is found
 
 
 @pytest.mark.parametrize(
-    ("end", "why"),
+    ("end", "reason"),
     [
         (ExitInfo(), ""),
         (ExitInfo("success", 1, 0), ""),
@@ -52,8 +52,8 @@ def test_a_state_comes_to(active: str, found: Found) -> None:
         (ExitInfo("invented", 1, 1), "invented"),
     ],
 )
-def test_a_failure_is_told_in_words(end: ExitInfo, why: str) -> None:
-    assert states.describe_failure(end) == why
+def test_a_failure_is_told_in_words(end: ExitInfo, reason: str) -> None:
+    assert states.describe_failure(end) == reason
 
 
 def test_every_result_has_words() -> None:
@@ -88,7 +88,7 @@ def changes(*signals: dict[str, Any], before: dict[str, Any] | None = None) -> l
     for signal in signals:
         watched.take(signal)
         if "ActiveState" in signal and (change := watched.change()):
-            told.append((change.found, change.why))
+            told.append((change.found, change.reason))
     return told
 
 
@@ -125,29 +125,32 @@ KILLED = (service("signal", 2, 9), unit("failed"))
 @pytest.mark.parametrize(
     ("signals", "told"),
     [
-        (KILLED, [(Found.FAILED, "killed by SIGKILL")]),
+        (KILLED, [(ObservedState.FAILED, "killed by SIGKILL")]),
         (
             (service("exit-code", 1, 1), unit("deactivating"), unit("failed")),
-            [(Found.FAILED, "exit status 1")],
+            [(ObservedState.FAILED, "exit status 1")],
         ),
-        (STOP, [(Found.STOPPED, "stopped by somebody else")]),
-        (RESTART, [(Found.STARTED, "restarted by somebody else")]),
+        (STOP, [(ObservedState.STOPPED, "stopped by somebody else")]),
+        (RESTART, [(ObservedState.STARTED, "restarted by somebody else")]),
         (
             (*KILLED, unit("activating"), *AGAIN),
-            [(Found.FAILED, "killed by SIGKILL"), (Found.STARTED, "started by systemd (Restart=)")],
+            [
+                (ObservedState.FAILED, "killed by SIGKILL"),
+                (ObservedState.STARTED, "started by systemd (Restart=)"),
+            ],
         ),
-        (AGAIN, [(Found.STARTED, "restarted by systemd (Restart=)")]),
+        (AGAIN, [(ObservedState.STARTED, "restarted by systemd (Restart=)")]),
         (
             (unit(job=5), unit("reloading", job=5), unit("active", job=5), unit(), *KILLED),
-            [(Found.FAILED, "killed by SIGKILL")],
+            [(ObservedState.FAILED, "killed by SIGKILL")],
         ),
         ((unit(), unit()), []),
         (
             (service(code=1), unit("inactive")),
-            [(Found.STOPPED, "it ended by itself: exit status 0")],
+            [(ObservedState.STOPPED, "it ended by itself: exit status 0")],
         ),
-        ((unit("inactive"),), [(Found.STOPPED, "it ended by itself")]),
-        ((unit("maintenance"),), [(Found.FAILED, "it is maintenance (x)")]),
+        ((unit("inactive"),), [(ObservedState.STOPPED, "it ended by itself")]),
+        ((unit("maintenance"),), [(ObservedState.FAILED, "it is maintenance (x)")]),
     ],
     ids=[
         "killed",
@@ -182,15 +185,15 @@ STATES = ("active", "inactive", "failed", "activating", "deactivating", "reloadi
 )
 def test_what_was_told_last_is_so_whatever_happened(signals: list[dict[str, Any]]) -> None:
     told = (
-        [(Found.STARTED, ""), *changes(*signals, unit(signals[-1]["ActiveState"]))]
+        [(ObservedState.STARTED, ""), *changes(*signals, unit(signals[-1]["ActiveState"]))]
         if signals
-        else [(Found.STARTED, "")]
+        else [(ObservedState.STARTED, "")]
     )
     last = signals[-1]["ActiveState"] if signals else "active"
     assert told[-1][0] is states.service_state(last)
-    for (before, _), (after, why) in pairwise(told):
-        assert why
-        assert before is not after or "start" in why
+    for (before, _), (after, reason) in pairwise(told):
+        assert reason
+        assert before is not after or "start" in reason
 
 
 def test_a_start_by_somebody_else_is_told() -> None:
@@ -199,7 +202,7 @@ def test_a_start_by_somebody_else_is_told() -> None:
         unit("active", SECOND, job=3),
         unit("active", SECOND),
         before=unit("inactive"),
-    ) == [(Found.STARTED, "started by somebody else")]
+    ) == [(ObservedState.STARTED, "started by somebody else")]
 
 
 def test_nothing_is_told_of_a_unit_that_was_never_looked_at() -> None:
@@ -222,7 +225,7 @@ def test_our_own_action_accounts_for_its_changes_and_for_no_later_one() -> None:
     watched.settle()
     assert watched.change() is None
     watched.take(service("signal", 2, 9) | unit("failed", SECOND))
-    assert watched.change() == (Found.FAILED, "killed by SIGKILL")
+    assert watched.change() == (ObservedState.FAILED, "killed by SIGKILL")
 
 
 def test_who_has_no_systemd_services_does_not_load_the_library() -> None:

@@ -9,26 +9,35 @@ from hamgr.engine.engine import Engine
 from hamgr.engine.inspect import snapshot
 from hamgr.engine.leader.reconfigure import rebuild_refusal, rebuild_transaction
 from hamgr.model import effects as fx
-from hamgr.model.codec import Wire
+from hamgr.model.codec import HeartbeatCodec
 from hamgr.model.events import (
-    AddressesClaimed,
-    AddressesWithdrawn,
+    AddressesAdded,
+    AddressesRemoved,
     ConditionChanged,
     ConfigurationApplied,
     DeadlineSet,
     Event,
     HeartbeatReceived,
-    LoopWasLate,
-    MaintenanceKept,
+    LoopDelayed,
+    MaintenanceSaved,
     RecordRead,
     ServiceAnswered,
-    StopAsked,
+    StopRequested,
     Tick,
     WriteAnswered,
     ZooKeeperChanged,
 )
 from hamgr.model.reasons import Code
-from hamgr.model.records import LEADER, PLAN, REQUESTS, ROOT, Record, Request, about, seat_path
+from hamgr.model.records import (
+    LEADER,
+    PLAN,
+    REQUESTS,
+    ROOT,
+    Record,
+    Request,
+    bind_to_incarnation,
+    member_path,
+)
 from hamgr.model.spec import ClusterSpec, GroupSpec, NodeSpec
 from hamgr.model.types import (
     MICROSECOND,
@@ -36,8 +45,8 @@ from hamgr.model.types import (
     NEVER,
     SECOND,
     Duration,
-    Found,
     Instant,
+    ObservedState,
     Outcome,
     Role,
 )
@@ -50,11 +59,15 @@ ADDRESS_TAKES = 300 * MICROSECOND
 ACTION_TAKES = 5 * MILLISECOND
 C = TypeVar("C", bound="Cluster")
 
-WIRE = Wire("t", [b"k" * 32])
+WIRE = HeartbeatCodec("t", [b"k" * 32])
 QUIET = (Code.PEER_REACHABLE, Code.PEER_SUSPECTS, Code.ZOOKEEPER_UP, Code.CONFIGURED)
 """Reports that would drown a story."""
 
-FOUND = {Role.STOPPED: Found.STOPPED, Role.STARTED: Found.STARTED, Role.PROMOTED: Found.PROMOTED}
+FOUND = {
+    Role.STOPPED: ObservedState.STOPPED,
+    Role.STARTED: ObservedState.STARTED,
+    Role.PROMOTED: ObservedState.PROMOTED,
+}
 REACHES = {
     "start": Role.STARTED,
     "promote": Role.PROMOTED,
@@ -147,9 +160,7 @@ class Cluster:
     def _sweep(self, node: str) -> None:
         """Take down what a new life has no right to (rule 21)."""
         for group in self.spec.groups:
-            for service in (
-                () if group.everywhere or group.name in self.kept[node] else (group.services)
-            ):
+            for service in () if group.clone or group.name in self.kept[node] else (group.services):
                 key = (node, group.name, service.name)
                 most = Role.STARTED if service.promotable else Role.STOPPED
                 self.roles[key] = min(self.roles.get(key, Role.STOPPED), most)
@@ -163,7 +174,7 @@ class Cluster:
             self.armed.setdefault(one.name, set())
         for node in nodes:
             self.hand(node, ConfigurationApplied(spec=spec, digest=self._digest))
-        for known in [self.engines[node].knowledge for node in refused_by.split()]:
+        for known in [self.engines[node].view for node in refused_by.split()]:
             self.hand(
                 known.node,
                 ConfigurationApplied(spec=known.spec, digest=known.digest, refused=self._digest),
@@ -190,9 +201,9 @@ class Cluster:
         self.hand(node, ZooKeeperChanged(connected=False))
 
     def _paths(self) -> tuple[str, ...]:
-        seats = [seat_path(one.name) for one in self.spec.nodes]
+        members = [member_path(one.name) for one in self.spec.nodes]
         requests = [path for path in self.tree if path.startswith(REQUESTS)]
-        return (ROOT, LEADER, *seats, PLAN, *requests)
+        return (ROOT, LEADER, *members, PLAN, *requests)
 
     def _read(self, path: str) -> RecordRead:
         record, version = self.tree.get(path, (None, -1))
@@ -232,7 +243,7 @@ class Cluster:
     def _wake(self, node: str, duration: Duration) -> None:
         if self.now >= self.stalled.get(node, NEVER):  # else another stall goes on
             del self.stalled[node]
-            self.hand(node, LoopWasLate(lateness=duration))
+            self.hand(node, LoopDelayed(lateness=duration))
 
     # -- effects ------------------------------------------------------------------------------
 
@@ -255,14 +266,14 @@ class Cluster:
                     later(ANSWER_TAKES, self._read(path))
             case fx.SetDeadline(serial=serial, confirm=True):
                 later(100 * MICROSECOND, DeadlineSet(serial=serial))
-            case fx.Report(reason=reason, group=group, facts=facts):
-                assert reason is not Code.PLANNING_FAILED or self.plans_badly, facts["why"]
+            case fx.Log(reason=reason, group=group, facts=facts):
+                assert reason is not Code.PLANNING_FAILED or self.plans_badly, facts["reason"]
                 if reason not in QUIET:
                     self.say(
                         node,
                         f"{group}: {reason.sentence(facts)}" if group else reason.sentence(facts),
                     )
-            case fx.BeginNewLife(incarnation_above=above):
+            case fx.BeginNewIncarnation(incarnation_above=above):
                 self.lives[node] = max(self.lives[node], above)
                 self.boot(node)
             case fx.Exit():
@@ -273,41 +284,41 @@ class Cluster:
     def _act(self, node: str, effect: fx.Effect, later: Callable[[Duration, Event], None]) -> None:
         """Do to addresses, services and the switch what an effect says."""
         match effect:
-            case fx.KeepFacts(cluster_id=cluster_id, revision=revision):
+            case fx.SaveClusterState(cluster_id=cluster_id, revision=revision):
                 self.facts[node] = (cluster_id, revision)
-            case fx.ArmSwitch(group=group):
+            case fx.ArmDeadman(group=group):
                 self.armed[node].add(group)
-            case fx.DisarmSwitch(group=group):
+            case fx.DisarmDeadman(group=group):
                 self.armed[node].discard(group)
-            case fx.ClaimAddresses(group=group, epoch=epoch, probe=probe):
+            case fx.AddAddresses(group=group, epoch=epoch, probe=probe):
                 assert group in self.armed[node], "the switch guards what is claimed (rule 14)"
                 self.say(node, f"CLAIM {group} epoch {epoch}, probe {probe}")
                 later(ADDRESS_TAKES, self._claimed(node, group, epoch))
-            case fx.WithdrawAddresses(group=group, epoch=epoch):
+            case fx.RemoveAddresses(group=group, epoch=epoch):
                 self.say(node, f"WITHDRAW {group} epoch {epoch}")
                 later(
                     ADDRESS_TAKES,
-                    AddressesWithdrawn(
+                    AddressesRemoved(
                         group=group, epoch=epoch, ok=not self._fails(node, "withdraw")
                     ),
                 )
-            case fx.TightenAddresses(group=group, epoch=epoch):
-                later(ADDRESS_TAKES, AddressesClaimed(group=group, epoch=epoch, ok=True))
-            case fx.KeepMaintenance(group=group, epoch=epoch, on=on):
+            case fx.UnpinAddresses(group=group, epoch=epoch):
+                later(ADDRESS_TAKES, AddressesAdded(group=group, epoch=epoch, ok=True))
+            case fx.SaveMaintenance(group=group, epoch=epoch, on=on):
                 self.kept[node].pop(group, None)
                 if on:
                     self.kept[node][group] = epoch
-                later(100 * MICROSECOND, MaintenanceKept(group=group, on=on))
+                later(100 * MICROSECOND, MaintenanceSaved(group=group, on=on))
             case fx.RunService():
                 self._run(node, effect, later)
-            case fx.TellReplicas(group=group, node=other, action=action, epoch=epoch):
+            case fx.NotifyReplicas(group=group, node=other, action=action, epoch=epoch):
                 self.say(node, f"TELL {group} that {other} {action}d, epoch {epoch}")
             case fx.RunDevice() | fx.CancelDevice():
                 self.devices.do(node, effect)
 
-    def _claimed(self, node: str, group: str, epoch: int) -> AddressesClaimed:
-        why = "02:00:00:00:00:99 answers" * self._fails(node, "claim")
-        return AddressesClaimed(group=group, epoch=epoch, ok=not why, why=why)
+    def _claimed(self, node: str, group: str, epoch: int) -> AddressesAdded:
+        reason = "02:00:00:00:00:99 answers" * self._fails(node, "claim")
+        return AddressesAdded(group=group, epoch=epoch, ok=not reason, reason=reason)
 
     def _run(
         self, node: str, effect: fx.RunService, later: Callable[[Duration, Event], None]
@@ -316,7 +327,7 @@ class Cluster:
             epoch = f" epoch {effect.epoch}" * bool(effect.epoch)
             self.say(node, f"RUN {effect.action} {effect.service}{epoch}")
         fails = [self._fails(node, f"{effect.action}{one}") for one in ("", f":{effect.service}")]
-        ok, found, key = not any(fails), Found.UNKNOWN, (node, effect.group, effect.service)
+        ok, found, key = not any(fails), ObservedState.UNKNOWN, (node, effect.group, effect.service)
         role = self.roles.get(key, Role.STOPPED)
         if effect.action in ("probe", "monitor"):
             found = FOUND[role]
@@ -326,10 +337,12 @@ class Cluster:
         elif f"{node}!" in self.lacking or (
             node in self.lacking and effect.action in ("start", "promote")
         ):
-            ok, found = False, Found.ABSENT
+            ok, found = False, ObservedState.ABSENT
         elif ok:
             self.roles[key] = REACHES[effect.action]
-        why = "" if ok else "not installed here" if found is Found.ABSENT else "exit status 1"
+        reason = (
+            "" if ok else "not installed here" if found is ObservedState.ABSENT else "exit status 1"
+        )
         later(
             self.takes.get(effect.action, self.action_takes),
             ServiceAnswered(
@@ -339,7 +352,7 @@ class Cluster:
                 action=effect.action,
                 ok=ok,
                 found=found,
-                why=why,
+                reason=reason,
             ),
         )
 
@@ -405,25 +418,25 @@ class Cluster:
     def ask(self, request: Request) -> None:
         """Put an operator's request before the leader."""
         path = f"{REQUESTS}/{request.id}"
-        seat, _ = self.tree.get(seat_path(request.node), (None, 0))
-        self.tree[path] = (about(request, seat), 0)
+        seat, _ = self.tree.get(member_path(request.node), (None, 0))
+        self.tree[path] = (bind_to_incarnation(request, seat), 0)
         self.publish(path)
 
     def stop(self, node: str) -> None:
         """Stop a node's agent in order."""
-        self.hand(node, StopAsked(why="asked to"))
+        self.hand(node, StopRequested(reason="asked to"))
 
-    def condition(self, node: str, group: str, why: str) -> None:
+    def condition(self, node: str, group: str, reason: str) -> None:
         """A node's own condition for a group fails, or holds again."""
-        self.hand(node, ConditionChanged(group=group, ok=not why, why=why))
+        self.hand(node, ConditionChanged(group=group, ok=not reason, reason=reason))
 
     def rebuild(self, node: str, down: tuple[str, ...]) -> None:
         """An operator has ZooKeeper's data written anew from this node (rule 25)."""
         engine = self.engines[node]
-        if why := rebuild_refusal(engine.knowledge, down, self.now):
-            self.say(node, f"rebuild refused: {why}")
+        if reason := rebuild_refusal(engine.view, down, self.now):
+            self.say(node, f"rebuild refused: {reason}")
             return
-        ops, said = rebuild_transaction(engine.knowledge, "c2", down)
+        ops, said = rebuild_transaction(engine.view, "c2", down)
         self._carry_out(node, engine, fx.Write(write=-1, ops=ops))
         self.say(node, f"rebuild: {said}")
 

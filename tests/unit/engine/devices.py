@@ -30,7 +30,7 @@ class Devices:
             self._cluster.after(effect.delay, lambda: self._begin(node, effect.run), node)
         elif (order := self._waiting.pop((node, effect.run), None)) is not None:
             self._cluster.say(node, f"DEVICE {order.device}: {order.action} is called off")
-            answer = DeviceAnswered(run=order.run, ok=False, called_off=True)
+            answer = DeviceAnswered(run=order.run, ok=False, cancelled=True)
             self._cluster.after(0, lambda: self._cluster.hand(node, answer), node)
 
     def _begin(self, node: NodeName, run: int) -> None:
@@ -53,7 +53,7 @@ class Devices:
             DeviceAnswered(
                 run=order.run,
                 ok=not fails,
-                why="timed out" * fails,
+                reason="timed out" * fails,
                 power=Power.ON if is_on else Power.OFF,
             ),
         )

@@ -4,7 +4,7 @@ from collections import Counter
 
 from hamgr.engine.engine import Engine
 from hamgr.engine.inspect import snapshot
-from hamgr.engine.sender import Beat
+from hamgr.engine.sender import HeartbeatTimer
 from hamgr.model import effects as fx
 from hamgr.model.spec import GroupSpec
 from hamgr.model.types import MILLISECOND, SECOND, Instant
@@ -28,7 +28,7 @@ class Counting(Cluster):
 
     def _carry_out(self, node: str, engine: Engine, effect: fx.Effect) -> None:
         if isinstance(effect, fx.SendHeartbeat):
-            answer = effect.heartbeat.answer
+            answer = effect.heartbeat.is_reply
             self.sent[node, effect.to, answer] += 1
             if not answer and self.beats[node][-1:] != [self.now]:
                 self.beats[node].append(self.now)
@@ -135,7 +135,7 @@ def test_when_the_holder_is_silent_the_others_go_on_at_their_own_time() -> None:
 
 
 def test_one_that_beats_just_before_the_holder_falls_in_behind_it() -> None:
-    beat, now = Beat(0), 0
+    beat, now = HeartbeatTimer(0), 0
     assert not beat.follow(now, INTERVAL)
     assert beat.next > INTERVAL, "it waits for the holder"
     assert beat.follow(INTERVAL, INTERVAL)

@@ -10,18 +10,18 @@ from random import Random
 from hypothesis import event, given, settings
 from hypothesis import strategies as st
 
-from hamgr.engine.detector import Electorate, Liveness
+from hamgr.engine.detector import FailureDetector, Quorum
 from hamgr.engine.lease import Lease
-from hamgr.engine.sender import standing_accusations
-from hamgr.model.heartbeat import Accusation, Echo, Heartbeat
+from hamgr.engine.sender import current_suspicions
+from hamgr.model.heartbeat import Echo, Heartbeat, Suspicion
 from hamgr.model.timing import Timing
-from hamgr.model.types import MILLISECOND, NO_LIFE, SECOND, Duration, Instant, Life
+from hamgr.model.types import MILLISECOND, NO_LEASE_ID, SECOND, Duration, Instant, LeaseId
 
 TIMING = Timing()
 STEP = 10 * MILLISECOND
 BEAT = 10
 """Steps between two heartbeats of a node."""
-ROUND = Life(1, 1)
+ROUND = LeaseId(1, 1)
 RATES = (92, 100, 108)
 """Hundredths of true time: as far as time synchronisation slews a clock (PROTOCOL: Times)."""
 OWNER = "n1"
@@ -33,7 +33,7 @@ class Node:
     def __init__(self, name: str, names: Sequence[str], rate: int) -> None:
         self.name, self.rate = name, rate
         self.others = [other for other in names if other != name]
-        self.liveness = Liveness(name, 1, self.others, TIMING, self.clock(0))
+        self.detector = FailureDetector(name, 1, self.others, TIMING, self.clock(0))
         self.lease = Lease(TIMING.lease)
         self.sequence = 0
 
@@ -42,34 +42,36 @@ class Node:
 
     def says(self, to: str, now: Instant) -> Heartbeat:
         self.sequence += 1
-        peer = self.liveness.peers[to]
+        peer = self.detector.peers[to]
         echo = peer.echo
         if echo is not None:
-            echo = echo._replace(credited=not peer.accused >= Life(echo.incarnation, echo.round))
+            echo = echo._replace(
+                acked=not peer.suspected >= LeaseId(echo.incarnation, echo.generation)
+            )
         return Heartbeat(
             cluster="c1",
             sender=self.name,
             incarnation=1,
-            round=1,
+            generation=1,
             sequence=self.sequence,
             sent=self.clock(now),
-            answer=False,
-            seat="member",
-            lapsed=False,
+            is_reply=False,
+            lease_state="online",
+            expired=False,
             lease=TIMING.lease,
             revision=1,
             voters=1,
             lateness=0,
             echo=echo,
-            accusations=standing_accusations(self.liveness),
+            suspicions=current_suspicions(self.detector),
         )
 
     def hears(self, heartbeat: Heartbeat, now: Instant) -> None:
         at = self.clock(now)
-        if self.liveness.hear(heartbeat, 0, at):
+        if self.detector.receive(heartbeat, 0, at):
             echo = heartbeat.echo
-            if echo is not None and echo.credited and echo.sent <= at:
-                self.lease.credit(heartbeat.sender, echo.sent)
+            if echo is not None and echo.acked and echo.sent <= at:
+                self.lease.add_ack(heartbeat.sender, echo.sent)
 
 
 class Net:
@@ -77,7 +79,7 @@ class Net:
 
     def __init__(self, rates: Sequence[int], dice: Random) -> None:
         names = [f"n{number}" for number in range(1, len(rates) + 1)]
-        self.electorate = Electorate(tuple(names))
+        self.quorum = Quorum(tuple(names))
         self.nodes = [Node(name, names, rate) for name, rate in zip(names, rates, strict=True)]
         self.owner = self.nodes[0]
         self.dice, self.now, self.steps = dice, 0, 0
@@ -97,7 +99,7 @@ class Net:
         for _, to, heartbeat in due:
             to.hears(heartbeat, self.now)
         for node in self.nodes:
-            if node.liveness.accuse_silent(node.clock(self.now)):
+            if node.detector.suspect_unreachable(node.clock(self.now)):
                 self._beat(node)  # rule 8: sent to everyone at once
         self.check()
 
@@ -111,10 +113,10 @@ class Net:
 
     def check(self) -> None:
         for node in self.nodes[1:]:
-            accusers = node.liveness.accusers(OWNER, ROUND, node.clock(self.now))
-            if self.electorate.blocks(OWNER, accusers):
+            accusers = node.detector.suspecters(OWNER, ROUND, node.clock(self.now))
+            if self.quorum.evicts(OWNER, accusers):
                 self.blocked_by = self.blocked_by or node.name
-        deadline = self.owner.lease.deadline(self.electorate, OWNER)
+        deadline = self.owner.lease.deadline(self.quorum, OWNER)
         assert not self.blocked_by or deadline <= self.owner.clock(self.now), (
             f"blocked in the view of {self.blocked_by}, and its lease is valid"
         )
@@ -144,7 +146,7 @@ def test_rule_9_a_blocked_round_has_no_lease_and_never_has_one_again(
     for _ in range(30):
         net.step()
     for steps, loss, cuts in story:
-        names = net.electorate.names
+        names = net.quorum.names
         net.loss = loss
         net.cut = {(names[one % len(names)], names[other % len(names)]) for one, other in cuts}
         for _ in range(steps):
@@ -152,7 +154,7 @@ def test_rule_9_a_blocked_round_has_no_lease_and_never_has_one_again(
     event("blocked" if net.blocked_by else "never blocked")
 
 
-lives = st.builds(Life, st.integers(1, 3), st.integers(1, 4))
+lives = st.builds(LeaseId, st.integers(1, 3), st.integers(1, 4))
 steps = st.lists(
     st.tuples(
         st.sampled_from(("hear", "answer", "learn", "late", "times", "wait")),
@@ -166,12 +168,12 @@ steps = st.lists(
 @settings(max_examples=500)
 @given(steps, st.lists(st.integers(0, 12), min_size=31, max_size=31))
 def test_rule_8_nobody_is_accused_too_early_and_no_accusation_is_withdrawn(
-    story: list[tuple[str, Life, int]], numbers: list[int]
+    story: list[tuple[str, LeaseId, int]], numbers: list[int]
 ) -> None:
     """Too early: within a detection of what was heard or first learned, and of own lateness."""
-    heard = Liveness("n1", 1, ("n2",), TIMING, started=0)
-    peer, now, allowed_at = heard.peers["n2"], 0, TIMING.detection
-    accused: list[Life] = []
+    heard = FailureDetector("n1", 1, ("n2",), TIMING, started=0)
+    peer, now, allowed_at = heard.peers["n2"], 0, TIMING.failure_timeout
+    accused: list[LeaseId] = []
     for (kind, life, amount), number in zip(story, numbers, strict=False):
         known, newest = peer.known, peer.heartbeat
         if kind == "wait":
@@ -182,18 +184,18 @@ def test_rule_8_nobody_is_accused_too_early_and_no_accusation_is_withdrawn(
         elif kind == "learn":
             heard.learn("n2", life, now)
         elif kind == "times":
-            heard.set_timing(Timing(detection=TIMING.detection + amount))
+            heard.set_timing(Timing(failure_timeout=TIMING.failure_timeout + amount))
         else:
             said = Heartbeat(
                 cluster="c1",
                 sender="n2",
                 incarnation=life.incarnation,
-                round=life.round,
+                generation=life.generation,
                 sequence=number,
                 sent=0,
-                answer=kind == "answer",
-                seat="member",
-                lapsed=False,
+                is_reply=kind == "answer",
+                lease_state="online",
+                expired=False,
                 lease=TIMING.lease,
                 revision=1,
                 voters=1,
@@ -203,18 +205,24 @@ def test_rule_8_nobody_is_accused_too_early_and_no_accusation_is_withdrawn(
             heard.hear(said, 0, now)
             assert peer.heartbeat is newest or life.incarnation >= known.incarnation
             if kind == "hear" and peer.heartbeat is not newest:
-                allowed_at = now + heard.timing.detection
+                allowed_at = now + heard.timing.failure_timeout
         if peer.known > known:
-            allowed_at = max(allowed_at, now + heard.timing.detection)
+            allowed_at = max(allowed_at, now + heard.timing.failure_timeout)
         assert peer.known >= known, "rule 3: a life that is over comes back no more"
-        fresh = heard.accuse_silent(now)
+        fresh = heard.suspect_unreachable(now)
         assert not fresh or now >= allowed_at
-        assert all(one.life == peer.known for one in fresh), "the highest that is known (rule 8)"
-        accused += [one.life for one in fresh]
+        assert all(one.lease_id == peer.known for one in fresh), (
+            "the highest that is known (rule 8)"
+        )
+        accused += [one.lease_id for one in fresh]
         for past in accused:
-            assert heard.accusers("n2", past, now) == ("n1",)
-            assert heard.accusers("n2", NO_LIFE._replace(incarnation=1), now), "and all before it"
-        standing = standing_accusations(heard)
+            assert heard.suspecters("n2", past, now) == ("n1",)
+            assert heard.suspecters("n2", NO_LEASE_ID._replace(incarnation=1), now), (
+                "and all before it"
+            )
+        standing = current_suspicions(heard)
         assert standing == (
-            () if peer.accused < peer.known or not accused else (Accusation("n2", *peer.accused),)
+            ()
+            if peer.suspected < peer.known or not accused
+            else (Suspicion("n2", *peer.suspected),)
         )

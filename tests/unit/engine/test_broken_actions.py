@@ -48,7 +48,7 @@ def is_served(cluster: Cluster) -> bool:
         for group in cluster.spec.groups
         for service in group.services
     ]
-    assert all(group.everywhere or len(nodes) <= 1 for group, nodes in places), "active twice"
+    assert all(group.clone or len(nodes) <= 1 for group, nodes in places), "active twice"
     return len(owners) == 1 and all(owners[0] in nodes for _, nodes in places)
 
 

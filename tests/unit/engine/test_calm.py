@@ -8,7 +8,7 @@ from msgspec.structs import replace
 from hamgr.engine.engine import Engine
 from hamgr.model import effects as fx
 from hamgr.model.events import HeartbeatReceived
-from hamgr.model.heartbeat import Accusation
+from hamgr.model.heartbeat import Suspicion
 from hamgr.model.records import LEADER, PLAN, Leader, Request
 from hamgr.model.types import MILLISECOND, SECOND, Instant, Outcome
 from tests.unit.engine.cluster import ANSWER_TAKES, SPEC, Cluster, settled
@@ -67,7 +67,7 @@ def test_a_leader_that_lapses_keeps_the_record_for_a_detection(phase: int) -> No
         since.append(cluster.now)
         cluster.cuts |= {("n1", "n2"), ("n1", "n3"), ("n2", "n1"), ("n3", "n1")}
 
-    soonest = TIMING.lease - TIMING.interval + TIMING.detection
+    soonest = TIMING.lease - TIMING.interval + TIMING.failure_timeout
     assert all(at - since[0] >= soonest for at in times_written(LEADER, cut_off, phase))
 
 
@@ -104,7 +104,7 @@ def test_an_accuser_that_hears_us_again_is_news_though_it_says_what_it_said(
     cluster = settled(Cluster(SPEC))
     cluster.advance(5 * SECOND)
     engine, now = cluster.engines["n1"], cluster.now
-    said = engine.knowledge.liveness.peers["n3"].heartbeat
+    said = engine.view.detector.peers["n3"].heartbeat
     assert said is not None and said.echo is not None
     echo = said.echo
 
@@ -115,7 +115,7 @@ def test_an_accuser_that_hears_us_again_is_news_though_it_says_what_it_said(
                 heartbeat=replace(
                     said,
                     sequence=said.sequence + number,
-                    accusations=(Accusation("n2", 1, 1),),
+                    suspicions=(Suspicion("n2", 1, 1),),
                     echo=echo._replace(sent=echoed),
                 )
             ),
@@ -123,7 +123,7 @@ def test_an_accuser_that_hears_us_again_is_news_though_it_says_what_it_said(
         )
         return bool(decided)
 
-    old = now - TIMING.detection - MILLISECOND
+    old = now - TIMING.failure_timeout - MILLISECOND
     assert decides(1, old)
     assert decides(2, now)
     assert not decides(3, now)

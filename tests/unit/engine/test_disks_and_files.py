@@ -5,26 +5,26 @@ from msgspec.structs import replace
 
 from hamgr.engine.engine import Engine
 from hamgr.engine.inspect import snapshot
-from hamgr.model.effects import Effect, KeepMaintenance, Report
-from hamgr.model.events import MaintenanceKept, RecordRead, Tick, ZooKeeperChanged
+from hamgr.model.effects import Effect, Log, SaveMaintenance
+from hamgr.model.events import MaintenanceSaved, RecordRead, Tick, ZooKeeperChanged
 from hamgr.model.reasons import Code
 from hamgr.model.records import (
     LEADER,
     PLAN,
     ROOT,
+    Grant,
     GroupPlan,
     Leader,
+    MemberRecord,
     Plan,
     Record,
     Request,
-    Right,
     Root,
-    Seat,
     Voters,
-    seat_path,
+    member_path,
 )
-from hamgr.model.timing import Timing, detection_for
-from hamgr.model.types import MICROSECOND, MILLISECOND, SECOND, Duration, Instant, SeatState
+from hamgr.model.timing import Timing, min_failure_timeout
+from hamgr.model.types import MICROSECOND, MILLISECOND, SECOND, Duration, Instant, MemberState
 from tests.unit.engine.cluster import NODES, SPEC, Cluster, active, settled
 
 
@@ -50,13 +50,13 @@ class SlowDisk(Cluster):
     disk_takes: Duration = SECOND
 
     def _carry_out(self, node: str, engine: Engine, effect: Effect) -> None:
-        if not isinstance(effect, KeepMaintenance):
+        if not isinstance(effect, SaveMaintenance):
             super()._carry_out(node, engine, effect)
             return
         self.kept[node].pop(effect.group, None)
         if effect.on:
             self.kept[node][effect.group] = effect.epoch
-        kept = MaintenanceKept(group=effect.group, on=effect.on)
+        kept = MaintenanceSaved(group=effect.group, on=effect.on)
         self.after(self.disk_takes, lambda: self._hand_to(engine, node, kept))
 
 
@@ -80,10 +80,10 @@ def test_a_voter_with_an_older_file_accuses_by_the_times_of_the_plan(seats_first
     times = Timing(
         interval=200 * MILLISECOND,
         lease=560 * MILLISECOND,
-        detection=700 * MILLISECOND,
-        claim=4 * SECOND,
+        failure_timeout=700 * MILLISECOND,
+        lease_ttl=4 * SECOND,
     )
-    holder = Right(node="n1", incarnation=1, round=1, epoch=1)
+    holder = Grant(node="n1", incarnation=1, generation=1, epoch=1)
     plan: tuple[str, Record] = (
         PLAN,
         Plan(
@@ -91,11 +91,14 @@ def test_a_voter_with_an_older_file_accuses_by_the_times_of_the_plan(seats_first
             by="n1",
             times=times,
             voters=Voters(number=1, names=NODES),
-            groups={"crm": GroupPlan(holder=holder, top_epoch=1)},
+            groups={"crm": GroupPlan(holder=holder, max_epoch=1)},
         ),
     )
-    seats: list[tuple[str, Record]] = [
-        (seat_path(node), Seat(incarnation=1, round=1, state=SeatState.MEMBER, by=node))
+    members: list[tuple[str, Record]] = [
+        (
+            member_path(node),
+            MemberRecord(incarnation=1, generation=1, state=MemberState.ONLINE, by=node),
+        )
         for node in NODES
     ]
     engine = Engine(SPEC, "n3", 2, 0)
@@ -105,9 +108,9 @@ def test_a_voter_with_an_older_file_accuses_by_the_times_of_the_plan(seats_first
         (ROOT, Root(cluster_id="c1")),
         (LEADER, Leader(term=1, node="n1", incarnation=1)),
     ]
-    for path, record in [*first, *([*seats, plan] if seats_first else [plan, *seats])]:
+    for path, record in [*first, *([*members, plan] if seats_first else [plan, *members])]:
         engine.handle(RecordRead(path=path, record=record, version=3), MILLISECOND)
-    assert _accused_at(engine, "n1") >= detection_for(times.lease)
+    assert _accused_at(engine, "n1") >= min_failure_timeout(times.lease)
 
 
 def _accused_at(engine: Engine, node: str) -> Instant:
@@ -116,7 +119,7 @@ def _accused_at(engine: Engine, node: str) -> Instant:
         now = engine.deadline()
         for effect in engine.handle(Tick(), now):
             if (
-                isinstance(effect, Report)
+                isinstance(effect, Log)
                 and effect.reason is Code.SUSPECTED
                 and (effect.facts["peer"] == node)
             ):
@@ -135,16 +138,16 @@ def test_another_clusters_data_in_zookeeper_counts_as_if_it_were_down() -> None:
     assert isinstance(plan, Plan)
     assert isinstance(root, Root)
     ours = dict(cluster.tree)
-    right = Right(node="n2", incarnation=1, round=1, epoch=50)
+    grant = Grant(node="n2", incarnation=1, generation=1, epoch=50)
     cluster.tree[ROOT] = (replace(root, cluster_id="c9"), root_version)
     cluster.tree[PLAN] = (
-        replace(plan, revision=900, groups={"crm": GroupPlan(holder=right)}),
+        replace(plan, revision=900, groups={"crm": GroupPlan(holder=grant)}),
         version + 10,
     )
     cluster.connect("n2")
     cluster.advance(SECOND)
     assert active(cluster) == ["n1"]
-    assert "cluster id c9" in snapshot(cluster.engines["n2"], cluster.now).zookeeper_why
+    assert "cluster id c9" in snapshot(cluster.engines["n2"], cluster.now).zookeeper_reason
     cluster.disconnect("n2")
     cluster.tree = ours
     for node in NODES:

@@ -32,5 +32,5 @@ def test_three_of_four_voters_are_answered_at_once_though_the_fourth_is_heard() 
     cluster.advance(2 * SECOND)
     lease = cluster.engines["n1"].seat.lease.length
     left = least_left(cluster, ("n1", "n2", "n3"), 2 * SECOND)
-    interval = cluster.engines["n1"].knowledge.timing.interval
+    interval = cluster.engines["n1"].view.timing.interval
     assert left > lease - interval * 13 // 10, f"{left / MILLISECOND} ms left"

@@ -11,20 +11,20 @@ import pytest
 
 from hamgr.engine.group import LocalGroup
 from hamgr.model.effects import (
-    ArmSwitch,
-    ClaimAddresses,
-    DisarmSwitch,
+    AddAddresses,
+    ArmDeadman,
+    DisarmDeadman,
     Effect,
+    RemoveAddresses,
     RunService,
-    WithdrawAddresses,
 )
-from hamgr.model.events import AddressesClaimed, AddressesWithdrawn, ServiceAnswered
+from hamgr.model.events import AddressesAdded, AddressesRemoved, ServiceAnswered
 from hamgr.model.spec import GroupSpec, ServiceSpec
-from hamgr.model.types import NEVER, SECOND, Found, Occasion, Phase
+from hamgr.model.types import NEVER, SECOND, Cause, ObservedState, Phase
 
 MOVES = ("start", "stop", "good", "bad", "late", "time")
 LENGTH = 7
-WHY = Occasion("a test")
+WHY = Cause("a test")
 SERVICES = ("db", "app")
 
 
@@ -45,16 +45,16 @@ class Twin:
     def take(self, effects: list[Effect]) -> None:
         for effect in effects:
             match effect:
-                case ArmSwitch():
+                case ArmDeadman():
                     self.armed = True
-                case DisarmSwitch():
+                case DisarmDeadman():
                     assert not self.up, "the switch guards what may still run (rule 14)"
                     self.armed = False
                 case RunService(action="promote", service=service):
                     self._starts(service)
                     assert "address" not in self.up, "services come first"
                     self.asked.append(effect)
-                case ClaimAddresses():
+                case AddAddresses():
                     assert set(self.up) >= set(self.services), "the address comes last"
                     self._starts("address")
                     self.asked.append(effect)
@@ -63,7 +63,7 @@ class Twin:
                     later = self.services[self.services.index(service) + 1 :]
                     assert not set(later) & set(self.up), "services stop in reverse"
                     self.asked.append(effect)
-                case RunService(action="monitor") | WithdrawAddresses():
+                case RunService(action="monitor") | RemoveAddresses():
                     self.asked.append(effect)
         if not self.group.is_active:
             assert not self.up, f"called down, but {self.up} may run"
@@ -108,16 +108,16 @@ class Twin:
                     self.up.remove(service)
                 self.answered.append(event)
                 self.take(self.group.service_answered(event, self.now))
-            case ClaimAddresses(epoch=epoch):
+            case AddAddresses(epoch=epoch):
                 if not ok and "address" in self.up:
                     self.up.remove("address")
-                claimed = AddressesClaimed(group="g", epoch=epoch, ok=ok)
+                claimed = AddressesAdded(group="g", epoch=epoch, ok=ok)
                 self.answered.append(claimed)
                 self.take(self.group.addresses_added(claimed, self.now))
-            case WithdrawAddresses(epoch=epoch):
+            case RemoveAddresses(epoch=epoch):
                 if ok and "address" in self.up:
                     self.up.remove("address")
-                withdrawn = AddressesWithdrawn(group="g", epoch=epoch, ok=ok)
+                withdrawn = AddressesRemoved(group="g", epoch=epoch, ok=ok)
                 self.take(self.group.addresses_removed(withdrawn, self.now))
 
     def late(self) -> None:
@@ -127,7 +127,7 @@ class Twin:
         match self.answered[-1]:
             case ServiceAnswered() as event:
                 self.take(self.group.service_answered(event, self.now))
-            case AddressesClaimed() as claimed if claimed.epoch != self.group.epoch:
+            case AddressesAdded() as claimed if claimed.epoch != self.group.epoch:
                 self.take(self.group.addresses_added(claimed, self.now))
 
     def time(self) -> None:
@@ -142,7 +142,7 @@ def twin(services: tuple[str, ...], addresses: bool) -> Twin:
         nodes=("n1",),
         has_addresses=addresses,
         services=tuple(
-            ServiceSpec(name=name, monitor_interval=SECOND, restarts=1) for name in services
+            ServiceSpec(name=name, monitor_interval=SECOND, max_restarts=1) for name in services
         ),
     )
     return Twin(LocalGroup(spec, lambda: next(numbers)))
@@ -196,7 +196,7 @@ def _name(effect: Effect) -> str:
     match effect:
         case RunService(action=action, service=service):
             return f"{action} {service}"
-        case ClaimAddresses():
+        case AddAddresses():
             return "claim"
         case _:
             return "withdraw"
@@ -209,13 +209,13 @@ def test_a_start_that_is_called_off_says_nothing_of_what_is_not_installed() -> N
             name="crm",
             nodes=("n1",),
             has_addresses=False,
-            services=(ServiceSpec(name="app", actions=("start", "stop"), restarts=0),),
+            services=(ServiceSpec(name="app", actions=("start", "stop"), max_restarts=0),),
         ),
         count(1).__next__,
     )
     now = 0
 
-    def answer(effects: list[Effect], found: Found, why: str) -> list[Effect]:
+    def answer(effects: list[Effect], found: ObservedState, reason: str) -> list[Effect]:
         [run] = [one for one in effects if isinstance(one, RunService)]
         return group.service_answered(
             ServiceAnswered(
@@ -225,15 +225,17 @@ def test_a_start_that_is_called_off_says_nothing_of_what_is_not_installed() -> N
                 action=run.action,
                 ok=False,
                 found=found,
-                why=why,
+                reason=reason,
             ),
             now,
         )
 
-    stops = answer(group.start(1, WHY, "none", now), Found.ABSENT, "not installed")
-    answer(stops, Found.ABSENT, "not installed")
+    stops = answer(group.start(1, WHY, "none", now), ObservedState.ABSENT, "not installed")
+    answer(stops, ObservedState.ABSENT, "not installed")
     now = group.wake()
     starts = group.tick(now)
     group.stop(WHY, now)
-    answer(answer(starts, Found.UNKNOWN, "called off"), Found.ABSENT, "not installed")
-    assert group.phase is Phase.INACTIVE and not group.stuck
+    answer(
+        answer(starts, ObservedState.UNKNOWN, "called off"), ObservedState.ABSENT, "not installed"
+    )
+    assert group.phase is Phase.INACTIVE and not group.stop_failed

@@ -4,7 +4,7 @@ import random
 
 import pytest
 
-from hamgr.engine.detector import LATELY_INTERVALS, Liveness
+from hamgr.engine.detector import LATELY_INTERVALS, FailureDetector
 from hamgr.engine.engine import LOSSY_BEATS, Engine
 from hamgr.model import effects as fx
 from hamgr.model.heartbeat import Heartbeat
@@ -41,7 +41,7 @@ def test_a_minute_of_20_percent_loss_moves_nothing(seed: int) -> None:
     cluster = Lossy(0.2, seed)
     before = len(cluster.lines)
     cluster.advance(60 * SECOND)
-    assert [line for line in cluster.lines[before:] if "stops" in line or "lapse" in line] == []
+    assert [line for line in cluster.lines[before:] if "stops" in line or "expire" in line] == []
     assert cluster.engines["n1"].controller.groups["crm"].local.is_active
 
 
@@ -110,7 +110,7 @@ class Losing(Cluster):
         if (
             self.loses
             and isinstance(effect, fx.SendHeartbeat)
-            and ((node, effect.to) == self.link and not effect.heartbeat.answer)
+            and ((node, effect.to) == self.link and not effect.heartbeat.is_reply)
         ):
             self.loses = False
             return
@@ -122,12 +122,12 @@ def _heartbeat(sequence: int, sent: int, *, answer: bool) -> Heartbeat:
         cluster="c",
         sender="n1",
         incarnation=1,
-        round=1,
+        generation=1,
         sequence=sequence,
         sent=sent,
-        answer=answer,
-        seat="member",
-        lapsed=False,
+        is_reply=answer,
+        lease_state="online",
+        expired=False,
         lease=SPEC.timing.lease,
         revision=1,
         voters=1,
@@ -138,13 +138,13 @@ def _heartbeat(sequence: int, sent: int, *, answer: bool) -> Heartbeat:
 
 def test_a_heartbeat_that_its_own_answer_has_overtaken_counts_for_the_echo() -> None:
     """Both are sent at the same moment where nodes beat together."""
-    liveness = Liveness("n2", 1, ["n1"], SPEC.timing, 0)
-    peer = liveness.peers["n1"]
-    assert liveness.hear(_heartbeat(1, 100, answer=False), 0, SECOND)
-    assert liveness.hear(_heartbeat(3, 201, answer=True), 0, SECOND + INTERVAL)
-    assert not liveness.hear(_heartbeat(2, 200, answer=False), 0, SECOND + INTERVAL + 1)
+    detector = FailureDetector("n2", 1, ["n1"], SPEC.timing, 0)
+    peer = detector.peers["n1"]
+    assert detector.receive(_heartbeat(1, 100, answer=False), 0, SECOND)
+    assert detector.receive(_heartbeat(3, 201, answer=True), 0, SECOND + INTERVAL)
+    assert not detector.receive(_heartbeat(2, 200, answer=False), 0, SECOND + INTERVAL + 1)
     assert peer.echo is not None and peer.echo.sent == 200
-    assert peer.heard_at == SECOND + INTERVAL + 1
-    assert not liveness.hear(_heartbeat(1, 100, answer=False), 0, SECOND + 2 * INTERVAL)
+    assert peer.last_seen_at == SECOND + INTERVAL + 1
+    assert not detector.receive(_heartbeat(1, 100, answer=False), 0, SECOND + 2 * INTERVAL)
     assert peer.echo.sent == 200, "what is older than that is old"
-    assert peer.heard_at == SECOND + INTERVAL + 1
+    assert peer.last_seen_at == SECOND + INTERVAL + 1

@@ -13,9 +13,9 @@ from hypothesis import strategies as st
 
 from hamgr.engine.engine import Engine
 from hamgr.engine.inspect import snapshot
-from hamgr.model.effects import ClaimAddresses, Effect, WithdrawAddresses, Write
+from hamgr.model.effects import AddAddresses, Effect, RemoveAddresses, Write
 from hamgr.model.events import WriteAnswered
-from hamgr.model.records import PLAN, Plan, Seat, seat_path
+from hamgr.model.records import PLAN, MemberRecord, Plan, member_path
 from hamgr.model.spec import ClusterSpec
 from hamgr.model.types import MILLISECOND, SECOND, Outcome
 from tests.unit.engine.cluster import NODES, SPEC, Cluster
@@ -87,10 +87,10 @@ class Unreliable(Cluster):
         self.after(LATE, partial(self.connect, node))
 
     def _carry_out(self, node: str, engine: Engine, effect: Effect) -> None:
-        if isinstance(effect, ClaimAddresses):
+        if isinstance(effect, AddAddresses):
             assert not self.holding - {node}, f"{node} claims what {self.holding} holds"
             self.holding.add(node)
-        elif isinstance(effect, WithdrawAddresses):
+        elif isinstance(effect, RemoveAddresses):
             self.holding.discard(node)
         super()._carry_out(node, engine, effect)
 
@@ -153,18 +153,18 @@ def peace(cluster: Unreliable) -> None:
     cluster.advance(7 * SECOND)
     for node, engine in cluster.engines.items():
         own = snapshot(engine, cluster.now)
-        seat = cluster.tree[seat_path(node)][0]
-        assert isinstance(seat, Seat)
-        assert (own.lease, own.incarnation, own.round) == (
+        seat = cluster.tree[member_path(node)][0]
+        assert isinstance(seat, MemberRecord)
+        assert (own.lease, own.incarnation, own.generation) == (
             seat.state.value,
             seat.incarnation,
-            seat.round,
+            seat.generation,
         )
-        assert own.lease == "member"
+        assert own.lease == "online"
     plan = cluster.tree[PLAN][0]
     assert isinstance(plan, Plan)
     group = plan.groups["crm"]
-    assert group.holder is not None and group.heir is not None and not group.leaving
+    assert group.holder is not None and group.successor is not None and not group.revoked
     shown = snapshot(cluster.engines[group.holder.node], cluster.now).groups[0]
     assert (shown.phase, shown.epoch) == ("active", group.holder.epoch)
 

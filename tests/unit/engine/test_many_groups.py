@@ -8,15 +8,15 @@ from msgspec.structs import replace
 
 from hamgr.engine.engine import Engine
 from hamgr.engine.inspect import snapshot
-from hamgr.model.effects import ClaimAddresses, Effect, SendHeartbeat
+from hamgr.model.effects import AddAddresses, Effect, SendHeartbeat
 from hamgr.model.events import ConfigurationApplied, HeartbeatReceived
 from hamgr.model.heartbeat import (
     BODY_MAX,
     ROOM_MIN,
-    GroupWord,
-    Hearing,
+    Fragmenter,
+    GroupReport,
     Heartbeat,
-    Speech,
+    Reassembler,
     frame_bytes,
 )
 from hamgr.model.spec import ClusterSpec, GroupSpec, NodeSpec
@@ -39,7 +39,7 @@ class Listening(Cluster):
     def _carry_out(self, node: str, engine: Engine, effect: Effect) -> None:
         if isinstance(effect, SendHeartbeat):
             self.said.append((effect.to, effect.heartbeat))
-            if self.lost_part == (node, effect.to, effect.heartbeat.part):
+            if self.lost_part == (node, effect.to, effect.heartbeat.fragment):
                 return
         super()._carry_out(node, engine, effect)
 
@@ -141,7 +141,7 @@ def test_an_heir_acts_on_the_part_that_makes_the_whole_though_it_says_nothing_ne
     cluster.said.clear()
     cluster.advance(110 * MILLISECOND)
     parts = {
-        heartbeat.part: heartbeat
+        heartbeat.fragment: heartbeat
         for to, heartbeat in cluster.said
         if (heartbeat.sender, to) == (first, second)
     }
@@ -151,41 +151,41 @@ def test_an_heir_acts_on_the_part_that_makes_the_whole_though_it_says_nothing_ne
     for number, part in sorted(parts.items()):
         said = replace(
             part,
-            lapsed=True,
-            wording=part.wording + 1,
+            expired=True,
+            payload_id=part.payload_id + 1,
             sequence=part.sequence + 1,
             groups=part.groups if number else stopped,
         )
         effects = cluster.engines[second].handle(HeartbeatReceived(heartbeat=said), cluster.now)
-        claimed.append([one.group for one in effects if isinstance(one, ClaimAddresses)])
+        claimed.append([one.group for one in effects if isinstance(one, AddAddresses)])
     assert claimed[:-1] == [[]] * (len(parts) - 1)
     assert claimed[-1] == [word.group for word in stopped]
 
 
 def _credits(cluster: Cluster, voter: str, node: str) -> bool:
     peers = snapshot(cluster.engines[voter], cluster.now).peers
-    return next(peer.credited for peer in peers if peer.node == node)
+    return next(peer.acked for peer in peers if peer.node == node)
 
 
 def test_parts_of_one_wording_are_put_together_and_of_two_are_not_mixed_up() -> None:
     body = replace(_cluster(3, 1).said[-1][1], echo=None, sequence=0)
-    speech, hearing = Speech(NODES[:3]), Hearing()
+    speech, hearing = Fragmenter(NODES[:3]), Reassembler()
     before, after = (
-        replace(body, groups=tuple(GroupWord(name, epoch, 0, True, True) for name in GROUPS))
+        replace(body, groups=tuple(GroupReport(name, epoch, 0, True, True) for name in GROUPS))
         for epoch in (1, 2)
     )
     first = speech.split(before)
     assert len(first) > 1
-    assert [hearing.put_together(part).groups for part in first][-1] == before.groups
-    assert hearing.is_whole
+    assert [hearing.add_fragment(part).groups for part in first][-1] == before.groups
+    assert hearing.is_complete
     again = speech.split(before)
-    hearing.put_together(again[1])
-    assert hearing.is_whole, "nothing new was said, so nothing is missing"
+    hearing.add_fragment(again[1])
+    assert hearing.is_complete, "nothing new was said, so nothing is missing"
     later = speech.split(after)
-    assert hearing.put_together(later[0]).groups[-1].epoch == 1
-    assert not hearing.is_whole
-    assert hearing.put_together(later[-1]).groups[-1].epoch == 2
-    assert hearing.is_whole == (len(later) == 2)
+    assert hearing.add_fragment(later[0]).groups[-1].epoch == 1
+    assert not hearing.is_complete
+    assert hearing.add_fragment(later[-1]).groups[-1].epoch == 2
+    assert hearing.is_complete == (len(later) == 2)
 
 
 def test_rule_2_what_is_said_with_epochs_and_without_is_not_taken_for_one_wording() -> None:
@@ -194,16 +194,16 @@ def test_rule_2_what_is_said_with_epochs_and_without_is_not_taken_for_one_wordin
         _cluster(3, 1).said[-1][1],
         echo=None,
         sequence=0,
-        groups=tuple(GroupWord(name, 1, 0, True, True) for name in GROUPS),
+        groups=tuple(GroupReport(name, 1, 0, True, True) for name in GROUPS),
     )
-    with_epochs, without = Speech(NODES[:3]), Speech(NODES[:3], odd=True)
+    with_epochs, without = Fragmenter(NODES[:3]), Fragmenter(NODES[:3], odd=True)
     for _ in range(3):
         body = replace(body, groups=body.groups[::-1])
-        hearing, brief, whole = Hearing(), without.split(body), with_epochs.split(body)
+        hearing, brief, whole = Reassembler(), without.split(body), with_epochs.split(body)
         assert len(brief) == len(whole) > 1
         for part in (*brief[:-1], whole[-1]):
-            hearing.put_together(part)
-        assert not hearing.is_whole
+            hearing.add_fragment(part)
+        assert not hearing.is_complete
 
 
 def test_no_frame_is_longer_than_the_configuration_was_checked_for() -> None:
@@ -214,7 +214,7 @@ def test_no_frame_is_longer_than_the_configuration_was_checked_for() -> None:
     cluster.cuts.clear()
     cluster.advance(SECOND)
     frames = [replace(heartbeat, groups=(), epochs=(), relays=()) for _, heartbeat in cluster.said]
-    assert any(frame.scars for frame in frames)
+    assert any(frame.stale_suspicions for frame in frames)
     assert max(len(msgpack.encode(frame)) for frame in frames) <= frame_bytes(NODES)
     assert frame_bytes(NODES) + ROOM_MIN <= BODY_MAX
 
@@ -225,11 +225,13 @@ def test_parts_may_come_in_any_order_and_one_that_is_late_is_not_waited_for() ->
     said = [
         heartbeat
         for to, heartbeat in cluster.said
-        if (heartbeat.sender, to, heartbeat.answer) == (first, second, False)
+        if (heartbeat.sender, to, heartbeat.is_reply) == (first, second, False)
     ]
     old = [part for part in said if part.sequence == said[-1].sequence]
-    assert [part.part for part in old] == list(range(old[0].parts)) != [0]
-    new = [replace(part, sequence=part.sequence + 1, wording=part.wording + 1) for part in old]
+    assert [part.fragment for part in old] == list(range(old[0].parts)) != [0]
+    new = [
+        replace(part, sequence=part.sequence + 1, payload_id=part.payload_id + 1) for part in old
+    ]
     for part, whole in (
         (new[-1], False),
         (old[0], False),
@@ -244,12 +246,12 @@ def test_parts_may_come_in_any_order_and_one_that_is_late_is_not_waited_for() ->
 def test_a_word_that_is_no_longer_said_is_forgotten() -> None:
     """A carrier that failed and came back: nothing is said of a group that is not ours and fits."""
     body = replace(_cluster(3, 1).said[-1][1], echo=None, sequence=0)
-    speech, hearing = Speech(NODES[:3]), Hearing()
-    unfit = tuple(GroupWord(name, 0, 0, False, False) for name in GROUPS)
+    speech, hearing = Fragmenter(NODES[:3]), Reassembler()
+    unfit = tuple(GroupReport(name, 0, 0, False, False) for name in GROUPS)
     for part in speech.split(replace(body, groups=unfit)):
-        hearing.put_together(part)
+        hearing.add_fragment(part)
     for part in speech.split(replace(body, groups=unfit[:-1])):
-        heard = hearing.put_together(part)
+        heard = hearing.add_fragment(part)
     assert heard.groups == unfit[:-1]
 
 
@@ -261,7 +263,7 @@ def test_rule_2_under_another_configuration_no_wording_has_a_number_of_before() 
     def wordings() -> set[int]:
         cluster.said.clear()
         cluster.advance(SECOND)
-        return {said.wording for _, said in cluster.said if said.sender == NODES[0]}
+        return {said.payload_id for _, said in cluster.said if said.sender == NODES[0]}
 
     before = wordings()
     assert 0 not in before, "it speaks in parts"

@@ -9,7 +9,7 @@ from hamgr.model.types import MILLISECOND, SECOND, Instant
 from tests.unit.engine.cluster import SPEC, Cluster
 
 STEP = 10 * MILLISECOND
-LONG_ENOUGH = SPEC.timing.detection * 22 // 10
+LONG_ENOUGH = SPEC.timing.failure_timeout * 22 // 10
 
 
 def test_a_node_that_restarted_is_credited_when_it_was_heard_for_long_enough() -> None:
@@ -17,8 +17,8 @@ def test_a_node_that_restarted_is_credited_when_it_was_heard_for_long_enough() -
     cluster.crash("n3")
     cluster.boot("n3")
     heard = _when(cluster, lambda: _incarnation(cluster, "n2", "n3") == cluster.lives["n3"])
-    credited = _when(cluster, lambda: _credits(cluster, "n2", "n3"))
-    assert credited - heard >= LONG_ENOUGH - STEP
+    acked = _when(cluster, lambda: _credits(cluster, "n2", "n3"))
+    assert acked - heard >= LONG_ENOUGH - STEP
 
 
 def test_who_comes_to_vote_again_credits_nobody_at_once() -> None:
@@ -31,15 +31,15 @@ def test_who_comes_to_vote_again_credits_nobody_at_once() -> None:
             groups=(GroupSpec(name="crm", nodes=names),),
         )
     )
-    votes = cluster.engines["n4"].knowledge
+    votes = cluster.engines["n4"].view
     assert _credits(cluster, "n4", "n1")
     cluster.ask(Request(id="r1", kind="voters", voters=names[:3]))
     _when(cluster, lambda: not votes.votes)
     cluster.advance(SECOND)
     cluster.ask(Request(id="r2", kind="voters", voters=names))
     begun = _when(cluster, lambda: votes.votes)
-    credited = _when(cluster, lambda: _credits(cluster, "n4", "n1"))
-    assert credited - begun >= LONG_ENOUGH - STEP
+    acked = _when(cluster, lambda: _credits(cluster, "n4", "n1"))
+    assert acked - begun >= LONG_ENOUGH - STEP
 
 
 def _up(spec: ClusterSpec) -> Cluster:
@@ -59,10 +59,10 @@ def _when(cluster: Cluster, is_so: Callable[[], bool]) -> Instant:
 
 
 def _incarnation(cluster: Cluster, viewer: str, node: str) -> int:
-    heartbeat = cluster.engines[viewer].knowledge.liveness.peers[node].heartbeat
+    heartbeat = cluster.engines[viewer].view.detector.peers[node].heartbeat
     return heartbeat.incarnation if heartbeat is not None else 0
 
 
 def _credits(cluster: Cluster, voter: str, node: str) -> bool:
     peers = snapshot(cluster.engines[voter], cluster.now).peers
-    return next(peer.credited for peer in peers if peer.node == node)
+    return next(peer.acked for peer in peers if peer.node == node)

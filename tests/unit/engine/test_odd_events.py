@@ -14,66 +14,66 @@ from hypothesis import strategies as st
 from hamgr.engine.engine import Engine
 from hamgr.engine.inspect import snapshot
 from hamgr.engine.leader.reconfigure import rebuild_refusal, rebuild_transaction
-from hamgr.model.codec import Wire
+from hamgr.model.codec import HeartbeatCodec
 from hamgr.model.effects import (
-    ArmSwitch,
-    ClaimAddresses,
-    DisarmSwitch,
+    AddAddresses,
+    ArmDeadman,
+    DisarmDeadman,
     Effect,
     RunService,
     SendHeartbeat,
     Write,
 )
 from hamgr.model.events import (
-    AddressesClaimed,
+    AddressesAdded,
     AddressesDisturbed,
-    AddressesWithdrawn,
+    AddressesRemoved,
     ConditionChanged,
     ConfigurationApplied,
     DeadlineSet,
     DeviceAnswered,
     Event,
     HeartbeatReceived,
-    LoopWasLate,
-    MaintenanceKept,
+    LoopDelayed,
+    MaintenanceSaved,
     RecordRead,
     ServiceAnswered,
-    StopAsked,
+    StopRequested,
     Tick,
     WriteAnswered,
     ZooKeeperChanged,
 )
-from hamgr.model.heartbeat import Accusation, Echo, GroupWord, Heartbeat, Relay
+from hamgr.model.heartbeat import Echo, GroupReport, Heartbeat, Relay, Suspicion
 from hamgr.model.records import (
     LEADER,
     PLAN,
     ROOT,
-    Config,
+    ConfigRecord,
+    Grant,
     GroupPlan,
     Leader,
+    MemberRecord,
     Plan,
     Request,
-    Right,
     Root,
-    Seat,
     Voters,
-    seat_path,
+    member_path,
 )
 from hamgr.model.spec import ClusterSpec, GroupSpec, NodeSpec, ServiceSpec
-from hamgr.model.timing import Timing, times_for
+from hamgr.model.timing import Timing, timing_for_interval
 from hamgr.model.types import (
     MILLISECOND,
     NEVER,
     SECOND,
     Instant,
     Maintenance,
+    MemberState,
     Outcome,
     Power,
-    SeatState,
 )
 from tests.unit.engine.cluster import Cluster
 
-WIRE = Wire("t", [b"k" * 32])
+WIRE = HeartbeatCodec("t", [b"k" * 32])
 NODES = ("n1", "n2", "n3")
 SPEC = ClusterSpec(
     name="t",
@@ -93,16 +93,16 @@ nodes = st.sampled_from((*NODES, "n9", ""))
 groups = st.sampled_from(("crm", "erp", "fenced", "strange", ""))
 numbers = st.sampled_from((0, 1, 2, 3, 5, 1000, 2**31, NEVER - 1))
 lives = st.integers(0, 3)
-words = st.sampled_from(("", "why", "{peer}"))
+words = st.sampled_from(("", "reason", "{peer}"))
 versions = st.integers(-1, 30)
 times = st.sampled_from(
     (
         Timing(),
-        times_for(20 * MILLISECOND),
+        timing_for_interval(20 * MILLISECOND),
         Timing(lease=10 * SECOND),
-        Timing(claim=0),
+        Timing(lease_ttl=0),
         Timing(interval=0),
-        Timing(interval=-1, lease=-1, detection=-1, claim=-1),
+        Timing(interval=-1, lease=-1, failure_timeout=-1, lease_ttl=-1),
     )
 )
 
@@ -136,19 +136,19 @@ files = st.builds(
         unique_by=lambda one: one.name,
     ).map(tuple),
 )
-rights = st.builds(Right, node=nodes, incarnation=lives, round=lives, epoch=numbers)
+rights = st.builds(Grant, node=nodes, incarnation=lives, generation=lives, epoch=numbers)
 group_plans = st.builds(
     GroupPlan,
     holder=st.none() | rights,
-    heir=st.none() | rights,
-    leaving=st.lists(rights, max_size=2).map(tuple),
+    successor=st.none() | rights,
+    revoked=st.lists(rights, max_size=2).map(tuple),
     handover=st.booleans(),
     maintenance=st.sampled_from(Maintenance),
-    top_epoch=numbers,
-    unverified=st.lists(rights, max_size=2).map(tuple),
+    max_epoch=numbers,
+    unclean=st.lists(rights, max_size=2).map(tuple),
 )
 some_nodes = st.lists(nodes, max_size=4).map(tuple)
-voters = st.builds(Voters, number=numbers, names=some_nodes, former=some_nodes)
+voters = st.builds(Voters, number=numbers, names=some_nodes, outgoing=some_nodes)
 requests = st.builds(
     Request,
     id=st.sampled_from(("r1", "r2", "")),
@@ -192,16 +192,22 @@ records = st.one_of(
             voters=voters,
             times=times,
             standby=some_nodes,
-            renew=nodes,
+            generation_bump=nodes,
             groups=st.dictionaries(groups, group_plans, max_size=3),
         ),
     ),
     st.tuples(
-        nodes.map(seat_path),
-        st.builds(Seat, incarnation=lives, round=lives, by=nodes, state=st.sampled_from(SeatState)),
+        nodes.map(member_path),
+        st.builds(
+            MemberRecord,
+            incarnation=lives,
+            generation=lives,
+            by=nodes,
+            state=st.sampled_from(MemberState),
+        ),
     ),
     st.tuples(st.sampled_from(("requests/r1", "requests/r2")), requests),
-    st.tuples(st.just("config"), st.builds(Config, revision=numbers, document=words)),
+    st.tuples(st.just("config"), st.builds(ConfigRecord, revision=numbers, document=words)),
 )
 reads = st.one_of(
     st.builds(
@@ -219,25 +225,25 @@ heartbeats = st.builds(
     cluster=words,
     sender=nodes,
     incarnation=lives,
-    round=lives,
+    generation=lives,
     sequence=numbers,
     sent=numbers,
-    answer=st.booleans(),
-    lapsed=st.booleans(),
+    is_reply=st.booleans(),
+    expired=st.booleans(),
     lease=numbers,
     revision=numbers,
-    seat=st.sampled_from(("", "claimed", "member", "settling", "dead", "left")),
+    lease_state=st.sampled_from(("", "zk-lease", "online", "settling", "dead", "left")),
     voters=numbers,
     lateness=numbers,
     config=words,
     version=words,
-    scars=some_nodes,
-    credits=some_nodes,
+    stale_suspicions=some_nodes,
+    ackers=some_nodes,
     echo=st.none() | st.builds(Echo, lives, lives, numbers, st.booleans()),
     groups=st.lists(
-        st.builds(GroupWord, groups, numbers, numbers, st.booleans(), st.booleans()), max_size=3
+        st.builds(GroupReport, groups, numbers, numbers, st.booleans(), st.booleans()), max_size=3
     ).map(tuple),
-    accusations=st.lists(st.builds(Accusation, nodes, lives, lives), max_size=3).map(tuple),
+    suspicions=st.lists(st.builds(Suspicion, nodes, lives, lives), max_size=3).map(tuple),
     relays=st.lists(st.builds(Relay, nodes, lives, groups, numbers), max_size=3).map(tuple),
     epochs=st.lists(st.tuples(groups, numbers), max_size=3).map(tuple),
 )
@@ -248,8 +254,8 @@ answers = st.one_of(
         write=st.integers(0, 40),
         outcome=st.sampled_from((Outcome.CONFLICT, Outcome.UNKNOWN, Outcome.REFUSED)),
     ),
-    st.builds(AddressesClaimed, group=groups, epoch=numbers, ok=st.booleans()),
-    st.builds(AddressesWithdrawn, group=groups, epoch=numbers, ok=st.booleans()),
+    st.builds(AddressesAdded, group=groups, epoch=numbers, ok=st.booleans()),
+    st.builds(AddressesRemoved, group=groups, epoch=numbers, ok=st.booleans()),
     st.builds(
         ServiceAnswered,
         run=st.integers(0, 40),
@@ -259,16 +265,16 @@ answers = st.one_of(
         action=st.sampled_from(("promote", "demote", "monitor", "dance")),
     ),
     st.builds(DeviceAnswered, run=numbers, ok=st.booleans(), power=st.sampled_from(Power)),
-    st.builds(MaintenanceKept, group=groups, on=st.booleans()),
+    st.builds(MaintenanceSaved, group=groups, on=st.booleans()),
     st.builds(DeadlineSet, serial=st.integers(0, 40)),
 )
 others = st.one_of(
     st.just(Tick()),
-    st.builds(LoopWasLate, lateness=numbers),
+    st.builds(LoopDelayed, lateness=numbers),
     st.builds(ZooKeeperChanged, connected=st.booleans()),
     st.builds(AddressesDisturbed, group=groups, what=st.sampled_from(("rival", "removed", "?"))),
-    st.builds(ConditionChanged, group=groups, ok=st.booleans(), why=words),
-    st.builds(StopAsked, why=words),
+    st.builds(ConditionChanged, group=groups, ok=st.booleans(), reason=words),
+    st.builds(StopRequested, reason=words),
     st.builds(ConfigurationApplied, spec=files, digest=words),
 )
 events = st.one_of(
@@ -312,11 +318,11 @@ class Guarded:
 
     def _check(self, effect: Effect) -> None:
         match effect:
-            case ArmSwitch(group=group):
+            case ArmDeadman(group=group):
                 self.armed.add(group)
-            case DisarmSwitch(group=group):
+            case DisarmDeadman(group=group):
                 self.armed.discard(group)
-            case ClaimAddresses(group=group) | RunService(group=group, action="promote"):
+            case AddAddresses(group=group) | RunService(group=group, action="promote"):
                 assert group in self.armed, "the switch is armed before anything starts (rule 14)"
             case SendHeartbeat(to=to, heartbeat=heartbeat):
                 assert WIRE.decode(WIRE.encode(heartbeat, to), to) == heartbeat
@@ -334,8 +340,8 @@ def test_nothing_odd_raises(node: str, zookeeper: bool, story: list[tuple[int, E
         guarded.hand(event)
         guarded.hand(Tick())
         for down in (("n2", "n3"), ("n2", "n9")):
-            if not rebuild_refusal(guarded.engine.knowledge, down, guarded.now):
-                rebuild_transaction(guarded.engine.knowledge, "c2", down)
+            if not rebuild_refusal(guarded.engine.view, down, guarded.now):
+                rebuild_transaction(guarded.engine.view, "c2", down)
         assert guarded.engine.deadline() > guarded.now
         snapshot(guarded.engine, guarded.now)
 

@@ -25,7 +25,7 @@ def a_file(rng: random.Random) -> ClusterSpec:
             ServiceSpec(
                 name=one,
                 monitor_interval=rng.choice((0, 100, 700)) * MILLISECOND,
-                restarts=rng.randint(0, 3),
+                max_restarts=rng.randint(0, 3),
             )
             for one in rng.sample(SERVICES, rng.randint(0, len(SERVICES)))
         )

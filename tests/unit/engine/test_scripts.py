@@ -15,12 +15,12 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from hamgr.engine.inspect import explained, snapshot
+from hamgr.engine.inspect import explain_group, snapshot
 from hamgr.model.events import AttributeChanged, ServiceChanged, ServiceScored
-from hamgr.model.records import LEADER, PLAN, Plan, Record, Request, Seat
-from hamgr.model.spec import ClusterSpec, DeviceSpec, GroupSpec, NodeSpec, ServiceSpec, Tie
-from hamgr.model.timing import times_for
-from hamgr.model.types import MILLISECOND, SECOND, Duration, Found, OnFailure, Role
+from hamgr.model.records import LEADER, PLAN, MemberRecord, Plan, Record, Request
+from hamgr.model.spec import ClusterSpec, Constraint, DeviceSpec, GroupSpec, NodeSpec, ServiceSpec
+from hamgr.model.timing import timing_for_interval
+from hamgr.model.types import MILLISECOND, SECOND, Duration, ObservedState, OnFailure, Role
 from tests.unit.engine.cluster import Cluster
 
 SCRIPTS = sorted((Path(__file__).parent / "scripts").glob("*.txt"))
@@ -162,7 +162,7 @@ class Story:
         by: str = "",
     ) -> None:
         self._requests += 1
-        times = times_for(duration(interval)) if interval else None
+        times = timing_for_interval(duration(interval)) if interval else None
         self._there.ask(
             Request(
                 id=f"r{self._requests:02}",
@@ -210,13 +210,15 @@ class Story:
         """A service that is only watched is there on these nodes."""
         self._there.roles |= {(node, group, service): Role.STARTED for node in nodes}
 
-    def do_noticed(self, node: str, group: str, service: str, found: str, *why: str) -> None:
+    def do_noticed(self, node: str, group: str, service: str, found: str, *reason: str) -> None:
         """A driver notices by itself what has become of a service."""
         if found == "stopped":
             self.do_kill(node, group, service)
         self._there.hand(
             node,
-            ServiceChanged(group=group, service=service, found=Found(found), why=" ".join(why)),
+            ServiceChanged(
+                group=group, service=service, found=ObservedState(found), reason=" ".join(reason)
+            ),
         )
 
     def do_score(self, node: str, group: str, service: str, score: str) -> None:
@@ -226,13 +228,13 @@ class Story:
         """An attribute of a node is set, or deleted."""
         self._there.hand(node, AttributeChanged(name=name, value=value or None))
 
-    def do_condition(self, node: str, group: str, *why: str) -> None:
-        self._there.condition(node, group, " ".join(why))
+    def do_condition(self, node: str, group: str, *reason: str) -> None:
+        self._there.condition(node, group, " ".join(reason))
 
     def do_explain(self, on: str, group: str, node: str = "") -> list[str]:
         """Ask a node why a group is where it is, or why not on another one."""
         cluster = self._there
-        lines = explained(cluster.engines[on], group, node, cluster.now).lines
+        lines = explain_group(cluster.engines[on], group, node, cluster.now).lines
         return [f"{on}: {line}" for line in lines]
 
     def do_show(self, what: str) -> list[str]:
@@ -245,13 +247,13 @@ class Story:
             f"revision {plan.revision}, voters {plan.voters.number}: {' '.join(plan.voters.names)}"
         ]
         for name, group in plan.groups.items():
-            rights = {"holder": group.holder, "heir": group.heir}
+            rights = {"holder": group.holder, "successor": group.successor}
             words = [
-                f"{role} {right.node} ({right.incarnation}.{right.round}) epoch {right.epoch}"
-                for role, right in rights.items()
-                if right is not None
+                f"{role} {grant.node} ({grant.incarnation}.{grant.generation}) epoch {grant.epoch}"
+                for role, grant in rights.items()
+                if grant is not None
             ]
-            words += [f"leaving {right.node} epoch {right.epoch}" for right in group.leaving]
+            words += [f"leaving {grant.node} epoch {grant.epoch}" for grant in group.revoked]
             if group.maintenance.value != "off":
                 words.append(f"maintenance {group.maintenance.value}")
             lines.append(f"{name}: {', '.join(words) or 'nobody'}")
@@ -270,14 +272,14 @@ class Story:
         ]
 
     def _show_seats(self) -> list[str]:
-        seats = sorted(
+        members = sorted(
             (path, record)
             for path, (record, _) in self._there.tree.items()
-            if isinstance(record, Seat)
+            if isinstance(record, MemberRecord)
         )
         return [
-            f"{path} {record.incarnation}.{record.round} {record.state.value}"
-            for path, record in seats
+            f"{path} {record.incarnation}.{record.generation} {record.state.value}"
+            for path, record in members
         ]
 
     def _show_leader(self) -> list[str]:
@@ -289,7 +291,7 @@ class Story:
             (record for record, _ in self._there.tree.values() if isinstance(record, Request)),
             key=lambda one: one.id,
         )
-        return [f"{one.id} {one.kind} {one.state}: {one.why}" for one in found]
+        return [f"{one.id} {one.kind} {one.state}: {one.reason}" for one in found]
 
     def _show_active(self) -> list[str]:
         cluster = self._there
@@ -309,7 +311,7 @@ class Story:
                 f"{one.name} {one.state}{f' ({one.failures} failures)' if one.failures else ''}"
                 for one in view.services
             )
-            + (f" (unfit: {view.unfit_why})" if not view.fit else "")
+            + (f" (unfit: {view.ineligible_reason})" if not view.eligible else "")
             for node, engine in sorted(cluster.engines.items())
             for view in snapshot(engine, cluster.now).groups
         ]
@@ -361,13 +363,16 @@ def _spec(
     running = tuple(run.split(",") if run else (name for name in names if name != witness))
     return ClusterSpec(
         name="t",
-        timing=times_for(100 * MILLISECOND),
+        timing=timing_for_interval(100 * MILLISECOND),
         priority_delay=duration(priority_delay),
         fences_per_hour=int(limit),
         servers=tuple(filter(None, servers.split("."))),
         nodes=tuple(
             NodeSpec(
-                name=name, witness=name == witness, voter=name in voting, start_clean=name == clean
+                name=name,
+                witness=name == witness,
+                voter=name in voting,
+                standby_after_fencing=name == clean,
             )
             for name in names
         ),
@@ -388,14 +393,14 @@ def _spec(
                 **{"nodes": running, **_policy(group, policies)},
                 stop_within=duration(stop_within),
                 fencing_required=fencing == "required",
-                everywhere=mode == "everywhere" or group == everywhere,
+                clone=mode == "everywhere" or group == everywhere,
                 has_addresses=addresses == "yes" and mode != "everywhere" and group != everywhere,
                 services=tuple(
                     _service(
                         one,
                         monitor_interval=duration(monitor),
                         on_failure=OnFailure(on_failure),
-                        restarts=int(restarts),
+                        max_restarts=int(restarts),
                     )
                     for one in services.split(",")
                     if one and f"{group}:{one.partition(':')[0]}" not in without.split(",")
@@ -417,11 +422,11 @@ KINDS: dict[str, dict[str, Any]] = {
     "hook": {},
     "four": {"actions": ("start", "promote", "demote", "stop")},
     "watch": {"actions": ()},
-    "unit": {"actions": ("start", "stop"), "tells": True},
+    "unit": {"actions": ("start", "stop"), "has_status": True},
     "replica": {
         "actions": ("start", "promote", "demote", "stop"),
         "promotable": True,
-        "tells": True,
+        "has_status": True,
     },
 }
 
@@ -437,10 +442,10 @@ def _policy(group: str, policies: dict[str, str]) -> dict[str, Any]:
 
 READ: dict[str, Any] = {
     "order": lambda text: {"nodes": tuple(text.split("."))},
-    "beside": lambda text: {"beside": tuple(map(Tie, text.split(".")))},
-    "apart": lambda text: {"apart": tuple(map(Tie, text.split(".")))},
-    "requires": lambda text: {"requires": tuple(text.split("."))},
-    "needs": lambda text: {"needs": dict([text.split(".")])},
+    "beside": lambda text: {"colocate_with": tuple(map(Constraint, text.split(".")))},
+    "apart": lambda text: {"anti_colocate_with": tuple(map(Constraint, text.split(".")))},
+    "requires": lambda text: {"start_after": tuple(text.split("."))},
+    "needs": lambda text: {"node_attributes": dict([text.split(".")])},
     "failback": lambda text: {"failback": duration(text)},
     "priority": lambda text: {"priority": int(text)},
     "prefer": lambda text: {"prefer": {text: 100}},

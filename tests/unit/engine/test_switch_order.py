@@ -1,7 +1,7 @@
 """In which order the engine arms, lowers and disarms the dead-man's switch (rules 4, 14)."""
 
 from hamgr.engine.engine import Engine
-from hamgr.model.effects import ArmSwitch, DisarmSwitch, Effect, SetDeadline
+from hamgr.model.effects import ArmDeadman, DisarmDeadman, Effect, SetDeadline
 from hamgr.model.records import Request
 from hamgr.model.types import SECOND, Instant
 from tests.unit.engine.cluster import NODES, SPEC, Cluster, active, settled
@@ -22,11 +22,11 @@ class Watched(Cluster):
         super().boot(node)
 
     def _carry_out(self, node: str, engine: Engine, effect: Effect) -> None:
-        if node == "n1" and isinstance(effect, ArmSwitch | DisarmSwitch | SetDeadline):
+        if node == "n1" and isinstance(effect, ArmDeadman | DisarmDeadman | SetDeadline):
             if isinstance(effect, SetDeadline):
                 self._deadline = effect.deadline
             else:
-                self._guards = isinstance(effect, ArmSwitch)
+                self._guards = isinstance(effect, ArmDeadman)
             if self._guards and self._deadline <= self.now:
                 self.acts.append(self.now)
         super()._carry_out(node, engine, effect)

@@ -5,10 +5,10 @@ from hamgr.model.types import MILLISECOND, SECOND
 from tests.unit.engine.cluster import NODES, SPEC, Cluster
 
 
-def heir(cluster: Cluster) -> str:
+def successor(cluster: Cluster) -> str:
     """Return whom the plan in ZooKeeper names."""
-    right = cluster.tree[PLAN][0].groups["crm"].heir
-    return "" if right is None else right.node
+    grant = cluster.tree[PLAN][0].groups["crm"].successor
+    return "" if grant is None else grant.node
 
 
 def test_a_round_that_an_unread_plan_may_name_ends_and_another_node_gets_the_group() -> None:
@@ -21,11 +21,11 @@ def test_a_round_that_an_unread_plan_may_name_ends_and_another_node_gets_the_gro
     cluster.boot("n2")
     cluster.advance(3 * SECOND)
     cluster.crash("n3")
-    while heir(cluster) == "n3":
+    while successor(cluster) == "n3":
         cluster.advance(MILLISECOND)
     cluster.disconnect("n2")
     cluster.advance(20 * MILLISECOND)
-    assert heir(cluster) == "n2", "named before its heartbeat could tell"
+    assert successor(cluster) == "n2", "named before its heartbeat could tell"
     cluster.boot("n3")
     cluster.advance(SECOND)
     cluster.crash("n1")

@@ -40,9 +40,9 @@ def test_a_spec_knows_groups_of_ones_own_and_their_addresses() -> None:
         (TEXT, {"hooks": True}, "hooks of their own"),
     ],
 )
-def test_what_is_no_file_of_groups_is_refused(text: str, more: dict[str, int], why: str) -> None:
+def test_what_is_no_file_of_groups_is_refused(text: str, more: dict[str, int], reason: str) -> None:
     [fault] = LabSpec(own=text, **more).faults()  # type: ignore[arg-type]
-    assert why in fault
+    assert reason in fault
 
 
 def test_groups_of_ones_own_come_with_fence_devices() -> None:
@@ -81,5 +81,5 @@ def test_the_last_nodes_have_zookeeper_if_enough_are_no_part_of_the_cluster() ->
 def test_the_hook_keeps_in_mind_what_it_started(tmp_path: Path, actions: str, runs: bool) -> None:
     for action in actions.split():
         assert hook.keep(tmp_path, {"group": "g", "service": "s", "action": action}) == ""
-    why = hook.keep(tmp_path, {"group": "g", "service": "s", "action": "monitor"})
-    assert why == ("" if runs else "it does not run")
+    reason = hook.keep(tmp_path, {"group": "g", "service": "s", "action": "monitor"})
+    assert reason == ("" if runs else "it does not run")

@@ -8,10 +8,10 @@ from hamgr.model.records import (
     CONFIG,
     HISTORY,
     LEADER,
+    MEMBERS,
     PLAN,
     REQUESTS,
     ROOT,
-    SEATS,
     GroupPlan,
     Leader,
     Plan,
@@ -20,7 +20,7 @@ from hamgr.model.records import (
 from hamgr.model.timing import Timing
 from hamgr.model.types import NEVER
 
-PATHS = (ROOT, LEADER, PLAN, CONFIG, f"{SEATS}/n1", f"{REQUESTS}/1", f"{HISTORY}/1")
+PATHS = (ROOT, LEADER, PLAN, CONFIG, f"{MEMBERS}/n1", f"{REQUESTS}/1", f"{HISTORY}/1")
 
 
 def nested(depth: int) -> str:
@@ -103,7 +103,7 @@ def test_a_group_may_be_called_what_a_field_is_called(name: str) -> None:
         by="n1",
         voters=Voters(number=1, names=("n1",)),
         times=Timing(),
-        groups={name: GroupPlan(top_epoch=7, extra={"later": 1})},
+        groups={name: GroupPlan(max_epoch=7, extra={"later": 1})},
         extra={"newer": 2},
     )
     assert decode(PLAN, encode(plan)) == plan

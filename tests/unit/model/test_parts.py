@@ -7,18 +7,18 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from hamgr.engine.detector import Electorate, Liveness, majority
+from hamgr.engine.detector import FailureDetector, Quorum, majority
 from hamgr.engine.engine import Engine
 from hamgr.engine.inspect import snapshot
 from hamgr.engine.lease import Lease
-from hamgr.engine.sender import standing_accusations
+from hamgr.engine.sender import current_suspicions
 from hamgr.model import codec, records
 from hamgr.model.effects import Write
 from hamgr.model.events import HeartbeatReceived, RecordRead, Tick, WriteAnswered, ZooKeeperChanged
-from hamgr.model.heartbeat import Accusation, Echo, Heartbeat
-from hamgr.model.records import LEADER, PLAN, ROOT, Leader, Plan, Right, Root, Seat, Voters
-from hamgr.model.timing import Timing, detection_for, times_for, timing_faults
-from hamgr.model.types import MILLISECOND, SECOND, Life, Outcome, SeatState
+from hamgr.model.heartbeat import Echo, Heartbeat, Suspicion
+from hamgr.model.records import LEADER, PLAN, ROOT, Grant, Leader, MemberRecord, Plan, Root, Voters
+from hamgr.model.timing import Timing, min_failure_timeout, timing_for_interval, timing_violations
+from hamgr.model.types import MILLISECOND, SECOND, LeaseId, MemberState, Outcome
 from tests.unit.engine.cluster import NODES, SPEC, Cluster, active, settled
 
 TIMING = Timing()
@@ -29,26 +29,26 @@ def beat(
     sequence: int,
     *,
     incarnation: int = 1,
-    round_: int = 1,
+    generation: int = 1,
     echo: Echo | None = None,
-    accusations: tuple[Accusation, ...] = (),
+    suspicions: tuple[Suspicion, ...] = (),
 ) -> Heartbeat:
     return Heartbeat(
         cluster="c1",
         sender=sender,
         incarnation=incarnation,
-        round=round_,
+        generation=generation,
         sequence=sequence,
         sent=sequence,
-        answer=False,
-        seat="member",
-        lapsed=False,
+        is_reply=False,
+        lease_state="online",
+        expired=False,
         lease=TIMING.lease,
         revision=1,
         voters=1,
         lateness=0,
         echo=echo,
-        accusations=accusations,
+        suspicions=suspicions,
     )
 
 
@@ -58,21 +58,21 @@ def beat(
 @pytest.mark.parametrize("count", range(1, 8))
 def test_who_is_blocked_can_have_no_majority_of_credits(count: int) -> None:
     voters = tuple(f"v{number}" for number in range(count))
-    electorate = Electorate(voters)
+    quorum = Quorum(voters)
     for node in (*voters, "worker"):
         others = [voter for voter in voters if voter != node]
         for size in range(len(others) + 1):
             for accusers in combinations(others, size):
                 credits = len(others) - size
-                blocked = electorate.blocks(node, accusers)
-                assert blocked == (credits < electorate.credits_needed(node))
+                blocked = quorum.evicts(node, accusers)
+                assert blocked == (credits < quorum.acks_needed(node))
 
 
 def test_during_a_change_both_sets_must_block() -> None:
-    electorate = Electorate(("a", "b", "c"), former=("a", "d", "e"))
-    assert not electorate.blocks("a", ("b", "c"))
-    assert not electorate.blocks("a", ("d", "e"))
-    assert electorate.blocks("a", ("b", "c", "d", "e"))
+    quorum = Quorum(("a", "b", "c"), outgoing=("a", "d", "e"))
+    assert not quorum.evicts("a", ("b", "c"))
+    assert not quorum.evicts("a", ("d", "e"))
+    assert quorum.evicts("a", ("b", "c", "d", "e"))
 
 
 @given(st.integers(1, 50))
@@ -87,42 +87,40 @@ def test_two_majorities_always_meet(count: int) -> None:
     st.lists(st.tuples(st.sampled_from(("b", "c", "d", "e")), st.integers(0, 1000)), max_size=20)
 )
 def test_the_deadline_is_that_of_the_weakest_credit_needed(given_: list[tuple[str, int]]) -> None:
-    lease, electorate = Lease(100), Electorate(("a", "b", "c", "d", "e"))
+    lease, quorum = Lease(100), Quorum(("a", "b", "c", "d", "e"))
     newest: dict[str, int] = {}
     for voter, sent in given_:
-        lease.credit(voter, sent)
+        lease.add_ack(voter, sent)
         newest[voter] = max(newest.get(voter, 0), sent)
     expiry_dates = sorted((sent + 100 for sent in newest.values()), reverse=True)
-    assert lease.credit_deadline(electorate, "a") == (
-        expiry_dates[1] if len(expiry_dates) > 1 else 0
-    )
+    assert lease.ack_deadline(quorum, "a") == (expiry_dates[1] if len(expiry_dates) > 1 else 0)
 
 
 def test_a_credit_lasts_for_the_lease_that_its_heartbeat_named() -> None:
-    lease, electorate = Lease(100), Electorate(("a", "b", "c"))
+    lease, quorum = Lease(100), Quorum(("a", "b", "c"))
     lease.set_length(300, now=1000)
-    lease.credit("b", 999)
-    assert lease.credit_deadline(electorate, "a") == 1099
-    lease.credit("b", 1000)
-    assert lease.credit_deadline(electorate, "a") == 1300
+    lease.add_ack("b", 999)
+    assert lease.ack_deadline(quorum, "a") == 1099
+    lease.add_ack("b", 1000)
+    assert lease.ack_deadline(quorum, "a") == 1300
 
 
 def test_a_new_round_has_no_credits() -> None:
-    lease, electorate = Lease(100), Electorate(("a", "b", "c"))
-    lease.credit("b", 500)
-    lease.begin_round()
-    assert lease.deadline(electorate, "a") == 0
+    lease, quorum = Lease(100), Quorum(("a", "b", "c"))
+    lease.add_ack("b", 500)
+    lease.reset()
+    assert lease.deadline(quorum, "a") == 0
 
 
 # -- liveness (rules 3, 8, 9) ------------------------------------------------------------------
 
 
-def liveness() -> Liveness:
-    return Liveness("n1", 1, ("n2", "n3"), TIMING, started=0)
+def detector() -> FailureDetector:
+    return FailureDetector("n1", 1, ("n2", "n3"), TIMING, started=0)
 
 
 def test_rule_3_an_older_heartbeat_is_not_news() -> None:
-    heard = liveness()
+    heard = detector()
     assert heard.hear(beat("n2", 5), 0, now=10)
     assert not heard.hear(beat("n2", 5), 1, now=11), "the same over another ring"
     assert not heard.hear(beat("n2", 4), 0, now=12)
@@ -132,38 +130,38 @@ def test_rule_3_an_older_heartbeat_is_not_news() -> None:
 
 
 def test_rule_8_silence_is_accused_and_hearing_takes_nothing_back() -> None:
-    heard = liveness()
+    heard = detector()
     heard.hear(beat("n2", 1), 0, now=10)
-    assert heard.accuse_silent(10 + TIMING.detection - 1) == []
-    assert heard.accuse_silent(10 + TIMING.detection) == [Accusation("n2", 1, 1)]
-    heard.hear(beat("n2", 2), 0, now=10 + TIMING.detection)
-    assert standing_accusations(heard) == (Accusation("n2", 1, 1),)
-    heard.hear(beat("n2", 3, round_=2), 0, now=11 + TIMING.detection)
-    assert standing_accusations(heard) == (), "it ends with the round"
+    assert heard.suspect_unreachable(10 + TIMING.failure_timeout - 1) == []
+    assert heard.suspect_unreachable(10 + TIMING.failure_timeout) == [Suspicion("n2", 1, 1)]
+    heard.hear(beat("n2", 2), 0, now=10 + TIMING.failure_timeout)
+    assert current_suspicions(heard) == (Suspicion("n2", 1, 1),)
+    heard.hear(beat("n2", 3, generation=2), 0, now=11 + TIMING.failure_timeout)
+    assert current_suspicions(heard) == (), "it ends with the round"
 
 
 def test_rule_8_own_lateness_is_forgiven() -> None:
-    heard = liveness()
+    heard = detector()
     heard.hear(beat("n2", 1), 0, now=0)
     heard.forgive(SECOND)
-    assert heard.accuse_silent(TIMING.detection + SECOND - 1) == []
+    assert heard.suspect_unreachable(TIMING.failure_timeout + SECOND - 1) == []
 
 
 def test_rule_8_who_was_never_heard_is_accused_from_its_seat() -> None:
-    heard = liveness()
-    heard.learn("n3", Life(4, 2), now=0)
-    assert heard.accuse_silent(TIMING.detection) == [Accusation("n3", 4, 2)]
+    heard = detector()
+    heard.learn("n3", LeaseId(4, 2), now=0)
+    assert heard.suspect_unreachable(TIMING.failure_timeout) == [Suspicion("n3", 4, 2)]
 
 
 def test_rule_9_an_accusation_counts_only_while_fresh() -> None:
-    heard = liveness()
-    accused = (Accusation("n3", 1, 1),)
-    heard.hear(beat("n2", 1, echo=Echo(1, 1, 1000, True), accusations=accused), 0, now=2000)
-    assert heard.accusers("n3", Life(1, 1), now=1000 + TIMING.detection) == ("n2",)
-    assert heard.accusers("n3", Life(1, 1), now=1001 + TIMING.detection) == ()
-    assert heard.accusers("n3", Life(1, 2), now=2000) == (), "a later round is not accused"
-    heard.hear(beat("n2", 2, echo=Echo(9, 1, 1000, True), accusations=accused), 0, now=2000)
-    assert heard.accusers("n3", Life(1, 1), now=2000) == (), "not an echo of this life of ours"
+    heard = detector()
+    accused = (Suspicion("n3", 1, 1),)
+    heard.hear(beat("n2", 1, echo=Echo(1, 1, 1000, True), suspicions=accused), 0, now=2000)
+    assert heard.suspecters("n3", LeaseId(1, 1), now=1000 + TIMING.failure_timeout) == ("n2",)
+    assert heard.suspecters("n3", LeaseId(1, 1), now=1001 + TIMING.failure_timeout) == ()
+    assert heard.suspecters("n3", LeaseId(1, 2), now=2000) == (), "a later round is not accused"
+    heard.hear(beat("n2", 2, echo=Echo(9, 1, 1000, True), suspicions=accused), 0, now=2000)
+    assert heard.suspecters("n3", LeaseId(1, 1), now=2000) == (), "not an echo of this life of ours"
 
 
 # -- timing ------------------------------------------------------------------------------------
@@ -171,15 +169,20 @@ def test_rule_9_an_accusation_counts_only_while_fresh() -> None:
 
 @given(st.integers(5, 2000))
 def test_times_that_follow_from_an_interval_are_safe(interval_ms: int) -> None:
-    times = times_for(interval_ms * MILLISECOND)
-    assert times.detection >= detection_for(times.lease)
-    assert [name for name, _ in timing_faults(times) if name != "claim"] == []
+    times = timing_for_interval(interval_ms * MILLISECOND)
+    assert times.failure_timeout >= min_failure_timeout(times.lease)
+    assert [name for name, _ in timing_violations(times) if name != "claim"] == []
 
 
 def test_each_inequality_is_explained() -> None:
-    wrong = Timing(interval=1, lease=1, detection=1, claim=1)
-    assert {name for name, _ in timing_faults(wrong)} == {"interval", "lease", "detection", "claim"}
-    ((name, sentence),) = timing_faults(Timing(detection=300 * MILLISECOND))
+    wrong = Timing(interval=1, lease=1, failure_timeout=1, lease_ttl=1)
+    assert {name for name, _ in timing_violations(wrong)} == {
+        "interval",
+        "lease",
+        "detection",
+        "claim",
+    }
+    ((name, sentence),) = timing_violations(Timing(failure_timeout=300 * MILLISECOND))
     assert name == "detection"
     assert "1.2 x lease + 10ms" in sentence
 
@@ -193,7 +196,7 @@ PLANNED = Plan(
     times=TIMING,
     groups={
         "crm": records.GroupPlan(
-            holder=Right(node="n1", incarnation=1, round=1, epoch=3), top_epoch=3
+            holder=Grant(node="n1", incarnation=1, generation=1, epoch=3), max_epoch=3
         )
     },
 )
@@ -227,8 +230,8 @@ def test_what_is_no_plan_is_refused(data: bytes) -> None:
 
 
 def test_paths_have_their_records() -> None:
-    assert codec.record_type("seats/n1") is Seat
-    assert codec.record_type("seats") is None
+    assert codec.record_type("members/n1") is MemberRecord
+    assert codec.record_type("members") is None
     assert codec.record_type("sessions/n1") is None
 
 
@@ -244,14 +247,14 @@ class Joined:
         self.hand(Tick())
         self.hand(ZooKeeperChanged(connected=True))
         self.hand(RecordRead(path=ROOT, record=Root(cluster_id="c1"), version=0))
-        for path in (PLAN, *(f"seats/{node}" for node in NODES)):
+        for path in (PLAN, *(f"members/{node}" for node in NODES)):
             self.hand(RecordRead(path=path, record=None, version=-1))
         self.hand(RecordRead(path=LEADER, record=Leader(term=1), version=0))
 
     def hand(self, event: object) -> None:
         effects = self.engine.handle(event, self.now)  # type: ignore[arg-type]
         for effect in effects:
-            if isinstance(effect, Write) and effect.ops[0].path == "seats/n1":
+            if isinstance(effect, Write) and effect.ops[0].path == "members/n1":
                 self.claim = effect
 
     def answer(self, outcome: Outcome, version: int = 0) -> None:
@@ -270,15 +273,15 @@ def test_rule_5_a_claim_whose_answer_was_lost_holds_nothing() -> None:
     assert joined.standing == "joining"
     joined.now += TIMING.interval
     taken = first.ops[0].record
-    joined.hand(RecordRead(path="seats/n1", record=taken, version=0))
-    assert isinstance(taken, Seat)
+    joined.hand(RecordRead(path="members/n1", record=taken, version=0))
+    assert isinstance(taken, MemberRecord)
     again = joined.claim.ops[0].record
-    assert isinstance(again, Seat)
-    assert again.round == taken.round + 1, "what took effect unseen is left behind"
+    assert isinstance(again, MemberRecord)
+    assert again.generation == taken.generation + 1, "what took effect unseen is left behind"
     joined.answer(Outcome.DONE, 1)
-    assert joined.standing == "claimed"
+    assert joined.standing == "zk-lease"
     joined.hand(WriteAnswered(write=first.write, outcome=Outcome.DONE, versions=(0,)))
-    assert snapshot(joined.engine, joined.now).round == again.round
+    assert snapshot(joined.engine, joined.now).generation == again.generation
 
 
 def test_rule_6_a_claim_counts_from_the_request_and_reads_do_not_extend_it() -> None:
@@ -287,25 +290,29 @@ def test_rule_6_a_claim_counts_from_the_request_and_reads_do_not_extend_it() -> 
     joined.answer(Outcome.DONE)
     seat = joined.claim.ops[0].record
     for version in range(1, 5):
-        joined.hand(RecordRead(path="seats/n1", record=seat, version=version))
+        joined.hand(RecordRead(path="members/n1", record=seat, version=version))
     left = snapshot(joined.engine, joined.now).lease_left
-    assert left == TIMING.claim_good - 300 * MILLISECOND
+    assert left == TIMING.zk_lease_validity - 300 * MILLISECOND
 
 
 def test_rule_6_an_answer_after_the_claim_has_run_out_is_no_lease() -> None:
     joined = Joined()
-    joined.now += TIMING.claim_good
+    joined.now += TIMING.zk_lease_validity
     joined.answer(Outcome.DONE)
     joined.hand(Tick())
-    assert joined.standing in ("lapsed", "joining")
+    assert joined.standing in ("expired", "joining")
 
 
 def test_a_seat_that_was_declared_dead_ends_the_life() -> None:
     joined = Joined()
     joined.answer(Outcome.DONE)
-    dead = Seat(incarnation=1, round=1, state=SeatState.DEAD, by="n2", why="blocked")
-    effects = joined.engine.handle(RecordRead(path="seats/n1", record=dead, version=3), joined.now)
-    assert type(effects[-1]).__name__ == "BeginNewLife"
+    dead = MemberRecord(
+        incarnation=1, generation=1, state=MemberState.DEAD, by="n2", reason="blocked"
+    )
+    effects = joined.engine.handle(
+        RecordRead(path="members/n1", record=dead, version=3), joined.now
+    )
+    assert type(effects[-1]).__name__ == "BeginNewIncarnation"
     assert joined.engine.handle(Tick(), joined.now) == []
 
 
@@ -351,8 +358,8 @@ def test_rule_16_every_plan_is_written_under_leader_and_plan_version() -> None:
     for ops in plans:
         assert (ops[0].kind, ops[0].path) == ("check", LEADER)
         assert ops[1].path == PLAN
-    named = next(ops for ops in plans if any(op.path == "seats/n2" for op in ops))
-    assert {op.path for op in named if op.kind == "check"} >= {"seats/n1", "seats/n2"}
+    named = next(ops for ops in plans if any(op.path == "members/n2" for op in ops))
+    assert {op.path for op in named if op.kind == "check"} >= {"members/n1", "members/n2"}
 
 
 def test_a_plan_under_another_leader_is_not_written() -> None:

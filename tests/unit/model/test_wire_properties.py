@@ -12,45 +12,45 @@ from hypothesis import strategies as st
 from msgspec.structs import replace
 
 from hamgr.model import codec
-from hamgr.model.codec import DATAGRAM_MAX, Drop, Wire
+from hamgr.model.codec import DATAGRAM_MAX, DropReason, HeartbeatCodec
 from hamgr.model.heartbeat import (
     BODY_MAX,
     ROOM_MIN,
     VOTERS_MAX,
-    Accusation,
+    AttributeUpdate,
     Echo,
-    GroupWord,
-    Hearing,
+    Fragmenter,
+    GroupReport,
     Heartbeat,
-    Note,
+    Reassembler,
     Relay,
-    Speech,
+    Suspicion,
     frame_bytes,
 )
 from hamgr.model.records import (
     CONFIG,
     HISTORY,
     LEADER,
+    MEMBERS,
     PLAN,
     REQUESTS,
     ROOT,
-    SEATS,
-    Config,
+    ConfigRecord,
+    Grant,
     GroupPlan,
     History,
     Leader,
+    MemberRecord,
     Plan,
     Record,
     Request,
-    Right,
     Root,
-    Seat,
     Voters,
 )
 from hamgr.model.timing import Timing
-from hamgr.model.types import NEVER, Maintenance, SeatState
+from hamgr.model.types import NEVER, Maintenance, MemberState
 
-WIRE = Wire("crm", [bytes(range(32))])
+WIRE = HeartbeatCodec("crm", [bytes(range(32))])
 COUNT = 2**31
 """What no incarnation, round or revision reaches."""
 LETTERS = "abcdefghijklmnopqrstuvwxyz0123456789"
@@ -76,36 +76,36 @@ def _body(dice: Random, nodes: tuple[str, ...], groups: tuple[str, ...]) -> Hear
         cluster="c" * 32,
         sender=nodes[0],
         incarnation=count() or 1,
-        round=count(),
+        generation=count(),
         sequence=0,
         sent=number(),
-        answer=False,
-        seat="settling",
-        lapsed=dice.random() < 0.5,
+        is_reply=False,
+        lease_state="settling",
+        expired=dice.random() < 0.5,
         lease=number(),
         revision=count(),
         voters=count(),
         lateness=number(),
         echo=None,
         groups=tuple(
-            GroupWord(name, number(), number(), *(dice.random() < 0.5 for _ in range(4)))
+            GroupReport(name, number(), number(), *(dice.random() < 0.5 for _ in range(4)))
             for name in groups
         ),
-        accusations=tuple(Accusation(node, count(), count()) for node in accused),
+        suspicions=tuple(Suspicion(node, count(), count()) for node in accused),
         relays=tuple(
             Relay(dice.choice(nodes), count(), name, number())
             for name in groups
             if dice.random() < 0.3
         ),
-        credits=voting,
+        ackers=voting,
         epochs=tuple((name, number()) for name in groups if dice.random() < 0.5),
         config="d" * 16,
         version="v" * 16,
-        scars=voting,
+        stale_suspicions=voting,
     )
 
 
-LONGEST_NOTE = Note(COUNT, "", "", f"master-{'g' * 32}-{'s' * 32}", "-INFINITY", False)
+LONGEST_NOTE = AttributeUpdate(COUNT, "", "", f"master-{'g' * 32}-{'s' * 32}", "-INFINITY", False)
 """A replica must hear at once that it is not to be promoted."""
 
 clusters = st.tuples(
@@ -119,7 +119,7 @@ def _spoken(shape: tuple[int, int, int, int]) -> tuple[Heartbeat, list[Heartbeat
     body = _body(dice, nodes, _names("group", groups, length))
     parts = [
         replace(part, sequence=COUNT, misses=True, echo=Echo(COUNT, COUNT, NEVER - 1, True))
-        for part in Speech(nodes).split(body)
+        for part in Fragmenter(nodes).split(body)
     ]
     return body, parts, dice
 
@@ -133,9 +133,11 @@ def test_every_part_fits_a_datagram_and_arrives_as_it_was_said(
         datagram = WIRE.encode(part, "n2")
         assert len(datagram) <= DATAGRAM_MAX
         assert WIRE.decode(datagram, "n2") == part
-        for field in ("accusations", "credits", "scars", "life", "lapsed", "lease"):
+        for field in ("suspicions", "ackers", "stale_suspicions", "lease_id", "expired", "lease"):
             assert getattr(part, field) == getattr(body, field), "none of these ever waits"
-        assert len(WIRE.encode(replace(part, notes=(LONGEST_NOTE,)), "n2")) <= DATAGRAM_MAX
+        assert (
+            len(WIRE.encode(replace(part, attribute_updates=(LONGEST_NOTE,)), "n2")) <= DATAGRAM_MAX
+        )
     for field in ("groups", "epochs", "relays"):
         assert [one for part in parts for one in getattr(part, field)] == [*getattr(body, field)]
 
@@ -146,14 +148,14 @@ def test_parts_in_any_order_some_of_them_twice_are_whole_when_none_is_missing(
 ) -> None:
     """Rule 2: nobody is credited of whom a part was not heard."""
     body, parts, dice = _spoken(shape)
-    hearing, heard, whole = Hearing(), set[int](), body
+    hearing, heard, whole = Reassembler(), set[int](), body
     arriving = [*parts, *dice.sample(parts, dice.randint(0, len(parts)))]
     dice.shuffle(arriving)
     for part in arriving:
-        assert hearing.lacks(part) == (part.parts > 1 and part.part not in heard)
-        whole = hearing.put_together(part)
-        heard.add(part.part)
-        assert hearing.is_whole == (len(heard) == len(parts))
+        assert hearing.lacks(part) == (part.fragment_count > 1 and part.fragment not in heard)
+        whole = hearing.add_fragment(part)
+        heard.add(part.fragment)
+        assert hearing.is_complete == (len(heard) == len(parts))
     assert {*whole.groups} == {*body.groups} and len(whole.groups) == len(body.groups)
 
 
@@ -165,8 +167,8 @@ def test_of_two_wordings_none_is_taken_for_the_other(
     wordings: list[tuple[int, int]], seed: int
 ) -> None:
     """Whatever was lost of earlier ones: once it is whole, it says what was said last (rule 2)."""
-    nodes, dice, hearing = _names("node", 3, 32), Random(seed), Hearing()
-    speech = Speech(nodes)
+    nodes, dice, hearing = _names("node", 3, 32), Random(seed), Reassembler()
+    speech = Fragmenter(nodes)
     for groups, words in wordings:
         body = _body(Random(words), nodes, _names("group", groups, 32))
         body = replace(body, incarnation=1)
@@ -175,8 +177,8 @@ def test_of_two_wordings_none_is_taken_for_the_other(
         if dice.random() < 0.5:
             arriving.pop()
         for part in arriving:
-            whole = hearing.put_together(part)
-            assert not hearing.is_whole or {*whole.groups} == {*body.groups}
+            whole = hearing.add_fragment(part)
+            assert not hearing.is_complete or {*whole.groups} == {*body.groups}
 
 
 @given(st.lists(st.text(LETTERS, min_size=1, max_size=32), min_size=1, max_size=16, unique=True))
@@ -193,26 +195,30 @@ numbers = st.integers(0, NEVER - 1)
 small = st.integers(0, 5)
 text = st.text(max_size=8)
 extras = st.dictionaries(st.sampled_from(("mood", "colour")), st.none() | text | small, max_size=2)
-rights = st.builds(Right, node=text, incarnation=numbers, round=small, epoch=numbers)
+rights = st.builds(Grant, node=text, incarnation=numbers, generation=small, epoch=numbers)
 some_rights = st.lists(rights, max_size=2).map(tuple)
 some = st.lists(text, max_size=3).map(tuple)
-times = st.builds(Timing, interval=numbers, lease=numbers, detection=numbers, claim=numbers)
+times = st.builds(
+    Timing, interval=numbers, lease=numbers, failure_timeout=numbers, lease_ttl=numbers
+)
 records = st.one_of(
     st.tuples(st.just(ROOT), st.builds(Root, cluster_id=text, follows=some, extra=extras)),
     st.tuples(st.just(LEADER), st.builds(Leader, term=numbers, node=text, extra=extras)),
     st.tuples(
-        st.just(f"{SEATS}/n1"),
+        st.just(f"{MEMBERS}/n1"),
         st.builds(
-            Seat,
+            MemberRecord,
             incarnation=numbers,
-            round=numbers,
+            generation=numbers,
             by=text,
-            why=text,
+            reason=text,
             extra=extras,
-            state=st.sampled_from(SeatState),
+            state=st.sampled_from(MemberState),
         ),
     ),
-    st.tuples(st.just(CONFIG), st.builds(Config, revision=numbers, document=text, extra=extras)),
+    st.tuples(
+        st.just(CONFIG), st.builds(ConfigRecord, revision=numbers, document=text, extra=extras)
+    ),
     st.tuples(
         st.just(f"{REQUESTS}/1"),
         st.builds(
@@ -235,20 +241,20 @@ records = st.one_of(
             by=text,
             times=times,
             standby=some,
-            renew=text,
+            generation_bump=text,
             extra=extras,
-            voters=st.builds(Voters, number=numbers, names=some, former=some, coming=some),
+            voters=st.builds(Voters, number=numbers, names=some, outgoing=some, pending=some),
             groups=st.dictionaries(
                 text,
                 st.builds(
                     GroupPlan,
                     holder=st.none() | rights,
-                    heir=st.none() | rights,
-                    leaving=some_rights,
+                    successor=st.none() | rights,
+                    revoked=some_rights,
                     handover=st.booleans(),
                     maintenance=st.sampled_from(Maintenance),
-                    top_epoch=numbers,
-                    unverified=some_rights,
+                    max_epoch=numbers,
+                    unclean=some_rights,
                     extra=extras,
                 ),
                 max_size=2,
@@ -286,14 +292,14 @@ def test_a_damaged_record_is_a_record_or_refused_as_none(
 
 @settings(max_examples=300)
 @given(
-    st.sampled_from((ROOT, LEADER, PLAN, CONFIG, f"{SEATS}/n1", f"{REQUESTS}/1")),
+    st.sampled_from((ROOT, LEADER, PLAN, CONFIG, f"{MEMBERS}/n1", f"{REQUESTS}/1")),
     st.binary(max_size=60)
     | st.recursive(
         st.none() | st.booleans() | st.floats() | st.integers(-(2**70), 2**70) | text,
         lambda inner: (
             st.lists(inner, max_size=3)
             | st.dictionaries(
-                st.sampled_from((*Plan.__struct_fields__, *Seat.__struct_fields__)),
+                st.sampled_from((*Plan.__struct_fields__, *MemberRecord.__struct_fields__)),
                 inner,
                 max_size=5,
             )
@@ -323,5 +329,5 @@ def _sized(value: object) -> object:
 def test_whatever_comes_is_a_heartbeat_or_a_reason_to_drop_it(body: bytes, noise: bytes) -> None:
     """With the key or without."""
     signed = WIRE._head + WIRE._mac(WIRE._signs, WIRE._head, "n2", body) + body
-    assert isinstance(WIRE.decode(signed, "n2"), Heartbeat | Drop)
-    assert isinstance(WIRE.decode(noise, "n2"), Drop)
+    assert isinstance(WIRE.decode(signed, "n2"), Heartbeat | DropReason)
+    assert isinstance(WIRE.decode(noise, "n2"), DropReason)

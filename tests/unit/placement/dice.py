@@ -7,7 +7,7 @@ from typing import TypeVar
 
 from msgspec.structs import replace
 
-from hamgr.model.spec import FORBIDDEN, MANDATORY, GroupSpec, Tie
+from hamgr.model.spec import FORBIDDEN, MANDATORY, Constraint, GroupSpec
 from hamgr.model.types import GroupName, NodeName
 from hamgr.placement.model import UNPLACED, Ban, GroupState, NodeState, PlacementInput
 from hamgr.placement.scheduler import place
@@ -31,7 +31,7 @@ def situation(dice: Random, *, last_resorts: bool = True) -> PlacementInput:
         specs += (
             found
             if not find_errors((*specs, found))
-            else replace(found, beside=(), apart=(), requires=()),
+            else replace(found, colocate_with=(), anti_colocate_with=(), start_after=()),
         )
     made = PlacementInput(now=NOW, specs=specs, nodes={node: _node(dice) for node in nodes})
     groups = {policy.name: _group(dice, policy, made, last_resorts) for policy in specs}
@@ -58,24 +58,24 @@ def _policy(
         for node in some
         if dice.random() < 0.35
     }
-    ties: dict[str, tuple[Tie, ...]] = {"beside": (), "apart": ()}
+    ties: dict[str, tuple[Constraint, ...]] = {"beside": (), "apart": ()}
     for other in others:
         kind, score = dice.random(), MANDATORY if dice.random() < 0.7 else dice.choice((20, 60))
         if kind < 0.4:
             key = "beside" if kind < 0.25 else "apart"
-            ties[key] = (*ties[key], Tie(other.name, score))
+            ties[key] = (*ties[key], Constraint(other.name, score))
     return GroupSpec(
         name=name,
         nodes=tuple(some),
         prefer=prefer,
-        everywhere=everywhere,
+        clone=everywhere,
         has_addresses=False,
         stickiness=0 if everywhere else dice.choice((0, 0, 15, 70)),
         failback=0 if not everywhere and dice.random() < 0.4 else None,
         priority=dice.choice((0, 0, 0, 5, 10)),
-        beside=ties["beside"],
-        apart=ties["apart"],
-        requires=tuple(other.name for other in others if dice.random() < 0.12),
+        colocate_with=ties["beside"],
+        anti_colocate_with=ties["apart"],
+        start_after=tuple(other.name for other in others if dice.random() < 0.12),
     )
 
 
@@ -94,7 +94,7 @@ def _group(dice: Random, policy: GroupSpec, made: PlacementInput, last_resorts: 
         for node in policy.nodes
         if made.nodes[node].ban is not DOWN and policy.prefer.get(node, 0) > FORBIDDEN
     ]
-    if policy.everywhere or not alive or dice.random() < 0.35:
+    if policy.clone or not alive or dice.random() < 0.35:
         return GroupState(bans=bans)
     holder = dice.choice(alive)
     promotable = dice.random() < 0.15
@@ -108,7 +108,7 @@ def _with_everywhere_up(made: PlacementInput) -> PlacementInput:
         made,
         groups={
             policy.name: replace(made.groups[policy.name], up=assignments[policy.name].nodes)
-            if policy.everywhere
+            if policy.clone
             else made.groups[policy.name]
             for policy in made.specs
         },
@@ -125,7 +125,7 @@ def script(made: PlacementInput) -> str:
     for name, state in made.groups.items():
         lines += [f"at {name} {' '.join(state.up)}"] if state.up else []
         lines += [
-            f"failed {name} {node}" if ban.last_resort else f"bar {name} {node} {ban.why}"
+            f"failed {name} {node}" if ban.last_resort else f"bar {name} {node} {ban.reason}"
             for node, ban in state.bans.items()
         ]
         lines += [f"score {name} {node} {score}" for node, score in state.scores.items()]
@@ -138,19 +138,19 @@ def _words(policy: GroupSpec) -> Iterator[str]:
         yield "prefer=" + ",".join(
             f"{node}:{_number(score)}" for node, score in policy.prefer.items()
         )
-    for key, ties in (("with", policy.beside), ("apart", policy.apart)):
+    for key, ties in (("with", policy.colocate_with), ("apart", policy.anti_colocate_with)):
         if ties:
             yield f"{key}=" + ",".join(
                 tie.group if tie.mandatory else f"{tie.group}:{tie.score}" for tie in ties
             )
-    if policy.requires:
-        yield f"requires={','.join(policy.requires)}"
+    if policy.start_after:
+        yield f"requires={','.join(policy.start_after)}"
     for key in ("stickiness", "priority"):
         if getattr(policy, key):
             yield f"{key}={getattr(policy, key)}"
     if policy.failback is not None:
         yield "failback=0s"
-    if policy.everywhere:
+    if policy.clone:
         yield "everywhere"
 
 
@@ -192,9 +192,9 @@ def without(made: PlacementInput, name: GroupName) -> PlacementInput:
     kept = [
         replace(
             policy,
-            beside=tuple(tie for tie in policy.beside if tie.group != name),
-            apart=tuple(tie for tie in policy.apart if tie.group != name),
-            requires=tuple(one for one in policy.requires if one != name),
+            colocate_with=tuple(tie for tie in policy.colocate_with if tie.group != name),
+            anti_colocate_with=tuple(tie for tie in policy.anti_colocate_with if tie.group != name),
+            start_after=tuple(one for one in policy.start_after if one != name),
         )
         for policy in made.specs
         if policy.name != name
@@ -230,12 +230,12 @@ def _without_node(made: PlacementInput, node: NodeName) -> PlacementInput:
 
 def _simpler(policy: GroupSpec) -> Iterator[GroupSpec]:
     fewer: tuple[dict[str, object], ...] = (
-        {"beside": policy.beside[1:]},
-        {"beside": policy.beside[:1]},
-        {"apart": policy.apart[1:]},
-        {"apart": policy.apart[:1]},
-        {"requires": policy.requires[1:]},
-        {"requires": ()},
+        {"colocate_with": policy.colocate_with[1:]},
+        {"colocate_with": policy.colocate_with[:1]},
+        {"anti_colocate_with": policy.anti_colocate_with[1:]},
+        {"anti_colocate_with": policy.anti_colocate_with[:1]},
+        {"start_after": policy.start_after[1:]},
+        {"start_after": ()},
         {"stickiness": 0},
         {"priority": 0},
         {"failback": None},

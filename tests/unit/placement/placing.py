@@ -17,7 +17,7 @@ explain db | why-not db n2 | check
 
 from msgspec.structs import replace
 
-from hamgr.model.spec import FORBIDDEN, MANDATORY, GroupSpec, Tie
+from hamgr.model.spec import FORBIDDEN, MANDATORY, Constraint, GroupSpec
 from hamgr.model.types import NEVER, SECOND, Duration, NodeName
 from hamgr.placement.explain import explain, why_not
 from hamgr.placement.model import (
@@ -62,11 +62,11 @@ class Case:
             stickiness=int(said.get("stickiness", 0)),
             priority=int(said.get("priority", 0)),
             failback=duration(said["failback"]) if "failback" in said else None,
-            everywhere="everywhere" in words,
+            clone="everywhere" in words,
             has_addresses="vips" in words,
-            beside=_ties(listed.get("with", ())),
-            apart=_ties(listed.get("apart", ())),
-            requires=listed.get("requires", ()),
+            colocate_with=_ties(listed.get("with", ())),
+            anti_colocate_with=_ties(listed.get("apart", ())),
+            start_after=listed.get("requires", ()),
         )
         self.situation = replace(
             self.situation,
@@ -74,7 +74,7 @@ class Case:
         )
 
     def do_at(self, name: str, *nodes: NodeName) -> None:
-        everywhere = any(one.everywhere for one in self.situation.specs if one.name == name)
+        everywhere = any(one.clone for one in self.situation.specs if one.name == name)
         self._change(name, holder="" if everywhere or not nodes else nodes[0], up=nodes)
 
     def do_starting(self, name: str, node: NodeName) -> None:
@@ -95,8 +95,8 @@ class Case:
     def do_back(self, *nodes: NodeName) -> None:
         self._bar_nodes(nodes, None)
 
-    def do_bar(self, name: str, node: NodeName, *why: str) -> None:
-        self._change(name, bans={**self._state(name).bans, node: Ban(" ".join(why))})
+    def do_bar(self, name: str, node: NodeName, *reason: str) -> None:
+        self._change(name, bans={**self._state(name).bans, node: Ban(" ".join(reason))})
 
     def do_failed(self, name: str, *nodes: NodeName) -> None:
         self._change(name, bans={**self._state(name).bans, **dict.fromkeys(nodes, FAILED)})
@@ -163,7 +163,7 @@ def shown(situation: PlacementInput, placement: Placement) -> list[str]:
     for policy in sorted(situation.specs, key=lambda one: one.name):
         assignment = placement.assignments[policy.name]
         state = situation.groups.get(policy.name, UNPLACED)
-        was = " ".join(state.up if policy.everywhere else [state.holder]) or "nowhere"
+        was = " ".join(state.up if policy.clone else [state.holder]) or "nowhere"
         shall = " ".join(assignment.nodes) or "nowhere"
         heirs = f", heirs {' '.join(assignment.successors)}" if assignment.successors else ""
         waits = f", waits: {assignment.waits}" if assignment.waits else ""
@@ -177,7 +177,7 @@ def applied(situation: PlacementInput, placement: Placement) -> PlacementInput:
     groups = dict(situation.groups)
     for policy in situation.specs:
         state, assignment = groups.get(policy.name, UNPLACED), placement.assignments[policy.name]
-        holder = "" if policy.everywhere else assignment.node
+        holder = "" if policy.clone else assignment.node
         up = tuple(node for node in assignment.nodes if not assignment.waits or node in state.up)
         groups[policy.name] = replace(state, holder=holder, up=up)
     return replace(situation, groups=groups)
@@ -210,7 +210,7 @@ def _score(text: str) -> int:
     return FORBIDDEN if text == "never" else int(text)
 
 
-def _ties(words: tuple[str, ...]) -> tuple[Tie, ...]:
+def _ties(words: tuple[str, ...]) -> tuple[Constraint, ...]:
     return tuple(
-        Tie(group, int(score) if score else MANDATORY) for group, score in map(_pair, words)
+        Constraint(group, int(score) if score else MANDATORY) for group, score in map(_pair, words)
     )

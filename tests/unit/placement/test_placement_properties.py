@@ -30,7 +30,7 @@ def done(situation: PlacementInput, placement: Placement) -> PlacementInput:
             policy.name: replace(
                 situation.groups.get(policy.name, UNPLACED),
                 up=placement.assignments[policy.name].nodes,
-                holder="" if policy.everywhere else placement.assignments[policy.name].node,
+                holder="" if policy.clone else placement.assignments[policy.name].node,
             )
             for policy in situation.specs
         },
@@ -64,14 +64,18 @@ def test_every_rule_is_kept(situation: PlacementInput) -> None:
     assignments = place(situation).assignments
     for policy in situation.specs:
         assignment = assignments[policy.name].nodes
-        assert len(assignment) <= 1 or policy.everywhere
+        assert len(assignment) <= 1 or policy.clone
         for node in assignment:
             assert node in policy.nodes and not barred(situation, policy, node)
             assert all(
-                node in assignments[tie.group].nodes for tie in policy.beside if tie.mandatory
+                node in assignments[tie.group].nodes
+                for tie in policy.colocate_with
+                if tie.mandatory
             )
             assert not any(
-                node in assignments[tie.group].nodes for tie in policy.apart if tie.mandatory
+                node in assignments[tie.group].nodes
+                for tie in policy.anti_colocate_with
+                if tie.mandatory
             )
 
 
@@ -103,7 +107,7 @@ def test_what_is_placed_stays_where_it_is(situation: PlacementInput) -> None:
     rest = at_rest(situation)
     assert nodes_of(place(rest)) == nodes_of(place(done(rest, place(rest))))
     for policy in situation.specs:
-        if not policy.everywhere:
+        if not policy.clone:
             state = rest.groups[policy.name]
             assert nodes_of(place(rest))[policy.name] == ((state.holder,) if state.holder else ())
 
@@ -142,7 +146,7 @@ def test_a_new_node_moves_nothing_unless_failback_lets_it(
     )
     specs = tuple(
         policy
-        if policy.everywhere
+        if policy.clone
         else replace(
             policy,
             nodes=(*policy.nodes[:number], "new", *policy.nodes[number:]),
@@ -169,7 +173,7 @@ def test_a_lost_node_moves_only_who_is_concerned(situation: PlacementInput, numb
     concerned = {policy.name for policy in before.specs if lost in before.groups[policy.name].up}
     for _ in before.specs:
         for policy in before.specs:
-            tied = {tie.group for tie in (*policy.beside, *policy.apart)}
+            tied = {tie.group for tie in (*policy.colocate_with, *policy.anti_colocate_with)}
             if policy.name in concerned or tied & concerned:
                 concerned |= {policy.name, *tied}
     moved = {
@@ -185,15 +189,17 @@ def test_a_lost_node_moves_only_who_is_concerned(situation: PlacementInput, numb
 def test_heirs_could_have_it_now(situation: PlacementInput) -> None:
     assignments = place(situation).assignments
     for policy in situation.specs:
-        for heir in assignments[policy.name].successors:
-            assert heir in policy.nodes and heir not in assignments[policy.name].nodes
-            assert not barred(situation, policy, heir)
+        for successor in assignments[policy.name].successors:
+            assert successor in policy.nodes and successor not in assignments[policy.name].nodes
+            assert not barred(situation, policy, successor)
             assert not any(
-                heir in assignments[tie.group].nodes for tie in policy.apart if tie.mandatory
+                successor in assignments[tie.group].nodes
+                for tie in policy.anti_colocate_with
+                if tie.mandatory
             )
-            for tie in policy.beside:
+            for tie in policy.colocate_with:
                 if tie.mandatory:
-                    assert heir in (
+                    assert successor in (
                         *assignments[tie.group].successors,
                         *assignments[tie.group].nodes,
                     )
@@ -229,21 +235,29 @@ def test_accounts_change_no_answer_and_can_be_told(situation: PlacementInput) ->
 @pytest.mark.parametrize(
     "policies",
     [
-        (GroupSpec(name="a", nodes=("n1",), beside=(dice.Tie("a"),)),),
+        (GroupSpec(name="a", nodes=("n1",), colocate_with=(dice.Tie("a"),)),),
         tuple(
             GroupSpec(
                 name=f"g{number}",
                 nodes=("n1",),
-                beside=(dice.Tie(f"g{(number + 1) % 5}"),),
-                requires=(f"g{(number + 1) % 5}",),
+                colocate_with=(dice.Tie(f"g{(number + 1) % 5}"),),
+                start_after=(f"g{(number + 1) % 5}",),
             )
             for number in range(5)
         ),
         (
             GroupSpec(
-                name="a", nodes=(), beside=(dice.Tie("b"),), apart=(dice.Tie("b"), dice.Tie("a"))
+                name="a",
+                nodes=(),
+                colocate_with=(dice.Tie("b"),),
+                anti_colocate_with=(dice.Tie("b"), dice.Tie("a")),
             ),
-            GroupSpec(name="b", nodes=("n1", "n1"), apart=(dice.Tie("c"),), requires=("c",)),
+            GroupSpec(
+                name="b",
+                nodes=("n1", "n1"),
+                anti_colocate_with=(dice.Tie("c"),),
+                start_after=("c",),
+            ),
         ),
     ],
     ids=["itself", "circle", "contradiction"],
@@ -266,7 +280,7 @@ def test_a_long_chain_is_placed() -> None:
         GroupSpec(
             name=f"g{number}",
             nodes=("n1", "n2"),
-            beside=(dice.Tie(f"g{number - 1}"),) if number else (),
+            colocate_with=(dice.Tie(f"g{number - 1}"),) if number else (),
         )
         for number in range(100)
     )

@@ -2,7 +2,7 @@
 
 from typing import Any
 
-from hamgr.model.effects import ArmSwitch, ClaimAddresses, Effect, RunService, SetDeadline
+from hamgr.model.effects import AddAddresses, ArmDeadman, Effect, RunService, SetDeadline
 from hamgr.model.events import Event
 from hamgr.model.types import NEVER, SECOND, Instant
 from hamgr.simulation.scenario import Scenario
@@ -59,8 +59,8 @@ def make_active(world: World, node: str, lease: int = SECOND) -> None:
         world,
         node,
         SetDeadline(deadline=until, serial=1, confirm=True),
-        ArmSwitch(group="g1"),
-        ClaimAddresses(group="g1", epoch=1, probe="none"),
+        ArmDeadman(group="g1"),
+        AddAddresses(group="g1", epoch=1, probe="none"),
     )
     world.scheduler.run_until(world.now + SECOND // 100)
     assert world.hosts[node].kernel.has("g1")

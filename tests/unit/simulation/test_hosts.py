@@ -2,14 +2,19 @@
 
 from msgspec.structs import replace
 
-from hamgr.model.effects import BeginNewLife, KeepFacts, KeepMaintenance, WithdrawAddresses
+from hamgr.model.effects import (
+    BeginNewIncarnation,
+    RemoveAddresses,
+    SaveClusterState,
+    SaveMaintenance,
+)
 from hamgr.model.events import (
-    AddressesClaimed,
-    AddressesWithdrawn,
+    AddressesAdded,
+    AddressesRemoved,
     DeadlineSet,
     HeartbeatReceived,
-    LoopWasLate,
-    MaintenanceKept,
+    LoopDelayed,
+    MaintenanceSaved,
     ServiceAnswered,
     Tick,
     WriteAnswered,
@@ -24,12 +29,12 @@ HEARTBEAT = Heartbeat(
     cluster="",
     sender="n2",
     incarnation=1,
-    round=1,
+    generation=1,
     sequence=1,
     sent=1,
-    answer=False,
-    seat="",
-    lapsed=False,
+    is_reply=False,
+    lease_state="",
+    expired=False,
     lease=1,
     revision=0,
     voters=0,
@@ -89,8 +94,8 @@ def test_maintenance_is_kept_on_disk_and_survives_the_agent() -> None:
     tell(
         world,
         "n1",
-        KeepMaintenance(group="g1", epoch=1, on=True),
-        KeepFacts(cluster_id="c", revision=7),
+        SaveMaintenance(group="g1", epoch=1, on=True),
+        SaveClusterState(cluster_id="c", revision=7),
     )
     world.scheduler.run_until(world.now + 10 * MILLISECOND)
     assert host.switch is not None
@@ -118,8 +123,8 @@ def test_a_frozen_agent_wakes_late_says_so_and_ticks_before_it_reads_its_mail() 
     assert agent.engine.events == []
     host.thaw()
     kinds = [type(event) for _, event in agent.engine.events]
-    assert kinds == [LoopWasLate, Tick, HeartbeatReceived]
-    late = agent.engine.of(LoopWasLate)[0]
+    assert kinds == [LoopDelayed, Tick, HeartbeatReceived]
+    late = agent.engine.of(LoopDelayed)[0]
     assert late.lateness == 490 * MILLISECOND
 
 
@@ -134,7 +139,7 @@ def test_a_paused_machine_does_not_know_that_it_slept() -> None:
     assert host.kernel.has("g1"), "its kernel slept as well"
     host.wake()
     assert host.agent is not None
-    assert host.agent.engine.of(LoopWasLate) == []
+    assert host.agent.engine.of(LoopDelayed) == []
     world.scheduler.run_until(world.now + 900 * MILLISECOND)
     assert host.kernel.has("g1")
     host.kill_agent()
@@ -168,7 +173,7 @@ def test_a_replaced_machine_has_forgotten_its_incarnation() -> None:
     world.scheduler.run_until(world.now + SECOND)
     assert host.agent is not None
     assert host.agent.engine.incarnation == 1
-    tell(world, "n1", BeginNewLife(incarnation_above=9, why="the seat is further"))
+    tell(world, "n1", BeginNewIncarnation(incarnation_above=9, reason="the seat is further"))
     world.scheduler.run_until(world.now + SECOND)
     assert host.agent.engine.incarnation == 10
 
@@ -191,22 +196,22 @@ def test_a_withdrawal_ends_a_claim_that_is_under_way_and_both_are_answered() -> 
     world = world_of_stubs()
     make_active(world, "n1")
     host = world.hosts["n1"]
-    from hamgr.model.effects import ClaimAddresses
+    from hamgr.model.effects import AddAddresses
 
-    tell(world, "n1", WithdrawAddresses(group="g1", epoch=1))
+    tell(world, "n1", RemoveAddresses(group="g1", epoch=1))
     world.scheduler.run_until(world.now + 10 * MILLISECOND)
     tell(
         world,
         "n1",
-        ClaimAddresses(group="g1", epoch=2, probe="before"),
-        WithdrawAddresses(group="g1", epoch=2),
+        AddAddresses(group="g1", epoch=2, probe="before"),
+        RemoveAddresses(group="g1", epoch=2),
     )
     assert not host.active("g1")
     world.scheduler.run_until(world.now + 100 * MILLISECOND)
     assert host.agent is not None
     engine = host.agent.engine
-    assert [(one.epoch, one.ok) for one in engine.of(AddressesClaimed)] == [(1, True), (2, False)]
-    assert [(one.epoch, one.ok) for one in engine.of(AddressesWithdrawn)] == [(1, True), (2, True)]
+    assert [(one.epoch, one.ok) for one in engine.of(AddressesAdded)] == [(1, True), (2, False)]
+    assert [(one.epoch, one.ok) for one in engine.of(AddressesRemoved)] == [(1, True), (2, True)]
 
 
 def test_a_switch_that_crashed_is_replaced_and_takes_the_deadline_over() -> None:
@@ -258,7 +263,7 @@ def test_a_monitor_finds_that_a_service_was_killed() -> None:
 def test_answers_for_a_former_life_are_not_given_to_the_next() -> None:
     world = world_of_stubs(groups=("service",))
     tell(world, "n1", promote(run=1))
-    tell(world, "n1", BeginNewLife(incarnation_above=1, why="test"))
+    tell(world, "n1", BeginNewIncarnation(incarnation_above=1, reason="test"))
     world.scheduler.run_until(world.now + 5 * SECOND)
     agent = world.hosts["n1"].agent
     assert agent is not None
@@ -272,15 +277,15 @@ def test_a_full_disk_keeps_nothing_and_is_tried_again() -> None:
     make_active(world, "n1", lease=100 * SECOND)
     host = world.hosts["n1"]
     host.disk.full = True
-    tell(world, "n1", KeepMaintenance(group="g1", epoch=1, on=True))
+    tell(world, "n1", SaveMaintenance(group="g1", epoch=1, on=True))
     world.scheduler.run_until(world.now + SECOND)
     assert host.agent is not None
     assert host.disk.maintenance == {}
-    assert not host.agent.engine.of(MaintenanceKept)
+    assert not host.agent.engine.of(MaintenanceSaved)
     host.disk.full = False
     world.scheduler.run_until(world.now + 2 * SECOND)
     assert host.disk.maintenance == {"g1": 1}
-    assert len(host.agent.engine.of(MaintenanceKept)) == 1
+    assert len(host.agent.engine.of(MaintenanceSaved)) == 1
 
 
 def test_no_life_begins_on_a_full_disk() -> None:

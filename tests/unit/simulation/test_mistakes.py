@@ -77,7 +77,7 @@ class DeafEngine(Engine):
 
     def handle(self, event, now):  # type: ignore[no-untyped-def]
         effects = super().handle(event, now)
-        assert not any(peer.is_accused for peer in self.knowledge.liveness.peers.values())
+        assert not any(peer.is_suspected for peer in self.view.detector.peers.values())
         return effects
 
 

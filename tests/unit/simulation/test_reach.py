@@ -36,12 +36,12 @@ def test_every_rule_is_kept_by_some_function_of_the_core() -> None:
 
 
 def test_a_crash_reaches_detection_and_leaves_no_counting_behind() -> None:
-    before = view.Knowledge.blocked, planner.plan_group
+    before = view.ClusterView.evicted_by, planner.plan_group
     reached: Counter[str] = Counter()
     with ExitStack() as stack:
         count_rules(stack, reached)
         verdict = World(CRASH).run()
-    assert (view.Knowledge.blocked, planner.plan_group) == before
+    assert (view.ClusterView.evicted_by, planner.plan_group) == before
     assert reached["rule knowledge.blocked"] > 0
     assert reached["rule planner.plan_group"] > 0
     assert verdict.reached["fault crash"] == 1

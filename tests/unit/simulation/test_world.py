@@ -90,7 +90,7 @@ def test_the_heir_takes_over_from_a_dead_owner_within_detection_and_a_little(ins
     died = next(line.at for line in lines if "FAULT crash" in line.text)
     active = next(line.at for line in lines if line.text == "ACTIVE g1")
     timing = world.spec.timing
-    assert active - died < timing.detection + timing.interval
+    assert active - died < timing.failure_timeout + timing.interval
 
 
 def test_the_heir_takes_over_while_zookeeper_is_down() -> None:

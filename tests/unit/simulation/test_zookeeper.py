@@ -6,8 +6,8 @@ import pytest
 
 from hamgr.model.effects import Op
 from hamgr.model.events import RecordRead, ZooKeeperChanged
-from hamgr.model.records import Leader, Request, Seat, seat_path
-from hamgr.model.types import SECOND, Outcome, SeatState
+from hamgr.model.records import Leader, MemberRecord, Request, member_path
+from hamgr.model.types import SECOND, MemberState, Outcome
 from hamgr.simulation.clock import Scheduler
 from hamgr.simulation.session import CALL_DEADLINE
 from hamgr.simulation.zookeeper import ELECTION_MIN, ELECTION_SPREAD, Ensemble
@@ -47,7 +47,7 @@ def test_a_connection_is_followed_by_reads_of_everything_missing_records_too(
     client: Client,
 ) -> None:
     read = [event.path for event in client.told[1:] if isinstance(event, RecordRead)]
-    assert read == ["", "leader", "plan", "config", "seats/n1", "seats/n2", "seats/n3"]
+    assert read == ["", "leader", "plan", "config", "members/n1", "members/n2", "members/n3"]
     assert client.reads("plan") == [-1]
 
 
@@ -68,9 +68,9 @@ def test_compare_and_set_lets_one_of_two_through(
 def test_a_transaction_is_carried_out_whole_or_not_at_all(
     scheduler: Scheduler, ensemble: Ensemble, client: Client
 ) -> None:
-    seat = Seat(incarnation=1, round=1, state=SeatState.CLAIMED, by="n1")
+    seat = MemberRecord(incarnation=1, generation=1, state=MemberState.ZK_LEASE, by="n1")
     client.write(
-        Op(kind="create", path=seat_path("n1"), record=seat),
+        Op(kind="create", path=member_path("n1"), record=seat),
         Op(kind="check", path="leader", version=0),
     )
     scheduler.run_until(2 * SECOND)
@@ -79,11 +79,11 @@ def test_a_transaction_is_carried_out_whole_or_not_at_all(
     client.write(
         create(),
         Op(kind="check", path="leader", version=0),
-        Op(kind="create", path=seat_path("n1"), record=seat),
+        Op(kind="create", path=member_path("n1"), record=seat),
     )
     scheduler.run_until(3 * SECOND)
     assert client.answers()[-1] == (2, Outcome.DONE)
-    assert set(ensemble.tree) == {"", "leader", "seats/n1", "sessions/n1"}
+    assert set(ensemble.tree) == {"", "leader", "members/n1", "sessions/n1"}
 
 
 def test_answers_come_in_the_order_of_the_requests(scheduler: Scheduler, client: Client) -> None:
@@ -176,12 +176,12 @@ def test_a_server_without_its_majority_answers_reads_from_the_past_and_writes_no
     others = next(server for server in ensemble.servers if server is not mine)
     scheduler.run_until(scheduler.now + ELECTION_MIN + ELECTION_SPREAD)
     assert ensemble.leader is not mine
-    seat = Seat(incarnation=1, round=1, state=SeatState.CLAIMED, by="n2")
-    ensemble.transact(others, "n2", (Op(kind="create", path="seats/n2", record=seat),))
-    assert mine.view.get("seats/n2") is None
+    seat = MemberRecord(incarnation=1, generation=1, state=MemberState.ZK_LEASE, by="n2")
+    ensemble.transact(others, "n2", (Op(kind="create", path="members/n2", record=seat),))
+    assert mine.view.get("members/n2") is None
     mine.isolated = 0
     ensemble.reconsider()
-    assert mine.view["seats/n2"].version == 0
+    assert mine.view["members/n2"].version == 0
 
 
 def test_writes_through_a_stale_server_stay_unknown(

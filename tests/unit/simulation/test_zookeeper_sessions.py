@@ -7,8 +7,8 @@ import pytest
 
 from hamgr.model.effects import Op
 from hamgr.model.events import WriteAnswered, ZooKeeperChanged
-from hamgr.model.records import Leader, Request, Seat
-from hamgr.model.types import MILLISECOND, SECOND, Outcome, SeatState
+from hamgr.model.records import Leader, MemberRecord, Request
+from hamgr.model.types import MILLISECOND, SECOND, MemberState, Outcome
 from hamgr.simulation.clock import Scheduler
 from hamgr.simulation.session import CALL_DEADLINE, SESSION_TIMEOUT, State
 from hamgr.simulation.zookeeper import TICK, Admission, Ensemble, Server
@@ -248,10 +248,10 @@ def test_a_request_that_went_while_nobody_looked_is_told_as_gone(world: World) -
 
 
 def test_the_seat_of_a_node_that_is_not_in_the_file_is_told_too(world: World) -> None:
-    seat = Seat(incarnation=1, round=1, state=SeatState.CLAIMED, by="other")
-    assert world.write(Op(kind="create", path="seats/other", record=seat)) is Outcome.DONE
+    seat = MemberRecord(incarnation=1, generation=1, state=MemberState.ZK_LEASE, by="other")
+    assert world.write(Op(kind="create", path="members/other", record=seat)) is Outcome.DONE
     world.pass_by(SECOND)
-    assert world.client.reads("seats/other") == [0]
+    assert world.client.reads("members/other") == [0]
 
 
 def send(

@@ -6,11 +6,11 @@ from msgspec.structs import replace
 
 from hamgr.control import AgentStatus, KernelAddress, ProcessStatus
 from hamgr.engine.inspect import GroupView, PeerView, Snapshot
-from hamgr.model.heartbeat import GroupWord
-from hamgr.model.records import GroupPlan, Leader, Plan, Right, Seat, Voters
+from hamgr.model.heartbeat import GroupReport
+from hamgr.model.records import Grant, GroupPlan, Leader, MemberRecord, Plan, Voters
 from hamgr.model.spec import ClusterSpec, GroupSpec, NodeSpec
 from hamgr.model.timing import Timing
-from hamgr.model.types import MILLISECOND, SECOND, Maintenance, SeatState
+from hamgr.model.types import MILLISECOND, SECOND, Maintenance, MemberState
 
 SPEC = ClusterSpec(
     name="crm",
@@ -24,15 +24,15 @@ VIPS = (
     KernelAddress(group="crm", address="2001:db8::100/64", interface="eth0", present=False),
 )
 GROUP = GroupPlan(
-    holder=Right(node="n1", incarnation=4, round=1, epoch=7),
-    heir=Right(node="n2", incarnation=2, round=1, epoch=8),
-    top_epoch=8,
-    why="n2 is heir, epoch 8",
+    holder=Grant(node="n1", incarnation=4, generation=1, epoch=7),
+    successor=Grant(node="n2", incarnation=2, generation=1, epoch=8),
+    max_epoch=8,
+    reason="n2 is heir, epoch 8",
 )
 
 
-def seat(state: SeatState = SeatState.MEMBER) -> Seat:
-    return Seat(incarnation=4, round=1, state=state, by="n1")
+def seat(state: MemberState = MemberState.ONLINE) -> MemberRecord:
+    return MemberRecord(incarnation=4, generation=1, state=state, by="n1")
 
 
 def plan(**group: Any) -> Plan:
@@ -46,28 +46,28 @@ def plan(**group: Any) -> Plan:
 
 
 def peer(node: str, **changes: Any) -> PeerView:
-    words = (GroupWord("crm", 7, 0, True, True),) if node == "n1" else ()
+    words = (GroupReport("crm", 7, 0, True, True),) if node == "n1" else ()
     view = PeerView(
         node=node,
-        heard_ago=31 * MILLISECOND,
+        last_seen_ago=31 * MILLISECOND,
         rings_ago=(31 * MILLISECOND, 32 * MILLISECOND),
         incarnation=4,
-        round=1,
-        seat="member",
-        credited=True,
-        credits_us=True,
+        generation=1,
+        lease_state="online",
+        acked=True,
+        acks_us=True,
         revision=31,
         config="0123456789abcdef",
         version="0.1.0",
-        credits=("n2", "n3"),
-        words=words,
+        ackers=("n2", "n3"),
+        reports=words,
     )
     return replace(view, **changes)
 
 
 def group(**changes: Any) -> GroupView:
     is_up = changes.get("phase") == "active"
-    return replace(GroupView(name="crm", role="heir", phase="inactive", up=is_up), **changes)
+    return replace(GroupView(name="crm", role="successor", phase="inactive", up=is_up), **changes)
 
 
 def snapshot(**changes: Any) -> Snapshot:
@@ -76,15 +76,15 @@ def snapshot(**changes: Any) -> Snapshot:
         cluster_id="5f3a",
         node="n2",
         incarnation=2,
-        round=1,
-        lease="member",
+        generation=1,
+        lease="online",
         lease_left=250 * MILLISECOND,
         zookeeper=True,
-        zookeeper_why="",
+        zookeeper_reason="",
         leader=Leader(term=3, node="n1", incarnation=4),
         leading=False,
         plan=plan(),
-        seats={"n1": seat(), "n2": seat(), "n3": seat()},
+        members={"n1": seat(), "n2": seat(), "n3": seat()},
         voters=("n1", "n2", "n3"),
         lateness=0,
         peers=(peer("n1"), peer("n3")),
@@ -120,19 +120,19 @@ def status(view: Snapshot | None = None, **changes: Any) -> AgentStatus:
 
 def on_the_owner(maintenance: Maintenance = Maintenance.OFF) -> AgentStatus:
     """The same with n2 active: a failover that the leader has recorded already."""
-    holder = Right(node="n2", incarnation=2, round=1, epoch=8)
+    holder = Grant(node="n2", incarnation=2, generation=1, epoch=8)
     view = snapshot(
-        plan=plan(holder=holder, heir=None, why="n2 took over", maintenance=maintenance),
+        plan=plan(holder=holder, successor=None, reason="n2 took over", maintenance=maintenance),
         leading=True,
         leader=Leader(term=4, node="n2", incarnation=2),
-        seats={"n1": seat(SeatState.DEAD), "n2": seat(), "n3": seat()},
+        members={"n1": seat(MemberState.DEAD), "n2": seat(), "n3": seat()},
         peers=(
             peer(
                 "n1",
-                heard_ago=42 * SECOND,
-                accused=True,
-                accused_by=("n2", "n3"),
-                blocked=True,
+                last_seen_ago=42 * SECOND,
+                suspected=True,
+                suspected_by=("n2", "n3"),
+                evicted=True,
                 rings_ago=(42 * SECOND, 42 * SECOND),
             ),
             peer("n3"),
@@ -144,7 +144,7 @@ def on_the_owner(maintenance: Maintenance = Maintenance.OFF) -> AgentStatus:
                 epoch=8,
                 armed=True,
                 active_for=41 * SECOND,
-                why="n1 is out",
+                reason="n1 is out",
             ),
         ),
     )

@@ -3,7 +3,7 @@
 import pytest
 
 from hamgr.cli import render
-from hamgr.model.codec import Drop
+from hamgr.model.codec import DropReason
 from hamgr.status import build
 from hamgr.status.model import ProbeReply, ProbeResult
 from tests.unit.status import cluster
@@ -36,8 +36,8 @@ def test_heartbeats_that_are_dropped_are_told_in_words_and_counted_in_json() -> 
     assert cluster_status.counters == counters
 
 
-@pytest.mark.parametrize("drop", Drop)
-def test_every_reason_to_drop_has_words(drop: Drop) -> None:
+@pytest.mark.parametrize("drop", DropReason)
+def test_every_reason_to_drop_has_words(drop: DropReason) -> None:
     lately = {"dropped_last_minute": {f"{drop.value}.n3": 7}}
     cluster_status = build.status_from_agent(cluster.status(counters=lately), FROM_N1)
     (line,) = [*[problem.text for problem in cluster_status.problems], *cluster_status.notes]

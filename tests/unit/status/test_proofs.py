@@ -56,10 +56,10 @@ def by_zookeeper(
         root=None,
         leader=None,
         plan=cluster.plan(),
-        seats={},
+        members={},
         requests=(),
         sessions=(),
-        why="no agent",
+        reason="no agent",
         tests=told,
     )
 

@@ -58,7 +58,7 @@ def test_a_node_that_hears_nobody_in_the_network_of_a_vip_cannot_tell_who_has_it
 
 def test_a_node_that_another_one_hears_is_not_called_down_nor_what_it_runs() -> None:
     view = snapshot(
-        peers=(peer("n1", heard_ago=LONG_AGO, words=()), peer("n3", credits=("n1", "n2")))
+        peers=(peer("n1", last_seen_ago=LONG_AGO, reports=()), peer("n3", ackers=("n1", "n2")))
     )
     cluster_status = build.status_from_agent(cluster.status(view), FROM_N1)
     assert (cluster_status.verdict, [one.text for one in cluster_status.problems]) == (

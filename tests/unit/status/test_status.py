@@ -10,11 +10,11 @@ from hamgr.cli import render
 from hamgr.client import addresses
 from hamgr.control import AgentStatus
 from hamgr.engine.inspect import ServiceView
-from hamgr.model.heartbeat import GroupWord
+from hamgr.model.heartbeat import GroupReport
 from hamgr.model.records import Leader, Request, Root, Voters
 from hamgr.model.spec import NodeSpec
-from hamgr.model.timing import times_for
-from hamgr.model.types import MILLISECOND, SECOND, Maintenance, SeatState
+from hamgr.model.timing import timing_for_interval
+from hamgr.model.types import MILLISECOND, SECOND, Maintenance, MemberState
 from hamgr.status import build
 from hamgr.status import build as from_records
 from hamgr.status.build import Here
@@ -109,9 +109,9 @@ def from_zookeeper(**changes: Any) -> ClusterStatus:
         "root": Root(cluster_id="5f3a"),
         "leader": Leader(term=3, node="n1"),
         "plan": plan(),
-        "seats": {"n1": seat(), "n2": seat()},
+        "members": {"n1": seat(), "n2": seat()},
         "sessions": ("n1",),
-        "why": "no agent runs here",
+        "reason": "no agent runs here",
         "requests": (
             Request(id="1", kind="switchover", group="crm"),
             Request(id="2", kind="standby", node="n3", state="done"),
@@ -171,7 +171,7 @@ def test_the_json_keeps_its_schema() -> None:
         "nodes": (
             {
                 "name": "n1",
-                "state": "member",
+                "state": "online",
                 "alive": True,
                 "voter": True,
                 "witness": False,
@@ -179,8 +179,8 @@ def test_the_json_keeps_its_schema() -> None:
                 "leads": True,
                 "heard_ms": 31.0,
                 "incarnation": 4,
-                "round": 1,
-                "accused_by": (),
+                "generation": 1,
+                "suspected_by": (),
                 "version": "0.1.0",
                 "keys": ("5f0c1a2b",),
                 "note": "",
@@ -188,7 +188,7 @@ def test_the_json_keeps_its_schema() -> None:
             },
             {
                 "name": "n2",
-                "state": "member",
+                "state": "online",
                 "alive": True,
                 "voter": True,
                 "witness": False,
@@ -196,8 +196,8 @@ def test_the_json_keeps_its_schema() -> None:
                 "leads": False,
                 "heard_ms": None,
                 "incarnation": 2,
-                "round": 1,
-                "accused_by": (),
+                "generation": 1,
+                "suspected_by": (),
                 "version": "0.1.0",
                 "keys": ("5f0c1a2b",),
                 "note": "this node",
@@ -205,7 +205,7 @@ def test_the_json_keeps_its_schema() -> None:
             },
             {
                 "name": "n3",
-                "state": "member",
+                "state": "online",
                 "alive": True,
                 "voter": True,
                 "witness": True,
@@ -213,8 +213,8 @@ def test_the_json_keeps_its_schema() -> None:
                 "leads": False,
                 "heard_ms": 31.0,
                 "incarnation": 4,
-                "round": 1,
-                "accused_by": (),
+                "generation": 1,
+                "suspected_by": (),
                 "version": "0.1.0",
                 "keys": ("5f0c1a2b",),
                 "note": "witness",
@@ -225,7 +225,7 @@ def test_the_json_keeps_its_schema() -> None:
             {
                 "name": "crm",
                 "holder": "n1",
-                "heir": "n2",
+                "successor": "n2",
                 "epoch": 7,
                 "active": ("n1",),
                 "moving": (),
@@ -235,7 +235,7 @@ def test_the_json_keeps_its_schema() -> None:
                 "handover": False,
                 "everywhere": False,
                 "guarded_by": ("deadman",),
-                "why": "n2 is heir, epoch 8",
+                "reason": "n2 is heir, epoch 8",
                 "vips": tuple(
                     {
                         "address": address,
@@ -247,7 +247,7 @@ def test_the_json_keeps_its_schema() -> None:
                             "asked": True,
                             "mac": "02:00:00:00:00:01",
                             "node": "n1",
-                            "why": "",
+                            "reason": "",
                             "answers": ({"mac": "02:00:00:00:00:01", "node": "n1"},),
                         },
                     }
@@ -266,39 +266,39 @@ def with_vips(answer: AgentStatus, **changes: Any) -> AgentStatus:
     return replace(answer, addresses=tuple(replace(vip, **changes) for vip in answer.addresses))
 
 
-IDLE = peer("n1", words=())
-WORD = GroupWord("crm", 8, 0, True, True)
+IDLE = peer("n1", reports=())
+WORD = GroupReport("crm", 8, 0, True, True)
 
 
 @pytest.mark.parametrize(
     ("answer", "wire", "verdict", "text"),
     [
         (
-            other(peers=(peer("n1", words=()), peer("n3"))),
+            other(peers=(peer("n1", reports=()), peer("n3"))),
             {},
             "failed",
             "crm is active nowhere (the plan has it on n1)",
         ),
         (
-            other(peers=(peer("n1"), peer("n3", words=(WORD,)))),
+            other(peers=(peer("n1"), peer("n3", reports=(WORD,)))),
             {},
             "failed",
             "crm is active on n1 and n3",
         ),
         (
-            other(peers=(peer("n1"), peer("n3", words=(WORD._replace(up=False),)))),
+            other(peers=(peer("n1"), peer("n3", reports=(WORD._replace(up=False),)))),
             {},
             "failed",
             "crm is active on n1 and n3",
         ),
         (
-            other(peers=(peer("n1", words=(WORD._replace(up=False),)), peer("n3"))),
+            other(peers=(peer("n1", reports=(WORD._replace(up=False),)), peer("n3"))),
             {},
             "failed",
             "crm is active nowhere: it is on its way up or down on n1",
         ),
         (
-            other(peers=(peer("n1", words=()), peer("n3", words=(WORD,)))),
+            other(peers=(peer("n1", reports=()), peer("n3", reports=(WORD,)))),
             {},
             "failed",
             "crm is active on n3, but the plan has it on n1",
@@ -346,7 +346,7 @@ WORD = GroupWord("crm", 8, 0, True, True)
             cluster.status(),
             {
                 vip.address: ProbeResult(
-                    asked=False, why="cannot ask on eth0: Operation not permitted"
+                    asked=False, reason="cannot ask on eth0: Operation not permitted"
                 )
                 for vip in cluster.VIPS
             },
@@ -354,14 +354,14 @@ WORD = GroupWord("crm", 8, 0, True, True)
             "nobody knows who answers for 10.0.0.100/24: cannot ask on eth0: Operation not permitted",
         ),
         (
-            other(zookeeper=False, zookeeper_why="not connected"),
+            other(zookeeper=False, zookeeper_reason="not connected"),
             FROM_N1,
             "degraded",
             "no ZooKeeper server answers this node: nothing stops for that, and a fit heir can take over "
             "once, but nothing can be planned",
         ),
         (
-            other(zookeeper=False, zookeeper_why="the cluster's root record is missing"),
+            other(zookeeper=False, zookeeper_reason="the cluster's root record is missing"),
             FROM_N1,
             "degraded",
             "ZooKeeper's data cannot be built on (the cluster's root record is missing): nothing stops "
@@ -375,7 +375,7 @@ WORD = GroupWord("crm", 8, 0, True, True)
             "no node leads: nothing can be planned until one does",
         ),
         (
-            other(plan=plan(heir=None)),
+            other(plan=plan(successor=None)),
             FROM_N1,
             "degraded",
             "crm has no heir: nobody can take over at once",
@@ -389,7 +389,7 @@ WORD = GroupWord("crm", 8, 0, True, True)
         (
             other(
                 plan=plan(maintenance=Maintenance.ON),
-                peers=(peer("n1", heard_ago=2 * SECOND), peer("n3")),
+                peers=(peer("n1", last_seen_ago=2 * SECOND), peer("n3")),
             ),
             FROM_N1,
             "degraded",
@@ -401,15 +401,15 @@ WORD = GroupWord("crm", 8, 0, True, True)
             "degraded",
             "10.0.0.100/24 still expires, although crm is in maintenance: the journal says why",
         ),
-        (other(lease="lapsed"), FROM_N1, "degraded", "n2 has no lease"),
+        (other(lease="expired"), FROM_N1, "degraded", "n2 has no lease"),
         (
-            other(peers=(peer("n1", accused_by=("n3",)), peer("n3"))),
+            other(peers=(peer("n1", suspected_by=("n3",)), peer("n3"))),
             FROM_N1,
             "degraded",
             "n1 is heard, but accused by n3: one more accuser ends its lease",
         ),
         (
-            other(peers=(peer("n1", credits=("n2",)), peer("n3", heard_ago=2 * SECOND))),
+            other(peers=(peer("n1", ackers=("n2",)), peer("n3", last_seen_ago=2 * SECOND))),
             FROM_N1,
             "degraded",
             "n3 is silent",
@@ -430,7 +430,9 @@ WORD = GroupWord("crm", 8, 0, True, True)
             "apply changes it",
         ),
         (
-            cluster.status(spec=replace(cluster.SPEC, timing=times_for(20 * MILLISECOND))),
+            cluster.status(
+                spec=replace(cluster.SPEC, timing=timing_for_interval(20 * MILLISECOND))
+            ),
             FROM_N1,
             "degraded",
             "by the configuration the times are interval 20 ms, lease 45 ms, detection 65 ms, claim "
@@ -438,7 +440,7 @@ WORD = GroupWord("crm", 8, 0, True, True)
             "plan counts: hamgr config apply changes it",
         ),
         (
-            other(groups=(group(fit=False, unfit_why="eth0 has no carrier"),)),
+            other(groups=(group(eligible=False, ineligible_reason="eth0 has no carrier"),)),
             FROM_N1,
             "degraded",
             "n2 cannot run crm: eth0 has no carrier",
@@ -450,7 +452,7 @@ WORD = GroupWord("crm", 8, 0, True, True)
                     group(
                         phase="stopping",
                         services=(
-                            ServiceView(name="db", state="demoting", why="no answer in 30 s"),
+                            ServiceView(name="db", state="demoting", reason="no answer in 30 s"),
                         ),
                     ),
                 ),
@@ -503,7 +505,7 @@ def test_what_is_wrong_is_said(
         (
             cluster.status(addresses=tuple(replace(vip, interface="") for vip in cluster.VIPS)),
             {
-                vip.address: ProbeResult(asked=False, why=addresses.NO_INTERFACE)
+                vip.address: ProbeResult(asked=False, reason=addresses.NO_INTERFACE)
                 for vip in cluster.VIPS
             },
         ),
@@ -519,7 +521,7 @@ def test_what_is_no_disagreement_on_the_wire(
 def test_a_heir_that_took_over_before_the_leader_wrote_it_down_is_no_disagreement() -> None:
     view = snapshot(
         zookeeper=False,
-        peers=(peer("n1", heard_ago=SECOND, accused=True), peer("n3")),
+        peers=(peer("n1", last_seen_ago=SECOND, suspected=True), peer("n3")),
         groups=(group(phase="active", epoch=8, armed=True),),
     )
     answer = replace(
@@ -532,23 +534,25 @@ def test_a_heir_that_took_over_before_the_leader_wrote_it_down_is_no_disagreemen
 
 
 def test_the_word_of_a_node_that_lapsed_does_not_count() -> None:
-    cluster_status = build.status_from_agent(other(peers=(peer("n1", lapsed=True), peer("n3"))), {})
+    cluster_status = build.status_from_agent(
+        other(peers=(peer("n1", expired=True), peer("n3"))), {}
+    )
     assert cluster_status.groups[0].active == ()
 
 
 @pytest.mark.parametrize(
     ("changes", "state"),
     [
-        ({"heard_ago": None, "seat": ""}, "never seen"),
-        ({"heard_ago": 9 * SECOND}, "silent"),
-        ({"heard_ago": 9 * SECOND, "accused": True}, "down"),
-        ({"lapsed": True}, "lapsed"),
-        ({"seat": "claimed"}, "claimed"),
+        ({"last_seen_ago": None, "lease_state": ""}, "never seen"),
+        ({"last_seen_ago": 9 * SECOND}, "silent"),
+        ({"last_seen_ago": 9 * SECOND, "suspected": True}, "down"),
+        ({"expired": True}, "expired"),
+        ({"lease_state": "zk-lease"}, "zk-lease"),
     ],
 )
 def test_the_word_for_a_node(changes: dict[str, Any], state: str) -> None:
-    seats = {} if state == "never seen" else {"n3": seat()}
-    view = snapshot(peers=(peer("n1"), peer("n3", **changes)), seats=seats)
+    members = {} if state == "never seen" else {"n3": seat()}
+    view = snapshot(peers=(peer("n1"), peer("n3", **changes)), members=members)
     (row,) = [
         row for row in build.status_from_agent(cluster.status(view), {}).nodes if row.name == "n3"
     ]
@@ -572,7 +576,7 @@ def test_a_switch_that_ends_with_its_agent_is_a_guard_and_said_to_be_a_child() -
 
 @pytest.mark.parametrize(
     ("changes", "state", "verdict"),
-    [({}, "member", "healthy"), ({"accused": True, "blocked": True}, "down", "degraded")],
+    [({}, "online", "healthy"), ({"suspected": True, "evicted": True}, "down", "degraded")],
 )
 def test_beyond_seven_nodes_those_that_do_not_vote_do_not_miss_each_other(
     changes: dict[str, Any], state: str, verdict: str
@@ -582,11 +586,11 @@ def test_beyond_seven_nodes_those_that_do_not_vote_do_not_miss_each_other(
     spec = replace(
         cluster.SPEC, nodes=tuple(NodeSpec(name=name, voter=name in voters) for name in names)
     )
-    away = peer("n9", heard_ago=None, rings_ago=(None, None), **changes)
+    away = peer("n9", last_seen_ago=None, rings_ago=(None, None), **changes)
     view = snapshot(
         peers=(*map(peer, voters), away),
         voters=voters,
-        seats=dict.fromkeys(names, seat()),
+        members=dict.fromkeys(names, seat()),
         plan=replace(plan(), voters=Voters(number=1, names=voters)),
     )
     shown = build.status_from_agent(cluster.status(view, spec=spec), FROM_N1)
@@ -597,8 +601,8 @@ def test_beyond_seven_nodes_those_that_do_not_vote_do_not_miss_each_other(
 def test_a_node_that_left_is_not_called_dead() -> None:
     shown = build.status_from_agent(
         other(
-            peers=(peer("n1"), peer("n3", heard_ago=9 * SECOND, accused=True)),
-            seats={"n3": seat(SeatState.LEFT)},
+            peers=(peer("n1"), peer("n3", last_seen_ago=9 * SECOND, suspected=True)),
+            members={"n3": seat(MemberState.LEFT)},
         ),
         {},
     )
@@ -610,7 +614,7 @@ def test_an_agent_that_still_starts_cannot_tell() -> None:
         cluster.status(),
         snapshot=None,
         process=replace(
-            cluster.status().process, phase="starting", why="cannot remove leftovers: busy"
+            cluster.status().process, phase="starting", reason="cannot remove leftovers: busy"
         ),
     )
     cluster_status = build.status_from_agent(starting, {})

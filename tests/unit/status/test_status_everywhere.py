@@ -8,7 +8,7 @@ from msgspec.structs import replace
 from hamgr.cli import render
 from hamgr.control import AgentStatus
 from hamgr.engine.inspect import GroupView, PeerView, ServiceView
-from hamgr.model.heartbeat import GroupWord
+from hamgr.model.heartbeat import GroupReport
 from hamgr.model.records import Leader, Root
 from hamgr.model.spec import GroupSpec
 from hamgr.model.types import MILLISECOND, SECOND
@@ -20,7 +20,7 @@ from tests.unit.status.cluster import group, peer, plan, seat, snapshot
 
 SPEC = replace(
     cluster.SPEC,
-    groups=(*cluster.SPEC.groups, GroupSpec(name="lb", nodes=("n1", "n2"), everywhere=True)),
+    groups=(*cluster.SPEC.groups, GroupSpec(name="lb", nodes=("n1", "n2"), clone=True)),
 )
 N1 = ProbeReply(mac="02:00:00:00:00:01", node="n1")
 ANSWERED = {
@@ -30,19 +30,19 @@ ANSWERED = {
 ROW = "lb     everywhere  n1, n2  -     -      -                 -          -     -"
 
 
-def n1(why: str = "", *, up: bool = True, **changes: Any) -> PeerView:
+def n1(reason: str = "", *, up: bool = True, **changes: Any) -> PeerView:
     """Return what n1 says of both groups."""
-    word = GroupWord("lb", 0, 0, not why, False, up, why=why)
-    return peer("n1", words=(GroupWord("crm", 7, 0, True, True), word), **changes)
+    word = GroupReport("lb", 0, 0, not reason, False, up, reason=reason)
+    return peer("n1", reports=(GroupReport("crm", 7, 0, True, True), word), **changes)
 
 
-def here(state: str = "started", why: str = "") -> GroupView:
+def here(state: str = "started", reason: str = "") -> GroupView:
     return GroupView(
         name="lb",
         role="none",
         phase="inactive",
         up=state == "started",
-        services=(ServiceView(name="proxy", state=state, why=why),),
+        services=(ServiceView(name="proxy", state=state, reason=reason),),
     )
 
 
@@ -64,7 +64,7 @@ def test_where_it_runs_is_shown_and_nothing_is_missing() -> None:
 
 
 def test_it_outlives_a_lease() -> None:
-    assert cluster_status(n1(lapsed=True), here()).groups[1].active == ("n1", "n2")
+    assert cluster_status(n1(expired=True), here()).groups[1].active == ("n1", "n2")
 
 
 @pytest.mark.parametrize(
@@ -86,7 +86,7 @@ def test_it_outlives_a_lease() -> None:
         ),
         (n1(up=False), here("stopped"), (), "failed", "lb runs nowhere"),
         (
-            n1(heard_ago=9 * SECOND, rings_ago=(9 * SECOND, 9 * MILLISECOND)),
+            n1(last_seen_ago=9 * SECOND, rings_ago=(9 * SECOND, 9 * MILLISECOND)),
             here(),
             ("n2",),
             "failed",
@@ -109,10 +109,10 @@ def test_zookeeper_does_not_know_where_it_runs() -> None:
         root=Root(cluster_id="5f3a"),
         leader=Leader(term=3, node="n1"),
         plan=plan(),
-        seats={"n1": seat(), "n2": seat(), "n3": seat()},
+        members={"n1": seat(), "n2": seat(), "n3": seat()},
         requests=(),
         sessions=("n1", "n2", "n3"),
-        why="no agent runs here",
+        reason="no agent runs here",
     )
     assert [problem.text for problem in found.problems] == ["no agent runs here"]
     assert "lb     everywhere  ?" in render.text(found)

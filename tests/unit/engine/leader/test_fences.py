@@ -27,7 +27,7 @@ def planned(cluster: Cluster) -> Plan:
 
 def drafted(cluster: Cluster, fences: FenceCounter, now: Instant) -> Draft:
     engine = cluster.engines["n2"]
-    draft = Draft(engine.knowledge, engine.voice.own(cluster.now), 0, now)
+    draft = Draft(engine.view, engine.heartbeats.own(cluster.now), 0, now)
     fences.note(draft)
     return draft
 
@@ -40,7 +40,7 @@ def test_a_fence_counts_for_an_hour() -> None:
     assert drafted(cluster, fences, now + HOUR - 1).plan.fences["n1"].times == 1
     later = drafted(cluster, fences, now + HOUR)
     assert later.plan.fences["n1"].times == 0
-    assert later.plan.fences["n1"].life == planned(cluster).fences["n1"].life
+    assert later.plan.fences["n1"].lease_id == planned(cluster).fences["n1"].lease_id
 
 
 def test_the_leader_wakes_when_a_fence_is_an_hour_old() -> None:

@@ -13,28 +13,36 @@ from hypothesis import strategies as st
 from msgspec.structs import replace
 
 from hamgr.engine.leader.leader import Leadership
-from hamgr.engine.lease import SeatKeeper
-from hamgr.engine.view import Knowledge
+from hamgr.engine.lease import LeaseManager
+from hamgr.engine.view import ClusterView
 from hamgr.model.effects import Op, Write
-from hamgr.model.heartbeat import Accusation, Echo, GroupWord, Heartbeat
+from hamgr.model.heartbeat import Echo, GroupReport, Heartbeat, Suspicion
 from hamgr.model.records import (
     LEADER,
     PLAN,
     REQUESTS,
     ROOT,
+    Grant,
     GroupPlan,
     Leader,
+    MemberRecord,
     Plan,
     Request,
-    Right,
     Root,
-    Seat,
     Voters,
-    seat_path,
+    member_path,
 )
 from hamgr.model.spec import ClusterSpec, GroupSpec, NodeSpec
-from hamgr.model.timing import Timing, times_for, timing_faults
-from hamgr.model.types import MILLISECOND, SECOND, Instant, Life, Maintenance, Outcome, SeatState
+from hamgr.model.timing import Timing, timing_for_interval, timing_violations
+from hamgr.model.types import (
+    MILLISECOND,
+    SECOND,
+    Instant,
+    LeaseId,
+    Maintenance,
+    MemberState,
+    Outcome,
+)
 
 NODES = ("n1", "n2", "n3", "n4")
 GROUPS = ("crm", "erp")
@@ -50,47 +58,52 @@ SPEC = ClusterSpec(
 TOP = 8
 START: Instant = 100 * SECOND
 SEAT_STATES = (
-    SeatState.MEMBER,
-    SeatState.MEMBER,
-    SeatState.CLAIMED,
-    SeatState.DEAD,
-    SeatState.LEFT,
+    MemberState.ONLINE,
+    MemberState.ONLINE,
+    MemberState.ZK_LEASE,
+    MemberState.DEAD,
+    MemberState.LEFT,
 )
 
 
-def group_plan(dice: Random, seats: dict[str, Seat]) -> GroupPlan:
+def group_plan(dice: Random, members: dict[str, MemberRecord]) -> GroupPlan:
     """Rights under epochs of their own, which name lives that their seats have reached."""
-    rights: list[Right] = []
+    rights: list[Grant] = []
     for epoch in dice.sample(range(1, TOP + 1), dice.randint(0, 4)):
         node = dice.choice(NODES)
-        life = min(dice.choice((seats[node].life, seats[node].life, Life(1, 1))), seats[node].life)
-        rights.append(Right(node=node, incarnation=life.incarnation, round=life.round, epoch=epoch))
+        life = min(
+            dice.choice((members[node].lease_id, members[node].lease_id, LeaseId(1, 1))),
+            members[node].lease_id,
+        )
+        rights.append(
+            Grant(node=node, incarnation=life.incarnation, generation=life.generation, epoch=epoch)
+        )
     vacant = dice.random() < 0.2
     holder, others = (None, rights) if vacant or not rights else (rights[0], rights[1:])
-    heir = others.pop() if holder and others and dice.random() < 0.5 else None
+    successor = others.pop() if holder and others and dice.random() < 0.5 else None
     state = dice.choice(
         (Maintenance.OFF, Maintenance.OFF, Maintenance.OFF, Maintenance.ENTERING, Maintenance.ON)
     )
     if state is Maintenance.ON:
-        others, heir = [], None
+        others, successor = [], None
     return GroupPlan(
         holder=holder,
-        heir=heir,
-        leaving=tuple(others),
-        top_epoch=TOP if rights else dice.choice((0, TOP)),
+        successor=successor,
+        revoked=tuple(others),
+        max_epoch=TOP if rights else dice.choice((0, TOP)),
         maintenance=state if holder else Maintenance.OFF,
-        handover=dice.random() < 0.5 and heir is not None,
+        handover=dice.random() < 0.5 and successor is not None,
     )
 
 
-def said(dice: Random, node: str, seat: Seat, plan: Plan) -> Heartbeat:
+def said(dice: Random, node: str, seat: MemberRecord, plan: Plan) -> Heartbeat:
     """What a node may say: mostly of the life that its seat shows, and of rights that it has."""
-    life = dice.choice((seat.life, seat.life, seat.life, Life(2, 3), Life(1, 1)))
+    life = dice.choice((seat.lease_id, seat.lease_id, seat.lease_id, LeaseId(2, 3), LeaseId(1, 1)))
     words = []
     for name in GROUPS:
-        own = [0, 0, *(right.epoch for right in plan.groups[name].rights if right.node == node)]
+        own = [0, 0, *(grant.epoch for grant in plan.groups[name].grants if grant.node == node)]
         words.append(
-            GroupWord(
+            GroupReport(
                 name,
                 dice.choice(own),
                 dice.choice(own),
@@ -102,38 +115,40 @@ def said(dice: Random, node: str, seat: Seat, plan: Plan) -> Heartbeat:
         cluster="c1",
         sender=node,
         incarnation=life.incarnation,
-        round=life.round,
+        generation=life.generation,
         sequence=1,
         sent=0,
-        answer=False,
-        seat=dice.choice(("member", "member", "claimed")),
-        lapsed=dice.choice((False, False, False, True)),
+        is_reply=False,
+        lease_state=dice.choice(("online", "online", "zk-lease")),
+        expired=dice.choice((False, False, False, True)),
         lease=TIMING.lease,
         revision=dice.choice((5, 5, 4)),
         voters=dice.choice((3, 3, 2)),
         lateness=0,
         echo=Echo(1, 1, START, True),
         groups=tuple(words),
-        accusations=tuple(Accusation(one, 2, 3) for one in accused if one != node),
-        credits=tuple(dice.sample(NODES, dice.randint(2, 4))),
-        scars=("n3",) if dice.random() < 0.2 else (),
-        sound=dice.choice((True, True, True, False)),
+        suspicions=tuple(Suspicion(one, 2, 3) for one in accused if one != node),
+        ackers=tuple(dice.sample(NODES, dice.randint(2, 4))),
+        stale_suspicions=("n3",) if dice.random() < 0.2 else (),
+        zk_usable=dice.choice((True, True, True, False)),
     )
 
 
 def request(dice: Random) -> Request:
-    times = dice.choice((times_for(50 * MILLISECOND), times_for(200 * MILLISECOND), TIMING))
+    times = dice.choice(
+        (timing_for_interval(50 * MILLISECOND), timing_for_interval(200 * MILLISECOND), TIMING)
+    )
     return Request(
         id="",
         group=dice.choice((*GROUPS, "")),
         node=dice.choice(NODES),
         kind=dice.choice(("switchover", "standby", "resume", "maintenance-on", "voters", "times")),
         voters=dice.choice((NODES, NODES[:3], ("n1", "n2"), ("n1", "n3", "n4"))),
-        times=replace(times, claim=TIMING.claim),
+        times=replace(times, lease_ttl=TIMING.lease_ttl),
     )
 
 
-HOLDS = cast(SeatKeeper, SimpleNamespace(holds=lambda _: True, pending=None))
+HOLDS = cast(LeaseManager, SimpleNamespace(holds=lambda _: True, pending=None))
 """The leader's own seat: nothing of it changes meanwhile."""
 
 
@@ -142,22 +157,22 @@ class Planning:
 
     def __init__(self, dice: Random) -> None:
         self.now = START
-        seats = {
-            node: Seat(
+        members = {
+            node: MemberRecord(
                 incarnation=life.incarnation,
-                round=life.round,
+                generation=life.generation,
                 by=node,
                 state=dice.choice(SEAT_STATES if node != "n1" else SEAT_STATES[:3]),
             )
             for node in NODES
-            for life in [Life(dice.randint(1, 2) if node != "n1" else 1, dice.randint(1, 3))]
+            for life in [LeaseId(dice.randint(1, 2) if node != "n1" else 1, dice.randint(1, 3))]
         }
         voters = dice.choice(
             (
                 Voters(number=3, names=NODES[:3]),
                 Voters(number=3, names=NODES),
-                Voters(number=3, names=NODES[:3], coming=("n1", "n2")),
-                Voters(number=3, names=NODES[:3], former=("n1", "n3", "n4")),
+                Voters(number=3, names=NODES[:3], pending=("n1", "n2")),
+                Voters(number=3, names=NODES[:3], outgoing=("n1", "n3", "n4")),
             )
         )
         plan = Plan(
@@ -165,32 +180,32 @@ class Planning:
             by="n1",
             voters=voters,
             times=TIMING,
-            groups={name: group_plan(dice, seats) for name in GROUPS},
+            groups={name: group_plan(dice, members) for name in GROUPS},
         )
-        self.known = known = Knowledge(SPEC, "n1", 1, 0, "c1", 5)
+        self.known = known = ClusterView(SPEC, "n1", 1, 0, "c1", 5)
         known.connected = True
         known.take(ROOT, Root(cluster_id="c1"), 0, 0)
         known.take(LEADER, Leader(term=1, node="n1", incarnation=1), 7, 0)
         known.take(PLAN, plan, 9, 0)
-        for node, seat in seats.items():
+        for node, seat in members.items():
             long_ago = dice.choice((True, True, False))
-            known.take(seat_path(node), seat, 4, 0 if long_ago else START - 10 * MILLISECOND)
+            known.take(member_path(node), seat, 4, 0 if long_ago else START - 10 * MILLISECOND)
         for number in range(dice.choice((0, 0, 1, 2))):
             known.take(f"{REQUESTS}/{number}", request(dice), 2, START)
         self.heard = {
-            node: said(dice, node, seats[node], plan)
+            node: said(dice, node, members[node], plan)
             for node in NODES[1:]
             if dice.choice((True, True, False))
         }
-        known.liveness.accuse_silent(START)
+        known.detector.suspect_unreachable(START)
         for heartbeat in self.heard.values():
             known.hear(heartbeat, 0, START)
         self.own = replace(
-            said(dice, "n1", seats["n1"], plan),
+            said(dice, "n1", members["n1"], plan),
             incarnation=1,
-            round=seats["n1"].round,
-            lapsed=False,
-            sound=True,
+            generation=members["n1"].generation,
+            expired=False,
+            zk_usable=True,
         )
         self.numbers = 0
         self.leadership = Leadership(known, self._number, "c1")
@@ -226,86 +241,91 @@ def check_transaction(planning: Planning, ops: tuple[Op, ...]) -> None:
     if plans:
         assert (ops[0].kind, ops[0].path, ops[0].version) == ("check", LEADER, known.leader_version)
         assert plans[0].version == known.plan_version and ops[1] is plans[0]
-    checked = {op.path for op in ops if op.path.startswith("seats/")}
+    checked = {op.path for op in ops if op.path.startswith("members/")}
     for op in ops:
-        if op.path.startswith("seats/"):
-            assert op.version == known.seats[op.path.partition("/")[2]].version
-        if not isinstance(op.record, Seat):
+        if op.path.startswith("members/"):
+            assert op.version == known.members[op.path.partition("/")[2]].version
+        if not isinstance(op.record, MemberRecord):
             continue
         node = op.path.partition("/")[2]
-        seen = known.seats[node]
-        assert op.record.incarnation == seen.seat.incarnation
-        if op.record.state is SeatState.DEAD:
-            assert node != "n1" and op.record.life == seen.seat.life
+        seen = known.members[node]
+        assert op.record.incarnation == seen.record.incarnation
+        if op.record.state is MemberState.DEAD:
+            assert node != "n1" and op.record.lease_id == seen.record.lease_id
             accusers = [
                 one
                 for one in NODES
                 if one != node
-                and seat_path(one) in checked
-                and _accuses(planning, one, node, seen.seat.life)
+                and member_path(one) in checked
+                and _accuses(planning, one, node, seen.record.lease_id)
             ]
-            assert known.electorate.blocks(node, accusers), f"{node} on the word of {accusers}"
-            if seen.seat.state is SeatState.CLAIMED:
-                assert planning.now - seen.since >= TIMING.claim * 11 // 10
+            assert known.quorum.evicts(node, accusers), f"{node} on the word of {accusers}"
+            if seen.record.state is MemberState.ZK_LEASE:
+                assert planning.now - seen.since >= TIMING.lease_ttl * 11 // 10
         else:
-            assert op.record.round == seen.seat.round + 1 and op.record.state is SeatState.CLAIMED
+            assert (
+                op.record.generation == seen.record.generation + 1
+                and op.record.state is MemberState.ZK_LEASE
+            )
 
 
-def _accuses(planning: Planning, voter: str, node: str, life: Life) -> bool:
+def _accuses(planning: Planning, voter: str, node: str, life: LeaseId) -> bool:
     """By its fresh word, our own silence heard, or as a voter that has been gone for long."""
-    seen = planning.known.seats[voter]
-    if seen.seat.state in (SeatState.DEAD, SeatState.LEFT) and (
-        planning.now - seen.since >= TIMING.detection
+    seen = planning.known.members[voter]
+    if seen.record.state in (MemberState.DEAD, MemberState.LEFT) and (
+        planning.now - seen.since >= TIMING.failure_timeout
     ):
         return True
     if voter == "n1":
-        return planning.known.liveness.peers[node].accused >= life
+        return planning.known.detector.peers[node].accused >= life
     heard = planning.heard.get(voter)
-    if heard is None or planning.known.liveness.peers[voter].heartbeat is None:
+    if heard is None or planning.known.detector.peers[voter].heartbeat is None:
         return False
-    return any(one.node == node and one.life >= life for one in heard.accusations)
+    return any(one.node == node and one.lease_id >= life for one in heard.suspicions)
 
 
-def is_out(planning: Planning, right: Right, group: str, ops: tuple[Op, ...]) -> bool:
+def is_out(planning: Planning, grant: Grant, group: str, ops: tuple[Op, ...]) -> bool:
     """Rule 17, by what was generated, not by what the code made of it."""
-    seat = planning.known.seats[right.node].seat
+    seat = planning.known.members[grant.node].seat
     if (
-        seat.life > right.life
-        or seat.incarnation == right.incarnation
-        and (seat.state in (SeatState.DEAD, SeatState.LEFT))
+        seat.lease_id > grant.lease_id
+        or seat.incarnation == grant.incarnation
+        and (seat.state in (MemberState.DEAD, MemberState.LEFT))
     ):
         return True
     if any(
-        op.path == seat_path(right.node)
-        and isinstance(op.record, Seat)
-        and op.record.state is SeatState.DEAD
+        op.path == member_path(grant.node)
+        and isinstance(op.record, MemberRecord)
+        and op.record.state is MemberState.DEAD
         for op in ops
     ):
         return True
-    if right.node == "n1":
-        word = planning.own.word(group)
-        return right.incarnation == 1 and word is not None and word.done >= right.epoch
-    peer = planning.known.liveness.peers[right.node].heartbeat
+    if grant.node == "n1":
+        word = planning.own.report(group)
+        return grant.incarnation == 1 and word is not None and word.released >= grant.epoch
+    peer = planning.known.detector.peers[grant.node].heartbeat
     if peer is None:
         return False
-    word = peer.word(group)
-    done = word is not None and peer.incarnation == right.incarnation and word.done >= right.epoch
-    idle = peer.lapsed and peer.life == right.life and (word is None or not word.epoch)
-    return peer.incarnation > right.incarnation or done or idle
+    word = peer.report(group)
+    done = (
+        word is not None and peer.incarnation == grant.incarnation and word.released >= grant.epoch
+    )
+    idle = peer.expired and peer.lease_id == grant.lease_id and (word is None or not word.epoch)
+    return peer.incarnation > grant.incarnation or done or idle
 
 
-def seen_active(planning: Planning, right: Right, group: str) -> bool:
+def seen_active(planning: Planning, grant: Grant, group: str) -> bool:
     says = (
         planning.own
-        if right.node == "n1"
-        else (planning.known.liveness.peers[right.node].heartbeat)
+        if grant.node == "n1"
+        else (planning.known.detector.peers[grant.node].heartbeat)
     )
-    word = says.word(group) if says is not None else None
+    word = says.report(group) if says is not None else None
     return (
         says is not None
         and word is not None
-        and word.epoch == right.epoch
-        and says.incarnation == right.incarnation
+        and word.epoch == grant.epoch
+        and says.incarnation == grant.incarnation
     )
 
 
@@ -314,25 +334,27 @@ def check_group(
 ) -> None:
     """Rules 17, 18, 19: what became of every right, and who may have got a new one."""
     known = planning.known
-    before, after = ({right.epoch: right for right in group.rights} for group in (old, new))
-    assert len(after) == len(new.rights), "an epoch is given once"
-    assert new.top_epoch >= old.top_epoch and all(epoch <= new.top_epoch for epoch in after)
-    assert (new.holder is not None) or new.heir is None
-    for epoch, right in after.items():
+    before, after = ({grant.epoch: grant for grant in group.grants} for group in (old, new))
+    assert len(after) == len(new.grants), "an epoch is given once"
+    assert new.max_epoch >= old.max_epoch and all(epoch <= new.max_epoch for epoch in after)
+    assert (new.holder is not None) or new.successor is None
+    for epoch, grant in after.items():
         if epoch in before:
             was = before[epoch]
             moved = any(
-                op.path == seat_path(right.node)
-                and isinstance(op.record, Seat)
-                and op.record.life == right.life
+                op.path == member_path(grant.node)
+                and isinstance(op.record, MemberRecord)
+                and op.record.lease_id == grant.lease_id
                 for op in ops
             )
-            assert right == was or moved and right == replace(was, round=was.round + 1)
+            assert grant == was or moved and grant == replace(was, generation=was.generation + 1)
             continue
-        assert epoch > old.top_epoch
-        seat = next(op for op in ops if op.path == seat_path(right.node))
-        written = seat.record if isinstance(seat.record, Seat) else known.seats[right.node].seat
-        assert right.life == written.life and written.state is not SeatState.DEAD
+        assert epoch > old.max_epoch
+        seat = next(op for op in ops if op.path == member_path(grant.node))
+        written = (
+            seat.record if isinstance(seat.record, MemberRecord) else known.members[grant.node].seat
+        )
+        assert grant.lease_id == written.lease_id and written.state is not MemberState.DEAD
     for epoch in before.keys() - after.keys():
         assert old.maintenance is not Maintenance.ON, "never out under maintenance (rule 22)"
         assert is_out(planning, before[epoch], name, ops), f"{before[epoch]} may be in use"
@@ -340,32 +362,38 @@ def check_group(
     assert len(fresh) <= 2
     if new.holder is not None and new.holder.epoch in fresh:
         assert not before.keys() & after.keys(), "a new holder needs every other right out"
-    if new.heir is not None and new.heir.epoch in fresh:
-        assert new.holder is not None and not new.leaving
-        for right in (new.holder, new.heir):
-            assert known.seats[right.node].seat.state is SeatState.MEMBER
-            assert any(op.path == seat_path(right.node) for op in ops)
+    if new.successor is not None and new.successor.epoch in fresh:
+        assert new.holder is not None and not new.revoked
+        for grant in (new.holder, new.successor):
+            assert known.members[grant.node].seat.state is MemberState.ONLINE
+            assert any(op.path == member_path(grant.node) for op in ops)
     check_succession(planning, name, old, new)
 
 
 def check_succession(planning: Planning, name: str, old: GroupPlan, new: GroupPlan) -> None:
     """Rule 18: who follows whom among those that had a right already."""
-    left = {right.epoch for right in new.rights}
+    left = {grant.epoch for grant in new.grants}
     if old.holder is not None and new.holder is not None:
-        inherits = old.heir is not None and new.holder.epoch == old.heir.epoch
+        inherits = old.successor is not None and new.holder.epoch == old.successor.epoch
         if new.holder.epoch != old.holder.epoch and old.holder.epoch in left:
             assert new.holder.epoch > old.holder.epoch
             assert seen_active(planning, new.holder, name)
         if inherits and old.holder.epoch not in left:
             event("the heir inherits")
-    if new.heir is not None and old.heir is not None and new.heir.epoch != old.heir.epoch:
-        inherited = new.holder is not None and new.holder.epoch == old.heir.epoch
-        assert inherited or old.heir.epoch not in left, (
+    if (
+        new.successor is not None
+        and old.successor is not None
+        and new.successor.epoch != old.successor.epoch
+    ):
+        inherited = new.holder is not None and new.holder.epoch == old.successor.epoch
+        assert inherited or old.successor.epoch not in left, (
             "a withdrawn heir is out before the next is named"
         )
-    for right in old.leaving:
-        assert new.heir is None or new.heir.epoch != right.epoch, "what leaves is no heir again"
-        if new.holder is not None and new.holder.epoch == right.epoch:
+    for grant in old.revoked:
+        assert new.successor is None or new.successor.epoch != grant.epoch, (
+            "what leaves is no heir again"
+        )
+        if new.holder is not None and new.holder.epoch == grant.epoch:
             assert seen_active(planning, new.holder, name)
 
 
@@ -377,9 +405,9 @@ def check_ground(old: Plan, new: Plan) -> None:
         assert now.number == was.number + 1 and now.former == was.names and not was.former
         assert now.names == was.coming, "they have credited before they count"
         for group in new.groups.values():
-            assert group.heir is None and not group.leaving
+            assert group.successor is None and not group.revoked
     assert (now.names, now.coming) == (was.names, was.coming) or now.number > was.number
-    assert not timing_faults(new.times) and new.times.claim == old.times.claim
+    assert not timing_violations(new.times) and new.times.lease_ttl == old.times.lease_ttl
 
 
 def check_plan(planning: Planning, old: Plan, new: Plan, ops: tuple[Op, ...]) -> None:

@@ -10,7 +10,7 @@ from random import Random
 
 import pytest
 
-from hamgr.engine.inspect import explained
+from hamgr.engine.inspect import explain_group
 from hamgr.model.records import PLAN, Plan
 from hamgr.model.spec import ServiceSpec
 from hamgr.model.types import Role
@@ -48,7 +48,11 @@ def _options(random: Random) -> Iterator[str]:
     for at, one in enumerate(groups):
         others = {
             kind: [other for other in groups[at + 1 :] if random.random() < share]
-            for kind, share in (("apart", 0.45), ("beside", 0.2), ("requires", 0.1))
+            for kind, share in (
+                ("anti_colocate_with", 0.45),
+                ("colocate_with", 0.2),
+                ("start_after", 0.1),
+            )
         }
         for kind, found in others.items():
             ties[kind] += [f"{one}:{'.'.join(found)}"] if found else []
@@ -76,7 +80,7 @@ def afflictions(random: Random, cluster: Cluster) -> Iterator[tuple[str, str]]:
                 (f"request standby node={node}", f"request resume node={node}"),
                 (f"attribute {node} #health-disk -50", f"attribute {node} #health-disk"),
                 (
-                    f"score {node} {spec.name} s {-1 if not spec.everywhere else 0}",
+                    f"score {node} {spec.name} s {-1 if not spec.clone else 0}",
                     f"score {node} {spec.name} s 0",
                 ),
                 (f"crash {node}", f"boot {node}"),
@@ -88,9 +92,9 @@ def misplaced(cluster: Cluster) -> Iterator[str]:
     """Say which groups are not where the leader says that they shall be."""
     leader = next((one for one in cluster.engines.values() if one.leadership.is_leader), None)
     for spec in cluster.spec.groups if leader is not None else ():
-        decision = explained(leader, spec.name, "", cluster.now).decision
+        decision = explain_group(leader, spec.name, "", cluster.now).decision
         assert decision is not None
-        if decision.everywhere and decision.candidates[0].ban is not None:
+        if decision.clone and decision.candidates[0].ban is not None:
             continue  # where it failed everywhere, it waits until that has aged
         there = acting(cluster, spec.name, spec.services[0])
         if set(there) != set(decision.assignment.nodes) and not (
