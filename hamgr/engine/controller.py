@@ -38,14 +38,25 @@ from hamgr.engine.grants import (
     stop_reason,
 )
 from hamgr.engine.group import LocalGroup
-from hamgr.engine.lease import LEASED_STATES, LeaseManager, LeaseState
+from hamgr.engine.lease import LeaseManager
 from hamgr.engine.view import ClusterView, is_stop_failed
 from hamgr.model import events as ev
 from hamgr.model.effects import Effect, Log, NotifyReplicas
 from hamgr.model.reasons import Code
 from hamgr.model.records import UNPLANNED, GroupPlan
 from hamgr.model.spec import GroupSpec
-from hamgr.model.types import NEVER, Cause, Epoch, GroupName, Instant, Maintenance, Phase, Role
+from hamgr.model.types import (
+    LEASED_STATES,
+    NEVER,
+    Cause,
+    Epoch,
+    GroupName,
+    Instant,
+    LeaseState,
+    Maintenance,
+    Phase,
+    Role,
+)
 
 GroupEvent = (
     ev.AddressesAdded

@@ -10,14 +10,7 @@ from collections.abc import Mapping
 
 from hamgr.engine.controller import GroupController, replica_notifications
 from hamgr.engine.leader.leader import Leadership
-from hamgr.engine.lease import (
-    LEASED_STATES,
-    SHUTDOWN_TIMEOUT,
-    LeaseManager,
-    LeaseState,
-    PriorityDelay,
-    RejoinPolicy,
-)
+from hamgr.engine.lease import SHUTDOWN_TIMEOUT, LeaseManager, PriorityDelay, RejoinPolicy
 from hamgr.engine.sender import (
     HeartbeatBuilder,
     HeartbeatTimer,
@@ -34,7 +27,17 @@ from hamgr.model.heartbeat import Heartbeat
 from hamgr.model.reasons import Code
 from hamgr.model.records import PLAN, Plan, member_path
 from hamgr.model.spec import ClusterSpec
-from hamgr.model.types import MILLISECOND, NEVER, Duration, Epoch, Instant, MemberState, NodeName
+from hamgr.model.types import (
+    LEASED_STATES,
+    MILLISECOND,
+    NEVER,
+    Duration,
+    Epoch,
+    Instant,
+    LeaseState,
+    MemberState,
+    NodeName,
+)
 
 LOSSY_BEATS = 3
 """Heartbeats in an interval while some are lost: of ten in a row within a detection, at 20 % loss,

@@ -14,7 +14,7 @@ from typing import NamedTuple
 
 from hamgr.engine.fencing import UncleanGrants
 from hamgr.engine.group import LocalGroup
-from hamgr.engine.lease import LeaseManager, LeaseState
+from hamgr.engine.lease import LeaseManager
 from hamgr.engine.service import LocalService
 from hamgr.engine.view import ClusterView, unplanned_stop_failures
 from hamgr.model.effects import Effect, Log, PinAddresses, SaveMaintenance, UnpinAddresses
@@ -28,6 +28,7 @@ from hamgr.model.types import (
     Epoch,
     GroupName,
     Instant,
+    LeaseState,
     Maintenance,
     NodeName,
     Phase,

@@ -24,7 +24,6 @@ is for the same race: there who is fenced last wins it, here who claims first.
 """
 
 from collections.abc import Callable
-from enum import Enum
 from typing import NamedTuple
 
 from hamgr.engine.detector import Quorum
@@ -34,12 +33,14 @@ from hamgr.model.heartbeat import Heartbeat
 from hamgr.model.reasons import Code
 from hamgr.model.records import PLAN, UNPLANNED, MemberRecord, member_path
 from hamgr.model.types import (
+    LEASED_STATES,
     MILLISECOND,
     NEVER,
     SECOND,
     Duration,
     Instant,
     LeaseId,
+    LeaseState,
     Maintenance,
     MemberState,
     NodeName,
@@ -114,21 +115,6 @@ SHUTDOWN_TIMEOUT: Duration = 2 * SECOND
 """An orderly stop waits so long for its seat to say `left`, and for those who need it."""
 STABLE_INTERVALS = 10
 """So many intervals in a row must credits have been good before a claim is given up (rule 7)."""
-
-
-class LeaseState(str, Enum):
-    """How this node stands, by its own count."""
-
-    JOINING = "joining"
-    ZK_LEASE = "zk-lease"
-    SETTLING = "settling"
-    """The claim is given up here, and the seat not yet known to say `member`."""
-    ONLINE = "online"
-    EXPIRED = "expired"
-    LEFT = "left"
-
-
-LEASED_STATES = (LeaseState.ZK_LEASE, LeaseState.SETTLING, LeaseState.ONLINE)
 
 
 class PendingWrite(NamedTuple):

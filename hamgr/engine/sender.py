@@ -21,12 +21,20 @@ from hamgr.engine.eligibility import (
     would_wait,
 )
 from hamgr.engine.grants import ManagedGroup, own_grants
-from hamgr.engine.lease import LEASED_STATES, LeaseManager
+from hamgr.engine.lease import LeaseManager
 from hamgr.engine.view import ClusterView
 from hamgr.model.effects import SendHeartbeat
 from hamgr.model.heartbeat import REASON_MAX, Echo, Fragmenter, GroupReport, Heartbeat, Suspicion
 from hamgr.model.records import UNPLANNED, Plan
-from hamgr.model.types import Duration, Epoch, GroupName, Instant, Maintenance, NodeName
+from hamgr.model.types import (
+    LEASED_STATES,
+    Duration,
+    Epoch,
+    GroupName,
+    Instant,
+    Maintenance,
+    NodeName,
+)
 
 
 def recipients(view: ClusterView) -> list[NodeName]:

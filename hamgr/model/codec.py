@@ -36,7 +36,6 @@ from typing import Any
 import msgspec
 from msgspec import Struct
 
-from hamgr.engine.lease import LeaseState
 from hamgr.model.heartbeat import BODY_MAX, Heartbeat
 from hamgr.model.records import (
     CONFIG,
@@ -57,7 +56,7 @@ from hamgr.model.records import (
     Request,
     Root,
 )
-from hamgr.model.types import NEVER, NodeName
+from hamgr.model.types import NEVER, LeaseState, NodeName
 
 MAGIC = b"hamg"
 WIRE_FORMAT = 2

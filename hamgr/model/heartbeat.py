@@ -41,7 +41,7 @@ class Echo(NamedTuple):
     acked: bool
 
 
-class GroupReport(NamedTuple):
+class GroupReport(Struct, frozen=True, array_like=True, gc=False):
     """What the sender says of one group in which it has a right, or had one in this incarnation."""
 
     group: GroupName

@@ -45,6 +45,21 @@ class MemberState(str, Enum):
     LEFT = "left"
 
 
+class LeaseState(str, Enum):
+    """How this node stands, by its own count."""
+
+    JOINING = "joining"
+    ZK_LEASE = "zk-lease"
+    SETTLING = "settling"
+    """The claim is given up here, and the seat not yet known to say `member`."""
+    ONLINE = "online"
+    EXPIRED = "expired"
+    LEFT = "left"
+
+
+LEASED_STATES = (LeaseState.ZK_LEASE, LeaseState.SETTLING, LeaseState.ONLINE)
+
+
 class Outcome(str, Enum):
     """What became of a request to ZooKeeper."""
 

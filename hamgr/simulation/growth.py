@@ -10,10 +10,9 @@ from typing import TYPE_CHECKING, Any
 from msgspec import Struct
 
 from hamgr.engine.leader import leader
-from hamgr.engine.lease import LeaseState
 from hamgr.model.codec import encode
 from hamgr.model.records import HISTORY, PLAN, REQUESTS, Plan, Request
-from hamgr.model.types import Maintenance, NodeName
+from hamgr.model.types import LeaseState, Maintenance, NodeName
 
 if TYPE_CHECKING:
     from hamgr.simulation.host import Host

@@ -14,14 +14,13 @@ from msgspec.structs import replace
 
 from hamgr.adapters.udp import UdpTransport
 from hamgr.engine.engine import Engine
-from hamgr.engine.lease import LEASED_STATES, LeaseState
 from hamgr.engine.view import ClusterView
 from hamgr.model import effects as fx
 from hamgr.model import events as ev
 from hamgr.model.codec import FRAGMENTS_MAX
 from hamgr.model.heartbeat import Echo
 from hamgr.model.spec import ClusterSpec, GroupSpec, NodeSpec, ServiceSpec
-from hamgr.model.types import MILLISECOND, NEVER, Instant, Outcome
+from hamgr.model.types import LEASED_STATES, MILLISECOND, NEVER, Instant, LeaseState, Outcome
 from tests.fuzz.script import FIRST, NODES, WIRE, Peers, Script, saying
 from tests.unit.engine.cluster import Cluster, settled
 

@@ -11,7 +11,6 @@ from typing import Any
 
 import msgspec
 
-from hamgr.engine.lease import LeaseState
 from hamgr.model.codec import DATAGRAM_MAX, HeartbeatCodec
 from hamgr.model.heartbeat import (
     BODY_MAX,
@@ -23,7 +22,7 @@ from hamgr.model.heartbeat import (
     Suspicion,
 )
 from hamgr.model.records import EPOCHS_SKIPPED
-from hamgr.model.types import MILLISECOND, NEVER, SECOND, Duration, Instant, LeaseId
+from hamgr.model.types import MILLISECOND, NEVER, SECOND, Duration, Instant, LeaseId, LeaseState
 
 WIRE = HeartbeatCodec("t", [b"k" * 32])
 NODES = ("n1", "n2", "n3")

@@ -17,13 +17,13 @@ from hamgr.engine.leader import inputs as situation
 from hamgr.engine.leader import leader as leadership
 from hamgr.engine.leader.election import Election
 from hamgr.engine.leader.leader import Leadership
-from hamgr.engine.lease import LeaseManager, LeaseState
+from hamgr.engine.lease import LeaseManager
 from hamgr.engine.view import ClusterView
 from hamgr.model.effects import Effect, PinAddresses, SaveMaintenance
 from hamgr.model.records import GroupPlan, Voters
 from hamgr.model.spec import GroupSpec
 from hamgr.model.timing import Timing, timing_for_interval
-from hamgr.model.types import Instant
+from hamgr.model.types import Instant, LeaseState
 from hamgr.simulation import scenario as scenarios
 from tests.simulator.mutants_lease import put
 

@@ -5,11 +5,10 @@ from typing import Any
 
 from hamgr.engine import controller, eligibility, group
 from hamgr.engine import grants as rights
-from hamgr.engine.lease import LEASED_STATES
 from hamgr.engine.service import LocalService, merge_services
 from hamgr.model.effects import Effect
 from hamgr.model.spec import GroupSpec
-from hamgr.model.types import Instant, Role
+from hamgr.model.types import LEASED_STATES, Instant, Role
 from tests.simulator.mutants_lease import put
 
 

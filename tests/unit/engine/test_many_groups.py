@@ -146,7 +146,7 @@ def test_an_heir_acts_on_the_part_that_makes_the_whole_though_it_says_nothing_ne
         if (heartbeat.sender, to) == (first, second)
     }
     assert len(parts) > 1
-    stopped = tuple(word._replace(epoch=0, armed=False, up=False) for word in parts[0].groups)
+    stopped = tuple(replace(word, epoch=0, armed=False, up=False) for word in parts[0].groups)
     claimed = []
     for number, part in sorted(parts.items()):
         said = replace(

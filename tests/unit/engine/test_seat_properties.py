@@ -12,12 +12,20 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, precondition, rule
 from msgspec.structs import replace
 
-from hamgr.engine.lease import LEASED_STATES, LeaseManager, LeaseState
+from hamgr.engine.lease import LeaseManager
 from hamgr.engine.view import ClusterView
 from hamgr.model.effects import Effect, Op, Read, SetDeadline, Write
 from hamgr.model.records import LEADER, PLAN, ROOT, MemberRecord, Root, member_path
 from hamgr.model.timing import Timing
-from hamgr.model.types import MILLISECOND, Instant, LeaseId, MemberState, Outcome
+from hamgr.model.types import (
+    LEASED_STATES,
+    MILLISECOND,
+    Instant,
+    LeaseId,
+    LeaseState,
+    MemberState,
+    Outcome,
+)
 from tests.unit.engine.cluster import SPEC
 
 TIMING = Timing()

@@ -5,7 +5,6 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from hamgr.engine.lease import LeaseState
 from hamgr.model.codec import (
     DATAGRAM_MAX,
     KEYS,
@@ -15,7 +14,7 @@ from hamgr.model.codec import (
     fingerprints,
 )
 from hamgr.model.heartbeat import REASON_MAX, Echo, GroupReport, Heartbeat, Relay, Suspicion
-from hamgr.model.types import NEVER
+from hamgr.model.types import NEVER, LeaseState
 
 KEY = bytes(range(32))
 OTHER_KEY = bytes(range(1, 33))

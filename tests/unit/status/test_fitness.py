@@ -174,21 +174,21 @@ def test_of_another_node_the_same_is_said(reason: str, successor: Grant | None, 
     ("word", "view", "verdict", "text"),
     [
         (
-            OWNER._replace(up=False, reason="db does not stop: exit status 1"),
+            replace(OWNER, up=False, reason="db does not stop: exit status 1"),
             group(problem="waits: n1 is not fenced: ipmi: timed out"),
             "failed",
             "crm is active nowhere: it is on its way up or down on n1 (db does not stop: exit status 1): "
             "n2 waits, n1 is not fenced: ipmi: timed out",
         ),
         (
-            OWNER._replace(epoch=0, up=False),
+            replace(OWNER, epoch=0, up=False),
             group(phase="starting", problem="db is being started, for more than a minute"),
             "failed",
             "crm is active nowhere: it is on its way up or down on n2 (db is being started, for more than "
             "a minute)",
         ),
         (
-            OWNER._replace(reason="db is blocked: exit status 1"),
+            replace(OWNER, reason="db is blocked: exit status 1"),
             group(),
             "degraded",
             "crm on n1: db is blocked: exit status 1",
@@ -235,7 +235,7 @@ def test_what_operators_want_so_is_no_trouble(changes: dict[str, Any]) -> None:
 
 
 def test_a_node_that_booted_in_maintenance_is_said_to_have_nothing() -> None:
-    off = OWNER._replace(epoch=0, up=False)
+    off = replace(OWNER, epoch=0, up=False)
     status = seen(group(role="none", services=()), peers=(peer("n1", reports=(off,)), peer("n3")))
     assert status.snapshot is not None
     kept = replace(status.snapshot, plan=plan(maintenance=Maintenance.ON))

@@ -286,13 +286,13 @@ WORD = GroupReport("crm", 8, 0, True, True)
             "crm is active on n1 and n3",
         ),
         (
-            other(peers=(peer("n1"), peer("n3", reports=(WORD._replace(up=False),)))),
+            other(peers=(peer("n1"), peer("n3", reports=(replace(WORD, up=False),)))),
             {},
             "failed",
             "crm is active on n1 and n3",
         ),
         (
-            other(peers=(peer("n1", reports=(WORD._replace(up=False),)), peer("n3"))),
+            other(peers=(peer("n1", reports=(replace(WORD, up=False),)), peer("n3"))),
             {},
             "failed",
             "crm is active nowhere: it is on its way up or down on n1",
