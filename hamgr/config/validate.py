@@ -1,19 +1,8 @@
-"""What [zookeeper] must fulfil where it says who may come in: its keys, and the files they name.
+"""Validation of a parsed configuration, beyond the types of its values.
 
-The files are those of this machine, so they are looked at only where they must be there: before an
-agent starts, and by `hamgr config check` on a node.
-
-What the services of a group must fulfil, by their drivers.
-
-What fence devices must fulfil: who asks them, whom they cut off, and no secret in the file.
-
-What the groups of a document must fulfil: nodes, choices, services, and addresses that move.
-
-What [watchdog] must fulfil: a device, and a timeout that goes with lease and stop_within.
-
-What a document that can be read must also fulfil: names, times, nodes, rings, voters, servers.
-
-Every fault names its remedy. A warning is for what works but is likely not what was meant.
+Each error message states a remedy. A warning marks a setting that works but is probably a mistake.
+`check` needs only the configuration. `check_files` and `check_secrets` also read local files, so
+they run only on a node.
 """
 
 import re
@@ -69,55 +58,56 @@ _USER = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.-]{0,63}")
 
 
 def check_access(document: Document, issues: Issues) -> None:
-    """Note keys that do not go together."""
+    """Check that the TLS and login keys of [zookeeper] are complete and consistent."""
     zookeeper = document.zookeeper
     given = {name for name in (*FILES, "user") if getattr(zookeeper, name) is not None}
     for name in FILES:
         path = getattr(zookeeper, name)
         if path is not None and not path.startswith(("/", CREDENTIAL_PREFIX)):
             issues.reject(
-                _at(name),
-                f'"{path}" is not a full path; write one that begins with '
-                "/, or with %d/ for a credential that systemd gives the agent",
+                _zookeeper_key(name),
+                f'"{path}" is not an absolute path; begin it with /, or with %d/ for a '
+                "systemd credential",
             )
     for name, other in PAIRS:
         if name in given and other not in given:
-            issues.error(_at(name), f"has no effect without {other}; add it, or remove {name}")
+            issues.error(
+                _zookeeper_key(name), f"has no effect without {other}; add it, or remove {name}"
+            )
     for name in ("cert_file", "key_file"):
         if name in given and "ca_file" not in given:
             issues.error(
-                _at(name),
-                f"has no effect without ca_file, with which TLS begins; add it, or remove {name}",
+                _zookeeper_key(name),
+                f"has no effect without ca_file, which enables TLS; add it, or remove {name}",
             )
     if zookeeper.user is not None and not _USER.fullmatch(zookeeper.user):
         issues.reject(
-            _at("user"),
-            f'"{zookeeper.user}" cannot be a user of ZooKeeper; write '
-            'letters, digits, "_", "." and "-", as in the servers\' JAAS file',
+            _zookeeper_key("user"),
+            f'"{zookeeper.user}" is not a valid ZooKeeper user name; use only '
+            'letters, digits, "_", "." and "-"',
         )
     if zookeeper.set_acls and "user" not in given:
         issues.error(
-            _at("set_acls"),
-            "has no effect without user, who alone may write then; add "
-            "user and password_file, or remove protect",
+            _zookeeper_key("set_acls"),
+            "has no effect without user; add user and password_file, or remove set_acls",
         )
     if "user" in given and "ca_file" not in given:
         issues.warn(
-            _at("user"),
-            "logs in without TLS: the password stays secret, but whoever is "
-            "on the way can go on in the name of this node; add ca_file",
+            _zookeeper_key("user"),
+            "logs in without TLS, so an attacker on the network could take over the "
+            "session; add ca_file",
         )
 
 
 def check_files(document: Document, issues: Issues) -> None:
-    """Note what is wrong with the files on this machine. Only for a document without a fault."""
+    """Check the local files that [zookeeper] names. The configuration must be valid otherwise."""
     zookeeper = document.zookeeper
     ca_file, cert_file, key_file = zookeeper.ca_file, zookeeper.cert_file, zookeeper.key_file
     if ca_file is not None and _usable(issues, "ca_file", lambda: context_with_ca(ca_file)):
-        _valid_by(issues, "ca_file", ca_file)
+        _warn_if_expiring(issues, "ca_file", ca_file)
     if cert_file is not None and key_file is not None:
         if _usable(issues, "cert_file", lambda: expiry_dates(cert_file)):
-            _valid_by(issues, "cert_file", cert_file)
+            _warn_if_expiring(issues, "cert_file", cert_file)
             _usable(
                 issues,
                 "key_file",
@@ -132,10 +122,9 @@ def check_files(document: Document, issues: Issues) -> None:
         length = len(read_password(password_file))
         if length < PASSWORD_LENGTH_MIN:
             issues.warn(
-                _at("password_file"),
-                f"{password_file}: a password of {length} "
-                f"characters can be guessed by who sees a login; use {PASSWORD_LENGTH_MIN} or more "
-                "(openssl rand -hex 24)",
+                _zookeeper_key("password_file"),
+                f"{password_file}: a password of {length} characters can be guessed from a "
+                f"captured login; use at least {PASSWORD_LENGTH_MIN} (openssl rand -hex 24)",
             )
 
 
@@ -143,35 +132,34 @@ def _usable(issues: Issues, name: str, read: Callable[[], object]) -> bool:
     try:
         read()
     except SecretFileError as error:
-        issues.unusable_file(_at(name), error)
+        issues.unusable_file(_zookeeper_key(name), error)
         return False
     return True
 
 
-def _valid_by(issues: Issues, name: str, file: str) -> None:
-    """Warn of certificates that are, or will be, no longer accepted: the agent starts with them.
+def _warn_if_expiring(issues: Issues, name: str, file: str) -> None:
+    """Warn about each certificate in a file that has expired or will expire soon.
 
-    Several in ca_file are one that comes and one that goes; what follows one's own in cert_file
-    are those of who signed it.
+    A file can hold several certificates: the old and new CA during a rotation, or a chain.
     """
-    ends = expiry_dates(file)
-    for position, end in enumerate(ends, 1):
-        left = end - datetime.now(UTC)
-        if left < EXPIRES_SOON:
-            several = len(ends) > 1
-            which = f"certificate {position} of {len(ends)} " if several else ""
-            signed = " whose certificate it signed" if name == "ca_file" else ""
-            or_else = ", or take it out if another one stands for it" if several else ""
-            when = "expired on" if left < timedelta() else f"expires in {left.days} days, on"
+    expiries = expiry_dates(file)
+    for position, end in enumerate(expiries, 1):
+        remaining = end - datetime.now(UTC)
+        if remaining < EXPIRES_SOON:
+            several = len(expiries) > 1
+            which = f"certificate {position} of {len(expiries)} " if several else ""
+            or_else = ", or remove it if it has been replaced" if several else ""
+            when = (
+                "expired on" if remaining < timedelta() else f"expires in {remaining.days} days, on"
+            )
             issues.warn(
-                _at(name),
-                f"{file}: {which}{when} {end:%Y-%m-%d %H:%M} UTC, and no "
-                f"server{signed} is reached with it then; renew it{or_else} (it is read "
-                "again at each connection)",
+                _zookeeper_key(name),
+                f"{file}: {which}{when} {end:%Y-%m-%d %H:%M} UTC; ZooKeeper connections "
+                f"that depend on it fail after that time, so renew it{or_else}",
             )
 
 
-def _at(name: str) -> KeyPath:
+def _zookeeper_key(name: str) -> KeyPath:
     return ("zookeeper", name)
 
 
@@ -347,21 +335,21 @@ _SECRET = re.compile(
     r"(.*_)?(pass|token|key|community|hexadecimal_kg)"
     r"|.*(passwd|password|passphrase|secret|(api|access|secret)key)"
 )
-"""What Debian's 85 agents call a secret; `community` is that of SNMP, versions 1 and 2c."""
-_SAID = {
-    "action": "hamgr says what to do; remove it (what becomes of a node that was cut off is the "
-    "key action of the table)",
-    "plug": 'write it with its node: nodes = {{ {node} = "{value}" }}',
-    "port": 'write it with its node: nodes = {{ {node} = "{value}" }} (the port that a device '
-    "listens on is ipport)",
+"""The names that Debian's fence agents use for secrets. `community` is the SNMP community."""
+_RESERVED_OPTIONS = {
+    "action": "is set by hamgr; remove it, and use the device's own `action` key to choose "
+    "between reboot and off",
+    "plug": 'is set per node; write nodes = {{ {node} = "{value}" }} instead',
+    "port": 'is set per node; write nodes = {{ {node} = "{value}" }} instead, or use ipport '
+    "for the TCP or UDP port of the device",
 }
-"""Options that are no one's to write, and what to do instead."""
-_STORAGE = ("fence_mpath", "fence_scsi")
-"""Agents that take a node's key off shared disks, and leave the node running."""
+"""Fence agent options that hamgr sets itself, with the error message for each."""
+_STORAGE_AGENTS = ("fence_mpath", "fence_scsi")
+"""Fence agents that revoke access to shared disks but leave the node running."""
 
 
 def check_fencing(document: Document, issues: Issues) -> None:
-    """Note everything that is wrong with the fence devices."""
+    """Check the fence devices and the [fencing] table."""
     for name, fence in document.fence.items():
         path: KeyPath = ("fence", name)
         _program(fence, path, issues)
@@ -369,17 +357,17 @@ def check_fencing(document: Document, issues: Issues) -> None:
         _options(fence, path, issues)
         _secrets(fence, path, issues)
         _fencing_limits(fence, path, issues)
-    _twins(document, issues)
+    _duplicate_devices(document, issues)
     if document.fencing.max_per_hour < PER_HOUR_MIN:
         issues.error(
             ("fencing", "max_per_hour"),
-            f"{document.fencing.max_per_hour} would let nobody be cut off; write a number from 1",
+            f"{document.fencing.max_per_hour} would prevent all fencing; write a number from 1",
         )
-    _required(document, issues)
+    _fence_coverage(document, issues)
 
 
 def check_secrets(document: Document, issues: Issues) -> None:
-    """Note which secrets cannot be used on this machine. Only for a document without a fault."""
+    """Check the local secret files of fence devices. The configuration must be valid otherwise."""
     for name, fence in document.fence.items():
         for key, path in fence.secrets.items():
             try:
@@ -392,26 +380,24 @@ def _program(fence: Fence, path: KeyPath, issues: Issues) -> None:
     if issues.rejected((*path, "agent")) or issues.rejected((*path, "command")):
         return
     if fence.agent and fence.command:
-        issues.error(path, "has both agent and command; remove the one that shall not be used")
+        issues.error(path, "has both agent and command; remove one of them")
     elif not (fence.agent or fence.command):
         issues.error(
             (*path, "agent"),
-            'is missing; write agent = "fence_ipmilan", or another '
-            "of /usr/sbin/fence_*, or command = [...]",
+            'is missing; write agent = "fence_ipmilan" (or another agent from '
+            "/usr/sbin/fence_*), or command = [...]",
         )
     elif fence.agent and not _FENCE_AGENT.fullmatch(fence.agent):
         issues.error(
             (*path, "agent"),
-            f'"{fence.agent}" is no fence agent; write the name of '
-            'one of /usr/sbin/fence_*, such as "fence_ipmilan", or a program of your '
-            "own as command",
+            f'"{fence.agent}" is not a fence agent; name one of /usr/sbin/fence_*, such as '
+            '"fence_ipmilan", or use command for a custom program',
         )
-    elif fence.agent in _STORAGE:
+    elif fence.agent in _STORAGE_AGENTS:
         issues.error(
             (*path, "agent"),
-            f"{fence.agent} takes disks from a node and leaves it "
-            "running, while hamgr takes a node that was cut off for stopped, addresses "
-            "and all; write a device that switches its power",
+            f"{fence.agent} only revokes disk access, so the fenced node would keep its VIPs "
+            "and services; use a device that switches its power",
         )
 
 
@@ -419,63 +405,65 @@ def _device_nodes(document: Document, fence: Fence, path: KeyPath, issues: Issue
     path = (*path, "nodes")
     for name in fence.nodes:
         if name not in document.node and not issues.lost_item(("node",)):
-            close = closest_match(name, document.node)
-            remedy = f'did you mean "{close}"?' if close else "write a table [node.NAME] for it"
-            issues.error(path, f'"{name}" is not a node that is configured; {remedy}')
+            suggestion = closest_match(name, document.node)
+            remedy = (
+                f'did you mean "{suggestion}"?'
+                if suggestion
+                else "write a table [node.NAME] for it"
+            )
+            issues.error(path, f'"{name}" is not a configured node; {remedy}')
     if not fence.nodes and not issues.rejected_below(path):
-        issues.error(path, "is empty; name the nodes that this device can cut off")
+        issues.error(path, "is empty; name the nodes that this device can fence")
     plugs = [plug for plug in fence.nodes.values() if plug]
     for plug in dict.fromkeys(plugs):
         if plugs.count(plug) > 1:
             issues.error(
                 path,
-                f'gives several nodes plug "{plug}": whoever is cut off takes '
-                "the others along; give each its own, as the device calls it",
+                f'several nodes have plug "{plug}", so fencing one would power off the others; '
+                "give each node its own plug",
             )
     if len(fence.nodes) > 1 and not all(fence.nodes.values()):
         issues.warn(
             path,
-            "names several nodes without a plug for each, so the device cannot "
-            "tell them apart unless it knows them by their names here (nodename); write "
-            'their plugs, such as { n1 = "3", n2 = "4" }, or a table for each',
+            "names several nodes without plugs, so the device cannot tell them apart unless it "
+            'knows their node names; give the plugs, such as { n1 = "3", n2 = "4" }',
         )
 
 
-def _twins(document: Document, issues: Issues) -> None:
-    """Two tables that ask the same board for two nodes: one was copied, and not changed enough."""
-    asked: dict[object, tuple[str, str]] = {}
+def _duplicate_devices(document: Document, issues: Issues) -> None:
+    """Warn if two devices for different nodes have equal settings, which suggests a copy error."""
+    seen: dict[object, tuple[str, str]] = {}
     for name, fence in document.fence.items():
         for node, plug in fence.nodes.items() if fence.agent and len(fence.nodes) == 1 else ():
-            whom = (fence.agent, plug, tuple(sorted(fence.options.items())))
-            twin, other = asked.setdefault(whom, (name, node))
+            settings = (fence.agent, plug, tuple(sorted(fence.options.items())))
+            first_device, other = seen.setdefault(settings, (name, node))
             if other != node:
                 issues.warn(
                     ("fence", name, "nodes"),
-                    f"asks the same device in the same way for "
-                    f"{node} as [fence.{twin}] does for {other}, so it may cut off the "
-                    "wrong one; write the address or the plug that is this node's own",
+                    f"has the same settings for {node} as [fence.{first_device}] has for {other}, so it "
+                    "may fence the wrong node; correct the address or the plug",
                 )
 
 
 def _options(fence: Fence, path: KeyPath, issues: Issues) -> None:
     for key, value in fence.options.items():
-        here, meant = (*path, "options", key), key.replace("-", "_").lower()
-        if key in _SAID:
+        here, normalized = (*path, "options", key), key.replace("-", "_").lower()
+        if key in _RESERVED_OPTIONS:
             node = next(iter(fence.nodes), "n1")
-            issues.error(here, _SAID[key].format(node=node, value=value))
-        elif _SECRET.fullmatch(meant) and value:
-            # The value is not repeated: what is wrong is that it can be read.
+            issues.error(here, _RESERVED_OPTIONS[key].format(node=node, value=value))
+        elif _SECRET.fullmatch(normalized) and value:
+            # The message must not repeat the value, because it is a secret.
             issues.error(
                 here,
-                "is a secret, and this file can be read by many and is copied to "
-                "ZooKeeper; put it into a file that only root may read, write secrets = "
-                f'{{ {meant} = "/etc/hamgr/{path[1]}.{meant}" }}, and remove it here',
+                "is a secret, but the configuration is copied to ZooKeeper, where others can "
+                "read it; move the value to a file that only root can read, and write secrets = "
+                f'{{ {normalized} = "/etc/hamgr/{path[1]}.{normalized}" }}',
             )
         elif not _KEY.fullmatch(key) or not value.isprintable():
             issues.error(
                 here,
-                "must be one line, key and value; write the option as the "
-                "agent's --help calls it, with _ for -",
+                "has an invalid name or a value that is not one line; name the option as in the "
+                "agent's --help, with _ for -",
             )
 
 
@@ -484,18 +472,17 @@ def _secrets(fence: Fence, path: KeyPath, issues: Issues) -> None:
         here = (*path, "secrets", key)
         if key in fence.options:
             issues.error(here, "is in options as well; remove it there")
-        elif key in _SAID or not _KEY.fullmatch(key):
+        elif key in _RESERVED_OPTIONS or not _KEY.fullmatch(key):
             issues.error(
                 here,
-                "is no option that could be a secret; write it as the agent's "
-                "--help calls it, with _ for -",
+                "is not a valid name for a secret option; name the option as in the agent's "
+                "--help, with _ for -",
             )
         elif not file.startswith(("/", CREDENTIAL_PREFIX, CREDENTIAL_SCHEME)):
             issues.error(
                 here,
-                "must say where the secret is, not what it is; write the full "
-                'path of a file, or "credential:NAME" for one that systemd gives the '
-                "agent",
+                "must give the location of the secret, not its value; write the absolute path "
+                'of a file, or "credential:NAME" for a systemd credential',
             )
 
 
@@ -504,7 +491,7 @@ def _fencing_limits(fence: Fence, path: KeyPath, issues: Issues) -> None:
     if fence.level < 1:
         issues.error(
             (*path, "level"),
-            f"{fence.level} is no level; write a number from 1, which is tried first",
+            f"{fence.level} is not a valid level; write a number from 1 (the first level tried)",
         )
     if fence.timeout <= 0:
         issues.error(
@@ -514,54 +501,52 @@ def _fencing_limits(fence: Fence, path: KeyPath, issues: Issues) -> None:
         issues.error((*path, "retries"), f"{fence.retries} is negative; write 0 to try once")
 
 
-def _required(document: Document, issues: Issues) -> None:
-    """Whose group needs fencing must be in reach of a device, or nobody takes over from it."""
+def _fence_coverage(document: Document, issues: Issues) -> None:
+    """Check that each node of a group that needs fencing has a fence device."""
     if issues.lost_item(("fence",)) or any(
         issues.rejected_below(("fence", name, "nodes")) for name in document.fence
     ):
         return
-    reached = {node for fence in document.fence.values() for node in fence.nodes}
-    wanted = [
+    covered = {node for fence in document.fence.values() for node in fence.nodes}
+    fenced_groups = [
         name
         for name, group in document.group.items()
         if group.fencing == "required" and group.mode != "clone"
     ]
-    for name in wanted:
-        bare = [
+    for name in fenced_groups:
+        uncovered = [
             node
             for node in document.group[name].nodes
-            if node not in reached and node in document.node
+            if node not in covered and node in document.node
         ]
-        if bare:
+        if uncovered:
             issues.error(
                 ("group", name, "fencing"),
-                f"no fence device cuts off "
-                f"{', '.join(bare)}, so nobody would ever take over from there; write "
-                f'a table [fence.NAME] with nodes = ["{bare[0]}"], or fencing = "lease"',
+                f"no fence device covers {', '.join(uncovered)}, so the group could never fail over "
+                f'from there; add a [fence.NAME] table with nodes = ["{uncovered[0]}"], or set '
+                'fencing = "lease"',
             )
     for name, group in document.group.items():
-        bare = [node for node in group.nodes if node not in reached and node in document.node]
+        uncovered = [node for node in group.nodes if node not in covered and node in document.node]
         for here, service in issues.items(("group", name, "service"), group.service):
-            if service.on_failure == "fence" and bare:
+            if service.on_failure == "fence" and uncovered:
                 issues.error(
                     (*here, "on_failure"),
-                    f"no fence device cuts off "
-                    f"{', '.join(bare)}, so nothing would come of it there; write a "
-                    f'table [fence.NAME] with nodes = ["{bare[0]}"], or on_failure = '
-                    '"move"',
+                    f"no fence device covers {', '.join(uncovered)}; add a [fence.NAME] table with "
+                    f'nodes = ["{uncovered[0]}"], or set on_failure = "move"',
                 )
-    if document.fence and not wanted and not issues.lost_item(("group",)):
+    if document.fence and not fenced_groups and not issues.lost_item(("group",)):
         issues.warn(
             ("fence",),
-            "devices are asked where a service cannot be stopped, and no "
-            'group waits for them when a node falls silent; write fencing = "required" '
-            "in those that shall",
+            "no group waits for fencing when a node becomes unreachable, so the devices are used "
+            'only after a failed stop; set fencing = "required" in the groups that should wait',
         )
 
 
 PLAN_BYTES_MAX = 1_000_000
-"""ZooKeeper refuses requests of more than 1,048,575 bytes (jute.maxbuffer), and drops whoever sends
-them; the difference is for what else a transaction checks and writes."""
+"""ZooKeeper disconnects a client whose request exceeds 1,048,575 bytes (jute.maxbuffer). The margin
+is for the other operations of the transaction.
+"""
 
 _CHOICES: dict[str, dict[str, str]] = {
     "mode": {"active-passive": "", "clone": ""},
@@ -570,12 +555,12 @@ _CHOICES: dict[str, dict[str, str]] = {
 
 
 def check_groups(document: Document, issues: Issues) -> None:
-    """Note everything that is wrong with the groups."""
+    """Check each group, and check that no two groups share a VIP or a service."""
     if not document.group and not issues.rejected_below(("group",)):
         issues.warn(
             ("group",),
-            "no group is configured, so nothing is guarded; write a table "
-            "[group.NAME] with nodes and vips",
+            "no group is configured, so hamgr manages nothing; add a [group.NAME] table with "
+            "nodes and vips",
         )
     taken: dict[Address, str] = {
         address: f"the address of node {name}"
@@ -591,8 +576,8 @@ def check_groups(document: Document, issues: Issues) -> None:
             if vip.address.ip in taken:
                 issues.error(
                     here,
-                    f'"{vip.address.ip}" is {taken[vip.address.ip]} already; a '
-                    "VIP belongs to one group and to no machine: choose another",
+                    f'"{vip.address.ip}" is already {taken[vip.address.ip]}; '
+                    "choose an unused address",
                 )
             taken.setdefault(vip.address.ip, f"a VIP of group {name}")
     _instances(document, issues)
@@ -638,40 +623,39 @@ def _units(document: Document, issues: Issues) -> None:
 
 
 def check_policies(document: Document, issues: Issues) -> None:
-    """Note everything that is wrong with what groups want of their places.
+    """Check the placement rules of the groups.
 
-    Nothing is said that rests on a group or its nodes where these are wrong, or of a key twice.
+    Checks that depend on an invalid group or node list are skipped, and no key is reported twice.
     """
-    # Services have no say in that, and may be wrong themselves.
+    # Services do not affect placement rules, and may themselves be invalid.
     groups = {
         name: msgspec.structs.replace(group, service=()) for name, group in document.group.items()
     }
     for name, group in groups.items():
-        if not _goes_back(group):
+        if not _has_valid_failback(group):
             issues.error(
                 ("group", name, "failback"),
-                f'"{group.failback}" is not possible; '
-                'write "never", or how long the better node must have been fit, such '
-                'as "after 5m"',
+                f'"{group.failback}" is not valid; write "never", or the time for which the '
+                'preferred node must have been eligible, such as "after 5m"',
             )
             groups[name] = msgspec.structs.replace(group, failback="never")
-    told = {fault.key for fault in issues.errors}
+    reported = {error.key for error in issues.errors}
     nodes = tuple(dotted(("group", name, "nodes")) for name in groups)
     if issues.lost_item(("group",)):
         return
-    wrong = (
+    find_errors = (
         validate.find_reference_errors
-        if issues.rejected_below(("group",)) or any(key.startswith(nodes) for key in told)
+        if issues.rejected_below(("group",)) or any(key.startswith(nodes) for key in reported)
         else validate.find_errors
     )
-    for fault in wrong(group_spec(*one) for one in groups.items()):
-        path: KeyPath = ("group", fault.group, fault.key)
-        if dotted(path) not in told:
-            issues.error(path, fault.text)
+    for error in find_errors(group_spec(*item) for item in groups.items()):
+        path: KeyPath = ("group", error.group, error.key)
+        if dotted(path) not in reported:
+            issues.error(path, error.text)
 
 
-def _goes_back(group: Group) -> bool:
-    """Tell whether a group's failback can be read."""
+def _has_valid_failback(group: Group) -> bool:
+    """Return whether the group's `failback` value can be parsed."""
     try:
         return group.failback == "never" or group.failback_after is not None
     except ValueError:
@@ -682,16 +666,16 @@ def _group(document: Document, group: Group, path: KeyPath, issues: Issues) -> N
     _group_nodes(document, group, path, issues)
     for key, possible in _CHOICES.items():
         choice(possible, getattr(group, key), (*path, key), issues)
-    for name, need in group.node_attributes.items():
-        sign = next((sign for sign in COMPARISONS if need.startswith(sign)), "")
-        if sign and parse_number(need[len(sign) :]) is None:
+    for name, rule in group.node_attributes.items():
+        sign = next((sign for sign in COMPARISONS if rule.startswith(sign)), "")
+        if sign and parse_number(rule[len(sign) :]) is None:
             issues.error(
                 (*path, "node_attributes", name),
-                f'"{need}" is never met: after {sign} comes a number, such as "{sign} 100"',
+                f'"{rule}" is not valid: {sign} must be followed by a number, as in "{sign} 100"',
             )
     check_services(group, path, issues)
     if group.mode == "clone":
-        _everywhere(group, path, issues)
+        _clone(group, path, issues)
     if not group.vips and not group.service and not issues.rejected_below(path):
         issues.error(
             path,
@@ -706,18 +690,18 @@ def _plan_size(document: Document, issues: Issues) -> None:
         fit = len(document.group) * PLAN_BYTES_MAX // size - 1
         issues.error(
             ("group",),
-            f"{len(document.group)} groups: their plan may come to {size:,} "
-            f"bytes, and ZooKeeper takes {PLAN_BYTES_MAX:,} at once; use {fit} groups "
-            "at most, shorter names, or a second cluster",
+            f"{len(document.group)} groups need a plan of up to {size:,} bytes, but ZooKeeper "
+            f"accepts only {PLAN_BYTES_MAX:,}; use {fit} groups or fewer, shorter names, or a "
+            "second cluster",
         )
 
 
 def plan_bytes(document: Document) -> int:
-    """Return how long the plan record of such a cluster may become, after a loss of nodes."""
+    """Return the size in bytes that the plan record can reach in the worst case."""
     names = [*document.node, ""]
     longest = max(names, key=len)
     right = Grant(node=longest, incarnation=2**31, generation=2**31, epoch=2**40)
-    reason = f"heir {longest} is withdrawn: {'w' * REASON_MAX}"
+    reason = f"successor {longest} is revoked: {'w' * REASON_MAX}"
     worst = {
         name: GroupPlan(
             holder=right,
@@ -754,8 +738,10 @@ def _group_nodes(document: Document, group: Group, path: KeyPath, issues: Issues
                 f"remove witness = true from [node.{name}]",
             )
         elif name not in document.node and not issues.rejected(("node", name)):
-            meant = closest_match(name, document.node)
-            remedy = f'did you mean "{meant}"?' if meant else f"write a table [node.{name}]"
+            suggestion = closest_match(name, document.node)
+            remedy = (
+                f'did you mean "{suggestion}"?' if suggestion else f"write a table [node.{name}]"
+            )
             issues.error(here, f'"{name}" is not configured; {remedy}')
         seen.add(name)
     if issues.rejected_below(path):
@@ -767,30 +753,26 @@ def _group_nodes(document: Document, group: Group, path: KeyPath, issues: Issues
     elif len(group.nodes) == 1:
         issues.warn(
             path,
-            f"only {group.nodes[0]} may run this group, so nothing takes over "
-            "when it dies; name a second node",
+            f"only {group.nodes[0]} can run this group, so it cannot fail over; add a second node",
         )
 
 
-def _everywhere(group: Group, path: KeyPath, issues: Issues) -> None:
-    """A group without an active node has nothing that only one node may have."""
+def _clone(group: Group, path: KeyPath, issues: Issues) -> None:
+    """Check that a clone group uses no setting that needs a single holder."""
     if group.vips:
         issues.error(
             (*path, "vips"),
-            "cannot be on every node at once; write mode = "
-            '"active-passive", or put them into a group of their own',
+            "a clone group runs on all of its nodes and cannot have VIPs; set mode = "
+            '"active-passive", or move the VIPs to a separate group',
         )
     for key in ("fencing", "failback", "stop_within"):
         if issues.is_set((*path, key)):
-            issues.warn(
-                (*path, key), "says nothing for a group that runs on every node; leave it out"
-            )
+            issues.warn((*path, key), "has no effect in a clone group; remove it")
     for here, service in issues.items((*path, "service"), group.service):
         if service.promotable:
             issues.error(
                 (*here, "promotable"),
-                "needs an active node to be promoted on; write "
-                'mode = "active-passive" for this group',
+                'is not possible in a clone group; set mode = "active-passive" for this group',
             )
 
 
@@ -798,7 +780,9 @@ def _vip(vip: Vip, path: KeyPath, issues: Issues) -> None:
     address, subnet = vip.address, vip.address.network
     hosts_only = subnet.prefixlen >= subnet.max_prefixlen - 1
     if not hosts_only and address.ip == subnet.network_address:
-        kind = "the subnet-router anycast address" if address.version == 6 else "the network"
+        kind = (
+            "the subnet-router anycast address" if address.version == 6 else "the network address"
+        )
         issues.error(
             path,
             f'"{address}" is {kind} of its subnet, not a host; choose a free '
@@ -811,13 +795,13 @@ def _vip(vip: Vip, path: KeyPath, issues: Issues) -> None:
     if address.version == 6 and address.ip.is_link_local and not vip.interface:
         issues.error(
             path,
-            f'"{address}" is a link-local address, which every interface could '
-            f'carry; write {{ address = "{address}", interface = "..." }}',
+            f'"{address}" is a link-local address, so its interface cannot be inferred; '
+            f'write {{ address = "{address}", interface = "..." }}',
         )
 
 
 def _subnet(document: Document, group: Group, vip: Vip, path: KeyPath, issues: Issues) -> None:
-    """Warn where the interface cannot be found from the addresses that the file knows."""
+    """Warn if a node has no configured address from which the VIP's interface can be inferred."""
     if vip.interface:
         return
     outside = [
@@ -830,8 +814,8 @@ def _subnet(document: Document, group: Group, vip: Vip, path: KeyPath, issues: I
     if outside:
         issues.warn(
             path,
-            f"no address of {', '.join(outside)} above lies in "
-            f"{vip.address.network}; unless there is another in it, name the interface: "
+            f"no configured address of {', '.join(outside)} is in {vip.address.network}; unless "
+            "the node has another address in that subnet, name the interface: "
             f'{{ address = "{vip.address}", interface = "eth0" }}',
         )
 
@@ -845,69 +829,67 @@ _TIMEOUT: KeyPath = ("watchdog", "timeout")
 
 
 def check_watchdog(document: Document, issues: Issues) -> None:
-    """Note everything that is wrong with the watchdog."""
+    """Check the watchdog device, and its timeout against failure_timeout and stop_within."""
     watchdog = document.watchdog
     if watchdog.device is None:
         if watchdog != WatchdogSettings():
-            issues.error(_TIMEOUT, 'is for a device; write device = "/dev/watchdog" beside it')
+            issues.error(_TIMEOUT, 'has no effect without a device; add device = "/dev/watchdog"')
         return
     if not watchdog.device.startswith("/"):
         issues.error(
-            _DEVICE, f'"{watchdog.device}" is not a full path; write one such as "/dev/watchdog"'
+            _DEVICE, f'"{watchdog.device}" is not an absolute path, such as "/dev/watchdog"'
         )
     if issues.rejected(_TIMEOUT):
         return
     if watchdog.timeout < SECOND or watchdog.timeout % SECOND:
         issues.error(
             _TIMEOUT,
-            f"timeout ({watchdog.timeout}) must be a whole number of "
-            'seconds, since the kernel counts it so; write "5s", "10s" or more',
+            f'timeout ({watchdog.timeout}) must be a whole number of seconds, such as "10s"',
         )
         return
-    _against_lease(document, issues)
+    _watchdog_minimum(document, issues)
     for name, group in document.group.items():
         path: KeyPath = ("group", name, "stop_within")
-        promised = group.mode != "clone" and group.fencing != "required"
-        if promised and 0 < group.stop_within < watchdog_reset_time(watchdog.timeout):
-            _against_stop(group.stop_within, watchdog.timeout, path, issues)
+        bounded = group.mode != "clone" and group.fencing != "required"
+        if bounded and 0 < group.stop_within < watchdog_reset_time(watchdog.timeout):
+            _stop_within_too_short(group.stop_within, watchdog.timeout, path, issues)
 
 
-def _against_lease(document: Document, issues: Issues) -> None:
+def _watchdog_minimum(document: Document, issues: Issues) -> None:
     shortest = 2 * document.timing.failure_timeout
     if document.watchdog.timeout < shortest:
         issues.error(
             _TIMEOUT,
             f"timeout ({document.watchdog.timeout}) must be at least twice "
-            f"detection ({TimeSpan(shortest)}), or a pause that only costs the lease would "
-            "cost the machine; raise timeout or lower detection",
+            f"failure_timeout ({TimeSpan(shortest)}), or a short pause would reset the machine; "
+            "raise timeout or lower failure_timeout",
         )
 
 
-def _against_stop(promise: TimeSpan, timeout: Duration, path: KeyPath, issues: Issues) -> None:
+def _stop_within_too_short(
+    stop_within: TimeSpan, timeout: Duration, path: KeyPath, issues: Issues
+) -> None:
     issues.error(
         path,
-        f"stop_within ({promise}) must be 0s or at least 2.2 x timeout of [watchdog] + 1s "
-        f"({TimeSpan(watchdog_reset_time(timeout))}), because another node starts the group when it has "
-        "passed, and a machine that hangs must have been reset by then; raise stop_within, or "
-        "lower timeout",
+        f"stop_within ({stop_within}) must be 0s or at least 2.2 x the watchdog timeout + 1s "
+        f"({TimeSpan(watchdog_reset_time(timeout))}), so that a hung machine is reset before another "
+        "node starts the group; raise stop_within or lower the watchdog timeout",
     )
 
 
-INTERVAL_MAX, DETECTION_MAX = 10 * SECOND, 600 * SECOND
-"""Beyond these nobody waits for a failover; a claim, which follows, must fit into a day too."""
+INTERVAL_MAX, FAILURE_TIMEOUT_MAX = 10 * SECOND, 600 * SECOND
+"""Upper limits. They also keep the derived lease_ttl within the longest duration, one day."""
 SESSION_MIN = 1 * SECOND
-"""A ZooKeeper server raises a shorter session to two of its ticks anyway."""
+"""A ZooKeeper server raises any shorter session timeout to two ticks."""
 
-_WHY = {
-    "interval": ": below it the scheduling of an ordinary kernel alone would lose leases",
-    "lease": ", or one lost heartbeat stops everything; raise lease or lower interval",
-    "detection": ", because an heir acts when detection has passed and the old owner must have "
-    "lost its lease by then, also with a clock that is slewed; raise detection or "
-    "lower lease",
-    "claim": ", because it is renewed through ZooKeeper, which may need an election meanwhile; "
-    "raise claim",
+_TIMING_REMEDIES = {
+    "interval": ", because ordinary scheduling delays would otherwise make leases expire",
+    "lease": ", or one lost heartbeat would stop all groups; raise lease or lower interval",
+    "detection": ", so that the old holder's lease expires before the successor starts, even if "
+    "a clock is being slewed; raise failure_timeout or lower lease",
+    "claim": ", so that the lease can outlast a ZooKeeper election; raise lease_ttl",
 }
-"""Why each time must be what it must be, and what to do."""
+"""The reason and remedy that complete the message for each violated timing rule."""
 
 _TIMES: dict[str, KeyPath] = {
     "interval": ("heartbeat", "interval"),
@@ -915,21 +897,21 @@ _TIMES: dict[str, KeyPath] = {
     "detection": ("heartbeat", "failure_timeout"),
     "claim": ("zookeeper", "lease_ttl"),
 }
-"""Where each time is written."""
-_RESTS_ON = {
+"""The key of each time in the file."""
+_COMPARED_TIMES = {
     "interval": ("interval",),
     "lease": ("lease", "interval"),
     "detection": ("detection", "lease"),
     "claim": ("claim", "detection"),
 }
-"""The times that the inequality of each compares: where one cannot be read, nothing is said."""
+"""The times that each rule compares. A rule is skipped if one of them is invalid."""
 
 
 _NAME = re.compile(r"[a-z0-9][a-z0-9_.-]{0,31}")
 
 
 def check(document: Document, issues: Issues) -> None:
-    """Note everything that is wrong with a document beyond the form of its values."""
+    """Run all checks that need only the configuration itself, recording results in `issues`."""
     _cluster(document, issues)
     _times(document, issues)
     _nodes(document, issues)
@@ -957,7 +939,7 @@ def _names(document: Document, issues: Issues) -> None:
         if not _NAME.fullmatch(name):
             issues.error(
                 path,
-                f'"{name}" cannot be a name; write 1 to 32 of a-z, 0-9, "-", "_" '
+                f'"{name}" is not a valid name; use 1 to 32 of the characters a-z, 0-9, "-", "_" '
                 'and ".", beginning with a letter or a digit',
             )
 
@@ -967,8 +949,7 @@ def _cluster(document: Document, issues: Issues) -> None:
     if not cluster.key_file.startswith("/"):
         issues.error(
             ("cluster", "key_file"),
-            f'"{cluster.key_file}" is not a full path; write '
-            "one that begins with /, and the same on every node",
+            f'"{cluster.key_file}" is not an absolute path; write a path that begins with /',
         )
     servers: KeyPath = ("cluster", "zookeeper")
     seen: list[Server] = []
@@ -984,33 +965,34 @@ def _cluster(document: Document, issues: Issues) -> None:
     elif count == 1:
         issues.warn(
             servers,
-            "one server: nothing can be planned while it is down; an ensemble "
-            "of three survives the loss of one",
+            "with one server, switchovers and configuration changes are impossible while it is "
+            "down; use an ensemble of three",
         )
     elif count % 2 == 0:
         issues.warn(
-            servers, f"{count} servers survive no more losses than {count - 1}; use an odd number"
+            servers,
+            f"{count} servers tolerate no more failures than {count - 1}; use an odd number",
         )
 
 
 def _times(document: Document, issues: Issues) -> None:
     known = _known_times(document, issues)
     for name, text in timing_violations(document.timing):
-        if known.issuperset(_RESTS_ON[name]):
-            issues.error(_TIMES[name], text + _WHY[name])
-    beat = document.heartbeat
+        if known.issuperset(_COMPARED_TIMES[name]):
+            issues.error(_TIMES[name], text + _TIMING_REMEDIES[name])
+    heartbeat = document.heartbeat
     for name, value, longest in (
-        ("interval", beat.interval, INTERVAL_MAX),
-        ("detection", beat.failure_timeout or 0, DETECTION_MAX),
+        ("interval", heartbeat.interval, INTERVAL_MAX),
+        ("detection", heartbeat.failure_timeout or 0, FAILURE_TIMEOUT_MAX),
     ):
         if value > longest:
             issues.error(
                 _TIMES[name],
-                f"{name} ({value}) must be at most {TimeSpan(longest)}, since "
-                f"a group is down for longer than that when its node dies; lower {name}",
+                f"{name} ({value}) must be at most {TimeSpan(longest)}, because every failover "
+                f"takes at least that long; lower {name}",
             )
     if known.issuperset(_TIMES):
-        _detection(document.timing, issues)
+        _warn_of_tight_timeout(document.timing, issues)
     if not 1 <= document.heartbeat.port <= 65535:
         issues.error(
             ("heartbeat", "port"),
@@ -1019,20 +1001,19 @@ def _times(document: Document, issues: Issues) -> None:
     if document.zookeeper.session_timeout < SESSION_MIN:
         issues.error(
             ("zookeeper", "session_timeout"),
-            f"session ({document.zookeeper.session_timeout}) must be "
-            "at least 1s, because ZooKeeper counts it in ticks; raise session (failover "
-            "does not wait for it)",
+            f"session_timeout ({document.zookeeper.session_timeout}) must be at least 1s; "
+            "raise it (the failover time does not depend on it)",
         )
-    _address_life(document, issues)
+    _address_lifetime(document, issues)
 
 
 def _known_times(document: Document, issues: Issues) -> set[str]:
-    """Return the times that the file gives, or that follow from those that it gives."""
-    beat, known = document.heartbeat, set[str]()
+    """Return the names of the times that are valid, or are derived from valid times."""
+    heartbeat, known = document.heartbeat, set[str]()
     for name, value, follows_from in (
-        ("interval", beat.interval, ()),
-        ("lease", beat.lease, ("interval",)),
-        ("detection", beat.failure_timeout, ("interval",)),
+        ("interval", heartbeat.interval, ()),
+        ("lease", heartbeat.lease, ("interval",)),
+        ("detection", heartbeat.failure_timeout, ("interval",)),
         ("claim", document.zookeeper.lease_ttl, ("interval", "detection")),
     ):
         given = value is not None or known.issuperset(follows_from)
@@ -1041,8 +1022,8 @@ def _known_times(document: Document, issues: Issues) -> set[str]:
     return known
 
 
-def _detection(timing: Timing, issues: Issues) -> None:
-    """A detection close above a whole number of intervals leaves the last of them no time."""
+def _warn_of_tight_timeout(timing: Timing, issues: Issues) -> None:
+    """Warn if failure_timeout is so close to a multiple of the interval that jitter matters."""
     if timing_violations(timing):
         return
     whole, rest = divmod(timing.failure_timeout, timing.interval)
@@ -1050,28 +1031,26 @@ def _detection(timing: Timing, issues: Issues) -> None:
         better = (timing.interval * whole + timing.interval // 2) // MILLISECOND
         issues.warn(
             ("heartbeat", "failure_timeout"),
-            f"detection is just {whole} "
-            "intervals, so a heartbeat that comes a little late counts as lost; write "
-            f'"{better}ms", half an interval more',
+            f"failure_timeout is almost exactly {whole} intervals, so a slightly late heartbeat "
+            f'counts as lost; write "{better}ms", which adds half an interval',
         )
 
 
-def _address_life(document: Document, issues: Issues) -> None:
-    life = document.address
-    if life.lifetime < SECOND or life.lifetime % SECOND:
+def _address_lifetime(document: Document, issues: Issues) -> None:
+    settings = document.address
+    if settings.lifetime < SECOND or settings.lifetime % SECOND:
         issues.error(
             ("address", "lifetime"),
-            f"valid_lft ({life.lifetime}) must be a whole "
-            'number of seconds, since the kernel counts it so; write "1s", "2s" or more',
+            f'lifetime ({settings.lifetime}) must be a whole number of seconds, such as "2s"',
         )
     if issues.rejected(("address", "lifetime")):
         return
-    if life.renew_interval <= 0 or life.renew_interval * 3 > life.lifetime:
+    if settings.renew_interval <= 0 or settings.renew_interval * 3 > settings.lifetime:
         issues.error(
             ("address", "renew_interval"),
-            f"renewal ({life.renew_interval}) must be more than 0 and "
-            f"at most a third of valid_lft ({life.lifetime}), or two late renewals "
-            "would take a VIP off a healthy node; lower renewal or raise valid_lft",
+            f"renew_interval ({settings.renew_interval}) must be more than 0 and at most a third of "
+            f"lifetime ({settings.lifetime}), or two late renewals would remove a VIP from a healthy "
+            "node; lower renew_interval or raise lifetime",
         )
 
 
@@ -1089,8 +1068,8 @@ def _nodes(document: Document, issues: Issues) -> None:
             if owner != here:
                 issues.error(
                     here,
-                    f'"{address}" is an address of {owner[1]} already; give '
-                    "every node its own on every ring",
+                    f'"{address}" is already an address of {owner[1]}; give each node a unique '
+                    "address on each ring",
                 )
         if not node.addresses and not issues.rejected_below((*path, "addresses")):
             issues.error(
@@ -1100,7 +1079,7 @@ def _nodes(document: Document, issues: Issues) -> None:
 
 
 def _rings(document: Document, issues: Issues) -> None:
-    """Every node needs an address on every ring, of one family on each."""
+    """Check that every node has an address on every ring, and that each ring has one IP family."""
     nodes = {
         name: node.addresses
         for name, node in document.node.items()
@@ -1111,9 +1090,8 @@ def _rings(document: Document, issues: Issues) -> None:
         if len(addresses) != usual[0][0]:
             issues.error(
                 ("node", name, "addresses"),
-                f"lists {len(addresses)}, where the "
-                f"others list {usual[0][0]}; the n-th address of each node forms ring "
-                "n, so give every node equally many",
+                f"this node has {len(addresses)} addresses, but the others have {usual[0][0]}; "
+                "give every node one address for each ring",
             )
     _loopback(document, issues)
     first: dict[int, int] = {}
@@ -1123,14 +1101,13 @@ def _rings(document: Document, issues: Issues) -> None:
             if first.setdefault(at, address.version) != address.version:
                 issues.error(
                     path,
-                    f'"{address}" is IPv{address.version}, where ring {at + 1} '
-                    f"is IPv{first[at]}; list the addresses of each node in the same "
-                    "order",
+                    f'"{address}" is IPv{address.version}, but ring {at + 1} is IPv{first[at]}; '
+                    "list the addresses of all nodes in the same order",
                 )
 
 
 def _loopback(document: Document, issues: Issues) -> None:
-    """On loopback a node reaches itself alone: all nodes of a ring live there, or none does."""
+    """Check that a ring uses loopback addresses for all of its nodes or for none."""
     found: dict[int, list[tuple[KeyPath, Address]]] = {}
     for name, node in document.node.items():
         for path, address in issues.items(("node", name, "addresses"), node.addresses):
@@ -1141,9 +1118,8 @@ def _loopback(document: Document, issues: Issues) -> None:
                 if address.is_loopback:
                     issues.error(
                         path,
-                        f'"{address}" reaches this machine alone, and other nodes '
-                        "of this ring are elsewhere; write the address by which they "
-                        "reach it",
+                        f'"{address}" is a loopback address, which the other nodes cannot reach; '
+                        "write the node's address on the heartbeat network",
                     )
 
 
@@ -1152,7 +1128,7 @@ def _voters(document: Document, issues: Issues) -> None:
         if node.witness and not node.voter:
             issues.error(
                 ("node", name, "voter"),
-                "a witness that does not vote does nothing; remove voter = false, or the node",
+                "a witness must be a voter; remove voter = false, or remove the node",
             )
     if (
         not document.node
@@ -1162,12 +1138,12 @@ def _voters(document: Document, issues: Issues) -> None:
         return
     voters = sum(node.voter for node in document.node.values())
     if voters == 0:
-        issues.error(("node",), "no node votes; remove voter = false from three of them")
+        issues.error(("node",), "no node is a voter; remove voter = false from three nodes")
     elif voters > VOTERS_MAX:
         issues.error(
             ("node",),
-            f"{voters} voters: more than {VOTERS_MAX} cost heartbeats and "
-            f"make nothing safer; set voter = false on {voters - VOTERS_MAX} or more",
+            f"{voters} voters exceed the limit of {VOTERS_MAX}; set voter = false on "
+            f"{voters - VOTERS_MAX} or more nodes",
         )
     elif frame_bytes(document.node) > BODY_MAX - ROOM_MIN:
         issues.error(
@@ -1176,17 +1152,16 @@ def _voters(document: Document, issues: Issues) -> None:
             "heartbeat; use shorter names, or fewer nodes",
         )
     elif voters == 1:
-        issues.warn(("node",), "one voter: when it dies, nothing takes over; configure three")
+        issues.warn(("node",), "with one voter, its failure stops the cluster; configure three")
     elif voters == 2:
         issues.warn(
             ("node",),
-            "two voters: when one dies, the other has no majority and must "
-            "go through ZooKeeper, which takes seconds; add a third, such as the "
-            "machine of the third ZooKeeper server, with witness = true",
+            "with two voters, the survivor of a failure has no majority and must fail over "
+            "through ZooKeeper, which takes seconds; add a third node with witness = true",
         )
     elif voters % 2 == 0:
         issues.warn(
             ("node",),
-            f"{voters} voters survive no more losses than {voters - 1}; add "
+            f"{voters} voters tolerate no more failures than {voters - 1}; add "
             "a witness, or set voter = false on one",
         )

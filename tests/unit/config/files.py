@@ -1,4 +1,8 @@
-"""Configuration files for the tests: one that is right, and what can be changed in it."""
+"""A valid configuration file for tests, and helpers that modify and parse it."""
+
+import os
+
+import pytest
 
 from hamgr.config.load import ParseResult, parse
 from hamgr.options.issues import ConfigIssue
@@ -36,10 +40,10 @@ monitor = { command = "/usr/local/lib/crm/check" }
 
 
 def changed(*changes: tuple[str, str]) -> str:
-    """GOOD with each old text replaced; every old text must be there once."""
+    """Return GOOD with each (old, new) replacement applied. Each old text must occur once."""
     text = GOOD
     for old, new in changes:
-        assert text.count(old) == 1, f"{old!r} stands {text.count(old)} times"
+        assert text.count(old) == 1, f"{old!r} occurs {text.count(old)} times"
         text = text.replace(old, new)
     return text
 
@@ -58,3 +62,14 @@ def warnings(*changes: tuple[str, str]) -> list[tuple[int | None, str, str]]:
 
 def _plain(fault: ConfigIssue) -> tuple[int | None, str, str]:
     return fault.line, fault.key, fault.text
+
+
+def pretend_owner(monkeypatch: pytest.MonkeyPatch, uid: int) -> None:
+    """Make os.fstat report another owner for every file. Only root could really change it."""
+    fstat = os.fstat
+
+    def with_owner(descriptor: int) -> os.stat_result:
+        real = fstat(descriptor)
+        return os.stat_result((*real[:4], uid, *real[5:]))
+
+    monkeypatch.setattr(os, "fstat", with_owner)

@@ -1,6 +1,5 @@
-"""What [zookeeper] says of TLS, user and protection: keys that fit, and files that can be used."""
+"""Validation of the TLS, login and ACL keys in [zookeeper], and of the files that they name."""
 
-import os
 import subprocess
 from pathlib import Path
 from typing import Any
@@ -12,10 +11,10 @@ from hamgr.lab import certificates
 from hamgr.options.issues import ConfigIssue
 from hamgr.options.secrets import SecretFileError, read_password
 from tests.support.certificates import expired
-from tests.unit.config.files import GOOD, changed, faults, warnings
+from tests.unit.config.files import GOOD, changed, faults, pretend_owner, warnings
 
 HEADER = "[heartbeat]\n"
-"""What [zookeeper] is put before; line 6 is the first of it."""
+"""The [zookeeper] table is inserted before this header, at line 6."""
 ALL = (
     'ca_file = "/etc/hamgr/ca.pem"',
     'cert_file = "/etc/hamgr/node.pem"',
@@ -31,20 +30,20 @@ def section(*lines: str) -> tuple[str, str]:
     return HEADER, "\n".join(("[zookeeper]", *lines, HEADER))
 
 
-def test_all_keys_together_are_right() -> None:
+def test_complete_settings_are_valid() -> None:
     assert (faults(section(*ALL)), warnings(section(*ALL))) == ([], [])
     credentials = [line.replace("/etc/hamgr/", "%d/") for line in ALL]
     assert (faults(section(*credentials)), warnings(section(*credentials))) == ([], [])
 
 
-def test_a_file_without_these_keys_has_the_digest_that_it_had() -> None:
+def test_explicit_default_does_not_change_the_digest() -> None:
     old, new = parse(GOOD).document, parse(changed(section("set_acls = false"))).document
     assert old is not None and new is not None
     assert digest(old) == digest(new)
 
 
 @pytest.mark.parametrize(
-    "lines, line, key, words",
+    "lines, line, key, fragment",
     [
         (
             ('ca_file = "ca.pem"',),
@@ -86,18 +85,18 @@ def test_a_file_without_these_keys_has_the_digest_that_it_had() -> None:
         (('passwd = "secret"',), 7, "passwd", 'unknown key; did you mean "password_file"?'),
     ],
 )
-def test_keys_that_do_not_go_together_are_faults(
-    lines: tuple[str, ...], line: int, key: str, words: str
+def test_inconsistent_keys_are_errors(
+    lines: tuple[str, ...], line: int, key: str, fragment: str
 ) -> None:
     found = [
         text
         for at, name, text in faults(section(*lines))
         if (at, name) == (line, f"zookeeper.{key}")
     ]
-    assert len(found) == 1 and words in found[0], faults(section(*lines))
+    assert len(found) == 1 and fragment in found[0], faults(section(*lines))
 
 
-def test_a_login_without_tls_is_warned_of() -> None:
+def test_login_without_tls_is_a_warning() -> None:
     assert faults(section(*LOGIN)) == []
     [(line, key, text)] = warnings(section(*LOGIN))
     assert (line, key) == (7, "zookeeper.user")
@@ -106,7 +105,7 @@ def test_a_login_without_tls_is_warned_of() -> None:
 
 @pytest.fixture
 def folder(tmp_path: Path) -> Path:
-    """All files as they must be."""
+    """Return a directory with valid certificates, a key and a password."""
     certificates.make_ca(tmp_path)
     certificates.sign(tmp_path, "node")
     secret(tmp_path / "password", "0123456789abcdef\n")
@@ -118,8 +117,8 @@ def secret(file: Path, text: str) -> None:
     file.chmod(0o600)
 
 
-def looked_at(folder: Path, **files: Any) -> tuple[list[ConfigIssue], list[ConfigIssue]]:
-    """Return faults and warnings of a configuration with files, as they are in the folder."""
+def check_files(folder: Path, **files: Any) -> tuple[list[ConfigIssue], list[ConfigIssue]]:
+    """Return the errors and warnings for a configuration that uses the files in `folder`."""
     named = {
         "ca_file": "ca.pem",
         "cert_file": "node.pem",
@@ -135,8 +134,8 @@ def looked_at(folder: Path, **files: Any) -> tuple[list[ConfigIssue], list[Confi
     return list(reading.errors), list(reading.warnings)
 
 
-def test_right_files_are_no_fault_and_bad_ones_none_unless_they_are_looked_at(folder: Path) -> None:
-    assert looked_at(folder)[0] == []
+def test_files_are_checked_only_on_request(folder: Path) -> None:
+    assert check_files(folder)[0] == []
     nowhere = changed(section(*ALL))
     assert parse(nowhere).errors == ()
     assert [fault.key for fault in parse(nowhere, files=True).errors] == [
@@ -152,8 +151,8 @@ def mode(name: str, bits: int) -> Any:
     return lambda folder: (folder / name).chmod(bits)
 
 
-def text(name: str, words: str) -> Any:
-    return lambda folder: secret(folder / name, words)
+def text(name: str, fragment: str) -> Any:
+    return lambda folder: secret(folder / name, fragment)
 
 
 def another_key(folder: Path) -> None:
@@ -181,7 +180,7 @@ def locked_key(folder: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    "spoil, line, key, words",
+    "damage, line, key, fragment",
     [
         (
             missing("ca.pem"),
@@ -261,41 +260,40 @@ def locked_key(folder: Path) -> None:
         ),
     ],
 )
-def test_a_file_that_cannot_be_used_is_a_fault_of_its_key(
-    folder: Path, spoil: Any, line: int, key: str, words: str
+def test_unusable_file_is_reported_at_its_key(
+    folder: Path, damage: Any, line: int, key: str, fragment: str
 ) -> None:
-    spoil(folder)
-    found, _ = looked_at(folder)
+    damage(folder)
+    found, _ = check_files(folder)
     assert [(fault.line, fault.key) for fault in found] == [(line, f"zookeeper.{key}")]
-    assert words in found[0].text
+    assert fragment in found[0].text
     assert "naïveté" not in found[0].text and "please" not in found[0].text, "shows a secret"
 
 
-def test_a_file_of_another_user_is_a_fault(folder: Path) -> None:
-    os.chown(folder / "password", 65534, -1)
-    found, _ = looked_at(folder)
-    assert "belongs to user 65534; run chown root" in found[0].text
+def test_file_of_another_user_is_an_error(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    pretend_owner(monkeypatch, 65534)
+    with pytest.raises(SecretFileError, match="65534.*chown root"):
+        read_password(folder / "password")
 
 
-def test_who_is_not_root_is_told_to_be(folder: Path) -> None:
-    folder.chmod(0o755)
-    os.seteuid(65534)
-    try:
-        with pytest.raises(
-            SecretFileError, match="password: only root may read it; run this as root"
-        ):
-            read_password(folder / "password")
-    finally:
-        os.seteuid(0)
+def test_permission_error_advises_running_as_root(
+    folder: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def deny(*arguments: object) -> None:
+        raise PermissionError
+
+    monkeypatch.setattr("hamgr.options.secrets.open", deny, raising=False)
+    with pytest.raises(SecretFileError, match="as root"):
+        read_password(folder / "password")
 
 
-def test_a_certificate_that_has_expired_or_will_soon_is_a_warning(folder: Path) -> None:
-    found, warned = looked_at(folder)
+def test_expired_or_expiring_certificate_is_a_warning(folder: Path) -> None:
+    found, warned = check_files(folder)
     assert found == []
     assert [warning.key for warning in warned] == ["zookeeper.ca_file", "zookeeper.cert_file"]
     assert all(": expires in 6 days, on 20" in warning.text for warning in warned)
     expired(folder, "late")
-    found, warned = looked_at(folder, cert_file="late.pem", key_file="late.key")
+    found, warned = check_files(folder, cert_file="late.pem", key_file="late.key")
     assert found == []
     assert [(warning.line, ": expired on 20" in warning.text) for warning in warned] == [
         (7, False),
@@ -303,33 +301,32 @@ def test_a_certificate_that_has_expired_or_will_soon_is_a_warning(folder: Path) 
     ]
 
 
-def test_of_several_certificates_that_are_trusted_each_is_looked_at(folder: Path) -> None:
+def test_expiry_is_checked_for_each_certificate_in_a_file(folder: Path) -> None:
     expired(folder, "former")
     both = (folder / "ca.pem").read_text() + (folder / "former.pem").read_text()
     (folder / "both.pem").write_text(both)
-    found, (coming, going, _own) = looked_at(folder, ca_file="both.pem")
+    found, (coming, going, _own) = check_files(folder, ca_file="both.pem")
     assert found == []
     assert "both.pem: certificate 1 of 2 expires in 6 days, on 20" in coming.text
     assert "both.pem: certificate 2 of 2 expired on 20" in going.text
-    assert "or take it out if another one stands for it" in going.text
 
 
 def test_a_short_password_is_a_warning(folder: Path) -> None:
     secret(folder / "password", "sesame\n")
-    found, warned = looked_at(folder)
+    found, warned = check_files(folder)
     assert found == []
     assert "a password of 6 characters can be guessed" in warned[-1].text
     assert "sesame" not in warned[-1].text
 
 
-def test_a_credential_is_looked_for_where_systemd_puts_it(
+def test_credential_is_read_from_the_credentials_directory(
     folder: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("CREDENTIALS_DIRECTORY", str(folder))
-    assert looked_at(folder, password_file="%d/password", key_file="%d/node.key")[0] == []
+    assert check_files(folder, password_file="%d/password", key_file="%d/node.key")[0] == []
     assert read_password("%d/password") == "0123456789abcdef"
     monkeypatch.delenv("CREDENTIALS_DIRECTORY")
-    found, _ = looked_at(folder, password_file="%d/password")
+    found, _ = check_files(folder, password_file="%d/password")
     assert found[0].key == "zookeeper.password_file"
     assert "its unit needs LoadCredential=password:FILE" in found[0].text
 

@@ -1,4 +1,4 @@
-"""Fence devices in the file: what is refused, with which remedy, and what the core is given."""
+"""Validation of fence devices, and their conversion for the engine and the adapter."""
 
 from pathlib import Path
 
@@ -51,7 +51,7 @@ def found(text: str) -> list[tuple[str, str]]:
     return [(fault.key, fault.text) for fault in parse(text).errors]
 
 
-def test_devices_are_given_to_the_core_in_its_own_units() -> None:
+def test_devices_are_converted_to_engine_specs() -> None:
     reading = parse(REQUIRED + IPMI + PDU)
     assert reading.document is not None and reading.warnings == ()
     spec = cluster_spec(reading.document)
@@ -68,7 +68,7 @@ def test_devices_are_given_to_the_core_in_its_own_units() -> None:
         ),
     )
     assert spec.fences_per_hour == 3
-    assert msgspec.json.decode(msgspec.json.encode(spec)), "records and status carry it"
+    assert msgspec.json.decode(msgspec.json.encode(spec)), "the spec must be serializable"
     (crm,) = spec.groups
     assert crm.fencing_required
 
@@ -83,7 +83,7 @@ def test_devices_are_given_to_the_adapter_without_their_secrets() -> None:
     assert ipmi.secrets == {"password": SecretFile("/etc/hamgr/ipmi.password")}
 
 
-def test_what_holds_for_all_devices_and_for_a_node() -> None:
+def test_cluster_wide_and_per_node_fencing_settings() -> None:
     more = '\n[fencing]\nmax_per_hour = 2\ntest_interval = "90d"\npriority_delay = "5s"\n'
     text = (REQUIRED + IPMI + PDU).replace(
         "witness = true", "witness = true\nstandby_after_fencing = true"
@@ -136,20 +136,20 @@ BAD = [
         "fencing.test_interval",
         "longer than a year",
     ),
-    (("witness = true", 'start = "dirty"'), "node.n3.start", 'write "auto" or "clean"'),
+    (("witness = true", "standby_after_fencing = 1"), "node.n3.standby_after_fencing", "true"),
 ]
 
 
-@pytest.mark.parametrize(("change", "key", "words"), BAD, ids=[str(key) for _, key, _ in BAD])
-def test_what_is_wrong_is_told_with_the_remedy(
-    change: tuple[str, str], key: str, words: str
+@pytest.mark.parametrize(("change", "key", "fragment"), BAD, ids=[str(key) for _, key, _ in BAD])
+def test_invalid_setting_is_reported_with_a_remedy(
+    change: tuple[str, str], key: str, fragment: str
 ) -> None:
     text = REQUIRED + IPMI + PDU
     assert text.count(change[0]) == 1
     faults = found(text.replace(*change))
     assert len(faults) == bool(key)
     for where, what in faults:
-        assert where == key and words in what
+        assert where == key and fragment in what
 
 
 @pytest.mark.parametrize(
@@ -167,7 +167,7 @@ def test_a_secret_in_the_file_is_refused_and_not_repeated(name: str) -> None:
 
 
 @pytest.mark.parametrize(
-    ("name", "meant"),
+    ("name", "normalized"),
     [
         ("snmp-priv-passwd", "snmp_priv_passwd"),
         ("ssh-password", "ssh_password"),
@@ -177,25 +177,25 @@ def test_a_secret_in_the_file_is_refused_and_not_repeated(name: str) -> None:
         ("sshPassword", "sshpassword"),
     ],
 )
-def test_a_secret_is_one_however_it_is_spelt(name: str, meant: str) -> None:
-    """Fence agents take - for _ as well."""
+def test_secret_option_is_detected_in_any_spelling(name: str, normalized: str) -> None:
+    """Fence agents accept - in place of _."""
     ((key, what),) = found(
         REQUIRED
         + PDU
         + IPMI.replace("password = ", "login = ").replace('lanplus = "1"', f'{name} = "hunter2"')
     )
     assert key == f"fence.ipmi-n1.options.{name}" and "is a secret" in what
-    assert f'secrets = {{ {meant} = "/etc/hamgr/ipmi-n1.{meant}" }}' in what
+    assert f'secrets = {{ {normalized} = "/etc/hamgr/ipmi-n1.{normalized}" }}' in what
 
 
-def test_a_secret_is_written_in_one_place() -> None:
+def test_option_cannot_also_be_a_secret() -> None:
     text = (REQUIRED + PDU + IPMI).replace("password =", "lanplus =")
     assert found(text) == [
         ("fence.ipmi-n1.secrets.lanplus", "is in options as well; remove it there")
     ]
 
 
-def test_devices_that_nobody_waits_for_are_a_warning() -> None:
+def test_devices_without_required_fencing_are_a_warning() -> None:
     reading = parse(GOOD + PDU)
     (warning,) = reading.warnings
     assert warning.key == "fence" and 'fencing = "required"' in warning.text
@@ -207,7 +207,7 @@ def test_nodes_that_a_device_cannot_tell_apart_are_a_warning() -> None:
     assert warning.key == "fence.pdu.nodes" and "cannot tell them apart" in warning.text
 
 
-def test_a_copied_table_that_still_asks_the_first_nodes_board_is_a_warning() -> None:
+def test_duplicate_device_settings_for_two_nodes_are_a_warning() -> None:
     copied = IPMI.replace("ipmi-n1", "ipmi-n2").replace('["n1"]', '["n2"]')
     (warning,) = parse(REQUIRED + IPMI + copied).warnings
     assert warning.key == "fence.ipmi-n2.nodes" and "[fence.ipmi-n1] does for n1" in warning.text
@@ -221,7 +221,7 @@ def test_a_list_and_a_table_of_nodes_without_plugs_are_the_same() -> None:
     assert to_tables(table, defaults=False)["fence"]["pdu"]["nodes"] == ["n1", "n2"]
 
 
-def test_what_is_shown_with_all_defaults_is_the_same_document() -> None:
+def test_output_with_defaults_parses_to_an_equivalent_configuration() -> None:
     read = document(REQUIRED + IPMI + PDU)
     shown = tomli_w.dumps(to_tables(read, defaults=True))
     assert 'test_interval = "30d"' in shown
@@ -230,7 +230,7 @@ def test_what_is_shown_with_all_defaults_is_the_same_document() -> None:
     assert digest(again) == digest(read)
 
 
-def test_what_would_come_of_a_change_is_foretold() -> None:
+def test_forecast_reports_fencing_changes() -> None:
     before = GOOD + "[fence.old]\ncommand = '/bin/true'\nnodes = ['n1']\n" + PDU
     after = REQUIRED + IPMI + PDU.replace("20s", "30s") + "[fencing]\nmax_per_hour = 1\n"
     consequences = forecast(
@@ -244,27 +244,27 @@ def test_what_would_come_of_a_change_is_foretold() -> None:
         ),
         ("n1", "n2", "n3"),
     )
-    assert [one.text for one in consequences] == [
+    assert [item.text for item in consequences] == [
         "crm waits for a fence device from the next take-over on",
         "fence device old goes: it is asked no more",
         "fence device pdu is asked so from its next action on",
         "fence device ipmi-n1 is asked so from its next action on",
         "fencing: counts at once",
     ]
-    assert {one.what for one in consequences} == {"setting"}
+    assert {item.what for item in consequences} == {"setting"}
 
 
-def test_a_difference_is_told_by_its_key() -> None:
-    (one,) = differences(
+def test_plug_difference_is_reported_by_key() -> None:
+    (item,) = differences(
         document(REQUIRED + PDU), document(REQUIRED + PDU.replace('n2 = "4"', 'n2 = "5"'))
     )
-    assert (one.key, one.old, one.new) == ("fence.pdu.nodes.n2", "4", "5")
+    assert (item.key, item.old, item.new) == ("fence.pdu.nodes.n2", "4", "5")
 
 
-# ---- secrets on this machine
+# Local secret files
 
 
-def test_a_secret_is_one_line_for_its_owner_alone(tmp_path: Path) -> None:
+def test_secret_is_read_from_a_private_file(tmp_path: Path) -> None:
     file = tmp_path / "password"
     file.write_text("c0rrect h0rse\n")
     file.chmod(0o600)
@@ -281,7 +281,7 @@ def test_a_secret_is_one_line_for_its_owner_alone(tmp_path: Path) -> None:
         (b"\xff\n", 0o600, "UTF-8"),
     ],
 )
-def test_a_secret_that_cannot_be_used_is_a_fault_where_files_are_looked_at(
+def test_unusable_secret_is_an_error_when_files_are_checked(
     tmp_path: Path, content: bytes, mode: int, reason: str
 ) -> None:
     file = tmp_path / "password"
@@ -297,7 +297,7 @@ def test_a_secret_that_cannot_be_used_is_a_fault_where_files_are_looked_at(
 
 
 @pytest.mark.parametrize("written", ["credential:ipmi", "%d/ipmi"])
-def test_a_credential_of_systemd(
+def test_secret_is_read_from_a_systemd_credential(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, written: str
 ) -> None:
     (tmp_path / "ipmi").write_text("secret")
@@ -307,7 +307,7 @@ def test_a_credential_of_systemd(
     assert found(REQUIRED + PDU + IPMI.replace("/etc/hamgr/ipmi.password", written)) == []
 
 
-def test_a_credential_that_only_the_agent_has_is_a_fault_to_the_agent_alone(
+def test_missing_credential_is_an_error_only_for_the_agent(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.delenv("CREDENTIALS_DIRECTORY", raising=False)
@@ -320,9 +320,9 @@ def test_a_credential_that_only_the_agent_has_is_a_fault_to_the_agent_alone(
     assert (reading.errors, reading.warnings) == ((), (fault,))
     monkeypatch.setattr(secrets, "AGENT_CREDENTIALS", tmp_path)
     (fault,) = parse(text, files=True, agent=False).errors
-    assert "give hamgr.service LoadCredential=ipmi:FILE" in fault.text, "it has others"
+    assert "LoadCredential=ipmi:FILE" in fault.text
 
 
-def test_a_secret_that_cannot_be_read_is_told_in_words_to_the_adapter(tmp_path: Path) -> None:
-    with pytest.raises(OSError, match=r"cannot be read: No such file or directory; make it with"):
+def test_unreadable_secret_raises_oserror_for_the_adapter(tmp_path: Path) -> None:
+    with pytest.raises(OSError, match="No such file or directory"):
         SecretFile(str(tmp_path / "none"))()

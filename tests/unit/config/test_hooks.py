@@ -1,6 +1,6 @@
-"""The example hooks in etc/hooks, each as the agent would run it.
+"""The sample hooks in etc/hooks.
 
-systemctl is played by a script, since the tests must not start units of this machine.
+A script stands in for systemctl, because the tests must not start units on this machine.
 """
 
 import subprocess
@@ -20,7 +20,7 @@ esac
 
 
 def run(hook: str, folder: Path, state: str, status: int = 0) -> tuple[int, str, list[str]]:
-    """Run a hook; return its exit status, what it printed, and what it asked of systemctl."""
+    """Run a hook. Return its exit status, its output and its systemctl calls."""
     systemctl, log = folder / "systemctl", folder / "log"
     systemctl.write_text(SYSTEMCTL)
     systemctl.chmod(0o755)
@@ -64,7 +64,7 @@ def test_hook(
 
 
 @pytest.mark.parametrize("hook", ["demote", "monitor"])
-def test_a_hook_that_fails_says_why(tmp_path: Path, hook: str) -> None:
+def test_failing_hook_prints_the_unit_state(tmp_path: Path, hook: str) -> None:
     _, printed, _ = run(hook, tmp_path, "deactivating")
     assert "app.service is" in printed
     assert "deactivating" in printed

@@ -1,4 +1,4 @@
-"""Every fault of services and policies: its line, its key, and the words that tell what to do."""
+"""Errors in services and placement rules: line, key and the key part of the message."""
 
 import pytest
 
@@ -165,20 +165,22 @@ POLICY = [
 
 
 @pytest.mark.parametrize(
-    ("old", "new", "line", "key", "words"),
+    ("old", "new", "line", "key", "fragment"),
     [*SERVICE, *POLICY],
     ids=lambda value: None if isinstance(value, int) else str(value)[:40],
 )
-def test_fault(old: str, new: str, line: int, key: str, words: str) -> None:
+def test_error_has_location_and_remedy(
+    old: str, new: str, line: int, key: str, fragment: str
+) -> None:
     found = faults((old, new))
-    matching = [fault for fault in found if fault[:2] == (line, key) and words in fault[2]]
+    matching = [fault for fault in found if fault[:2] == (line, key) and fragment in fault[2]]
     assert matching, f"not among {found}"
     assert len({fault[1] for fault in found}) == 1
     assert reading((old, new)).document is None
 
 
-def test_ties_to_groups_that_are_not_there_are_told_with_all_other_faults() -> None:
-    """Nodes that are wrong say nothing of names."""
+def test_constraints_on_unknown_groups_are_reported_with_other_errors() -> None:
+    """An invalid node list does not suppress errors about group names."""
     wrong = changed(
         (
             NODES,
@@ -245,7 +247,7 @@ agent = "ocf:heartbeat:Dummy"
 """
 
 
-def test_services_that_agents_could_not_tell_apart_are_a_fault() -> None:
+def test_services_with_the_same_ocf_instance_name_are_an_error() -> None:
     def faulty(first: str, second: str) -> list[tuple[int | None, str, str]]:
         return faults(
             (

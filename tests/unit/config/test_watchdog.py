@@ -1,4 +1,4 @@
-"""What the file says of the watchdog: its times against lease and stop_within, in words."""
+"""What the file says of the watchdog: its times against lease and stop_within, in fragment."""
 
 import pytest
 
@@ -15,7 +15,7 @@ def with_watchdog(text: str) -> tuple[str, str]:
 
 
 @pytest.mark.parametrize(
-    ("text", "key", "words"),
+    ("text", "key", "fragment"),
     [
         (
             '[watchdog]\ntimeout = "5s"\n',
@@ -29,9 +29,9 @@ def with_watchdog(text: str) -> tuple[str, str]:
         (DEVICE + 'timout = "5s"\n', "watchdog.timout", 'did you mean "timeout"?'),
     ],
 )
-def test_one_mistake_is_one_fault(text: str, key: str, words: str) -> None:
+def test_one_mistake_is_one_fault(text: str, key: str, fragment: str) -> None:
     ((_, at, said),) = faults(with_watchdog(text))
-    assert at == key and words in said
+    assert at == key and fragment in said
 
 
 def test_a_pause_that_costs_the_lease_must_not_cost_the_machine() -> None:

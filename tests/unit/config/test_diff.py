@@ -1,4 +1,4 @@
-"""From one document to another: what differs, what would happen, what cannot be."""
+"""Differences between configurations, their predicted effects, and changes that are refused."""
 
 import pytest
 
@@ -54,11 +54,11 @@ OLD = document(FILE)
 
 
 def plan(holder: str = "n1", successor: str = "n2", **changes) -> Plan:
-    rights = [
+    grants = [
         Grant(node=node, incarnation=1, generation=1, epoch=epoch) if node else None
         for epoch, node in enumerate((holder, successor), 1)
     ]
-    groups = {"crm": GroupPlan(holder=rights[0], successor=rights[1])}
+    groups = {"crm": GroupPlan(holder=grants[0], successor=grants[1])}
     return Plan(
         **{
             "revision": 9,
@@ -71,14 +71,14 @@ def plan(holder: str = "n1", successor: str = "n2", **changes) -> Plan:
     )
 
 
-def happens(new: str, alive: tuple[str, ...] = ("n1", "n2", "n3"), **planned) -> list[str]:
-    return [one.text for one in forecast(OLD, document(new), plan(**planned), alive)]
+def predicted(new: str, alive: tuple[str, ...] = ("n1", "n2", "n3"), **planned) -> list[str]:
+    return [item.text for item in forecast(OLD, document(new), plan(**planned), alive)]
 
 
-def test_no_difference_whatever_the_spelling() -> None:
+def test_spelling_is_not_a_difference() -> None:
     same = document(FILE.replace('"/bin/up"', '["/bin/up"]') + '[heartbeat]\ninterval = "0.1s"\n')
     assert differences(OLD, same) == ()
-    assert happens(FILE) == []
+    assert predicted(FILE) == []
 
 
 @pytest.mark.parametrize(
@@ -102,17 +102,17 @@ def test_no_difference_whatever_the_spelling() -> None:
         ),
     ),
 )
-def test_what_differs_key_by_key(new: str, found: list[tuple[str, object, object]]) -> None:
-    assert [(one.key, one.old, one.new) for one in differences(OLD, document(new))] == found
+def test_differences_are_listed_by_key(new: str, found: list[tuple[str, object, object]]) -> None:
+    assert [(item.key, item.old, item.new) for item in differences(OLD, document(new))] == found
 
 
-def test_services_are_compared_by_name_and_their_order_too() -> None:
+def test_services_are_compared_by_name_and_by_order() -> None:
     two = document(FILE + APP)
     (service,) = differences(OLD, two)
     assert service.key == "group.crm.service.app" and service.old is None
     start = FILE.index("[[group")
     turned = document(FILE[:start] + APP + FILE[start:])
-    assert [(one.key, one.old, one.new) for one in differences(two, turned)] == [
+    assert [(item.key, item.old, item.new) for item in differences(two, turned)] == [
         ("group.crm.service.order", ["db", "app"], ["app", "db"])
     ]
 
@@ -202,11 +202,11 @@ def test_services_are_compared_by_name_and_their_order_too() -> None:
         ),
     ),
 )
-def test_what_would_happen(new: str, what: list[str]) -> None:
-    assert happens(new) == what
+def test_forecast_lists_each_effect(new: str, what: list[str]) -> None:
+    assert predicted(new) == what
 
 
-def test_what_runs_everywhere_comes_and_goes_with_its_nodes() -> None:
+def test_clone_group_follows_its_node_list() -> None:
     web = (
         FILE
         + WEB.replace('vips = ["10.0.0.101/24"]', 'mode = "clone"')
@@ -219,7 +219,7 @@ def test_what_runs_everywhere_comes_and_goes_with_its_nodes() -> None:
         ("n1", "n2", "n3"),
         {},
     )
-    assert [one.text for one in found] == ["web is stopped on n2", "web starts on n3"]
+    assert [item.text for item in found] == ["web is stopped on n2", "web starts on n3"]
 
 
 def test_changed_parameters_restart_nothing() -> None:
@@ -227,7 +227,7 @@ def test_changed_parameters_restart_nothing() -> None:
         '[[group.crm.service]]\nname = "db"\ndriver = "ocf"\nagent = "ocf:heartbeat:Dummy"\n'
     )
     changed = document(f'{thing}parameters = {{ state = "/run/db" }}\n')
-    assert [one.text for one in forecast(document(thing), changed, plan(), ())] == [
+    assert [item.text for item in forecast(document(thing), changed, plan(), ())] == [
         "crm: db is not restarted; its changed parameters are used at once if its agent finds it "
         "with them, else from its next start on"
     ]
@@ -235,15 +235,15 @@ def test_changed_parameters_restart_nothing() -> None:
 
 def test_nothing_moves_to_a_node_in_standby() -> None:
     without_n1 = FILE.replace('nodes = ["n1", "n2", "n3"]', 'nodes = ["n2", "n3"]')
-    assert "crm moves from n1 to n3" in happens(without_n1, successor="", standby=("n2",))
-    assert "crm is stopped on n1: none of its nodes is there to take it" in happens(
+    assert "crm moves from n1 to n3" in predicted(without_n1, successor="", standby=("n2",))
+    assert "crm is stopped on n1: none of its nodes is there to take it" in predicted(
         without_n1, successor="", standby=("n2", "n3")
     )
 
 
-def test_an_owner_whose_group_nobody_else_can_take_stops_it() -> None:
+def test_group_stops_if_no_remaining_node_is_available() -> None:
     new = FILE.replace('nodes = ["n1", "n2", "n3"]', 'nodes = ["n3"]')
-    assert happens(new, alive=("n1", "n2")) == [
+    assert predicted(new, alive=("n1", "n2")) == [
         "crm is stopped on n1: none of its nodes is there to take it"
     ]
 
@@ -263,13 +263,13 @@ def test_an_owner_whose_group_nobody_else_can_take_stops_it() -> None:
         ),
     ),
 )
-def test_what_a_running_cluster_cannot_take_over(new: str, reason: str) -> None:
+def test_unsupported_change_is_refused(new: str, reason: str) -> None:
     (fault,) = unsupported_changes(OLD, document(new))
     assert f"{fault.key}: {fault.text}".startswith(reason)
 
 
 @pytest.mark.parametrize(
-    ("tie", "told"),
+    ("rule", "expected"),
     [
         ('colocate_with = ["crm"]', "web moves from n2 to n1, by what groups want of their places"),
         ('anti_colocate_with = ["crm"]', ""),
@@ -280,19 +280,21 @@ def test_what_a_running_cluster_cannot_take_over(new: str, reason: str) -> None:
         ),
     ],
 )
-def test_a_tie_that_moves_what_runs_is_told(tie: str, told: str) -> None:
+def test_forecast_reports_a_move_caused_by_a_constraint(rule: str, expected: str) -> None:
     there = Grant(node="n2", incarnation=1, generation=1, epoch=1)
     both = plan(groups={**plan().groups, "web": GroupPlan(holder=there)})
-    found = forecast(document(FILE + WEB), document(FILE + WEB + tie), both, ("n1", "n2", "n3"))
-    assert [one.text for one in found if one.what in ("moves", "stops")] == [told] * bool(told)
+    found = forecast(document(FILE + WEB), document(FILE + WEB + rule), both, ("n1", "n2", "n3"))
+    assert [item.text for item in found if item.what in ("moves", "stops")] == [expected] * bool(
+        expected
+    )
 
 
-def test_a_new_group_starts_where_its_ties_want_it() -> None:
-    assert "web is new, and starts on n1" in happens(FILE + WEB + 'colocate_with = ["crm"]')
+def test_new_group_starts_where_its_constraints_require() -> None:
+    assert "web is new, and starts on n1" in predicted(FILE + WEB + 'colocate_with = ["crm"]')
 
 
 @pytest.mark.parametrize(
-    ("have", "told"),
+    ("have", "expected"),
     [
         (
             "",
@@ -305,16 +307,16 @@ def test_a_new_group_starts_where_its_ties_want_it() -> None:
         ("n2", ["crm moves from n1 to n2: attribute pingd is not set, and has to be >= 1"]),
     ],
 )
-def test_a_need_that_nodes_do_not_meet_is_told(have: str, told: list[str]) -> None:
+def test_forecast_reports_unmet_attribute_rules(have: str, expected: list[str]) -> None:
     attributes = {name: {"pingd": "1"} if name in have else {} for name in ("n1", "n2", "n3")}
     new = document(
         FILE.replace("[group.crm]\n", '[group.crm]\nnode_attributes = { pingd = ">= 1" }\n')
     )
     found = forecast(OLD, new, plan(), ("n1", "n2", "n3"), attributes)
-    assert [one.text for one in found] == told
+    assert [item.text for item in found] == expected
 
 
-def test_a_new_group_that_needs_what_no_node_has_waits_for_it() -> None:
+def test_new_group_waits_if_no_node_has_the_required_attribute() -> None:
     found = forecast(
         OLD,
         document(FILE + WEB + "node_attributes = { disk = 'ssd' }"),
@@ -329,7 +331,7 @@ def test_a_new_group_that_needs_what_no_node_has_waits_for_it() -> None:
 
 
 @pytest.mark.parametrize(
-    ("n1", "told"),
+    ("n1", "expected"),
     [
         ("1", ["web is stopped on n2: attribute a is not set, and has to be 1"]),
         (
@@ -342,12 +344,12 @@ def test_a_new_group_that_needs_what_no_node_has_waits_for_it() -> None:
         ),
     ],
 )
-def test_one_on_every_node_starts_on_all_and_stops_where_its_need_is_not_met(
-    n1: str, told: list[str]
+def test_clone_group_stops_on_nodes_without_the_required_attribute(
+    n1: str, expected: list[str]
 ) -> None:
     web = WEB.replace('vips = ["10.0.0.101/24"]', 'mode = "clone"')
     balancer = '\n[[group.web.service]]\nname = "lb"\nstart = "/bin/a"\nstop = "/bin/b"\n'
-    assert "web is new, and starts on n2, n1" in happens(FILE + web + balancer)
+    assert "web is new, and starts on n2, n1" in predicted(FILE + web + balancer)
     found = forecast(
         document(FILE + web + balancer),
         document(FILE + web + "node_attributes = { a = '1' }" + balancer),
@@ -355,7 +357,7 @@ def test_one_on_every_node_starts_on_all_and_stops_where_its_need_is_not_met(
         ("n1", "n2", "n3"),
         {"n1": {"a": n1}, "n2": {}},
     )
-    assert [one.text for one in found] == told
+    assert [item.text for item in found] == expected
 
 
 DB = FILE[FILE.index("[[group") :]
@@ -444,11 +446,13 @@ def test_one_ring_may_change_while_the_other_stays() -> None:
         ),
     ),
 )
-def test_what_no_leader_would_grant(new: str, planned: dict, reason: list[str]) -> None:
+def test_change_that_conflicts_with_the_plan_is_refused(
+    new: str, planned: dict, reason: list[str]
+) -> None:
     assert [*conflicts_with_plan(plan(**planned), document(new))] == reason
 
 
-def test_what_is_in_maintenance_keeps_its_nodes_addresses_and_services() -> None:
+def test_group_in_maintenance_keeps_its_nodes_vips_and_services() -> None:
     for new in (
         FILE + APP,
         FILE.replace("100/24", "99/24"),
@@ -463,36 +467,41 @@ def test_what_is_in_maintenance_keeps_its_nodes_addresses_and_services() -> None
     )
 
 
-def test_joined_has_what_may_be_left_of_the_former_one() -> None:
+def test_merged_config_includes_items_of_the_former_config() -> None:
     former = document(FILE + APP + WEB)
     new = document(
         FILE.replace('nodes = ["n1", "n2", "n3"]', 'nodes = ["n3"]')
         .replace("100/24", "99/24")
         .replace("/bin/down", "/bin/newer")
     )
-    wide = merge_configs(new, former)
-    spec = cluster_spec(wide).group("crm")
+    merged = merge_configs(new, former)
+    spec = cluster_spec(merged).group("crm")
     assert spec is not None and spec.nodes == ("n3", "n1", "n2")
-    assert [str(vip.address) for vip in wide.group["crm"].vips] == ["10.0.0.99/24", "10.0.0.100/24"]
-    assert [(one.name, one.demote) for one in wide.group["crm"].service] == [
+    assert [str(vip.address) for vip in merged.group["crm"].vips] == [
+        "10.0.0.99/24",
+        "10.0.0.100/24",
+    ]
+    assert [(item.name, item.demote) for item in merged.group["crm"].service] == [
         ("db", ("/bin/newer",)),
         ("app", ("/bin/b",)),
     ]
-    assert "web" in wide.group
+    assert "web" in merged.group
 
 
-def test_what_goes_back_by_its_failback_is_foretold() -> None:
-    """A group moved ten seconds after a change that said nothing of it (bug)."""
+def test_forecast_reports_a_delayed_failback() -> None:
+    """Regression: a group moved ten seconds after a change whose forecast listed no move."""
     nodes = 'nodes = ["n1", "n2", "n3"]\n'
     prefers = FILE.replace(nodes, f"{nodes}prefer = {{ n3 = 100 }}\n")
-    goes_back = prefers.replace(nodes, f'{nodes}failback = "after 10s"\n')
+    with_failback = prefers.replace(nodes, f'{nodes}failback = "after 10s"\n')
     moves = "crm moves from n1 to n3 when that has been fit for as long as failback asks"
     alive = ("n1", "n2", "n3")
 
-    def told(old: str, new: str) -> list[str]:
-        return [one.text for one in forecast(document(old), document(new), plan(), alive)]
+    def effects(old: str, new: str) -> list[str]:
+        return [item.text for item in forecast(document(old), document(new), plan(), alive)]
 
-    assert told(prefers, goes_back) == [moves]
-    assert told(FILE, prefers) == told(FILE, FILE) == []
-    assert told(FILE.replace(nodes, f'{nodes}failback = "after 10s"\n'), goes_back) == [moves]
-    assert told(goes_back, goes_back) == [], "it is on its way already"
+    assert effects(prefers, with_failback) == [moves]
+    assert effects(FILE, prefers) == effects(FILE, FILE) == []
+    assert effects(FILE.replace(nodes, f'{nodes}failback = "after 10s"\n'), with_failback) == [
+        moves
+    ]
+    assert effects(with_failback, with_failback) == [], "the failback was already pending"

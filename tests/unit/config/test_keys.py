@@ -1,4 +1,4 @@
-"""The key file: made whole or not at all, read only if private."""
+"""Creation, reading and rotation of the cluster key file."""
 
 import os
 import stat
@@ -14,6 +14,7 @@ from hamgr.config.keys import (
     read_keys,
     use_other_key,
 )
+from tests.unit.config.files import pretend_owner
 
 ONE, TWO = "ab" * 32, "cd" * 64
 
@@ -55,7 +56,7 @@ def test_two_keys_the_first_signs(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("text", "words"),
+    ("text", "fragment"),
     [
         ("", "0 keys; one line of hex digits a key"),
         (f"{ONE}\n{TWO}\n{'ef' * 32}\n", "3 keys"),
@@ -66,9 +67,9 @@ def test_two_keys_the_first_signs(tmp_path: Path) -> None:
         (b"\xff" * 32, "is not text"),
     ],
 )
-def test_keys_that_are_none_are_refused(tmp_path: Path, text: str | bytes, words: str) -> None:
+def test_invalid_key_file_is_refused(tmp_path: Path, text: str | bytes, fragment: str) -> None:
     file = key_file(tmp_path, text)
-    with pytest.raises(SecretFileError, match=words) as caught:
+    with pytest.raises(SecretFileError, match=fragment) as caught:
         read_keys(file)
     assert str(caught.value).startswith(f"{file}: ")
     assert ONE not in str(caught.value), "a message never shows a key"
@@ -81,14 +82,14 @@ def test_a_file_that_others_may_touch_is_refused(tmp_path: Path, mode: int) -> N
         read_keys(file)
 
 
-def test_a_file_of_another_user_is_refused(tmp_path: Path) -> None:
+def test_a_file_of_another_user_is_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     file = key_file(tmp_path, ONE)
-    os.chown(file, 65534, -1)
+    pretend_owner(monkeypatch, 65534)
     with pytest.raises(SecretFileError, match="belongs to user 65534; run chown root"):
         read_keys(file)
 
 
-def test_what_is_missing_or_no_file_is_refused(tmp_path: Path) -> None:
+def test_missing_or_irregular_file_is_refused(tmp_path: Path) -> None:
     with pytest.raises(SecretFileError, match="hamgr config new-key"):
         read_keys(tmp_path / "none")
     with pytest.raises(SecretFileError, match="cannot be read"):
@@ -112,7 +113,7 @@ def test_the_steps_of_a_rotation(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("text", "key", "words"),
+    ("text", "key", "fragment"),
     [
         (f"{ONE}\n{TWO}\n", "ef" * 32, "3 keys"),
         (ONE, ONE, "both keys are the same"),
@@ -120,11 +121,11 @@ def test_the_steps_of_a_rotation(tmp_path: Path) -> None:
         ("nonsense", TWO, "not made of hex digits"),
     ],
 )
-def test_a_step_that_would_spoil_the_file_leaves_it_as_it_was(
-    tmp_path: Path, text: str, key: str, words: str
+def test_invalid_rotation_step_leaves_the_file_unchanged(
+    tmp_path: Path, text: str, key: str, fragment: str
 ) -> None:
     file = key_file(tmp_path, text)
-    with pytest.raises(SecretFileError, match=words):
+    with pytest.raises(SecretFileError, match=fragment):
         add_key(file, bytes.fromhex(key))
     assert file.read_text() == text
     assert os.listdir(tmp_path) == ["cluster.key"]
@@ -133,7 +134,7 @@ def test_a_step_that_would_spoil_the_file_leaves_it_as_it_was(
 def test_a_file_is_replaced_whole_or_not_at_all(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The old file is there until a new one, complete and on disk, takes its place."""
+    """The old file remains until the complete new file is on disk."""
     file = key_file(tmp_path, f"{ONE}\n")
 
     def full(descriptor: int) -> None:
@@ -146,7 +147,7 @@ def test_a_file_is_replaced_whole_or_not_at_all(
     assert os.listdir(tmp_path) == ["cluster.key"]
 
 
-def test_a_link_to_the_key_stays_one(tmp_path: Path) -> None:
+def test_symbolic_link_to_the_key_file_is_preserved(tmp_path: Path) -> None:
     (tmp_path / "real").mkdir()
     file = key_file(tmp_path / "real", f"{ONE}\n")
     link = tmp_path / "cluster.key"

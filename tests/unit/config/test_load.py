@@ -1,4 +1,4 @@
-"""What the rest of hamgr takes from a file: values, times, the spec, the digest."""
+"""Parsed values, derived times, the engine's specification and the digest."""
 
 import tomllib
 from ipaddress import ip_address, ip_interface
@@ -62,7 +62,7 @@ def test_durations(text: str, nanoseconds: int, shown: str) -> None:
 
 
 @given(st.integers(0, 86_400_000_000_000))
-def test_a_duration_that_is_shown_reads_the_same(nanoseconds: int) -> None:
+def test_formatted_duration_parses_to_the_same_value(nanoseconds: int) -> None:
     span = TimeSpan(nanoseconds)
     assert TimeSpan.parse(str(span)) == span
 
@@ -83,7 +83,7 @@ def test_servers(text: str, host: str, port: int) -> None:
     assert Server.parse(str(server)) == server
 
 
-def test_a_command_is_split_like_a_shell_does_it_or_taken_as_it_is() -> None:
+def test_command_string_is_split_and_list_is_kept() -> None:
     assert Command.parse("/bin/echo 'a b' c") == ("/bin/echo", "a b", "c")
     assert Command.parse(["/bin/sh", "-c", "a && b"]) == ("/bin/sh", "-c", "a && b")
 
@@ -110,7 +110,7 @@ def test_times_that_are_given_are_used() -> None:
     assert times.lease_ttl == 3 * SECOND
 
 
-def test_spec_has_all_that_decisions_depend_on() -> None:
+def test_spec_contains_the_settings_that_the_engine_needs() -> None:
     spec = cluster_spec(
         document(
             ('nodes = ["n1", "n2"]', 'nodes = ["n2", "n1"]'),
@@ -151,7 +151,7 @@ def test_spec_of_a_group_without_addresses_or_monitor() -> None:
     assert spec.groups[0].services[0].monitor_interval == 0
 
 
-def test_nodes_stand_in_natural_order_whatever_the_file_says() -> None:
+def test_nodes_are_sorted_in_natural_order() -> None:
     more = '[node.n10]\naddresses = ["10.0.0.20", "10.1.0.20"]\n[node.n2]'
     assert list(document(("[node.n2]", more)).node) == ["n1", "n2", "n3", "n10"]
 
@@ -184,13 +184,13 @@ def test_the_spelling_does_not_change_digest_or_spec(text: str) -> None:
     assert cluster_spec(same) == cluster_spec(document())
 
 
-def test_every_meaning_has_a_digest_of_its_own() -> None:
+def test_different_configurations_have_different_digests() -> None:
     digests = {digest(document(text=text)) for text in [GOOD, *OTHER]}
     assert len(digests) == len(OTHER) + 1
     assert {len(each) for each in digests} == {16}
 
 
-def test_what_is_shown_is_a_file_of_the_same_meaning() -> None:
+def test_output_with_defaults_parses_to_an_equivalent_configuration() -> None:
     shown = to_tables(document(), defaults=True)
     again = document(text=tomli_w.dumps(shown))
     assert digest(again) == digest(document())
@@ -203,7 +203,7 @@ def test_what_is_shown_is_a_file_of_the_same_meaning() -> None:
     }
 
 
-def test_load_returns_the_document_or_raises_all_faults(tmp_path: Path) -> None:
+def test_load_returns_the_configuration_or_raises_all_errors(tmp_path: Path) -> None:
     file = tmp_path / "hamgr.toml"
     file.write_text(GOOD)
     assert load(file) == document()
@@ -216,7 +216,7 @@ def test_load_returns_the_document_or_raises_all_faults(tmp_path: Path) -> None:
     )
 
 
-def test_a_file_that_is_not_there_or_not_text_is_a_fault(tmp_path: Path) -> None:
+def test_missing_or_binary_file_is_an_error(tmp_path: Path) -> None:
     assert only(read(tmp_path / "none")) == (None, "cannot be read: No such file or directory")
     assert only(read(tmp_path)) == (None, "cannot be read: Is a directory")
     file = tmp_path / "latin"
@@ -227,7 +227,7 @@ def test_a_file_that_is_not_there_or_not_text_is_a_fault(tmp_path: Path) -> None
 
 
 @pytest.mark.parametrize(
-    ("text", "words"),
+    ("text", "fragment"),
     [
         ("port = " + "1" * 5000, "thousands of digits"),
         ("vips = " + "[" * 20_000 + "]" * 20_000, "far too deep"),
@@ -236,8 +236,8 @@ def test_a_file_that_is_not_there_or_not_text_is_a_fault(tmp_path: Path) -> None
     ],
     ids=["number", "lists", "tables", "name"],
 )
-def test_a_text_that_breaks_the_parser_is_a_fault_too(text: str, words: str) -> None:
-    assert any(words in fault.text for fault in parse(f"{GOOD}\n{text}\n").errors)
+def test_input_that_exceeds_parser_limits_is_an_error(text: str, fragment: str) -> None:
+    assert any(fragment in fault.text for fault in parse(f"{GOOD}\n{text}\n").errors)
 
 
 def only(reading: ParseResult) -> tuple[int | None, str]:
@@ -271,7 +271,7 @@ def only(reading: ParseResult) -> tuple[int | None, str]:
         ]
     ),
 )
-def test_no_value_anywhere_breaks_the_check(value: object, path: tuple[str, ...]) -> None:
+def test_arbitrary_values_never_crash_validation(value: object, path: tuple[str, ...]) -> None:
     tree = tomllib.loads(GOOD)
     table = tree
     for step in path[:-1]:

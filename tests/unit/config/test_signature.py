@@ -1,4 +1,4 @@
-"""A configuration in ZooKeeper counts only if somebody with the cluster's key has put it there."""
+"""A configuration record is valid only if it is signed with a cluster key."""
 
 import pytest
 from msgspec.structs import replace
@@ -12,8 +12,8 @@ CONFIG = sign_config(
 )
 
 
-def test_the_seal_of_either_key_counts() -> None:
-    """While a key is replaced, nodes have two."""
+def test_signature_of_either_key_is_accepted() -> None:
+    """Nodes have two keys during a key rotation."""
     assert has_valid_signature(CONFIG, [KEY]) and has_valid_signature(CONFIG, [OTHER_KEY, KEY])
     assert not has_valid_signature(CONFIG, [OTHER_KEY])
 
@@ -31,5 +31,5 @@ def test_the_seal_of_either_key_counts() -> None:
     ],
     ids=str,
 )
-def test_what_was_changed_since_does_not(changes: dict[str, object]) -> None:
+def test_modified_record_is_rejected(changes: dict[str, object]) -> None:
     assert not has_valid_signature(replace(CONFIG, **changes), [KEY])

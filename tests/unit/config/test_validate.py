@@ -1,4 +1,4 @@
-"""Every fault and warning: its line, its key, and the words that tell what to do."""
+"""Each configuration error and warning: its line, its key and the key part of its message."""
 
 import pytest
 
@@ -20,12 +20,12 @@ N3 = '[node.n3]\naddresses = ["10.0.0.13", "10.1.0.13"]\nwitness = true'
 NAME = 'name = "crm"'
 
 
-def test_the_file_that_all_cases_change_is_right() -> None:
+def test_base_file_is_valid() -> None:
     assert (faults(), warnings()) == ([], [])
 
 
 FORM = [
-    # old, new, line, key, words of the sentence
+    # old text, new text, line, key, part of the message
     (NAME, 'nmae = "crm"', 2, "cluster.nmae", 'unknown key; did you mean "name"?'),
     (
         NAME,
@@ -260,13 +260,15 @@ GROUP = [
 
 
 @pytest.mark.parametrize(
-    ("old", "new", "line", "key", "words"),
+    ("old", "new", "line", "key", "fragment"),
     [*FORM, *SERVER, *NAMES, *TIMES, *NODE, *GROUP],
     ids=lambda value: None if isinstance(value, int) else str(value)[:40],
 )
-def test_fault(old: str, new: str, line: int, key: str, words: str) -> None:
+def test_error_has_location_and_remedy(
+    old: str, new: str, line: int, key: str, fragment: str
+) -> None:
     found = faults((old, new))
-    matching = [fault for fault in found if fault[:2] == (line, key) and words in fault[2]]
+    matching = [fault for fault in found if fault[:2] == (line, key) and fragment in fault[2]]
     assert matching, f"not among {found}"
     assert reading((old, new)).document is None
 
@@ -275,11 +277,11 @@ def test_fault(old: str, new: str, line: int, key: str, words: str) -> None:
     ("old", "new", "key"),
     [(case[0], case[1], case[3]) for case in [*SERVER, *NAMES, *TIMES, *NODE, *GROUP]],
 )
-def test_one_mistake_is_one_fault(old: str, new: str, key: str) -> None:
+def test_one_mistake_gives_one_error(old: str, new: str, key: str) -> None:
     assert [fault[1] for fault in faults((old, new))] == [key]
 
 
-def test_nodes_that_all_live_on_one_machine_may_be_on_loopback() -> None:
+def test_ring_may_use_loopback_for_all_nodes() -> None:
     text = GOOD.replace("10.1.0.", "127.1.0.")
     assert parse(text).errors == ()
 
@@ -336,15 +338,15 @@ WARNINGS = [
 ]
 
 
-@pytest.mark.parametrize(("old", "new", "line", "key", "words"), WARNINGS)
-def test_warning(old: str, new: str, line: int, key: str, words: str) -> None:
+@pytest.mark.parametrize(("old", "new", "line", "key", "fragment"), WARNINGS)
+def test_warning(old: str, new: str, line: int, key: str, fragment: str) -> None:
     found = warnings((old, new))
     assert [fault[:2] for fault in found] == [(line, key)]
-    assert words in found[0][2]
+    assert fragment in found[0][2]
     assert reading((old, new)).document is not None, "a warning does not fail"
 
 
-def test_an_interface_that_is_named_needs_no_address_in_the_subnet() -> None:
+def test_vip_with_explicit_interface_needs_no_address_in_its_subnet() -> None:
     assert warnings((VIPS, 'vips = [{ address = "10.9.0.1/24", interface = "eth0" }]')) == []
 
 
@@ -353,13 +355,13 @@ def test_an_interface_that_is_named_needs_no_address_in_the_subnet() -> None:
     [[(STOP_WITHIN, 'stop_within = "30s"')], [(STOP_WITHIN, ""), (PROMOTE, ""), (DEMOTE, "")]],
     ids=["a time", "nothing to stop"],
 )
-def test_what_is_said_of_stopping_or_need_not_be_is_no_warning(
+def test_stop_within_warning_is_omitted_if_set_or_unnecessary(
     changes: list[tuple[str, str]],
 ) -> None:
     assert warnings(*changes) == []
 
 
-def test_hosts_of_the_smallest_subnets_are_hosts() -> None:
+def test_all_addresses_of_point_to_point_subnets_are_valid_vips() -> None:
     for vip in ("10.0.0.100/32", "10.0.0.100/31", "2001:db8::/127", "2001:db8::/128"):
         entry = f'vips = [{{ address = "{vip}", interface = "eth0" }}]'
         assert faults((VIPS, entry)) == [], vip
@@ -377,11 +379,11 @@ def test_no_group_is_a_warning() -> None:
     assert "nothing is guarded" in warning.text
 
 
-def test_at_most_seven_vote() -> None:
-    def nodes(count: int, silent: int) -> str:
+def test_at_most_seven_voters_are_allowed() -> None:
+    def nodes(count: int, non_voters: int) -> str:
         return "".join(
             f'[node.m{at}]\naddresses = ["10.0.0.{at + 50}", "10.1.0.{at + 50}"]\n'
-            + ("voter = false\n" if at < silent else "")
+            + ("voter = false\n" if at < non_voters else "")
             for at in range(count)
         )
 
@@ -424,13 +426,13 @@ def test_two_groups_cannot_have_one_vip() -> None:
     assert "a VIP of group b already" in fault.text
 
 
-def test_all_faults_are_found_at_once_and_in_the_order_of_the_file() -> None:
-    mistakes = [SERVER[0], TIMES[2], NODE[4], GROUP[0]]
-    found = faults(*((case[0], case[1]) for case in mistakes))
-    assert [fault[1] for fault in found] == [case[3] for case in mistakes]
+def test_all_errors_are_reported_in_file_order() -> None:
+    cases = [SERVER[0], TIMES[2], NODE[4], GROUP[0]]
+    found = faults(*((case[0], case[1]) for case in cases))
+    assert [fault[1] for fault in found] == [case[3] for case in cases]
 
 
-def test_an_empty_file_says_what_is_needed() -> None:
+def test_empty_file_reports_the_required_keys() -> None:
     found = parse("").errors
     assert [(fault.line, fault.key) for fault in found] == [
         (None, "cluster.name"),
@@ -440,7 +442,7 @@ def test_an_empty_file_says_what_is_needed() -> None:
     ]
 
 
-def test_a_misspelt_key_is_checked_as_what_was_meant() -> None:
+def test_misspelled_key_is_checked_as_the_suggested_key() -> None:
     found = faults(("witness = true", "witnes = true"), (NODES, 'nodes = ["n1", "n3"]'))
     assert [fault[1] for fault in found] == ["node.n3.witnes", "group.crm.nodes[1]"]
 
@@ -522,16 +524,16 @@ service = [
 
 
 @pytest.mark.parametrize(
-    ("old", "new", "told"),
+    ("old", "new", "expected"),
     PLACES,
     ids=["vips", "nodes", "servers", "addresses", "services", "four bad ones before"],
 )
-def test_what_is_rejected_in_a_list_moves_and_hides_nothing_after_it(
-    old: str, new: str, told: list[tuple[int, str]]
+def test_rejected_list_item_does_not_affect_later_items(
+    old: str, new: str, expected: list[tuple[int, str]]
 ) -> None:
     text = changed((old, new)) if old != STOP_WITHIN else without_services(changed((old, new)))
     found = [(fault.line, fault.key) for fault in parse(text).errors]
-    assert sorted(found) == sorted(told)
+    assert sorted(found) == sorted(expected)
 
 
 @pytest.mark.parametrize(
@@ -556,7 +558,7 @@ def test_what_is_rejected_in_a_list_moves_and_hides_nothing_after_it(
     ],
     ids=["no interval", "no detection", "no port", "no address"],
 )
-def test_a_fault_is_told_whose_own_values_can_be_read(
+def test_error_is_reported_if_its_own_inputs_are_valid(
     changes: tuple[str, str], keys: list[str]
 ) -> None:
     assert [fault[1] for fault in faults(changes)] == keys
@@ -573,7 +575,7 @@ def test_a_fault_is_told_whose_own_values_can_be_read(
         (MONITOR, 'monitor = "/bin/a"', "write monitor = { ... } with its keys in it"),
     ],
 )
-def test_the_table_to_write_is_toml(old: str, new: str, remedy: str) -> None:
+def test_suggested_table_syntax_is_valid_toml(old: str, new: str, remedy: str) -> None:
     assert remedy in " ".join(fault[2] for fault in faults((old, new)))
 
 
@@ -588,12 +590,12 @@ def test_the_table_to_write_is_toml(old: str, new: str, remedy: str) -> None:
         ("2181", "write zookeeper = [...]"),
     ],
 )
-def test_a_lone_value_is_told_as_the_list_that_it_should_be(value: str, remedy: str) -> None:
+def test_single_value_gets_a_suggested_list(value: str, remedy: str) -> None:
     ((_, key, text),) = faults((SERVERS, f"zookeeper = {value}"))
     assert key == "cluster.zookeeper" and text.endswith(remedy)
 
 
-def test_what_groups_want_is_told_along_with_all_else() -> None:
+def test_placement_errors_are_reported_with_other_errors() -> None:
     found = faults(
         (SERVERS, "zookeeper = 1"),
         (NODES, NODES + '\nfailback = "5m"\ncolocate_with = ["db"]\nfencing = "no"'),
@@ -617,6 +619,6 @@ def test_what_groups_want_is_told_along_with_all_else() -> None:
         ('lifetime = "2s"', 'lifetime = 9\nrenew_interval = "3s"'),
     ],
 )
-def test_what_rests_on_a_value_that_cannot_be_used_is_not_said(changes: tuple[str, str]) -> None:
+def test_checks_that_depend_on_an_invalid_value_are_skipped(changes: tuple[str, str]) -> None:
     assert len(faults(changes)) == 1
     assert warnings(changes) == []
