@@ -1,4 +1,4 @@
-"""What `hamgr simulate` says, as text and as JSON: pure functions."""
+"""Renders the result of `hamgr simulate` as text or JSON."""
 
 from collections.abc import Iterator
 from typing import Any
@@ -12,34 +12,39 @@ from hamgr.simulation.initial_state import Present
 from hamgr.simulation.prediction import Fate, Foresight, Happening, Round
 from hamgr.status.formatting import format_duration
 
-SCHEMA = 1
+SCHEMA = 2
 EXIT = {"stays": 0, "moves": 1, "down": 2, "unknown": 3}
-"""Exit status by verdict."""
+"""The exit status for each overall result."""
 
 
 def shown(present: Present, foresight: Foresight, width: int | None) -> str:
-    """Return the whole answer, ending with a newline."""
+    """Return the complete text output, wrapped to `width` and ending with a newline."""
     parts = [_beginning(present, foresight, width)]
     parts += [
-        _round(number, one, width) for number, one in enumerate(foresight.rounds) if one.happenings
+        _round(number, stage, width)
+        for number, stage in enumerate(foresight.rounds)
+        if stage.happenings
     ]
     if foresight.fates:
         parts.append(
             table(
-                ("GROUP", "BEFORE", "AFTER", "DARK", "HEIR"),
+                ("GROUP", "BEFORE", "AFTER", "DOWNTIME", "SUCCESSOR"),
                 [_row(fate) for fate in foresight.fates],
             )
         )
     if foresight.assumptions:
         parts.append(
             "\n".join(
-                ["assumed:", *(wrap(f"  {one}", width, "    ") for one in foresight.assumptions)]
+                [
+                    "assumptions:",
+                    *(wrap(f"  {text}", width, "    ") for text in foresight.assumptions),
+                ]
             )
         )
     parts.append(
         "\n".join(
             [
-                f"{foresight.verdict}:",
+                f"result: {foresight.verdict}",
                 *(wrap(f"  {line}", width, "    ") for line in _verdict(foresight)),
             ]
         )
@@ -50,77 +55,70 @@ def shown(present: Present, foresight: Foresight, width: int | None) -> str:
 def _beginning(present: Present, foresight: Foresight, width: int | None) -> str:
     nodes = [node.name for node in present.spec.nodes]
     down = [name for name in nodes if name not in present.up]
-    lines = [f"cluster {present.cluster} at {present.at}, by {present.asked}"]
-    words = [f"up: {', '.join(present.up) or 'nobody'}"]
+    lines = [f"cluster {present.cluster} at {present.at}, as reported by {present.asked}"]
+    words = [f"up: {', '.join(present.up) or 'none'}"]
     words += [f"down: {', '.join(down)}"] if down else []
     words += [f"in standby: {', '.join(present.plan.standby)}"] if present.plan.standby else []
-    words.append(f"ZooKeeper {'serves' if present.zookeeper else 'does not serve'}")
+    words.append(f"ZooKeeper is {'available' if present.zookeeper else 'unavailable'}")
     lines.append(wrap("; ".join(words), width))
     lines += [
         wrap(f"{group.name}: {_now(present, group.name)}", width) for group in present.spec.groups
     ]
     lines += [
-        wrap(f"{one.node} cannot run {one.group}: {one.reason or 'unfit'}", width)
-        for one in present.unfit
+        wrap(f"{entry.node} cannot run {entry.group}: {entry.reason or 'not eligible'}", width)
+        for entry in present.unfit
     ]
     if foresight.differences:
-        lines.append("this state could not be reproduced, so what follows may not come so:")
-        lines += [wrap(f"  {one}", width, "    ") for one in foresight.differences]
+        lines.append("this state could not be reproduced, so the prediction may be wrong:")
+        lines += [wrap(f"  {text}", width, "    ") for text in foresight.differences]
     return "\n".join(lines)
 
 
 def _now(present: Present, name: str) -> str:
     planned = present.plan.groups.get(name) or GroupPlan()
     active = " and ".join(present.active.get(name, ()))
-    words = [f"active on {active}" if active else "active nowhere"]
+    words = [f"active on {active}" if active else "not active"]
     if (spec := present.spec.group(name)) is not None and not spec.clone:
-        words.append(
-            f"heir {planned.successor.node}" if planned.successor is not None else "no heir"
-        )
+        words.append(f"successor {planned.successor.node}" if planned.successor else "no successor")
     if planned.maintenance is not Maintenance.OFF:
         words.append("in maintenance")
     return ", ".join(words)
 
 
-def _round(number: int, one: Round, width: int | None) -> str:
-    head = f"{'then, ' if number else ''}if {_what(one.happenings)}:"
+def _round(number: int, stage: Round, width: int | None) -> str:
+    head = f"{'then, ' if number else ''}if {_what(stage.happenings)}:"
     rows = [
         (
             f"  {step.at / SECOND:8.3f} s",
             ", ".join(step.nodes) or "-",
             _said(step.group, step.kind, step.text),
         )
-        for step in one.steps
+        for step in stage.steps
     ]
     return "\n".join([wrap(head, width), *table(("", "", ""), rows, width).splitlines()[1:]])
 
 
 def _said(group: str, kind: str, text: str) -> str:
-    return f"{group}: {text}" if group and kind not in ("dark", "served") else text
+    return f"{group}: {text}" if group and kind not in ("down", "served") else text
 
 
 def _what(happenings: tuple[Happening, ...]) -> str:
-    return ", and ".join(one.text for one in happenings)
+    return ", and ".join(event.text for event in happenings)
 
 
 def _row(fate: Fate) -> tuple[str, ...]:
-    dark = (
-        "never"
-        if not fate.dark and fate.before and fate.after
-        else (format_duration(fate.dark / SECOND) if fate.after else "stays dark")
-    )
-    return (
-        fate.name,
-        fate.before or "nowhere",
-        fate.after or "nowhere",
-        dark,
-        fate.successor or "-",
-    )
+    if not fate.after:
+        downtime = "stays down"
+    elif fate.before and not fate.dark:
+        downtime = "none"
+    else:
+        downtime = format_duration(fate.dark / SECOND)
+    return (fate.name, fate.before or "-", fate.after or "-", downtime, fate.successor or "-")
 
 
 def _verdict(foresight: Foresight) -> Iterator[str]:
     if foresight.broken:
-        yield f"the simulation broke off, which is a bug of hamgr: {foresight.broken}"
+        yield f"the simulation was aborted by a bug in hamgr: {foresight.broken}"
     if foresight.differences:
         yield "the live state could not be reproduced"
     for fate in foresight.fates:
@@ -130,38 +128,38 @@ def _verdict(foresight: Foresight) -> Iterator[str]:
 def _sentence(fate: Fate) -> str:
     if not fate.after:
         return f"{fate.name} stays down: {fate.reason}"
-    successor = "" if fate.successor or fate.clone else ", and has no heir then"
+    warning = "" if fate.successor or fate.clone else "; it then has no successor"
     if fate.stays:
-        return f"{fate.name} stays on {fate.after}{successor}"
-    dark = f", dark for {format_duration(fate.dark / SECOND)}"
-    if fate.before == fate.after:
-        return f"{fate.name} comes back on {fate.after}{dark}{successor}"
+        return f"{fate.name} stays on {fate.after}{warning}"
     if not fate.before:
-        return f"{fate.name} comes up on {fate.after}{successor}"
-    return f"{fate.name} moves from {fate.before} to {fate.after}{dark if fate.dark else ''}{successor}"
+        return f"{fate.name} starts on {fate.after}{warning}"
+    downtime = f" with {format_duration(fate.dark / SECOND)} of downtime" if fate.dark else ""
+    if fate.before == fate.after:
+        return f"{fate.name} restarts on {fate.after}{downtime}{warning}"
+    return f"{fate.name} moves from {fate.before} to {fate.after}{downtime}{warning}"
 
 
 def as_json(present: Present, foresight: Foresight) -> str:
-    """Return the answer as one JSON object."""
+    """Return the prediction as one line of JSON."""
     return msgspec.json.encode(
         {
             "schema": SCHEMA,
             "cluster": present.cluster,
-            "asked": present.asked,
+            "source": present.asked,
             "at": present.at,
-            "verdict": foresight.verdict,
+            "result": foresight.verdict,
             "differences": foresight.differences,
-            "rounds": [_round_as_json(one) for one in foresight.rounds],
+            "stages": [_round_as_json(stage) for stage in foresight.rounds],
             "groups": [_fate_as_json(fate) for fate in foresight.fates],
             "assumptions": foresight.assumptions,
-            "broken": foresight.broken,
+            "error": foresight.broken,
         }
     ).decode()
 
 
-def _round_as_json(one: Round) -> dict[str, Any]:
+def _round_as_json(stage: Round) -> dict[str, Any]:
     return {
-        "happenings": [{"kind": what.kind, "node": what.node} for what in one.happenings],
+        "events": [{"kind": event.kind, "node": event.node} for event in stage.happenings],
         "steps": [
             {
                 "ms": round(step.at / MILLISECOND, 1),
@@ -170,7 +168,7 @@ def _round_as_json(one: Round) -> dict[str, Any]:
                 "kind": step.kind,
                 "text": step.text,
             }
-            for step in one.steps
+            for step in stage.steps
         ],
     }
 
@@ -181,6 +179,6 @@ def _fate_as_json(fate: Fate) -> dict[str, Any]:
         "before": fate.before,
         "after": fate.after,
         "successor": fate.successor,
-        "dark_ms": round(fate.dark / MILLISECOND, 1),
+        "downtime_ms": round(fate.dark / MILLISECOND, 1),
         "reason": fate.reason,
     }

@@ -1,4 +1,4 @@
-"""`hamgr simulate`: what would happen to the cluster, from its present state on."""
+"""The `hamgr simulate` command, which predicts the cluster's reaction to failures."""
 
 import sys
 from collections.abc import Callable
@@ -21,10 +21,10 @@ CANNOT_TELL = prediction.EXIT["unknown"]
 
 
 class InOrder(click.Command):
-    """A command that knows the order in which its options were given, each as often as it was."""
+    """A command that records the order of its repeatable options, which click discards."""
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
-        """Parse, and keep the order in the context."""
+        """Parse the arguments and store (option, value) pairs in order in `ctx.meta`."""
         if not ctx.resilient_parsing:
             values, _, order = self.make_parser(ctx).parse_args(args=list(args))
             left = {name: iter(value) for name, value in values.items() if isinstance(value, list)}
@@ -41,27 +41,27 @@ def _happens(name: str, help: str, **more: Any) -> Callable[[Command], Command]:
 
 
 @click.command(cls=InOrder)
-@_happens("crash", "NODE loses its power.", metavar="NODE")
-@_happens("isolate", "NODE is cut off from everybody.", metavar="NODE")
-@_happens("stop", "NODE's agent is stopped in order, as by a reboot.", metavar="NODE")
-@_happens("standby", "An operator puts NODE into standby.", metavar="NODE")
-@_happens("zookeeper-down", "All servers of ZooKeeper stop.", is_flag=True)
-@_happens(THEN, "What follows happens when the cluster has come to rest.", is_flag=True)
+@_happens("crash", "Simulate a power failure of NODE.", metavar="NODE")
+@_happens("isolate", "Simulate NODE losing all network connectivity.", metavar="NODE")
+@_happens("stop", "Simulate a clean shutdown of the agent on NODE.", metavar="NODE")
+@_happens("standby", "Simulate putting NODE into standby.", metavar="NODE")
+@_happens("zookeeper-down", "Simulate an outage of all ZooKeeper servers.", is_flag=True)
+@_happens(THEN, "Let the cluster settle before the events that follow.", is_flag=True)
 @click.option(
     "--from",
     "source",
     type=click.Path(path_type=Path),
     metavar="FILE",
-    help="Begin with the state that was saved in FILE.",
+    help="Start from the state saved in FILE instead of the live cluster.",
 )
 @click.option(
     "--save",
     "target",
     type=click.Path(path_type=Path),
     metavar="FILE",
-    help="Keep the state that it begins with in FILE.",
+    help="Save the initial state to FILE.",
 )
-@click.option("--json", "as_json", is_flag=True, help="Print JSON (schema 1), one line.")
+@click.option("--json", "as_json", is_flag=True, help="Print one line of JSON (schema 2).")
 @config_option()
 @run_dir_option
 @click.pass_context
@@ -73,16 +73,15 @@ def simulate(
     config: Path,
     run_dir: Path,
 ) -> None:
-    """Show what would happen if something broke now: step by step, with times, and why.
+    """Predict how the cluster would react to failures, step by step.
 
-    Nothing is touched. The agent on this node is asked for the present state, or ZooKeeper when
-    it is down; then a cluster of the same engines, in the same state, meets what the options say:
-    at once, in the order given, and what comes after --then when it has come to rest.
+    The command does not change the cluster. It reads the current state from the local agent, or
+    from ZooKeeper if the agent is down, and runs the real engine in a simulated copy of the
+    cluster. Events occur simultaneously unless they are separated by --then.
 
-    Exit status: 0 every group stays where it is, and is never dark; 1 some group moves or is dark,
-    and all are active afterwards; 2 some group is active nowhere afterwards; 3 it cannot be told:
-    nobody answers, FILE cannot be used, or the state could not be reproduced. With --save and
-    nothing that happens: 0 it is saved, 3 it is not.
+    Exit status: 0 if every group stays on its node without downtime; 1 if a group moves or has
+    downtime, but all are active at the end; 2 if a group is down at the end; 3 if the state cannot
+    be read or reproduced. With --save and no events: 0 if the state was saved, otherwise 3.
     """
     rounds = _rounds(ctx.meta[__name__])
     try:
@@ -90,11 +89,11 @@ def simulate(
         if target is not None:
             save(present, target)
     except CannotTell as error:
-        click.echo(printable(f"cannot tell: {error}"), err=True)
+        click.echo(printable(f"cannot simulate: {error}"), err=True)
         sys.exit(CANNOT_TELL)
     _check(rounds, present)
     if target is not None and rounds == [[]]:
-        click.echo(printable(f"the state by {present.asked} is in {target}"), err=as_json)
+        click.echo(printable(f"saved the state from {present.asked} to {target}"), err=as_json)
         return
     foresight = foresee(present, rounds)
     click.echo(
@@ -114,15 +113,15 @@ def _rounds(given: list[tuple[str, Any]]) -> list[list[Happening]]:
             node = value if isinstance(value, str) else ""
             rounds[-1].append(Happening(kind=name.replace("_", "-"), node=node))
     if len(rounds) > 1 and not all(rounds):
-        raise click.UsageError("--then stands between two things that happen")
+        raise click.UsageError("--then must be preceded and followed by an event, such as --crash")
     return rounds
 
 
 def _check(rounds: list[list[Happening]], present: Present) -> None:
     nodes = [node.name for node in present.spec.nodes]
-    for happenings in rounds:
-        for one in happenings:
-            if one.node and one.node not in nodes:
+    for events in rounds:
+        for event in events:
+            if event.node and event.node not in nodes:
                 raise click.UsageError(
-                    f"--{one.kind}: there is no node {one.node}; the nodes are {', '.join(nodes)}"
+                    f"--{event.kind}: unknown node {event.node}; the nodes are {', '.join(nodes)}"
                 )

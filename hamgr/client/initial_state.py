@@ -1,4 +1,4 @@
-"""Takes a cluster's present state for `hamgr simulate`: from the agent, ZooKeeper, or a file."""
+"""Reads the initial state for `hamgr simulate` from the agent, ZooKeeper or a saved file."""
 
 import time
 from collections.abc import Iterator
@@ -24,21 +24,24 @@ from hamgr.status import build as from_records
 from hamgr.status.model import ClusterStatus
 
 SERVERS = 3
-"""Of ZooKeeper, where the configuration does not tell."""
+"""The number of ZooKeeper servers to assume if the configuration cannot be parsed."""
 
 
 class CannotTell(Exception):
-    """There is no state to begin with; the message says why, and what to do."""
+    """The initial state cannot be read or saved. The message is meant for the operator."""
 
 
 class _Own(msgspec.Struct):
-    """The part of the agent's answer to `configuration` that is needed."""
+    """The required part of the agent's reply to the `configuration` request."""
 
     own: ConfigRecord
 
 
 def take(run_dir: Path, config: Path) -> Present:
-    """Return the state of the live cluster. Raises CannotTell."""
+    """Return the state of the live cluster, from the agent or else from ZooKeeper.
+
+    Raises `StateUnavailable` if neither can provide it.
+    """
     try:
         status = agent.status(run_dir)
         own = decode(call(run_dir, {"do": "configuration"}), _Own).own
@@ -50,8 +53,8 @@ def take(run_dir: Path, config: Path) -> Present:
     if snapshot is None or snapshot.plan is None:
         reason = status.process.reason or "it has not read the plan yet"
         raise CannotTell(
-            f"the agent on {status.node} cannot tell the cluster's state: {reason}; ask "
-            "on another node"
+            f"the agent on {status.node} does not know the cluster state: {reason}; "
+            "run the command on another node"
         )
     return _present(
         build.status_from_agent(status, {}),
@@ -71,7 +74,7 @@ def _from_zookeeper(reason: str, config: Path) -> Present:
     try:
         document = load(config)
     except ConfigError as error:
-        raise CannotTell(f"{reason}; ZooKeeper cannot be asked: {error}") from None
+        raise CannotTell(f"{reason}; cannot query ZooKeeper either: {error}") from None
     from hamgr.client import zookeeper as direct
 
     try:
@@ -80,8 +83,8 @@ def _from_zookeeper(reason: str, config: Path) -> Present:
         raise CannotTell(f"{reason}; {error}") from None
     if records.plan is None:
         raise CannotTell(
-            f"{reason}; ZooKeeper has no plan of the cluster"
-            + "".join(f"; {one}" for one in records.unreadable)
+            f"{reason}; ZooKeeper has no plan for this cluster"
+            + "".join(f"; {problem}" for problem in records.unreadable)
         )
     applied = parse(records.config.document).document if records.config is not None else None
     document = applied or document
@@ -104,8 +107,8 @@ def _from_zookeeper(reason: str, config: Path) -> Present:
         records.members,
         zookeeper=True,
         document=document,
-        asked=f"ZooKeeper, since {reason}",
-        notes=("failed services and lost links are not known without an agent",),
+        asked=f"ZooKeeper ({reason})",
+        notes=("service and link failures are ignored, because only an agent reports them",),
     )
 
 
@@ -122,10 +125,10 @@ def _present(
     took: tuple[Took, ...] = (),
     notes: tuple[str, ...] = (),
 ) -> Present:
-    """Return the state; where it says more than can be simulated, that is a note."""
-    more = [f"asked for and not done yet, and not simulated: {one}" for one in survey.requests]
+    """Build the initial state, adding a note for each condition that is not simulated."""
+    more = [f"a pending request is not simulated: {request}" for request in survey.requests]
     if plan.voters.outgoing or plan.voters.pending:
-        more.append("a change of the voters is under way, and not simulated to its end")
+        more.append("a change of the voter set is in progress; its completion is not simulated")
     return Present(
         schema=SCHEMA,
         cluster=spec.name,
@@ -163,33 +166,37 @@ def _unfit(status: AgentStatus, snapshot: Snapshot) -> Iterator[Unfit]:
                     group=word.group,
                     node=peer.node,
                     failed=word.failed,
-                    reason=word.reason or "by its own word",
+                    reason=word.reason or "it reports that it is not eligible",
                 )
 
 
 def _took(status: AgentStatus) -> Iterator[Took]:
-    """Yield what the actions of services took, by this node's flight recorder."""
+    """Yield the last duration of each promote and demote action in the local flight recorder."""
     from hamgr.agent.recorder import read
 
-    begun: dict[int, int] = {}
-    found: dict[tuple[str, str, str], Took] = {}
+    started_at: dict[int, int] = {}
+    durations: dict[tuple[str, str, str], Took] = {}
     names = {
         (group.name, service.name) for group in status.spec.groups for service in group.services
     }
     try:
         for entry in read(Path(status.process.state_dir), about=b"mote") if names else ():
-            said = entry.fields
-            if entry.event == "ServiceAnswered" and said.get("ok") and said["run"] in begun:
-                key = said["group"], said["service"], said["action"]
+            fields = entry.fields
+            if (
+                entry.event == "ServiceAnswered"
+                and fields.get("ok")
+                and fields["run"] in started_at
+            ):
+                key = fields["group"], fields["service"], fields["action"]
                 if key[:2] in names and key[2] in ("promote", "demote"):
-                    took = (entry.at - begun[said["run"]]) // MILLISECOND
-                    found[key] = Took(group=key[0], service=key[1], action=key[2], ms=took)
-            begun |= {
+                    took = (entry.at - started_at[fields["run"]]) // MILLISECOND
+                    durations[key] = Took(group=key[0], service=key[1], action=key[2], ms=took)
+            started_at |= {
                 effect["run"]: entry.at for name, effect in entry.effects if name == "RunService"
             }
     except (OSError, LookupError):
-        return  # it is a help, not more: what is not measured is assumed, and that is said
-    yield from found.values()
+        return  # measurements are optional; the output lists the assumed durations
+    yield from durations.values()
 
 
 def _notes(status: AgentStatus, snapshot: Snapshot) -> Iterator[str]:
@@ -197,33 +204,34 @@ def _notes(status: AgentStatus, snapshot: Snapshot) -> Iterator[str]:
         for service in group.services:
             if count := service.failures:
                 yield (
-                    f"{service.name} of {group.name} has failed {count} time{'s'[count == 1 :]} "
-                    f"lately on {status.node}, which counts only when it fails again"
+                    f"{service.name} of {group.name} has {count} recent "
+                    f"{'failure' if count == 1 else 'failures'} on {status.node}; "
+                    "no further failure is simulated"
                 )
 
 
 def save(present: Present, file: Path) -> None:
-    """Keep it in a file. Raises CannotTell."""
+    """Write the state to a JSON file. Raises `StateUnavailable` if that fails."""
     try:
         file.write_bytes(msgspec.json.format(msgspec.json.encode(present), indent=2) + b"\n")
     except OSError as error:
-        raise CannotTell(f"{file} cannot be written: {error.strerror}") from None
+        raise CannotTell(f"cannot write {file}: {error.strerror}") from None
 
 
 def load_saved(file: Path) -> Present:
-    """Return what was kept. Raises CannotTell with the file, the key and the remedy."""
+    """Return the state saved in a file. Raises `StateUnavailable` if the file is unusable."""
     try:
         text = file.read_bytes()
         schema = msgspec.json.decode(text, type=_Head).schema
         if schema != SCHEMA:
             raise CannotTell(
-                f"{file}: schema is {schema}, and this hamgr reads {SCHEMA}: use the "
-                "version that saved it, or save it anew"
+                f"{file} has schema {schema}, but this version of hamgr reads schema {SCHEMA}; "
+                "save the state again or use the version that wrote the file"
             )
         present = msgspec.json.decode(text, type=Present)
         wrong = next(_wrong(present), "")
     except OSError as error:
-        raise CannotTell(f"{file} cannot be read: {error.strerror}") from None
+        raise CannotTell(f"cannot read {file}: {error.strerror}") from None
     except msgspec.MsgspecError as error:
         raise CannotTell(_unusable(file, str(error))) from None
     if wrong:
@@ -232,25 +240,26 @@ def load_saved(file: Path) -> Present:
 
 
 class _Head(msgspec.Struct):
-    """What is read first: fields of another schema may mean anything."""
+    """The schema number, which is decoded first because it determines the other fields."""
 
     schema: int
 
 
 def _unusable(file: Path, reason: str) -> str:
     return (
-        f"{file} is not a saved state: {reason.replace('`$.', '`').replace('`$`', 'the top')}; "
-        "mend it, or make another with hamgr simulate --save FILE"
+        f"{file} is not a valid saved state: "
+        f"{reason.replace('`$.', '`').replace('`$`', 'the top level')}; "
+        "correct it, or create a new one with `hamgr simulate --save FILE`"
     )
 
 
 def _wrong(present: Present) -> Iterator[str]:
-    """Yield what does not fit together, by its key."""
+    """Yield a message for each inconsistency in a saved state, naming the key."""
     nodes = [node.name for node in present.spec.nodes]
     named = [
         ("up", present.up),
         ("plan.voters.names", present.plan.voters.names),
-        *((f"active.{name}", those) for name, those in present.active.items()),
+        *((f"active.{name}", names) for name, names in present.active.items()),
         *((f"spec.groups, nodes of {group.name}", group.nodes) for group in present.spec.groups),
         *(
             (f"plan.groups.{name}", tuple(right.node for right in group.grants))
@@ -259,23 +268,23 @@ def _wrong(present: Present) -> Iterator[str]:
         ("servers", tuple(host for host in present.servers if host)),
     ]
     yield from (
-        f"`{key}` names {node}, which is not among `spec.nodes`"
-        for key, those in named
-        for node in those
+        f"`{key}` names {node}, which is not in `spec.nodes`"
+        for key, names in named
+        for node in names
         if node not in nodes
     )
     yield from (
-        f"`plan.times.{name}`: {what}" for name, what in timing_violations(present.plan.times)
+        f"`plan.times.{name}`: {problem}" for name, problem in timing_violations(present.plan.times)
     )
-    for key, those in (
+    for key, names in (
         ("spec.nodes", nodes),
         ("plan.voters.names", present.plan.voters.names),
         ("servers", present.servers),
     ):
-        if not those:
+        if not names:
             yield f"`{key}` is empty"
     yield from (
-        f"`took`: {one.action} of {one.service} takes less than nothing"
-        for one in present.took
-        if one.ms < 0
+        f"`durations`: {duration.action} of {duration.service} has a negative duration"
+        for duration in present.took
+        if duration.ms < 0
     )

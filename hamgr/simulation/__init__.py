@@ -1,6 +1,6 @@
-"""Whole clusters of the real engine in virtual time: seeded faults, invariants, readable failures.
+"""Deterministic simulation of whole clusters, running the real engine in virtual time.
 
-A run is a pure function of its scenario. The world below the engines is modelled where real
-split brains come from: an address outlives its process, a switch outlives its agent, an answer
-may be lost after the write took effect, and every node has a clock of its own.
+A run is a pure function of its scenario. The model concentrates on the causes of split brain: a VIP
+outlives the process that added it, the deadman outlives its agent, a ZooKeeper reply can be lost
+after the write was committed, and every host has its own clock. See docs/explanation/simulator.md.
 """

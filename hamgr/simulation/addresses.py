@@ -1,4 +1,4 @@
-"""The address work of an agent process: claims, withdrawals and renewals, on its host's kernel."""
+"""Simulated VIP operations of an agent: add, remove, pin, unpin and renew."""
 
 import random
 from collections.abc import Callable
@@ -16,7 +16,7 @@ WITHDRAWAL_FAILURES = 0.001
 
 
 class AddressWork:
-    """Operations on one group's addresses happen in their order, and die with the process."""
+    """Executes each group's VIP operations in order. Pending operations end with the agent."""
 
     def __init__(
         self,
@@ -38,17 +38,17 @@ class AddressWork:
         scheduler.after(int(rng.random() * RENEWAL), in_process, self._renew)
 
     def claiming(self, group: GroupName) -> bool:
-        """Whether a claim is under way."""
+        """Return whether the group's VIPs are being added."""
         return group in self._claims
 
     def claim(self, group: GroupName, epoch: Epoch, probe: str) -> None:
-        """Put the addresses there."""
+        """Add the group's VIPs after a random delay and post the result."""
         self._claims[group] = epoch
         takes = PROBE_TIME if probe == "before" else NETLINK_TIME
         self._later(group, takes, self._claimed, group, epoch)
 
     def withdraw(self, group: GroupName, epoch: Epoch) -> None:
-        """Take them off; a claim that is under way comes to nothing."""
+        """Remove the group's VIPs. An add operation that is still pending fails."""
         claim = self._claims.pop(group, None)
         if claim is not None:
             self._kernel.recheck(group)
@@ -58,18 +58,18 @@ class AddressWork:
         self._later(group, NETLINK_TIME, self._withdrawn, group, epoch)
 
     def loosen(self, group: GroupName) -> None:
-        """Unlimited lifetime, no renewal."""
+        """Give the group's VIPs an unlimited lifetime and stop renewing them."""
         if group in self._renewed:
             self._renewed.remove(group)
         if self._kernel.has(group):
             self._kernel.add(group, unlimited=True)
 
     def tighten(self, group: GroupName, epoch: Epoch) -> None:
-        """Lifetimes and renewal again, for what is there."""
+        """Limit the lifetime of the group's VIPs and renew them again. Fails if they are absent."""
         self._later(group, NETLINK_TIME, self._tightened, group, epoch)
 
     def end(self) -> None:
-        """The process is gone."""
+        """Discard pending operations and stop renewing, because the incarnation has ended."""
         self._ended = True
         self._claims.clear()
         self._renewed.clear()
@@ -95,9 +95,7 @@ class AddressWork:
         if not ok:
             self._kernel.recheck(group)
         self._post(
-            AddressesAdded(
-                group=group, epoch=epoch, ok=ok, reason="" if ok else "a rival answered the probe"
-            )
+            AddressesAdded(group=group, epoch=epoch, ok=ok, reason="" if ok else "address conflict")
         )
 
     def _withdrawn(self, group: GroupName, epoch: Epoch) -> None:
@@ -120,7 +118,7 @@ class AddressWork:
                 self._renewed.append(group)
         self._post(
             AddressesAdded(
-                group=group, epoch=epoch, ok=ok, reason="" if ok else "the address is not there"
+                group=group, epoch=epoch, ok=ok, reason="" if ok else "the VIP is not present"
             )
         )
 

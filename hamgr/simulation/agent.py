@@ -1,11 +1,11 @@
-"""The agent process: the real engine in a modelled shell, which keeps the shell's contract.
+"""A simulated agent process: the real engine, with its effects executed on a simulated host.
 
-Order at every wake-up: a late loop says so first, then the tick, then what was received.
+As in the real agent, a wake-up delivers `LoopWasLate` first, then the tick, then the queued input.
 """
 
 import random
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from hamgr.model import effects as fx
 from hamgr.model.events import (
@@ -36,18 +36,16 @@ from hamgr.simulation.addresses import AddressWork
 from hamgr.simulation.clock import Action
 from hamgr.simulation.disk import RETRY, DiskWork
 from hamgr.simulation.documents import Following, spec_of
+from hamgr.simulation.environment import AgentHost
 from hamgr.simulation.network import Datagram
 from hamgr.simulation.services import UPWARD
 from hamgr.simulation.session import Session
 from hamgr.simulation.versions import NEWER, as_newer
 
-if TYPE_CHECKING:
-    from hamgr.simulation.host import Host
-
 LATE: Duration = 5 * MILLISECOND
-"""From this lateness on the loop reports itself."""
+"""The delay of a tick above which the agent posts `LoopWasLate`."""
 SOCKET_BUFFER = 200
-"""Datagrams that the kernel keeps for a frozen process."""
+"""The number of datagrams that the kernel queues for a frozen process."""
 ACTIONS = frozenset(
     {
         fx.AddAddresses,
@@ -58,15 +56,15 @@ ACTIONS = frozenset(
         fx.SaveMaintenance,
     }
 )
-"""Effects that touch what a group runs."""
+"""Effects that act on a group's VIPs or services."""
 SPINS_MAX = 300
-"""Ticks in a row that leave the engine's deadline in the past."""
+"""The number of consecutive ticks that may leave the engine's deadline in the past."""
 
 
 class Agent:
-    """One agent process, from its start to its end."""
+    """One agent process. It can run several incarnations, each with a new engine."""
 
-    def __init__(self, host: "Host", rng: random.Random) -> None:
+    def __init__(self, host: AgentHost, rng: random.Random) -> None:
         self.host = host
         self.alive = True
         self.frozen = False
@@ -84,7 +82,7 @@ class Agent:
         self._timer = host.clock.timer(self._tick_due)
         self._due: Instant = 0
         self._spins = 0
-        self._asked: list[int] = []  # serials of deadlines that the switch has yet to confirm
+        self._asked: list[int] = []  # deadline serials that the deadman has yet to confirm
         self._deadline: Instant = 0
         self._armed: list[GroupName] = []
         self._session: Session | None = None
@@ -94,35 +92,35 @@ class Agent:
 
     @property
     def able(self) -> bool:
-        """Whether it would act now."""
+        """Whether the process exists and is not frozen."""
         return self.alive and not self.frozen
 
     def claiming(self, group: GroupName) -> bool:
-        """Whether it is just putting the group's addresses on."""
+        """Return whether the group's VIPs are being added."""
         return self._addresses is not None and self._addresses.claiming(group)
 
     def start(self) -> None:
-        """Take over from a former switch, clean up, and begin a life."""
+        """Replace the previous deadman, clean up, and start the first incarnation."""
         self.host.new_switch()
         self._clean_later()
 
     def stop(self) -> None:
-        """SIGTERM."""
+        """Request a clean shutdown, as SIGTERM does."""
         self._stopping = True
-        self.in_process(self.post, StopRequested(reason="asked to stop"))
+        self.in_process(self.post, StopRequested(reason="shutdown requested"))
 
     def die(self, flush: bool) -> None:
-        """The process is gone; `flush`: the kernel still sends what it had written."""
+        """End the process. With `flush`, ZooKeeper requests already sent may still arrive."""
         self.alive = False
         self._timer.cancel()
         self._end_life(flush)
 
     def freeze(self) -> None:
-        """Stop running."""
+        """Suspend the process, as SIGSTOP does."""
         self.frozen = True
 
     def thaw(self) -> None:
-        """Run again: late tick first, then all that came in the meantime, in order."""
+        """Resume the process: deliver the late tick, then the queued input in order."""
         self.frozen = False
         self._datagrams = 0
         if self.engine is not None:
@@ -132,7 +130,7 @@ class Agent:
             self.in_process(action, *args)
 
     def receive(self, datagram: Datagram, ring: int) -> None:
-        """A datagram lies in the socket."""
+        """Deliver a datagram to the engine, or queue it while the process is frozen."""
         if not self.frozen:
             self.post(HeartbeatReceived(heartbeat=self._read_datagram(datagram), ring=ring))
         elif self._datagrams < SOCKET_BUFFER:
@@ -140,11 +138,15 @@ class Agent:
             self._mailbox.append((self.receive, (datagram, ring)))
 
     def unread(self) -> list[tuple[NodeName, int]]:
-        """Return of whom, and which incarnation, heartbeats lie in the socket."""
-        found = [
+        """Return (sender, incarnation) of each queued heartbeat that is not a reply."""
+        queued = [
             self._read_datagram(args[0]) for action, args in self._mailbox if action == self.receive
         ]
-        return [(one.sender, one.incarnation) for one in found if not one.is_reply]
+        return [
+            (heartbeat.sender, heartbeat.incarnation)
+            for heartbeat in queued
+            if not heartbeat.is_reply
+        ]
 
     def _read_datagram(self, datagram: Datagram) -> Heartbeat:
         if isinstance(datagram, Heartbeat):
@@ -154,21 +156,21 @@ class Agent:
         return heartbeat
 
     def in_process(self, action: Action, *args: Any) -> None:
-        """Run something that needs this process: now, when it is thawed, or never."""
+        """Run an action now, or after `thaw` if the process is frozen. A dead process drops it."""
         if self.frozen:
             self._mailbox.append((action, args))
         elif self.alive:
             action(*args)
 
     def post(self, event: Event) -> None:
-        """Hand an event to the engine and carry out what it wants."""
+        """Pass an event to the engine and execute the resulting effects."""
         if self.engine is not None and self.alive:
             self._handle(event, self.host.clock.now())
 
     def switch_died(self) -> None:
-        """Start another switch, with what the former one knew."""
+        """Start a new deadman and restore the deadline and the armed groups."""
         switch = self.host.new_switch()
-        switch.deadline = self._deadline  # the shared page is the agent's, and still there
+        switch.deadline = self._deadline  # the agent owns the shared page, so it survives
         for group in self._armed:
             switch.arm(group)
         self._feed_switch()
@@ -177,12 +179,12 @@ class Agent:
         engine = self.engine
         if isinstance(event, RecordRead):
             self._following.read(event)
-        watch, host = self._world.watch, self.host
-        watch.seen(host, event)
+        observer, node = self._world.observer, self.host.name
+        observer.on_event(node, event)
         for effect in engine.handle(event, now):
             kind = type(effect)
             if kind in ACTIONS:
-                watch.does(host, effect)
+                observer.on_effect(node, effect)
             self._executors[kind](effect)
             if self.engine is not engine:
                 return
@@ -215,7 +217,7 @@ class Agent:
         if self._rng.random() < 0.02:
             return self._clean_later()
         kept = self.host.disk.maintenance
-        for group in self._world.watch.groups():
+        for group in self._world.group_names():
             if group not in kept:
                 self.host.kernel.remove(group)
                 self.host.services.sweep(group)
@@ -223,7 +225,7 @@ class Agent:
 
     def _begin_life(self) -> None:
         disk = self.host.disk
-        if disk.full:  # no incarnation can be kept, so no life begins
+        if disk.full:  # the incarnation number must be stored before it is used
             self._world.scheduler.after(RETRY, self.in_process, self._begin_life)
             return
         disk.incarnation = self.incarnation = max(disk.incarnation, self._above) + 1
@@ -232,12 +234,12 @@ class Agent:
         }
         world, host = self._world, self.host
         spec = host.installed if disk.document is None else spec_of(disk.document)
-        names = tuple(world.hosts)  # every seat that there is, whatever the file says
+        names = tuple(world.fence_devices)  # every host, including those no longer configured
         self._addresses = AddressWork(
             world.scheduler, self._rng, host.kernel, self.post, self.in_process
         )
         now = host.clock.now()
-        world.watch.reborn(host)
+        world.observer.on_incarnation(host.name)
         self.engine = world.make_engine(
             spec,
             host.name,
@@ -267,14 +269,14 @@ class Agent:
             self.tell_conditions()
 
     def tell_conditions(self) -> None:
-        """Tell the engine whether the interface of its addresses has a carrier."""
+        """Post the carrier state of the VIP interface to the engine, for every group."""
         carrier = self.host.carrier
         reason = "" if carrier else "no carrier"
         for group in self._world.spec.groups:
             self.post(ConditionChanged(group=group.name, ok=carrier, reason=reason))
 
     def _configure(self, spec: ClusterSpec, digest: str) -> None:
-        self._world.note(self.host.name, f"GOES BY configuration {digest}")
+        self._world.note(self.host.name, f"APPLIED configuration {digest}")
         self.post(ConfigurationApplied(spec=spec, digest=digest))
         if not self.host.carrier:
             self.tell_conditions()
@@ -290,7 +292,7 @@ class Agent:
             self._addresses = None
 
     def set_slowness(self, slowness: Duration) -> None:
-        """How much longer messages to and from ZooKeeper may take."""
+        """Set the maximum extra delay of messages to and from ZooKeeper."""
         if self._session is not None:
             self._session.slowness = slowness
 
@@ -319,14 +321,14 @@ class Agent:
         }
 
     def _send(self, effect: fx.SendHeartbeat) -> None:
-        self._world.watch.sent(self.host, effect.heartbeat)
+        self._world.observer.on_heartbeat(self.host.name, effect.heartbeat)
         encodes = self._world.encodes
         datagram = self._wire.encode(effect.heartbeat, effect.to) if encodes else effect.heartbeat
         self._world.network.send(self.host.name, effect.to, datagram)
 
     def _write(self, effect: fx.Write) -> None:
         assert self._session is not None
-        self._world.watch.write_sent(self.host, effect)
+        self._world.observer.on_write(self.host.name, effect)
         self._session.write(as_newer(effect) if self.version >= NEWER else effect)
 
     def _read(self, effect: fx.Read) -> None:
@@ -343,9 +345,9 @@ class Agent:
         def write() -> None:
             self.host.disk.save_maintenance(effect.group, effect.epoch, effect.on)
 
-        life = self.engine
+        engine = self.engine
         self.disk_work.submit(
-            write, lambda: self._post_to(life, MaintenanceSaved(group=effect.group, on=effect.on))
+            write, lambda: self._post_to(engine, MaintenanceSaved(group=effect.group, on=effect.on))
         )
 
     def _set_deadline(self, effect: fx.SetDeadline) -> None:
@@ -354,18 +356,18 @@ class Agent:
         self._feed_switch()
 
     def _feed_switch(self) -> None:
-        asked = tuple(self._asked)  # also of a switch that died before it confirmed them
+        asked = tuple(self._asked)  # includes serials that a dead deadman never confirmed
         if self.host.switch is not None:
             self.host.switch.set_deadline(self._deadline, lambda: self._confirmed(asked))
 
     def _confirmed(self, serials: tuple[int, ...]) -> None:
-        for serial in [one for one in serials if one in self._asked]:
+        for serial in [serial for serial in serials if serial in self._asked]:
             self._asked.remove(serial)
             self._later(100 * MICROSECOND, DeadlineSet(serial=serial))
 
     def _arm(self, effect: fx.ArmDeadman) -> None:
         assert self._deadline > self.host.clock.now(), (
-            f"{effect.group} armed, but the switch knows of no lease: it acts at once"
+            f"{effect.group} was armed without a valid deadline, so the deadman would fire at once"
         )
         if effect.group not in self._armed:
             self._armed.append(effect.group)
@@ -380,14 +382,14 @@ class Agent:
 
     def _claim(self, effect: fx.AddAddresses) -> None:
         assert self._addresses is not None
-        assert effect.group in self._armed, f"{effect.group} claimed, but the switch is not armed"
+        assert effect.group in self._armed, f"VIPs of {effect.group} added with no deadman armed"
         self._addresses.claim(effect.group, effect.epoch, effect.probe)
-        self._world.watch.started(self.host, effect.group, effect.epoch)
+        self._world.observer.on_start(self.host.name, effect.group, effect.epoch)
 
     def _withdraw(self, effect: fx.RemoveAddresses) -> None:
         assert self._addresses is not None
         self._addresses.withdraw(effect.group, effect.epoch)
-        self._world.watch.changed(self.host, effect.group)
+        self._world.observer.on_group_change(self.host.name, effect.group)
 
     def _loosen(self, effect: fx.PinAddresses) -> None:
         assert self._addresses is not None
@@ -400,7 +402,7 @@ class Agent:
     def _run_service(self, effect: fx.RunService) -> None:
         self.host.services.run(effect, self._service_answered)
         if effect.action in UPWARD and effect.epoch:
-            self._world.watch.started(self.host, effect.group, effect.epoch)
+            self._world.observer.on_start(self.host.name, effect.group, effect.epoch)
 
     def _service_answered(
         self, run: fx.RunService, ok: bool, reason: str, found: ObservedState
@@ -423,23 +425,27 @@ class Agent:
 
     def _run_device(self, effect: fx.RunDevice) -> None:
         if effect.action == "off":
-            self._world.watch.fencing(self.host, effect)
-        self._world.hosts[effect.node].device.run(
+            self._world.observer.on_fence_request(self.host.name, effect)
+        self._world.fence_devices[effect.node].run(
             self, effect, lambda answered: self.in_process(self.post, answered)
         )
 
+    def fence_started(self, target: NodeName) -> None:
+        """Notify the observer that a device is starting to power off `target` for this agent."""
+        self._world.observer.on_fence_start(self.host.name, target)
+
     def _cancel_device(self, effect: fx.CancelDevice) -> None:
-        for host in self._world.hosts.values():
-            host.device.cancel(self, effect.run)
+        for device in self._world.fence_devices.values():
+            device.cancel(self, effect.run)
 
     def _report(self, effect: fx.Log) -> None:
-        self._world.report(self.host, effect)
+        self._world.report(self.host.name, effect)
 
     def _new_life(self, effect: fx.BeginNewIncarnation) -> None:
         if self._stopping:
             return self._exit(fx.Exit())
         self._above = effect.incarnation_above
-        self._world.note(self.host.name, f"NEW LIFE above {self._above}: {effect.reason}")
+        self._world.note(self.host.name, f"NEW INCARNATION above {self._above}: {effect.reason}")
         self._end_life(flush=True)
         return self._clean_later()
 
@@ -453,6 +459,6 @@ class Agent:
         delay = int(self._rng.random() * spread)
         self._world.scheduler.after(delay, self.in_process, self._post_to, self.engine, event)
 
-    def _post_to(self, life: object, event: Event) -> None:
-        if life is self.engine:
+    def _post_to(self, engine: object, event: Event) -> None:
+        if engine is self.engine:
             self.post(event)

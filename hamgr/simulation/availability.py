@@ -1,12 +1,11 @@
-"""Availability while faults go on: who is well, what must be served, which failovers were needed.
+"""Availability checks that apply while faults are being injected.
 
-A node is well while no fault is at work on it, and has been for a while. Where a majority of voters
-has been well for long, with each other and with ZooKeeper, every group that one of them may run is
-served, whatever happens to the rest. And a group does not leave a node that is well, amid a
-majority that is, unless somebody asked for that.
+A node is healthy while no fault affects it. If a majority of voters and ZooKeeper have been healthy
+for long enough, every group that a healthy node can run must be served. A group must not leave a
+healthy node in a healthy majority unless an operator asked for it.
 """
 
-from typing import TYPE_CHECKING
+from collections.abc import Callable
 
 from hamgr.model.types import (
     MILLISECOND,
@@ -19,17 +18,18 @@ from hamgr.model.types import (
     NodeName,
 )
 from hamgr.placement.constraints import may_be_moved
+from hamgr.simulation.cluster import SimulatedCluster
+from hamgr.simulation.scenario import Fault
 from hamgr.simulation.service_safety import broken_replica, may_block
 
-if TYPE_CHECKING:
-    from hamgr.simulation.scenario import Fault
-    from hamgr.simulation.world import World
-
 WELL: Duration = 6 * SECOND
-"""After the last fault on a node: its claims, scars, failures and warm-up are over by then."""
+"""The time a node needs after a fault to rejoin, refute suspicions and finish its warm-up."""
 SERVED_WITHIN: Duration = 7 * SECOND
-"""Since a majority is well and the group dark: a node that cannot read ends its round after ten
-detections, a claim is abandoned after 2.2 s, what was scarred is healed one after the other."""
+"""The longest downtime allowed once a majority is healthy.
+
+It covers a node without ZooKeeper ending its generation (ten failure timeouts), the expiry of a
+ZooKeeper lease (2.2 s), and nodes refuting stale suspicions one after another.
+"""
 LOOK: Duration = 500 * MILLISECOND
 BY_OPERATORS = (
     "switchover",
@@ -46,37 +46,40 @@ BY_OPERATORS = (
     "upgrade",
 )
 HARMLESS = (
-    "cast",
+    "bind_roles",
     "clear",
     "disk_full",
     "fence_fails",
     "fence_hangs",
-    "fence_lies",
-    "fence_denies",
+    "fence_false_success",
+    "fence_false_failure",
     "duplicated",
 )
-"""What moves nothing by itself. A device matters to fenced groups alone."""
+"""Faults that cannot cause a failover by themselves. Devices affect only fenced groups."""
 
 
 class Wellness:
-    """Keeps account of the faults at work, and judges availability by it."""
+    """Tracks which nodes are affected by faults and checks availability against that."""
 
-    def __init__(self, world: "World") -> None:
+    def __init__(self, world: SimulatedCluster, violate: Callable[[str, str], None]) -> None:
         self.unneeded = 0
-        """Failovers from a node that was well."""
+        """The number of failovers away from a healthy node."""
+        self.faults_ended = False
+        """Set when the convergence checks take over."""
+        self._violate = violate
         self._world = world
         self._count = 0
         self._at_work: dict[int, tuple[NodeName, ...]] = {}
         self._hurt_at: dict[NodeName, Instant] = dict.fromkeys(world.hosts, 0)
         self._asked_at: Instant = -WELL * 10
         self._well_since: Instant = NEVER
-        """Since when a majority has been well, and ZooKeeper with it; NEVER: it is not."""
+        """The time since which a majority and ZooKeeper have been healthy, or NEVER."""
         self._dark_since: dict[GroupName, Instant] = {}
         self._owners: dict[GroupName, NodeName] = {}
         self._stopped_at: dict[GroupName, Instant] = {}
 
-    def begins(self, fault: "Fault", target: NodeName, peer: NodeName) -> int:
-        """A fault strikes; return its number."""
+    def begins(self, fault: Fault, target: NodeName, peer: NodeName) -> int:
+        """Record the start of a fault. Return the number to pass to `on_fault_end`."""
         self._count += 1
         if fault.kind in BY_OPERATORS:
             self._asked_at = self._world.now
@@ -93,19 +96,19 @@ class Wellness:
         return self._count
 
     def ends(self, number: int) -> None:
-        """A fault is undone, or was over at once."""
+        """Record that a fault has been undone, or was instantaneous."""
         self._hurt(self._at_work.pop(number, ()))
 
-    def watch(self) -> None:
-        """Look now and then who is well, and until peace at what must be served."""
+    def poll(self) -> None:
+        """Check that no group has been down for too long, and schedule the next check."""
         world = self._world
-        world.scheduler.after(LOOK, self.watch)
+        world.scheduler.after(LOOK, self.poll)
         well = self._well(0)
         if not self._is_majority(well) or world.ensemble.leader is None:
             self._well_since = NEVER
             return
         self._well_since = min(self._well_since, world.now)
-        if world.watch.peace is not None or world.now - self._asked_at <= WELL:
+        if self.faults_ended or world.now - self._asked_at <= WELL:
             return
         for group in [spec.name for spec in world.spec.groups]:
             if not self._must_be_served(group, well):
@@ -117,21 +120,20 @@ class Wellness:
                 self._asked_at + WELL,
             )
             if world.now - since > SERVED_WITHIN:
-                world.watch.violate(
-                    "dark",
-                    f"{group} is served by nobody, though {', '.join(well)} have long been well",
+                self._violate(
+                    "downtime", f"{group} is not served although {', '.join(well)} are healthy"
                 )
 
     def fenced(self, node: NodeName) -> None:
-        """A fence device cut a node's power."""
+        """Record that a fence device has powered off a node."""
         self._hurt((node,))
 
     def stopped(self, group: GroupName) -> None:
-        """A group has stopped on a node."""
+        """Record that a group has stopped on a node."""
         self._stopped_at[group] = self._world.now
 
     def started(self, group: GroupName, node: NodeName) -> None:
-        """A group starts on a node under a new epoch."""
+        """Record that a group starts under a new epoch, and count the failover if needless."""
         before = self._owners.get(group, "")
         self._owners[group] = node
         world, spec = self._world, self._world.spec.group(group)
@@ -139,19 +141,19 @@ class Wellness:
             return
         if before in ("", node) or world.now - self._asked_at < 6 * WELL:
             return
-        # What is fenced first may take long: asked is who was well when the former owner stopped.
+        # Fencing can delay the start, so consider health since the previous holder stopped.
         well = self._well(WELL + world.now - self._stopped_at.get(group, world.now))
-        # A group that was lost for want of a majority or of ZooKeeper starts anew within that time.
+        # A group that stopped for lack of a majority or of ZooKeeper restarts within SERVED_WITHIN.
         if (
             before in well
             and self._is_majority(well)
             and (world.now - self._well_since > SERVED_WITHIN)
         ):
             self.unneeded += 1
-            world.note("", f"UNNEEDED failover of {group} from {before}")
+            world.note("", f"NEEDLESS failover of {group} from {before}")
 
     def _must_be_served(self, name: GroupName, well: list[NodeName]) -> bool:
-        world, plan = self._world, self._world.turmoil.plan()
+        world, plan = self._world, self._world.plan()
         spec = world.spec.group(name)
         if (
             plan is None
@@ -172,19 +174,19 @@ class Wellness:
         ]
         return free and bool(able) and not any(host.serving(name) for host in world.hosts.values())
 
-    def _well(self, lately: Duration) -> list[NodeName]:
-        ill = {name for names in self._at_work.values() for name in names}
+    def _well(self, for_at_least: Duration) -> list[NodeName]:
+        affected = {name for names in self._at_work.values() for name in names}
         return [
             name
             for name, host in self._world.hosts.items()
-            if name not in ill
+            if name not in affected
             and host.powered
             and not host.paused
-            and self._world.now - self._hurt_at[name] >= lately
+            and self._world.now - self._hurt_at[name] >= for_at_least
         ]
 
     def _is_majority(self, names: list[NodeName]) -> bool:
-        plan = self._world.turmoil.plan()
+        plan = self._world.plan()
         voters = plan.voters.names if plan is not None else self._world.spec.voters
         return 2 * sum(name in names for name in voters) > len(voters)
 

@@ -1,17 +1,17 @@
-"""Records in a few words, for the story of a run."""
+"""One-line summaries of ZooKeeper records, for the timeline of a run."""
 
 from hamgr.model.records import Grant, GroupPlan, Leader, MemberRecord, Plan, Record, Request
 from hamgr.model.types import GroupName, Maintenance
 
 
 def brief(record: Record | None) -> str:
-    """Return what a record says, as short as it can be said."""
+    """Return a one-line summary of a record."""
     if record is None:
         return "nothing"
     if isinstance(record, Plan):
         groups = "; ".join(_group(name, record.groups[name]) for name in sorted(record.groups))
-        renew = f" renew {record.generation_bump}" if record.generation_bump else ""
-        return f"#{record.revision} {groups}{renew} ({record.reason})"
+        bump = f" generation bump {record.generation_bump}" if record.generation_bump else ""
+        return f"#{record.revision} {groups}{bump} ({record.reason})"
     if isinstance(record, MemberRecord):
         return f"{record.incarnation}.{record.generation} {record.state.value}"
     if isinstance(record, Leader):
@@ -24,7 +24,7 @@ def brief(record: Record | None) -> str:
 def _group(name: GroupName, group: GroupPlan) -> str:
     words = [name, f"{_right(group.holder)} / {_right(group.successor)}"]
     if group.revoked:
-        words.append("leaving " + " ".join(_right(grant) for grant in group.revoked))
+        words.append("revoked " + " ".join(_right(grant) for grant in group.revoked))
     if group.handover:
         words.append("handover")
     if group.maintenance is not Maintenance.OFF:

@@ -1,4 +1,7 @@
-"""Virtual time: one scheduler for the world, and for each host a clock that drifts and may stop."""
+"""Virtual time: a global scheduler, and per-host clocks that can drift and stop.
+
+"World time" is the scheduler's time. All times are in nanoseconds.
+"""
 
 import heapq
 from collections.abc import Callable
@@ -10,15 +13,15 @@ Action = Callable[..., None]
 PPM = 1_000_000
 
 STEPS_IN_ONE_INSTANT = 20_000
-"""More steps than this without time moving are a livelock, not work."""
+"""More actions than this at one instant are treated as a livelock."""
 
 
 class Livelock(Exception):
-    """Time stands still while steps go on."""
+    """Actions keep scheduling each other without time advancing."""
 
 
 class Scheduler:
-    """Runs actions in the order of (world time, insertion); world time starts at 0."""
+    """Runs actions in order of world time, then of insertion. World time starts at 0."""
 
     def __init__(self) -> None:
         self.now: Instant = 0
@@ -28,7 +31,7 @@ class Scheduler:
 
     def at(self, instant: Instant, action: Action, *args: Any) -> None:
         """Run an action at a world time, which must not have passed."""
-        assert instant >= self.now, "an action in the past"
+        assert instant >= self.now, "cannot schedule an action in the past"
         self._counter += 1
         heapq.heappush(self._heap, (instant, self._counter, action, args))
 
@@ -55,7 +58,7 @@ class Scheduler:
 
 
 class Clock:
-    """One host's CLOCK_MONOTONIC: own origin, own rate, and it stops while a machine is paused."""
+    """A host's CLOCK_MONOTONIC, with its own origin and rate. It stops while the host is paused."""
 
     def __init__(self, scheduler: Scheduler, start: Instant, ppm: int = 0) -> None:
         self._scheduler = scheduler
@@ -66,44 +69,44 @@ class Clock:
         self._timers: list[Timer] = []
 
     def now(self) -> Instant:
-        """Return what this clock shows."""
+        """Return the current reading of this clock."""
         if self._stopped:
             return self._shown
         return self._shown + (self._scheduler.now - self._since) * self._rate // PPM
 
     def world(self, instant: Instant) -> Instant:
-        """Return the world time at which this clock will show an instant; NEVER if stopped."""
+        """Return the world time at which this clock reaches `instant`, or NEVER if stopped."""
         if self._stopped or instant >= NEVER:
             return NEVER
         ahead = instant - self._shown
         return max(self._scheduler.now, self._since - (-ahead * PPM // self._rate))
 
     def slew(self, ppm: int) -> None:
-        """Run faster or slower from now on."""
+        """Change the clock's rate to `ppm` parts per million faster than world time."""
         self._shown, self._since = self.now(), self._scheduler.now
         self._rate = PPM + ppm
         self._wake_timers()
 
     def stop(self) -> None:
-        """Stand still (the machine is paused with everything that it runs)."""
+        """Stop the clock, as when a virtual machine is paused."""
         if not self._stopped:
             self._shown, self._since, self._stopped = self.now(), self._scheduler.now, True
 
     def go(self, jump: bool = False) -> None:
-        """Go on from where it stood, or (`jump`) from where it would be had it never stopped."""
+        """Restart a stopped clock. With `jump`, it skips ahead by the time that it was stopped."""
         self._stopped = False
         if not jump:
             self._since = self._scheduler.now
         self._wake_timers()
 
     def restart(self, start: Instant) -> None:
-        """The machine was booted: its monotonic clock begins anew, every timer is gone."""
+        """Reset the clock to `start` and cancel all timers, as a reboot does."""
         for timer in self._timers:
             timer.cancel()
         self._shown, self._since, self._stopped = start, self._scheduler.now, False
 
     def timer(self, action: Action) -> "Timer":
-        """Return a timer on this clock."""
+        """Return a new timer that runs `action` according to this clock."""
         timer = Timer(self._scheduler, self, action)
         self._timers.append(timer)
         return timer
@@ -114,7 +117,7 @@ class Clock:
 
 
 class Timer:
-    """Runs its action once when a clock shows an instant; setting it again replaces the instant."""
+    """A one-shot timer on a host's clock. Setting it again replaces the previous time."""
 
     def __init__(self, scheduler: Scheduler, clock: Clock, action: Action) -> None:
         self.instant: Instant = NEVER
@@ -125,19 +128,19 @@ class Timer:
         self._wakeup: Instant = NEVER
 
     def set(self, instant: Instant, lateness: Duration = 0) -> None:
-        """Fire at an instant of the clock, late by some world time."""
+        """Fire `lateness` of world time after the clock reaches `instant`."""
         self.instant, self._lateness = instant, lateness
         self.rearm()
 
     def cancel(self) -> None:
-        """Do not fire."""
+        """Cancel the timer."""
         self.instant = NEVER
 
     def rearm(self) -> None:
-        """Put the wake-up where the clock now says it belongs.
+        """Schedule a wake-up for the time at which the clock will reach the timer's instant.
 
-        A wake-up that is too early stays in the heap and finds out when it comes: a deadline that
-        moves ahead with every heartbeat then costs nothing.
+        An earlier wake-up stays in the heap and reschedules itself when it fires. This makes it
+        cheap to postpone a deadline with every heartbeat.
         """
         due = self._clock.world(self.instant)
         if due >= NEVER or due + self._lateness >= self._wakeup:

@@ -1,7 +1,7 @@
-"""A TCP connection between a client and a ZooKeeper server, and what the server keeps of it.
+"""A simulated TCP connection to a ZooKeeper server, including the server's watches for it.
 
-Everything goes in order, both ways: an answer comes after the watch events of what it shows, and
-what waits for a leader holds up what was asked behind it, pings too.
+Messages are ordered in both directions. A reply follows the watch events for the changes that it
+shows. A request that waits for a leader blocks all later requests, including pings.
 """
 
 from collections import deque
@@ -15,33 +15,33 @@ from hamgr.simulation.zookeeper import Ensemble, Server
 
 RETRANSMISSION = 200 * MILLISECOND
 FOLDERS = (ROOT, MEMBERS, REQUESTS)
-"""Those of which clients want to know what lies in them."""
+"""The znodes whose children clients watch."""
 
 
 class Client(Protocol):
-    """Whose connection it is."""
+    """The client end of a connection."""
 
     scheduler: Scheduler
     path_open: Callable[[Server, bool], bool]
 
     def delay(self) -> Duration:
-        """Return how long one message takes one way."""
+        """Return a random one-way delay for a message."""
 
     def connection_lost(self, connection: "Connection") -> None:
-        """The connection is gone."""
+        """Handle the loss of the connection."""
 
     def heard(self, applied: int) -> None:
-        """An answer came, of a server that knows so many transactions."""
+        """Record a reply from a server that has applied `applied` transactions."""
 
     def record_changed(self, connection: "Connection", path: str) -> None:
-        """The watch of a record fired."""
+        """Handle a data watch event."""
 
     def folder_changed(self, connection: "Connection", folder: str) -> None:
-        """The watch of a folder's children fired."""
+        """Handle a child watch event."""
 
 
 class Asked(NamedTuple):
-    """A request, as it reached the server."""
+    """A request that has reached the server."""
 
     needs_leader: bool
     action: Action
@@ -49,7 +49,7 @@ class Asked(NamedTuple):
 
 
 class Pipe:
-    """One direction of a TCP connection: in order, held back while the path is cut."""
+    """One direction of a TCP connection. It retransmits in order while the path is cut."""
 
     def __init__(
         self, scheduler: Scheduler, delay: Callable[[], Duration], is_open: Callable[[], bool]
@@ -61,14 +61,14 @@ class Pipe:
         self._free_at = 0
 
     def push(self, action: Action, *args: Any) -> None:
-        """Let something arrive at the other end after everything sent before it."""
+        """Run `action` at the other end, after all messages sent before it."""
         self._free_at = max(self._free_at, self._scheduler.now + self._delay())
         self._queue.append((self._free_at, action, args))
         if len(self._queue) == 1:
             self._scheduler.at(self._free_at, self._pump)
 
     def close(self) -> None:
-        """Lose what is under way."""
+        """Discard the messages in flight."""
         self._queue.clear()
 
     def _pump(self) -> None:
@@ -84,7 +84,7 @@ class Pipe:
 
 
 class Connection:
-    """One TCP connection of a client to one server, from the server's side a follower."""
+    """A connection between one client and one server."""
 
     def __init__(self, client: Client, ensemble: Ensemble, server: Server, session: int) -> None:
         self.server = server
@@ -104,24 +104,24 @@ class Connection:
         server.followers.append(self)
 
     def request(self, action: Action, *args: Any, needs_leader: bool = False) -> None:
-        """Have something done at the server."""
+        """Send a request, which runs `action` on the server."""
         self._to_server.push(self._serve, Asked(needs_leader, action, args))
 
     def reply(self, action: Action, *args: Any) -> None:
-        """Send an answer."""
+        """Send a reply, which runs `action` on the client."""
         if self.is_live:
             self._to_client.push(self._answered, self.server.applied, action, args)
 
     def watch_record(self, path: str) -> None:
-        """Tell of the next change of a path, once (ZooKeeper's one-shot watch)."""
+        """Set a one-shot data watch on a znode."""
         self._records.add(path)
 
     def watch_folder(self, folder: str) -> None:
-        """Tell when next something comes into a folder or goes, once."""
+        """Set a one-shot child watch on a znode."""
         self._folders.add(folder)
 
     def path_changed(self, path: str, came_or_went: bool) -> None:
-        """Send the watch events for a path."""
+        """Fire the watches that a change of `path` triggers."""
         folder = folder_of(path)
         if path in self._records:
             self._records.discard(path)
@@ -131,22 +131,22 @@ class Connection:
             self._tell(self._client.folder_changed, folder)
 
     def leader_found(self) -> None:
-        """Do what has waited for a leader; the client may be gone meanwhile."""
+        """Serve the requests that waited for a leader, even if the client has since closed."""
         held, self._held = self._held, deque()
-        for asked in held:
-            self._serve(asked)
+        for request in held:
+            self._serve(request)
         if not self.is_live:
             self._forget()
 
     def dropped(self) -> None:
-        """The server closed it: the client learns at once (a reset), if the path is open."""
+        """Close from the server side. The client receives a reset once the path is open."""
         self._to_server.close()
         self._held.clear()
         if self.is_live:
             self._to_client.push(self._client.connection_lost, self)
 
     def close(self, flush: bool) -> None:
-        """The client ends it; requests that its kernel holds may still reach the server."""
+        """Close from the client side. With `flush`, requests in flight still reach the server."""
         self.is_live = False
         self._to_client.close()
         if not flush:
@@ -154,14 +154,14 @@ class Connection:
         if not self._held:
             self._forget()
 
-    def _serve(self, asked: Asked) -> None:
+    def _serve(self, request: Asked) -> None:
         if not self.server.up:
             return
-        if self._held or (asked.needs_leader and not self._ensemble.serves(self.server)):
-            self._held.append(asked)
+        if self._held or (request.needs_leader and not self._ensemble.serves(self.server)):
+            self._held.append(request)
             return
         self._ensemble.touch(self.server, self.session)
-        asked.action(*asked.args)
+        request.action(*request.args)
 
     def _answered(self, applied: int, action: Action, args: tuple[Any, ...]) -> None:
         if self.is_live:
@@ -178,7 +178,7 @@ class Connection:
 
 
 def folder_of(path: str) -> str:
-    """Return the folder in which a path lies; of the root, nothing that is a folder of ours."""
+    """Return the parent of a path. For the root, return "/", which no client watches."""
     if path == ROOT:
         return "/"
     return path.rpartition("/")[0]

@@ -1,75 +1,71 @@
-"""How groups stand to each other while faults go on: who requires whom, and who must be apart.
+"""Checks `start_after` and anti-colocation whenever a node starts a group.
 
-Judged as each group starts, by what the world knows: a node goes by the words of others, which may
-be as old as a heartbeat that is still believed.
+A node learns the state of other groups from heartbeats, so the checks allow for reports that are
+slightly out of date.
 """
 
-from typing import TYPE_CHECKING
+from collections.abc import Callable
 
 from hamgr.model.effects import AddAddresses, RunService
 from hamgr.model.heartbeat import Heartbeat
 from hamgr.model.spec import GroupSpec
 from hamgr.model.types import SECOND, Duration, Epoch, GroupName, Instant, NodeName
+from hamgr.simulation.cluster import SimulatedCluster
+from hamgr.simulation.host import Host
 from hamgr.simulation.services import UPWARD
 
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from hamgr.simulation.host import Host
-    from hamgr.simulation.world import World
-
 BELIEVED_FOR: Duration = SECOND
-"""So long, and more, nobody believes a word that is not said again."""
+"""An upper bound on how long a node relies on a group report that is not repeated."""
 
 
 class TieConduct:
-    """Watches the starts of groups that are tied to others."""
+    """Checks the starts of groups that have constraints."""
 
-    def __init__(self, world: "World", violate: "Callable[[str, str], None]") -> None:
+    def __init__(self, world: SimulatedCluster, violate: Callable[[str, str], None]) -> None:
         self._world = world
         self._violate = violate
         self._required = tuple(
             dict.fromkeys(name for group in world.spec.groups for name in group.start_after)
         )
         self._said_up: dict[GroupName, Instant] = {}
-        """When each group that others require was last said to be up, by anybody."""
+        """For each group named in a `start_after`, the last time a heartbeat reported it up."""
         self._started: dict[tuple[NodeName, GroupName], Epoch] = {}
 
     def sent(self, heartbeat: Heartbeat) -> None:
-        """An engine sent a heartbeat."""
+        """Record which prerequisite groups a heartbeat reports as up."""
         for name in self._required:
             word = heartbeat.report(name)
             if word is not None and word.up:
                 self._said_up[name] = self._world.now
 
-    def does(self, host: "Host", effect: AddAddresses | RunService) -> None:
-        """An engine wants a group started, or goes on with it."""
+    def does(self, host: Host, effect: AddAddresses | RunService) -> None:
+        """Check the constraints of a group if the effect is part of starting it."""
         group = self._world.spec.group(effect.group)
         if (
             not effect.epoch
             or group is None
-            or self._world.reached["fault configure"]
+            or self._world.counts["fault configure"]
             or (isinstance(effect, RunService) and effect.action not in UPWARD)
         ):
             return
-        for foe in self._world.spec.anti_colocated.get(group.name, ()):
-            if host.active(foe):
+        for other in self._world.spec.anti_colocated.get(group.name, ()):
+            if host.active(other):
                 self._violate(
-                    "together",
-                    f"{host.name} starts {group.name} beside {foe}, from which it must be apart",
+                    "anti-colocation",
+                    f"{host.name} starts {group.name} while running anti-colocated group {other}",
                 )
         if self._started.get((host.name, group.name)) != effect.epoch:
             self._started[host.name, group.name] = effect.epoch
             self._check_required(host, group)
 
-    def _check_required(self, host: "Host", group: GroupSpec) -> None:
+    def _check_required(self, host: Host, group: GroupSpec) -> None:
         assert host.agent is not None
         for name in group.start_after:
-            lately = self._world.now - self._said_up.get(name, -BELIEVED_FOR) < BELIEVED_FOR
-            ours = host.agent.engine.controller.groups.get(name)
-            if not lately and (ours is None or not ours.is_up()):
+            last_report = self._said_up.get(name, -BELIEVED_FOR)
+            reported_up = self._world.now - last_report < BELIEVED_FOR
+            local = host.agent.engine.controller.groups.get(name)
+            if not reported_up and (local is None or not local.is_up()):
                 self._violate(
-                    "too soon",
-                    f"{host.name} starts {group.name}, and {name}, which it "
-                    "requires, is up nowhere",
+                    "start_after",
+                    f"{host.name} starts {group.name} before its prerequisite {name} is up",
                 )

@@ -1,7 +1,7 @@
-"""The dead-man's switch: a second process that holds the deadline and acts when it passes.
+"""The simulated deadman: a separate process that removes VIPs when the lease deadline passes.
 
-It outlives the agent: when the agent's end of the pipe closes it acts at the deadline and ends;
-a new agent ends it with SIGTERM, upon which it acts at once. What it cannot outlive is the host.
+If the agent dies, the deadman fires at the deadline and exits. A new agent sends it SIGTERM, which
+makes it fire immediately.
 """
 
 import random
@@ -13,12 +13,12 @@ from hamgr.simulation.clock import Clock, Scheduler
 
 LATENESS: Duration = 2 * MILLISECOND
 LATENESS_MAX: Duration = 9 * MILLISECOND
-"""At its 99.9th percentile; detection leaves 10 ms of room for it."""
+"""The 99.9th percentile of the deadman's delay. The failure timeout allows 10 ms for it."""
 PIPE_DELAY: Duration = 150 * MICROSECOND
 
 
 class Switch:
-    """One process of it; a new agent gets a new one."""
+    """One deadman process. Every agent starts its own."""
 
     def __init__(
         self,
@@ -30,13 +30,13 @@ class Switch:
         self.alive = True
         self.frozen = False
         self.fed = True
-        """The agent's end of the pipe is open."""
+        """Whether the agent's end of the pipe is open."""
         self.idle = False
-        """Its agent died before it had cleaned up, and armed nothing: it has nothing to act on."""
+        """Set if the agent died during startup cleanup, so that leftover groups are not armed."""
         self.deadline: Instant = 0
         self.armed: list[GroupName] = []
         self.disarmed: Counter[GroupName] = Counter()
-        """How often each group was disarmed: what was cut off before that has stopped since."""
+        """How often each group was disarmed. A change shows that the group has since stopped."""
         self._scheduler = scheduler
         self._clock = clock
         self._rng = rng
@@ -47,44 +47,44 @@ class Switch:
 
     @property
     def able(self) -> bool:
-        """Whether it would act now."""
+        """Whether the process exists and is not frozen."""
         return self.alive and not self.frozen
 
     def set_deadline(self, deadline: Instant, confirmed: Callable[[], None]) -> None:
-        """Take a deadline over; it is in force a little later, which `confirmed` says."""
+        """Apply a new deadline after a short delay, then call `confirmed`."""
         arrives = self._scheduler.now + int(self._rng.random() * PIPE_DELAY)
-        self._taken_by = max(self._taken_by, arrives)  # no deadline overtakes another
+        self._taken_by = max(self._taken_by, arrives)  # deadlines must arrive in order
         self._scheduler.at(self._taken_by, self._take, deadline, confirmed)
 
     def arm(self, group: GroupName) -> None:
-        """Guard a group from now on: cut off at once, if the deadline has passed."""
+        """Start guarding a group. If the deadline has passed, the deadman fires promptly."""
         if group not in self.armed:
             self.armed.append(group)
-        if self.able and self._clock.now() >= self.deadline:  # a later one may be on its way
+        if self.able and self._clock.now() >= self.deadline:  # a new deadline may be in the pipe
             self._timer.set(self._clock.now(), PIPE_DELAY + self._lateness())
 
     def disarm(self, group: GroupName) -> None:
-        """Leave a group alone."""
+        """Stop guarding a group."""
         if group in self.armed:
             self.armed.remove(group)
             self.disarmed[group] += 1
 
     def act(self) -> None:
-        """Cut every armed group off."""
+        """Remove the VIPs of all armed groups and schedule the kill of their services."""
         for group in list(self.armed):
             self._cut_off(group)
 
     def end(self) -> None:
-        """The process is gone."""
+        """End the process without firing."""
         self.alive = False
         self._timer.cancel()
 
     def freeze(self) -> None:
-        """Stop running (SIGSTOP, or the host is out of CPU)."""
+        """Suspend the process, as SIGSTOP or CPU starvation does."""
         self.frozen = True
 
     def thaw(self) -> None:
-        """Run again: the deadline is looked at before the pipe."""
+        """Resume the process. It checks the deadline before it reads the pipe."""
         self.frozen = False
         if not self.alive:
             return
@@ -97,7 +97,7 @@ class Switch:
     def _take(self, deadline: Instant, confirmed: Callable[[], None]) -> None:
         if not self.alive:
             return
-        self.deadline = deadline  # a page shared with the agent: there also while frozen
+        self.deadline = deadline  # in shared memory, so it is updated even while frozen
         if self.frozen:
             self._inbox.append((deadline, confirmed))
             return

@@ -1,63 +1,83 @@
-"""Fence devices: each cuts one machine off, says so, and may fail, hang or lie."""
+"""Simulated fence devices, which can fail, hang or report a wrong result."""
 
 import random
 from collections.abc import Callable
-from typing import TYPE_CHECKING
+from typing import Protocol
 
 from hamgr.model.effects import RunDevice
 from hamgr.model.events import DeviceAnswered
-from hamgr.model.types import MILLISECOND, SECOND, Duration, Power
-
-if TYPE_CHECKING:
-    from hamgr.simulation.agent import Agent
-    from hamgr.simulation.host import Host
+from hamgr.model.types import MILLISECOND, SECOND, Duration, NodeName, Power
+from hamgr.simulation.clock import Scheduler
 
 Answer = Callable[[DeviceAnswered], None]
 
 LATE: Duration = 1500 * MILLISECOND
-"""So much later than it says a device that lies cuts its machine off, at most."""
+"""The maximum time between a false report of success and the actual power-off."""
+
+
+class FenceTarget(Protocol):
+    """The host whose power a device controls."""
+
+    powered: bool
+    condemned: bool
+
+    def boot(self) -> None:
+        """Power the host on."""
+
+    def fence(self) -> None:
+        """Power the host off."""
+
+
+class FenceCaller(Protocol):
+    """The agent that runs a device."""
+
+    alive: bool
+
+    def fence_started(self, target: NodeName) -> None:
+        """Record that the delay has passed and the device is starting to power off `target`."""
 
 
 class FenceDevice:
-    """The device of one machine. Shares are of what it is asked."""
+    """The fence device of one host. The public attributes are probabilities per operation."""
 
-    def __init__(self, host: "Host", rng: random.Random) -> None:
+    def __init__(self, scheduler: Scheduler, host: FenceTarget, rng: random.Random) -> None:
         self.fails = 0.2
         self.hangs = 0.0
-        """No answer, and nothing done."""
+        """The device neither acts nor replies."""
         self.lies = 0.0
-        """It says that the machine is off, and cuts it off later."""
+        """The device reports success before the host is off."""
         self.denies = 0.0
-        """It says that it failed, though the machine is off."""
+        """The device powers the host off but reports failure."""
+        self._scheduler = scheduler
         self._host = host
         self._rng = rng
         self._delayed: dict[tuple[object, int], Answer] = {}
-        """By the agent that asked, and its number."""
+        """Operations that are waiting for their delay, by (agent, run number)."""
 
-    def run(self, agent: "Agent", effect: RunDevice, answer: Answer) -> None:
-        """Do what is asked after its delay, and answer once: at its timeout at the latest."""
+    def run(self, agent: FenceCaller, effect: RunDevice, answer: Answer) -> None:
+        """Execute an operation after its delay. Call `answer` once, within the timeout."""
         self._delayed[agent, effect.run] = answer
         delay = effect.delay + int(self._rng.random() * effect.delay_max)
-        self._host.world.scheduler.after(delay, self._begin, agent, effect)
+        self._scheduler.after(delay, self._begin, agent, effect)
 
-    def cancel(self, agent: "Agent", run: int) -> None:
-        """Call off what has not begun."""
+    def cancel(self, agent: FenceCaller, run: int) -> None:
+        """Cancel an operation that is still waiting for its delay."""
         answer = self._delayed.pop((agent, run), None)
         if answer is not None:
             answer(DeviceAnswered(run=run, ok=False, cancelled=True))
 
-    def _begin(self, agent: "Agent", effect: RunDevice) -> None:
+    def _begin(self, agent: FenceCaller, effect: RunDevice) -> None:
         answer = self._delayed.pop((agent, effect.run), None)
         if answer is None or not agent.alive:
             return
         if effect.action == "off":
-            agent.host.world.watch.conduct.cutting_off(agent.host, effect.node)
-        scheduler = self._host.world.scheduler
+            agent.fence_started(effect.node)
+        scheduler = self._scheduler
         if effect.action == "off" and self._rng.random() < self.hangs:
             scheduler.after(
                 effect.timeout,
                 answer,
-                DeviceAnswered(run=effect.run, ok=False, reason="no answer in time"),
+                DeviceAnswered(run=effect.run, ok=False, reason="timed out"),
             )
             return
         slowness = 2 if effect.action == "off" else 0.2
@@ -77,17 +97,17 @@ class FenceDevice:
         answer(DeviceAnswered(run=effect.run, ok=not reason, reason=reason, power=power))
 
     def _cut(self) -> str:
-        """Cut the machine off; return what it says against that, or nothing."""
+        """Try to power the host off. Return the reported error, or "" for reported success."""
         host = self._host
         if self._rng.random() < self.fails:
             return "device timed out"
         if self._rng.random() < self.lies and host.powered:
             host.condemned = True
-            host.world.scheduler.after(int(self._rng.random() * LATE), self._at_last)
+            self._scheduler.after(int(self._rng.random() * LATE), self._at_last)
             return ""
-        host.world.cut_power(host.name)
+        host.fence()
         return "exit status 1" if self._rng.random() < self.denies else ""
 
     def _at_last(self) -> None:
         if self._host.condemned:
-            self._host.world.cut_power(self._host.name)
+            self._host.fence()

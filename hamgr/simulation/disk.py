@@ -1,4 +1,4 @@
-"""A node's disk, as far as an agent keeps something on it (hamgr.ports.Store); it may be full."""
+"""The simulated state directory of a node (`hamgr.ports.Store`), on a disk that can be full."""
 
 import random
 from collections import deque
@@ -9,36 +9,36 @@ from hamgr.model.types import MILLISECOND, SECOND, Duration, Epoch, GroupName
 from hamgr.simulation.clock import Scheduler
 
 RETRY: Duration = 1 * SECOND
-"""Between two attempts of an agent at a full disk (hamgr.agent.disk)."""
+"""The interval at which an agent retries a write to a full disk."""
 FSYNC: Duration = 2 * MILLISECOND
 
 Job = tuple[Callable[[], None], Callable[[], None]]
 
 
 class Disk:
-    """Outlives processes and power; a replaced machine has a new one."""
+    """Persistent state. It survives reboots, but not the replacement of the machine."""
 
     def __init__(self) -> None:
         self.full = False
-        """Nothing can be written just now."""
+        """While set, all writes fail."""
         self.incarnation = 0
         self.facts: tuple[str, int] = ("", 0)
         """Cluster id and plan revision."""
         self.maintenance: dict[GroupName, Epoch] = {}
         self.rebooted = False
-        """The machine was booted since the maintenance was kept."""
+        """Whether the host has rebooted since the maintenance state was stored."""
         self.document: ConfigRecord | None = None
         """The configuration that was applied last."""
 
     def save_maintenance(self, group: GroupName, epoch: Epoch, on: bool) -> None:
-        """Keep what is in place of a group, or that nothing is any more."""
+        """Store or delete the record that a group is in maintenance on this host."""
         self.maintenance.pop(group, None)
         if on:
             self.maintenance[group], self.rebooted = epoch, False
 
 
 class DiskWork:
-    """What one agent process writes: in order, and again each second while the disk is full."""
+    """Executes an agent's disk writes in order, retrying every second while the disk is full."""
 
     def __init__(
         self,
@@ -54,7 +54,7 @@ class DiskWork:
         self._jobs: deque[Job] = deque()
 
     def submit(self, write: Callable[[], None], done: Callable[[], None] = lambda: None) -> None:
-        """Write after all that was submitted before, and say when it is written."""
+        """Queue `write` and call `done` after it has succeeded."""
         self._jobs.append((write, done))
         if len(self._jobs) == 1:
             self._later(int(self._rng.random() * FSYNC))

@@ -1,12 +1,13 @@
-"""The configuration while it changes: its record in ZooKeeper, and how an agent takes one over.
+"""Configuration changes in the simulator: the ZooKeeper record, and how an agent applies it.
 
-Like hamgr.agent.reconfigure, without the adapters: heirs of a group that goes altogether are waited
-for, then the document is kept on disk, then the engine goes by it. The text of a document is JSON
-here, since all that the engines see of one is its ClusterSpec.
+This follows `hamgr.agent.reconfigure` without the adapters. The agent waits for the successors of
+removed groups, stores the configuration on disk, and passes it to the engine. The record holds a
+`ClusterSpec` as JSON instead of TOML, because the engine needs nothing else.
 """
 
+import random
 from collections.abc import Callable
-from typing import TYPE_CHECKING
+from typing import Any, Protocol
 
 import msgspec
 
@@ -14,9 +15,9 @@ from hamgr.model.events import RecordRead
 from hamgr.model.records import CONFIG, ConfigRecord
 from hamgr.model.spec import ClusterSpec
 from hamgr.model.types import MILLISECOND, SECOND, Duration, GroupName, Instant, Maintenance
-
-if TYPE_CHECKING:
-    from hamgr.simulation.agent import Agent
+from hamgr.simulation.clock import Action
+from hamgr.simulation.disk import DiskWork
+from hamgr.simulation.environment import AgentHost
 
 CONSIDERING: Duration = 40 * MILLISECOND
 HEIRS_STEP: Duration = 20 * MILLISECOND
@@ -27,7 +28,7 @@ REFUSED_FOR: Duration = 10 * SECOND
 
 
 def document(spec: ClusterSpec, revision: int) -> ConfigRecord:
-    """Return the record of a configuration."""
+    """Return the configuration record for `spec`."""
     return ConfigRecord(
         revision=revision,
         document=msgspec.json.encode(spec).decode(),
@@ -37,21 +38,33 @@ def document(spec: ClusterSpec, revision: int) -> ConfigRecord:
 
 
 def spec_of(record: ConfigRecord) -> ClusterSpec:
-    """Return what a record says."""
+    """Return the configuration that a record contains."""
     return msgspec.json.decode(record.document, type=ClusterSpec)
 
 
-class Following:
-    """Follows the record in one agent process."""
+class AgentProcess(Protocol):
+    """The agent that applies the configuration."""
 
-    def __init__(self, agent: "Agent", enter: Callable[[ClusterSpec, str], None]) -> None:
+    host: AgentHost
+    rng: random.Random
+    engine: Any
+    disk_work: DiskWork
+
+    def in_process(self, action: Action, *args: Any) -> None:
+        """Run an action as soon as the process is able to."""
+
+
+class Following:
+    """Applies changes of the configuration record in one agent process."""
+
+    def __init__(self, agent: AgentProcess, enter: Callable[[ClusterSpec, str], None]) -> None:
         self._agent = agent
         self._enter = enter
         self._record: ConfigRecord | None = None
         self._busy = False
 
     def read(self, event: RecordRead) -> None:
-        """Look at what was read, before the engine has seen it."""
+        """Schedule a check if the record is the configuration. The engine receives it next."""
         if event.path == CONFIG and isinstance(event.record, ConfigRecord):
             self._record = event.record
             self._look_in(int(self._agent.rng.random() * CONSIDERING))

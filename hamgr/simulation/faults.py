@@ -1,78 +1,70 @@
-"""What each kind of fault does to the world, and how it is undone: one entry of KINDS for each."""
-
-from collections.abc import Callable
-from typing import TYPE_CHECKING
+"""The functions that inject and undo each kind of fault, listed by name in `KINDS`."""
 
 from hamgr.model.events import ServiceChanged
 from hamgr.model.types import MILLISECOND, SECOND, NodeName, ObservedState
 from hamgr.simulation.disk import Disk
+from hamgr.simulation.fault_context import FaultContext, Inject, Undo
+from hamgr.simulation.host import Host
 from hamgr.simulation.network import Weather
 from hamgr.simulation.operators import (
-    ask,
     change_times,
     change_voters,
     configure,
     drain,
     remove_node,
+    request_fault,
     upgrade,
     vouch,
 )
 from hamgr.simulation.scenario import Fault
 
-if TYPE_CHECKING:
-    from hamgr.simulation.host import Host
-    from hamgr.simulation.injector import Turmoil
-
-Undo = Callable[[], None]
 RESTART = 100 * MILLISECOND
-"""systemd's RestartSec for the agent, where a fault names no other."""
+"""systemd's RestartSec for the agent. Applies when `kill_agent` has no duration."""
 STOP_TIMEOUT = 8 * SECOND
-"""systemd's TimeoutStopSec: after it an orderly stop becomes SIGKILL."""
+"""systemd's TimeoutStopSec, after which an agent that is shutting down gets SIGKILL."""
 SWITCH_RESTART = 20 * MILLISECOND
-"""The agent notices that its switch died, and has started another."""
-
-Strike = Callable[["Turmoil", Fault, NodeName, NodeName], Undo | None]
+"""The time that an agent takes to replace a deadman that has died."""
 
 
-def _host(turmoil: "Turmoil", node: NodeName) -> "Host":
-    return turmoil.world.hosts[node]
+def _host(context: FaultContext, node: NodeName) -> Host:
+    return context.world.hosts[node]
 
 
-def _cast(turmoil: "Turmoil", fault: Fault, target: NodeName, peer: NodeName) -> None:
-    for part in ("holder", "successor", "leader", "voter"):
-        turmoil.cast[part] = turmoil.find(part)
-    turmoil.cast["owner"] = turmoil.cast["holder"]
-    known = (turmoil.cast["holder"], turmoil.cast["successor"], turmoil.cast["voter"])
-    others = [name for name in turmoil.world.hosts if name not in known]
+def _cast(context: FaultContext, fault: Fault, target: NodeName, peer: NodeName) -> None:
+    roles = context.bound_roles
+    for role in ("holder", "successor", "leader", "voter"):
+        roles[role] = context.find(role)
+    known = (roles["holder"], roles["successor"], roles["voter"])
+    others = [name for name in context.world.hosts if name not in known]
     for number, name in enumerate(others, 2):
-        turmoil.cast[f"voter{number}"] = name
+        roles[f"voter{number}"] = name
 
 
-def _crash(turmoil: "Turmoil", fault: Fault, target: NodeName, peer: NodeName) -> Undo:
-    host = _host(turmoil, target)
+def _crash(context: FaultContext, fault: Fault, target: NodeName, peer: NodeName) -> Undo:
+    host = _host(context, target)
     host.crash()
-    turmoil.crashed(target)
+    context.crashed.append(target)
     if fault.amount:
         host.disk = Disk()
     return host.boot
 
 
-def _kill_agent(turmoil: "Turmoil", fault: Fault, target: NodeName, peer: NodeName) -> Undo:
-    host = _host(turmoil, target)
+def _kill_agent(context: FaultContext, fault: Fault, target: NodeName, peer: NodeName) -> Undo:
+    host = _host(context, target)
     host.kill_agent()
     if not fault.duration:
-        turmoil.world.scheduler.after(RESTART, host.start_agent)
+        context.world.scheduler.after(RESTART, host.start_agent)
     return host.start_agent
 
 
-def _restart_agent(turmoil: "Turmoil", fault: Fault, target: NodeName, peer: NodeName) -> None:
-    host = _host(turmoil, target)
+def _restart_agent(context: FaultContext, fault: Fault, target: NodeName, peer: NodeName) -> None:
+    host = _host(context, target)
     host.kill_agent()
     host.start_agent()
 
 
-def _stop_agent(turmoil: "Turmoil", fault: Fault, target: NodeName, peer: NodeName) -> Undo:
-    host = _host(turmoil, target)
+def _stop_agent(context: FaultContext, fault: Fault, target: NodeName, peer: NodeName) -> Undo:
+    host = _host(context, target)
     agent = host.agent
     if agent is not None:
         agent.stop()
@@ -83,36 +75,36 @@ def _stop_agent(turmoil: "Turmoil", fault: Fault, target: NodeName, peer: NodeNa
             host.start_agent()
 
     def start_when_gone() -> None:
-        turmoil.world.scheduler.after(STOP_TIMEOUT, kill_if_still_there)
+        context.world.scheduler.after(STOP_TIMEOUT, kill_if_still_there)
         host.start_after_stop()
 
     return start_when_gone
 
 
-def _stall(agent: bool, switch: bool) -> Strike:
-    def strike(turmoil: "Turmoil", fault: Fault, target: NodeName, peer: NodeName) -> Undo:
-        host = _host(turmoil, target)
+def _stall(agent: bool, switch: bool) -> Inject:
+    def strike(context: FaultContext, fault: Fault, target: NodeName, peer: NodeName) -> Undo:
+        host = _host(context, target)
         host.stall(agent, switch)
         return host.thaw
 
     return strike
 
 
-def _pause(jump: bool) -> Strike:
-    def strike(turmoil: "Turmoil", fault: Fault, target: NodeName, peer: NodeName) -> Undo:
-        host = _host(turmoil, target)
+def _pause(jump: bool) -> Inject:
+    def strike(context: FaultContext, fault: Fault, target: NodeName, peer: NodeName) -> Undo:
+        host = _host(context, target)
         host.pause()
         return lambda: host.wake(jump)
 
     return strike
 
 
-def _wake(turmoil: "Turmoil", fault: Fault, target: NodeName, peer: NodeName) -> None:
-    _host(turmoil, target).wake()
+def _wake(context: FaultContext, fault: Fault, target: NodeName, peer: NodeName) -> None:
+    _host(context, target).wake()
 
 
-def _switch_crash(turmoil: "Turmoil", fault: Fault, target: NodeName, peer: NodeName) -> None:
-    host = _host(turmoil, target)
+def _switch_crash(context: FaultContext, fault: Fault, target: NodeName, peer: NodeName) -> None:
+    host = _host(context, target)
     if host.switch is None or not host.switch.alive:
         return
     host.end_switch(act=False)
@@ -123,13 +115,13 @@ def _switch_crash(turmoil: "Turmoil", fault: Fault, target: NodeName, peer: Node
             if host.agent is agent and host.switch is None:
                 agent.in_process(agent.switch_died)
 
-        turmoil.world.scheduler.after(SWITCH_RESTART, restart)
+        context.world.scheduler.after(SWITCH_RESTART, restart)
 
 
 def _links(
-    turmoil: "Turmoil", links: list[tuple[NodeName, NodeName]], ring: int | None = None
+    context: FaultContext, links: list[tuple[NodeName, NodeName]], ring: int | None = None
 ) -> Undo:
-    world = turmoil.world
+    world = context.world
     for sender, receiver in links:
         world.network.cut(sender, receiver, ring)
     world.ensemble.reconsider()
@@ -142,23 +134,23 @@ def _links(
     return mend
 
 
-def _cut(turmoil: "Turmoil", fault: Fault, target: NodeName, peer: NodeName) -> Undo:
-    return _links(turmoil, [(target, peer)])
+def _cut(context: FaultContext, fault: Fault, target: NodeName, peer: NodeName) -> Undo:
+    return _links(context, [(target, peer)])
 
 
-def _cut_both(turmoil: "Turmoil", fault: Fault, target: NodeName, peer: NodeName) -> Undo:
-    return _links(turmoil, [(target, peer), (peer, target)])
+def _cut_both(context: FaultContext, fault: Fault, target: NodeName, peer: NodeName) -> Undo:
+    return _links(context, [(target, peer), (peer, target)])
 
 
-def _around(inbound: bool, outbound: bool) -> Strike:
-    def strike(turmoil: "Turmoil", fault: Fault, target: NodeName, peer: NodeName) -> Undo:
-        others = [name for name in turmoil.world.hosts if name != target]
+def _around(inbound: bool, outbound: bool) -> Inject:
+    def strike(context: FaultContext, fault: Fault, target: NodeName, peer: NodeName) -> Undo:
+        others = [name for name in context.world.hosts if name != target]
         links = [(name, target) for name in others] if inbound else []
         links += [(target, name) for name in others] if outbound else []
-        mend = _links(turmoil, links)
+        mend = _links(context, links)
         if not fault.amount:
             return mend
-        mend_zookeeper = _cut_zookeeper(turmoil, [target], True, True)
+        mend_zookeeper = _cut_zookeeper(context, [target], True, True)
 
         def both() -> None:
             mend()
@@ -169,48 +161,46 @@ def _around(inbound: bool, outbound: bool) -> Strike:
     return strike
 
 
-def _partition(turmoil: "Turmoil", fault: Fault, target: NodeName, peer: NodeName) -> Undo:
-    names = list(turmoil.world.hosts)
-    turmoil.world.rng(f"partition/{fault.at}").shuffle(names)
+def _partition(context: FaultContext, fault: Fault, target: NodeName, peer: NodeName) -> Undo:
+    names = list(context.world.hosts)
+    context.world.rng(f"partition/{fault.at}").shuffle(names)
     names.remove(target)
     side = [target, *names[: max(0, int(fault.amount) - 1)]]
-    rest = [name for name in turmoil.world.hosts if name not in side]
-    return _links(
-        turmoil, [pair for one in side for other in rest for pair in ((one, other), (other, one))]
-    )
+    rest = [name for name in context.world.hosts if name not in side]
+    return _links(context, [link for a in side for b in rest for link in ((a, b), (b, a))])
 
 
-def _ring_down(turmoil: "Turmoil", fault: Fault, target: NodeName, peer: NodeName) -> Undo:
-    names = list(turmoil.world.hosts)
-    ring = int(fault.amount) % turmoil.world.scenario.rings
-    return _links(turmoil, [(one, other) for one in names for other in names if one != other], ring)
+def _ring_down(context: FaultContext, fault: Fault, target: NodeName, peer: NodeName) -> Undo:
+    names = list(context.world.hosts)
+    ring = int(fault.amount) % context.world.scenario.rings
+    return _links(context, [(a, b) for a in names for b in names if a != b], ring)
 
 
-def _weather(turmoil: "Turmoil", weather: Weather) -> Undo:
-    turmoil.world.network.set_weather(weather)
-    return lambda: turmoil.world.network.end_weather(weather)
+def _weather(context: FaultContext, weather: Weather) -> Undo:
+    context.world.network.set_weather(weather)
+    return lambda: context.world.network.end_weather(weather)
 
 
-def _loss(turmoil: "Turmoil", fault: Fault, target: NodeName, peer: NodeName) -> Undo:
-    return _weather(turmoil, Weather(target, loss=fault.amount))
+def _loss(context: FaultContext, fault: Fault, target: NodeName, peer: NodeName) -> Undo:
+    return _weather(context, Weather(target, loss=fault.amount))
 
 
-def _late(turmoil: "Turmoil", fault: Fault, target: NodeName, peer: NodeName) -> Undo:
-    return _weather(turmoil, Weather(target, late=fault.amount, lateness=600 * MILLISECOND))
+def _late(context: FaultContext, fault: Fault, target: NodeName, peer: NodeName) -> Undo:
+    return _weather(context, Weather(target, late=fault.amount, lateness=600 * MILLISECOND))
 
 
-def _reordered(turmoil: "Turmoil", fault: Fault, target: NodeName, peer: NodeName) -> Undo:
-    return _weather(turmoil, Weather(target, late=fault.amount, lateness=120 * MILLISECOND))
+def _reordered(context: FaultContext, fault: Fault, target: NodeName, peer: NodeName) -> Undo:
+    return _weather(context, Weather(target, late=fault.amount, lateness=120 * MILLISECOND))
 
 
-def _duplicated(turmoil: "Turmoil", fault: Fault, target: NodeName, peer: NodeName) -> Undo:
-    return _weather(turmoil, Weather(target, duplicate=fault.amount))
+def _duplicated(context: FaultContext, fault: Fault, target: NodeName, peer: NodeName) -> Undo:
+    return _weather(context, Weather(target, duplicate=fault.amount))
 
 
 def _cut_zookeeper(
-    turmoil: "Turmoil", nodes: list[NodeName], requests: bool, replies: bool
+    context: FaultContext, nodes: list[NodeName], requests: bool, replies: bool
 ) -> Undo:
-    cuts = turmoil.world.zookeeper_cuts
+    cuts = context.world.zookeeper_cuts
     keys = [
         (node, way)
         for node in nodes
@@ -229,16 +219,16 @@ def _cut_zookeeper(
     return mend
 
 
-def _zk_cut(requests: bool, replies: bool) -> Strike:
-    def strike(turmoil: "Turmoil", fault: Fault, target: NodeName, peer: NodeName) -> Undo:
-        nodes = [target] if target else list(turmoil.world.hosts)
-        return _cut_zookeeper(turmoil, nodes, requests, replies)
+def _zk_cut(requests: bool, replies: bool) -> Inject:
+    def strike(context: FaultContext, fault: Fault, target: NodeName, peer: NodeName) -> Undo:
+        nodes = [target] if target else list(context.world.hosts)
+        return _cut_zookeeper(context, nodes, requests, replies)
 
     return strike
 
 
-def _zk_down(turmoil: "Turmoil", fault: Fault, target: NodeName, peer: NodeName) -> Undo:
-    world = turmoil.world
+def _zk_down(context: FaultContext, fault: Fault, target: NodeName, peer: NodeName) -> Undo:
+    world = context.world
     for server in world.ensemble.servers:
         world.ensemble.set_up(server, False)
 
@@ -250,14 +240,14 @@ def _zk_down(turmoil: "Turmoil", fault: Fault, target: NodeName, peer: NodeName)
     return start
 
 
-def _zk_leaderless(turmoil: "Turmoil", fault: Fault, target: NodeName, peer: NodeName) -> Undo:
-    turmoil.world.ensemble.lose_leader(fault.duration)
-    return turmoil.world.ensemble.hasten
+def _zk_leaderless(context: FaultContext, fault: Fault, target: NodeName, peer: NodeName) -> Undo:
+    context.world.ensemble.lose_leader(fault.duration)
+    return context.world.ensemble.hasten
 
 
-def _zk_isolate(turmoil: "Turmoil", fault: Fault, target: NodeName, peer: NodeName) -> Undo:
-    ensemble = turmoil.world.ensemble
-    number = (list(turmoil.world.hosts).index(target) if target else int(fault.amount)) % 3
+def _zk_isolate(context: FaultContext, fault: Fault, target: NodeName, peer: NodeName) -> Undo:
+    ensemble = context.world.ensemble
+    number = (list(context.world.hosts).index(target) if target else int(fault.amount)) % 3
     server = ensemble.servers[number]
     server.isolated += 1
     ensemble.reconsider()
@@ -269,13 +259,13 @@ def _zk_isolate(turmoil: "Turmoil", fault: Fault, target: NodeName, peer: NodeNa
     return mend
 
 
-def _zk_slow(turmoil: "Turmoil", fault: Fault, target: NodeName, peer: NodeName) -> Undo:
-    hosts = turmoil.world.hosts
+def _zk_slow(context: FaultContext, fault: Fault, target: NodeName, peer: NodeName) -> Undo:
+    hosts = context.world.hosts
     nodes = [target] if target else list(hosts)
 
     def set_to(slowness: int) -> None:
         for node in nodes:
-            turmoil.world.zookeeper_slowness[node] = slowness
+            context.world.zookeeper_slowness[node] = slowness
             agent = hosts[node].agent
             if agent is not None:
                 agent.set_slowness(slowness)
@@ -284,21 +274,21 @@ def _zk_slow(turmoil: "Turmoil", fault: Fault, target: NodeName, peer: NodeName)
     return lambda: set_to(0)
 
 
-def _slew(turmoil: "Turmoil", fault: Fault, target: NodeName, peer: NodeName) -> None:
-    _host(turmoil, target).clock.slew(int(fault.amount))
+def _slew(context: FaultContext, fault: Fault, target: NodeName, peer: NodeName) -> None:
+    _host(context, target).clock.slew(int(fault.amount))
 
 
-def _luck(name: str) -> Strike:
-    def strike(turmoil: "Turmoil", fault: Fault, target: NodeName, peer: NodeName) -> Undo:
-        return _share(_host(turmoil, target).services.luck, name, fault.amount)
+def _luck(name: str) -> Inject:
+    def strike(context: FaultContext, fault: Fault, target: NodeName, peer: NodeName) -> Undo:
+        return _share(_host(context, target).services.luck, name, fault.amount)
 
     return strike
 
 
-def _service_dies(turmoil: "Turmoil", fault: Fault, target: NodeName, peer: NodeName) -> None:
-    """One service of each group ends; a driver notices that where no monitor looks."""
-    host = _host(turmoil, target)
-    for group in turmoil.world.spec.groups:
+def _service_dies(context: FaultContext, fault: Fault, target: NodeName, peer: NodeName) -> None:
+    """Crash one service of each group. Without a monitor, the driver reports the exit."""
+    host = _host(context, target)
+    for group in context.world.spec.groups:
         if group.services:
             service = group.services[int(fault.amount) % len(group.services)]
             host.services.die(group.name, service.name)
@@ -314,9 +304,9 @@ def _service_dies(turmoil: "Turmoil", fault: Fault, target: NodeName, peer: Node
                 )
 
 
-def _device(name: str) -> Strike:
-    def strike(turmoil: "Turmoil", fault: Fault, target: NodeName, peer: NodeName) -> Undo:
-        return _share(_host(turmoil, target).device, name, fault.amount or 1.0)
+def _device(name: str) -> Inject:
+    def strike(context: FaultContext, fault: Fault, target: NodeName, peer: NodeName) -> Undo:
+        return _share(_host(context, target).device, name, fault.amount or 1.0)
 
     return strike
 
@@ -327,53 +317,53 @@ def _share(owner: object, name: str, amount: float) -> Undo:
     return lambda: setattr(owner, name, usual)
 
 
-def _disk_full(turmoil: "Turmoil", fault: Fault, target: NodeName, peer: NodeName) -> Undo:
-    host = _host(turmoil, target)
+def _disk_full(context: FaultContext, fault: Fault, target: NodeName, peer: NodeName) -> Undo:
+    host = _host(context, target)
     host.disk.full = True
 
-    def room() -> None:
+    def undo() -> None:
         host.disk.full = False
 
-    return room
+    return undo
 
 
-def _carrier_lost(turmoil: "Turmoil", fault: Fault, target: NodeName, peer: NodeName) -> Undo:
-    host = _host(turmoil, target)
+def _carrier_lost(context: FaultContext, fault: Fault, target: NodeName, peer: NodeName) -> Undo:
+    host = _host(context, target)
 
-    def say(ok: bool) -> None:
+    def set_carrier(ok: bool) -> None:
         host.carrier = ok
         if host.agent is not None:
             host.agent.in_process(host.agent.tell_conditions)
 
-    say(False)
-    return lambda: say(True)
+    set_carrier(False)
+    return lambda: set_carrier(True)
 
 
-def _address_removed(turmoil: "Turmoil", fault: Fault, target: NodeName, peer: NodeName) -> None:
-    host = _host(turmoil, target)
-    turmoil.world.watch.conduct.lost(host)  # an agent that starts in maintenance finds nothing
+def _address_removed(context: FaultContext, fault: Fault, target: NodeName, peer: NodeName) -> None:
+    host = _host(context, target)
+    context.world.observer.on_resources_lost(target)
     for group in host.kernel.groups():
         host.kernel.remove(group)
 
 
-KINDS: dict[str, Strike] = {
-    "cast": _cast,
+KINDS: dict[str, Inject] = {
+    "bind_roles": _cast,
     "crash": _crash,
     "kill_agent": _kill_agent,
     "restart_agent": _restart_agent,
     "stop_agent": _stop_agent,
     "stall": _stall(agent=True, switch=True),
     "stall_agent": _stall(agent=True, switch=False),
-    "stall_switch": _stall(agent=False, switch=True),
+    "stall_deadman": _stall(agent=False, switch=True),
     "pause": _pause(jump=False),
     "pause_jump": _pause(jump=True),
     "wake": _wake,
-    "switch_crash": _switch_crash,
+    "deadman_crash": _switch_crash,
     "cut": _cut,
     "cut_both": _cut_both,
     "isolate": _around(inbound=True, outbound=True),
-    "deaf": _around(inbound=True, outbound=False),
-    "mute": _around(inbound=False, outbound=True),
+    "drop_inbound": _around(inbound=True, outbound=False),
+    "drop_outbound": _around(inbound=False, outbound=True),
     "partition": _partition,
     "ring_down": _ring_down,
     "loss": _loss,
@@ -388,23 +378,23 @@ KINDS: dict[str, Strike] = {
     "zk_isolate": _zk_isolate,
     "zk_slow": _zk_slow,
     "slew": _slew,
-    "switchover": ask("switchover"),
-    "standby": ask("standby"),
-    "resume": ask("resume"),
-    "maintenance_on": ask("maintenance-on"),
-    "maintenance_off": ask("maintenance-off"),
-    "clear": ask("clear"),
+    "switchover": request_fault("switchover"),
+    "standby": request_fault("standby"),
+    "resume": request_fault("resume"),
+    "maintenance_on": request_fault("maintenance-on"),
+    "maintenance_off": request_fault("maintenance-off"),
+    "clear": request_fault("clear"),
     "drain": drain,
     "voters": change_voters,
     "times": change_times,
-    "fence": ask("fence"),
-    "vouch": vouch,
+    "fence": request_fault("fence"),
+    "confirm_down": vouch,
     "configure": configure,
     "remove_node": remove_node,
     "upgrade": upgrade,
     "start_fails": _luck("start_fails"),
     "stop_fails": _luck("stop_fails"),
-    "services_lie": _luck("lies"),
+    "services_false_success": _luck("lies"),
     "service_dies": _service_dies,
     "promote_fails": _luck("promote_fails"),
     "demote_fails": _luck("demote_fails"),
@@ -414,10 +404,10 @@ KINDS: dict[str, Strike] = {
     "services_slow": _luck("slow"),
     "fence_fails": _device("fails"),
     "fence_hangs": _device("hangs"),
-    "fence_lies": _device("lies"),
-    "fence_denies": _device("denies"),
+    "fence_false_success": _device("lies"),
+    "fence_false_failure": _device("denies"),
     "disk_full": _disk_full,
     "carrier_lost": _carrier_lost,
     "address_removed": _address_removed,
 }
-"""Every kind of fault by its name in a schedule."""
+"""The injection function for each value of `Fault.kind`."""

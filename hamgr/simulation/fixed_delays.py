@@ -1,12 +1,12 @@
-"""A world without chance, for people who ask what would happen: each delay is its median.
+"""A world without randomness for `hamgr simulate`: every delay is its median.
 
-Nothing fails by itself here, and what the observer sees is told as steps: what was reported, by
-whom and why, and which group is served by whom.
+Only injected faults occur. The world records the engines' log messages and each change of the node
+that serves a group as a list of steps.
 """
 
 import random
 import re
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -22,82 +22,79 @@ from hamgr.simulation.scenario import Scenario
 from hamgr.simulation.world import World
 from hamgr.simulation.zookeeper import Server
 
-if TYPE_CHECKING:
-    from hamgr.simulation.host import Host
-
 SERVICE_ASSUMED: Duration = SECOND
-"""What promoting or demoting takes where it was not measured."""
+"""The assumed duration of a service action for which there is no measurement."""
 TOGETHER: Duration = 30 * MILLISECOND
-"""Reports of several nodes for one reason are one step if they come this close to each other."""
+"""Equivalent log messages from several nodes within this time are merged into one step."""
 UNTOLD = (Code.PEER_REACHABLE, Code.PEER_SUSPECTS, Code.LOOP_LATE, Code.CONFIGURED, Code.ACTIVE)
-"""What people need not read: the observer's own words tell who serves."""
+"""Log messages that are omitted as noise or as duplicates of the `down` and `served` steps."""
 _OWN_NUMBERS = re.compile(r" \(life \d+\.\d+\)| in (?:round|term) \d+")
-"""Lives, rounds and terms are not those of the live cluster; epochs are."""
+"""Matches incarnations, generations and terms, which differ from those of the live cluster."""
 VARYING = ("silence_ms", "late_ms", "generation", "incarnation")
-"""Facts by which the same report of two nodes may differ."""
+"""Log fields that are ignored when messages are compared for merging."""
 
 
 class Median(random.Random):
-    """Random numbers that are always in the middle; a choice takes each in turn."""
+    """A generator that always returns 0.5 and makes choices in round-robin order."""
 
     def __init__(self, domain: str) -> None:
         super().__init__(0)
         self._turn = sum(domain.encode())
 
     def random(self) -> float:
-        """Return the middle."""
+        """Return 0.5."""
         return 0.5
 
     def choice(self, seq: Any) -> Any:
-        """Return the next one."""
+        """Return the next element in round-robin order."""
         self._turn += 1
         return seq[self._turn % len(seq)]
 
 
 class Step(Struct, frozen=True, kw_only=True):
-    """One thing that happens."""
+    """One entry in the predicted sequence of events."""
 
     at: Instant
     nodes: tuple[NodeName, ...] = ()
-    """Who says so; empty: what is seen from outside."""
+    """The nodes that logged the message. Empty for an observation from outside the cluster."""
     group: GroupName = ""
     kind: str
-    """The name of a reason (hamgr.model.reasons) in lower case, or happens, dark or served."""
+    """`injected`, `down`, `served`, or the lower-case name of a log reason."""
     text: str
     alike: tuple[object, ...] = ()
-    """What reports of several nodes must have in common to be told as one."""
+    """Steps from different nodes can be merged if this key is equal."""
 
 
-class Observer(Watch):
-    """Sees who serves each group, for clients that are not cut off themselves."""
+class DowntimeTracker(Watch):
+    """Checks invariants and also tracks which node serves each group to clients."""
 
     def __init__(self, world: "Calm") -> None:
         super().__init__(world)
         self.calm = world
         self.served: dict[GroupName, NodeName] = {}
-        """By whom; empty or missing: by nobody."""
+        """The node that serves each group. A group that is down is missing or maps to ""."""
         self.dark_since: dict[GroupName, Instant] = {}
         self.last_sent: dict[NodeName, Instant] = {}
 
-    def sent(self, host: "Host", heartbeat: Heartbeat) -> None:
-        """An engine sent a heartbeat."""
-        super().sent(host, heartbeat)
+    def on_heartbeat(self, node: NodeName, heartbeat: Heartbeat) -> None:
+        """Record the time of the node's last periodic heartbeat."""
+        super().on_heartbeat(node, heartbeat)
         if not heartbeat.is_reply:
-            self.last_sent[host.name] = self.world.now
+            self.last_sent[node] = self.world.now
 
-    def changed(self, host: "Host", group: GroupName) -> None:
-        """Addresses or services changed."""
-        super().changed(host, group)
+    def on_group_change(self, node: NodeName, group: GroupName) -> None:
+        """Update the serving node of the group."""
+        super().on_group_change(node, group)
         self.look(group)
 
-    def recheck(self, host: "Host") -> None:
-        """Power or a process changed."""
-        super().recheck(host)
+    def on_host_change(self, node: NodeName) -> None:
+        """Update the serving node of every group."""
+        super().on_host_change(node)
         for spec in self.world.spec.groups:
             self.look(spec.name)
 
     def able(self, group: GroupName) -> list[NodeName]:
-        """Return on which nodes a group serves its clients."""
+        """Return the nodes on which clients can reach the group."""
         return [
             host.name
             for host in self.world.hosts.values()
@@ -105,7 +102,7 @@ class Observer(Watch):
         ]
 
     def look(self, group: GroupName) -> None:
-        """Note who serves a group now, and tell what is new in that."""
+        """Record which node serves the group now, and add a step if that has changed."""
         able = self.able(group)
         before, now = self.served.get(group, ""), self.world.now
         serving = before if before in able else next(iter(able), "")
@@ -118,8 +115,8 @@ class Observer(Watch):
                 Step(
                     at=now,
                     group=group,
-                    kind="dark",
-                    text=f"{group} is dark: {before} serves it no more",
+                    kind="down",
+                    text=f"{group} is down: {before} no longer serves it",
                 )
             )
             return
@@ -131,41 +128,41 @@ class Observer(Watch):
 
 
 class Calm(World):
-    """The world of one present state."""
+    """A world for predicting the behavior of a cluster from a given initial state."""
 
-    watch: Observer
+    watch: DowntimeTracker
 
     def __init__(self, present: Present) -> None:
         self.present = present
         self.isolated: list[NodeName] = []
-        """Cut off from everybody, clients too."""
+        """Nodes that can reach neither other nodes nor clients."""
         self.steps: list[Step] = []
-        super().__init__(Scenario(seed=0, name="what if"))
+        super().__init__(Scenario(seed=0, name="prediction"))
         for host in self.hosts.values():
             host.services.takes = times_of_services(present)
 
     def configuration(self) -> ClusterSpec:
-        """Return the applied one, with the times that the plan goes by."""
+        """Return the applied configuration, with the timing taken from the plan."""
         return replace(self.present.spec, timing=self.present.plan.times)
 
     def servers(self) -> tuple[NodeName, ...]:
-        """Return where ZooKeeper's servers run."""
+        """Return the node of each ZooKeeper server, or "" for a dedicated machine."""
         return self.present.servers
 
-    def observer(self) -> Watch:
-        """Return who tells the steps."""
-        return Observer(self)
+    def make_checker(self) -> Watch:
+        """Return a checker that also records downtime."""
+        return DowntimeTracker(self)
 
-    def rng(self, domain: str) -> random.Random:
-        """Return the middle of everything."""
-        return Median(domain)
+    def rng(self, stream: str) -> random.Random:
+        """Return a generator that always draws the median."""
+        return Median(stream)
 
-    def is_cut_off(self, node: NodeName, server: Server, to_server: bool) -> bool:
-        """Whether a node's client does not reach a server; one on itself it always does."""
-        return server.host != node and super().is_cut_off(node, server, to_server)
+    def is_zookeeper_cut(self, node: NodeName, server: Server, to_server: bool) -> bool:
+        """Return whether ZooKeeper traffic is blocked. A server on the same node is reachable."""
+        return server.host != node and super().is_zookeeper_cut(node, server, to_server)
 
-    def report(self, host: "Host", effect: Log) -> None:
-        """An engine reported something."""
+    def report(self, node: NodeName, effect: Log) -> None:
+        """Add a step for a log message from the node's engine."""
         if effect.reason in UNTOLD:
             return
         facts = {"group": effect.group, "peer": effect.node, **effect.facts}
@@ -180,13 +177,13 @@ class Calm(World):
             *(
                 f"{key}={value}"
                 for key, value in sorted(facts.items())
-                if key not in VARYING and not (key == "peer" and value == host.name)
+                if key not in VARYING and not (key == "peer" and value == node)
             ),
         )
         self.tell(
             Step(
                 at=self.now,
-                nodes=(host.name,),
+                nodes=(node,),
                 group=effect.group,
                 alike=alike,
                 kind=effect.reason.name.lower(),
@@ -195,7 +192,7 @@ class Calm(World):
         )
 
     def tell(self, step: Step) -> None:
-        """Add a step, or a node to one that says the same."""
+        """Append a step, or merge it into a recent equivalent step from another node."""
         for index in range(len(self.steps) - 1, -1, -1):
             other = self.steps[index]
             if self.now - other.at > TOGETHER:
@@ -207,7 +204,7 @@ class Calm(World):
 
 
 def times_of_services(present: Present) -> dict[tuple[GroupName, str, str], Duration]:
-    """Return what each action takes: as measured, or else as assumed."""
+    """Return the measured or assumed duration of each (group, service, action)."""
     takes = {
         (group.name, service.name, action): SERVICE_ASSUMED
         for group in present.spec.groups

@@ -1,6 +1,6 @@
-"""The state of a cluster at one moment, as `hamgr simulate` begins with it, and keeps it in a file.
+"""The cluster state from which `hamgr simulate` starts, and the format of its `--save` file.
 
-There is no secret in it: nodes, groups and services by name, the plan, seats, who is up.
+The state contains no secrets.
 """
 
 from msgspec import Struct
@@ -9,51 +9,51 @@ from hamgr.model.records import MemberRecord, Plan
 from hamgr.model.spec import ClusterSpec
 from hamgr.model.types import GroupName, NodeName, ServiceName
 
-SCHEMA = 1
-"""Of the file. Fields are added, never renamed or removed without raising this."""
+SCHEMA = 2
+"""The version of the file format. Raise it when a field is renamed or removed."""
 
 
 class Unfit(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """A node that by its own word cannot run a group now."""
+    """A node that reports that it cannot run a group at present."""
 
     group: GroupName
     node: NodeName
     failed: bool = False
-    """Since a service failed there beyond its limit, and for nothing else."""
+    """Whether the only cause is a service that exceeded its restart limit there."""
     reason: str = ""
 
 
 class Took(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """How long an action of a service took when it last went well."""
+    """The duration of the last successful run of a service action."""
 
     group: GroupName
     service: ServiceName
     action: str
-    """promote or demote."""
+    """`promote` or `demote`."""
     ms: int
 
 
 class Present(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """All of it."""
+    """The state of a cluster at one moment."""
 
     schema: int
     cluster: str
     asked: str
-    """In words, who was asked."""
+    """Where the state came from, for display, such as "the agent on n1"."""
     at: str
-    """When, by the wall clock there (ISO 8601)."""
+    """The wall-clock time at which the state was read, in ISO 8601 format."""
     spec: ClusterSpec
-    """The configuration that is applied, as far as decisions depend on it."""
+    """The part of the applied configuration that affects the engine's decisions."""
     plan: Plan
     leader: NodeName = ""
     up: tuple[NodeName, ...]
-    """Whose agents run."""
+    """The nodes on which an agent is running."""
     members: dict[NodeName, MemberRecord]
     active: dict[GroupName, tuple[NodeName, ...]]
     zookeeper: bool
     servers: tuple[NodeName, ...]
-    """The node that each server of ZooKeeper runs on; empty for a machine of its own."""
+    """The node of each ZooKeeper server, or "" for a dedicated machine."""
     unfit: tuple[Unfit, ...] = ()
     took: tuple[Took, ...] = ()
     notes: tuple[str, ...] = ()
-    """What is known and not simulated."""
+    """Known conditions that the simulation ignores. They are shown as assumptions."""

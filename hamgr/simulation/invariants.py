@@ -1,12 +1,10 @@
-"""What must hold after every step, as seen from outside: by kernels and services, not engines.
+"""Safety invariants, checked against the simulated kernels and services after every step.
 
-Safety, at all times: at most one node active per group (PROTOCOL: active), each epoch given once
-and used in order, nobody at work beyond its lease. Where no process is left to act (agent and
-switch both gone or frozen) or a whole machine was paused, the table of the four layers gives the
-bound: such overlaps are counted apart and must end in time.
+At most one node is active for a group. Each epoch is granted once and used in order. No node is
+active after its lease has expired. An overlap is tolerated for a bounded time if a host was paused,
+or if both its agent and its deadman were dead or frozen (see docs/reference/protocol.md). Such
+overlaps are counted separately.
 """
-
-from typing import TYPE_CHECKING
 
 from msgspec import Struct
 
@@ -17,34 +15,32 @@ from hamgr.model.heartbeat import Heartbeat
 from hamgr.model.records import PLAN, ConfigRecord, Plan
 from hamgr.model.spec import ClusterSpec
 from hamgr.model.types import MILLISECOND, Duration, Epoch, GroupName, Instant, NodeName
-from hamgr.simulation.brief import brief
+from hamgr.simulation.availability import Wellness
+from hamgr.simulation.cluster import SimulatedCluster
 from hamgr.simulation.convergence import Peace
 from hamgr.simulation.deadman import LATENESS_MAX
 from hamgr.simulation.documents import spec_of
 from hamgr.simulation.growth import grown_records, left_over
+from hamgr.simulation.host import Host
 from hamgr.simulation.lease_model import LeaseTwin
 from hamgr.simulation.safety import Conduct
 from hamgr.simulation.versions import lost_fields
 from hamgr.simulation.zookeeper import Commit
 
-if TYPE_CHECKING:
-    from hamgr.simulation.host import Host
-    from hamgr.simulation.world import World
-
 SLACK: Duration = LATENESS_MAX + 2 * MILLISECOND
-"""From the end of a lease to the end of what it allowed: the switch, late, and its netlink."""
+"""The time allowed from lease expiry to VIP removal: the deadman's delay plus netlink."""
 
 
 UNNEEDED_MAX = 0
-"""Failovers of a run from a node that was well."""
+"""The number of failovers away from healthy nodes that a run may have."""
 
 
 class Violated(Exception):
-    """An invariant is broken: the run ends here."""
+    """An invariant was violated. Raising this ends the run."""
 
 
 class Violation(Struct, frozen=True):
-    """What was broken, when, in words."""
+    """A violated invariant, with the world time and a description."""
 
     kind: str
     at: Instant
@@ -52,30 +48,30 @@ class Violation(Struct, frozen=True):
 
 
 class Verdict(Struct, frozen=True, kw_only=True):
-    """What came of one run."""
+    """The result and statistics of one run."""
 
     seed: int
     name: str
     violations: tuple[Violation, ...]
     activations: int
     by_heirs: int
-    """Activations under an epoch that the plan still named as the heir's."""
+    """Activations under an epoch that the plan still assigned to the successor."""
     overlaps: int
-    """Two active where the layers say they may be, within the bound."""
+    """The number of times that two nodes were active within a tolerated window."""
     dark: Duration
-    """The longest time in peace in which a group that could be served was not."""
+    """The longest downtime of a runnable group during the recovery period."""
     steps: int
     duration: Duration
     unneeded: int = 0
-    """Failovers from a node that was well, in the middle of a majority that was."""
+    """The number of failovers away from a healthy node in a healthy majority."""
     reached: dict[str, int]
-    """How often each kind of fault struck and each reason was given."""
+    """Occurrences of each fault kind, incident and log reason."""
 
 
 class Watch:
-    """The observer of one run."""
+    """Checks the invariants of one run. Implements `environment.Observer`."""
 
-    def __init__(self, world: "World") -> None:
+    def __init__(self, world: SimulatedCluster) -> None:
         self.world = world
         self.violations: list[Violation] = []
         self.activations = 0
@@ -86,89 +82,92 @@ class Watch:
             node.name: LeaseTwin(node.name, world.spec.timing) for node in world.spec.nodes
         }
         self._active: dict[GroupName, list[Host]] = {}
-        self._stop_within: dict[GroupName, Duration] = {}
-        """The longest that any document has given."""
         self._epochs: dict[tuple[GroupName, Epoch], tuple[NodeName, int]] = {}
         self._tops: dict[GroupName, Epoch] = {}
         self._loose: set[GroupName] = set()
-        """Groups that were in maintenance: an agent may be replaced under their right."""
+        """Groups that have been in maintenance, during which a grant survives an agent restart."""
         self._plan: Plan | None = None
         self._woken_bounds: dict[NodeName, Instant] = {}
         self._told: dict[tuple[NodeName, GroupName], Instant] = {}
-        """When a node that woke first heard that its group is in use elsewhere."""
+        """The time at which a resumed host first received a higher epoch for each group."""
         self._lease_checks: set[tuple[NodeName, GroupName]] = set()
         self.conduct = Conduct(world, self.violate)
+        self.availability = Wellness(world, self.violate)
         self._applied(world.spec)
 
-    def groups(self) -> tuple[GroupName, ...]:
-        """Return every group that any document has, or had."""
-        return tuple(self._active)
-
-    def stop_within(self, group: GroupName) -> Duration:
-        """Return by when a group is down after a lapse, by any document that there was."""
-        return self._stop_within[group]
-
     def note_violation(self, kind: str, text: str) -> None:
-        """Write a violation down."""
+        """Record a violation without ending the run."""
         self.violations.append(Violation(kind, self.world.now, text))
         self.world.note("", f"VIOLATION {kind}: {text}")
 
     def violate(self, kind: str, text: str) -> None:
-        """Write a violation down and end the run."""
+        """Record a violation and end the run by raising `InvariantViolated`."""
         self.note_violation(kind, text)
         raise Violated(text)
 
-    def reborn(self, host: "Host") -> None:
-        """A new engine begins on a host."""
-        self._twins[host.name].reborn()
-        self.conduct.reborn(host)
+    def on_incarnation(self, node: NodeName) -> None:
+        """Reset the node's lease model and check that maintenance survived the restart."""
+        self._twins[node].reborn()
+        self.conduct.reborn(self.world.hosts[node])
 
-    def sent(self, host: "Host", heartbeat: Heartbeat) -> None:
-        """An engine sent a heartbeat."""
-        self._twins[host.name].sent(heartbeat)
-        self.conduct.sent(host, heartbeat)
+    def on_heartbeat(self, node: NodeName, heartbeat: Heartbeat) -> None:
+        """Check a heartbeat that the node sends."""
+        self._twins[node].sent(heartbeat)
+        self.conduct.sent(self.world.hosts[node], heartbeat)
 
-    def does(self, host: "Host", effect: Effect) -> None:
-        """An engine wants something done."""
-        self.conduct.does(host, effect)
+    def on_effect(self, node: NodeName, effect: Effect) -> None:
+        """Check an effect on a group's VIPs or services before it is executed."""
+        self.conduct.does(self.world.hosts[node], effect)
 
-    def write_sent(self, host: "Host", write: Write) -> None:
-        """An engine sent a transaction."""
-        self._twins[host.name].write_sent(write, host.clock.now())
+    def on_write(self, node: NodeName, write: Write) -> None:
+        """Record a transaction that the node sends to ZooKeeper."""
+        host = self.world.hosts[node]
+        self._twins[node].write_sent(write, host.clock.now())
         self.conduct.write_sent(host, write)
 
-    def seen(self, host: "Host", event: Event) -> None:
-        """An engine is about to be handed an event."""
-        self._twins[host.name].seen(event)
-        if isinstance(event, HeartbeatReceived) and host.name in self._woken_bounds:
-            self._told_after_waking(host, event.heartbeat)
+    def on_event(self, node: NodeName, event: Event) -> None:
+        """Record an event before the node's engine handles it."""
+        self._twins[node].seen(event)
+        if isinstance(event, HeartbeatReceived) and node in self._woken_bounds:
+            self._told_after_waking(self.world.hosts[node], event.heartbeat)
 
-    def _told_after_waking(self, host: "Host", heartbeat: Heartbeat) -> None:
-        """Rule 11: who hears of a higher epoch stops, though its clock calls the lease valid."""
+    def on_resources_lost(self, node: NodeName) -> None:
+        """Record that a fault has removed the node's VIPs or services."""
+        self.conduct.lost(self.world.hosts[node])
+
+    def _told_after_waking(self, host: Host, heartbeat: Heartbeat) -> None:
+        """Require a resumed host to stop on seeing a higher epoch, despite its lease (rule 11)."""
         for word in heartbeat.groups:
             rights = host.agent.engine.controller.groups.get(word.group) if host.agent else None
             if rights is None or not 0 < rights.local.epoch < word.epoch:
                 continue
-            if self._stop_within[word.group] == 0 and (host.name, word.group) not in self._told:
+            if not self.world.stop_within[word.group] and (host.name, word.group) not in self._told:
                 self._told[host.name, word.group] = self.world.now
                 self.world.scheduler.after(SLACK + 2, self._judge, word.group)
 
-    def fencing(self, host: "Host", fence: RunDevice) -> None:
-        """An engine wants a node fenced: it needs a lease to judge, and it is never itself."""
-        self.world.note(host.name, f"FENCE {fence.node}")
+    def on_fence_start(self, node: NodeName, target: NodeName) -> None:
+        """Check that the node still needs the fence when its delay has passed."""
+        self.conduct.cutting_off(self.world.hosts[node], target)
+
+    def on_fence_request(self, node: NodeName, fence: RunDevice) -> None:
+        """Check that the fencing node has a lease and is not fencing itself."""
+        host = self.world.hosts[node]
+        self.world.note(node, f"FENCE {fence.node}")
         if fence.node == host.name:
             self.violate("fence", f"{host.name} fences itself")
         if not self._has_lease(host, 0):
             self.violate("fence", f"{host.name} fences {fence.node} without a lease")
         self.conduct.fencing(host, fence, self._has_lease(self.world.hosts[fence.node], 0))
 
-    def fenced(self) -> None:
-        """A fence device cut a machine's power."""
+    def on_fenced(self, node: NodeName) -> None:
+        """Record that a fence device has powered off a host."""
+        self.availability.fenced(node)
         if self.peace is not None:
             self.peace.fenced += 1
 
-    def started(self, host: "Host", group: GroupName, epoch: Epoch) -> None:
-        """A start action was executed under an epoch."""
+    def on_start(self, node: NodeName, group: GroupName, epoch: Epoch) -> None:
+        """Check the epoch and the lease under which the node starts a group."""
+        host = self.world.hosts[node]
         self.world.note(host.name, f"START {group} epoch {epoch}")
         assert host.agent is not None
         self._own_epoch(group, epoch, host.name, host.agent.incarnation)
@@ -181,7 +180,7 @@ class Watch:
         if epoch > top:
             self._tops[group] = epoch
             self.activations += 1
-            self.world.turmoil.wellness.started(group, host.name)
+            self.availability.started(group, host.name)
             planned = self._plan.groups.get(group) if self._plan is not None else None
             if (
                 planned is not None
@@ -191,10 +190,11 @@ class Watch:
                 self.by_heirs += 1
         if not self._excused(host, group) and not self._has_lease(host, 0):
             self.violate("lease", f"{host.name} starts {group} without a lease")
-        self.changed(host, group)
+        self.on_group_change(node, group)
 
-    def changed(self, host: "Host", group: GroupName) -> None:
-        """Addresses or services of a group changed on a host."""
+    def on_group_change(self, node: NodeName, group: GroupName) -> None:
+        """Check a group after its VIPs or services have changed on the node."""
+        host = self.world.hosts[node]
         active, is_active = self._active[group], host.active(group)
         if is_active and host not in active:
             active.append(host)
@@ -203,13 +203,14 @@ class Watch:
             self._judge(group)
         elif not is_active and host in active:
             active.remove(host)
-            self.world.turmoil.wellness.stopped(group)
+            self.availability.stopped(group)
             self.world.note(host.name, f"INACTIVE {group}")
         if self.peace is not None:
             self.peace.look(group)
 
-    def recheck(self, host: "Host") -> None:
-        """Power, a pause or a process of a host changed: an excuse may begin or end."""
+    def on_host_change(self, node: NodeName) -> None:
+        """Check all groups after a change that can open or close a tolerated overlap."""
+        host = self.world.hosts[node]
         if host.woken_at == self.world.now:
             twin = self._twins[host.name]
             now = host.clock.now()
@@ -225,7 +226,7 @@ class Watch:
                 self._judge(group)
 
     def committed(self, commit: Commit) -> None:
-        """A transaction was written."""
+        """Check a transaction that ZooKeeper has committed."""
         if self.peace is not None:
             self.peace.committed(commit)
         self.conduct.committed(commit)
@@ -238,23 +239,16 @@ class Watch:
                 self._plan = stored.record
             if isinstance(stored.record, ConfigRecord):
                 self._applied(spec_of(stored.record))
-        if self.world.story is not None:
-            self.world.note(
-                commit.by,
-                "WROTE "
-                + ", ".join(
-                    f"{path or 'root'}={brief(stored.record)}" for path, stored in commit.changed
-                ),
-            )
 
     def _applied(self, spec: ClusterSpec) -> None:
-        """Operators applied this document: from now on the cluster shall be as it says."""
-        self.world.spec = spec
-        self.world.known |= {group.name: group for group in spec.groups}
+        """Make `spec` the configuration against which the cluster is checked."""
+        world = self.world
+        world.spec = spec
+        world.known_groups |= {group.name: group for group in spec.groups}
         for group in spec.groups:
             self._active.setdefault(group.name, [])
-            self._stop_within[group.name] = max(
-                group.stop_within, self._stop_within.get(group.name, 0)
+            world.stop_within[group.name] = max(
+                group.stop_within, world.stop_within.get(group.name, 0)
             )
             for host in self.world.hosts.values():
                 host.services.learn(group)
@@ -262,28 +256,29 @@ class Watch:
                 self.peace.look(group.name)
 
     def begin_peace(self) -> Peace:
-        """Faults end now."""
-        self.peace = Peace(self.world)
+        """Start the convergence checks and return their checker."""
+        self.availability.faults_ended = True
+        self.peace = Peace(self.world, self.conduct.services, self.on_claim)
         return self.peace
 
     def end_peace(self) -> None:
-        """The run is over: everything must be served, by one node, quietly."""
+        """Run the end-of-run checks and record their violations."""
         assert self.peace is not None
-        for kind, text in self.peace.faults():
+        for kind, text in self.peace.violations():
             self.note_violation(kind, text)
         for text in grown_records(self.world):
-            self.note_violation("grown", text)
+            self.note_violation("growth", text)
         dead = [host.name for host in self.world.hosts.values() if host.dead_for_good]
         for text in left_over(self.world, dead):
-            self.note_violation("left over", text)
-        if self.world.turmoil.wellness.unneeded > UNNEEDED_MAX:
+            self.note_violation("leftover", text)
+        if self.availability.unneeded > UNNEEDED_MAX:
             self.note_violation(
-                "unneeded",
-                f"{self.world.turmoil.wellness.unneeded} failovers from nodes that were well",
+                "needless failover",
+                f"{self.availability.unneeded} failovers away from healthy nodes",
             )
 
     def verdict(self) -> Verdict:
-        """Return what came of the run."""
+        """Return the result of the run."""
         scenario = self.world.scenario
         return Verdict(
             seed=scenario.seed,
@@ -295,18 +290,19 @@ class Watch:
             dark=self.peace.longest_dark if self.peace is not None else 0,
             steps=self.world.scheduler.steps,
             duration=self.world.now,
-            reached={**self.world.reached, f"incident {scenario.name}": 1},
+            reached={**self.world.counts, f"incident {scenario.name}": 1},
         )
 
     def on_claim(self, node: NodeName) -> bool:
-        """Whether a node lives on a claim now."""
+        """Return whether the node currently has a ZooKeeper lease."""
         return self._twins[node].on_claim(self.world.hosts[node].clock.now())
 
-    def lane(self, host: "Host") -> str:
-        """Return a node in a few characters: lease as letter and fifths, whom it hears, groups.
+    def lane(self, host: Host) -> str:
+        """Return a compact summary of a node for the timeline, such as `M####. 2- a`.
 
-        `M####. 2 a`: a member with four fifths of its lease, that hears the second node, and is
-        active for the first group. C: on a claim; -: lapsed.
+        The letter is the lease type: M for acks, C for ZooKeeper, - for expired. Each # is a fifth
+        of the lease remaining. The digits are the reachable peers, and the last field lists the
+        active groups (a is the first).
         """
         names = list(self.world.hosts)
         hears = "".join(
@@ -320,7 +316,7 @@ class Watch:
         )
         return f"{self._bar(host)} {hears} {groups}"
 
-    def _bar(self, host: "Host") -> str:
+    def _bar(self, host: Host) -> str:
         if not host.powered:
             return "off..."
         now, timing = host.clock.now(), self.world.spec.timing
@@ -330,7 +326,7 @@ class Watch:
         letter = "C" if on_claim else "M" if left else "-"
         return letter + "#" * left + "." * (5 - left)
 
-    def _heard(self, host: "Host") -> list[NodeName]:
+    def _heard(self, host: Host) -> list[NodeName]:
         if not host.powered or host.agent is None or host.agent.engine is None:
             return []
         detection = self.world.spec.timing.failure_timeout
@@ -343,24 +339,24 @@ class Watch:
     def _voters(self) -> tuple[NodeName, ...]:
         return self._plan.voters.names if self._plan is not None else self.world.spec.voters
 
-    def _deadline(self, host: "Host") -> Instant:
+    def _deadline(self, host: Host) -> Instant:
         twin = self._twins[host.name]
         former = self._plan.voters.outgoing if self._plan is not None else ()
         deadline = twin.deadline(self._voters())
         return max(deadline, twin.deadline(former)) if former else deadline
 
-    def _has_lease(self, host: "Host", slack: Duration) -> bool:
+    def _has_lease(self, host: Host, slack: Duration) -> bool:
         return host.clock.now() <= self._deadline(host) + slack
 
-    def _excuse_ends(self, host: "Host", group: GroupName) -> Instant:
-        """World time until which no layer can be blamed for what is active on a host."""
-        grace = SLACK + self._stop_within[group]
+    def _excuse_ends(self, host: Host, group: GroupName) -> Instant:
+        """Return the world time until which the group may stay active on a recovering host."""
+        grace = SLACK + self.world.stop_within[group]
         woken = self._woken_bounds.get(host.name, -1)
         woken = min(woken, self._told.get((host.name, group), woken))
         ends = [at + grace for at in (host.helped_at, woken) if at >= 0]
         return max(ends, default=-1)
 
-    def _excused(self, host: "Host", group: GroupName) -> bool:
+    def _excused(self, host: Host, group: GroupName) -> bool:
         return (
             host.paused
             or host.helpless
@@ -382,31 +378,31 @@ class Watch:
             if host not in culprits and ends >= self.world.now:
                 self.world.scheduler.at(ends + 1, self._judge, group)
 
-    def _check_lease_later(self, host: "Host", group: GroupName) -> None:
+    def _check_lease_later(self, host: Host, group: GroupName) -> None:
         if (host.name, group) not in self._lease_checks:
             self._lease_checks.add((host.name, group))
             self._check_lease(host, group)
 
-    def _check_lease(self, host: "Host", group: GroupName) -> None:
+    def _check_lease(self, host: Host, group: GroupName) -> None:
         if not host.active(group) or host.paused or host.helpless or host.condemned:
             self._lease_checks.discard((host.name, group))
             return
-        slack = SLACK + self._stop_within[group]
+        slack = SLACK + self.world.stop_within[group]
         due = max(host.clock.world(self._deadline(host)) + slack, self._excuse_ends(host, group))
         if due < self.world.now and group not in self._loose:
-            self.violate("lease", f"{host.name} is active for {group} beyond its lease")
+            self.violate("lease", f"{host.name} is active for {group} after its lease expired")
         self.world.scheduler.at(
             max(due, self.world.now) + MILLISECOND, self._check_lease, host, group
         )
 
-    def _own_epoch(self, group: GroupName, epoch: Epoch, node: NodeName, life: int) -> None:
-        owner = self._epochs.setdefault((group, epoch), (node, life))
-        if owner == (node, life) or (owner[0] == node and group in self._loose):
+    def _own_epoch(self, group: GroupName, epoch: Epoch, node: NodeName, incarnation: int) -> None:
+        first = self._epochs.setdefault((group, epoch), (node, incarnation))
+        if first == (node, incarnation) or (first[0] == node and group in self._loose):
             return
         self.violate(
             "epoch twice",
-            f"epoch {epoch} of {group} is {owner[0]}'s (incarnation "
-            f"{owner[1]}) and {node}'s (incarnation {life})",
+            f"epoch {epoch} of {group} was granted to {first[0]} (incarnation {first[1]}) "
+            f"and to {node} (incarnation {incarnation})",
         )
 
     def _check_plan(self, plan: Plan) -> None:
@@ -419,7 +415,7 @@ class Watch:
             for grant in group.grants:
                 self._own_epoch(name, grant.epoch, grant.node, grant.incarnation)
                 if grant.epoch > group.max_epoch:
-                    self.violate("plan", f"{name}: epoch {grant.epoch} above the top epoch")
+                    self.violate("plan", f"{name}: epoch {grant.epoch} exceeds the highest epoch")
             former = before.groups.get(name) if before is not None else None
             if former is not None and group.max_epoch < former.max_epoch:
-                self.violate("plan", f"{name}: top epoch fell to {group.max_epoch}")
+                self.violate("plan", f"{name}: the highest epoch decreased to {group.max_epoch}")

@@ -1,4 +1,4 @@
-"""What a host's kernel holds: addresses with lifetimes, which outlive every process."""
+"""The VIPs in a simulated host's kernel. They outlive processes and expire unless renewed."""
 
 import random
 from collections.abc import Callable
@@ -7,13 +7,13 @@ from hamgr.model.types import MILLISECOND, NEVER, SECOND, Duration, GroupName, I
 from hamgr.simulation.clock import Clock
 
 VALID_LFT: Duration = 2 * SECOND
-"""Lifetime of an address that is not renewed (valid_lft, RTM_NEWADDR)."""
+"""The lifetime of an address that is not renewed (`valid_lft` in RTM_NEWADDR)."""
 REAPER_LATENESS: Duration = 1250 * MILLISECOND
-"""The kernel looks for expired addresses at leisure: 0 to 0.4 s late as a rule, 1.25 s at worst."""
+"""The kernel removes expired addresses lazily: usually within 0.4 s, at worst after 1.25 s."""
 
 
 class Kernel:
-    """The addresses of one host, one entry for all the addresses of a group."""
+    """The VIPs of one host. All VIPs of a group are modelled as a single entry."""
 
     def __init__(
         self, clock: Clock, rng: random.Random, changed: Callable[[GroupName], None]
@@ -25,15 +25,15 @@ class Kernel:
         self._reaper = clock.timer(self._reap)
 
     def has(self, group: GroupName) -> bool:
-        """Whether the group's addresses are on this host."""
+        """Return whether the group's VIPs are present."""
         return group in self._expiry
 
     def groups(self) -> tuple[GroupName, ...]:
-        """Return the groups whose addresses are on this host."""
+        """Return the groups whose VIPs are present."""
         return tuple(self._expiry)
 
     def add(self, group: GroupName, unlimited: bool = False) -> None:
-        """Add the addresses, or renew them."""
+        """Add or renew the group's VIPs."""
         was_there = group in self._expiry
         self._expiry[group] = NEVER if unlimited else self._clock.now() + VALID_LFT
         self._arm()
@@ -41,16 +41,16 @@ class Kernel:
             self._changed(group)
 
     def remove(self, group: GroupName) -> None:
-        """Remove the addresses, if they are there."""
+        """Remove the group's VIPs if they are present."""
         if self._expiry.pop(group, None) is not None:
             self._changed(group)
 
     def recheck(self, group: GroupName) -> None:
-        """Have it judged again who is active: a claim came to nothing."""
+        """Trigger the change callback after a pending add operation has failed."""
         self._changed(group)
 
     def power_off(self) -> None:
-        """Everything is gone."""
+        """Remove all VIPs."""
         for group in self.groups():
             self.remove(group)
 

@@ -1,7 +1,7 @@
-"""A second, plain computation of each node's lease, from what the world saw (rules 4 and 6).
+"""An independent computation of each node's lease from its messages (rules 4 and 6).
 
-It credits the engine with everything that could extend its lease, so its deadline is an upper
-bound: a node at work beyond it has no leave to be, whatever the node itself believes.
+The model counts every ack and write that could extend the lease, so its deadline is an upper bound.
+A node that is active after that deadline violates the protocol, whatever its engine has computed.
 """
 
 from hamgr.model.effects import Write
@@ -13,27 +13,29 @@ from hamgr.model.types import NO_LEASE_ID, Duration, Instant, MemberState, NodeN
 
 
 class LeaseTwin:
-    """One node's lease on its own clock."""
+    """The lease of one node, in the time of that node's clock."""
 
     def __init__(self, node: NodeName, timing: Timing) -> None:
         self._node = node
         self._timing = timing
         self._life = NO_LEASE_ID
         self._leases: list[tuple[Instant, Duration]] = [(0, timing.lease)]
-        """(since, length): what a heartbeat named is good for its credit (rule 24)."""
+        """(since, length) for each advertised lease length. An ack uses the length then sent (rule
+        24).
+        """
         self._credits: dict[NodeName, Instant] = {}
-        """Until when each is good."""
+        """The expiry time of the newest ack from each peer."""
         self._renewals: dict[int, tuple[Instant, bool]] = {}
-        """Writes of the own seat under way: (sent, to `claimed`)."""
+        """Pending writes of the member record: (send time, whether it renews a ZooKeeper lease)."""
         self._claim_until: Instant = 0
 
     @property
     def lease(self) -> Duration:
-        """The lease length that its heartbeats name."""
+        """The lease length that the node currently advertises."""
         return self._leases[-1][1]
 
     def reborn(self) -> None:
-        """A new life begins with nothing."""
+        """Discard all lease state because a new incarnation begins."""
         self._life = NO_LEASE_ID
         self._leases = [(0, self.lease)]
         self._credits.clear()
@@ -41,7 +43,7 @@ class LeaseTwin:
         self._claim_until = 0
 
     def sent(self, heartbeat: Heartbeat) -> None:
-        """The node sent a heartbeat: it says for which round it wants credits."""
+        """Record the lease id and the lease length of an outgoing heartbeat."""
         if heartbeat.lease_id != self._life:
             self._life = heartbeat.lease_id
             self._credits.clear()
@@ -49,16 +51,16 @@ class LeaseTwin:
             self._leases.append((heartbeat.sent, heartbeat.lease))
 
     def write_sent(self, write: Write, now: Instant) -> None:
-        """The node sent a transaction; one that turns its seat to `member` ends its claim."""
+        """Record a write of the node's member record. Any other state ends its ZooKeeper lease."""
         for op in write.ops:
             if op.path == member_path(self._node) and isinstance(op.record, MemberRecord):
-                claims = op.record.state is MemberState.ZK_LEASE
-                self._renewals[write.write] = (now, claims)
-                if not claims:
+                renews = op.record.state is MemberState.ZK_LEASE
+                self._renewals[write.write] = (now, renews)
+                if not renews:
                     self._claim_until = 0
 
     def seen(self, event: Event) -> None:
-        """The node was handed an event."""
+        """Extend the lease if the event is an ack or a successful renewal in ZooKeeper."""
         if isinstance(event, HeartbeatReceived):
             echo = event.heartbeat.echo
             if echo is not None and echo.acked and echo[:2] == self._life:
@@ -70,12 +72,12 @@ class LeaseTwin:
                     )
                 self._credits[sender] = max(self._credits.get(sender, 0), echo.sent + length)
         elif isinstance(event, WriteAnswered):
-            sent, claims = self._renewals.pop(event.write, (0, False))
-            if claims and event.outcome is Outcome.DONE:
+            sent, renews = self._renewals.pop(event.write, (0, False))
+            if renews and event.outcome is Outcome.DONE:
                 self._claim_until = max(self._claim_until, sent + self._timing.zk_lease_validity)
 
     def deadline(self, voters: tuple[NodeName, ...]) -> Instant:
-        """Return until when the lease is good at best, with these voters."""
+        """Return the latest time at which the lease can still be valid with these voters."""
         majority = len(voters) // 2 + 1
         needed = majority - 1 if self._node in voters else majority
         good = sorted(
@@ -92,5 +94,5 @@ class LeaseTwin:
         return max(credit_until, self._claim_until)
 
     def on_claim(self, now: Instant) -> bool:
-        """Whether a claim is good at this time."""
+        """Return whether the ZooKeeper lease is valid at `now`."""
         return self._claim_until > now

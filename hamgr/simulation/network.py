@@ -1,4 +1,4 @@
-"""The heartbeat network: per ring and direction delay, loss, duplication, lateness and cuts."""
+"""The heartbeat network, with delay, loss, duplication and cuts for each ring and direction."""
 
 import random
 from collections.abc import Callable
@@ -9,7 +9,7 @@ from hamgr.model.types import MICROSECOND, MILLISECOND, Duration, NodeName
 from hamgr.simulation.clock import Scheduler
 
 Datagram = bytes | Heartbeat
-"""What goes over the network; unencoded where coding is not what a run is about."""
+"""A heartbeat in transit. Most runs skip the encoding to save time."""
 Deliver = Callable[[NodeName, Datagram, int], None]
 Link = tuple[int, NodeName, NodeName]
 
@@ -17,23 +17,23 @@ DELAY_MIN = 100 * MICROSECOND
 DELAY_SPREAD = 400 * MICROSECOND
 TAIL_SHARE = 0.002
 TAIL_DELAY = 25 * MILLISECOND
-"""A busy switch now and then; longer delays are weather."""
+"""The occasional delay of a busy switch. Longer delays require a `LinkProfile`."""
 
 
 class Weather(NamedTuple):
-    """What happens to datagrams to and from one node, or between all of them."""
+    """Probabilities of loss, duplication and delay for the datagrams to and from a node."""
 
     node: NodeName
-    """Empty: everywhere."""
+    """The affected node, or "" for all nodes."""
     loss: float = 0.0
     duplicate: float = 0.0
     late: float = 0.0
-    """Share of datagrams that come late by up to `lateness`, behind newer ones."""
+    """The probability of an extra delay of up to `lateness`, which can reorder datagrams."""
     lateness: Duration = 0
 
 
 class Network:
-    """Links between every two nodes; a cut is counted, so that overlapping faults heal in order."""
+    """Links between all pairs of nodes. Cuts are counted, so overlapping faults can be undone."""
 
     def __init__(
         self, scheduler: Scheduler, rng: random.Random, rings: int, deliver: Deliver
@@ -47,7 +47,7 @@ class Network:
         self._weathers: list[Weather] = []
 
     def cut(self, sender: NodeName, receiver: NodeName, ring: int | None = None) -> None:
-        """Lose everything that goes this one way, on one ring or on all."""
+        """Drop all datagrams from `sender` to `receiver`, on one ring or (None) on all."""
         for link in self._links(sender, receiver, ring):
             self._cuts[link] = self._cuts.get(link, 0) + 1
 
@@ -59,25 +59,25 @@ class Network:
                 self._cuts[link] = left
 
     def is_open(self, sender: NodeName, receiver: NodeName, ring: int = 0) -> bool:
-        """Whether anything gets through this one way."""
+        """Return whether the link from `sender` to `receiver` is intact."""
         return (ring, sender, receiver) not in self._cuts
 
     def set_weather(self, weather: Weather) -> None:
-        """Let it storm."""
+        """Start applying a link profile."""
         self._weathers.append(weather)
 
     def end_weather(self, weather: Weather) -> None:
-        """End one storm, if it has not ended."""
+        """Stop applying a link profile, if it is still active."""
         if weather in self._weathers:
             self._weathers.remove(weather)
 
     def heal(self) -> None:
-        """Undo every cut and all weather."""
+        """Remove all cuts and link profiles."""
         self._cuts.clear()
         self._weathers.clear()
 
     def cuts(self) -> list[Link]:
-        """Return the directions that are cut, in a fixed order."""
+        """Return the cut links as a sorted list of (ring, sender, receiver)."""
         return sorted(self._cuts)
 
     def send(self, sender: NodeName, receiver: NodeName, datagram: Datagram) -> None:

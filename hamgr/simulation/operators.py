@@ -1,7 +1,6 @@
-"""What operators do in the middle of faults: they move, drain, pause, reconfigure and upgrade."""
+"""Operator actions that are scheduled like faults: requests, reconfiguration and upgrades."""
 
 from collections.abc import Callable
-from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
@@ -11,71 +10,68 @@ from hamgr.model.spec import ClusterSpec, GroupSpec
 from hamgr.model.timing import timing_for_interval
 from hamgr.model.types import MILLISECOND, SECOND, Maintenance, NodeName
 from hamgr.simulation.documents import document
+from hamgr.simulation.fault_context import FaultContext, Inject, Undo
 from hamgr.simulation.scenario import Fault, group_of_kind
 from hamgr.simulation.versions import NEWER
 
-if TYPE_CHECKING:
-    from hamgr.simulation.faults import Strike, Undo
-    from hamgr.simulation.injector import Turmoil
-
 INTERVALS = (60, 110, 100)
-"""Heartbeat intervals in ms whose detection the claim of 2 s allows."""
+"""Heartbeat intervals in ms whose failure timeout is compatible with a `lease_ttl` of 2 s."""
 ADDED = "extra"
-"""The group that comes and goes."""
+"""The name of the group that a configuration change adds or removes."""
 UPGRADE_TAKES = 300 * MILLISECOND
 
 
-def ask(kind: str) -> "Strike":
-    """Return the fault in which a request of this kind is made."""
+def request_fault(kind: str) -> Inject:
+    """Return an injection function that submits a request of this kind."""
 
-    def strike(turmoil: "Turmoil", fault: Fault, target: NodeName, peer: NodeName) -> None:
-        groups = [group.name for group in turmoil.world.spec.groups]
+    def strike(context: FaultContext, fault: Fault, target: NodeName, peer: NodeName) -> None:
+        groups = [group.name for group in context.world.spec.groups]
         group = groups[int(fault.amount) % len(groups)] if groups else ""
         of_node = kind in ("standby", "resume", "fence")
-        turmoil.ask(Request(id="", kind=kind, group="" if of_node else group, node=target))
+        context.submit(Request(id="", kind=kind, group="" if of_node else group, node=target))
 
     return strike
 
 
-def vouch(turmoil: "Turmoil", fault: Fault, target: NodeName, peer: NodeName) -> None:
-    """Say that a machine is down, which it is."""
-    down = [name for name, host in turmoil.world.hosts.items() if not host.powered]
+def vouch(context: FaultContext, fault: Fault, target: NodeName, peer: NodeName) -> None:
+    """Confirm manually that the first powered-off host is down."""
+    down = [name for name, host in context.world.hosts.items() if not host.powered]
     if down:
-        turmoil.ask(Request(id="", kind="down", node=down[0]))
+        context.submit(Request(id="", kind="down", node=down[0]))
 
 
-def drain(turmoil: "Turmoil", fault: Fault, target: NodeName, peer: NodeName) -> "Undo":
-    """Put a node in standby, and have it back later."""
-    turmoil.ask(Request(id="", kind="standby", node=target))
+def drain(context: FaultContext, fault: Fault, target: NodeName, peer: NodeName) -> Undo:
+    """Put the target into standby. The undo function resumes it."""
+    context.submit(Request(id="", kind="standby", node=target))
 
     def back() -> None:
-        turmoil.ask(Request(id="", kind="resume", node=target))
+        context.submit(Request(id="", kind="resume", node=target))
 
     return back
 
 
-def change_voters(turmoil: "Turmoil", fault: Fault, target: NodeName, peer: NodeName) -> "Undo":
-    """Ask for fewer voters, or for a worker as one; later for the first ones again (rule 23)."""
-    names = turmoil.world.spec.voters
+def change_voters(context: FaultContext, fault: Fault, target: NodeName, peer: NodeName) -> Undo:
+    """Remove the target from the voters, or swap it in if it is not a voter (rule 23)."""
+    names = context.world.spec.voters
     others = _without(names, target) if target in names else (*names[1:], target)
     if len(others) > 1:
-        turmoil.ask(Request(id="", kind="voters", voters=others))
+        context.submit(Request(id="", kind="voters", voters=others))
 
     def back() -> None:
-        turmoil.ask(Request(id="", kind="voters", voters=names))
+        context.submit(Request(id="", kind="voters", voters=names))
 
     return back
 
 
-def change_times(turmoil: "Turmoil", fault: Fault, target: NodeName, peer: NodeName) -> None:
-    """Ask for other times (rule 24)."""
+def change_times(context: FaultContext, fault: Fault, target: NodeName, peer: NodeName) -> None:
+    """Request a different heartbeat interval (rule 24)."""
     interval = INTERVALS[int(fault.amount) % len(INTERVALS)] * MILLISECOND
-    turmoil.ask(Request(id="", kind="times", times=timing_for_interval(interval)))
+    context.submit(Request(id="", kind="times", times=timing_for_interval(interval)))
 
 
-def configure(turmoil: "Turmoil", fault: Fault, target: NodeName, peer: NodeName) -> "Undo":
-    """Apply another document, and the one before it again later."""
-    world = turmoil.world
+def configure(context: FaultContext, fault: Fault, target: NodeName, peer: NodeName) -> Undo:
+    """Apply the configuration change selected by `fault.amount`. The undo function reverts it."""
+    world = context.world
     before = world.spec
     changes = (
         _group_comes_or_goes,
@@ -87,19 +83,19 @@ def configure(turmoil: "Turmoil", fault: Fault, target: NodeName, peer: NodeName
         _first_service_renamed,
         _services_turn,
     )
-    apply(turmoil, changes[int(fault.amount) % len(changes)](before, target))
+    apply(context, changes[int(fault.amount) % len(changes)](before, target))
 
     def back() -> None:
-        apply(turmoil, before)
+        apply(context, before)
 
     return back
 
 
-def remove_node(turmoil: "Turmoil", fault: Fault, target: NodeName, peer: NodeName) -> "Undo":
-    """Take a node out of the file while its agent runs: drained, out of the voters, then this."""
-    undo_voters = change_voters(turmoil, fault, target, peer)
-    undo_drain = drain(turmoil, fault, target, peer)
-    before = turmoil.world.spec
+def remove_node(context: FaultContext, fault: Fault, target: NodeName, peer: NodeName) -> Undo:
+    """Remove a running node: drop it from the voters, drain it, then remove its configuration."""
+    undo_voters = change_voters(context, fault, target, peer)
+    undo_drain = drain(context, fault, target, peer)
+    before = context.world.spec
     nodes = tuple(node for node in before.nodes if node.name != target)
     after = replace(
         before,
@@ -109,29 +105,29 @@ def remove_node(turmoil: "Turmoil", fault: Fault, target: NodeName, peer: NodeNa
         ),
     )
     if len(nodes) > 1:
-        turmoil.world.scheduler.after(2 * SECOND, apply, turmoil, after)
+        context.world.scheduler.after(2 * SECOND, apply, context, after)
 
     def back() -> None:
-        apply(turmoil, before)
+        apply(context, before)
         undo_drain()
         undo_voters()
 
     return back
 
 
-def upgrade(turmoil: "Turmoil", fault: Fault, target: NodeName, peer: NodeName) -> None:
-    """Put a newer version on a node, and restart its agent in order."""
-    host = turmoil.world.hosts[target]
+def upgrade(context: FaultContext, fault: Fault, target: NodeName, peer: NodeName) -> None:
+    """Install the newer version on the target and restart its agent cleanly."""
+    host = context.world.hosts[target]
     host.version = NEWER
     if host.agent is not None:
         host.agent.stop()
-    turmoil.world.scheduler.after(UPGRADE_TAKES, host.start_after_stop)
+    context.world.scheduler.after(UPGRADE_TAKES, host.start_after_stop)
 
 
-def apply(turmoil: "Turmoil", spec: ClusterSpec) -> None:
-    """`config apply`: write the record, over the one that is there, if nothing forbids it."""
-    plan = turmoil.plan()
-    stored = turmoil.world.ensemble.tree.get(CONFIG)
+def apply(context: FaultContext, spec: ClusterSpec) -> None:
+    """Write a new configuration record, unless it would change a group in maintenance."""
+    plan = context.world.plan()
+    stored = context.world.ensemble.tree.get(CONFIG)
     known = stored.record if stored is not None else None
     revision = known.revision + 1 if isinstance(known, ConfigRecord) else 1
     maintained = [
@@ -139,10 +135,10 @@ def apply(turmoil: "Turmoil", spec: ClusterSpec) -> None:
         for name, group in (plan.groups.items() if plan is not None else ())
         if group.maintenance is not Maintenance.OFF
     ]
-    before = turmoil.world.spec
-    if spec != before and all(spec.group(one) == before.group(one) for one in maintained):
+    before = context.world.spec
+    if spec != before and all(spec.group(name) == before.group(name) for name in maintained):
         kind, version = ("create", -1) if stored is None else ("set", stored.version)
-        turmoil.write(
+        context.write(
             Op(kind=kind, path=CONFIG, version=version, record=document(spec, revision)),
             f"applies configuration #{revision}",
         )
@@ -150,7 +146,7 @@ def apply(turmoil: "Turmoil", spec: ClusterSpec) -> None:
 
 def _group_comes_or_goes(spec: ClusterSpec, target: NodeName) -> ClusterSpec:
     if spec.group(ADDED) is not None:
-        return replace(spec, groups=tuple(one for one in spec.groups if one.name != ADDED))
+        return replace(spec, groups=tuple(group for group in spec.groups if group.name != ADDED))
     nodes = tuple(node.name for node in spec.nodes if not node.witness)
     return replace(spec, groups=(*spec.groups, group_of_kind(ADDED, "service", nodes[::-1])))
 
@@ -186,8 +182,10 @@ def _first_service_renamed(spec: ClusterSpec, target: NodeName) -> ClusterSpec:
         lambda group: replace(
             group,
             services=tuple(
-                replace(one, name=one.name + "-new") if one is group.services[0] else one
-                for one in group.services
+                replace(service, name=service.name + "-new")
+                if service is group.services[0]
+                else service
+                for service in group.services
             ),
         ),
     )

@@ -1,4 +1,4 @@
-"""What would happen to a cluster, from its present state on, if something happened to it."""
+"""Predicts how a cluster in a given state would react to failures and operator actions."""
 
 from collections.abc import Iterator, Sequence
 
@@ -20,49 +20,49 @@ from hamgr.simulation.invariants import Violated
 from hamgr.simulation.staging import seen, stage, strike
 
 QUIET: Duration = 8 * SECOND
-"""Nothing new for so long: longer than ZooKeeper elects, a claim stands, or a retry pauses."""
+"""A stage ends after this long without a step. It exceeds any election, lease or retry delay."""
 WATCHED_MAX: Duration = 180 * SECOND
 TICK: Duration = 1 * MILLISECOND
 
 HAPPENINGS = {
-    "crash": ("crash", "{node} loses its power"),
-    "isolate": ("isolate", "{node} is cut off from everybody, its clients too"),
-    "stop": ("stop_agent", "the agent of {node} is stopped in order"),
+    "crash": ("crash", "{node} loses power"),
+    "isolate": ("isolate", "{node} is isolated from all nodes and clients"),
+    "stop": ("stop_agent", "the agent on {node} shuts down cleanly"),
     "standby": ("standby", "an operator puts {node} into standby"),
-    "zookeeper-down": ("zk_down", "all servers of ZooKeeper stop"),
+    "zookeeper-down": ("zk_down", "all ZooKeeper servers stop"),
 }
-"""Kind → the fault's name in faults.KINDS, and what is said of it."""
+"""For each kind of event, its name in `faults.KINDS` and its description."""
 
 
 class Happening(Struct, frozen=True, kw_only=True):
-    """One thing that happens to the cluster."""
+    """A failure or operator action to simulate."""
 
     kind: str
     node: NodeName = ""
 
     @property
     def text(self) -> str:
-        """What it is, in words."""
+        """The description shown to the operator."""
         return HAPPENINGS[self.kind][1].format(node=self.node)
 
 
 class Fate(Struct, frozen=True, kw_only=True):
-    """What becomes of one group."""
+    """The predicted result for one group."""
 
     name: GroupName
     before: str
-    """Who served it, all of them where it runs everywhere; empty: nobody did."""
+    """The node that served the group initially, or "". For a clone, all such nodes."""
     after: str
     clone: bool = False
     successor: NodeName = ""
     dark: Duration = 0
-    """For how long nobody served it who did before; what stays dark is not counted to an end."""
+    """The total length of the outages that ended during the simulation."""
     reason: str = ""
-    """Why nobody serves it afterwards."""
+    """The reason why the group is down at the end, if it is."""
 
     @property
     def stays(self) -> bool:
-        """Whether clients notice nothing."""
+        """Whether the group was served throughout, and by the same node unless it is a clone."""
         return (
             bool(self.before and self.after)
             and not self.dark
@@ -71,26 +71,26 @@ class Fate(Struct, frozen=True, kw_only=True):
 
 
 class Round(Struct, frozen=True, kw_only=True):
-    """What happens at once, and the steps that follow; their instants count from there."""
+    """Simultaneous events and the resulting steps, with times relative to the events."""
 
     happenings: tuple[Happening, ...]
     steps: tuple[Step, ...]
 
 
 class Foresight(Struct, frozen=True, kw_only=True):
-    """The answer."""
+    """The result of `predict`."""
 
     differences: tuple[str, ...]
-    """Where the simulated cluster was not as the live one is; nothing: it was the same."""
+    """Differences between the live and the simulated initial state. Empty if they match."""
     rounds: tuple[Round, ...]
     fates: tuple[Fate, ...]
     assumptions: tuple[str, ...]
     broken: str = ""
-    """A rule of the protocol that was broken on the way: a bug of hamgr."""
+    """The invariant violation that aborted the simulation, if any. It indicates a bug in hamgr."""
 
     @property
     def verdict(self) -> str:
-        """Return stays, moves, down, or unknown."""
+        """The overall result: `stays`, `moves`, `down` or `unknown`."""
         if self.broken or self.differences:
             return "unknown"
         if any(not fate.after for fate in self.fates):
@@ -99,7 +99,7 @@ class Foresight(Struct, frozen=True, kw_only=True):
 
 
 def foresee(present: Present, rounds: Sequence[Sequence[Happening]]) -> Foresight:
-    """Simulate it: each round at once, and the next when the cluster has come to rest."""
+    """Simulate the stages in order, letting the cluster settle after each one."""
     try:
         world, differences = stage(present)
     except (Violated, AssertionError) as error:
@@ -111,16 +111,16 @@ def foresee(present: Present, rounds: Sequence[Sequence[Happening]]) -> Foresigh
             broken=str(error) or type(error).__name__,
         )
     before = {group.name: _served_by(world, group) for group in world.spec.groups}
-    told, dark, broken = [], _Dark(world), ""
+    played, dark, broken = [], _Dark(world), ""
     try:
         for happenings in rounds:
-            told.append(_play(world, happenings))
+            played.append(_play(world, happenings))
     except (Violated, AssertionError) as error:
         broken = str(error) or type(error).__name__
     fates = tuple(_fate(world, group, before[group.name], dark) for group in world.spec.groups)
     return Foresight(
         differences=differences,
-        rounds=tuple(told),
+        rounds=tuple(played),
         fates=fates,
         broken=broken,
         assumptions=tuple(_assumptions(world, rounds)),
@@ -128,15 +128,15 @@ def foresee(present: Present, rounds: Sequence[Sequence[Happening]]) -> Foresigh
 
 
 class _Dark:
-    """Adds up for how long each group was dark since now."""
+    """Sums the downtime of each group from the time at which this object is created."""
 
     def __init__(self, world: Calm) -> None:
         self._world, self._first, self._since = world, len(world.steps), world.now
 
-    def of(self, group: GroupName) -> Duration:
+    def total(self, group: GroupName) -> Duration:
         total, since = 0, None if self._world.watch.served.get(group) else self._world.now
         for step in self._world.steps[self._first :]:
-            if step.group == group and step.kind == "dark":
+            if step.group == group and step.kind == "down":
                 since = step.at
             elif step.group == group and step.kind == "served" and since is not None:
                 total, since = total + step.at - since, None
@@ -166,8 +166,8 @@ def _play(world: Calm, happenings: Sequence[Happening]) -> Round:
 
 
 def _in_the_middle_of_a_beat(world: Calm, happenings: Sequence[Happening]) -> None:
-    """Wait until half an interval after the last heartbeat of the first node: the average case."""
-    node = next((one.node for one in happenings if one.node in world.watch.last_sent), "")
+    """Advance to half an interval after the first affected node's heartbeat, the average case."""
+    node = next((event.node for event in happenings if event.node in world.watch.last_sent), "")
     interval = world.spec.timing.interval
     for _ in range(2 * interval // TICK if node else 0):
         since = world.now - world.watch.last_sent[node]
@@ -177,19 +177,15 @@ def _in_the_middle_of_a_beat(world: Calm, happenings: Sequence[Happening]) -> No
 
 
 def _strike(world: Calm, happening: Happening) -> None:
-    """Say what happens, and let it."""
+    """Inject an event and add a step for it. If it can have no effect, the step explains why."""
     host = world.hosts.get(happening.node)
-    gone = host is not None and (not host.powered or host.name in world.isolated)
-    unasked = happening.kind == "standby" and world.ensemble.leader is None
-    doubt = (
-        ": it is down, or cut off, already"
-        if gone
-        else ": nobody can be asked, since ZooKeeper does not serve"
-        if unasked
-        else ""
-    )
-    world.tell(Step(at=world.now, kind="happens", text=happening.text + doubt))
-    if doubt:
+    obstacle = ""
+    if host is not None and (not host.powered or host.name in world.isolated):
+        obstacle = ": no effect, because the node is already down or isolated"
+    elif happening.kind == "standby" and world.ensemble.leader is None:
+        obstacle = ": the request fails, because ZooKeeper is unavailable"
+    world.tell(Step(at=world.now, kind="injected", text=happening.text + obstacle))
+    if obstacle:
         return
     if happening.kind in ("crash", "isolate"):
         _fell_the_leader(world, happening.node)
@@ -202,14 +198,14 @@ def _strike(world: Calm, happening: Happening) -> None:
 
 
 def _fell_the_leader(world: Calm, node: NodeName) -> None:
-    """Which server of ZooKeeper leads is not known: assume the one that falls, the slower case."""
+    """Make the node's server the ZooKeeper leader. The real leader is unknown; this is slower."""
     for server in world.ensemble.servers:
         if node and server.host == node and world.ensemble.leader is not None and server.in_quorum:
             world.ensemble.leader = server
 
 
 def _rest(world: Calm, began: Instant, quiet: Duration) -> None:
-    """Run until nothing new happens."""
+    """Run until no step has been added for `quiet`, or for at most WATCHED_MAX."""
     while world.now < began + WATCHED_MAX:
         count, since = len(world.steps), world.steps[-1].at if world.steps else began
         world.scheduler.run_until(max(since + quiet, world.now + SECOND))
@@ -225,7 +221,7 @@ def _served_by(world: Calm, group: GroupSpec) -> str:
 
 def _fate(world: Calm, group: GroupSpec, before: str, dark: _Dark) -> Fate:
     after = _served_by(world, group)
-    plan = world.turmoil.plan()
+    plan = world.plan()
     planned = plan.groups.get(group.name) if plan is not None else None
     successor = (
         planned.successor.node if planned is not None and planned.successor is not None else ""
@@ -236,36 +232,36 @@ def _fate(world: Calm, group: GroupSpec, before: str, dark: _Dark) -> Fate:
         before=before,
         after=after,
         clone=group.clone,
-        dark=dark.of(group.name),
+        dark=dark.total(group.name),
         successor=successor if after and successor in living and successor != after else "",
         reason="" if after else _why_down(world, group.name),
     )
 
 
 def _why_down(world: Calm, group: GroupName) -> str:
-    plan, spec = world.turmoil.plan(), world.spec.group(group)
-    assert plan is not None and spec is not None, f"{group} is planned"
+    plan, spec = world.plan(), world.spec.group(group)
+    assert plan is not None and spec is not None, f"{group} has no plan or configuration"
     planned = plan.groups.get(group)
     if planned is not None and planned.maintenance is not Maintenance.OFF:
-        return "it is in maintenance, and nothing takes over"
-    bars = {node: _bar(world, node, group) for node in spec.nodes}
-    if all(bars.values()):
+        return "it is in maintenance, so no other node takes over"
+    obstacles = {node: _bar(world, node, group) for node in spec.nodes}
+    if all(obstacles.values()):
         return "none of its nodes can run it: " + ", ".join(
-            f"{node} {bar}" for node, bar in bars.items()
+            f"{node} {obstacle}" for node, obstacle in obstacles.items()
         )
     voters = plan.voters.names
     left = [name for name in voters if not _bar(world, name)]
     serves = world.ensemble.leader is not None
-    lacking = "" if serves else _zookeeper_gone(world)
+    outage = "" if serves else _zookeeper_gone(world)
     if len(left) <= len(voters) // 2 and not serves:
         return (
-            f"no majority of voters is left ({len(left)} of {len(voters)}, "
-            f"{len(voters) // 2 + 1} are needed), and {lacking}"
+            f"only {len(left)} of {len(voters)} voters remain "
+            f"({len(voters) // 2 + 1} are needed), and {outage}"
         )
     if not serves:
-        return f"who could take over is used up, and nobody can be named anew: {lacking}"
+        return f"no successor is left, and a new one cannot be appointed because {outage}"
     last = next((step.text for step in reversed(world.steps) if step.group == group), "")
-    return f"it has not come back by the end of the simulation; last: {last}"
+    return f"it did not recover before the simulation ended; last message: {last}"
 
 
 def _zookeeper_gone(world: Calm) -> str:
@@ -277,50 +273,51 @@ def _zookeeper_gone(world: Calm) -> str:
 
 
 def _bar(world: Calm, node: NodeName, group: GroupName = "") -> str:
-    """Say why a node cannot run a group, or without one, cannot vote; nothing if it can."""
-    host, plan = world.hosts.get(node), world.turmoil.plan()
+    """Return why a node cannot run `group` (without a group: cannot vote), or "" if it can."""
+    host, plan = world.hosts.get(node), world.plan()
     if host is None or not host.powered:
         return "is down"
     if node in world.isolated:
-        return "is cut off"
+        return "is isolated"
     if host.agent is None or host.agent.engine is None:
         return "has no agent"
     if not group:
         return ""
     if plan is not None and node in plan.standby:
         return "is in standby"
-    view = next((one for one in seen(world)[node].groups if one.name == group), None)
+    view = next((view for view in seen(world)[node].groups if view.name == group), None)
     return (
-        f"is not fit ({view.ineligible_reason})" if view is not None and not view.eligible else ""
+        f"is not eligible ({view.ineligible_reason})"
+        if view is not None and not view.eligible
+        else ""
     )
 
 
 def _assumptions(world: Calm, rounds: Sequence[Sequence[Happening]]) -> Iterator[str]:
     present, interval = world.present, world.spec.timing.interval // MILLISECOND
     yield (
-        f"each delay is its median; what happens comes half an interval ({interval // 2} ms) "
-        "after a heartbeat, and nothing else goes wrong meanwhile"
+        f"every delay is its median; events occur half an interval ({interval // 2} ms) "
+        "after a heartbeat; nothing else fails"
     )
-    measured = {(one.group, one.service, one.action): one for one in present.took}
+    measured = {
+        (duration.group, duration.service, duration.action): duration for duration in present.took
+    }
     for group in world.spec.groups:
         for service in group.services:
             yield f"{service.name} of {group.name}: " + ", ".join(
-                f"{action} takes {took.ms / 1000:g} s, as it last did"
+                f"{action} takes {took.ms / 1000:g} s, as last measured"
                 if (took := measured.get((group.name, service.name, action))) is not None
                 else f"{action} is assumed to take {SERVICE_ASSUMED / SECOND:g} s"
                 for action in service.actions
             )
     if world.spec.devices:
-        yield "each fence device is assumed to do what it is told, in about a second"
-    struck = [
-        one.node for happenings in rounds for one in happenings if one.kind in ("crash", "isolate")
-    ]
-    stands = present.zookeeper and all(
-        one.kind != "zookeeper-down" for happenings in rounds for one in happenings
-    )
-    if stands and any(host in struck for host in present.servers if host):
+        yield "every fence operation succeeds in about one second"
+    events = [event for stage in rounds for event in stage]
+    lost_nodes = [event.node for event in events if event.kind in ("crash", "isolate")]
+    zookeeper_up = present.zookeeper and all(event.kind != "zookeeper-down" for event in events)
+    if zookeeper_up and any(host in lost_nodes for host in present.servers if host):
         yield (
-            "the server of ZooKeeper on a node that falls is the one that leads; the others "
-            "need 2.5 s to elect another"
+            "the ZooKeeper server on a failed node is the ZooKeeper leader; the election of a "
+            "new one takes 2.5 s"
         )
     yield from present.notes

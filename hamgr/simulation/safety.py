@@ -1,13 +1,12 @@
-"""What a single node may say and do, judged by what the world knows beside it.
+"""Checks each node's reports and actions against the true state of the simulated cluster.
 
-Whoever says that a group is down here must be right (rules 4, 11); nobody is accused of whom a
-heartbeat lies unread (rule 8); maintenance moves nothing (rule 22); the lead is taken from those
-only who lost it (rule 15); nobody is fenced under a right that holds (rule 13); and no group is put
-where operators do not want it.
+A node reports a grant as released only after the group has stopped (rules 4 and 11). It does not
+suspect a peer whose heartbeat is waiting in its socket (rule 8). It leaves groups in maintenance
+alone (rule 22), replaces a leader only for a valid cause (rule 15), and does not fence the holder
+of a valid grant (rule 13). Standby nodes and witnesses receive no grants.
 """
 
 from collections.abc import Callable
-from typing import TYPE_CHECKING
 
 from hamgr.model import effects as fx
 from hamgr.model.heartbeat import Heartbeat
@@ -23,45 +22,43 @@ from hamgr.model.types import (
     MemberState,
     NodeName,
 )
+from hamgr.simulation.cluster import SimulatedCluster
 from hamgr.simulation.constraint_safety import TieConduct
+from hamgr.simulation.host import Host
 from hamgr.simulation.service_safety import ServiceConduct
 from hamgr.simulation.services import LOOKS
 from hamgr.simulation.zookeeper import MISSING, Commit
 
-if TYPE_CHECKING:
-    from hamgr.simulation.host import Host
-    from hamgr.simulation.world import World
-
 KNOWN_AFTER: Duration = 3 * SECOND
-"""What a node says of itself may be acted upon for so long after: a write may be on its way."""
+"""How long nodes may still act on outdated information, because writes can be in flight."""
 
 Violate = Callable[[str, str], None]
 
 
 class Conduct:
-    """Watches every node by itself."""
+    """Checks the heartbeats, effects and ZooKeeper writes of individual nodes."""
 
-    def __init__(self, world: "World", violate: Violate) -> None:
+    def __init__(self, world: SimulatedCluster, violate: Violate) -> None:
         self._world = world
         self._violate = violate
         self._plan: Plan | None = None
         self._leader: Leader | None = None
         self._accused_by: dict[NodeName, dict[NodeName, LeaseId]] = {}
-        """Whom each node has accused, and up to which life."""
+        """For each node, the newest lease id that it has suspected of each peer."""
         self._lives: dict[NodeName, tuple[LeaseId, LeaseId, Instant]] = {}
-        """Of each seat: its life, the one before, and when that ended."""
+        """For each member record: (current lease id, previous lease id, time of the change)."""
         self._unsound_at: dict[NodeName, Instant] = {}
         self._loose: dict[tuple[NodeName, GroupName], bool] = {}
-        """Where a node has disarmed for maintenance."""
+        """Whether the node has pinned the group's VIPs for maintenance."""
         self._rebooted: dict[NodeName, None] = {}
         self.services = ServiceConduct(world, violate)
         self._ties = TieConduct(world, violate)
         self._taken_fairly: dict[tuple[NodeName, int], None] = {}
-        """Who asked for the lead, in which term, when its leader had lost it."""
+        """The (node, term) of each leader write that was justified when it was sent."""
 
-    def reborn(self, host: "Host") -> None:
-        """A new engine begins on a host: what was left in place for maintenance must still be."""
-        for group in self._world.watch.groups():
+    def reborn(self, host: Host) -> None:
+        """Check that an agent restart has not cleaned up a group that is in maintenance."""
+        for group in self._world.group_names():
             if (
                 self._loose.get((host.name, group))
                 and self._is_maintained(group)
@@ -69,51 +66,55 @@ class Conduct:
             ):
                 self._violate(
                     "maintenance",
-                    f"{host.name} was restarted and cleaned {group} away, which is in maintenance",
+                    f"{host.name} cleaned up {group} on restart, although it is in maintenance",
                 )
         self._rebooted.pop(host.name, None)
         self._accused_by[host.name] = {}
-        for group in self._world.watch.groups():
+        for group in self._world.group_names():
             self._loose[host.name, group] = group in host.disk.maintenance
 
-    def lost(self, host: "Host") -> None:
-        """What was in place on a host is gone."""
+    def lost(self, host: Host) -> None:
+        """Record that a fault has removed the host's VIPs or services."""
         self._rebooted[host.name] = None
 
-    def sent(self, host: "Host", heartbeat: Heartbeat) -> None:
-        """An engine sent a heartbeat."""
+    def sent(self, host: Host, heartbeat: Heartbeat) -> None:
+        """Check the group reports and the suspicions in an outgoing heartbeat."""
         if not heartbeat.zk_usable:
             self._unsound_at[host.name] = self._world.now
         for word in heartbeat.groups:
             if word.released and not word.epoch and host.active(word.group):
-                self._violate("done", f"{host.name} says done for {word.group} while it runs there")
+                self._violate(
+                    "false release", f"{host.name} reports {word.group} as released while active"
+                )
         if heartbeat.expired and heartbeat.fragment_count == 1:
-            spoken = [word.group for word in heartbeat.groups if word.epoch]
-            for group in self._world.watch.groups():
-                if group not in spoken and host.active(group):
+            reported = [word.group for word in heartbeat.groups if word.epoch]
+            for group in self._world.group_names():
+                if group not in reported and host.active(group):
                     self._violate(
-                        "done", f"{host.name} lapsed and is silent on {group}, which runs there"
+                        "false release",
+                        f"{host.name} reports an expired lease but omits active group {group}",
                     )
         self._ties.sent(heartbeat)
         accused = self._accused_by.setdefault(host.name, {})
         if heartbeat.suspicions:
             assert host.agent is not None
-            for one in heartbeat.suspicions:
-                if one.lease_id > accused.get(one.node, NO_LEASE_ID):
-                    accused[one.node] = one.lease_id
-                    # A machine that was paused cannot know that time has passed without it.
+            for suspicion in heartbeat.suspicions:
+                if suspicion.lease_id > accused.get(suspicion.node, NO_LEASE_ID):
+                    accused[suspicion.node] = suspicion.lease_id
+                    # A host that was paused cannot detect that time has passed.
                     if host.woken_at != self._world.now and (
-                        (one.node, one.incarnation) in host.agent.unread()
+                        (suspicion.node, suspicion.incarnation) in host.agent.unread()
                     ):
                         self._violate(
-                            "hasty",
-                            f"{host.name} accuses {one.node}, of which a heartbeat lies unread",
+                            "premature suspicion",
+                            f"{host.name} suspects {suspicion.node} despite a queued heartbeat",
                         )
 
-    def write_sent(self, host: "Host", write: fx.Write) -> None:
-        """An engine sent a transaction, which may be long on its way.
+    def write_sent(self, host: Host, write: fx.Write) -> None:
+        """Record whether a write of the leader record is justified at the time it is sent.
 
-        It is looked at when the engine has said all that it has to say in this instant.
+        The write may be committed much later. The check is deferred until the engine's other
+        effects of this instant have been executed.
         """
         for op in write.ops:
             if isinstance(op.record, Leader):
@@ -123,8 +124,8 @@ class Conduct:
         if self._leader is not None and self._lost_it(self._leader):
             self._taken_fairly[node, term] = None
 
-    def does(self, host: "Host", effect: fx.Effect) -> None:
-        """An engine wants something done."""
+    def does(self, host: Host, effect: fx.Effect) -> None:
+        """Check an effect against service order, constraints and maintenance."""
         if isinstance(effect, fx.RunService):
             self.services.does(host, effect)
         if isinstance(effect, fx.AddAddresses | fx.RunService):
@@ -142,19 +143,15 @@ class Conduct:
             and self._is_maintained(effect.group)
         ):
             self._violate(
-                "maintenance", f"{host.name} touches {effect.group}, which is in maintenance"
+                "maintenance", f"{host.name} acts on {effect.group}, which is in maintenance"
             )
 
-    def fencing(self, host: "Host", fence: fx.RunDevice, lease_left: bool) -> None:
-        """A node is to be cut off: `lease_left` if it has one, by the world's count."""
+    def fencing(self, host: Host, fence: fx.RunDevice, lease_left: bool) -> None:
+        """Check a fence request. `lease_left` is whether the target's modelled lease is valid."""
         self._check_race(host, fence.node)
         self._check_shootout(host, fence.node)
         target = self._world.hosts[fence.node]
-        if (
-            not lease_left
-            or _asks_for_it(target)
-            or self._world.turmoil.is_asked_for("fence", fence.node)
-        ):
+        if not lease_left or _asks_for_it(target) or self._world.has_request("fence", fence.node):
             return
         for name, planned in self._plan.groups.items() if self._plan is not None else ():
             if (
@@ -163,51 +160,53 @@ class Conduct:
                 and (_speaks_for(target, planned.holder))
             ):
                 self._violate(
-                    "fence", f"{host.name} fences {fence.node}, whose right for {name} holds"
+                    "fence", f"{host.name} fences {fence.node}, which has a valid grant for {name}"
                 )
 
-    def cutting_off(self, host: "Host", node: NodeName) -> None:
-        """A device that was asked by a host begins, at last: somebody must still want it."""
+    def cutting_off(self, host: Host, node: NodeName) -> None:
+        """Check that `host` still needs the fence when the device starts to power off `node`."""
         assert host.agent is not None
         job = host.agent.engine.controller.fencing.jobs.get(node)
         if job is None or not job.wanted:
-            self._violate("fence", f"{node} is cut off, and {host.name} does not want it any more")
+            self._violate("fence", f"{host.name} fences {node} although that is no longer needed")
 
-    def _check_race(self, host: "Host", node: NodeName) -> None:
-        """Nobody begins to cut a node off of which it hears that another is at it."""
+    def _check_race(self, host: Host, node: NodeName) -> None:
+        """Check that a first fence attempt does not start while a peer reports one in progress."""
         assert host.agent is not None
         engine = host.agent.engine
         job = engine.controller.fencing.jobs.get(node)
         if job is None or job.failures:
             return
-        for said in engine.view.detector.reachable_heartbeats(host.clock.now()):
-            if not said.expired and any(
-                word.node == node and not word.confirmed for word in said.fences
+        for heartbeat in engine.view.detector.reachable_heartbeats(host.clock.now()):
+            if not heartbeat.expired and any(
+                word.node == node and not word.confirmed for word in heartbeat.fences
             ):
                 self._violate(
                     "fence race",
-                    f"{host.name} begins to fence {node}, and hears that {said.sender} is at it",
+                    f"{host.name} starts to fence {node} while {heartbeat.sender} is fencing it",
                 )
 
-    def _check_shootout(self, host: "Host", node: NodeName) -> None:
-        """Of two that cut each other off nobody is left to switch them on again. (Two operators who
-        want that get it; and who is frozen amid its own fence is cut off as anybody is.)"""
+    def _check_shootout(self, host: Host, node: NodeName) -> None:
+        """Check that two nodes do not fence each other, which would leave both powered off.
+
+        This is allowed if operators requested both fences, or if the other agent is frozen.
+        """
         other = self._world.hosts[node].agent
         job = (
             other.engine.controller.fencing.jobs.get(host.name)
             if other is not None and other.able and other.engine is not None
             else None
         )
-        asked_for = self._world.turmoil.is_asked_for
+        requested = self._world.has_request
         if (
             job is not None
             and job.level
-            and not (asked_for("fence", node) and asked_for("fence", host.name))
+            and not (requested("fence", node) and requested("fence", host.name))
         ):
-            self._violate("shootout", f"{host.name} fences {node}, which is at fencing it")
+            self._violate("mutual fencing", f"{host.name} and {node} are fencing each other")
 
     def committed(self, commit: Commit) -> None:
-        """A transaction was written."""
+        """Check a committed plan or leader record, and track changes of member records."""
         for path, stored in commit.changed:
             if isinstance(stored.record, Plan):
                 self._take_plan(stored.record)
@@ -231,7 +230,7 @@ class Conduct:
                 ):
                     self._violate(
                         "misplaced",
-                        f"{name} is given to {grant.node}, which is in standby, or a witness",
+                        f"{name} is granted to {grant.node}, which is in standby or a witness",
                     )
 
     def _take_leader(self, leader: Leader) -> None:
@@ -243,11 +242,11 @@ class Conduct:
             and ((leader.node, leader.term) not in self._taken_fairly and not self._lost_it(before))
         ):
             self._violate(
-                "usurped", f"{leader.node} takes the lead from {before.node}, which has not lost it"
+                "leader replaced", f"{leader.node} replaces leader {before.node} without cause"
             )
 
     def _lost_it(self, leader: Leader) -> bool:
-        """Tell whether there is any reason to take the lead from a node (rule 15)."""
+        """Return whether rule 15 allows another node to replace this leader."""
         tree = self._world.ensemble.tree
         seat = tree.get(member_path(leader.node), MISSING).record
         if (
@@ -268,25 +267,25 @@ class Conduct:
         return len(against) >= len(voters) - len(voters) // 2
 
     def _accuses(self, voter: NodeName, node: NodeName, life: LeaseId) -> bool:
-        """Tell whether a voter accuses a life, or one that ended as a write was on its way."""
+        """Return whether the voter suspects this lease id, or one that ended only recently."""
         _, before, ended_at = self._lives.get(node, (life, life, 0))
-        lately = before if self._world.now - ended_at < KNOWN_AFTER else life
-        return self._accused_by.get(voter, {}).get(node, NO_LEASE_ID) >= min(lately, life)
+        recent = before if self._world.now - ended_at < KNOWN_AFTER else life
+        return self._accused_by.get(voter, {}).get(node, NO_LEASE_ID) >= min(recent, life)
 
     def _is_gone(self, node: NodeName) -> bool:
-        """Tell whether a voter counts as an accuser without a word, or may have forgotten one.
+        """Return whether a voter is absent or has just restarted, and so counts as suspecting.
 
-        That its seat says something else by now may not have been read yet.
+        Other nodes may not yet have read the voter's new member record.
         """
         seat = self._world.ensemble.tree.get(member_path(node), MISSING).record
         agent = self._world.hosts[node].agent
         life, before, ended_at = self._lives.get(node, (NO_LEASE_ID, NO_LEASE_ID, 0))
-        again = ended_at if life.incarnation != before.incarnation else 0
-        young = agent is None or self._world.now - max(agent.born, again) < 2 * KNOWN_AFTER
-        return (
-            young
-            or not isinstance(seat, MemberRecord)
-            or seat.state in (MemberState.DEAD, MemberState.LEFT)
+        restarted_at = ended_at if life.incarnation != before.incarnation else 0
+        if agent is None or self._world.now - max(agent.born, restarted_at) < 2 * KNOWN_AFTER:
+            return True
+        return not isinstance(seat, MemberRecord) or seat.state in (
+            MemberState.DEAD,
+            MemberState.LEFT,
         )
 
     def _is_maintained(self, group: GroupName) -> bool:
@@ -294,15 +293,15 @@ class Conduct:
         return planned is not None and planned.maintenance is Maintenance.ON
 
 
-def _asks_for_it(host: "Host") -> bool:
-    """Tell whether a node says that it cannot get rid of a group."""
+def _asks_for_it(host: Host) -> bool:
+    """Return whether the node reports a failed stop, which is a reason to fence it."""
     engine = host.agent.engine if host.agent is not None else None
     return engine is not None and any(
         rights.local.stop_failure for rights in engine.controller.groups.values()
     )
 
 
-def _speaks_for(host: "Host", grant: Grant) -> bool:
+def _speaks_for(host: Host, grant: Grant) -> bool:
     engine = host.agent.engine if host.agent is not None else None
     return (
         engine is not None

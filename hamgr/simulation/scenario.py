@@ -1,4 +1,4 @@
-"""What a run is a function of: the cluster, its weather and its faults, as plain data."""
+"""The input of a run as plain data: the shape of the cluster and a schedule of faults."""
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -9,76 +9,82 @@ from hamgr.model.types import MILLISECOND, SECOND, Duration, Instant, OnFailure
 
 
 class Fault(Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """One thing that goes wrong (or that an operator asks for) at a world time."""
+    """A failure or operator action at a given world time."""
 
     at: Instant
     kind: str
     """A name in faults.KINDS."""
     target: str = ""
-    """A node by name, or by the part it plays when the fault strikes: holder, heir, leader,
-    voter (neither holder nor heir), random; "@owner", "@heir", "@voter": as `cast` last found."""
+    """A node name or a role: holder, successor, leader, voter (neither of the first two) or random.
+
+    A role with the prefix `@`, such as `@holder`, means the node that had the role at the last
+    `bind_roles` fault.
+    """
     peer: str = ""
-    """The other end, where a fault has one; named like the target."""
+    """The other end of a link, in the same format as `target`."""
     duration: Duration = 0
-    """0: it lasts until peace."""
+    """The time until the fault is undone. With 0, it lasts until the end of the fault period."""
     when: str = ""
-    """Wait from `at` for a write of this record ("plan", "leader") or of a seat in this state
-    ("zk-lease", "online", "dead", "left"; "zk-lease @voter": of that one's), and strike in the same
-    instant."""
+    """If set, the fault waits from `at` for a matching ZooKeeper write.
+
+    The value is a record path ("plan", "leader") or the state of a member record, optionally
+    followed by a space and a role.
+    """
     amount: float = 0.0
-    """What the kind makes of it: a probability, parts per million, or 1 for the graver variant."""
+    """A parameter that depends on the kind: a probability, ppm, an index, or 1 for a worse variant.
+    """
 
 
 class Scenario(Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """One run, complete: the same scenario always runs the same way."""
+    """The complete description of a run. The same scenario always produces the same result."""
 
     seed: int
-    name: str = "calm"
-    """Which generator or incident made it."""
+    name: str = "no-faults"
+    """The generator or incident that produced the scenario."""
     nodes: int = 3
     voters: int = 0
-    """So many of the nodes, from the first on, vote; 0: all."""
+    """The number of voters, counted from the first node. With 0, all nodes vote."""
     witnesses: int = 0
-    """So many of the nodes, from the end, run no groups."""
+    """The number of witnesses, counted from the last node."""
     rings: int = 1
     narrow: bool = False
-    """Datagrams hold next to nothing, so that heartbeats go out in parts, as with many groups."""
+    """Use tiny datagrams, so that heartbeats are fragmented as in a cluster with many groups."""
     groups: tuple[str, ...] = ("address",)
-    """Kinds of groups: see `group_of_kind`."""
+    """The kind of each group. See `group_of_kind`."""
     tie: str = ""
-    """What the second group wants of its distance to the first: beside, apart or requires."""
+    """The second group's constraint on the first: colocate, anti_colocate, start_after or ""."""
     devices: bool = False
-    """Every node has a fence device; always so where a group is fenced."""
+    """Whether every node has a fence device. A `fenced` group implies this."""
     failback: Duration = 0
-    """The first group goes back to its first node after so long; 0: never."""
+    """The failback delay of the first group to its first node. With 0, it does not fail back."""
     ensemble_inside: bool = True
-    """ZooKeeper's servers run on the first three nodes, not on machines of their own."""
+    """Whether ZooKeeper runs on the first three nodes instead of on dedicated machines."""
     drift_ppm: int = 0
-    """Each node's clock runs at a rate within this of true time."""
+    """The maximum deviation of each clock's rate from world time."""
     interval: Duration = 100 * MILLISECOND
     settle: Duration = 4 * SECOND
-    """From the start of the agents to the first fault."""
+    """The time from the start of the agents to the first fault."""
     turmoil: Duration = 14 * SECOND
-    """How long faults may strike; what is not over then is mended."""
+    """The length of the period in which faults are injected. All are undone at its end."""
     peace: Duration = 35 * SECOND
-    """How long the cluster is watched afterwards, at most: see peace.SETTLED."""
+    """The maximum length of the period after the faults. See `convergence.SETTLED`."""
     stay_dead: int = 0
-    """So many crashed machines stay dead in peace (fewer, if voters would lack a majority)."""
+    """The number of crashed hosts that stay down, as long as a majority of voters remains."""
     faults: tuple[Fault, ...] = ()
 
     @property
     def peace_at(self) -> Instant:
-        """World time at which faults end."""
+        """The world time at which the fault period ends."""
         return self.settle + self.turmoil
 
     @property
     def end(self) -> Instant:
-        """World time at which the run ends."""
+        """The world time at which the run ends at the latest."""
         return self.peace_at + self.peace
 
 
 def cluster_spec(scenario: Scenario) -> ClusterSpec:
-    """Return the configuration that a scenario's engines run with."""
+    """Return the initial cluster configuration of a scenario."""
     names = tuple(f"n{number}" for number in range(1, scenario.nodes + 1))
     first_witness = scenario.nodes - scenario.witnesses
     nodes = tuple(
@@ -108,7 +114,7 @@ def cluster_spec(scenario: Scenario) -> ClusterSpec:
 
 
 def _device(name: str) -> DeviceSpec:
-    """The device of the first node waits, as where that one shall rather survive."""
+    """Return a node's fence device. Fencing n1 is delayed, so n1 wins a fence race."""
     return DeviceSpec(
         name=f"pdu-{name}", nodes=(name,), timeout=20 * SECOND, delay=SECOND if name == "n1" else 0
     )
@@ -118,19 +124,26 @@ def _with_policies(scenario: Scenario, groups: tuple[GroupSpec, ...]) -> tuple[G
     first, *others = groups
     if scenario.failback and not first.clone:
         first = replace(first, failback=scenario.failback, prefer={first.nodes[0]: 100})
-    if others and scenario.tie == "requires":
+    if others and scenario.tie == "start_after":
         others[0] = replace(others[0], start_after=(first.name,))
+    elif others and scenario.tie == "colocate":
+        others[0] = replace(others[0], colocate_with=(Constraint(first.name),))
     elif others and scenario.tie:
-        field = "colocate_with" if scenario.tie == "beside" else "anti_colocate_with"
-        others[0] = replace(others[0], **{field: (Constraint(first.name),)})
+        assert scenario.tie == "anti_colocate", f"unknown constraint: {scenario.tie}"
+        others[0] = replace(others[0], anti_colocate_with=(Constraint(first.name),))
     return (first, *others)
 
 
 def group_of_kind(name: str, kind: str, nodes: tuple[str, ...]) -> GroupSpec:
-    """Return a group of one of the kinds that a scenario names."""
+    """Return a group of the given kind.
+
+    The kinds are `address` (VIPs only), `service` (one promoted service), `fenced` (the same, with
+    fencing required), `units` (three systemd units), `blocking` (the same, with `on_failure =
+    "block"` on one), `replicas` (a promotable service and a unit) and `clone`.
+    """
     if kind == "address":
         return GroupSpec(name=name, nodes=nodes)
-    if kind == "everywhere":
+    if kind == "clone":
         return GroupSpec(
             name=name,
             nodes=nodes,
@@ -163,7 +176,7 @@ def group_of_kind(name: str, kind: str, nodes: tuple[str, ...]) -> GroupSpec:
             stop_within=150 * MILLISECOND,
             services=(_REPLICATED, _unit("app")),
         )
-    assert kind in ("service", "fenced"), f"no such kind of group: {kind}"
+    assert kind in ("service", "fenced"), f"unknown group kind: {kind}"
     service = ServiceSpec(
         name="db",
         promote_timeout=2 * SECOND,
@@ -181,7 +194,7 @@ def group_of_kind(name: str, kind: str, nodes: tuple[str, ...]) -> GroupSpec:
 
 
 def _unit(name: str) -> ServiceSpec:
-    """Nothing looks at it: its driver notices when it ends."""
+    """Return a service like a systemd unit: it has no monitor, and its driver reports exits."""
     return ServiceSpec(
         name=name,
         actions=("start", "stop"),

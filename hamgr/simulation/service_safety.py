@@ -1,12 +1,11 @@
-"""What services may be told, and where they must rest: judged by what the world knows beside it.
+"""Checks the actions that engines run on services.
 
-Services of a group start in their order, and stop in reverse; what works is not stopped where
-nobody asked for it, and what runs is not started again; and in peace replicas, and what runs
-everywhere, run on every node of their group.
+The services of a group must start in order and stop in reverse order. A healthy service must not be
+stopped without a cause, or started twice. After the faults have ended, replicas and clones must run
+on every node of their group.
 """
 
-from collections.abc import Iterator
-from typing import TYPE_CHECKING
+from collections.abc import Callable, Iterator
 
 from hamgr.model.effects import RunService
 from hamgr.model.records import UNPLANNED, Grant, Plan
@@ -22,35 +21,31 @@ from hamgr.model.types import (
     Role,
     ServiceName,
 )
+from hamgr.simulation.cluster import SimulatedCluster
+from hamgr.simulation.host import Host
 from hamgr.simulation.services import REACHES, UPWARD
 
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from hamgr.simulation.host import Host
-    from hamgr.simulation.world import World
-
 LATELY: Duration = 3 * SECOND
-"""An operator's word may be acted upon for so long after: it is on its way."""
+"""How long a node may still act on an outdated plan or replica state."""
 
 
 class ServiceConduct:
-    """Watches the services of every node."""
+    """Checks service actions and the choice of successors on all nodes."""
 
-    def __init__(self, world: "World", violate: "Callable[[str, str], None]") -> None:
+    def __init__(self, world: SimulatedCluster, violate: Callable[[str, str], None]) -> None:
         self._world = world
         self._violate = violate
         self._emptied_at: dict[NodeName, Instant] = {}
-        """When each node was last in standby, by the plan."""
+        """The last time at which a plan listed each node as in standby."""
         self._plan: Plan | None = None
 
     def planned(self, plan: Plan) -> None:
-        """A plan was written."""
+        """Check that a new plan does not appoint a successor whose replica is broken."""
         for node in plan.standby:
             self._emptied_at[node] = self._world.now
         before, self._plan = self._plan, plan
-        files_differ = self._world.reached["fault configure"]
-        for group in self._world.spec.groups if not files_differ else ():
+        reconfigured = self._world.counts["fault configure"]
+        for group in self._world.spec.groups if not reconfigured else ():
             successor = plan.groups.get(group.name, UNPLANNED).successor
             known = before.groups.get(group.name, UNPLANNED).max_epoch if before is not None else 0
             if (
@@ -60,15 +55,14 @@ class ServiceConduct:
             ):
                 self._violate(
                     "misplaced",
-                    f"{successor.node} is named heir of {group.name}, and its "
-                    "replica has long been broken",
+                    f"{successor.node} is made successor of {group.name} despite a broken replica",
                 )
 
-    def does(self, host: "Host", effect: RunService) -> None:
-        """An engine wants an action of a service."""
+    def does(self, host: Host, effect: RunService) -> None:
+        """Check that a service action is in the correct order and is necessary."""
         group = self._world.spec.group(effect.group)
-        if group is None or self._world.reached["fault configure"]:
-            return  # files differ on the nodes: what is before what is not the same for all
+        if group is None or self._world.counts["fault configure"]:
+            return  # nodes may have different configurations, and so a different order
         names = [service.name for service in group.services]
         if effect.service not in names:
             return
@@ -88,57 +82,51 @@ class ServiceConduct:
                 and not self._is_kept_away(group, host.name, host.agent.engine.view.plan)
             )
         ):
-            self._violate("needless", f"{host.name} stops {effect.service}, which works there")
+            self._violate("needless action", f"{host.name} stops healthy service {effect.service}")
         if effect.action == "start" and group.services[at].has_status and self._runs(host, effect):
-            self._violate("needless", f"{host.name} starts {effect.service}, which works there")
+            self._violate("needless action", f"{host.name} starts running service {effect.service}")
 
-    def _in_order(self, host: "Host", effect: RunService, group: GroupSpec, at: int) -> None:
-        told = host.services.told
+    def _in_order(self, host: Host, effect: RunService, group: GroupSpec, at: int) -> None:
+        completed = host.services.last_action
+        action = f"{host.name} runs {effect.action} on {effect.service}"
         if effect.action in UPWARD:
-            for one in group.services[:at]:
-                if told.get((group.name, one.name)) != _top(one):
-                    self._violate(
-                        "order",
-                        f"{host.name} tells {effect.service} to "
-                        f"{effect.action} before {one.name} is up",
-                    )
+            for earlier in group.services[:at]:
+                if completed.get((group.name, earlier.name)) != _top(earlier):
+                    self._violate("service order", f"{action} before {earlier.name} is up")
         elif effect.action in ("demote", "stop"):
-            for one in group.services[at + 1 :]:
-                if told.get((group.name, one.name)) in _above_rest(one):
-                    self._violate(
-                        "order",
-                        f"{host.name} tells {effect.service} to "
-                        f"{effect.action} before {one.name} is down",
-                    )
+            for later in group.services[at + 1 :]:
+                if completed.get((group.name, later.name)) in _above_rest(later):
+                    self._violate("service order", f"{action} before {later.name} is down")
 
     def _rests_in_order(
-        self, host: "Host", effect: RunService, before: list[ServiceName], after: list[ServiceName]
+        self, host: Host, effect: RunService, before: list[ServiceName], after: list[ServiceName]
     ) -> None:
-        """What runs everywhere may have been found by a probe, of which `told` knows nothing."""
+        """Check the order within a clone. Services found by a probe have no last action."""
         for name in {"start": before, "stop": after}.get(effect.action, ()):
-            told = host.services.told.get((effect.group, name), effect.action)
-            if told != effect.action and host.services.is_in(effect.group, name, REACHES[told]):
+            last = host.services.last_action.get((effect.group, name), effect.action)
+            if last != effect.action and host.services.is_in(effect.group, name, REACHES[last]):
                 self._violate(
-                    "order",
-                    f"{host.name} tells {effect.service} to {effect.action} "
-                    f"before {name} has done so",
+                    "service order",
+                    f"{host.name} runs {effect.action} on {effect.service} before {name}",
                 )
 
-    def _works(self, host: "Host", effect: RunService) -> bool:
-        """Tell whether a service certainly runs, and nothing was ever said against that."""
-        return (effect.group, effect.service) in host.services.told and self._runs(host, effect)
+    def _works(self, host: Host, effect: RunService) -> bool:
+        """Return whether the current agent started the service and it has run without failure."""
+        return (effect.group, effect.service) in host.services.last_action and self._runs(
+            host, effect
+        )
 
-    def _runs(self, host: "Host", effect: RunService) -> bool:
+    def _runs(self, host: Host, effect: RunService) -> bool:
         key, services = (effect.group, effect.service), host.services
         return key not in services.doubted and (
             services.is_in(*key, Role.STARTED) or services.is_in(*key, Role.PROMOTED)
         )
 
-    def _may_empty(self, host: "Host") -> bool:
-        lately = self._world.now - self._emptied_at.get(host.name, -LATELY) < LATELY
-        plan = self._world.turmoil.plan()
+    def _may_empty(self, host: Host) -> bool:
+        recently_in_standby = self._world.now - self._emptied_at.get(host.name, -LATELY) < LATELY
+        plan = self._world.plan()
         return (
-            lately
+            recently_in_standby
             or host.agent is None
             or bool(host.agent.engine.stopping)
             or not host.carrier
@@ -146,8 +134,8 @@ class ServiceConduct:
         )
 
     def lacking(self) -> Iterator[str]:
-        """Say what does not rest where it shall: in peace nothing may be said for long."""
-        plan = self._world.turmoil.plan()
+        """Yield a message for each replica or clone service that should be running but is not."""
+        plan = self._world.plan()
         if plan is None:
             return
         for group in self._world.spec.groups:
@@ -168,48 +156,47 @@ class ServiceConduct:
                         yield f"{service.name} of {group.name} does not run on {name}"
 
     def _is_given_up(self, group: GroupName, grant: Grant) -> bool:
-        """Tell whether a node leaves a right alone, of which no plan says so yet."""
+        """Return whether the node has abandoned the grant, even if the plan still lists it."""
         agent = self._world.hosts[grant.node].agent
         rights = agent.engine.controller.groups.get(group) if agent and agent.engine else None
         return rights is not None and rights.abandoned >= grant.epoch
 
     def _is_kept_away(self, group: GroupSpec, node: NodeName, plan: Plan | None) -> bool:
-        """Tell whether a node belongs to a group that must be apart from one that is everywhere,
-        or is still to be left by it; or not to the one that this must be with."""
+        """Return whether a colocation or anti-colocation keeps a clone off the node."""
         if plan is None:
             return False
-        here = {
+        held = {
             name
-            for name, one in plan.groups.items()
-            if one.holder is not None
-            and one.holder.node == node
-            and not self._is_given_up(name, one.holder)
+            for name, planned in plan.groups.items()
+            if planned.holder is not None
+            and planned.holder.node == node
+            and not self._is_given_up(name, planned.holder)
         }
         services = self._world.hosts[node].services
         if any(
-            not services.at_top(one) if one.clone else one.name not in here
-            for one in self._world.spec.colocation_targets(group)
+            not services.at_top(target) if target.clone else target.name not in held
+            for target in self._world.spec.colocation_targets(group)
         ):
             return True
         return any(
-            foe in here or self._world.hosts[node].serving(foe)
-            for foe in self._world.spec.anti_colocated.get(group.name, ())
+            other in held or self._world.hosts[node].serving(other)
+            for other in self._world.spec.anti_colocated.get(group.name, ())
         )
 
 
 def may_block(group: GroupSpec) -> bool:
-    """Tell whether a failure can leave a group as it is, until an operator has seen to it."""
+    """Return whether any service of the group has `on_failure = "block"`."""
     return any(service.on_failure is OnFailure.BLOCK for service in group.services)
 
 
-def broken_replica(host: "Host", group: GroupSpec) -> bool:
-    """Tell whether a service that has replicas does not run on a host."""
+def broken_replica(host: Host, group: GroupSpec) -> bool:
+    """Return whether any promotable service of the group is not running on the host."""
     return any(
         service.promotable and not _rests(host, group, service) for service in group.services
     )
 
 
-def _long_broken(host: "Host", group: GroupSpec, now: Instant) -> bool:
+def _long_broken(host: Host, group: GroupSpec, now: Instant) -> bool:
     return host.powered and any(
         service.promotable
         and not _rests(host, group, service)
@@ -218,7 +205,7 @@ def _long_broken(host: "Host", group: GroupSpec, now: Instant) -> bool:
     )
 
 
-def _rests(host: "Host", group: GroupSpec, service: ServiceSpec) -> bool:
+def _rests(host: Host, group: GroupSpec, service: ServiceSpec) -> bool:
     top = Role.PROMOTED if "promote" in service.actions else Role.STARTED
     return host.services.is_in(group.name, service.name, top) or (
         service.promotable and host.services.is_in(group.name, service.name, Role.STARTED)

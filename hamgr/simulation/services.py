@@ -1,4 +1,4 @@
-"""The services of one host: children of nobody, which go on when the agent is frozen or dead."""
+"""The services of a simulated host. They keep running while the agent is frozen or dead."""
 
 import random
 from collections.abc import Callable
@@ -37,7 +37,7 @@ FOUND = {
 
 
 class Luck:
-    """How often actions fail or hang just now; faults change it."""
+    """The current failure probabilities of service actions. Faults raise them."""
 
     def __init__(self) -> None:
         self.start_fails = 0.0
@@ -49,14 +49,14 @@ class Luck:
         self.hangs = 0.0
         self.demote_hangs = 0.0
         self.slow = 0.0
-        """Share of actions that take most of their timeout."""
+        """The probability that an action takes up to 90% of its timeout."""
         self.lies = 0.0
-        """Share of monitors that are content with whatever there is, and of starts that are said to
-        have succeeded and leave nothing running."""
+        """The probability that a monitor misses a failure, or a service exits right after starting.
+        """
 
 
 class Services:
-    """Roles of the services, and the actions that are under way."""
+    """The true role of each service, and the actions in progress."""
 
     def __init__(
         self,
@@ -67,53 +67,55 @@ class Services:
     ) -> None:
         self.luck = Luck()
         self.takes: dict[tuple[GroupName, ServiceName, str], Duration] = {}
-        """How long an action takes, where that is known: by group, service and action."""
-        self.told: dict[Key, str] = {}
-        """The last action of each service that its agent was told to have succeeded."""
+        """Fixed durations by (group, service, action). Other actions take a random time."""
+        self.last_action: dict[Key, str] = {}
+        """The last action on each service that was reported to the agent as successful."""
         self.doubted: dict[Key, None] = {}
-        """Of what its agent was told that it does not work, since it was last started."""
+        """The services that have crashed or failed an action since they were last started."""
         self.since: dict[Key, Instant] = {}
-        """When each service last came into another role, or into doubt."""
+        """The last time at which each service changed its role or became indeterminate."""
         self._scheduler = scheduler
         self._rng = rng
         self._changed = changed
         self._when_awake = when_awake
         self._roles: dict[Key, Role] = {}
-        """The highest role that each may be in."""
+        """The highest role that each service may be in."""
         self._unsure: dict[Key, None] = {}
-        """Between two roles, or an action failed: taken for running."""
+        """Services in transition or after a failed action. They count as running."""
         self._rest: dict[Key, Role] = {}
-        """The highest role in which a service needs no right."""
+        """The highest role that each service may have without a grant."""
         self._bare: dict[Key, None] = {}
-        """Services that are stopped once they are demoted: there is nothing else to stop."""
+        """Services without a stop action, which count as stopped once demoted."""
         self._runs: dict[int, tuple[RunService, Answer]] = {}
-        """Actions under way by a number of their own: those of a dead agent go on."""
+        """Actions in progress, keyed by a host-wide number because they outlive their agent."""
         self._numbers = 0
 
     def running(self, group: GroupName) -> bool:
-        """Whether any service of the group may be at work that needs a right for that."""
+        """Return whether any service of the group may be in a role that requires a grant."""
         return any(role > self._rest[key] for key, role in self._roles.items() if key[0] == group)
 
     def there(self) -> list[Key]:
-        """Return what may run, in whatever role."""
+        """Return (group, service) for every service that may be running in any role."""
         return [key for key, role in self._roles.items() if role is not Role.STOPPED]
 
     def is_in(self, group: GroupName, service: ServiceName, role: Role) -> bool:
-        """Whether a service certainly is in a role, and works."""
+        """Return whether a service is known to be healthy and in the given role."""
         key = group, service
         return self._roles.get(key, Role.STOPPED) is role and key not in self._unsure
 
     def at_top(self, group: GroupSpec) -> bool:
-        """Whether all services of a group certainly are where the active node has them."""
+        """Return whether all services of the group are started, or promoted where applicable."""
         return all(
             self.is_in(
-                group.name, one.name, Role.PROMOTED if "promote" in one.actions else Role.STARTED
+                group.name,
+                service.name,
+                Role.PROMOTED if "promote" in service.actions else Role.STARTED,
             )
-            for one in group.services
+            for service in group.services
         )
 
     def run(self, effect: RunService, answer: Answer) -> None:
-        """Start an action; it is answered once, at the latest at its timeout."""
+        """Start an action. `answer` is called once, by the action's timeout at the latest."""
         self._numbers += 1
         number, key = self._numbers, (effect.group, effect.service)
         self._runs[number] = (effect, answer)
@@ -125,7 +127,7 @@ class Services:
         self._changed(effect.group)
         hangs = self.luck.hangs + self.luck.demote_hangs * (effect.action == "demote")
         if self._rng.random() < hangs:
-            return_at, ok, reason = effect.timeout, False, "no answer in time"
+            return_at, ok, reason = effect.timeout, False, "timed out"
         else:
             spread = SLOW if self._rng.random() < 0.05 else QUICK
             if self.luck.slow and self._rng.random() < self.luck.slow:
@@ -137,18 +139,18 @@ class Services:
         self._scheduler.after(return_at, self._when_awake, self._finish, number, ok, reason)
 
     def learn(self, group: GroupSpec) -> None:
-        """Remember what of a group needs a right, for as long as it may run: its services may go
-        from the file before all agents have heard that they were there."""
-        for one in group.services:
-            key = group.name, one.name
-            self._rest[key] = (
-                Role.PROMOTED if group.clone else Role.STARTED if one.promotable else Role.STOPPED
-            )
-            if "stop" not in one.actions:
+        """Register the group's services. They stay registered if removed from the configuration."""
+        for service in group.services:
+            key = group.name, service.name
+            if group.clone:
+                self._rest[key] = Role.PROMOTED
+            else:
+                self._rest[key] = Role.STARTED if service.promotable else Role.STOPPED
+            if "stop" not in service.actions:
                 self._bare[key] = None
 
     def cancel(self, run: int, answer: Answer) -> None:
-        """Kill the newest action that this agent started under this number."""
+        """Cancel the newest action with this run number and this agent's callback."""
         for number in sorted(self._runs, reverse=True):
             effect, its_answer = self._runs[number]
             if effect.run == run and its_answer == answer:
@@ -156,13 +158,15 @@ class Services:
                 return
 
     def kill(self, group: GroupName) -> None:
-        """End everything of a group: actions under way and services alike."""
+        """Kill all services of a group and its actions in progress."""
         self._end(group, everything=True)
 
     def sweep(self, group: GroupName) -> None:
-        """Take down what needs a right, as a new agent does; actions of the former one end."""
+        """Kill pending actions and stop exclusive services, as an agent's startup cleanup does."""
         self._end(group, everything=False)
-        self.told = {key: action for key, action in self.told.items() if key[0] != group}
+        self.last_action = {
+            key: action for key, action in self.last_action.items() if key[0] != group
+        }
 
     def _end(self, group: GroupName, everything: bool) -> None:
         for number in [n for n, (run, _) in self._runs.items() if run.group == group]:
@@ -175,7 +179,7 @@ class Services:
         self._changed(group)
 
     def die(self, group: GroupName, service: ServiceName) -> None:
-        """One service ends by itself."""
+        """Make a service exit unexpectedly."""
         key = group, service
         if key in self._roles and key not in self._unsure:
             self.doubted[key] = None
@@ -183,12 +187,12 @@ class Services:
             self._changed(group)
 
     def power_off(self) -> None:
-        """Everything is gone, and nothing answers."""
+        """Stop all services and discard the actions in progress without a reply."""
         self._runs.clear()
         groups = sorted({group for group, _ in self._roles})
         self._roles.clear()
         self._unsure.clear()
-        self.told.clear()
+        self.last_action.clear()
         self.doubted.clear()
         self.since = dict.fromkeys(self.since, self._scheduler.now)
         for group in groups:
@@ -213,16 +217,16 @@ class Services:
         if effect.action in LOOKS:
             role = self._roles.get(key, Role.STOPPED)
             found = ObservedState.FAILED if key in self._unsure else FOUND[role]
-            content = found in (ObservedState.STARTED, ObservedState.PROMOTED) or (
+            looks_healthy = found in (ObservedState.STARTED, ObservedState.PROMOTED) or (
                 self._rng.random() < self.luck.lies
             )
-            if ok and effect.action == "monitor" and not content:
+            if ok and effect.action == "monitor" and not looks_healthy:
                 ok, reason = False, "not running"
         elif ok:
             bare = effect.action == "demote" and key in self._bare
             self._roles[key] = Role.STOPPED if bare else REACHES[effect.action]
             self._unsure.pop(key, None)
-            self.told[key], self.since[key] = effect.action, self._scheduler.now
+            self.last_action[key], self.since[key] = effect.action, self._scheduler.now
         if not ok:
             self.doubted[key] = None
         elif effect.action == "start":

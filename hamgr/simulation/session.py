@@ -1,14 +1,15 @@
-"""A node's client of the ensemble: what hamgr.adapters.zookeeper does with kazoo, modelled.
+"""A model of `hamgr.adapters.zookeeper` and kazoo, implementing `hamgr.ports.Coordinator`.
 
-It keeps the contract of hamgr.ports.Coordinator: one answer for every write; UNKNOWN when the
-call deadline passes or the connection breaks, though the write may yet be carried out; records
-followed by watches, and read anew after every connection, conflict and unknown outcome. Like the
-adapter it makes the folders first of all on every connection: as a write does, that waits for the
-leader, so what is read behind it is at least as new as the connection. A client that gets no
-answer at all within the deadline, or no connection for two sessions, is replaced.
+Every write gets exactly one answer. The outcome is UNKNOWN if the call times out or the connection
+breaks, and the write may still be committed. Records are followed with watches and are read again
+after each reconnect, conflict and unknown outcome.
 
-Simpler than the adapter, and harmless: a read that is answered late is told late, where the
-adapter would read once more.
+Like the adapter, the client starts every connection with a write. That write waits for the leader,
+so later reads are at least as recent as the connection. The client is replaced if it receives no
+reply within the call deadline, or has no connection for twice the session timeout.
+
+The model differs in one harmless way: it delivers a late read result where the adapter would repeat
+the read.
 """
 
 import enum
@@ -27,23 +28,23 @@ from hamgr.simulation.zookeeper import MISSING, Admission, Ensemble, Server, Sto
 CALL_DEADLINE = 1 * SECOND
 SESSION_TIMEOUT = 4 * SECOND
 PING_SHARE = 3
-"""Pings in a session; one unanswered by the next one ends the connection."""
+"""Pings per session timeout. The connection is closed if one is unanswered at the next."""
 SESSIONS = "sessions"
 FIXED = (ROOT, LEADER, PLAN, CONFIG)
 
 
 class State(enum.Enum):
-    """What kazoo says of a connection."""
+    """The connection states of kazoo."""
 
     CONNECTED = enum.auto()
     SUSPENDED = enum.auto()
-    """No connection; whether the session lives, nobody knows before there is one again."""
+    """Disconnected. The client cannot know whether its session is alive until it reconnects."""
     LOST = enum.auto()
-    """No session: there was none yet, or a server said that it has expired."""
+    """No session exists yet, or a server has reported it as expired."""
 
 
 class Session:
-    """The coordinator of one agent process; everything it says goes through `post`."""
+    """The ZooKeeper client of one agent process. It reports all results through `post`."""
 
     def __init__(
         self,
@@ -60,16 +61,16 @@ class Session:
         self.scheduler = scheduler
         self.path_open = path_open
         self.states = [State.LOST]
-        """As kazoo told them, the present one last."""
+        """All connection states so far, ending with the current state."""
         self.number = 0
-        """The session's; 0 while there is none."""
+        """The session id, or 0 if there is no session."""
         self.slowness: Duration = 0
         self._rng = rng
         self._ensemble = ensemble
         self._node = node
         self._post = post
         self._in_process = in_process
-        """Runs an action in the client's process: now, or when it is thawed."""
+        """Runs an action in the client's process, waiting while the process is frozen."""
         self._timeout = timeout
         self._seats = tuple(member_path(name) for name in nodes)
         self._connection: Connection | None = None
@@ -77,17 +78,17 @@ class Session:
         self._known: dict[str, Stored] = {}
         self._told: dict[str, None] = {}
         self._seen = 0
-        """Transactions that servers knew of whom this session has heard."""
+        """The highest transaction count seen in a reply (ZooKeeper's last seen zxid)."""
         self._heard = -1
         self._attempts = 0
-        """Of connecting; what was begun in an earlier one is void."""
+        """Counts connection attempts, so that callbacks of earlier attempts can be ignored."""
 
     def start(self) -> None:
-        """Begin to connect."""
+        """Start connecting after a short random delay."""
         self._begin(int(self._rng.random() * 50 * MILLISECOND))
 
     def delay(self) -> Duration:
-        """Return how long one message takes one way, a share of an fsync included."""
+        """Return a random one-way message delay, including part of an fsync."""
         delay = 300 * MICROSECOND + int(self._rng.random() * 2 * MILLISECOND)
         if self._rng.random() < 0.01:
             delay += int(self._rng.random() * 100 * MILLISECOND)
@@ -113,7 +114,7 @@ class Session:
         )
 
     def read(self, paths: tuple[str, ...]) -> None:
-        """Read records again, also when they have not changed."""
+        """Read records and report them even if unchanged. With no paths, read all records."""
         if self._connection is None:
             return
         if not paths:
@@ -123,14 +124,14 @@ class Session:
             self._read(self._connection, path, tell_all=True)
 
     def end(self, flush: bool) -> None:
-        """The client's process is gone; `flush`: what it had sent may still arrive."""
+        """Drop the client without closing its session. With `flush`, sent requests still arrive."""
         self._attempts += 1
         if self._connection is not None:
             self._connection.close(flush)
             self._connection = None
 
     def close(self) -> None:
-        """End the session in order, so that what goes with it goes at once."""
+        """Close the session cleanly, which deletes its ephemeral znodes at once."""
         if self._connection is not None:
             self._connection.request(self._ensemble.end_session, self.number, needs_leader=True)
         self.end(flush=True)
@@ -185,7 +186,7 @@ class Session:
             self._ping(connection)
 
     def connection_lost(self, connection: Connection) -> None:
-        """The client sees that its connection is gone."""
+        """Handle the loss of a connection, and reconnect."""
         self._in_process(self._disconnect, connection)
 
     def _disconnect(self, connection: Connection) -> None:
@@ -195,12 +196,12 @@ class Session:
             self._begin(0)
 
     def _replace_if(self, attempt: int) -> None:
-        """Give a client up that has no connection for so long that its session is over anyway."""
+        """Replace the client if it is still disconnected, because its session must have expired."""
         if attempt == self._attempts:
             self._forget_session()
 
     def _stalled(self, connection: Connection) -> None:
-        """Give a client up that gets no answers: another one has another session."""
+        """Replace a client that receives no replies. The new client opens a new session."""
         self._gone(connection)
         self._forget_session()
 
@@ -210,15 +211,16 @@ class Session:
         self._begin(0)
 
     def _gone(self, connection: Connection) -> None:
-        """Tell what has become of everything; whether of the connection first, is a race."""
+        """Report the disconnect and fail pending writes, in random order like the real client."""
         connection.close(self._rng.random() < 0.5)
         self._connection = None
-        news: list[Event] = [
+        events: list[Event] = [
             WriteAnswered(write=number, outcome=Outcome.UNKNOWN) for number in self._pending
         ]
         self._pending.clear()
-        news.insert(len(news) if self._rng.random() < 0.5 else 0, ZooKeeperChanged(connected=False))
-        for event in news:
+        position = len(events) if self._rng.random() < 0.5 else 0
+        events.insert(position, ZooKeeperChanged(connected=False))
+        for event in events:
             self._post(event)
 
     def _ping(self, connection: Connection) -> None:
@@ -236,7 +238,7 @@ class Session:
         else:
             self._disconnect(connection)
 
-    # ---- what the server does
+    # ---- server side
 
     def _serve_announcement(self, connection: Connection) -> None:
         if not self._is_at(connection):
@@ -251,7 +253,7 @@ class Session:
             connection.reply(self._in_process, self._answer, connection, write, outcome, versions)
 
     def _is_at(self, connection: Connection) -> bool:
-        """Whether the leader takes a request; if not, the server closes the connection."""
+        """Return whether the session belongs to this server. If not, close the connection."""
         taken = self._ensemble.is_at(connection.server, connection.session)
         if not taken:
             connection.dropped()
@@ -260,15 +262,15 @@ class Session:
     def _serve_read(self, connection: Connection, path: str, tell_all: bool) -> None:
         stored = connection.server.view.get(path, MISSING)
         if stored.version >= 0:
-            connection.watch_record(path)  # of what is missing, the folder tells
+            connection.watch_record(path)  # the parent's child watch covers missing znodes
         connection.reply(self._in_process, self._learn, connection, path, stored, tell_all)
 
     def _serve_list(self, connection: Connection, folder: str) -> None:
         connection.watch_folder(folder)
-        found = sorted(path for path in connection.server.view if folder_of(path) == folder)
-        connection.reply(self._in_process, self._listed, connection, folder, found)
+        children = sorted(path for path in connection.server.view if folder_of(path) == folder)
+        connection.reply(self._in_process, self._listed, connection, folder, children)
 
-    # ---- following
+    # ---- watches
 
     def _follow(self, connection: Connection) -> None:
         for folder in FOLDERS:
@@ -283,19 +285,19 @@ class Session:
         self._call(connection, self._serve_read, connection, path, tell_all)
 
     def record_changed(self, connection: Connection, path: str) -> None:
-        """The client reads what a watch told of, and watches again."""
+        """Read a record after its watch has fired, which also sets the watch again."""
         self._in_process(self._if_connected, self._read, connection, path)
 
     def folder_changed(self, connection: Connection, folder: str) -> None:
-        """The client looks at what a folder holds now, and watches again."""
+        """List a znode's children after its watch has fired, which also sets the watch again."""
         self._in_process(self._if_connected, self._list, connection, folder)
 
     def _if_connected(self, action: Action, connection: Connection, path: str) -> None:
         if connection is self._connection:
             action(connection, path)
 
-    def _listed(self, connection: Connection, folder: str, found: list[str]) -> None:
-        for path in found:
+    def _listed(self, connection: Connection, folder: str, children: list[str]) -> None:
+        for path in children:
             if (
                 connection is self._connection
                 and (folder or path in FIXED)
@@ -317,7 +319,7 @@ class Session:
     # ---- calls
 
     def heard(self, applied: int) -> None:
-        """The server answers."""
+        """Record a reply from a server that has applied `applied` transactions."""
         self._seen = max(self._seen, applied)
         self._heard = self.scheduler.now
 
@@ -330,7 +332,7 @@ class Session:
         )
 
     def _late(self, connection: Connection, sent: int) -> None:
-        """A call is over its deadline, if it has not been answered."""
+        """At a call's deadline, replace the client if no reply has arrived since the call."""
         if connection is self._connection and self._heard < sent:
             self._stalled(connection)
 
@@ -357,4 +359,4 @@ class Session:
 
 
 def _nothing() -> None:
-    """Take in that something was done."""
+    """Ignore a reply."""

@@ -1,8 +1,8 @@
-"""Brings a simulated cluster to the very state in which a live one is, and says where it failed to.
+"""Brings a simulated cluster into the state of a live cluster and reports any differences.
 
-All nodes join while the plan gives them nothing, as if all were in standby. Then the live plan is
-written, its rights with the lives that their nodes have here; what is in maintenance enters it,
-what is down falls silent. From then on everything is the engines' own.
+First all nodes join under a plan that has every node in standby. Then the live plan is written,
+with its grants adjusted to the simulated lease ids. Finally, groups enter maintenance and the nodes
+that are down are powered off.
 """
 
 from collections.abc import Callable, Iterator
@@ -43,17 +43,17 @@ from hamgr.simulation.initial_state import Present
 from hamgr.simulation.scenario import Fault
 
 JOINING_MAX: Duration = 15 * SECOND
-"""By then every node that can join has joined."""
+"""The time allowed for all nodes to join."""
 SETTLING_MAX: Duration = 60 * SECOND
 STEP: Duration = 250 * MILLISECOND
 UNFIT_FOR: Duration = 60 * SECOND
-"""How much longer a service's failures keep a group off a node: the whole window, by default."""
-PRESENT = "as it is"
-"""Who writes what is put there by us."""
+"""How long a node stays ineligible after service failures. The full default window is assumed."""
+PRESENT = "setup"
+"""The author name and cluster id in the records that this module writes."""
 
 
 def stage(present: Present) -> tuple[Calm, tuple[str, ...]]:
-    """Return the cluster in its present state, and in words where that is another than the live."""
+    """Return a world in the initial state, and a message for each way in which it differs."""
     world = Calm(present)
     _seed(world)
     for name, host in world.hosts.items():
@@ -70,19 +70,19 @@ def stage(present: Present) -> tuple[Calm, tuple[str, ...]]:
     for name in _joining(present):
         if name not in present.up:
             world.hosts[name].crash()
-            world.turmoil.crashed(name)
+            world.turmoil.crashed.append(name)
     world.scheduler.run_until(world.now + 3 * present.plan.times.lease_ttl)
     return world, tuple(_differences(world))
 
 
 def strike(world: Calm, kind: str, node: NodeName = "") -> None:
-    """Let one of faults.KINDS happen now."""
+    """Inject a fault from `faults.KINDS` immediately. An empty kind does nothing."""
     if kind:
         KINDS[kind](world.turmoil, Fault(at=world.now, kind=kind, amount=1.0), node, "")
 
 
 def seen(world: Calm) -> dict[NodeName, Snapshot]:
-    """Return what each living engine shows of itself."""
+    """Return a snapshot of each running engine, by node."""
     return {
         name: snapshot(host.agent.engine, host.clock.now())
         for name, host in world.hosts.items()
@@ -90,29 +90,30 @@ def seen(world: Calm) -> dict[NodeName, Snapshot]:
     }
 
 
-def wait(world: Calm, is_so: Callable[[], bool], at_most: Duration) -> None:
-    """Let time pass until something is so."""
-    end = world.now + at_most
-    while world.now < end and not is_so():
+def wait(world: Calm, condition: Callable[[], bool], timeout: Duration) -> None:
+    """Run the simulation until `condition` is true or the timeout has passed."""
+    end = world.now + timeout
+    while world.now < end and not condition():
         world.scheduler.run_until(world.now + STEP)
 
 
 def _joining(present: Present) -> list[NodeName]:
-    """Return who takes part: who is up, and who is down and has a right all the same."""
+    """Return the nodes that must join: those that are up, and those that have a grant."""
     named = [grant.node for group in present.plan.groups.values() for grant in group.grants]
     return [node.name for node in present.spec.nodes if node.name in (*present.up, *named)]
 
 
 def _only_stopped(present: Present, node: NodeName) -> bool:
-    """Tell whether a node without an agent is a machine that runs: ZooKeeper's server too.
+    """Return whether a node without an agent is assumed to be powered on.
 
-    So it is if it left in order, or if ZooKeeper could not serve without those that are down.
+    This is the case if it left cleanly, or if ZooKeeper is available and needs the servers on such
+    nodes for its majority.
     """
     seat = present.members.get(node)
     if seat is not None and seat.state is MemberState.LEFT:
         return True
-    standing = sum(1 for host in present.servers if not host or host in present.up)
-    return present.zookeeper and standing <= len(present.servers) // 2
+    servers_up = sum(1 for host in present.servers if not host or host in present.up)
+    return present.zookeeper and servers_up <= len(present.servers) // 2
 
 
 def _seed(world: Calm) -> None:
@@ -135,9 +136,9 @@ def _seed(world: Calm) -> None:
 
 def _put(world: Calm, *ops: Op) -> None:
     leader = world.ensemble.leader
-    assert leader is not None, "ZooKeeper serves while the cluster is set up"
+    assert leader is not None, "ZooKeeper must be available during setup"
     outcome, _ = world.ensemble.transact(leader, PRESENT, ops)
-    assert outcome is Outcome.DONE, f"the present state could not be written: {outcome}"
+    assert outcome is Outcome.DONE, f"cannot write the initial state: {outcome}"
 
 
 def _all_members(world: Calm) -> bool:
@@ -156,23 +157,23 @@ def _make_unfit(world: Calm) -> None:
             rights = host.agent.engine.controller.groups.get(unfit.group)
             if rights is not None:
                 rights.backoff_until = host.clock.now() + UNFIT_FOR
-                rights.backoff_reason = unfit.reason or "a service failed here beyond its limit"
+                rights.backoff_reason = unfit.reason or "a service exceeded its restart limit"
         else:
             host.agent.post(ConditionChanged(group=unfit.group, ok=False, reason=unfit.reason))
     world.scheduler.run_until(world.now + SECOND)
 
 
 def _write_plan(world: Calm) -> None:
-    """Write the live plan, under the lives that the nodes have here, and who leads.
+    """Write the live plan and leader record, adjusted to the simulated lease ids.
 
-    Who is in standby comes a moment later: it may have a group that nobody else can have, but is
-    given none.
+    The standby list follows in a second write. A standby node may keep a group that no other node
+    can run, but would not start it.
     """
     present, views = world.present, seen(world)
-    before = world.turmoil.plan()
+    before = world.plan()
     assert before is not None
 
-    def alive(grant: Grant | None) -> Grant | None:
+    def adjusted(grant: Grant | None) -> Grant | None:
         view = views.get(grant.node) if grant is not None else None
         return (
             grant
@@ -183,16 +184,17 @@ def _write_plan(world: Calm) -> None:
     groups: dict[GroupName, GroupPlan] = {
         name: replace(
             group,
-            holder=alive(group.holder),
-            successor=alive(group.successor),
-            revoked=tuple(grant for one in group.revoked if (grant := alive(one))),
+            holder=adjusted(group.holder),
+            successor=adjusted(group.successor),
+            revoked=tuple(grant for revoked in group.revoked if (grant := adjusted(revoked))),
             unclean=(),
             maintenance=Maintenance.OFF,
         )
         for name, group in present.plan.groups.items()
     }
     fences = {
-        node: FenceRecord(incarnation=0, generation=0, count=fenced.count)  # lives are others here
+        # lease ids differ from the live ones
+        node: FenceRecord(incarnation=0, generation=0, count=fenced.count)
         for node, fenced in present.plan.fences.items()
     }
     plan = replace(
@@ -247,7 +249,7 @@ def _enter_maintenance(world: Calm) -> None:
         if group.maintenance in (Maintenance.ON, Maintenance.ENTERING)
     ]
     for name in wanted:
-        world.turmoil.ask(Request(id="", kind="maintenance-on", group=name))
+        world.turmoil.submit(Request(id="", kind="maintenance-on", group=name))
     wait(
         world,
         lambda: all(_maintenance(world, name) is Maintenance.ON for name in wanted),
@@ -256,22 +258,19 @@ def _enter_maintenance(world: Calm) -> None:
 
 
 def _maintenance(world: Calm, group: GroupName) -> Maintenance:
-    plan = world.turmoil.plan()
+    plan = world.plan()
     return plan.groups[group].maintenance if plan is not None else Maintenance.OFF
 
 
 def _differences(world: Calm) -> Iterator[str]:
-    """Say what is otherwise here than live."""
-    present, plan = world.present, world.turmoil.plan()
+    """Yield a message for each difference between the simulated and the live state."""
+    present, plan = world.present, world.plan()
     assert plan is not None
     views = seen(world)
     for name in (node.name for node in present.spec.nodes):
-        standing = views[name].lease if name in views else "down"
-        if (name in present.up) != (standing in ("online", "zk-lease", "settling")):
-            yield (
-                f"{name} is {'up' if name in present.up else 'down'} live, and {standing} in "
-                "the simulation"
-            )
+        lease = views[name].lease if name in views else "down"
+        if (name in present.up) != (lease in ("online", "zk-lease", "settling")):
+            yield _difference(f"the state of {name}", "up" if name in present.up else "down", lease)
     for spec in present.spec.groups:
         yield from _differing(
             world,
@@ -280,37 +279,32 @@ def _differences(world: Calm) -> Iterator[str]:
             plan.groups.get(spec.name, UNPLANNED),
         )
     if {*plan.standby} != {*present.plan.standby}:
-        yield (
-            f"in standby are {_names(present.plan.standby)} live, and {_names(plan.standby)} in "
-            "the simulation"
-        )
+        yield _difference("the standby list", _names(present.plan.standby), _names(plan.standby))
     leader = next((name for name, view in views.items() if view.leading), "")
     if present.zookeeper and present.leader in present.up and leader != present.leader:
-        yield f"{present.leader} leads live, and {leader or 'nobody'} in the simulation"
+        yield _difference("the leader", present.leader, leader)
 
 
 def _differing(world: Calm, spec: GroupSpec, live: GroupPlan, here: GroupPlan) -> Iterator[str]:
     name, nodes = spec.name, world.present.active.get(spec.name, ())
     active, served = " and ".join(nodes), world.watch.served.get(name, "")
     if not (served in nodes if spec.clone and nodes else active == served):
-        yield (
-            f"{name} is active on {active or 'no node'} live, and on {served or 'no node'} in "
-            "the simulation"
-        )
-    for what, one, other in (
+        yield _difference(f"the active node of {name}", active, served)
+    for role, real, simulated in (
         ("holder", live.holder, here.holder),
         ("successor", live.successor, here.successor),
     ):
-        if (one and one.node) != (other and other.node):
-            yield (
-                f"the plan's {what} of {name} is {one.node if one else 'nobody'} live, and "
-                f"{other.node if other else 'nobody'} in the simulation"
-            )
+        real_node, simulated_node = real.node if real else "", simulated.node if simulated else ""
+        if real_node != simulated_node:
+            yield _difference(f"the {role} of {name}", real_node, simulated_node)
     if live.maintenance is not here.maintenance:
-        yield (
-            f"maintenance of {name} is {live.maintenance.value} live, and "
-            f"{here.maintenance.value} in the simulation"
-        )
+        yield _difference(f"maintenance of {name}", live.maintenance.value, here.maintenance.value)
+
+
+def _difference(subject: str, live: str, simulated: str) -> str:
+    return (
+        f"{subject} is {live or 'none'} in the cluster but {simulated or 'none'} in the simulation"
+    )
 
 
 def _names(nodes: tuple[NodeName, ...]) -> str:

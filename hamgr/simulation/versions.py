@@ -1,11 +1,12 @@
-"""A version of hamgr that is newer than this one, as far as an older one meets it.
+"""An imaginary newer version of hamgr, for testing rolling upgrades.
 
-It says one thing more in its heartbeats, at their end, and keeps something more in the plan and in
-each group of it. An older version must pass over the one and keep the other (hamgr.model.codec,
-hamgr.model.codec): a cluster is upgraded one agent after the other, and any of them may lead meanwhile.
+The newer version appends a field to its heartbeats and adds a field to the plan and to each group
+in it. The current version must ignore the former and preserve the latter (see `hamgr.model.codec`),
+because any agent can be the leader during an upgrade.
 """
 
 from collections.abc import Sequence
+from typing import Any
 
 import msgspec
 from msgspec.structs import asdict, replace
@@ -20,34 +21,35 @@ from hamgr.simulation.zookeeper import Commit
 KEY = b"the key of a simulated cluster.."
 THIS, NEWER = 1, 2
 FIELD = "since_2"
-"""What only the newer version knows, in plan and groups."""
+"""The field that the newer version adds to the plan and its groups."""
 
 
 class NewerHeartbeat(Heartbeat, frozen=True, kw_only=True, array_like=True):
-    """A heartbeat with one field more."""
+    """A heartbeat with one additional field."""
 
     load: int = 0
 
 
 class NewerWire(HeartbeatCodec):
-    """What the newer version sends and understands."""
+    """The heartbeat codec of the newer version."""
 
     def __init__(self, cluster: str, keys: Sequence[bytes]) -> None:
         super().__init__(cluster, keys)
         self._decoder = msgspec.msgpack.Decoder(NewerHeartbeat)
 
     def encode(self, heartbeat: Heartbeat, to: NodeName) -> bytes:
-        """Return the datagram, which says more than this version does."""
-        return super().encode(NewerHeartbeat(**{**asdict(heartbeat), "load": 7}), to)
+        """Return the datagram for a heartbeat, including the additional field."""
+        fields: dict[str, Any] = {**asdict(heartbeat), "load": 7}
+        return super().encode(NewerHeartbeat(**fields), to)
 
 
 def as_newer(write: Write) -> Write:
-    """Return a transaction as the newer version writes it."""
+    """Return the transaction with the newer version's field added to any plan in it."""
     return replace(write, ops=tuple(_with_field(op) for op in write.ops))
 
 
 def lost_fields(before: Plan | None, commit: Commit, plan: Plan) -> str:
-    """Say what of the newer version's a plan has lost that was written over another, if any."""
+    """Return a message if `plan` drops the newer version's field from `before`, else ""."""
     if before is None:
         return ""
     lost = [
@@ -57,7 +59,7 @@ def lost_fields(before: Plan | None, commit: Commit, plan: Plan) -> str:
     ]
     if FIELD in before.extra and FIELD not in plan.extra:
         lost.append("the plan")
-    return f"{commit.by} dropped fields that it does not know: {', '.join(lost)}" if lost else ""
+    return f"{commit.by} dropped unknown fields from {', '.join(lost)}" if lost else ""
 
 
 def _with_field(op: Op) -> Op:

@@ -1,16 +1,15 @@
-"""A model of a ZooKeeper ensemble: linearizable transactions, elections, sessions, stale servers.
+"""A model of a ZooKeeper ensemble: linearizable transactions, elections, sessions, stale reads.
 
-The committed tree is one for all; every server shows a view of it that may lag. A server that
-lost its majority goes on answering reads from its frozen view for up to eleven seconds (measured
-with ZooKeeper 3.8 after a cut) before it drops its clients; if it was the leader, it even takes
-clients back that come again. While there is no leader nothing is written, no session is made and
-none expires, and an election takes one to four seconds.
+There is one committed tree, and each server has a view of it that can lag. A server that has lost
+its quorum serves stale reads for up to 11 s (measured with ZooKeeper 3.8) before it drops its
+clients. A former leader even accepts reconnects during that time. An election takes 1 to 4 s,
+during which no write is committed and no session is created or expired.
 
-It is compared with real servers in tests/integration/zookeeper/test_zookeeper_alike.py. What is simpler here,
-and why that hides nothing: folders are there from the start, since every client makes them before
-it writes; the record of a session says nothing, and takes the place of an older one in one step,
-since no rule rests on it; a write that a dying leader leaves half done is committed at once or
-never, since in the election nobody can tell that from later.
+tests/integration/zookeeper/test_model.py compares the model with real servers. The model makes
+three simplifications. Parent znodes always exist, because every client creates them before it
+writes. A session's ephemeral znode is empty and replaces an older one atomically, because no
+protocol rule depends on it. A write in progress on a failing leader is committed immediately or
+never, because clients cannot observe the difference during an election.
 """
 
 import enum
@@ -32,94 +31,94 @@ LAG_SPREAD = 3 * MILLISECOND
 LAG_SHARE = 0.02
 LAG_LONG = 200 * MILLISECOND
 TICK = 500 * MILLISECOND
-"""tickTime of systemd/zoo.cfg: sessions expire at its multiples, and last two ticks at least."""
+"""`tickTime` in systemd/zoo.cfg. Sessions expire on a tick and last at least two ticks."""
 
 
 class Stored(NamedTuple):
-    """What lies at a path of the tree."""
+    """The content and metadata of a znode."""
 
     record: Record | None
     version: int
     written: int = 0
-    """The number of the transaction that wrote it (mzxid)."""
+    """The number of the transaction that last modified the znode (mzxid)."""
     owner: int = 0
-    """The session that it goes with (ephemeral); 0: none."""
+    """The session that owns an ephemeral znode, or 0."""
 
 
 MISSING = Stored(None, -1)
 FOLDER = Stored(None, 0)
-"""The root before there is a record in it: a folder, which has a version of its own."""
+"""The root znode before it holds a record. It exists and therefore has a version."""
 
 
 class Commit(NamedTuple):
-    """One transaction that was written: what each path became, and who wrote it."""
+    """A committed transaction, with its author and the new content of each changed path."""
 
     by: NodeName
     ops: tuple[Op, ...]
     changed: tuple[tuple[str, Stored], ...]
     opened: int = 0
-    """The session that it made."""
+    """The session that the transaction created, or 0."""
     ended: int = 0
-    """The session that it ended."""
+    """The session that the transaction ended, or 0."""
 
 
 class Admission(enum.Enum):
-    """How a server answers a client that wants to go on with its session."""
+    """A server's response to a client that tries to resume its session."""
 
     IN = enum.auto()
     EXPIRED = enum.auto()
-    """It knows of no such session."""
+    """The server does not know the session."""
     REFUSED = enum.auto()
-    """It has no leader to ask, or is behind what the client has seen."""
+    """The server has no leader, or has applied fewer transactions than the client has seen."""
 
 
 class Member:
-    """A session, as the leader keeps it."""
+    """The leader's record of a session."""
 
     def __init__(self, timeout: Duration, server: "Server") -> None:
         self.timeout = max(timeout, 2 * TICK)
         self.server = server
-        """Where its client is connected: what it asked for elsewhere is carried out no more."""
+        """The server that the client is connected to. Writes through other servers are rejected."""
         self.expires: Instant = 0
 
     def touch(self, now: Instant) -> None:
-        """Begin to count anew."""
+        """Restart the session timeout."""
         self.expires = ((now + self.timeout) // TICK + 1) * TICK
 
 
 class Follower(Protocol):
-    """A client's connection, as its server sees it."""
+    """A client connection, as seen by its server."""
 
     session: int
 
     def path_changed(self, path: str, came_or_went: bool) -> None:
-        """The server's view of a path changed."""
+        """Handle a change of `path` in the server's view."""
 
     def leader_found(self) -> None:
-        """What had to wait for a leader can be done."""
+        """Serve the requests that were waiting for a leader."""
 
     def dropped(self) -> None:
-        """The server closed the connection."""
+        """Handle the server closing the connection."""
 
 
 class Server:
-    """One server: where it runs, what it shows, who is connected."""
+    """One ZooKeeper server, with its view of the tree and its client connections."""
 
     def __init__(self, name: str, host: NodeName) -> None:
         self.name = name
         self.host = host
-        """The node that it runs on; empty for a machine of its own."""
+        """The node on which the server runs, or "" for a dedicated machine."""
         self.up = True
         self.isolated = 0
-        """Cut from the other servers by so many faults, though its clients still reach it."""
+        """The number of faults that separate it from the other servers, but not from clients."""
         self.view: dict[str, Stored] = {ROOT: FOLDER}
         self.sessions: set[int] = set()
         self.applied = 0
         self.led = False
-        """It was the leader when it was left behind, and takes itself for one still."""
+        """Whether it lost its quorum as the leader and still considers itself the leader."""
         self.in_quorum = True
         self.left_quorum = 0
-        """How often it was left behind: what was planned for an earlier time is void."""
+        """How often it has lost its quorum. Used to ignore timers from earlier losses."""
         self.followers: list[Follower] = []
 
     def drop_followers(self) -> None:
@@ -130,7 +129,7 @@ class Server:
 
 
 class Ensemble:
-    """Three servers and the tree that they agreed upon."""
+    """The ZooKeeper servers and their committed tree."""
 
     def __init__(
         self,
@@ -142,7 +141,7 @@ class Ensemble:
         self.tree: dict[str, Stored] = {ROOT: FOLDER}
         self.log: list[Commit] = []
         self.members: dict[int, Member] = {}
-        """Every session that has not ended."""
+        """The live sessions, by session id."""
         self.on_commit: Callable[[Commit], None] = lambda commit: None
         self.servers = [Server(f"z{number}", host) for number, host in enumerate(hosts, 1)]
         self.leader: Server | None = self.servers[0]
@@ -153,16 +152,16 @@ class Ensemble:
         self._electing = False
 
     def serves(self, server: Server) -> bool:
-        """Whether a server accepts clients and forwards writes."""
+        """Return whether a server accepts clients and forwards writes."""
         return server.up and server.in_quorum and self.leader is not None and self.leader.in_quorum
 
     def sync(self, server: Server) -> None:
-        """Bring a serving server's view up to date, as a write without effect does."""
+        """Bring a server's view up to date, as ZooKeeper's `sync` does."""
         assert self.serves(server), "sync needs a leader"
         self._catch_up(server, len(self.log))
 
     def open_session(self, server: Server, timeout: Duration) -> int:
-        """Make a session: a write, so nobody without a leader can."""
+        """Create a session and return its id. This is a write, so it requires a leader."""
         assert self.serves(server), "a session needs a leader"
         number = len(self.log) + 1
         member = self.members[number] = Member(timeout, server)
@@ -172,7 +171,7 @@ class Ensemble:
         return number
 
     def resume(self, server: Server, session: int, seen: int) -> Admission:
-        """Answer a client that comes with a session and has seen so many transactions."""
+        """Try to resume a session for a client that has seen `seen` transactions."""
         leads = server.up and server.led
         if not (self.serves(server) or leads) or server.applied < seen:
             return Admission.REFUSED
@@ -185,18 +184,18 @@ class Ensemble:
         return Admission.IN
 
     def touch(self, server: Server, session: int) -> None:
-        """Something was heard of a client: the leader counts anew when its server tells it so."""
+        """Restart a session's timeout. A follower forwards this to the leader with a delay."""
         if session in self.members and self.serves(server):
-            told_after = 0 if server is self.leader else TICK // 2
-            self.members[session].touch(self._scheduler.now + told_after)
+            delay = 0 if server is self.leader else TICK // 2
+            self.members[session].touch(self._scheduler.now + delay)
 
     def is_at(self, server: Server, session: int) -> bool:
-        """Whether a session is alive, and its client connected here as far as the leader knows."""
+        """Return whether the session is alive and the leader associates it with this server."""
         return session in self.members and self.members[session].server is server
 
     def end_session(self, session: int) -> None:
-        """End a session with all that goes with it: its client closed it, or it expired."""
-        assert self.leader is not None, "the end of a session is a write"
+        """End a closed or expired session and delete its ephemeral znodes."""
+        assert self.leader is not None, "ending a session needs a leader"
         if self.members.pop(session, None) is not None:
             gone = tuple(
                 (path, MISSING) for path, stored in self.tree.items() if stored.owner == session
@@ -204,7 +203,7 @@ class Ensemble:
             self._commit(self.leader, Commit("", (), gone, ended=session))
 
     def announce(self, server: Server, session: int, path: str) -> None:
-        """Write a record that goes with a session, in the place of another session's."""
+        """Create an ephemeral znode for the session, replacing that of any other session."""
         if self.tree.get(path, MISSING).owner != session:
             stored = Stored(None, 0, len(self.log) + 1, session)
             self._commit(server, Commit("", (), ((path, stored),)))
@@ -212,7 +211,7 @@ class Ensemble:
     def transact(
         self, server: Server, by: NodeName, ops: tuple[Op, ...]
     ) -> tuple[Outcome, tuple[int, ...]]:
-        """Carry one transaction out, all or nothing, and return its outcome and versions."""
+        """Execute a transaction atomically. Return its outcome and the new znode versions."""
         changed: dict[str, Stored] = {}
         versions: list[int] = []
         for op in ops:
@@ -226,7 +225,7 @@ class Ensemble:
         return Outcome.DONE, tuple(versions)
 
     def reconsider(self) -> None:
-        """Find out, after power or paths changed, who still has the majority."""
+        """Recompute the quorum after a change of power or connectivity."""
         quorum = self._quorum()
         for server in self.servers:
             if server.in_quorum and server not in quorum:
@@ -241,7 +240,7 @@ class Ensemble:
         self._tell_of_leader()
 
     def lose_leader(self, extra: Duration = 0) -> None:
-        """Be leaderless for one to four seconds, and `extra`."""
+        """Start an election that lasts 1 to 4 s plus `extra`."""
         self.leader = None
         self._start_election(extra)
         for server in self.servers:
@@ -251,12 +250,12 @@ class Ensemble:
                 )
 
     def hasten(self) -> None:
-        """What kept the servers from electing a leader is over: it takes the usual time now."""
+        """Restart a prolonged election so that it takes only the usual time."""
         if self.leader is None:
             self._start_election(0)
 
     def set_up(self, server: Server, up: bool) -> None:
-        """Start a server, or let it die with its connections."""
+        """Start a server, or stop it and drop its connections."""
         server.up = up
         if not up:
             server.led = False
@@ -294,7 +293,11 @@ class Ensemble:
                     follower.path_changed(path, (before.version < 0) != (stored.version < 0))
             if commit.ended:
                 server.sessions.discard(commit.ended)
-                for follower in [one for one in server.followers if one.session == commit.ended]:
+                for follower in [
+                    connection
+                    for connection in server.followers
+                    if connection.session == commit.ended
+                ]:
                     server.followers.remove(follower)
                     follower.dropped()
 
@@ -324,18 +327,18 @@ class Ensemble:
                 return group
         return []
 
-    def _joined(self, one: Server, other: Server) -> bool:
-        if not (one.up and other.up) or one.isolated or other.isolated:
+    def _joined(self, server: Server, other: Server) -> bool:
+        if not (server.up and other.up) or server.isolated or other.isolated:
             return False
-        if not (one.host and other.host):
+        if not (server.host and other.host):
             return True
-        return self._reachable(one.host, other.host) and self._reachable(other.host, one.host)
+        return self._reachable(server.host, other.host) and self._reachable(other.host, server.host)
 
     def _rejoin(self, server: Server) -> None:
         server.in_quorum = True
         if server.led:
             server.led = False
-            server.drop_followers()  # it learns of the new leader, and begins anew as its follower
+            server.drop_followers()  # it restarts as a follower of the new leader
         self._catch_up(server, len(self.log))
 
     def _leave_behind(self, server: Server) -> None:
@@ -368,7 +371,7 @@ class Ensemble:
             self.leader = self._rng.choice(quorum)
             self._catch_up(self.leader, len(self.log))
             for member in self.members.values():
-                member.touch(self._scheduler.now)  # nobody knows since when it was silent
+                member.touch(self._scheduler.now)  # a new leader restarts all session timeouts
             self._tell_of_leader()
 
 

@@ -20,7 +20,7 @@ KINDS_OF_GROUPS = (
     ("fenced", 2),
     ("units", 3),
     ("replicas", 4),
-    ("everywhere", 2),
+    ("clone", 2),
     ("blocking", 2),
 )
 SHARES = (
@@ -36,7 +36,7 @@ SHARES = (
     "services_hang",
     "demote_hangs",
     "services_slow",
-    "services_lie",
+    "services_false_success",
 )
 NUMBERED = (
     "partition",
@@ -48,7 +48,7 @@ NUMBERED = (
     "configure",
     "service_dies",
 )
-GRAVER = ("isolate", "deaf", "mute", "crash")
+GRAVER = ("isolate", "drop_inbound", "drop_outbound", "crash")
 
 WIDE = 0.02
 """Chance of more than seven nodes, most of whom do not vote, and do not hear each other."""
@@ -64,14 +64,14 @@ MENU: dict[str, float] = {
             "stop_agent",
             "stall",
             "stall_agent",
-            "stall_switch",
+            "stall_deadman",
             "pause",
-            "switch_crash",
+            "deadman_crash",
             "cut",
             "cut_both",
             "isolate",
-            "deaf",
-            "mute",
+            "drop_inbound",
+            "drop_outbound",
             "partition",
             "ring_down",
             "loss",
@@ -112,7 +112,7 @@ MENU: dict[str, float] = {
             "services_slow",
             "start_fails",
             "stop_fails",
-            "services_lie",
+            "services_false_success",
             "disk_full",
         ),
         0.15,
@@ -124,11 +124,11 @@ MENU: dict[str, float] = {
             "remove_node",
             "upgrade",
             "fence",
-            "vouch",
+            "confirm_down",
             "fence_fails",
             "fence_hangs",
-            "fence_lies",
-            "fence_denies",
+            "fence_false_success",
+            "fence_false_failure",
         ),
         0.1,
     ),
@@ -142,8 +142,8 @@ BURSTS: tuple[str, ...] = (
     "cut",
     "cut_both",
     "isolate",
-    "deaf",
-    "mute",
+    "drop_inbound",
+    "drop_outbound",
     "zk_cut",
     "zk_replies_lost",
     "zk_isolate",
@@ -206,7 +206,7 @@ def _cluster(seed: int, rng: random.Random, nodes: int, turmoil: Duration) -> Sc
     kinds = rng.choices(*zip(*KINDS_OF_GROUPS, strict=True), k=rng.choice((1, 1, 2, 3)))
     policies = random.Random(f"{seed}/policies")
     return Scenario(
-        tie=policies.choice(("", "", "", "beside", "apart", "requires")),
+        tie=policies.choice(("", "", "", "colocate", "anti_colocate", "start_after")),
         devices=random.Random(f"{seed}/devices").random() < 0.25,
         failback=policies.choice((0, 0, 0, 2)) * SECOND,
         seed=seed,

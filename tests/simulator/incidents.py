@@ -40,8 +40,8 @@ class Incident(NamedTuple):
     drift_ppm: int = 0
 
 
-CAST = Step(0, "cast")
-OWNER, HEIR, VOTER = "@owner", "@heir", "@voter"
+CAST = Step(0, "bind_roles")
+OWNER, HEIR, VOTER = "@holder", "@successor", "@voter"
 
 INCIDENTS: dict[str, Incident] = {
     # (j) The voter accuses, restarts, has forgotten, and would credit at once.
@@ -122,7 +122,7 @@ INCIDENTS: dict[str, Incident] = {
             CAST,
             Step(5, "isolate", OWNER, "", 900),
             Step(700, "stall_agent", OWNER, "", 3000, when="online"),
-            Step(700, "mute", OWNER, "", 3000, when="online"),
+            Step(700, "drop_outbound", OWNER, "", 3000, when="online"),
         ),
         inside=False,
     ),
@@ -141,9 +141,9 @@ INCIDENTS: dict[str, Incident] = {
         (
             CAST,
             Step(5, "isolate", OWNER, "", 330),
-            Step(900, "deaf", OWNER, "", 310),
-            Step(1800, "deaf", HEIR, "", 320),
-            Step(2600, "mute", OWNER, "", 340),
+            Step(900, "drop_inbound", OWNER, "", 310),
+            Step(1800, "drop_inbound", HEIR, "", 320),
+            Step(2600, "drop_outbound", OWNER, "", 340),
         )
     ),
     # (o) Answers to a claim that come when the next claim is under way.
@@ -162,7 +162,7 @@ INCIDENTS: dict[str, Incident] = {
         (
             CAST,
             Step(5, "cut_both", OWNER, HEIR, 7000),
-            Step(1800, "cast"),
+            Step(1800, "bind_roles"),
             Step(1850, "zk_slow", OWNER, "", 1500, 0.9),
             Step(3200, "zk_requests_lost", OWNER, "", 3500),
         ),
@@ -206,7 +206,7 @@ INCIDENTS: dict[str, Incident] = {
             CAST,
             Step(5, "switchover"),
             Step(20, "crash", OWNER, "", 3000),
-            Step(4200, "cast"),
+            Step(4200, "bind_roles"),
             Step(4300, "switchover"),
             Step(4310, "crash", HEIR, "", 2500),
         ),
@@ -217,7 +217,7 @@ INCIDENTS: dict[str, Incident] = {
         (
             CAST,
             Step(5, "switchover", OWNER, amount=1),
-            Step(1200, "cast"),
+            Step(1200, "bind_roles"),
             Step(1210, "cut", OWNER, VOTER, 420),
             Step(5700, "cut", OWNER, HEIR, 450),
             Step(6400, "cut", OWNER, VOTER, 1500),
@@ -249,10 +249,10 @@ INCIDENTS: dict[str, Incident] = {
     "leftovers": Incident(
         (
             CAST,
-            Step(5, "switch_crash", OWNER),
+            Step(5, "deadman_crash", OWNER),
             Step(6, "kill_agent", OWNER, "", 1200),
             Step(2600, "kill_agent", "holder"),
-            Step(2601, "stall_switch", "holder", "", 600),
+            Step(2601, "stall_deadman", "holder", "", 600),
         )
     ),
     # (v) Clocks at both ends of what slewing does.
@@ -263,10 +263,10 @@ INCIDENTS: dict[str, Incident] = {
             Step(0, "slew", HEIR, amount=80_000),
             Step(0, "slew", VOTER, amount=80_000),
             Step(50, "isolate", OWNER, "", 1500),
-            Step(3000, "cast"),
+            Step(3000, "bind_roles"),
             Step(3000, "slew", OWNER, amount=-80_000),
             Step(3000, "slew", HEIR, amount=80_000),
-            Step(3010, "mute", OWNER, "", 1500),
+            Step(3010, "drop_outbound", OWNER, "", 1500),
         ),
         drift_ppm=80_000,
     ),
@@ -322,7 +322,11 @@ INCIDENTS: dict[str, Incident] = {
     ),
     # (z) Two nodes over one cut link; a leader that hears nobody.
     "deaf-leader": Incident(
-        (CAST, Step(5, "deaf", "@leader", "", 4000), Step(4500, "cut_both", "leader", HEIR, 3000))
+        (
+            CAST,
+            Step(5, "drop_inbound", "@leader", "", 4000),
+            Step(4500, "cut_both", "leader", HEIR, 3000),
+        )
     ),
     "lost-answer-to-member": Incident(
         (
@@ -383,7 +387,7 @@ INCIDENTS: dict[str, Incident] = {
     "dead-voter-credits": Incident(
         (
             CAST,
-            Step(5, "mute", VOTER, "", 900),
+            Step(5, "drop_outbound", VOTER, "", 900),
             Step(6, "zk_cut", VOTER, "", 6500),
             Step(1800, "zk_cut", OWNER, "", 3500),
             Step(1850, "cut_both", OWNER, HEIR, 3000),
@@ -397,7 +401,7 @@ INCIDENTS: dict[str, Incident] = {
             CAST,
             Step(5, "reordered", OWNER, "", 3000, 0.8),
             Step(900, "late", OWNER, "", 2500, 0.7),
-            Step(4500, "deaf", OWNER, "", 250),
+            Step(4500, "drop_inbound", OWNER, "", 250),
             Step(4500, "late", OWNER, "", 1500, 0.9),
         ),
         inside=False,
@@ -407,7 +411,7 @@ INCIDENTS: dict[str, Incident] = {
         (
             CAST,
             Step(5, "switchover"),
-            Step(1500, "cast"),
+            Step(1500, "bind_roles"),
             Step(1600, "stop_agent", VOTER, "", 1500),
             Step(3130, "zk_replies_lost", HEIR, "", 1500),
             Step(3700, "zk_cut", OWNER, "", 3000),
@@ -422,11 +426,11 @@ INCIDENTS: dict[str, Incident] = {
         (
             CAST,
             Step(5, "standby", "leader"),
-            Step(1500, "cast"),
-            Step(1550, "deaf", "@leader", "", 14000),
+            Step(1500, "bind_roles"),
+            Step(1550, "drop_inbound", "@leader", "", 14000),
             Step(1900, "kill_agent", HEIR, "", 300),
             Step(2600, "crash", OWNER, "", 14000),
-            Step(9500, "cast"),
+            Step(9500, "bind_roles"),
         ),
         nodes=5,
         inside=False,
@@ -539,7 +543,7 @@ INCIDENTS: dict[str, Incident] = {
             CAST,
             Step(5, "drain", HEIR, "", 3000),
             Step(600, "crash", OWNER, "", 1500),
-            Step(4000, "cast"),
+            Step(4000, "bind_roles"),
             Step(4010, "drain", OWNER, "", 2500),
             Step(4300, "drain", HEIR, "", 900),
         )
@@ -549,7 +553,7 @@ INCIDENTS: dict[str, Incident] = {
         (
             CAST,
             Step(5, "stall_agent", OWNER, "", 2000),
-            Step(4500, "cast"),
+            Step(4500, "bind_roles"),
             Step(4510, "stall_agent", OWNER, "", 1500),
         ),
         groups=("service",),
@@ -559,7 +563,7 @@ INCIDENTS: dict[str, Incident] = {
         (
             CAST,
             Step(5, "stall_agent", OWNER, "", 2500),
-            Step(6000, "cast"),
+            Step(6000, "bind_roles"),
             Step(6010, "stall_agent", OWNER, "", 1500),
         ),
         groups=("fenced",),
@@ -578,9 +582,9 @@ INCIDENTS: dict[str, Incident] = {
     "device-lies": Incident(
         (
             CAST,
-            Step(0, "fence_lies", OWNER, "", 6000, 1.0),
+            Step(0, "fence_false_success", OWNER, "", 6000, 1.0),
             Step(5, "isolate", OWNER, "", 1500),
-            Step(5000, "fence_denies", HEIR, "", 5000, 1.0),
+            Step(5000, "fence_false_failure", HEIR, "", 5000, 1.0),
             Step(5100, "crash", "holder", "", 4000),
         ),
         groups=("fenced", "service"),
@@ -650,20 +654,20 @@ INCIDENTS: dict[str, Incident] = {
             Step(4000, "restart_agent", OWNER),
             Step(4500, "service_dies", HEIR),
         ),
-        groups=("replicas", "everywhere"),
+        groups=("replicas", "clone"),
     ),
     # Who is heir of two groups that must be apart, and inherits both.
     "one-heir-for-two-apart": Incident(
         (Step(0, "crash", "n1", "", 4000), Step(20, "crash", "n2", "", 4000)),
         nodes=5,
         groups=("units", "service"),
-        tie="apart",
+        tie="anti_colocate",
         inside=False,
     ),
     "required-fails-over": Incident(
         (CAST, Step(5, "crash", OWNER, "", 2500), Step(3000, "drain", HEIR, "", 2500)),
         groups=("service", "units"),
-        tie="requires",
+        tie="start_after",
     ),
     # Swizzle: every link of one node goes, one after the other, and comes back in another order.
     "swizzle": Incident(

@@ -28,7 +28,14 @@ class Mistake(NamedTuple):
     """Incidents that are aimed at it; empty: schedules of all generators."""
     seeds: int = 60
     """So many schedules must be enough."""
-    breaks: tuple[str, ...] = ("two active", "lease", "epoch twice", "epoch order", "fence", "done")
+    breaks: tuple[str, ...] = (
+        "two active",
+        "lease",
+        "epoch twice",
+        "epoch order",
+        "fence",
+        "false release",
+    )
     """The kinds of violation that count as finding it: safety, or else what it costs."""
 
     def found_in(self, verdict: Verdict) -> bool:
@@ -188,7 +195,7 @@ SAFETY: dict[str, Mistake] = {
         plans.fenced_in_a_duel,
         ("both-are-stuck",),
         seeds=100,
-        breaks=("shootout",),
+        breaks=("mutual fencing",),
     ),
     "called": Mistake(
         "a fence that nobody wants any more is not called off",
@@ -205,13 +212,13 @@ SAFETY: dict[str, Mistake] = {
         "a group is forgotten with its file while it runs",
         plans.group_forgotten_with_its_file,
         ("group-goes-and-comes",),
-        breaks=("two active", "lease", "done", "left over"),
+        breaks=("two active", "lease", "false release", "leftover"),
     ),
     "renamed": Mistake(
         "a service is forgotten with its lines in the file",
         services.forgotten_with_its_lines,
         ("replica-is-renamed",),
-        breaks=("left over",),
+        breaks=("leftover",),
     ),
     "voters": Mistake(
         "voters change without the former ones",
@@ -231,37 +238,37 @@ COSTS: dict[str, Mistake] = {
         "a stalled node accuses everybody when it wakes",
         plans.lateness_not_forgiven,
         ("sleeper-accuses",),
-        breaks=("hasty",),
+        breaks=("premature suspicion",),
     ),
     "y": Mistake(
         "nobody accuses what it never heard",
         mutants_lease.never_heard_never_accused,
         ("voter-never-heard-owner",),
-        breaks=("dark",),
+        breaks=("downtime",),
     ),
     "z-lead": Mistake(
         "the lead is taken on one accuser's view",
         plans.one_accuser_takes_the_lead,
         ("leader-behind-one-cut-link",),
-        breaks=("usurped",),
+        breaks=("leader replaced",),
     ),
     "z-deaf": Mistake(
         "a leader that is deaf stays",
         plans.deaf_leader_stays,
         ("leader-deaf-for-long",),
-        breaks=("dark",),
+        breaks=("downtime",),
     ),
     "z-scars": Mistake(
         "scars are never healed",
         mutants_lease.scars_stay,
         ("scarred-owner-of-two", "swizzle"),
-        breaks=("dark", "scarred"),
+        breaks=("downtime", "stale suspicion"),
     ),
     "z-member": Mistake(
         "a lost answer to `member` is not asked for again",
         plans.lost_answer_to_member,
         ("lost-answer-to-member",),
-        breaks=("dark", "left over"),
+        breaks=("downtime", "leftover"),
     ),
     "standby": Mistake(
         "a group is given to a node in standby",
@@ -297,19 +304,19 @@ COSTS: dict[str, Mistake] = {
         "services start in reverse",
         services.started_in_reverse,
         ("services-end",),
-        breaks=("order",),
+        breaks=("service order",),
     ),
     "reverse": Mistake(
         "services stop in the order of their start",
         services.stopped_in_order,
         ("services-end",),
-        breaks=("order",),
+        breaks=("service order",),
     ),
     "alone": Mistake(
         "what runs everywhere is mended out of order",
         services.mended_alone,
         ("rests-through-a-lapse",),
-        breaks=("order",),
+        breaks=("service order",),
     ),
     "replica": Mistake(
         "a node whose replica is broken is heir",
@@ -321,25 +328,25 @@ COSTS: dict[str, Mistake] = {
         "a lapse stops what runs everywhere",
         services.lapse_stops_what_rests,
         ("rests-through-a-lapse",),
-        breaks=("needless",),
+        breaks=("needless action",),
     ),
     "requires": Mistake(
         "a group starts before what it requires",
         services.required_not_awaited,
         ("required-fails-over",),
-        breaks=("too soon",),
+        breaks=("start_after",),
     ),
     "apart": Mistake(
         "an heir starts what must be apart from what it has",
         services.apart_not_looked_at,
         ("one-heir-for-two-apart",),
-        breaks=("together",),
+        breaks=("anti-colocation",),
     ),
     "probe": Mistake(
         "a new agent starts what runs already",
         services.nothing_is_probed,
         ("rests-through-a-lapse",),
-        breaks=("needless",),
+        breaks=("needless action",),
     ),
 }
 """Mistakes that break no safety: what they cost is found all the same."""

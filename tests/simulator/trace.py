@@ -40,9 +40,9 @@ def _heading(world: World) -> list[str]:
     )
     numbers = ", ".join(f"{number} {name}" for number, name in enumerate(world.hosts, 1))
     letters = ", ".join(
-        f"{chr(ord('a') + number)} {group}" for number, group in enumerate(world.watch.groups())
+        f"{chr(ord('a') + number)} {group}" for number, group in enumerate(world.group_names())
     )
-    width = 7 + len(world.hosts) - 1 + 1 + len(world.watch.groups())
+    width = 7 + len(world.hosts) - 1 + 1 + len(world.group_names())
     lanes = "  ".join(f"{name:{width}}" for name in world.hosts)
     return [
         f"{scenario.name}: {scenario.nodes} nodes ({scenario.witnesses} witnesses), "
@@ -78,7 +78,7 @@ def _state(world: World, name: NodeName) -> str:
     if not host.powered:
         return "off"
     words = ["paused"] if host.paused else []
-    active = [group for group in world.watch.groups() if host.active(group)]
+    active = [group for group in world.group_names() if host.active(group)]
     words.append(f"active for {', '.join(active)}" if active else "inactive")
     if host.agent is None:
         words.append("no agent")

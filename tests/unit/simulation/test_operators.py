@@ -67,7 +67,7 @@ def test_operators_change_voters_and_times() -> None:
         Fault(at=6 * SECOND, kind="times", amount=0),
         nodes=4,
     )
-    plan = world.turmoil.plan()
+    plan = world.plan()
     assert plan is not None
     assert plan.voters.names == ("n1", "n2", "n3")
     assert plan.times.interval == 60_000_000
@@ -91,7 +91,7 @@ def test_a_device_that_lies_cuts_its_machine_off_later() -> None:
     world = played(
         11,
         Fault(at=4 * SECOND, kind="fence_fails", target="n1", amount=1e-9),
-        Fault(at=4 * SECOND, kind="fence_lies", target="n1", amount=1.0),
+        Fault(at=4 * SECOND, kind="fence_false_success", target="n1", amount=1.0),
         Fault(at=5 * SECOND, kind="stall", target="n1", duration=5 * SECOND),
         groups=("fenced",),
     )

@@ -1,0 +1,185 @@
+"""The parts of the simulation that a host and its agent depend on.
+
+Hosts call back into the cluster and the invariant checks, which in turn inspect the hosts. The
+base class and the protocols in this module keep that dependency out of the import graph.
+"""
+
+import random
+from abc import ABC, abstractmethod
+from collections import Counter
+from collections.abc import Callable
+from typing import Any, Protocol
+
+from hamgr.model.codec import HeartbeatCodec
+from hamgr.model.effects import Effect, Log, RunDevice, Write
+from hamgr.model.events import Event
+from hamgr.model.heartbeat import Heartbeat
+from hamgr.model.spec import ClusterSpec
+from hamgr.model.types import Duration, Epoch, GroupName, Instant, NodeName
+from hamgr.simulation.clock import Clock, Scheduler
+from hamgr.simulation.deadman import Switch
+from hamgr.simulation.devices import FenceDevice
+from hamgr.simulation.disk import Disk
+from hamgr.simulation.kernel import Kernel
+from hamgr.simulation.network import Datagram, Network
+from hamgr.simulation.scenario import Scenario
+from hamgr.simulation.services import Services
+from hamgr.simulation.versions import KEY, NewerWire
+from hamgr.simulation.zookeeper import Ensemble, Server
+
+MakeEngine = Callable[..., Any]
+
+ENCODED = 4
+"""One seed in this many encodes its heartbeats, which adds about 10% to the run time."""
+
+
+class Observer(Protocol):
+    """Receives notice of everything that happens on a host, in order to check invariants."""
+
+    def on_incarnation(self, node: NodeName) -> None:
+        """Record that the node is about to create a new engine."""
+
+    def on_event(self, node: NodeName, event: Event) -> None:
+        """Record an event before the node's engine handles it."""
+
+    def on_effect(self, node: NodeName, effect: Effect) -> None:
+        """Check an effect on a group's VIPs or services before it is executed."""
+
+    def on_heartbeat(self, node: NodeName, heartbeat: Heartbeat) -> None:
+        """Check a heartbeat that the node sends."""
+
+    def on_write(self, node: NodeName, write: Write) -> None:
+        """Record a transaction that the node sends to ZooKeeper."""
+
+    def on_start(self, node: NodeName, group: GroupName, epoch: Epoch) -> None:
+        """Check that the node may add VIPs or start a service under this epoch."""
+
+    def on_group_change(self, node: NodeName, group: GroupName) -> None:
+        """Check a group after its VIPs or services have changed on the node."""
+
+    def on_host_change(self, node: NodeName) -> None:
+        """Check all groups after the node's power or process state has changed."""
+
+    def on_resources_lost(self, node: NodeName) -> None:
+        """Record that a fault has removed the node's VIPs or services."""
+
+    def on_fence_request(self, node: NodeName, fence: RunDevice) -> None:
+        """Check the node's request to power off another node."""
+
+    def on_fence_start(self, node: NodeName, target: NodeName) -> None:
+        """Check the node's fence request again when its delay has passed."""
+
+
+class Environment(ABC):
+    """State that all hosts share: virtual time, the network, ZooKeeper and the configuration."""
+
+    observer: Observer
+    """Set by the subclass before the first agent starts."""
+
+    def __init__(
+        self,
+        scenario: Scenario,
+        spec: ClusterSpec,
+        servers: tuple[NodeName, ...],
+        make_engine: MakeEngine,
+    ) -> None:
+        """`servers` names the node of each ZooKeeper server, or "" for a dedicated machine."""
+        self.scenario = scenario
+        self.make_engine = make_engine
+        self.spec = spec
+        """The configuration that was last written to ZooKeeper."""
+        self.known_groups = {group.name: group for group in spec.groups}
+        """The latest definition of every group, including groups that have been removed."""
+        self.scheduler = Scheduler()
+        self.counts: Counter[str] = Counter()
+        """Occurrences of each fault kind and log reason, for the coverage report."""
+        self.zookeeper_slowness: dict[NodeName, Duration] = {}
+        """The maximum extra delay of messages between each node and ZooKeeper."""
+        self.zookeeper_cuts: dict[tuple[NodeName, bool], int] = {}
+        """The number of faults that cut each (node, direction); True is towards the servers."""
+        self.wire = HeartbeatCodec(spec.name, [KEY])
+        upgrades = any(fault.kind == "upgrade" for fault in scenario.faults)
+        self.encodes = upgrades or scenario.narrow or scenario.seed % ENCODED == 0
+        """Whether heartbeats are encoded, signed and decoded, instead of passed as objects."""
+        self.network = Network(self.scheduler, self.rng("network"), scenario.rings, self.deliver)
+        self.ensemble = Ensemble(self.scheduler, self.rng("zookeeper"), servers, self.can_reach)
+        self.fence_devices: dict[NodeName, FenceDevice] = {}
+        """The fence device of every host, including hosts that are no longer configured."""
+        self.stop_within: dict[GroupName, Duration] = {}
+        """The largest `stop_within` that each group has had in any configuration."""
+
+    @property
+    def now(self) -> Instant:
+        """The current world time."""
+        return self.scheduler.now
+
+    def group_names(self) -> tuple[GroupName, ...]:
+        """Return the names of all current and removed groups."""
+        return tuple(self.known_groups)
+
+    def rng(self, stream: str) -> random.Random:
+        """Return a random generator that depends only on the scenario's seed and `stream`.
+
+        Renaming a stream changes the course of every run, including the saved regressions.
+        """
+        return random.Random(f"{self.scenario.seed}/{stream}")
+
+    def is_zookeeper_cut(self, node: NodeName, server: Server, to_server: bool) -> bool:
+        """Return whether a fault blocks the node's ZooKeeper traffic in the given direction."""
+        del server
+        return (node, to_server) in self.zookeeper_cuts
+
+    @abstractmethod
+    def can_reach(self, sender: NodeName, receiver: NodeName) -> bool:
+        """Return whether TCP segments from `sender` reach `receiver`."""
+
+    @abstractmethod
+    def deliver(self, receiver: NodeName, datagram: Datagram, ring: int) -> None:
+        """Pass a heartbeat datagram to its destination host."""
+
+    @abstractmethod
+    def power_changed(self, node: NodeName) -> None:
+        """Update ZooKeeper and the observer after a host crashed, booted, paused or resumed."""
+
+    @abstractmethod
+    def cut_power(self, node: NodeName) -> None:
+        """Power off a host on behalf of its fence device."""
+
+    @abstractmethod
+    def note(self, node: NodeName, text: str) -> None:
+        """Add an entry to the timeline, if one is being recorded."""
+
+    @abstractmethod
+    def report(self, node: NodeName, effect: Log) -> None:
+        """Process a log effect from the node's engine."""
+
+
+class AgentHost(Protocol):
+    """The host, as seen by the agent that runs on it. `Host` documents the members."""
+
+    world: Environment
+    name: NodeName
+    clock: Clock
+    disk: Disk
+    kernel: Kernel
+    services: Services
+    switch: Switch | None
+    installed: ClusterSpec
+    version: int
+    newer_wire: NewerWire
+    carrier: bool
+
+    def in_place(self, group: GroupName) -> bool:
+        """Return whether VIPs or services of the group may have been left by maintenance."""
+
+    def reaches(self, server: Server, to_server: bool) -> bool:
+        """Return whether messages to (or from) a ZooKeeper server are delivered."""
+
+    def new_switch(self) -> Switch:
+        """Replace the deadman process and return the new one."""
+
+    def end_switch(self, act: bool) -> None:
+        """End the deadman process; with `act`, it removes the armed groups' VIPs first."""
+
+    def agent_gone(self) -> None:
+        """Record that the agent process has exited."""
