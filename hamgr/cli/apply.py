@@ -27,7 +27,7 @@ from hamgr.client.agent import AgentRefused
 from hamgr.client.configuration import Applied, CannotTell, Say, Through
 from hamgr.config.diff import voters
 from hamgr.config.load import digest, read
-from hamgr.config.schema import Document
+from hamgr.config.schema import Config
 from hamgr.model.records import ConfigRecord, Request
 
 DONE, REFUSED = 0, 1
@@ -113,7 +113,7 @@ class _Steps:
     """What is done, one step after the other; each looks first whether it is still to be done."""
 
     def __init__(
-        self, through: Through, finding: Finding, document: Document, within_s: float, say: Say
+        self, through: Through, finding: Finding, document: Config, within_s: float, say: Say
     ) -> None:
         self._through, self._finding, self._document = through, finding, document
         self._within_s, self._say = within_s, say
@@ -255,7 +255,7 @@ def _compared(file: Path, through: Through, in_json: bool) -> tuple[Finding, App
         sys.exit(UNUSABLE if faults else UNKNOWN)
 
 
-def _strays(old: Document, new: Document, revision: int) -> str:
+def _strays(old: Config, new: Config, revision: int) -> str:
     """Say why no agent would find this cluster's data again at its next start, or nothing."""
     if (old.cluster.zookeeper, old.zookeeper) == (new.cluster.zookeeper, new.zookeeper):
         return ""

@@ -13,7 +13,7 @@ from msgspec.structs import replace
 
 from hamgr.config.keys import new_key, read_keys
 from hamgr.config.load import DEFAULT_FILE, ParseResult, digest, read, to_tables
-from hamgr.config.schema import Document
+from hamgr.config.schema import Config
 from hamgr.options.issues import ConfigError, ConfigIssue
 from hamgr.options.secrets import SecretFileError
 
@@ -108,7 +108,7 @@ def make_key(file: Path) -> None:
     click.echo(f"{file}: made, readable by its owner only; copy it to every node of the cluster")
 
 
-def _key_faults(document: Document | None) -> Iterator[ConfigIssue]:
+def _key_faults(document: Config | None) -> Iterator[ConfigIssue]:
     """Yield why no agent starts here with this file, though nothing is wrong in it."""
     try:
         if document is not None:

@@ -23,7 +23,7 @@ from hamgr.config.diff import (
 )
 from hamgr.config.forecast import Attributes, Consequence, forecast
 from hamgr.config.load import ParseResult, digest
-from hamgr.config.schema import Document
+from hamgr.config.schema import Config
 from hamgr.options.issues import ConfigIssue
 
 SCHEMA = 1
@@ -36,7 +36,7 @@ class Finding(Struct, frozen=True, kw_only=True):
     """What came of it."""
 
     file: Path
-    document: Document | None
+    document: Config | None
     text: str
     verdict: str
     """same, differs or unusable."""
@@ -105,7 +105,7 @@ def compare(file: Path, reading: ParseResult, applied: Applied, attributes: Attr
     )
 
 
-def is_pending(new: Document, applied: Applied) -> bool:
+def is_pending(new: Config, applied: Applied) -> bool:
     """Tell whether a document is not what is applied, or not wholly so yet."""
     return (
         bool(applied.refused)
@@ -116,13 +116,13 @@ def is_pending(new: Document, applied: Applied) -> bool:
     )
 
 
-def is_applied(new: Document, applied: Applied) -> bool:
+def is_applied(new: Config, applied: Applied) -> bool:
     """Tell by the document itself: whoever wrote the record may have written any digest."""
     there = applied.reading.document
     return there is not None and digest(there) == digest(new)
 
 
-def behind(new: Document, applied: Applied) -> list[str]:
+def behind(new: Config, applied: Applied) -> list[str]:
     """Return the nodes whose agents live, and go by another document as far as is known."""
     wanted = digest(new)
     return [

@@ -2,13 +2,13 @@
 
 from collections.abc import Iterator
 
-from hamgr.config.schema import Document
+from hamgr.config.schema import Config
 from hamgr.drivers import registry
 from hamgr.model.types import NodeName
 from hamgr.options.issues import ConfigIssue
 
 
-def lacking(old: Document, new: Document, node: NodeName) -> Iterator[ConfigIssue]:
+def lacking(old: Config, new: Config, node: NodeName) -> Iterator[ConfigIssue]:
     """Yield what keeps services that are new, or changed, from starting on this node: ours."""
     from hamgr.doctor.collect.agents import resource_agents
     from hamgr.doctor.collect.commands import hook_commands

@@ -24,7 +24,7 @@ from hamgr.client.agent import (
     decode_status,
     stream,
 )
-from hamgr.config.schema import Document
+from hamgr.config.schema import Config
 from hamgr.control import ProcessStatus
 from hamgr.model.types import SECOND, GroupName
 from hamgr.status import build
@@ -191,7 +191,7 @@ def _without_agent(reason: str, config: Path, *, deserted: bool) -> ClusterStatu
     )
 
 
-def _tests(document: Document, records: "zookeeper.Records") -> from_records.Tests:
+def _tests(document: Config, records: "zookeeper.Records") -> from_records.Tests:
     """A record that there is and that cannot be read says nothing; none says never."""
     from hamgr.config.wiring import fence_device_digests
 
@@ -207,7 +207,7 @@ def _tests(document: Document, records: "zookeeper.Records") -> from_records.Tes
     )
 
 
-def _vips(document: Document) -> dict[GroupName, tuple[str, ...]]:
+def _vips(document: Config) -> dict[GroupName, tuple[str, ...]]:
     return {
         name: tuple(str(vip.address) for vip in group.vips)
         for name, group in document.group.items()

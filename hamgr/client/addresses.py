@@ -18,7 +18,7 @@ from pathlib import Path
 from hamgr.adapters.net import interfaces
 from hamgr.adapters.net.vip import Vip
 from hamgr.config.load import IdentityError, host_names, identify_node, local_node_addresses
-from hamgr.config.schema import Document
+from hamgr.config.schema import Config
 from hamgr.control import AgentStatus
 from hamgr.model.types import NodeName
 from hamgr.status.build import Here, named
@@ -110,7 +110,7 @@ def _told(config: Path) -> dict[str, NodeName]:
         return {}  # then a MAC has no name, which is said
 
 
-def look(document: Document, *, deserted: bool) -> Here:
+def look(document: Config, *, deserted: bool) -> Here:
     """Look at the node that this machine is; return an empty Here if it is none of them.
 
     deserted: no agent is here, for certain.
@@ -132,7 +132,7 @@ def look(document: Document, *, deserted: bool) -> Here:
     return here.told({})
 
 
-def _rows(document: Document) -> Iterator[VipRow]:
+def _rows(document: Config) -> Iterator[VipRow]:
     vips = {
         str(vip.address): Vip(
             str(vip.address.ip), vip.address.network.prefixlen, vip.interface or None

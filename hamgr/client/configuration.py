@@ -10,7 +10,7 @@ from hamgr.client import agent
 from hamgr.client.agent import AgentAccessDenied, AgentDown, call, decode, stream
 from hamgr.config.keys import INVALID_SIGNATURE, has_valid_signature, read_keys, sign_config
 from hamgr.config.load import ParseResult, load, parse
-from hamgr.config.schema import Document
+from hamgr.config.schema import Config
 from hamgr.control import Attribute
 from hamgr.model.records import ConfigRecord, Plan, Request
 from hamgr.model.types import NodeName
@@ -34,7 +34,7 @@ class Applied(Struct, frozen=True, kw_only=True):
     config: ConfigRecord
     reading: ParseResult
     """Of that document; of what the agent here goes by, where that document counts nowhere."""
-    own: Document | None
+    own: Config | None
     """What the agent here goes by; from ZooKeeper None."""
     refused: str
     """Why the agent here does not go by what is applied, or none will that has this node's keys."""
@@ -215,14 +215,14 @@ class Through:
             digests=dict.fromkeys(sessions, ""),
         )
 
-    def _document(self) -> Document:
+    def _document(self) -> Config:
         try:
             return load(self._config)
         except ConfigError as error:
             raise CannotTell(f"{self._down}; ZooKeeper cannot be asked: {error}") from None
 
 
-def _unsealed(config: ConfigRecord, by: Document) -> bool:
+def _unsealed(config: ConfigRecord, by: Config) -> bool:
     """Tell whether a record lacks the seal of this node's keys; False where they cannot be read."""
     try:
         return not has_valid_signature(config, read_keys(by.cluster.key_file))

@@ -9,7 +9,7 @@ import msgspec
 from hamgr.client import agent
 from hamgr.client.agent import AgentAccessDenied, AgentDown, AgentRefused, call, decode
 from hamgr.config.load import cluster_spec, load, parse
-from hamgr.config.schema import Document
+from hamgr.config.schema import Config
 from hamgr.config.specs import server_nodes
 from hamgr.control import AgentStatus
 from hamgr.engine.inspect import Snapshot
@@ -120,7 +120,7 @@ def _present(
     *,
     asked: str,
     zookeeper: bool,
-    document: Document | None,
+    document: Config | None,
     unfit: tuple[Unfit, ...] = (),
     took: tuple[Took, ...] = (),
     notes: tuple[str, ...] = (),

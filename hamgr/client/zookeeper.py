@@ -11,7 +11,7 @@ from kazoo.exceptions import BadVersionError, KazooException, NoAuthError, NoNod
 
 from hamgr.adapters.fence.last_tests import record_of
 from hamgr.adapters.zookeeper import Happened, NotAnswered, NotSent, Tree, connected
-from hamgr.config.schema import Document
+from hamgr.config.schema import Config
 from hamgr.config.wiring import zookeeper_access
 from hamgr.model.records import (
     CONFIG,
@@ -60,12 +60,12 @@ class Records(msgspec.Struct, frozen=True, kw_only=True):
     """Records that are there and cannot be read, each with the reason."""
 
 
-def read_records(document: Document) -> Records:
+def read_records(document: Config) -> Records:
     """Read everything but the history. Raises ZooKeeperDown."""
     return _with_tree(document, _records)
 
 
-def macs(document: Document) -> dict[str, NodeName]:
+def macs(document: Config) -> dict[str, NodeName]:
     """Return whose each MAC is, by the word of the agents. Raises ZooKeeperDown."""
     return owners(_with_tree(document, _sessions))
 
@@ -75,13 +75,13 @@ def owners(sessions: Mapping[NodeName, Sequence[str]]) -> dict[str, NodeName]:
     return {mac: node for node, those in sessions.items() for mac in those}
 
 
-def read_history(document: Document, limit: int) -> list[Happened]:
+def read_history(document: Config, limit: int) -> list[Happened]:
     """Read the newest entries, oldest first. Raises ZooKeeperDown."""
     return _with_tree(document, lambda tree: tree.history(limit))
 
 
 def submit_request(
-    document: Document, request: Request, progress: Callable[[str], None], within_s: float
+    document: Config, request: Request, progress: Callable[[str], None], within_s: float
 ) -> Request | None:
     """Put a request before the leader; return it as answered, None if it was not in time.
 
@@ -90,7 +90,7 @@ def submit_request(
     return _with_tree(document, lambda tree: _ask(tree, request, progress, within_s))
 
 
-def read_applied(document: Document) -> tuple[ConfigRecord | None, Plan | None, Sequence[NodeName]]:
+def read_applied(document: Config) -> tuple[ConfigRecord | None, Plan | None, Sequence[NodeName]]:
     """Return the document that is applied, the plan, and whose agents have a session.
 
     Raises ZooKeeperDown, also if one of the two is there and cannot be read.
@@ -110,7 +110,7 @@ def read_applied(document: Document) -> tuple[ConfigRecord | None, Plan | None, 
     return _with_tree(document, look)
 
 
-def write_config(document: Document, wanted: ConfigRecord) -> bool:
+def write_config(document: Config, wanted: ConfigRecord) -> bool:
     """Put a document in the place of the one of the revision before it; False: there is another.
 
     Raises ZooKeeperDown.
@@ -132,7 +132,7 @@ def write_config(document: Document, wanted: ConfigRecord) -> bool:
     return _with_tree(document, put)
 
 
-def _with_tree(document: Document, look: Callable[[Tree], Awaitable[T]]) -> T:
+def _with_tree(document: Config, look: Callable[[Tree], Awaitable[T]]) -> T:
     async def visit() -> T:
         servers = [str(server) for server in document.cluster.zookeeper]
         async with connected(

@@ -10,7 +10,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from hamgr.config.load import to_tables
-from hamgr.config.schema import Document, Group, Service
+from hamgr.config.schema import Config, Group, Service
 from hamgr.model.records import Plan
 from hamgr.model.types import GroupName, Maintenance, NodeName
 from hamgr.options.issues import ConfigIssue, KeyPath, dotted
@@ -24,7 +24,7 @@ class Difference(Struct, frozen=True, kw_only=True):
     new: Any
 
 
-def differences(old: Document, new: Document) -> tuple[Difference, ...]:
+def differences(old: Config, new: Config) -> tuple[Difference, ...]:
     """Return the differences by key. An added or removed table is a single difference."""
     found = _differ(to_tables(old, defaults=True), to_tables(new, defaults=True), ())
     return tuple(
@@ -32,60 +32,60 @@ def differences(old: Document, new: Document) -> tuple[Difference, ...]:
     )
 
 
-def unsupported_changes(old: Document, new: Document) -> tuple[ConfigIssue, ...]:
+def unsupported_changes(old: Config, new: Config) -> tuple[ConfigIssue, ...]:
     """Return an error for each change that agents running with `old` cannot apply."""
-    faults = [
-        _fault(
+    errors = [
+        _error(
             ("group", name, "vips"),
             f"{vip} currently belongs to group {owner}, and moving it in one step could put it "
             "on two nodes; remove it from that group and apply that change first",
         )
-        for name, vip, owner in _wandering(old, new)
+        for name, vip, owner in _moved_vips(old, new)
     ]
-    return (*requires_cluster_restart(old, new), *faults, *immutable_key_changes(old, new))
+    return (*requires_cluster_restart(old, new), *errors, *immutable_key_changes(old, new))
 
 
-def requires_cluster_restart(old: Document, new: Document) -> tuple[ConfigIssue, ...]:
+def requires_cluster_restart(old: Config, new: Config) -> tuple[ConfigIssue, ...]:
     """Return an error for each change that requires stopping all agents."""
-    faults = []
+    errors = []
     if old.cluster.name != new.cluster.name:
-        faults.append(
-            _fault(
+        errors.append(
+            _error(
                 ("cluster", "name"),
-                f'cannot be changed in a running cluster; keep "{old.cluster.name}", or {_ANEW}',
+                f'cannot be changed in a running cluster; keep "{old.cluster.name}", or {_RESTART_REMEDY}',
             )
         )
     if old.heartbeat.port != new.heartbeat.port:
-        faults.append(
-            _fault(
+        errors.append(
+            _error(
                 ("heartbeat", "port"),
                 "cannot be changed in a running cluster, because nodes with different ports "
-                f"cannot reach each other; keep {old.heartbeat.port}, or {_ANEW}",
+                f"cannot reach each other; keep {old.heartbeat.port}, or {_RESTART_REMEDY}",
             )
         )
     staying = [name for name in old.node if name in new.node]
-    if staying and not _common_ring(old, new, staying):
-        faults.append(
-            _fault(
+    if staying and not _has_unchanged_ring(old, new, staying):
+        errors.append(
+            _error(
                 ("node",),
                 "every ring changes, so the nodes would lose contact during the change; "
-                f"change one ring at a time, or {_ANEW}",
+                f"change one ring at a time, or {_RESTART_REMEDY}",
             )
         )
-    return tuple(faults)
+    return tuple(errors)
 
 
-def immutable_key_changes(old: Document, new: Document) -> tuple[ConfigIssue, ...]:
+def immutable_key_changes(old: Config, new: Config) -> tuple[ConfigIssue, ...]:
     """Return what would take the name of something of another kind, which may still run."""
     return tuple(
-        fault
+        error
         for name in old.group
         if name in new.group
-        for fault in _other_kind(name, old.group[name], new.group[name])
+        for error in _other_kind(name, old.group[name], new.group[name])
     )
 
 
-def moved_services(old: Document, new: Document) -> tuple[ConfigIssue, ...]:
+def moved_services(old: Config, new: Config) -> tuple[ConfigIssue, ...]:
     """Return the services that take the place of another one, in its group or in one that may be on
     the same node: that one would be stopped while this one is started, and both are the same thing.
     """
@@ -95,13 +95,13 @@ def moved_services(old: Document, new: Document) -> tuple[ConfigIssue, ...]:
         for service in removed_services(group, new.group.get(name))
         if (thing := _thing(service)) and _is_one(thing, old) and _is_one(thing, new)
     }
-    faults = []
+    errors = []
     for name, group in new.group.items():
         for service in removed_services(group, old.group.get(name)):
             nodes, owner, before = gone.get(_thing(service), ((), "", ""))
             if not {*nodes}.isdisjoint(group.nodes):
-                faults.append(
-                    _fault(
+                errors.append(
+                    _error(
                         ("group", name, "service", service.name),
                         (
                             f"is {before} of group {owner} until now, which would be stopped while this "
@@ -110,7 +110,7 @@ def moved_services(old: Document, new: Document) -> tuple[ConfigIssue, ...]:
                         ),
                     )
                 )
-    return tuple(faults)
+    return tuple(errors)
 
 
 def _thing(service: Service) -> object:
@@ -123,7 +123,7 @@ def _thing(service: Service) -> object:
     return service.start or service.promote
 
 
-def _is_one(thing: object, document: Document) -> bool:
+def _is_one(thing: object, document: Config) -> bool:
     """Tell whether a document starts it once at most: a script of several tells none of them."""
     return (
         sum(
@@ -138,7 +138,7 @@ def _is_one(thing: object, document: Document) -> bool:
 def _other_kind(name: GroupName, old: Group, new: Group) -> Iterator[ConfigIssue]:
     """Yield what would run on, or start, by other rules than those by which it was started."""
     if old.mode != new.mode:
-        yield _fault(
+        yield _error(
             ("group", name, "mode"),
             f'cannot become "{new.mode}" while it runs; give '
             "the new group another name: this one is stopped first, in order",
@@ -148,7 +148,7 @@ def _other_kind(name: GroupName, old: Group, new: Group) -> Iterator[ConfigIssue
         before = known.get(service.name, service)
         for key in ("driver", "unit", "agent", "promotable"):
             if getattr(before, key) != getattr(service, key):
-                yield _fault(
+                yield _error(
                     ("group", name, "service", service.name, key),
                     "cannot change under the same name, since what runs was started by "
                     f"the other one; call the new one otherwise than {service.name}: "
@@ -156,32 +156,35 @@ def _other_kind(name: GroupName, old: Group, new: Group) -> Iterator[ConfigIssue
                 )
 
 
-_ANEW = "stop hamgr on all nodes, install the file on each, start hamgr again, and then apply it"
+_RESTART_REMEDY = (
+    "stop hamgr on all nodes, install the file on each, start hamgr again, and then apply it"
+)
 
 
 def changes_during_maintenance(
-    old: Document, new: Document, maintained: tuple[GroupName, ...]
+    old: Config, new: Config, maintained: tuple[GroupName, ...]
 ) -> tuple[ConfigIssue, ...]:
     """Return an error for each group in maintenance whose nodes, VIPs or services would change."""
     return tuple(
-        _fault(
+        _error(
             ("group", name),
             "is in maintenance, so its nodes, VIPs and services cannot be changed; "
             "run `hamgr maintenance off` first",
         )
         for name in maintained
-        if name in old.group and _shape(old, name) != _shape(new, name)
+        if name in old.group
+        and _fixed_in_maintenance(old, name) != _fixed_in_maintenance(new, name)
     )
 
 
-def merge_configs(new: Document, former: Document) -> Document:
+def merge_configs(new: Config, former: Config) -> Config:
     """Return `new` extended by the groups, group nodes, VIPs and services that only `former` has.
 
     The result describes everything that may be running while `new` replaces `former`.
     """
     groups = dict(new.group)
     for name, group in former.group.items():
-        groups[name] = _joined(groups[name], group) if name in groups else group
+        groups[name] = _merge_groups(groups[name], group) if name in groups else group
     return replace(new, group=groups)
 
 
@@ -193,7 +196,7 @@ def removed_services(old: Group | None, new: Group | None) -> tuple[Service, ...
     )
 
 
-def added_services(old: Document, new: Document) -> tuple[str, ...]:
+def added_services(old: Config, new: Config) -> tuple[str, ...]:
     """Return the names of the services that `new` adds to new or existing groups."""
     return tuple(
         service.name
@@ -202,7 +205,7 @@ def added_services(old: Document, new: Document) -> tuple[str, ...]:
     )
 
 
-def _joined(new: Group, former: Group) -> Group:
+def _merge_groups(new: Group, former: Group) -> Group:
     addresses = [vip.address.ip for vip in new.vips]
     return replace(
         new,
@@ -212,7 +215,7 @@ def _joined(new: Group, former: Group) -> Group:
     )
 
 
-def _common_ring(old: Document, new: Document, staying: list[NodeName]) -> bool:
+def _has_unchanged_ring(old: Config, new: Config, staying: list[NodeName]) -> bool:
     rings = min(len(document.node[name].addresses) for document in (old, new) for name in staying)
     return any(
         all(old.node[name].addresses[ring] == new.node[name].addresses[ring] for name in staying)
@@ -220,7 +223,7 @@ def _common_ring(old: Document, new: Document, staying: list[NodeName]) -> bool:
     )
 
 
-def _wandering(old: Document, new: Document) -> Iterator[tuple[GroupName, str, GroupName]]:
+def _moved_vips(old: Config, new: Config) -> Iterator[tuple[GroupName, str, GroupName]]:
     owners = {vip.address.ip: name for name, group in old.group.items() for vip in group.vips}
     for name, group in new.group.items():
         for vip in group.vips:
@@ -229,12 +232,12 @@ def _wandering(old: Document, new: Document) -> Iterator[tuple[GroupName, str, G
                 yield name, str(vip.address.ip), owner
 
 
-def _shape(document: Document, name: GroupName) -> object:
+def _fixed_in_maintenance(document: Config, name: GroupName) -> object:
     group = document.group.get(name)
     return group and (group.nodes, group.vips, [service.name for service in group.service])
 
 
-def _fault(path: KeyPath, text: str) -> ConfigIssue:
+def _error(path: KeyPath, text: str) -> ConfigIssue:
     return ConfigIssue(line=None, key=dotted(path), text=text)
 
 
@@ -264,30 +267,30 @@ def in_maintenance(plan: Plan | None) -> tuple[GroupName, ...]:
     )
 
 
-def voters(document: Document) -> tuple[NodeName, ...]:
+def voters(document: Config) -> tuple[NodeName, ...]:
     """Return the names of the nodes that are configured as voters."""
     return tuple(name for name, node in document.node.items() if node.voter)
 
 
-def removed_voters(plan: Plan | None, new: Document) -> Iterator[str]:
+def removed_voters(plan: Plan | None, new: Config) -> Iterator[str]:
     """Yield a message for each voter in the plan that `new` no longer contains."""
     for name in dict.fromkeys(plan.voters.voting if plan is not None else ()):
         if name not in new.node:
             yield f"{name} is still a voter; use `hamgr config apply`, which removes its vote first"
 
 
-def removed_grantees(plan: Plan | None, new: Document) -> Iterator[str]:
+def removed_grantees(plan: Plan | None, new: Config) -> Iterator[str]:
     """Yield a message for each node that has a grant but that `new` no longer contains."""
     for name, group in plan.groups.items() if plan is not None else ():
-        for right in group.grants:
-            if right.node not in new.node:
+        for grant in group.grants:
+            if grant.node not in new.node:
                 yield (
-                    f"node.{right.node}: it has a right in {name}; put it in standby first "
-                    f"(hamgr standby {right.node}), and stop hamgr there"
+                    f"node.{grant.node}: it has a right in {name}; put it in standby first "
+                    f"(hamgr standby {grant.node}), and stop hamgr there"
                 )
 
 
-def conflicts_with_plan(plan: Plan, new: Document) -> Iterator[str]:
+def conflicts_with_plan(plan: Plan, new: Config) -> Iterator[str]:
     """Yield a message for each change that the leader would refuse (rules 23 and 24)."""
     yield from removed_grantees(plan, new)
     wanted = voters(new)
@@ -315,7 +318,7 @@ MaintenanceVips = Mapping[GroupName, Sequence[str]]
 
 
 def missing_maintenance_items(
-    document: Document, kept: MaintenanceVips, there: Container[str]
+    document: Config, kept: MaintenanceVips, there: Container[str]
 ) -> tuple[ConfigIssue, ...]:
     """Return an error for each group or VIP in maintenance here that the file omits (rule 22).
 
@@ -323,11 +326,11 @@ def missing_maintenance_items(
     agent refuses to start. `there` holds the addresses that the kernel has. A group without VIPs is
     assumed to be still running.
     """
-    faults = []
+    errors = []
     for group, vips in kept.items():
         gone = [vip for vip in vips if vip in there and vip not in _vips(document, group)]
         if group not in document.group and (gone or not vips):
-            faults.append(
+            errors.append(
                 ConfigIssue(
                     line=None,
                     key=dotted(("group", group)),
@@ -335,14 +338,14 @@ def missing_maintenance_items(
                 )
             )
         elif gone:
-            faults.append(
+            errors.append(
                 ConfigIssue(
                     line=None,
                     key=dotted(("group", group, "vips")),
                     text=_VIPS.format(gone=" and ".join(gone)),
                 )
             )
-    return tuple(faults)
+    return tuple(errors)
 
 
 _GROUP = (
@@ -355,7 +358,7 @@ _VIPS = (
 )
 
 
-def groups_exempt_from_cleanup(document: Document, kept: MaintenanceVips) -> frozenset[GroupName]:
+def groups_exempt_from_cleanup(document: Config, kept: MaintenanceVips) -> frozenset[GroupName]:
     """Return the groups that the startup cleanup must not touch.
 
     These are the groups in maintenance, and any group that has one of their VIPs, because it may be
@@ -369,6 +372,6 @@ def groups_exempt_from_cleanup(document: Document, kept: MaintenanceVips) -> fro
     )
 
 
-def _vips(document: Document, group: GroupName) -> frozenset[str]:
+def _vips(document: Config, group: GroupName) -> frozenset[str]:
     known = document.group.get(group)
     return frozenset(str(vip.address.ip) for vip in known.vips) if known else frozenset()

@@ -6,7 +6,7 @@ from types import MappingProxyType
 from msgspec import Struct
 
 from hamgr.config.diff import removed_services, voters
-from hamgr.config.schema import COMMANDS, Document, Group, Service
+from hamgr.config.schema import COMMANDS, Config, Group, Service
 from hamgr.config.specs import group_spec
 from hamgr.engine.eligibility import unmet_attribute_rule
 from hamgr.model.records import GroupPlan, Plan
@@ -48,8 +48,8 @@ class Consequence(Struct, frozen=True, kw_only=True):
 
 
 def forecast(
-    old: Document,
-    new: Document,
+    old: Config,
+    new: Config,
     plan: Plan,
     alive: Collection[NodeName],
     attributes: Attributes = MappingProxyType({}),
@@ -64,69 +64,75 @@ def forecast(
         *_nodes(old, new, alive),
         *_voters(plan, new),
         *_times(plan.times, new.timing),
-        *_rest(old, new),
+        *_other_settings(old, new),
     ]
-    return tuple(sorted(found, key=lambda one: _FIRST.get(one.what, len(_FIRST))))
+    return tuple(sorted(found, key=lambda item: _FIRST.get(item.what, len(_FIRST))))
 
 
 _FIRST = {"stops": 0, "moves": 1, "starts": 2}
 
 
-def _say(what: str, text: str) -> Consequence:
+def _effect(what: str, text: str) -> Consequence:
     return Consequence(what=what, text=text)
 
 
 def _groups(
-    old: Document, new: Document, plan: Plan, alive: Collection[NodeName], attributes: Attributes
+    old: Config, new: Config, plan: Plan, alive: Collection[NodeName], attributes: Attributes
 ) -> Iterator[Consequence]:
-    able = [node for node in alive if node not in plan.standby]
-    was, will = (_places(one, plan, able, attributes) for one in (old, new))
-    was_in_the_end, in_the_end = (
-        _places(one, plan, able, attributes, in_the_end=True) for one in (old, new)
+    available = [node for node in alive if node not in plan.standby]
+    old_nodes, new_nodes = (
+        _predict_nodes(item, plan, available, attributes) for item in (old, new)
+    )
+    old_after_failback, after_failback = (
+        _predict_nodes(item, plan, available, attributes, after_failback=True)
+        for item in (old, new)
     )
     for name in dict.fromkeys((*old.group, *new.group)):
         before, after = old.group.get(name), new.group.get(name)
         planned = plan.groups.get(name) or GroupPlan()
-        lacks = _lacks(new, name, attributes) if after is not None else {}
+        violations = _attribute_violations(new, name, attributes) if after is not None else {}
         if before is None and after is not None:
-            yield _say(
+            yield _effect(
                 "starts",
                 f"{name} is new, and starts "
                 + (
-                    f"on {_list(will[name])}"
-                    if will[name]
-                    else f"as soon as one of its nodes is eligible{_but(lacks)}"
+                    f"on {_list(new_nodes[name])}"
+                    if new_nodes[name]
+                    else f"as soon as one of its nodes is eligible{_unmet_suffix(violations)}"
                 ),
             )
         elif before is not None and after is None:
-            yield _removed(name, planned, was[name] if before.mode == "clone" else ())
+            yield _removed(name, planned, old_nodes[name] if before.mode == "clone" else ())
         elif before is not None and after is not None:
             holder = planned.holder.node if planned.holder is not None else ""
-            if holder in after.nodes and was[name] == (holder,) != will[name]:
-                yield _leaves(name, holder, will[name], lacks)
-            elif holder in after.nodes and was_in_the_end[name] == (holder,) != in_the_end[name]:
-                yield _say(
+            if holder in after.nodes and old_nodes[name] == (holder,) != new_nodes[name]:
+                yield _displaced(name, holder, new_nodes[name], violations)
+            elif (
+                holder in after.nodes
+                and old_after_failback[name] == (holder,) != after_failback[name]
+            ):
+                yield _effect(
                     "moves",
-                    f"{name} moves from {holder} to {_list(in_the_end[name])} after the "
+                    f"{name} moves from {holder} to {_list(after_failback[name])} after the "
                     "failback delay",
                 )
             if before.node_attributes != after.node_attributes:
-                yield from _unmet(name, after, will[name], lacks)
+                yield from _unmet(name, after, new_nodes[name], violations)
             if before != after:
-                yield from _changed(name, before, after, planned, able)
+                yield from _changed(name, before, after, planned, available)
 
 
-def _places(
-    document: Document,
+def _predict_nodes(
+    document: Config,
     plan: Plan,
-    able: Collection[NodeName],
+    available: Collection[NodeName],
     attributes: Attributes,
     *,
-    in_the_end: bool = False,
+    after_failback: bool = False,
 ) -> dict[GroupName, tuple[NodeName, ...]]:
     """Return the nodes of each group, assuming that no available node has failures.
 
-    If `in_the_end` is true, all failback delays are assumed to have passed.
+    If `after_failback` is true, all failback delays are assumed to have passed.
     """
     holders = {
         name: group.holder.node for name, group in plan.groups.items() if group.holder is not None
@@ -134,11 +140,11 @@ def _places(
     there = place(
         PlacementInput(
             now=0,
-            specs=tuple(group_spec(*one) for one in document.group.items()),
+            specs=tuple(group_spec(*item) for item in document.group.items()),
             nodes={
                 name: NodeState(
                     ban=None
-                    if name in able
+                    if name in available
                     else Ban("not there", spares_running=name in plan.standby)
                 )
                 for name in document.node
@@ -147,10 +153,12 @@ def _places(
                 name: GroupState(
                     holder=holders.get(name, ""),
                     up=tuple(filter(None, [holders.get(name)])),
-                    eligible_since=dict.fromkeys(able, -NEVER if in_the_end else 0),
+                    eligible_since=dict.fromkeys(available, -NEVER if after_failback else 0),
                     bans={
                         node: Ban(reason, spares_running=True)
-                        for node, reason in _lacks(document, name, attributes).items()
+                        for node, reason in _attribute_violations(
+                            document, name, attributes
+                        ).items()
                     },
                 )
                 for name in document.group
@@ -160,7 +168,9 @@ def _places(
     return {name: assignment.nodes for name, assignment in there.assignments.items()}
 
 
-def _lacks(document: Document, name: GroupName, attributes: Attributes) -> dict[NodeName, str]:
+def _attribute_violations(
+    document: Config, name: GroupName, attributes: Attributes
+) -> dict[NodeName, str]:
     """Return, for each node that violates the group's attribute rules, a description of how."""
     group = document.group[name]
     found = {
@@ -173,49 +183,59 @@ def _lacks(document: Document, name: GroupName, attributes: Attributes) -> dict[
     return {node: reason for node, reason in found.items() if reason}
 
 
-def _but(lacks: Mapping[NodeName, str]) -> str:
-    return "".join(f"; {node}: {reason}" for node, reason in lacks.items())
+def _unmet_suffix(violations: Mapping[NodeName, str]) -> str:
+    return "".join(f"; {node}: {reason}" for node, reason in violations.items())
 
 
-def _leaves(
-    name: GroupName, holder: NodeName, will: Collection[NodeName], lacks: Mapping[NodeName, str]
+def _displaced(
+    name: GroupName,
+    holder: NodeName,
+    new_nodes: Collection[NodeName],
+    violations: Mapping[NodeName, str],
 ) -> Consequence:
-    if will:
-        reason = f": {lacks[holder]}" if holder in lacks else " because of the new placement rules"
-        return _say("moves", f"{name} moves from {holder} to {_list(will)}{reason}")
-    return _say(
+    if new_nodes:
+        reason = (
+            f": {violations[holder]}"
+            if holder in violations
+            else " because of the new placement rules"
+        )
+        return _effect("moves", f"{name} moves from {holder} to {_list(new_nodes)}{reason}")
+    return _effect(
         "stops",
         f"{name} is stopped on {holder}: the new placement rules allow no node",
     )
 
 
 def _unmet(
-    name: GroupName, group: Group, will: Collection[NodeName], lacks: Mapping[NodeName, str]
+    name: GroupName,
+    group: Group,
+    new_nodes: Collection[NodeName],
+    violations: Mapping[NodeName, str],
 ) -> Iterator[Consequence]:
     """Yield the effects of violated attribute rules that do not cause a move."""
-    everywhere = group.mode == "clone" and {*lacks} < {*group.nodes}
-    for node, reason in lacks.items():
-        if everywhere:
-            yield _say("stops", f"{name} is stopped on {node}: {reason}")
-        elif node in will or group.mode == "clone":
-            yield _say(
+    partly_stopped = group.mode == "clone" and {*violations} < {*group.nodes}
+    for node, reason in violations.items():
+        if partly_stopped:
+            yield _effect("stops", f"{name} is stopped on {node}: {reason}")
+        elif node in new_nodes or group.mode == "clone":
+            yield _effect(
                 "setting", f"{name} stays on {node}: no node meets node_attributes ({reason})"
             )
 
 
 def _removed(name: GroupName, planned: GroupPlan, spread: Collection[NodeName]) -> Consequence:
     if spread:
-        return _say("stops", f"{name} is removed and stops on {_list(spread)}")
+        return _effect("stops", f"{name} is removed and stops on {_list(spread)}")
     if planned.holder is None:
-        return _say("setting", f"{name} is removed; it is not running")
-    return _say(
+        return _effect("setting", f"{name} is removed; it is not running")
+    return _effect(
         "stops",
         f"{name} is removed: it stops on {planned.holder.node} and its VIPs are removed",
     )
 
 
 def _changed(
-    name: GroupName, old: Group, new: Group, planned: GroupPlan, able: Collection[NodeName]
+    name: GroupName, old: Group, new: Group, planned: GroupPlan, available: Collection[NodeName]
 ) -> Iterator[Consequence]:
     holder = planned.holder.node if planned.holder is not None else ""
     if holder and holder not in new.nodes:
@@ -223,17 +243,17 @@ def _changed(
         target = (
             successor
             if successor in new.nodes
-            else next((node for node in new.nodes if node in able and node != holder), "")
+            else next((node for node in new.nodes if node in available and node != holder), "")
         )
         yield (
-            _say("moves", f"{name} moves from {holder} to {target}")
+            _effect("moves", f"{name} moves from {holder} to {target}")
             if target
-            else _say("stops", f"{name} is stopped on {holder}: none of its nodes is available")
+            else _effect("stops", f"{name} is stopped on {holder}: none of its nodes is available")
         )
     elif new.mode == "clone":
-        yield from _spread(name, old, new)
+        yield from _clone_nodes(name, old, new)
     elif old.nodes != new.nodes:
-        yield _say(
+        yield _effect(
             "setting",
             f"{name} may run on {', '.join(new.nodes)}, in this order of "
             "preference; it stays where it is",
@@ -242,85 +262,87 @@ def _changed(
     yield from _vips(name, old, new, here)
     yield from _services(name, old, new, here)
     if old.stop_within != new.stop_within:
-        yield _say("setting", f"{name}: the new stop_within takes effect immediately")
+        yield _effect("setting", f"{name}: the new stop_within takes effect immediately")
     if old.fencing != new.fencing:
         waits = "waits" if new.fencing == "required" else "does not wait"
-        yield _say("setting", f"{name} {waits} for fencing in future failovers")
+        yield _effect("setting", f"{name} {waits} for fencing in future failovers")
 
 
-def _spread(name: GroupName, old: Group, new: Group) -> Iterator[Consequence]:
+def _clone_nodes(name: GroupName, old: Group, new: Group) -> Iterator[Consequence]:
     """Yield the nodes on which a clone group stops or starts."""
     if gone := [node for node in old.nodes if node not in new.nodes]:
-        yield _say("stops", f"{name} is stopped on {_list(gone)}")
-    if come := [node for node in new.nodes if node not in old.nodes]:
-        yield _say("starts", f"{name} starts on {_list(come)}")
+        yield _effect("stops", f"{name} is stopped on {_list(gone)}")
+    if added := [node for node in new.nodes if node not in old.nodes]:
+        yield _effect("starts", f"{name} starts on {_list(added)}")
 
 
 def _vips(name: GroupName, old: Group, new: Group, here: str) -> Iterator[Consequence]:
     for vip in old.vips:
         if vip not in new.vips:
-            yield _say(
+            yield _effect(
                 "vips", f"{name}: {vip.address} is removed {here}, and its connections are closed"
             )
     for vip in new.vips:
         if vip not in old.vips:
-            yield _say("vips", f"{name}: {vip.address} is added {here}")
+            yield _effect("vips", f"{name}: {vip.address} is added {here}")
 
 
 def _services(name: GroupName, old: Group, new: Group, here: str) -> Iterator[Consequence]:
     known = {service.name: service for service in old.service}
     for service in removed_services(old, new):
-        yield _say("services", f"{name}: {service.name} is stopped {here}; other services continue")
+        yield _effect(
+            "services", f"{name}: {service.name} is stopped {here}; other services continue"
+        )
     for service in new.service:
         before = known.get(service.name)
         if before is None:
-            yield _say("services", f"{name}: {service.name} is started {here}")
+            yield _effect("services", f"{name}: {service.name} is started {here}")
         elif before != service:
             yield from _service(f"{name}: {service.name}", before, service)
     staying = [service.name for service in new.service if service.name in known]
     if staying != [name for name in known if name in staying]:
-        yield _say("services", f"{name}: the service order changes; no service is restarted")
+        yield _effect("services", f"{name}: the service order changes; no service is restarted")
 
 
 def _service(who: str, old: Service, new: Service) -> Iterator[Consequence]:
     if old.parameters != new.parameters:
-        yield _say(
+        yield _effect(
             "services",
             f"{who} is not restarted; its changed parameters are used at once "
             "if its agent finds it with them, else from its next start on",
         )
     if any(getattr(old, key) != getattr(new, key) for key in COMMANDS):
-        yield _say(
+        yield _effect(
             "services",
             f"{who}: the changed command is used from its next action on; the "
             "service is not restarted",
         )
     if old.monitor != new.monitor:
-        yield _say("services", f"{who}: the changed monitor is used at once")
+        yield _effect("services", f"{who}: the changed monitor is used at once")
     counted = (*(f"{action}_timeout" for action in COMMANDS), "restarts", "window", "on_failure")
     changed = [key for key in counted if getattr(old, key) != getattr(new, key)]
     if changed:
-        yield _say(
+        yield _effect(
             "services",
             f"{who}: {' and '.join(changed)} "
             f"{'counts' if len(changed) == 1 else 'count'} from its next action on",
         )
 
 
-def _nodes(old: Document, new: Document, alive: Collection[NodeName]) -> Iterator[Consequence]:
+def _nodes(old: Config, new: Config, alive: Collection[NodeName]) -> Iterator[Consequence]:
     for name in new.node:
         if name not in old.node:
-            yield _say(
+            yield _effect(
                 "nodes", f"{name} is added; it joins when hamgr is started there with this file"
             )
         elif old.node[name].addresses != new.node[name].addresses:
-            yield _say(
+            yield _effect(
                 "nodes",
                 f"{name} now uses {_list(new.node[name].addresses)}; unchanged rings keep working",
             )
     for name in old.node:
         if name not in new.node:
-            yield _say(
+            yield _effect(
                 "nodes",
                 f"{name} is removed from the cluster"
                 + (
@@ -329,10 +351,10 @@ def _nodes(old: Document, new: Document, alive: Collection[NodeName]) -> Iterato
             )
 
 
-def _voters(plan: Plan, new: Document) -> Iterator[Consequence]:
+def _voters(plan: Plan, new: Config) -> Iterator[Consequence]:
     wanted = voters(new)
     if {*wanted} != {*plan.voters.names}:
-        yield _say(
+        yield _effect(
             "voters",
             f"the voters change from {_list(plan.voters.names)} to {_list(wanted)}; "
             "groups have no successor during the change",
@@ -342,33 +364,37 @@ def _voters(plan: Plan, new: Document) -> Iterator[Consequence]:
 def _times(old: Timing, new: Timing) -> Iterator[Consequence]:
     if old == new:
         return
-    yield _say("times", f"the timing changes from ({_spans(old)}) to ({_spans(new)}) in two steps")
+    yield _effect(
+        "times", f"the timing changes from ({_spans(old)}) to ({_spans(new)}) in two steps"
+    )
 
 
 def _spans(times: Timing) -> str:
     named = (
         ("interval", times.interval),
         ("lease", times.lease),
-        ("detection", times.failure_timeout),
+        ("failure_timeout", times.failure_timeout),
     )
     return ", ".join(f"{name} {value / MILLISECOND:g} ms" for name, value in named)
 
 
-def _rest(old: Document, new: Document) -> Iterator[Consequence]:
+def _other_settings(old: Config, new: Config) -> Iterator[Consequence]:
     if old.address != new.address:
-        yield _say("setting", "the new VIP lifetime takes effect at the next renewal")
+        yield _effect("setting", "the new VIP lifetime takes effect at the next renewal")
     for name in dict.fromkeys((*old.fence, *new.fence)):
         if name not in new.fence:
-            yield _say("setting", f"fence device {name} is removed")
+            yield _effect("setting", f"fence device {name} is removed")
         elif old.fence.get(name) != new.fence[name]:
-            yield _say("setting", f"fence device {name} uses the new settings for its next action")
+            yield _effect(
+                "setting", f"fence device {name} uses the new settings for its next action"
+            )
     if old.fencing != new.fencing:
-        yield _say("setting", "the new [fencing] settings take effect immediately")
+        yield _effect("setting", "the new [fencing] settings take effect immediately")
     if old.watchdog != new.watchdog:
-        yield _say("setting", "the new [watchdog] settings take effect immediately")
+        yield _effect("setting", "the new [watchdog] settings take effect immediately")
     for (table, key), name in READ_AT_STARTUP.items():
         if getattr(getattr(old, table), key) != getattr(getattr(new, table), key):
-            yield _say("restart", f"{name} takes effect on each node when its agent restarts")
+            yield _effect("restart", f"{name} takes effect on each node when its agent restarts")
     witnesses = [
         name
         for name, node in new.node.items()
@@ -376,7 +402,7 @@ def _rest(old: Document, new: Document) -> Iterator[Consequence]:
     ]
     for name in witnesses:
         role = "becomes" if new.node[name].witness else "is no longer"
-        yield _say("setting", f"{name} {role} a witness")
+        yield _effect("setting", f"{name} {role} a witness")
 
 
 def _list(values: Collection[object]) -> str:

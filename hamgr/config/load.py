@@ -12,7 +12,7 @@ from typing import Any
 import msgspec
 from msgspec import Struct, structs
 
-from hamgr.config.schema import Constraint, Document, Vip
+from hamgr.config.schema import Config, Constraint, Vip
 from hamgr.config.specs import device_spec, group_spec, server_nodes
 from hamgr.config.validate import check, check_files, check_secrets
 from hamgr.model.spec import FORBIDDEN, MANDATORY, ClusterSpec, NodeSpec
@@ -23,7 +23,7 @@ from hamgr.options.lines import key_lines, syntax_issue
 from hamgr.options.values import Address, Command, Plugs, Server, TimeSpan
 
 
-def to_tables(document: Document, *, defaults: bool) -> dict[str, Any]:
+def to_tables(document: Config, *, defaults: bool) -> dict[str, Any]:
     """Return the configuration as TOML-compatible tables, lists, strings and numbers.
 
     Keys that have their default value are included only if `defaults` is true. The derived times
@@ -34,7 +34,7 @@ def to_tables(document: Document, *, defaults: bool) -> dict[str, Any]:
     return tables
 
 
-def _with_times(document: Document) -> Document:
+def _with_times(document: Config) -> Config:
     times = document.timing
     beat = structs.replace(
         document.heartbeat,
@@ -89,7 +89,7 @@ class NoMatchingNodeError(IdentityError):
 
 
 def identify_node(
-    document: Document,
+    document: Config,
     wanted: str | None,
     hostnames: Iterable[str],
     local_addresses: Iterable[Address],
@@ -122,7 +122,7 @@ def host_names() -> tuple[str, ...]:
     return tuple(dict.fromkeys((full, full.partition(".")[0])))
 
 
-def local_node_addresses(document: Document) -> tuple[Address, ...]:
+def local_node_addresses(document: Config) -> tuple[Address, ...]:
     """Return the configured node addresses that exist in this network namespace."""
     return tuple(
         address
@@ -132,7 +132,7 @@ def local_node_addresses(document: Document) -> tuple[Address, ...]:
     )
 
 
-def _wanted(document: Document, wanted: str) -> NodeName:
+def _wanted(document: Config, wanted: str) -> NodeName:
     if wanted not in document.node:
         suggestion = closest_match(wanted, document.node)
         hint = f'; did you mean "{suggestion}"?' if suggestion else ""
@@ -170,13 +170,13 @@ DEFAULT_FILE = "/etc/hamgr/hamgr.toml"
 class ParseResult(msgspec.Struct, frozen=True, kw_only=True):
     """The result of reading a configuration: its text, errors, warnings and, if valid, value."""
 
-    document: Document | None
+    document: Config | None
     text: str = ""
     errors: tuple[ConfigIssue, ...] = ()
     warnings: tuple[ConfigIssue, ...] = ()
 
 
-def load(path: str | Path, *, files: bool = False) -> Document:
+def load(path: str | Path, *, files: bool = False) -> Config:
     """Return the configuration in a file. Raises ConfigError with all errors if it is invalid."""
     reading = read(path, files=files)
     if reading.document is None:
@@ -235,7 +235,7 @@ def _parsed(text: str, files: bool, agent: bool) -> ParseResult:
             )
         )
     issues = Issues(key_lines(text), agent=agent)
-    document = convert(Document, tree, issues)
+    document = convert(Config, tree, issues)
     if document is not None:
         check(document, issues)
         if files and not issues.errors:
@@ -249,7 +249,7 @@ def _parsed(text: str, files: bool, agent: bool) -> ParseResult:
     )
 
 
-def cluster_spec(document: Document) -> ClusterSpec:
+def cluster_spec(document: Config) -> ClusterSpec:
     """Return the parts of the configuration that the engine needs, with times in nanoseconds."""
     return ClusterSpec(
         name=document.cluster.name,
@@ -272,7 +272,7 @@ def cluster_spec(document: Document) -> ClusterSpec:
     )
 
 
-def digest(document: Document) -> str:
+def digest(document: Config) -> str:
     """Return a 16-digit hexadecimal digest that is equal for equivalent configurations.
 
     Comments, key order, the spelling of values and explicit defaults do not affect it. A newer

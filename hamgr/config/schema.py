@@ -284,12 +284,12 @@ class Group(Struct, frozen=True, kw_only=True):
 
     @property
     def failback_after(self) -> TimeSpan | None:
-        """The delay given in `failback`, or None for "never". Raises ValueError if it is invalid."""
+        """The delay in `failback`, or None for "never". Raises ValueError if it is invalid."""
         keyword, _, delay = self.failback.partition(" ")
         return TimeSpan.parse(delay) if keyword == "after" else None
 
 
-class Document(Struct, frozen=True, kw_only=True):
+class Config(Struct, frozen=True, kw_only=True):
     """A complete configuration. Nodes and groups are sorted by name, with n2 before n10."""
 
     cluster: Cluster
@@ -305,14 +305,14 @@ class Document(Struct, frozen=True, kw_only=True):
     @property
     def timing(self) -> Timing:
         """The protocol's times in nanoseconds. Unset times are derived from the interval."""
-        beat, claim = self.heartbeat, self.zookeeper.lease_ttl
-        follows = timing_for_interval(beat.interval)
-        detection = (
-            follows.failure_timeout if beat.failure_timeout is None else beat.failure_timeout
-        )
+        heartbeat, lease_ttl = self.heartbeat, self.zookeeper.lease_ttl
+        derived = timing_for_interval(heartbeat.interval)
+        timeout = heartbeat.failure_timeout
+        failure_timeout = derived.failure_timeout if timeout is None else timeout
+        default_ttl = max(derived.lease_ttl, 5 * failure_timeout)
         return Timing(
-            interval=int(beat.interval),
-            lease=int(follows.lease if beat.lease is None else beat.lease),
-            failure_timeout=int(detection),
-            lease_ttl=int(max(follows.lease_ttl, 5 * detection) if claim is None else claim),
+            interval=int(heartbeat.interval),
+            lease=int(derived.lease if heartbeat.lease is None else heartbeat.lease),
+            failure_timeout=int(failure_timeout),
+            lease_ttl=int(default_ttl if lease_ttl is None else lease_ttl),
         )

@@ -1,6 +1,6 @@
 """Conversion of groups, services and fence devices to the specifications that the engine uses."""
 
-from hamgr.config.schema import Document, Fence, Group, Monitor, Service
+from hamgr.config.schema import Config, Fence, Group, Monitor, Service
 from hamgr.model.spec import Constraint, DeviceSpec, GroupSpec, ServiceSpec
 from hamgr.model.types import SECOND, DeviceName, GroupName, NodeName, OnFailure
 from hamgr.options.values import TimeSpan
@@ -9,7 +9,7 @@ OCF_MONITOR = Monitor(interval=TimeSpan(10 * SECOND), timeout=TimeSpan(20 * SECO
 """What most agents advise, and Pacemaker's tools write: nothing else notices that one has ended."""
 
 
-def server_nodes(document: Document) -> tuple[NodeName, ...]:
+def server_nodes(document: Config) -> tuple[NodeName, ...]:
     """Return the node that hosts each ZooKeeper server, or "" for an external server."""
     owners = {
         str(address): name for name, node in document.node.items() for address in node.addresses

@@ -14,7 +14,7 @@ import msgspec
 
 from hamgr.config.schema import (
     COMMANDS,
-    Document,
+    Config,
     Fence,
     Group,
     Monitor,
@@ -57,7 +57,7 @@ EXPIRES_SOON = timedelta(days=14)
 _USER = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.-]{0,63}")
 
 
-def check_access(document: Document, issues: Issues) -> None:
+def check_access(document: Config, issues: Issues) -> None:
     """Check that the TLS and login keys of [zookeeper] are complete and consistent."""
     zookeeper = document.zookeeper
     given = {name for name in (*FILES, "user") if getattr(zookeeper, name) is not None}
@@ -99,7 +99,7 @@ def check_access(document: Document, issues: Issues) -> None:
         )
 
 
-def check_files(document: Document, issues: Issues) -> None:
+def check_files(document: Config, issues: Issues) -> None:
     """Check the local files that [zookeeper] names. The configuration must be valid otherwise."""
     zookeeper = document.zookeeper
     ca_file, cert_file, key_file = zookeeper.ca_file, zookeeper.cert_file, zookeeper.key_file
@@ -348,7 +348,7 @@ _STORAGE_AGENTS = ("fence_mpath", "fence_scsi")
 """Fence agents that revoke access to shared disks but leave the node running."""
 
 
-def check_fencing(document: Document, issues: Issues) -> None:
+def check_fencing(document: Config, issues: Issues) -> None:
     """Check the fence devices and the [fencing] table."""
     for name, fence in document.fence.items():
         path: KeyPath = ("fence", name)
@@ -366,7 +366,7 @@ def check_fencing(document: Document, issues: Issues) -> None:
     _fence_coverage(document, issues)
 
 
-def check_secrets(document: Document, issues: Issues) -> None:
+def check_secrets(document: Config, issues: Issues) -> None:
     """Check the local secret files of fence devices. The configuration must be valid otherwise."""
     for name, fence in document.fence.items():
         for key, path in fence.secrets.items():
@@ -401,7 +401,7 @@ def _program(fence: Fence, path: KeyPath, issues: Issues) -> None:
         )
 
 
-def _device_nodes(document: Document, fence: Fence, path: KeyPath, issues: Issues) -> None:
+def _device_nodes(document: Config, fence: Fence, path: KeyPath, issues: Issues) -> None:
     path = (*path, "nodes")
     for name in fence.nodes:
         if name not in document.node and not issues.lost_item(("node",)):
@@ -430,7 +430,7 @@ def _device_nodes(document: Document, fence: Fence, path: KeyPath, issues: Issue
         )
 
 
-def _duplicate_devices(document: Document, issues: Issues) -> None:
+def _duplicate_devices(document: Config, issues: Issues) -> None:
     """Warn if two devices for different nodes have equal settings, which suggests a copy error."""
     seen: dict[object, tuple[str, str]] = {}
     for name, fence in document.fence.items():
@@ -501,7 +501,7 @@ def _fencing_limits(fence: Fence, path: KeyPath, issues: Issues) -> None:
         issues.error((*path, "retries"), f"{fence.retries} is negative; write 0 to try once")
 
 
-def _fence_coverage(document: Document, issues: Issues) -> None:
+def _fence_coverage(document: Config, issues: Issues) -> None:
     """Check that each node of a group that needs fencing has a fence device."""
     if issues.lost_item(("fence",)) or any(
         issues.rejected_below(("fence", name, "nodes")) for name in document.fence
@@ -554,7 +554,7 @@ _CHOICES: dict[str, dict[str, str]] = {
 }
 
 
-def check_groups(document: Document, issues: Issues) -> None:
+def check_groups(document: Config, issues: Issues) -> None:
     """Check each group, and check that no two groups share a VIP or a service."""
     if not document.group and not issues.rejected_below(("group",)):
         issues.warn(
@@ -585,7 +585,7 @@ def check_groups(document: Document, issues: Issues) -> None:
     _plan_size(document, issues)
 
 
-def _instances(document: Document, issues: Issues) -> None:
+def _instances(document: Config, issues: Issues) -> None:
     """Resource agents call their files and attributes by group and service together: `instance`
     of the driver."""
     owners: dict[str, str] = {}
@@ -604,7 +604,7 @@ def _instances(document: Document, issues: Issues) -> None:
             owners.setdefault(called, f'"{service.name}" in group {name}')
 
 
-def _units(document: Document, issues: Issues) -> None:
+def _units(document: Config, issues: Issues) -> None:
     """A unit that two groups have on one node is stopped with the one, under the other."""
     owners: dict[str, list[tuple[str, str, Group]]] = {}
     for name, group in document.group.items():
@@ -622,7 +622,7 @@ def _units(document: Document, issues: Issues) -> None:
             others.append((name, service.name, group))
 
 
-def check_policies(document: Document, issues: Issues) -> None:
+def check_policies(document: Config, issues: Issues) -> None:
     """Check the placement rules of the groups.
 
     Checks that depend on an invalid group or node list are skipped, and no key is reported twice.
@@ -662,7 +662,7 @@ def _has_valid_failback(group: Group) -> bool:
         return False
 
 
-def _group(document: Document, group: Group, path: KeyPath, issues: Issues) -> None:
+def _group(document: Config, group: Group, path: KeyPath, issues: Issues) -> None:
     _group_nodes(document, group, path, issues)
     for key, possible in _CHOICES.items():
         choice(possible, getattr(group, key), (*path, key), issues)
@@ -684,7 +684,7 @@ def _group(document: Document, group: Group, path: KeyPath, issues: Issues) -> N
         )
 
 
-def _plan_size(document: Document, issues: Issues) -> None:
+def _plan_size(document: Config, issues: Issues) -> None:
     size = plan_bytes(document)
     if size > PLAN_BYTES_MAX:
         fit = len(document.group) * PLAN_BYTES_MAX // size - 1
@@ -696,19 +696,19 @@ def _plan_size(document: Document, issues: Issues) -> None:
         )
 
 
-def plan_bytes(document: Document) -> int:
+def plan_bytes(document: Config) -> int:
     """Return the size in bytes that the plan record can reach in the worst case."""
     names = [*document.node, ""]
     longest = max(names, key=len)
-    right = Grant(node=longest, incarnation=2**31, generation=2**31, epoch=2**40)
+    grant = Grant(node=longest, incarnation=2**31, generation=2**31, epoch=2**40)
     reason = f"successor {longest} is revoked: {'w' * REASON_MAX}"
     worst = {
         name: GroupPlan(
-            holder=right,
-            successor=right,
-            revoked=(right,),
-            unclean=(right,),
-            max_epoch=right.epoch,
+            holder=grant,
+            successor=grant,
+            revoked=(grant,),
+            unclean=(grant,),
+            max_epoch=grant.epoch,
             reason=reason,
         )
         for name in document.group
@@ -725,7 +725,7 @@ def plan_bytes(document: Document) -> int:
     return len(msgspec.json.encode(plan))
 
 
-def _group_nodes(document: Document, group: Group, path: KeyPath, issues: Issues) -> None:
+def _group_nodes(document: Config, group: Group, path: KeyPath, issues: Issues) -> None:
     path = (*path, "nodes")
     seen: set[str] = set()
     for here, name in issues.items(path, group.nodes):
@@ -800,7 +800,7 @@ def _vip(vip: Vip, path: KeyPath, issues: Issues) -> None:
         )
 
 
-def _subnet(document: Document, group: Group, vip: Vip, path: KeyPath, issues: Issues) -> None:
+def _subnet(document: Config, group: Group, vip: Vip, path: KeyPath, issues: Issues) -> None:
     """Warn if a node has no configured address from which the VIP's interface can be inferred."""
     if vip.interface:
         return
@@ -828,7 +828,7 @@ _DEVICE: KeyPath = ("watchdog", "device")
 _TIMEOUT: KeyPath = ("watchdog", "timeout")
 
 
-def check_watchdog(document: Document, issues: Issues) -> None:
+def check_watchdog(document: Config, issues: Issues) -> None:
     """Check the watchdog device, and its timeout against failure_timeout and stop_within."""
     watchdog = document.watchdog
     if watchdog.device is None:
@@ -855,7 +855,7 @@ def check_watchdog(document: Document, issues: Issues) -> None:
             _stop_within_too_short(group.stop_within, watchdog.timeout, path, issues)
 
 
-def _watchdog_minimum(document: Document, issues: Issues) -> None:
+def _watchdog_minimum(document: Config, issues: Issues) -> None:
     shortest = 2 * document.timing.failure_timeout
     if document.watchdog.timeout < shortest:
         issues.error(
@@ -885,24 +885,24 @@ SESSION_MIN = 1 * SECOND
 _TIMING_REMEDIES = {
     "interval": ", because ordinary scheduling delays would otherwise make leases expire",
     "lease": ", or one lost heartbeat would stop all groups; raise lease or lower interval",
-    "detection": ", so that the old holder's lease expires before the successor starts, even if "
+    "failure_timeout": ", so that the old holder's lease expires before the successor starts, even if "
     "a clock is being slewed; raise failure_timeout or lower lease",
-    "claim": ", so that the lease can outlast a ZooKeeper election; raise lease_ttl",
+    "lease_ttl": ", so that the lease can outlast a ZooKeeper election; raise lease_ttl",
 }
 """The reason and remedy that complete the message for each violated timing rule."""
 
 _TIMES: dict[str, KeyPath] = {
     "interval": ("heartbeat", "interval"),
     "lease": ("heartbeat", "lease"),
-    "detection": ("heartbeat", "failure_timeout"),
-    "claim": ("zookeeper", "lease_ttl"),
+    "failure_timeout": ("heartbeat", "failure_timeout"),
+    "lease_ttl": ("zookeeper", "lease_ttl"),
 }
 """The key of each time in the file."""
 _COMPARED_TIMES = {
     "interval": ("interval",),
     "lease": ("lease", "interval"),
-    "detection": ("detection", "lease"),
-    "claim": ("claim", "detection"),
+    "failure_timeout": ("failure_timeout", "lease"),
+    "lease_ttl": ("lease_ttl", "failure_timeout"),
 }
 """The times that each rule compares. A rule is skipped if one of them is invalid."""
 
@@ -910,7 +910,7 @@ _COMPARED_TIMES = {
 _NAME = re.compile(r"[a-z0-9][a-z0-9_.-]{0,31}")
 
 
-def check(document: Document, issues: Issues) -> None:
+def check(document: Config, issues: Issues) -> None:
     """Run all checks that need only the configuration itself, recording results in `issues`."""
     _cluster(document, issues)
     _times(document, issues)
@@ -925,7 +925,7 @@ def check(document: Document, issues: Issues) -> None:
     check_policies(document, issues)
 
 
-def _names(document: Document, issues: Issues) -> None:
+def _names(document: Config, issues: Issues) -> None:
     named: list[tuple[KeyPath, str]] = [(("cluster", "name"), document.cluster.name)]
     named += [(("node", name), name) for name in document.node]
     named += [(("fence", name), name) for name in document.fence]
@@ -944,7 +944,7 @@ def _names(document: Document, issues: Issues) -> None:
             )
 
 
-def _cluster(document: Document, issues: Issues) -> None:
+def _cluster(document: Config, issues: Issues) -> None:
     cluster = document.cluster
     if not cluster.key_file.startswith("/"):
         issues.error(
@@ -975,7 +975,7 @@ def _cluster(document: Document, issues: Issues) -> None:
         )
 
 
-def _times(document: Document, issues: Issues) -> None:
+def _times(document: Config, issues: Issues) -> None:
     known = _known_times(document, issues)
     for name, text in timing_violations(document.timing):
         if known.issuperset(_COMPARED_TIMES[name]):
@@ -983,7 +983,7 @@ def _times(document: Document, issues: Issues) -> None:
     heartbeat = document.heartbeat
     for name, value, longest in (
         ("interval", heartbeat.interval, INTERVAL_MAX),
-        ("detection", heartbeat.failure_timeout or 0, FAILURE_TIMEOUT_MAX),
+        ("failure_timeout", heartbeat.failure_timeout or 0, FAILURE_TIMEOUT_MAX),
     ):
         if value > longest:
             issues.error(
@@ -1007,14 +1007,14 @@ def _times(document: Document, issues: Issues) -> None:
     _address_lifetime(document, issues)
 
 
-def _known_times(document: Document, issues: Issues) -> set[str]:
+def _known_times(document: Config, issues: Issues) -> set[str]:
     """Return the names of the times that are valid, or are derived from valid times."""
     heartbeat, known = document.heartbeat, set[str]()
     for name, value, follows_from in (
         ("interval", heartbeat.interval, ()),
         ("lease", heartbeat.lease, ("interval",)),
-        ("detection", heartbeat.failure_timeout, ("interval",)),
-        ("claim", document.zookeeper.lease_ttl, ("interval", "detection")),
+        ("failure_timeout", heartbeat.failure_timeout, ("interval",)),
+        ("lease_ttl", document.zookeeper.lease_ttl, ("interval", "failure_timeout")),
     ):
         given = value is not None or known.issuperset(follows_from)
         if given and not issues.rejected(_TIMES[name]):
@@ -1036,7 +1036,7 @@ def _warn_of_tight_timeout(timing: Timing, issues: Issues) -> None:
         )
 
 
-def _address_lifetime(document: Document, issues: Issues) -> None:
+def _address_lifetime(document: Config, issues: Issues) -> None:
     settings = document.address
     if settings.lifetime < SECOND or settings.lifetime % SECOND:
         issues.error(
@@ -1054,7 +1054,7 @@ def _address_lifetime(document: Document, issues: Issues) -> None:
         )
 
 
-def _nodes(document: Document, issues: Issues) -> None:
+def _nodes(document: Config, issues: Issues) -> None:
     if not document.node and not issues.rejected_below(("node",)):
         issues.error(
             ("node",),
@@ -1078,7 +1078,7 @@ def _nodes(document: Document, issues: Issues) -> None:
             )
 
 
-def _rings(document: Document, issues: Issues) -> None:
+def _rings(document: Config, issues: Issues) -> None:
     """Check that every node has an address on every ring, and that each ring has one IP family."""
     nodes = {
         name: node.addresses
@@ -1106,7 +1106,7 @@ def _rings(document: Document, issues: Issues) -> None:
                 )
 
 
-def _loopback(document: Document, issues: Issues) -> None:
+def _loopback(document: Config, issues: Issues) -> None:
     """Check that a ring uses loopback addresses for all of its nodes or for none."""
     found: dict[int, list[tuple[KeyPath, Address]]] = {}
     for name, node in document.node.items():
@@ -1123,7 +1123,7 @@ def _loopback(document: Document, issues: Issues) -> None:
                     )
 
 
-def _voters(document: Document, issues: Issues) -> None:
+def _voters(document: Config, issues: Issues) -> None:
     for name, node in document.node.items():
         if node.witness and not node.voter:
             issues.error(

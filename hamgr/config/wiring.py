@@ -9,7 +9,7 @@ import msgspec
 
 from hamgr.adapters.fence import Device
 from hamgr.adapters.zookeeper import Access, AccessError
-from hamgr.config.schema import Document, ZooKeeperSettings
+from hamgr.config.schema import Config, ZooKeeperSettings
 from hamgr.model.types import NodeName
 from hamgr.options.secrets import (
     CredentialError,
@@ -67,7 +67,7 @@ class SecretFile:
             raise OSError(str(error)) from error
 
 
-def configured_devices(document: Document) -> tuple[Device, ...]:
+def configured_devices(document: Config) -> tuple[Device, ...]:
     """Return the configured fence devices, without reading their secrets."""
     return tuple(
         Device(
@@ -82,7 +82,7 @@ def configured_devices(document: Document) -> tuple[Device, ...]:
     )
 
 
-def fence_device_digests(document: Document) -> dict[NodeName, str]:
+def fence_device_digests(document: Config) -> dict[NodeName, str]:
     """Map each node that can be fenced to a digest of the settings of its fence devices.
 
     A recorded fence test is valid only for the digest with which it was run.

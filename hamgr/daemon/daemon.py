@@ -36,7 +36,7 @@ from hamgr.attributes.replication import SharedAttributes
 from hamgr.config.diff import groups_exempt_from_cleanup, missing_maintenance_items
 from hamgr.config.keys import read_keys, sign_config
 from hamgr.config.load import ParseResult, cluster_spec, digest, read
-from hamgr.config.schema import Document
+from hamgr.config.schema import Config
 from hamgr.config.wiring import configured_devices, fence_device_digests, zookeeper_access
 from hamgr.control import KernelAddress
 from hamgr.daemon.reload import Prospect, Standpoint, rings, vips
@@ -362,7 +362,7 @@ class _Parts:
         self._store.configure(_kept_vips(new))
 
     async def _have_addresses(
-        self, groups: dict[GroupName, tuple[Vip, ...]], document: Document
+        self, groups: dict[GroupName, tuple[Vip, ...]], document: Config
     ) -> None:
         await self._addresses.configure(
             groups,
@@ -398,22 +398,20 @@ def _store(place: StartupConfig) -> DirectoryStore:
     return DirectoryStore(place.state_dir, _kept_vips(place.document), boot=this_boot())
 
 
-def _kept_vips(document: Document) -> dict[GroupName, tuple[str, ...]]:
+def _kept_vips(document: Config) -> dict[GroupName, tuple[str, ...]]:
     return {
         name: tuple(str(vip.address.ip) for vip in group.vips)
         for name, group in document.group.items()
     }
 
 
-def _wire(document: Document) -> HeartbeatCodec:
+def _wire(document: Config) -> HeartbeatCodec:
     """Return what signs and accepts with the keys on disk. Raises KeyFileError."""
     cluster = document.cluster
     return HeartbeatCodec(cluster.name, read_keys(cluster.key_file))
 
 
-def _watchdog(
-    document: Document, wide: Document
-) -> tuple[Settings | None, dict[GroupName, Duration]]:
+def _watchdog(document: Config, wide: Config) -> tuple[Settings | None, dict[GroupName, Duration]]:
     """Return what the watchdog goes by: its settings, and what each group promises."""
     found = document.watchdog
     settings = (
@@ -422,7 +420,7 @@ def _watchdog(
     return settings, {name: int(group.stop_within) for name, group in wide.group.items()}
 
 
-def _not_in_file(document: Document, store: DirectoryStore) -> tuple[ConfigIssue, ...]:
+def _not_in_file(document: Config, store: DirectoryStore) -> tuple[ConfigIssue, ...]:
     """Return what the file lacks of what is in maintenance here. Raises OSError."""
     kept = store.kept_vips()
     vips = [
@@ -436,7 +434,7 @@ def _not_in_file(document: Document, store: DirectoryStore) -> tuple[ConfigIssue
     return missing_maintenance_items(document, kept, there)
 
 
-def _news(reading: ParseResult, config: Path, used: Document) -> list[str]:
+def _news(reading: ParseResult, config: Path, used: Config) -> list[str]:
     """Return in words what a file that was read again says."""
     if reading.document is None:
         return [
@@ -477,7 +475,7 @@ def _about(place: StartupConfig) -> About:
 
 
 def _addresses(
-    document: Document, post: Post, interfaces_changed: Callable[[], None] = lambda: None
+    document: Config, post: Post, interfaces_changed: Callable[[], None] = lambda: None
 ) -> Addresses:
     return Addresses(
         {name: vips(group) for name, group in document.group.items()},

@@ -16,7 +16,7 @@ from hamgr.config.diff import (
 )
 from hamgr.config.keys import INVALID_SIGNATURE, has_valid_signature, read_keys
 from hamgr.config.load import ParseResult, cluster_spec, digest, parse
-from hamgr.config.schema import Document, Group
+from hamgr.config.schema import Config, Group
 from hamgr.config.validate import check_files, check_secrets
 from hamgr.model.records import ConfigRecord, Plan
 from hamgr.model.spec import ClusterSpec
@@ -29,10 +29,10 @@ from hamgr.options.secrets import SecretFileError
 class Prospect:
     """Implements agent.outside.Candidate."""
 
-    document: Document
+    document: Config
     """The one in use where the other cannot be read."""
     text: str
-    wide: Document
+    wide: Config
     """The document, with all that may be left of former ones."""
     refusal: str
     make_room: Callable[["Prospect"], Awaitable[None]]
@@ -67,12 +67,12 @@ class Standpoint:
     """What a node is and has, when it looks at another document."""
 
     node: NodeName
-    document: Document
-    wide: Document
+    document: Config
+    wide: Config
     plan: Plan | None
     maintained: tuple[GroupName, ...]
     """In maintenance on this node, by its disk."""
-    lacking: Callable[[Document], Sequence[ConfigIssue]]
+    lacking: Callable[[Config], Sequence[ConfigIssue]]
     """What a document lacks of what is in maintenance here."""
     keys: tuple[bytes, ...]
     """Of the cluster, one of which must have sealed a document."""
@@ -90,7 +90,7 @@ class Standpoint:
             reading.document or self.document, config, next(self._refusals(reading), "")
         )
 
-    def _prospect(self, document: Document, config: ConfigRecord, refusal: str) -> Prospect:
+    def _prospect(self, document: Config, config: ConfigRecord, refusal: str) -> Prospect:
         return Prospect(
             document=document,
             text=config.document,
@@ -128,7 +128,7 @@ class Standpoint:
         yield from _without_interface(self.node, self.document, new)
 
 
-def _unfit_key(document: Document) -> Iterator[str]:
+def _unfit_key(document: Config) -> Iterator[str]:
     """Say why no agent would start by a document, nor take another one over: it has no key."""
     try:
         read_keys(document.cluster.key_file)
@@ -136,7 +136,7 @@ def _unfit_key(document: Document) -> Iterator[str]:
         yield f"cluster.key_file: {error}"
 
 
-def _unfit_files(document: Document, check: Callable[[Document, Issues], None]) -> Iterator[str]:
+def _unfit_files(document: Config, check: Callable[[Config, Issues], None]) -> Iterator[str]:
     """Say which files cannot be used on this node: it needs them at its next start, or to cut
     another node off."""
     findings = Issues({})
@@ -145,7 +145,7 @@ def _unfit_files(document: Document, check: Callable[[Document, Issues], None]) 
         yield str(fault)
 
 
-def rings(document: Document) -> dict[NodeName, tuple[str, ...]]:
+def rings(document: Config) -> dict[NodeName, tuple[str, ...]]:
     """Return the heartbeat addresses of each node."""
     return {
         name: tuple(str(address) for address in node.addresses)
@@ -161,7 +161,7 @@ def vips(group: Group) -> tuple[Vip, ...]:
     )
 
 
-def _without_interface(node: NodeName, old: Document, new: Document) -> Iterator[str]:
+def _without_interface(node: NodeName, old: Config, new: Config) -> Iterator[str]:
     """Say which VIPs that are new in a group of this node have no interface here."""
     known = [
         vip for document in (old, new) for group in document.group.values() for vip in vips(group)

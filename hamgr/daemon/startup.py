@@ -9,7 +9,7 @@ from pathlib import Path
 from hamgr.adapters.store import Configuration, load_configuration
 from hamgr.config.diff import merge_configs, requires_cluster_restart
 from hamgr.config.load import ParseResult, parse, read
-from hamgr.config.schema import Document
+from hamgr.config.schema import Config
 from hamgr.model.types import NodeName
 from hamgr.options.issues import ConfigError
 
@@ -20,13 +20,13 @@ logger = logging.getLogger("hamgr.configuration")
 class StartupConfig:
     """Where an agent lives."""
 
-    document: Document
+    document: Config
     """The one that it begins with."""
     text: str
     """Of that document."""
     revision: int
     """As it was applied; 0: it is the file's."""
-    former: tuple[Document, ...]
+    former: tuple[Config, ...]
     """Documents before it of which something may be left here."""
     config: Path
     """The file on this node, which need not be what is applied."""
@@ -35,14 +35,14 @@ class StartupConfig:
     state_dir: Path
 
     @property
-    def wide(self) -> Document:
+    def wide(self) -> Config:
         """The document, with all that may be left of former ones."""
         return reduce(merge_configs, self.former, self.document)
 
 
 def load_startup_config(
     config: Path,
-    identify_node: Callable[[Document], NodeName],
+    identify_node: Callable[[Config], NodeName],
     run_dir: Path,
     state_dir: Path,
     *,
@@ -73,7 +73,7 @@ def load_startup_config(
 
 def _chosen(
     config: Path, file: ParseResult, applied: ParseResult, kept: Configuration
-) -> tuple[Document, str, int]:
+) -> tuple[Config, str, int]:
     if not kept.revision or (applied.document is None and file.document is not None):
         if file.document is None:
             raise ConfigError(str(config), file.errors)

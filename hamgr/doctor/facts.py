@@ -2,7 +2,7 @@
 
 from msgspec import Struct, field
 
-from hamgr.config.schema import Document
+from hamgr.config.schema import Config
 from hamgr.control import AgentStatus
 from hamgr.model.types import GroupName, NodeName, ServiceName
 
@@ -27,7 +27,7 @@ class Here(Struct, frozen=True, kw_only=True):
     """This node, and the document that says what it should be."""
 
     node: NodeName
-    document: Document
+    document: Config
     digest: str
     """Of the document."""
 

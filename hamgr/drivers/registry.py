@@ -11,7 +11,7 @@ from hamgr.adapters.process.client import cgroup_name
 from hamgr.attributes.persistence import AttributeFile
 from hamgr.attributes.replication import ConfiguredAttributes, SharedAttributes
 from hamgr.attributes.store import Lifetime
-from hamgr.config.schema import COMMANDS, Document, Service
+from hamgr.config.schema import COMMANDS, Config, Service
 from hamgr.config.specs import OCF_MONITOR
 from hamgr.control import Attribute, AttributesCommand
 from hamgr.drivers.hook import Action, HookDriver
@@ -53,7 +53,7 @@ class Drivers:
     def __init__(
         self,
         node: NodeName,
-        document: Document,
+        document: Config,
         post: Post,
         attributes: SharedAttributes,
         state_dir: Path,
@@ -84,7 +84,7 @@ class Drivers:
         self._of = _drivers(document)
         self._running: dict[int, Driver] = {}
 
-    def configure(self, document: Document) -> None:
+    def configure(self, document: Config) -> None:
         """Go by another document from the next action on. Start anew: it may need more."""
         self._hooks.configure(_commands(document))
         self._units.configure(units(document))
@@ -236,18 +236,18 @@ def _says(engine: Engine, node: NodeName, group: GroupName, now: Instant) -> tup
 
 
 def shared_attributes(
-    node: NodeName, document: Document, boot: str, state_dir: Path
+    node: NodeName, document: Config, boot: str, state_dir: Path
 ) -> SharedAttributes:
     """Return the attributes of all nodes, as far as this one knows."""
     return SharedAttributes(node, given(document), boot, AttributeFile(state_dir))
 
 
-def given(document: Document) -> ConfiguredAttributes:
+def given(document: Config) -> ConfiguredAttributes:
     """Return the nodes, each with the attributes that the document gives it."""
     return {name: node.attributes for name, node in document.node.items()}
 
 
-def services(document: Document) -> dict[Key, Service]:
+def services(document: Config) -> dict[Key, Service]:
     """Return every service of a document."""
     return {
         (name, service.name): service
@@ -256,7 +256,7 @@ def services(document: Document) -> dict[Key, Service]:
     }
 
 
-def units(document: Document) -> dict[Key, str]:
+def units(document: Config) -> dict[Key, str]:
     """Return the unit of each service that systemd runs."""
     return {
         key: service.unit
@@ -265,7 +265,7 @@ def units(document: Document) -> dict[Key, str]:
     }
 
 
-def agents(document: Document) -> dict[Key, ResourceAgent]:
+def agents(document: Config) -> dict[Key, ResourceAgent]:
     """Return the resource agent of each service that has one."""
     return {
         key: ResourceAgent(
@@ -282,11 +282,11 @@ def agents(document: Document) -> dict[Key, ResourceAgent]:
     }
 
 
-def _drivers(document: Document) -> dict[Key, str]:
+def _drivers(document: Config) -> dict[Key, str]:
     return {key: service.driver for key, service in services(document).items()}
 
 
-def _commands(document: Document) -> dict[Action, tuple[str, ...]]:
+def _commands(document: Config) -> dict[Action, tuple[str, ...]]:
     commands: dict[Action, tuple[str, ...]] = {}
     for key, service in services(document).items():
         for action in COMMANDS:

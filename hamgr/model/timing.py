@@ -53,14 +53,14 @@ def timing_violations(timing: Timing) -> list[tuple[str, str]]:
             f"lease ({lease}) must be at least two intervals ({_ms(2 * timing.interval)})",
         ),
         (
-            "detection",
+            "failure_timeout",
             timing.failure_timeout >= shortest,
-            f"detection ({failure_timeout}) must be at least 1.2 x lease + 10ms ({_ms(shortest)})",
+            f"failure_timeout ({failure_timeout}) must be at least 1.2 x lease + 10ms ({_ms(shortest)})",
         ),
         (
-            "claim",
+            "lease_ttl",
             timing.lease_ttl >= five,
-            f"claim ({claim}) must be at least five times detection ({_ms(five)})",
+            f"lease_ttl ({claim}) must be at least five times failure_timeout ({_ms(five)})",
         ),
     )
     return [(name, what) for name, holds, what in inequalities if not holds]

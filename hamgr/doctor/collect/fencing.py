@@ -6,7 +6,7 @@ from collections import defaultdict
 from collections.abc import Mapping
 
 from hamgr.adapters.fence import AgentUnknownError, Catalogue, Device, Devices, check
-from hamgr.config.schema import Document, Fence
+from hamgr.config.schema import Config, Fence
 from hamgr.config.wiring import CredentialUnavailableError, configured_devices
 from hamgr.doctor.facts import FenceDevice, FenceDevices, Misfit
 from hamgr.model.effects import RunDevice
@@ -22,7 +22,7 @@ Answers = dict[tuple[str, NodeName], DeviceAnswered]
 
 
 def fence_devices(
-    document: Document, node: NodeName, catalogue: Catalogue | None = None
+    document: Config, node: NodeName, catalogue: Catalogue | None = None
 ) -> FenceDevices:
     """Look at each device, and ask all at once that this node may have to ask. Blocks until the
     last has answered.

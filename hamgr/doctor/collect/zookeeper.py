@@ -7,7 +7,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from functools import partial
 
-from hamgr.config.schema import Document, ZooKeeperSettings
+from hamgr.config.schema import Config, ZooKeeperSettings
 from hamgr.doctor.facts import Ensemble, Server
 from hamgr.options.secrets import SecretFileError, client_context
 from hamgr.options.values import Server as Address
@@ -24,7 +24,7 @@ class _ClosedError(OSError):
     """TLS came about, and then the server closed the connection without an answer."""
 
 
-def ensemble(document: Document) -> Ensemble:
+def ensemble(document: Config) -> Ensemble:
     """Ask every server; none is waited for longer than a few seconds.
 
     Raises OSError if a file for TLS cannot be used.

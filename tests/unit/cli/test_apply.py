@@ -16,7 +16,7 @@ from msgspec.structs import replace
 from hamgr.cli.apply import diff
 from hamgr.config.keys import new_key, read_keys, sign_config
 from hamgr.config.load import cluster_spec, digest, parse
-from hamgr.config.schema import Document
+from hamgr.config.schema import Config
 from hamgr.model.records import ConfigRecord, Plan, Voters
 from tests.unit.config.files import GOOD
 from tests.unit.status import cluster
@@ -24,7 +24,7 @@ from tests.unit.status import cluster
 Asked = Callable[..., Result]
 
 
-def document(text: str) -> Document:
+def document(text: str) -> Config:
     found = parse(text).document
     assert found is not None
     return found

@@ -52,16 +52,16 @@ def reading(*changes: tuple[str, str]) -> ParseResult:
     return parse(changed(*changes))
 
 
-def faults(*changes: tuple[str, str]) -> list[tuple[int | None, str, str]]:
-    return [_plain(fault) for fault in reading(*changes).errors]
+def errors(*changes: tuple[str, str]) -> list[tuple[int | None, str, str]]:
+    return [_plain(error) for error in reading(*changes).errors]
 
 
 def warnings(*changes: tuple[str, str]) -> list[tuple[int | None, str, str]]:
-    return [_plain(fault) for fault in reading(*changes).warnings]
+    return [_plain(error) for error in reading(*changes).warnings]
 
 
-def _plain(fault: ConfigIssue) -> tuple[int | None, str, str]:
-    return fault.line, fault.key, fault.text
+def _plain(error: ConfigIssue) -> tuple[int | None, str, str]:
+    return error.line, error.key, error.text
 
 
 def pretend_owner(monkeypatch: pytest.MonkeyPatch, uid: int) -> None:

@@ -11,7 +11,7 @@ from hamgr.lab import certificates
 from hamgr.options.issues import ConfigIssue
 from hamgr.options.secrets import SecretFileError, read_password
 from tests.support.certificates import expired
-from tests.unit.config.files import GOOD, changed, faults, pretend_owner, warnings
+from tests.unit.config.files import GOOD, changed, errors, pretend_owner, warnings
 
 HEADER = "[heartbeat]\n"
 """The [zookeeper] table is inserted before this header, at line 6."""
@@ -31,9 +31,9 @@ def section(*lines: str) -> tuple[str, str]:
 
 
 def test_complete_settings_are_valid() -> None:
-    assert (faults(section(*ALL)), warnings(section(*ALL))) == ([], [])
+    assert (errors(section(*ALL)), warnings(section(*ALL))) == ([], [])
     credentials = [line.replace("/etc/hamgr/", "%d/") for line in ALL]
-    assert (faults(section(*credentials)), warnings(section(*credentials))) == ([], [])
+    assert (errors(section(*credentials)), warnings(section(*credentials))) == ([], [])
 
 
 def test_explicit_default_does_not_change_the_digest() -> None:
@@ -90,14 +90,14 @@ def test_inconsistent_keys_are_errors(
 ) -> None:
     found = [
         text
-        for at, name, text in faults(section(*lines))
+        for at, name, text in errors(section(*lines))
         if (at, name) == (line, f"zookeeper.{key}")
     ]
-    assert len(found) == 1 and fragment in found[0], faults(section(*lines))
+    assert len(found) == 1 and fragment in found[0], errors(section(*lines))
 
 
 def test_login_without_tls_is_a_warning() -> None:
-    assert faults(section(*LOGIN)) == []
+    assert errors(section(*LOGIN)) == []
     [(line, key, text)] = warnings(section(*LOGIN))
     assert (line, key) == (7, "zookeeper.user")
     assert "without TLS" in text and "add ca_file" in text
@@ -138,7 +138,7 @@ def test_files_are_checked_only_on_request(folder: Path) -> None:
     assert check_files(folder)[0] == []
     nowhere = changed(section(*ALL))
     assert parse(nowhere).errors == ()
-    assert [fault.key for fault in parse(nowhere, files=True).errors] == [
+    assert [error.key for error in parse(nowhere, files=True).errors] == [
         f"zookeeper.{name}" for name in ("ca_file", "cert_file", "key_file", "password_file")
     ]
 
@@ -265,7 +265,7 @@ def test_unusable_file_is_reported_at_its_key(
 ) -> None:
     damage(folder)
     found, _ = check_files(folder)
-    assert [(fault.line, fault.key) for fault in found] == [(line, f"zookeeper.{key}")]
+    assert [(error.line, error.key) for error in found] == [(line, f"zookeeper.{key}")]
     assert fragment in found[0].text
     assert "naïveté" not in found[0].text and "please" not in found[0].text, "shows a secret"
 

@@ -12,7 +12,7 @@ from hamgr.config.diff import (
 )
 from hamgr.config.forecast import forecast
 from hamgr.config.load import cluster_spec, parse
-from hamgr.config.schema import Document
+from hamgr.config.schema import Config
 from hamgr.model.records import Grant, GroupPlan, Plan, Voters
 from hamgr.model.timing import Timing
 
@@ -44,7 +44,7 @@ WEB = '\n[group.web]\nnodes = ["n2", "n1"]\nvips = ["10.0.0.101/24"]\n'
 APP = '\n[[group.crm.service]]\nname = "app"\npromote = "/bin/a"\ndemote = "/bin/b"\n'
 
 
-def document(text: str) -> Document:
+def document(text: str) -> Config:
     reading = parse(text)
     assert reading.document is not None, reading.errors
     return reading.document
@@ -264,8 +264,8 @@ def test_group_stops_if_no_remaining_node_is_available() -> None:
     ),
 )
 def test_unsupported_change_is_refused(new: str, reason: str) -> None:
-    (fault,) = unsupported_changes(OLD, document(new))
-    assert f"{fault.key}: {fault.text}".startswith(reason)
+    (error,) = unsupported_changes(OLD, document(new))
+    assert f"{error.key}: {error.text}".startswith(reason)
 
 
 @pytest.mark.parametrize(
@@ -395,9 +395,9 @@ DB = FILE[FILE.index("[[group") :]
     ],
 )
 def test_a_service_is_not_stopped_and_started_at_once(new: str, moved: str) -> None:
-    faults = moved_services(OLD, document(new))
-    assert [fault.key for fault in faults] == [moved] * bool(moved)
-    assert all("is db of group crm until now" in fault.text for fault in faults)
+    errors = moved_services(OLD, document(new))
+    assert [error.key for error in errors] == [moved] * bool(moved)
+    assert all("is db of group crm until now" in error.text for error in errors)
 
 
 def test_one_ring_may_change_while_the_other_stays() -> None:
@@ -459,8 +459,8 @@ def test_group_in_maintenance_keeps_its_nodes_vips_and_services() -> None:
         FILE.replace(', "n3"]', "]"),
         FILE.replace("group.crm", "group.erp"),
     ):
-        (fault,) = changes_during_maintenance(OLD, document(new), ("crm",))
-        assert fault.key == "group.crm" and "end the maintenance first" in fault.text
+        (error,) = changes_during_maintenance(OLD, document(new), ("crm",))
+        assert error.key == "group.crm" and "end the maintenance first" in error.text
     assert (
         changes_during_maintenance(OLD, document(FILE.replace("/bin/up", "/bin/other")), ("crm",))
         == ()

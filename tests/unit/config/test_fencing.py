@@ -9,7 +9,7 @@ import tomli_w
 from hamgr.config.diff import differences
 from hamgr.config.forecast import forecast
 from hamgr.config.load import cluster_spec, digest, parse, to_tables
-from hamgr.config.schema import Document
+from hamgr.config.schema import Config
 from hamgr.config.wiring import SecretFile, configured_devices
 from hamgr.model.records import Plan, Voters
 from hamgr.model.spec import DeviceSpec
@@ -41,14 +41,14 @@ status = false
 """
 
 
-def document(text: str) -> Document:
+def document(text: str) -> Config:
     reading = parse(text)
     assert reading.document is not None, reading.errors
     return reading.document
 
 
 def found(text: str) -> list[tuple[str, str]]:
-    return [(fault.key, fault.text) for fault in parse(text).errors]
+    return [(error.key, error.text) for error in parse(text).errors]
 
 
 def test_devices_are_converted_to_engine_specs() -> None:
@@ -146,9 +146,9 @@ def test_invalid_setting_is_reported_with_a_remedy(
 ) -> None:
     text = REQUIRED + IPMI + PDU
     assert text.count(change[0]) == 1
-    faults = found(text.replace(*change))
-    assert len(faults) == bool(key)
-    for where, what in faults:
+    errors = found(text.replace(*change))
+    assert len(errors) == bool(key)
+    for where, what in errors:
         assert where == key and fragment in what
 
 
@@ -201,7 +201,7 @@ def test_devices_without_required_fencing_are_a_warning() -> None:
     assert warning.key == "fence" and 'fencing = "required"' in warning.text
 
 
-def test_nodes_that_a_device_cannot_tell_apart_are_a_warning() -> None:
+def test_several_nodes_without_plugs_are_a_warning() -> None:
     text = REQUIRED + PDU.replace('{ n1 = "3", n2 = "4" }', '["n1", "n2"]')
     (warning,) = parse(text).warnings
     assert warning.key == "fence.pdu.nodes" and "cannot tell them apart" in warning.text
@@ -289,11 +289,11 @@ def test_unusable_secret_is_an_error_when_files_are_checked(
     file.chmod(mode)
     text = REQUIRED + PDU + IPMI.replace("/etc/hamgr/ipmi.password", str(file))
     assert parse(text).errors == (), "without files"
-    (fault,) = parse(text, files=True).errors
-    assert fault.key == "fence.ipmi-n1.secrets.password"
-    assert reason in fault.text and str(file) in fault.text
+    (error,) = parse(text, files=True).errors
+    assert error.key == "fence.ipmi-n1.secrets.password"
+    assert reason in error.text and str(file) in error.text
     if content == b"secret\n":
-        assert "secret\n" not in fault.text
+        assert "secret\n" not in error.text
 
 
 @pytest.mark.parametrize("written", ["credential:ipmi", "%d/ipmi"])
@@ -313,14 +313,14 @@ def test_missing_credential_is_an_error_only_for_the_agent(
     monkeypatch.delenv("CREDENTIALS_DIRECTORY", raising=False)
     monkeypatch.setattr(secrets, "AGENT_CREDENTIALS", tmp_path / "none")
     text = REQUIRED + PDU + IPMI.replace("/etc/hamgr/ipmi.password", "credential:ipmi")
-    (fault,) = parse(text, files=True).errors
-    assert fault.key == "fence.ipmi-n1.secrets.password"
-    assert "LoadCredential=ipmi:FILE" in fault.text
+    (error,) = parse(text, files=True).errors
+    assert error.key == "fence.ipmi-n1.secrets.password"
+    assert "LoadCredential=ipmi:FILE" in error.text
     reading = parse(text, files=True, agent=False)
-    assert (reading.errors, reading.warnings) == ((), (fault,))
+    assert (reading.errors, reading.warnings) == ((), (error,))
     monkeypatch.setattr(secrets, "AGENT_CREDENTIALS", tmp_path)
-    (fault,) = parse(text, files=True, agent=False).errors
-    assert "LoadCredential=ipmi:FILE" in fault.text
+    (error,) = parse(text, files=True, agent=False).errors
+    assert "LoadCredential=ipmi:FILE" in error.text
 
 
 def test_unreadable_secret_raises_oserror_for_the_adapter(tmp_path: Path) -> None:

@@ -6,11 +6,11 @@ from ipaddress import ip_address
 import pytest
 
 from hamgr.config.load import IdentityError, NoMatchingNodeError, host_names, identify_node, parse
-from hamgr.config.schema import Document
+from hamgr.config.schema import Config
 from tests.unit.config.files import GOOD
 
 
-def document(text: str = GOOD) -> Document:
+def document(text: str = GOOD) -> Config:
     found = parse(text).document
     assert found is not None
     return found

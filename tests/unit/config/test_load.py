@@ -10,14 +10,14 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from hamgr.config.load import ParseResult, cluster_spec, digest, load, parse, read, to_tables
-from hamgr.config.schema import Document
+from hamgr.config.schema import Config
 from hamgr.model.types import MILLISECOND, SECOND
 from hamgr.options.issues import ConfigError
 from hamgr.options.values import Command, Server, TimeSpan
 from tests.unit.config.files import GOOD, changed
 
 
-def document(*changes: tuple[str, str], text: str = "") -> Document:
+def document(*changes: tuple[str, str], text: str = "") -> Config:
     reading = parse(text or changed(*changes))
     assert reading.document is not None, reading.errors
     return reading.document
@@ -198,7 +198,7 @@ def test_output_with_defaults_parses_to_an_equivalent_configuration() -> None:
     assert shown["heartbeat"] == {
         "interval": "100ms",
         "lease": "280ms",
-        "detection": "350ms",
+        "failure_timeout": "350ms",
         "port": 7410,
     }
 
@@ -210,7 +210,7 @@ def test_load_returns_the_configuration_or_raises_all_errors(tmp_path: Path) -> 
     file.write_text(changed(("witness = true", "witness = 1"), ("[address]", "[adress]")))
     with pytest.raises(ConfigError) as caught:
         load(file)
-    assert [fault.key for fault in caught.value.errors] == ["adress", "node.n3.witness"]
+    assert [error.key for error in caught.value.errors] == ["adress", "node.n3.witness"]
     assert str(caught.value).splitlines()[0] == (
         f'{file}:9: adress: unknown key; did you mean "address"?'
     )
@@ -237,13 +237,13 @@ def test_missing_or_binary_file_is_an_error(tmp_path: Path) -> None:
     ids=["number", "lists", "tables", "name"],
 )
 def test_input_that_exceeds_parser_limits_is_an_error(text: str, fragment: str) -> None:
-    assert any(fragment in fault.text for fault in parse(f"{GOOD}\n{text}\n").errors)
+    assert any(fragment in error.text for error in parse(f"{GOOD}\n{text}\n").errors)
 
 
 def only(reading: ParseResult) -> tuple[int | None, str]:
-    (fault,) = reading.errors
+    (error,) = reading.errors
     assert reading.document is None
-    return fault.line, fault.text
+    return error.line, error.text
 
 
 @given(

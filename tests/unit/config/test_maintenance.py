@@ -4,13 +4,13 @@ import pytest
 
 from hamgr.config.diff import groups_exempt_from_cleanup, missing_maintenance_items
 from hamgr.config.load import parse
-from hamgr.config.schema import Document
+from hamgr.config.schema import Config
 from tests.unit.config.files import GOOD, changed
 
 VIP, OTHER = "10.0.0.100", "10.0.0.101"
 
 
-def document(text: str = GOOD) -> Document:
+def document(text: str = GOOD) -> Config:
     found = parse(text).document
     assert found is not None
     return found
@@ -42,9 +42,9 @@ def document(text: str = GOOD) -> Document:
 def test_missing_maintenance_items_are_reported(
     kept: dict[str, tuple[str, ...]], there: set[str], lacks: dict[str, str]
 ) -> None:
-    faults = missing_maintenance_items(document(), kept, there)
-    assert {fault.key for fault in faults} == lacks.keys()
-    assert all(lacks[fault.key] in fault.text for fault in faults)
+    errors = missing_maintenance_items(document(), kept, there)
+    assert {error.key for error in errors} == lacks.keys()
+    assert all(lacks[error.key] in error.text for error in errors)
 
 
 def test_group_in_maintenance_is_exempt_from_cleanup_even_if_renamed() -> None:

@@ -21,7 +21,7 @@ def test_a_thousand_groups_fit_into_one_plan() -> None:
 
 def test_oversized_plan_is_refused_with_a_group_count_that_fits() -> None:
     found = parse(changed() + groups(2999)).errors
-    assert [fault.key for fault in found] == ["group"]
+    assert [error.key for error in found] == ["group"]
     assert "3000" in found[0].text
     fit = int(found[0].text.partition("; use ")[2].split()[0])
     assert 1000 < fit < 3000

@@ -86,8 +86,8 @@ def test_every_table_of_the_schema_has_a_place() -> None:
         and issubclass(each, Struct)
         and each.__module__ == schema.__name__
     }
-    assert tables == {*PLACES.values(), schema.Document}
-    assert set(get_type_hints(schema.Document)) == set(re.findall(r"## `\[+(\w+)", REFERENCE))
+    assert tables == {*PLACES.values(), schema.Config}
+    assert set(get_type_hints(schema.Config)) == set(re.findall(r"## `\[+(\w+)", REFERENCE))
 
 
 def test_sample_passes_without_a_warning() -> None:
@@ -110,6 +110,6 @@ def test_the_transcript_in_the_reference_is_what_check_prints() -> None:
         'interval = "100ms"\n', 'interval = "100ms"\nfailure_timeout = "250ms"\n'
     )
     text = text.replace('addresses = ["10.0.0.13"', 'adresses = ["10.0.0.13"')
-    found = [fault.located("/etc/hamgr/hamgr.toml") for fault in parse(text).errors]
+    found = [error.located("/etc/hamgr/hamgr.toml") for error in parse(text).errors]
     assert len(found) == 2
     assert "\n".join(found) in REFERENCE

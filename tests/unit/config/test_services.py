@@ -4,7 +4,7 @@ import pytest
 
 from hamgr.config.load import parse
 from hamgr.drivers.ocf.agent import instance_name
-from tests.unit.config.files import GOOD, changed, faults, reading
+from tests.unit.config.files import GOOD, changed, errors, reading
 
 NODES = 'nodes = ["n1", "n2"]'
 PROMOTE = 'promote = "/usr/local/lib/crm/promote"'
@@ -172,10 +172,10 @@ POLICY = [
 def test_error_has_location_and_remedy(
     old: str, new: str, line: int, key: str, fragment: str
 ) -> None:
-    found = faults((old, new))
-    matching = [fault for fault in found if fault[:2] == (line, key) and fragment in fault[2]]
+    found = errors((old, new))
+    matching = [error for error in found if error[:2] == (line, key) and fragment in error[2]]
     assert matching, f"not among {found}"
-    assert len({fault[1] for fault in found}) == 1
+    assert len({error[1] for error in found}) == 1
     assert reading((old, new)).document is None
 
 
@@ -187,7 +187,7 @@ def test_constraints_on_unknown_groups_are_reported_with_other_errors() -> None:
             'nodes = ["n1", "n9"]\nstickiness = []\nanti_colocate_with = ["crmm"]\ncolocate_with = ["crm"]',
         )
     )
-    found = {fault.key: fault.text for fault in parse(wrong).errors}
+    found = {error.key: error.text for error in parse(wrong).errors}
     assert found["group.crm.anti_colocate_with"] == "crmm is not configured"
     assert found["group.crm.colocate_with"] == "names the group itself"
     assert {"group.crm.nodes[1]", "group.crm.stickiness"} <= {*found}
@@ -196,9 +196,9 @@ def test_constraints_on_unknown_groups_are_reported_with_other_errors() -> None:
 def test_a_unit_belongs_to_one_group_of_a_node() -> None:
     unit = '\n[[group.{}.service]]\nname = "web"\ndriver = "systemd"\nunit = "nginx.service"\n'
     two = GOOD + unit.format("crm") + '\n[group.two]\nnodes = ["n2"]\n' + unit.format("two")
-    (fault,) = parse(two).errors
-    assert fault.key == "group.two.service[0].unit"
-    assert "nginx.service is web of group crm already" in fault.text
+    (error,) = parse(two).errors
+    assert error.key == "group.two.service[0].unit"
+    assert "nginx.service is web of group crm already" in error.text
     apart = changed((NODES, 'nodes = ["n1"]')) + two.removeprefix(GOOD)
     assert not parse(apart).errors, "no node has both"
 
@@ -229,7 +229,7 @@ vips = ["10.0.0.102/24"]
     ).document
     assert document is not None
     group = document.group["crm"]
-    assert [(near.group, near.score < 1_000_000) for near in group.beside] == [
+    assert [(near.group, near.score < 1_000_000) for near in group.colocate_with] == [
         ("web", False),
         ("db", True),
     ]
@@ -249,7 +249,7 @@ agent = "ocf:heartbeat:Dummy"
 
 def test_services_with_the_same_ocf_instance_name_are_an_error() -> None:
     def faulty(first: str, second: str) -> list[tuple[int | None, str, str]]:
-        return faults(
+        return errors(
             (
                 MONITOR,
                 MONITOR
@@ -259,6 +259,6 @@ def test_services_with_the_same_ocf_instance_name_are_an_error() -> None:
         )
 
     assert faulty("b-c", "d") == []
-    (fault,) = faulty("b-c", "c")
-    assert fault[1] == "group.a-b.service[0].name"
-    assert f"{instance_name('a-b', 'c')} to resource agents" in fault[2]
+    (error,) = faulty("b-c", "c")
+    assert error[1] == "group.a-b.service[0].name"
+    assert f"{instance_name('a-b', 'c')} to resource agents" in error[2]

@@ -25,9 +25,9 @@ def test_signature_of_either_key_is_accepted() -> None:
         {"revision": 3},
         {"digest": "e"},
         {"applied_by": "root@n2"},
-        {"seal": ""},
-        {"seal": "ü"},
-        {"seal": CONFIG.seal[:-1]},
+        {"signature": ""},
+        {"signature": "ü"},
+        {"signature": CONFIG.signature[:-1]},
     ],
     ids=str,
 )

@@ -4,7 +4,7 @@ import pytest
 
 from hamgr.config.load import parse
 from hamgr.options.values import TimeSpan
-from tests.unit.config.files import GOOD, changed, faults, reading, warnings
+from tests.unit.config.files import GOOD, changed, errors, reading, warnings
 
 INTERVAL = 'interval = "100ms"'
 STOP_WITHIN = 'stop_within = "0s"'
@@ -21,7 +21,7 @@ NAME = 'name = "crm"'
 
 
 def test_base_file_is_valid() -> None:
-    assert (faults(), warnings()) == ([], [])
+    assert (errors(), warnings()) == ([], [])
 
 
 FORM = [
@@ -267,8 +267,8 @@ GROUP = [
 def test_error_has_location_and_remedy(
     old: str, new: str, line: int, key: str, fragment: str
 ) -> None:
-    found = faults((old, new))
-    matching = [fault for fault in found if fault[:2] == (line, key) and fragment in fault[2]]
+    found = errors((old, new))
+    matching = [error for error in found if error[:2] == (line, key) and fragment in error[2]]
     assert matching, f"not among {found}"
     assert reading((old, new)).document is None
 
@@ -277,8 +277,8 @@ def test_error_has_location_and_remedy(
     ("old", "new", "key"),
     [(case[0], case[1], case[3]) for case in [*SERVER, *NAMES, *TIMES, *NODE, *GROUP]],
 )
-def test_one_mistake_gives_one_error(old: str, new: str, key: str) -> None:
-    assert [fault[1] for fault in faults((old, new))] == [key]
+def test_each_invalid_value_gives_one_error(old: str, new: str, key: str) -> None:
+    assert [error[1] for error in errors((old, new))] == [key]
 
 
 def test_ring_may_use_loopback_for_all_nodes() -> None:
@@ -341,7 +341,7 @@ WARNINGS = [
 @pytest.mark.parametrize(("old", "new", "line", "key", "fragment"), WARNINGS)
 def test_warning(old: str, new: str, line: int, key: str, fragment: str) -> None:
     found = warnings((old, new))
-    assert [fault[:2] for fault in found] == [(line, key)]
+    assert [error[:2] for error in found] == [(line, key)]
     assert fragment in found[0][2]
     assert reading((old, new)).document is not None, "a warning does not fail"
 
@@ -364,14 +364,14 @@ def test_stop_within_warning_is_omitted_if_set_or_unnecessary(
 def test_all_addresses_of_point_to_point_subnets_are_valid_vips() -> None:
     for vip in ("10.0.0.100/32", "10.0.0.100/31", "2001:db8::/127", "2001:db8::/128"):
         entry = f'vips = [{{ address = "{vip}", interface = "eth0" }}]'
-        assert faults((VIPS, entry)) == [], vip
+        assert errors((VIPS, entry)) == [], vip
 
 
 def test_a_group_without_anything_to_move_is_refused() -> None:
     bare = without_services(changed((VIPS, "")))
-    (fault,) = parse(bare).errors
-    assert (fault.line, fault.key) == (20, "group.crm")
-    assert "nothing to move" in fault.text
+    (error,) = parse(bare).errors
+    assert (error.line, error.key) == (20, "group.crm")
+    assert "nothing to move" in error.text
 
 
 def test_no_group_is_a_warning() -> None:
@@ -387,12 +387,12 @@ def test_at_most_seven_voters_are_allowed() -> None:
             for at in range(count)
         )
 
-    (fault,) = parse(changed((N3, N3 + "\n" + nodes(5, 0)))).errors
-    assert fault.key == "node"
-    assert "8 voters" in fault.text
-    assert "set voter = false on 1 or more" in fault.text
+    (error,) = parse(changed((N3, N3 + "\n" + nodes(5, 0)))).errors
+    assert error.key == "node"
+    assert "8 voters" in error.text
+    assert "set voter = false on 1 or more" in error.text
     assert parse(changed((N3, N3 + "\n" + nodes(12, 8)))).errors == ()
-    (fault,) = [
+    (error,) = [
         each
         for each in parse(
             changed(
@@ -402,7 +402,7 @@ def test_at_most_seven_voters_are_allowed() -> None:
             )
         ).errors
     ]
-    assert "no node votes" in fault.text
+    assert "no node votes" in error.text
 
 
 def test_nodes_whose_names_fill_a_heartbeat_are_refused() -> None:
@@ -414,27 +414,27 @@ def test_nodes_whose_names_fill_a_heartbeat_are_refused() -> None:
         )
 
     assert parse(changed((N3, N3 + "\n" + nodes(12, 20)))).errors == ()
-    (fault,) = parse(changed((N3, N3 + "\n" + nodes(24, 32)))).errors
-    assert fault.key == "node"
-    assert "27 nodes do not fit into one heartbeat; use shorter names" in fault.text
+    (error,) = parse(changed((N3, N3 + "\n" + nodes(24, 32)))).errors
+    assert error.key == "node"
+    assert "27 nodes do not fit into one heartbeat; use shorter names" in error.text
 
 
 def test_two_groups_cannot_have_one_vip() -> None:
     second = '\n[group.b]\nnodes = ["n1", "n2"]\nvips = ["10.0.0.100/24"]\n'
-    (fault,) = parse(GOOD + second).errors
-    assert fault.key == "group.crm.vips[0]"
-    assert "a VIP of group b already" in fault.text
+    (error,) = parse(GOOD + second).errors
+    assert error.key == "group.crm.vips[0]"
+    assert "a VIP of group b already" in error.text
 
 
 def test_all_errors_are_reported_in_file_order() -> None:
     cases = [SERVER[0], TIMES[2], NODE[4], GROUP[0]]
-    found = faults(*((case[0], case[1]) for case in cases))
-    assert [fault[1] for fault in found] == [case[3] for case in cases]
+    found = errors(*((case[0], case[1]) for case in cases))
+    assert [error[1] for error in found] == [case[3] for case in cases]
 
 
 def test_empty_file_reports_the_required_keys() -> None:
     found = parse("").errors
-    assert [(fault.line, fault.key) for fault in found] == [
+    assert [(error.line, error.key) for error in found] == [
         (None, "cluster.name"),
         (None, "cluster.zookeeper"),
         (None, "cluster.key_file"),
@@ -443,8 +443,8 @@ def test_empty_file_reports_the_required_keys() -> None:
 
 
 def test_misspelled_key_is_checked_as_the_suggested_key() -> None:
-    found = faults(("witness = true", "witnes = true"), (NODES, 'nodes = ["n1", "n3"]'))
-    assert [fault[1] for fault in found] == ["node.n3.witnes", "group.crm.nodes[1]"]
+    found = errors(("witness = true", "witnes = true"), (NODES, 'nodes = ["n1", "n3"]'))
+    assert [error[1] for error in found] == ["node.n3.witnes", "group.crm.nodes[1]"]
 
 
 PLACES = [
@@ -532,7 +532,7 @@ def test_rejected_list_item_does_not_affect_later_items(
     old: str, new: str, expected: list[tuple[int, str]]
 ) -> None:
     text = changed((old, new)) if old != STOP_WITHIN else without_services(changed((old, new)))
-    found = [(fault.line, fault.key) for fault in parse(text).errors]
+    found = [(error.line, error.key) for error in parse(text).errors]
     assert sorted(found) == sorted(expected)
 
 
@@ -561,7 +561,7 @@ def test_rejected_list_item_does_not_affect_later_items(
 def test_error_is_reported_if_its_own_inputs_are_valid(
     changes: tuple[str, str], keys: list[str]
 ) -> None:
-    assert [fault[1] for fault in faults(changes)] == keys
+    assert [error[1] for error in errors(changes)] == keys
 
 
 @pytest.mark.parametrize(
@@ -576,7 +576,7 @@ def test_error_is_reported_if_its_own_inputs_are_valid(
     ],
 )
 def test_suggested_table_syntax_is_valid_toml(old: str, new: str, remedy: str) -> None:
-    assert remedy in " ".join(fault[2] for fault in faults((old, new)))
+    assert remedy in " ".join(error[2] for error in errors((old, new)))
 
 
 @pytest.mark.parametrize(
@@ -591,16 +591,16 @@ def test_suggested_table_syntax_is_valid_toml(old: str, new: str, remedy: str) -
     ],
 )
 def test_single_value_gets_a_suggested_list(value: str, remedy: str) -> None:
-    ((_, key, text),) = faults((SERVERS, f"zookeeper = {value}"))
+    ((_, key, text),) = errors((SERVERS, f"zookeeper = {value}"))
     assert key == "cluster.zookeeper" and text.endswith(remedy)
 
 
 def test_placement_errors_are_reported_with_other_errors() -> None:
-    found = faults(
+    found = errors(
         (SERVERS, "zookeeper = 1"),
         (NODES, NODES + '\nfailback = "5m"\ncolocate_with = ["db"]\nfencing = "no"'),
     )
-    assert {fault[1] for fault in found} == {
+    assert {error[1] for error in found} == {
         "cluster.zookeeper",
         "group.crm.failback",
         "group.crm.colocate_with",
@@ -620,5 +620,5 @@ def test_placement_errors_are_reported_with_other_errors() -> None:
     ],
 )
 def test_checks_that_depend_on_an_invalid_value_are_skipped(changes: tuple[str, str]) -> None:
-    assert len(faults(changes)) == 1
+    assert len(errors(changes)) == 1
     assert warnings(changes) == []

@@ -6,7 +6,7 @@ import pytest
 
 from hamgr.adapters.fence import Catalogue
 from hamgr.config.load import parse
-from hamgr.config.schema import Document
+from hamgr.config.schema import Config
 from hamgr.doctor.collect.fencing import fence_devices
 from hamgr.doctor.facts import FenceDevice
 from hamgr.options import secrets
@@ -32,7 +32,7 @@ esac
 """
 
 
-def document(*devices: str) -> Document:
+def document(*devices: str) -> Config:
     found = parse(GOOD + "".join(devices)).document
     assert found is not None
     return found

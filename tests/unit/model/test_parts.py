@@ -171,7 +171,7 @@ def test_rule_9_an_accusation_counts_only_while_fresh() -> None:
 def test_times_that_follow_from_an_interval_are_safe(interval_ms: int) -> None:
     times = timing_for_interval(interval_ms * MILLISECOND)
     assert times.failure_timeout >= min_failure_timeout(times.lease)
-    assert [name for name, _ in timing_violations(times) if name != "claim"] == []
+    assert [name for name, _ in timing_violations(times) if name != "lease_ttl"] == []
 
 
 def test_each_inequality_is_explained() -> None:
@@ -179,11 +179,11 @@ def test_each_inequality_is_explained() -> None:
     assert {name for name, _ in timing_violations(wrong)} == {
         "interval",
         "lease",
-        "detection",
-        "claim",
+        "failure_timeout",
+        "lease_ttl",
     }
     ((name, sentence),) = timing_violations(Timing(failure_timeout=300 * MILLISECOND))
-    assert name == "detection"
+    assert name == "failure_timeout"
     assert "1.2 x lease + 10ms" in sentence
 
 

@@ -1,4 +1,4 @@
-"""Lines: where a key stands, and where a syntax error is."""
+"""Line numbers of keys and of syntax errors."""
 
 import pytest
 
@@ -64,7 +64,7 @@ def test_every_key_has_its_line(path: tuple[str | int, ...], line: int) -> None:
     assert key_lines(TEXT)[path] == line
 
 
-def test_what_only_looks_like_a_key_has_none() -> None:
+def test_text_inside_a_string_is_not_a_key() -> None:
     assert ("not",) not in key_lines(TEXT)
     assert ("t", "key") not in key_lines(TEXT)
 
@@ -74,22 +74,22 @@ def test_lines_are_the_same_with_windows_line_ends() -> None:
 
 
 @pytest.mark.parametrize(
-    ("text", "line", "words"),
+    ("text", "line", "fragment"),
     [
-        ("[a]\nb = c\n", 2, "write text in quotes"),
-        ("[a]\nb = 1\nb = 2\n", 3, "this key is given twice"),
-        ("[a]\nb = 1\n[a]\n", 3, "this table is given twice"),
+        ("[a]\nb = c\n", 2, "in quotes"),
+        ("[a]\nb = 1\nb = 2\n", 3, "twice"),
+        ("[a]\nb = 1\n[a]\n", 3, "twice"),
         ("[a]\nb\n", 2, "key = value"),
         ("[a]\nb = 1\n\nc = [1, 2\n", 4, "] is missing"),
         ("[a]\n# c\nb = '''x\n\ny\n", 3, "closing quote is missing"),
         ('[a]\nb = "x\nc = 1\n', 2, "closing quote is missing"),
-        ("[a]\nb = 1 c = 2\n", 2, "one key a line"),
+        ("[a]\nb = 1 c = 2\n", 2, "one key per line"),
         ("[a\nb = 1\n", 1, "not valid TOML"),
     ],
 )
-def test_syntax_errors_have_line_and_remedy(text: str, line: int, words: str) -> None:
+def test_syntax_errors_have_line_and_remedy(text: str, line: int, fragment: str) -> None:
     reading = parse(text)
-    (fault,) = reading.errors
+    (error,) = reading.errors
     assert reading.document is None
-    assert (fault.line, fault.key) == (line, "")
-    assert words in fault.text
+    assert (error.line, error.key) == (line, "")
+    assert fragment in error.text
