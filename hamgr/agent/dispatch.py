@@ -30,7 +30,6 @@ from hamgr.model.effects import (
     Write,
 )
 from hamgr.model.events import DeadlineSet, Event, MaintenanceSaved, ServiceAnswered, WriteAnswered
-from hamgr.model.reasons import Code
 from hamgr.ports import (
     Addresses,
     Coordinator,
@@ -44,37 +43,6 @@ from hamgr.ports import (
 )
 
 logger = logging.getLogger("hamgr.engine")
-
-_ALARMING = frozenset(
-    {
-        Code.LEASE_EXPIRED,
-        Code.NEW_INCARNATION,
-        Code.SUSPECTED,
-        Code.LOOP_LATE,
-        Code.ZOOKEEPER_DOWN,
-        Code.ZOOKEEPER_DATA_UNUSABLE,
-        Code.SERVICE_FAILED,
-        Code.ADDRESS_CONFLICT,
-        Code.ADDRESS_RESTORED,
-        Code.INELIGIBLE,
-        Code.STEPPING_DOWN,
-        Code.WAITING_FOR_FENCING,
-        Code.WAITING_FOR_STOP,
-        Code.REFUTING,
-    }
-)
-_FAILED = frozenset(
-    {
-        Code.STOP_RETRIED,
-        Code.STOP_FAILED,
-        Code.START_FAILED,
-        Code.FENCE_FAILED,
-        Code.FENCE_LIMIT_REACHED,
-        Code.FENCE_NO_DEVICE,
-        Code.POWER_ON_FAILED,
-        Code.PLANNING_FAILED,
-    }
-)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -229,23 +197,16 @@ class Dispatcher:
 
 def report(effect: Log) -> None:
     """Log one line, with its facts as fields for a structured journal."""
-    level = (
-        logging.ERROR
-        if effect.reason in _FAILED
-        else logging.WARNING
-        if effect.reason in _ALARMING
-        else logging.INFO
-    )
     subject = ": ".join(name for name in (effect.group, effect.node) if name)
-    sentence = effect.reason.sentence(effect.facts)
+    sentence = str(effect.reason)
     logger.log(
-        level,
+        effect.reason.code.severity.value,
         "%s",
         f"{subject}: {sentence}" if subject else sentence,
         extra={
             "reason": effect.reason.name,
             "group": effect.group,
             "node": effect.node,
-            "facts": effect.facts,
+            "facts": effect.reason.facts,
         },
     )

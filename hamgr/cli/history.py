@@ -8,10 +8,11 @@ from typing import Any
 
 import click
 import msgspec
+from msgspec import convert
 
 from hamgr.cli.layout import printable
 from hamgr.cli.options import config_option
-from hamgr.model.reasons import Code
+from hamgr.model.reasons import Reason
 
 SCHEMA = 1
 STATE_DIR = Path("/var/lib/hamgr")
@@ -111,19 +112,17 @@ def _local(state_dir: Path, everything: bool) -> Iterator[dict[str, Any]]:
             continue
         for name, effect in entry.effects:
             if name == "Log":
-                yield {**when, "text": _sentence(effect), **effect}
+                yield {**when, **_log_entry(effect)}
     if not found:
         raise LookupError(f"no agent has recorded anything in {state_dir}")
 
 
-def _sentence(report: dict[str, Any]) -> str:
-    """Return a report in words; its reason is recorded as the sentence, facts left open."""
+def _log_entry(report: dict[str, Any]) -> dict[str, Any]:
+    """Return the text, reason code and fields of a recorded log effect."""
     subject = ": ".join(part for part in (report["group"], report["node"]) if part)
-    try:
-        words = Code(report["reason"]).sentence(report["facts"])
-    except ValueError:
-        words = f"{report['reason']} {report['facts']}"  # worded so by another version
-    return f"{subject}: {words}" if subject else words
+    reason = convert(report["reason"], Reason)
+    text = f"{subject}: {reason}" if subject else str(reason)
+    return {"text": text, **report, "reason": reason.name, "facts": reason.facts}
 
 
 def _time(seconds: float) -> str:

@@ -13,6 +13,7 @@ from hamgr.config.schema import Config
 from hamgr.config.specs import server_nodes
 from hamgr.control import AgentStatus
 from hamgr.engine.inspect import Snapshot
+from hamgr.model.reasons import text
 from hamgr.model.records import ConfigRecord, MemberRecord, Plan
 from hamgr.model.spec import ClusterSpec
 from hamgr.model.timing import timing_violations
@@ -155,7 +156,7 @@ def _unfit(status: AgentStatus, snapshot: Snapshot) -> Iterator[Unfit]:
             yield Unfit(
                 group=group.name,
                 node=status.node,
-                reason=group.ineligible_reason,
+                reason=text(group.ineligible_reason),
                 failed=group.failed_lately,
             )
     for peer in snapshot.peers:
@@ -166,7 +167,7 @@ def _unfit(status: AgentStatus, snapshot: Snapshot) -> Iterator[Unfit]:
                     group=word.group,
                     node=peer.node,
                     failed=word.failed,
-                    reason=word.reason or "it reports that it is not eligible",
+                    reason=text(word.reason) or "it reports that it is not eligible",
                 )
 
 

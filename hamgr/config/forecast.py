@@ -180,7 +180,7 @@ def _attribute_violations(
         for node in group.nodes
         if node in attributes
     }
-    return {node: reason for node, reason in found.items() if reason}
+    return {node: str(reason) for node, reason in found.items() if reason}
 
 
 def _unmet_suffix(violations: Mapping[NodeName, str]) -> str:

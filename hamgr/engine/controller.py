@@ -19,7 +19,6 @@ from hamgr.engine.eligibility import (
     start_wait_reason,
 )
 from hamgr.engine.fencing import (
-    NOT_FENCED,
     FenceIntents,
     Fencing,
     UncleanGrants,
@@ -27,7 +26,6 @@ from hamgr.engine.fencing import (
     request_for_stop_failures,
 )
 from hamgr.engine.grants import (
-    HANDS_OVER,
     MAX_STEP_DOWNS,
     ManagedGroup,
     abandon_unusable_grants,
@@ -42,7 +40,7 @@ from hamgr.engine.lease import LeaseManager
 from hamgr.engine.view import ClusterView, is_stop_failed
 from hamgr.model import events as ev
 from hamgr.model.effects import Effect, Log, NotifyReplicas
-from hamgr.model.reasons import Code
+from hamgr.model.reasons import Code, Reason
 from hamgr.model.records import UNPLANNED, GroupPlan
 from hamgr.model.spec import GroupSpec
 from hamgr.model.types import (
@@ -174,7 +172,7 @@ class GroupController:
             if failed and not failed.intersection([one.name for one in spec.services]):
                 # What failed here has gone.
                 rights.backoff_until, rights.failed_epochs, rights.step_downs = 0, set(), []
-                rights.local.failure_reason = ""
+                rights.local.failure_reason = None
             rights.local.configure(spec, now)
             rights.dependency_depth = self._dependency_depth(name)
         self._changed = self.is_config_checked = True
@@ -217,19 +215,20 @@ class GroupController:
             case ev.ConditionChanged():
                 return self._condition_changed(rights, event)
             case ev.AddressesDisturbed():
-                reason = Code.ADDRESS_CONFLICT if event.what == "rival" else Code.ADDRESS_RESTORED
-                return [self._report(rights, reason, reason=event.detail)]
+                code = Code.ADDRESS_CONFLICT if event.what == "rival" else Code.ADDRESS_RESTORED
+                return [self._report(rights, code(detail=event.detail))]
             case ev.MaintenanceSaved():
                 self._changed = True
                 return grants.on_maintenance_saved(rights, event)
 
     def _condition_changed(self, rights: ManagedGroup, event: ev.ConditionChanged) -> list[Effect]:
-        reason = "" if event.ok else event.reason or "its conditions fail"
+        reason = None
+        if not event.ok:
+            reason = Code.TEXT(detail=event.reason) if event.reason else Code.CONDITION()
         if reason == rights.condition_failure:
             return []
         rights.condition_failure, self._changed = reason, True
-        code = Code.INELIGIBLE if reason else Code.ELIGIBLE
-        return [self._report(rights, code, reason=reason)]
+        return [self._report(rights, Code.INELIGIBLE(cause=reason) if reason else Code.ELIGIBLE())]
 
     def act(self, now: Instant, stopping: bool) -> list[Effect]:
         """Start what may run, stop what must not, say what is done."""
@@ -275,7 +274,7 @@ class GroupController:
             )
         return [*effects, *self._fence(now, stuck), *self._clear_failures(now)]
 
-    def _fence_failure(self, rights: ManagedGroup, plan: GroupPlan) -> str:
+    def _fence_failure(self, rights: ManagedGroup, plan: GroupPlan) -> Reason | None:
         """Say which node we fail to cut off, so that a group stays down, or nothing."""
         left = plan.unclean if plan.holder is None else ()
         for grant in (plan.holder, *plan.revoked, *left):
@@ -287,8 +286,8 @@ class GroupController:
                     and (grant in left or is_stop_failed(grant, rights.name, self._view))
                 )
             ):
-                return self.fencing.with_obstacle(f"{grant.node} {NOT_FENCED}")
-        return ""
+                return self.fencing.with_obstacle(Code.UNFENCED(node=grant.node))
+        return None
 
     def _fence(self, now: Instant, stuck: bool) -> list[Effect]:
         """Cut off who has to be, as long as our lease says that we can judge that (rule 13)."""
@@ -368,7 +367,7 @@ class GroupController:
         reason, planned = self._stop_reason(rights, plan, now, stopping)
         if planned and self._has_stopping_dependent(rights.name, now, stopping):
             return []
-        release = "" if reason or plan is None else self._step_down_reason(rights, plan, now)
+        release = None if reason or plan is None else self._step_down_reason(rights, plan, now)
         if not reason and not release:
             return []
         rights.abandon(local.epoch)
@@ -379,20 +378,20 @@ class GroupController:
             rights.start_backoff(
                 release, now, is_tied=self._view.spec.has_mandatory_constraint(rights.name)
             )
-            effects.append(self._report(rights, Code.STEPPING_DOWN, reason=release))
+            effects.append(self._report(rights, Code.STEPPING_DOWN(cause=release)))
         return effects
 
     def _stop_reason(
         self, rights: ManagedGroup, plan: GroupPlan | None, now: Instant, stopping: bool
-    ) -> tuple[str, bool]:
+    ) -> tuple[Reason | None, bool]:
         """Say why an active group must stop, or nothing; and whether somebody wants it so."""
         reason = stop_reason(rights, plan, self._view, self._lease_manager, now)
         if rights.abandoned >= rights.local.epoch and not reason:
             # Given up already: a restart that was under way becomes a stop.
-            return "its right is given up", False
+            return Code.GRANT_ABANDONED(), False
         if not reason and stopping and not rights.maintenance_epoch:
-            return "the agent stops", True
-        return reason, reason == HANDS_OVER
+            return Code.SHUTTING_DOWN(), True
+        return reason, reason is not None and reason.code is Code.HANDOVER
 
     def _has_stopping_dependent(self, name: GroupName, now: Instant, stopping: bool) -> bool:
         """Tell whether a group that requires this one is active here, and has yet to stop as well:
@@ -405,7 +404,9 @@ class GroupController:
             for one in others
         )
 
-    def _step_down_reason(self, rights: ManagedGroup, plan: GroupPlan, now: Instant) -> str:
+    def _step_down_reason(
+        self, rights: ManagedGroup, plan: GroupPlan, now: Instant
+    ) -> Reason | None:
         """Say why the holder releases of its own accord, or nothing (rule 12).
 
         Who must be with another group leaves after it; else the leader moves both. And for one that
@@ -418,7 +419,7 @@ class GroupController:
         )
         reason = along or rights.step_down_reason()
         if not reason or rights.maintenance_epoch:
-            return ""
+            return None
         if (along or not spec.is_dependent(rights.local.spec)) and (
             may_step_down(rights, plan, view, now)
         ):
@@ -428,14 +429,14 @@ class GroupController:
             rights.start_backoff(
                 reason, now, is_tied=is_tied
             )  # there is no heir: the leader moves it
-        return ""
+        return None
 
     def _start_if_granted(
         self, rights: ManagedGroup, plan: GroupPlan, now: Instant
     ) -> list[Effect]:
         granted = find_activation(rights, plan, self._view, self._lease_manager, now)
         if granted is None:
-            rights.wait_reason = rights.stop_wait = ""
+            rights.wait_reason = rights.stop_wait = None
             if plan.successor is None or plan.successor not in own_grants(self._view, plan):
                 rights.unclean = UncleanGrants()
             return []
@@ -469,13 +470,13 @@ class GroupController:
         reason = rights.start_refusal(last) or start_wait_reason(spec, self.groups, self._view, now)
         before, rights.wait_reason = rights.wait_reason, reason
         return (
-            [self._report(rights, Code.START_DELAYED, reason=reason)]
+            [self._report(rights, Code.START_DELAYED(cause=reason))]
             if reason != before and reason
             else []
         )
 
-    def _report(self, rights: ManagedGroup, reason: Code, /, **facts: str | int) -> Log:
-        return Log(reason=reason, group=rights.name, node=self._view.node, facts=facts)
+    def _report(self, rights: ManagedGroup, reason: Reason) -> Log:
+        return Log(reason=reason, group=rights.name, node=self._view.node)
 
 
 def replica_notifications(

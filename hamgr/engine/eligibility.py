@@ -20,7 +20,7 @@ from hamgr.engine.grants import BACKOFF_BASE, STEP_DOWN_WINDOW, ManagedGroup, ma
 from hamgr.engine.group import LocalGroup
 from hamgr.engine.service import LocalService
 from hamgr.engine.view import ClusterView
-from hamgr.model.heartbeat import STRAY
+from hamgr.model.reasons import Code, Reason
 from hamgr.model.records import UNPLANNED
 from hamgr.model.spec import FORBIDDEN, MANDATORY, ClusterSpec, GroupSpec
 from hamgr.model.types import (
@@ -37,7 +37,9 @@ from hamgr.model.types import (
 Groups = Mapping[GroupName, ManagedGroup]
 
 
-def start_wait_reason(spec: GroupSpec, groups: Groups, view: ClusterView, now: Instant) -> str:
+def start_wait_reason(
+    spec: GroupSpec, groups: Groups, view: ClusterView, now: Instant
+) -> Reason | None:
     """Say which group keeps another from starting here, or nothing.
 
     `requires`, and `with` one that runs everywhere: those first, as Pacemaker's mandatory ordering
@@ -45,21 +47,21 @@ def start_wait_reason(spec: GroupSpec, groups: Groups, view: ClusterView, now: I
     """
     for foe in view.spec.anti_colocated.get(spec.name, ()):
         if foe in groups and _may_run_here(groups[foe]):
-            return f"{foe} is active here, and must be apart from it"
+            return Code.ANTI_COLOCATED(group=foe)
     for name in spec.start_after:
         if not is_up(name, groups, view, now):
-            return f"{name} is not active"
+            return Code.NOT_ACTIVE(group=name)
     for one in view.spec.colocation_targets(spec):
         if (one.clone or one.name in spec.start_after) and not (
             one.name in groups and groups[one.name].is_up()
         ):
-            return f"{one.name} is not active on {view.node}"
-    return ""
+            return Code.NOT_ACTIVE_ON(group=one.name, node=view.node)
+    return None
 
 
 def colocation_step_down_reason(
     rights: ManagedGroup, groups: Groups, view: ClusterView, now: Instant
-) -> str:
+) -> Reason | None:
     """Say with which group a healthy one leaves this node, or nothing: after one that it must be
     with, and, if no leader can tell us to, for one that must be with it, or without one that runs
     everywhere but not here (rule 12). They have one heir."""
@@ -75,7 +77,7 @@ def colocation_step_down_reason(
         and not file.is_dependent(spec)
         and (lacks := _missing_clone(spec, groups, file, now))
     ):
-        return f"{lacks}, which it must be with, is down here"
+        return Code.CLONE_DOWN(group=lacks)
     for name in file.colocated(spec):
         one, plan = groups.get(name), planned.get(name, UNPLANNED)
         heirs = [grant and grant.node for grant in (successor, plan.successor)]
@@ -88,14 +90,14 @@ def colocation_step_down_reason(
             continue
         if name not in file.dependents.get(rights.name, ()):
             if one.abandoned >= plan.holder.epoch:
-                return f"{name}, which it must be with, has left"
+                return Code.COLOCATED_LEFT(group=name)
         elif not is_led and (
             one.local.spec.priority >= spec.priority
             and may_step_down(one, plan, view, now)
             and (one.step_down_reason() or _missing_clone(one.local.spec, groups, file, now))
         ):
-            return f"{name}, which must be with it, has to leave"
-    return ""
+            return Code.DEPENDENT_LEAVING(group=name)
+    return None
 
 
 def _missing_clone(spec: GroupSpec, groups: Groups, file: ClusterSpec, now: Instant) -> GroupName:
@@ -314,7 +316,7 @@ class NodeAttributes:
             rights.health = health_score(known)
 
 
-def unmet_attribute_rule(needs: Mapping[str, str], attributes: Mapping[str, str]) -> str:
+def unmet_attribute_rule(needs: Mapping[str, str], attributes: Mapping[str, str]) -> Reason | None:
     """Say what of the needs of a group a node does not have, or nothing.
 
     A need is a text that the attribute must be, or `!=` and one that it must not be, or `>=`, `<=`,
@@ -323,9 +325,10 @@ def unmet_attribute_rule(needs: Mapping[str, str], attributes: Mapping[str, str]
     for name, need in needs.items():
         value = attributes.get(name)
         if not _meets(value, need):
-            shown = "not set" if value is None else value
-            return f"attribute {name} is {shown}, and has to be {need}"
-    return ""
+            if value is None:
+                return Code.ATTRIBUTE_UNSET(attribute=name, required=need)
+            return Code.ATTRIBUTE(attribute=name, value=value, required=need)
+    return None
 
 
 def _meets(value: str | None, need: str) -> bool:
@@ -347,15 +350,15 @@ def parse_number(text: str) -> float | None:
     return found if found == found else None  # but for "nan"
 
 
-def red_health_attribute(attributes: Mapping[str, str]) -> str:
+def red_health_attribute(attributes: Mapping[str, str]) -> Reason | None:
     """Say which judgement of health is red, or nothing."""
     return next(
         (
-            f"{name} is red"
+            Code.UNHEALTHY(attribute=name)
             for name, value in attributes.items()
             if name.startswith(HEALTH_PREFIX) and value == RED
         ),
-        "",
+        None,
     )
 
 
@@ -367,24 +370,8 @@ def health_score(attributes: Mapping[str, str]) -> int:
     return sum(int(max(FORBIDDEN, min(one, MANDATORY))) for one in found if one is not None)
 
 
-WAITS = "waits: "
-"""How it begins what a group waits for, that could start here."""
-SLOW = {
-    SECOND: "a second",
-    10 * SECOND: "10 seconds",
-    60 * SECOND: "a minute",
-    600 * SECOND: "10 minutes",
-    3600 * SECOND: "an hour",
-}
-"""What takes so long is told, in these steps: others are not told anew all the time."""
-
-_ACTED = {
-    "start": "started",
-    "promote": "promoted",
-    "demote": "demoted",
-    "stop": "stopped",
-    "probe": "probed",
-}
+SLOW_SECONDS = (1, 10, 60, 600, 3600)
+"""Durations at which a slow step is reported. They are coarse so that heartbeats rarely change."""
 
 
 def has_orphans(groups: Groups) -> bool:
@@ -400,7 +387,7 @@ def has_orphans(groups: Groups) -> bool:
     )
 
 
-def unexpected_instance(local: LocalGroup) -> str:
+def unexpected_instance(local: LocalGroup) -> Reason | None:
     """Say what does here what only the active node may do, and is not being taken down: it was
     found as maintenance is to end (rule 22), or does not stop."""
     for one in local.services if not (local.is_active or local.spec.clone) else ():
@@ -410,10 +397,10 @@ def unexpected_instance(local: LocalGroup) -> str:
             and not one.is_orphan
         ):
             if local.searched and one.sure:
-                return f"{STRAY}{one.spec.name} is {one.state}"
+                return Code.STRAY(service=one.spec.name, state=one.state)
             if one.retry_at and not local.held:
-                return f"{STRAY}{one.spec.name} does not stop: {one.reason}"
-    return ""
+                return Code.STRAY_NO_STOP(service=one.spec.name, detail=one.reason)
+    return None
 
 
 def is_probe_pending(local: LocalGroup) -> bool:
@@ -445,51 +432,52 @@ def note_progress(rights: ManagedGroup, now: Instant) -> None:
         rights.under_way = step, now
 
 
-def group_problem(rights: ManagedGroup, now: Instant) -> str:
+def group_problem(rights: ManagedGroup, now: Instant) -> Reason | None:
     """Say what is wrong with a group on this node, or nothing."""
     if rights.wait_reason or rights.stop_wait:
-        return f"{WAITS}{rights.wait_reason or rights.stop_wait}"
-    local, step, since = rights.local, _step_in_progress(rights.local), rights.under_way[1]
-    failed = ""
+        return Code.WAITS(cause=rights.wait_reason or rights.stop_wait)
+    local = rights.local
+    failed = None
     for one in local.services if local.is_active else ():
         if one.blocked and (not local.stop_failure or one.spec.on_failure is OnFailure.FENCE):
-            state = "is blocked" if not local.stop_failure else "asks for its node to be fenced"
-            return f"{one.spec.name} {state}: {one.reason}"
+            code = Code.WANTS_FENCING if local.stop_failure else Code.IS_BLOCKED
+            return code(service=one.spec.name, detail=one.reason)
         if one.reason and not one.sure:
             failed = failed or _service_problem(one, local)
     if local.phase in (Phase.STARTING, Phase.STOPPING):
         failed = local.stop_failure or local.failure_reason or failed
-    slow = [words for age, words in SLOW.items() if step and now - since >= age]
-    takes = f"{step}, for more than {slow[-1]}" if slow and not local.stop_failure else ""
-    return "; ".join(filter(None, (failed, takes)))
+    elapsed = now - rights.under_way[1]
+    seconds = max([step for step in SLOW_SECONDS if elapsed >= step * SECOND], default=0)
+    slow = _step_in_progress(local, seconds) if seconds and not local.stop_failure else None
+    return Code.BOTH(first=failed, second=slow) if failed and slow else failed or slow
 
 
-def _service_problem(service: LocalService, local: LocalGroup) -> str:
+def _service_problem(service: LocalService, local: LocalGroup) -> Reason | None:
     if not service.is_orphan:
-        return f"{service.spec.name} failed: {service.reason}"
+        return Code.FAILED(service=service.spec.name, detail=service.reason)
     new = ", ".join(
         one.spec.name for one in local.services if one.is_optional and not one.is_orphan
     )
-    waits = f"; {new} waits for that" if new else ""
-    return (
-        f"{service.spec.name} is in the configuration no more, and does not stop: "
-        f"{service.reason}{waits}"
-    )
+    if new:
+        return Code.ORPHAN_BLOCKS(waiting=new, service=service.spec.name, detail=service.reason)
+    return Code.ORPHAN(service=service.spec.name, detail=service.reason)
 
 
-def _step_in_progress(local: LocalGroup) -> str:
+def _step_in_progress(local: LocalGroup, seconds: int) -> Reason | None:
     """Say which step of a start or a stop is under way, or nothing."""
     if local.phase not in (Phase.STARTING, Phase.STOPPING):
-        return ""
+        return None
     for one in local.services:
         if one.action:
-            return f"{one.spec.name} is being {_ACTED[one.action]}"
+            return Code.SLOW(service=one.spec.name, state=one.state, seconds=seconds)
     if local.phase is Phase.STARTING:  # or it pauses before the next attempt
         claims = local.spec.has_addresses and all(
             one.is_in(one.active_role) for one in local.services
         )
-        return "its addresses are being claimed" if claims else ""
-    return "its addresses are being withdrawn" if local.addresses != "absent" else ""
+        return Code.SLOW_VIPS(action="adding", seconds=seconds) if claims else None
+    return (
+        Code.SLOW_VIPS(action="removing", seconds=seconds) if local.addresses != "absent" else None
+    )
 
 
 def would_wait(spec: GroupSpec, groups: Groups, file: ClusterSpec) -> bool:

@@ -24,7 +24,7 @@ from hamgr.engine.view import ClusterView
 from hamgr.model import effects as fx
 from hamgr.model import events as ev
 from hamgr.model.heartbeat import Heartbeat
-from hamgr.model.reasons import Code
+from hamgr.model.reasons import Code, Reason
 from hamgr.model.records import PLAN, Plan, member_path
 from hamgr.model.spec import ClusterSpec
 from hamgr.model.types import (
@@ -161,18 +161,14 @@ class Engine:
             self.view.is_fenced(self.node, self.lease_manager.lease_id),
         )
         if seat.state in LEASED_STATES and (fenced or now >= seat.deadline):
-            reason = "no majority of credits, and no claim" if seat.generation else "never held"
-            self._end_round(
-                f"the fence device of {self.node} says it is off" if fenced else reason, effects
-            )
+            reason = Code.NO_ACKS() if seat.generation else Code.NO_LEASE()
+            self._end_round(Code.SELF_FENCED() if fenced else reason, effects)
 
-    def _end_round(self, reason: str, effects: list[fx.Effect]) -> None:
+    def _end_round(self, reason: Reason, effects: list[fx.Effect]) -> None:
         self.lease_manager.expire()
         self._say_now = True
         effects.append(
-            self._report(
-                Code.LEASE_EXPIRED, generation=self.lease_manager.generation, reason=reason
-            )
+            self._report(Code.LEASE_EXPIRED(generation=self.lease_manager.generation, cause=reason))
         )
 
     def _take_in(self, event: ev.ChangeEvent, now: Instant, effects: list[fx.Effect]) -> None:
@@ -192,12 +188,12 @@ class Engine:
             case ev.AttributeChanged(name=name, value=value):
                 self.heartbeats.attributes.change(name, value)
             case ev.StopRequested(reason=reason):
-                self._stop(reason or "told to stop", now)
+                self._stop(reason or str(Code.SHUTDOWN_REQUESTED()), now)
             case ev.ConfigurationApplied(spec=spec, digest=digest, refused=refused):
                 self.view.configure(spec, digest, refused, now)
                 self.controller.configure(now)
                 self.heartbeats.attributes.evaluate()
-                effects += [] if refused else [self._report(Code.CONFIGURED, digest=digest)]
+                effects += [] if refused else [self._report(Code.CONFIGURED(digest=digest))]
             case _:
                 effects += self.controller.handle(event, now)
 
@@ -277,7 +273,7 @@ class Engine:
         heartbeat = peer.heartbeat
         if before is None or before.incarnation != heartbeat.incarnation:
             report = self._report(
-                Code.PEER_REACHABLE, peer=peer.node, incarnation=heartbeat.incarnation
+                Code.PEER_REACHABLE(peer=peer.node, incarnation=heartbeat.incarnation)
             )
             effects.append(report)
         self._changed |= (
@@ -289,11 +285,12 @@ class Engine:
         known = before.suspicions if before is not None else ()
         effects += [
             self._report(
-                Code.PEER_SUSPECTS,
-                peer=peer.node,
-                accused=one.node,
-                incarnation=one.incarnation,
-                generation=one.generation,
+                Code.PEER_SUSPECTS(
+                    peer=peer.node,
+                    suspect=one.node,
+                    incarnation=one.incarnation,
+                    generation=one.generation,
+                )
             )
             for one in heartbeat.suspicions
             if one not in known
@@ -349,9 +346,12 @@ class Engine:
             if event.path == PLAN:
                 self._plan_taken(now)
         unsound = view.zk_problem()
-        suspect = unsound not in ("", "not connected", "not read yet")
+        suspect = unsound is not None and unsound.code not in (
+            Code.ZK_DISCONNECTED,
+            Code.ZK_NOT_READ,
+        )
         if suspect and unsound != was_unsound:
-            effects.append(self._report(Code.ZOOKEEPER_DATA_UNUSABLE, reason=unsound))
+            effects.append(self._report(Code.ZOOKEEPER_DATA_UNUSABLE(cause=unsound)))
         self._keep_facts(effects)
 
     def _plan_taken(self, now: Instant) -> None:
@@ -390,14 +390,14 @@ class Engine:
         self._say_now |= after is not before
         told = {LeaseState.ZK_LEASE: Code.ZK_LEASE_ACQUIRED, LeaseState.ONLINE: Code.ONLINE}
         if after is not before and after in told:
-            effects.append(self._report(told[after], generation=self.lease_manager.generation))
+            effects.append(self._report(told[after](generation=self.lease_manager.generation)))
 
     def _was_late(self, lateness: Duration, effects: list[fx.Effect]) -> None:
         # A moment more: what came meanwhile is read before anybody is accused (rule 8).
         self.view.detector.extend_timeouts(lateness + MILLISECOND)
         self.heartbeats.lateness = lateness
         if lateness >= self.view.timing.interval:
-            effects.append(self._report(Code.LOOP_LATE, late_ms=lateness // MILLISECOND))
+            effects.append(self._report(Code.LOOP_LATE(late_ms=lateness // MILLISECOND)))
 
     def _zookeeper_changed(self, connected: bool, effects: list[fx.Effect]) -> None:
         if connected == self.view.connected:
@@ -405,7 +405,7 @@ class Engine:
         self.view.connected = connected
         self.lease_manager.disconnected()
         self.leadership.disconnected()
-        effects.append(self._report(Code.ZOOKEEPER_UP if connected else Code.ZOOKEEPER_DOWN))
+        effects.append(self._report(Code.ZOOKEEPER_UP() if connected else Code.ZOOKEEPER_DOWN()))
 
     def _accuse(self, now: Instant, effects: list[fx.Effect]) -> None:
         """Rule 8: accuse the silent, and tell everyone at once."""
@@ -419,11 +419,12 @@ class Engine:
             silence = now - (last_seen_at if last_seen_at is not None else self.view.started)
             effects.append(
                 self._report(
-                    Code.SUSPECTED,
-                    peer=one.node,
-                    generation=one.generation,
-                    incarnation=one.incarnation,
-                    silence_ms=silence // MILLISECOND,
+                    Code.SUSPECTED(
+                        peer=one.node,
+                        generation=one.generation,
+                        incarnation=one.incarnation,
+                        silence_ms=silence // MILLISECOND,
+                    )
                 )
             )
 
@@ -435,10 +436,10 @@ class Engine:
         """
         scars = self.heartbeats.stale_suspicions(now)
         if self._scars.may_heal(scars, now):
-            effects.append(self._report(Code.REFUTING, accusers=", ".join(scars)))
-            self._end_round("accused, but heard", effects)
+            effects.append(self._report(Code.REFUTING(voters=", ".join(scars))))
+            self._end_round(Code.STALE_SUSPICION(), effects)
         elif self.view.is_behind and self._scars.is_one_too_many(now):
-            self._end_round("a later plan cannot be read", effects)
+            self._end_round(Code.PLAN_MISSED(), effects)
         else:
             return
         self.lease_manager.stopped()
@@ -451,8 +452,8 @@ class Engine:
             max(self.lease_manager.end_incarnation, self.incarnation),
         )
         effects += [
-            self._report(Code.NEW_INCARNATION, reason=reason),
-            fx.BeginNewIncarnation(incarnation_above=above, reason=reason),
+            self._report(Code.NEW_INCARNATION(cause=reason)),
+            fx.BeginNewIncarnation(incarnation_above=above, reason=str(reason)),
         ]
 
     def _stop(self, reason: str, now: Instant) -> None:
@@ -479,11 +480,11 @@ class Engine:
         if now >= self._stop_by or (seat.has_left and not is_awaited(self.view, now)):
             self._ended = True
             effects += self.heartbeats.heartbeats(recipients(self.view), now)
-            effects += [self._report(Code.LEFT, reason=self.stopping), fx.Exit()]
+            effects += [self._report(Code.LEFT(detail=self.stopping)), fx.Exit()]
 
     def _number(self) -> int:
         self._numbers += 1
         return self._numbers
 
-    def _report(self, reason: Code, /, **facts: str | int) -> fx.Log:
-        return fx.Log(reason=reason, node=self.node, facts=facts)
+    def _report(self, reason: Reason) -> fx.Log:
+        return fx.Log(reason=reason, node=self.node)

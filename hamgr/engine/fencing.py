@@ -41,7 +41,7 @@ from hamgr.engine.view import (
 from hamgr.model.effects import CancelDevice, Effect, Log, RunDevice
 from hamgr.model.events import DeviceAnswered
 from hamgr.model.heartbeat import FENCES_MAX, FenceReport
-from hamgr.model.reasons import Code
+from hamgr.model.reasons import Code, Reason
 from hamgr.model.records import UNPLANNED, Grant, GroupPlan
 from hamgr.model.spec import DeviceSpec, GroupSpec
 from hamgr.model.types import (
@@ -142,13 +142,12 @@ class PowerOn:
             ):
                 effects.append(
                     Log(
-                        reason=Code.POWERING_ON,
+                        reason=Code.POWERING_ON(
+                            peer=node,
+                            devices=" and ".join(one.name for one in devices),
+                            fencer=forgotten[node].by,
+                        ),
                         node=self._view.node,
-                        facts={
-                            "peer": node,
-                            "devices": " and ".join(one.name for one in devices),
-                            "by": forgotten[node].by,
-                        },
                     )
                 )
                 effects += self.begin(
@@ -162,7 +161,7 @@ class PowerOn:
     def _on(self, node: NodeName, order: DeviceCommand) -> list[Effect]:
         device = order.device
         if is_confirmed_down(node, self.nodes[node], self._view):
-            reason = "it was not asked to, as somebody may be at it"
+            reason = Code.CONFIRMED_DOWN()
             return [] if order.attempt == NEVER else [self._failed(node, device, reason)]
         run = self._run()
         self._pending[run] = node, order
@@ -170,11 +169,10 @@ class PowerOn:
             RunDevice(run=run, device=device.name, node=node, action="on", timeout=device.timeout)
         ]
 
-    def _failed(self, node: NodeName, device: DeviceSpec, reason: str) -> Log:
+    def _failed(self, node: NodeName, device: DeviceSpec, reason: str | Reason) -> Log:
         return Log(
-            reason=Code.POWER_ON_FAILED,
+            reason=Code.POWER_ON_FAILED(peer=node, device=device.name, detail=reason),
             node=self._view.node,
-            facts={"peer": node, "reason": reason, "device": device.name},
         )
 
     def _forget_if_done(self, node: NodeName, effects: list[Effect]) -> list[Effect]:
@@ -250,9 +248,9 @@ DEVICE_SETTLE_TIME: Duration = 35 * SECOND // 10
 """Before we begin after another one: what it told a device that was late may still be done, and
 would cut the node off once more when we have switched it on. Less than `FENCE_RETRY`."""
 HINDERS = {
-    Code.FENCE_NO_DEVICE: "no device can do it",
-    Code.FENCE_LIMIT_REACHED: "it was too often within an hour",
-    Code.FENCE_DEFERRED: "the majority of the voters would go with it",
+    Code.FENCE_NO_DEVICE: Code.NO_DEVICE(),
+    Code.FENCE_LIMIT_REACHED: Code.FENCE_LIMIT(),
+    Code.FENCE_DEFERRED: Code.QUORUM_NEEDED(),
 }
 
 
@@ -262,7 +260,7 @@ class FenceIntent(Struct):
     lease_id: LeaseId
     is_first: bool
     """We are the one who does it, unless we do not come to it."""
-    reason: str
+    reason: Reason
     delay: Duration = 0
     """So long it has to be wanted first: a machine that was paused wakes to old words (rule 11)."""
     is_manual: bool = False
@@ -299,7 +297,7 @@ class FenceJob(Struct):
     powered_off: dict[DeviceName, tuple[DeviceSpec, bool]] = field(default_factory=dict)
     """Devices that were told `off`, and whether they say that they did it: one that has failed may
     have done it all the same. All of them are told `on` in the end."""
-    last_error: str = ""
+    last_error: Reason | None = None
     """What the last device said when every level had failed: told until it works."""
     retry_at: Instant = 0
 
@@ -345,17 +343,19 @@ class Fencing:
         ]
         return (*at_it, *after, *done)[:FENCES_MAX]
 
-    def with_obstacle(self, waits_for: str) -> str:
+    def with_obstacle(self, waits_for: Reason | None) -> Reason | None:
         """Return what a group waits for, with what keeps the node that it names from being
         fenced."""
-        reason = self.obstacle(waits_for.partition(" ")[0])
-        return f"{waits_for}: {reason}" if reason else waits_for
+        if waits_for is None or waits_for.code is not Code.UNFENCED:
+            return waits_for
+        node = str(waits_for.fields["node"])
+        return Code.UNFENCED(node=node, cause=self.obstacle(node))
 
-    def obstacle(self, node: NodeName) -> str:
+    def obstacle(self, node: NodeName) -> Reason | None:
         """Say what keeps us from cutting off a node that we want cut off, or nothing."""
         if node in self._obstacles:
             return HINDERS[self._obstacles[node]]
-        return self.jobs[node].last_error if node in self.jobs else ""
+        return self.jobs[node].last_error if node in self.jobs else None
 
     def take_changed(self) -> bool:
         """Tell, once, whether others must know at once what we fence, or have fenced."""
@@ -397,7 +397,7 @@ class Fencing:
 
     def _begin(self, node: NodeName, want: FenceIntent, now: Instant) -> list[Effect]:
         if not self.devices(node):
-            return self._report_obstacle(node, Code.FENCE_NO_DEVICE)
+            return self._report_obstacle(node, Code.FENCE_NO_DEVICE(peer=node))
         urgency = want.is_first, want.is_manual
         ours = self._turns.setdefault(node, FenceTurn(urgency, now))
         other = self._other_fencer(node, now)
@@ -421,7 +421,7 @@ class Fencing:
         ):
             ours.since = now
             self.wake = min(self.wake, now + self._view.timing.interval)
-            return self._report_obstacle(node, Code.FENCE_DEFERRED)
+            return self._report_obstacle(node, Code.FENCE_DEFERRED(peer=node))
         job, due = self.jobs.get(node), ours.since + want.delay
         if ours.last_fencer or not want.is_first:
             due += self._view.timing.failure_timeout * (
@@ -440,7 +440,7 @@ class Fencing:
             and node in plan.fences
             and (plan.fences[node].count >= limit)
         ):
-            return self._report_obstacle(node, Code.FENCE_LIMIT_REACHED, limit=limit)
+            return self._report_obstacle(node, Code.FENCE_LIMIT_REACHED(peer=node, limit=limit))
         if job is None:
             self.jobs[node] = job = FenceJob(want.lease_id)
         job.lease_id, job.attempt = max(job.lease_id, want.lease_id), job.attempt + 1
@@ -496,7 +496,9 @@ class Fencing:
             "",
         )
 
-    def _next_level(self, node: NodeName, job: FenceJob, now: Instant, reason: str) -> list[Effect]:
+    def _next_level(
+        self, node: NodeName, job: FenceJob, now: Instant, reason: Reason
+    ) -> list[Effect]:
         levels = [one.level for one in self.devices(node) if one.level > job.level]
         self._changed = True
         if not levels:
@@ -506,12 +508,12 @@ class Fencing:
                 node, FenceTurn((False, False), now)
             )  # wanted anew meanwhile
             ours.since, ours.last_fencer = now + DEVICE_SETTLE_TIME, self._view.node
-            return [self._report(Code.FENCE_FAILED, node, reason=reason)]
+            return [self._report(Code.FENCE_FAILED(peer=node, cause=reason))]
         job.level = levels[0]
         chosen = [one for one in self.devices(node) if one.level == job.level]
         job.level_devices[job.level] = [one.name for one in chosen]
         told = self._report(
-            Code.FENCING, node, reason=reason, devices=" and ".join(one.name for one in chosen)
+            Code.FENCING(peer=node, cause=reason, devices=" and ".join(one.name for one in chosen))
         )
         return [told, *(self._send_command(node, job, one, "off") for one in chosen)]
 
@@ -569,9 +571,10 @@ class Fencing:
             return self._finish_cancelled(node, job)
         if attempt < job.attempt or device.level != job.level:
             return []  # others are asked by now
-        reason = f"{device.name}: " + (
-            event.reason if not event.ok else f"says after off that {node} is {event.power.value}"
-        )
+        if event.ok:
+            reason = Code.STILL_POWERED(device=device.name, power=event.power.value)
+        else:
+            reason = Code.DEVICE(device=device.name, detail=event.reason)
         job.failures[device.name] = job.failures.get(device.name, 0) + 1
         if job.failures[device.name] <= device.retries:
             return [self._send_command(node, job, device, "off")]
@@ -586,7 +589,7 @@ class Fencing:
         peer = self._view.detector.peers.get(node)
         self._view.fenced.end(node, max(job.lease_id, peer.known if peer else job.lease_id))
         self._changed = True
-        told = self._report(Code.FENCED, node, devices=" and ".join(level))
+        told = self._report(Code.FENCED(peer=node, devices=" and ".join(level)))
         return [told, *self._cancel_commands(job), *self._start_power_on(node, job)]
 
     def _cancel_commands(self, job: FenceJob) -> list[Effect]:
@@ -617,14 +620,14 @@ class Fencing:
         """Return a number of which no other life knows: devices are slower than lives are short."""
         return (self._view.incarnation << 32) + self._number()
 
-    def _report_obstacle(self, node: NodeName, reason: Code, /, **facts: str | int) -> list[Effect]:
-        if self._obstacles.get(node) is reason:
+    def _report_obstacle(self, node: NodeName, reason: Reason) -> list[Effect]:
+        if self._obstacles.get(node) is reason.code:
             return []
-        self._obstacles[node] = reason
-        return [self._report(reason, node, **facts)]
+        self._obstacles[node] = reason.code
+        return [self._report(reason)]
 
-    def _report(self, reason: Code, node: NodeName, /, **facts: str | int) -> Log:
-        return Log(reason=reason, node=self._view.node, facts={"peer": node, **facts})
+    def _report(self, reason: Reason) -> Log:
+        return Log(reason=reason, node=self._view.node)
 
 
 FenceIntents = dict[NodeName, FenceIntent]
@@ -633,7 +636,7 @@ FenceIntents = dict[NodeName, FenceIntent]
 def want(
     intents: FenceIntents,
     grant: Grant,
-    reason: str,
+    reason: Reason,
     after: Duration,
     view: ClusterView,
     now: Instant,
@@ -719,7 +722,7 @@ def request_for_stop_failures(
             want(
                 intents,
                 grant,
-                f"it cannot get rid of {name}: {word.reason}",
+                Code.STOP_FAILED_THERE(group=name, cause=word.reason),
                 halves * view.timing.failure_timeout // 2,
                 view,
                 now,
@@ -780,7 +783,7 @@ def _request_as_fallback(
                 intents[grant.node] = FenceIntent(
                     grant.lease_id,
                     first,
-                    f"{spec.name} may still run there",
+                    Code.MAY_STILL_RUN(group=spec.name),
                     view.timing.failure_timeout,
                 )
 
@@ -847,9 +850,7 @@ def _request_for_operator(intents: FenceIntents, view: ClusterView, now: Instant
         waits = 3 * timing.failure_timeout if is_later else timing.interval
         wanted = intents.setdefault(
             node,
-            FenceIntent(
-                view.members[node].record.lease_id, first, "an operator asked for it", waits
-            ),
+            FenceIntent(view.members[node].record.lease_id, first, Code.OPERATOR_REQUEST(), waits),
         )
         wanted.is_manual = True
 
@@ -864,10 +865,6 @@ def first_fencing_voter(node: NodeName, view: ClusterView, now: Instant) -> Node
         ),
         "",
     )
-
-
-NOT_FENCED = "is not fenced"
-"""What is said of a node that a group waits for."""
 
 
 class UncleanGrants:
@@ -886,11 +883,11 @@ class UncleanGrants:
         view: ClusterView,
         intents: FenceIntents,
         now: Instant,
-    ) -> tuple[list[Effect], str]:
+    ) -> tuple[list[Effect], Reason | None]:
         """Wait for `stop_within`, or for a fence: what to tell of it, and what it waits for."""
         self.wake = NEVER
         effects: list[Effect] = []
-        waits_for = ""
+        waits_for: Reason | None = None
         for grant in doubted:
             if is_stop_confirmed(grant, spec.name, view):
                 continue
@@ -908,20 +905,20 @@ class UncleanGrants:
                 and not stuck
                 and _is_still_stopping(grant, spec.name, view, now)
             ):
-                waits_for = waits_for or f"{grant.node} has yet to stop"
+                waits_for = waits_for or Code.STILL_STOPPING(node=grant.node)
             elif spec.fencing_required or stuck:
                 want(
                     intents,
                     grant,
-                    f"{spec.name} may still run there",
+                    Code.MAY_STILL_RUN(group=spec.name),
                     view.timing.interval,
                     view,
                     now,
                 )
                 effects += (
-                    [_report(spec, view, Code.WAITING_FOR_FENCING, peer=grant.node)] if news else []
+                    [_report(spec, view, Code.WAITING_FOR_FENCING(peer=grant.node))] if news else []
                 )
-                waits_for = f"{grant.node} {NOT_FENCED}"
+                waits_for = Code.UNFENCED(node=grant.node)
             elif now < since + spec.stop_within:
                 self.wake = min(self.wake, since + spec.stop_within)
                 effects += (
@@ -929,15 +926,15 @@ class UncleanGrants:
                         _report(
                             spec,
                             view,
-                            Code.WAITING_FOR_STOP,
-                            peer=grant.node,
-                            wait_ms=spec.stop_within // MILLISECOND,
+                            Code.WAITING_FOR_STOP(
+                                peer=grant.node, wait_ms=spec.stop_within // MILLISECOND
+                            ),
                         )
                     ]
                     if news
                     else []
                 )
-                waits_for = waits_for or f"{grant.node} may not have stopped yet"
+                waits_for = waits_for or Code.STOP_UNCONFIRMED(node=grant.node)
         return effects, waits_for
 
 
@@ -952,5 +949,5 @@ def _is_still_stopping(grant: Grant, group: GroupName, view: ClusterView, now: I
     )
 
 
-def _report(spec: GroupSpec, view: ClusterView, reason: Code, /, **facts: str | int) -> Log:
-    return Log(reason=reason, group=spec.name, node=view.node, facts=facts)
+def _report(spec: GroupSpec, view: ClusterView, reason: Reason) -> Log:
+    return Log(reason=reason, group=spec.name, node=view.node)

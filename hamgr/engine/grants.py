@@ -19,7 +19,7 @@ from hamgr.engine.service import LocalService
 from hamgr.engine.view import ClusterView, unplanned_stop_failures
 from hamgr.model.effects import Effect, Log, PinAddresses, SaveMaintenance, UnpinAddresses
 from hamgr.model.events import AddressesAdded, MaintenanceSaved
-from hamgr.model.reasons import Code
+from hamgr.model.reasons import Code, Reason
 from hamgr.model.records import Grant, GroupPlan
 from hamgr.model.types import (
     NEVER,
@@ -43,8 +43,6 @@ BACKOFF_BASE, MAX_BACKOFF_DOUBLINGS = 600 * SECOND, 6
 works: others that make room or go with it, or itself, where it fails back. Each time it fails there
 again that is doubled, to ten hours."""
 
-HANDS_OVER = "told to hand over"
-
 
 class Activation(NamedTuple):
     """A right that may be used now."""
@@ -64,24 +62,25 @@ class ManagedGroup:
         self.local = local
         self.abandoned: Epoch = 0
         self.released: Epoch = 0
-        self.condition_failure = ""
+        self.condition_failure: Reason | None = None
         """Why this node's own conditions for the group fail; empty while they hold."""
         self.backoff_until: Instant = 0
         """A service failed here beyond its limit: not again before then."""
-        self.backoff_reason = ""
+        self.backoff_reason: Reason | None = None
         self.failed_epochs = set[Epoch]()
         """Epochs under which it failed here, and others had to move, since it worked for long."""
         self.retry_at, self.may_retry = NEVER, False
         """When it gets another chance all the same, and whether it has: see `chances`."""
-        self.attribute_failure = ""
+        self.attribute_failure: Reason | None = None
         """What of its attributes keeps this node from the group."""
         self.health = 0
         """What this node's health adds to its score."""
-        self.wait_reason = ""
+        self.wait_reason: Reason | None = None
         """What of other groups keeps this one from starting here, though its right is granted."""
         self.primary: Grant | None = None
         """Under which right others have promoted their replicas, as ours were told."""
-        self.unclean, self.stop_wait = UncleanGrants(), ""
+        self.unclean = UncleanGrants()
+        self.stop_wait: Reason | None = None
         """Of whom it is not certain yet that it does not run there."""
         self.step_downs: list[Instant] = []
         self.maintenance_epoch: Epoch = 0
@@ -109,41 +108,42 @@ class ManagedGroup:
         """Tell whether this node's own conditions for the group hold."""
         return not self.ineligibility(now)
 
-    def ineligibility(self, now: Instant) -> str:
+    def ineligibility(self, now: Instant) -> Reason | None:
         """Say which of this node's own conditions for the group fails, or nothing."""
         if self.is_unconfigured:
-            return "the file of this node does not give it the group"
+            return Code.NOT_CONFIGURED()
         return (
             self.condition_failure
             or self.attribute_failure
             or self.service_ineligibility()
-            or (self.backoff_reason if now < self.backoff_until and not self.may_retry else "")
+            or (self.backoff_reason if now < self.backoff_until and not self.may_retry else None)
         )
 
-    def step_down_reason(self) -> str:
+    def step_down_reason(self) -> Reason | None:
         """Say why the group shall leave this node, or nothing (rule 12)."""
         reason = self.condition_failure or self.attribute_failure or self.local.failure_reason
-        return reason or (self.negative_score() if self.local.is_active else "")
+        return reason or (self.negative_score() if self.local.is_active else None)
 
-    def service_ineligibility(self) -> str:
+    def service_ineligibility(self) -> Reason | None:
         """Say why this node would do badly as the active one, by what rests here; or nothing."""
         for one in self.local.services if not self.local.is_active else ():
             if self.local.held and one.spec.promotable and one.spec.has_status and one.known:
-                return f"{one.spec.name} is not looked at in maintenance"
+                return Code.UNMONITORED(service=one.spec.name)
             if one.is_stop_failing and (self.local.spec.clone or one.spec.promotable):
-                return f"{one.spec.name} does not stop: {one.reason}"
+                return Code.NO_STOP(service=one.spec.name, detail=one.reason)
             if (
                 one.has_failed or one.blocked
                 if self.local.spec.clone
                 else (one.spec.promotable and not one.is_ready)
             ):
                 if one.is_in(Role.STARTED) and not one.has_failed:
-                    return self.negative_score() or f"{one.spec.name} was not looked at yet"
-                state = "failed" if one.has_failed or one.state == "failed" else f"is {one.state}"
-                return f"{one.spec.name} {state}" + (f": {one.reason}" if one.reason else "")
+                    return self.negative_score() or Code.UNCHECKED(service=one.spec.name)
+                if one.has_failed or one.state == "failed":
+                    return Code.FAILED(service=one.spec.name, detail=one.reason)
+                return Code.NOT_READY(service=one.spec.name, state=one.state, detail=one.reason)
         return self.negative_score()
 
-    def start_refusal(self, last: bool) -> str:
+    def start_refusal(self, last: bool) -> Reason | None:
         """Say why this node does not use its right to start the group, or nothing (rule 10)."""
         return (
             self.negative_score()
@@ -151,13 +151,12 @@ class ManagedGroup:
             else self.condition_failure or self.attribute_failure or self.service_ineligibility()
         )
 
-    def negative_score(self) -> str:
+    def negative_score(self) -> Reason | None:
         """Say which service wants to be active on another node, or nothing."""
         for one in self._scored_services():
             if one.score < 0:
-                reason = f": {one.score_reason}" if one.score_reason else ""
-                return f"{one.spec.name} gives this node a score of {one.score}{reason}"
-        return ""
+                return Code.SCORE(service=one.spec.name, score=one.score, detail=one.score_reason)
+        return None
 
     def is_up(self) -> bool:
         """Tell whether all of it is started here, as the active node's or as rests here."""
@@ -169,7 +168,7 @@ class ManagedGroup:
             for one in on_maintenance_saved or self.local.services
         )
 
-    def start_backoff(self, reason: str, now: Instant, *, is_tied: bool) -> None:
+    def start_backoff(self, reason: Reason, now: Instant, *, is_tied: bool) -> None:
         """Remember that this node is a last resort, until its failures have aged at least.
 
         `is_tied`: other groups make room for this one, or go with it.
@@ -318,10 +317,7 @@ def find_activation(
     ):
         if plan.handover:
             return None
-        reason = (
-            "" if " heir" in plan.reason else plan.reason
-        )  # which may have been named meanwhile
-        cause = Cause(reason or "holder by plan", target=holder.node)
+        cause = Cause(Code.ASSIGNED(), target=holder.node)
         # The first owner ever probes before it claims; later the former one is known to be out.
         probe = "before" if holder.epoch == 1 else "beside"
         return Activation(holder, cause, probe, doubts)
@@ -338,7 +334,7 @@ def find_activation(
         or not _is_needed_for_quorum(holder.node, view, now)
     ):
         cause = Cause(
-            f"{holder.node} released",
+            Code.HOLDER_RELEASED(node=holder.node),
             planned=plan.handover,
             origin=holder.node,
             target=successor.node,
@@ -346,7 +342,7 @@ def find_activation(
         return Activation(successor, cause, "none", doubts)
     accusers = view.evicted_by(holder.node, holder.lease_id, now)
     if accusers:
-        reason = f"{holder.node} is blocked, accused by {', '.join(accusers)}"
+        reason = Code.HOLDER_EVICTED(node=holder.node, voters=", ".join(accusers))
         cause = Cause(reason, origin=holder.node, target=successor.node)
         return Activation(successor, cause, "beside", (*doubts, holder))
     return None
@@ -374,33 +370,33 @@ def stop_reason(
     view: ClusterView,
     seat: LeaseManager,
     now: Instant,
-) -> str:
+) -> Reason | None:
     """Say why an active group must stop here, or nothing if it may go on (rule 11)."""
     epoch = rights.local.epoch
     if rights.maintenance_epoch:
-        return ""
+        return None
     if not seat.is_valid(now):
-        return "the lease ran out"
+        return Code.LEASE_LOST()
     if plan is None:
-        return ""
+        return None
     if plan.maintenance is Maintenance.ENDING:
         # The plan may still name the incarnation that entered maintenance (rule 22).
-        return ""
+        return None
     if not any(grant.epoch == epoch for grant in own_grants(view, plan)):
-        return "the plan names this right no more"
+        return Code.GRANT_REMOVED()
     if plan.handover and plan.holder is not None and plan.holder.epoch == epoch:
-        return HANDS_OVER
+        return Code.HANDOVER()
     if plan.holder is not None and plan.holder.epoch > epoch:
-        return f"epoch {plan.holder.epoch} is recorded as holder"
+        return Code.NEWER_HOLDER(epoch=plan.holder.epoch)
     heard = view.epochs.get(rights.name, 0)
     if heard > epoch:
-        return f"epoch {heard} is in use"
+        return Code.NEWER_EPOCH(epoch=heard)
     # On a claim no heir stands that could act on accusations (rule 19).
     if seat.state is not LeaseState.ZK_LEASE:
         accusers = view.evicted_by(view.node, seat.lease_id, now)
         if accusers:
-            return f"own round is blocked, accused by {', '.join(accusers)}"
-    return ""
+            return Code.SELF_EVICTED(voters=", ".join(accusers))
+    return None
 
 
 def may_step_down(rights: ManagedGroup, plan: GroupPlan, view: ClusterView, now: Instant) -> bool:
@@ -517,9 +513,9 @@ def on_maintenance_saved(rights: ManagedGroup, event: MaintenanceSaved) -> list[
         return [
             *local.disarm(),
             PinAddresses(group=rights.name),
-            Log(reason=Code.MAINTENANCE_ON, group=rights.name),
+            Log(reason=Code.MAINTENANCE_ON(), group=rights.name),
         ]
     if not rights.maintenance_epoch:
         return []
     rights.maintenance_epoch = 0
-    return [Log(reason=Code.MAINTENANCE_OFF, group=rights.name)]
+    return [Log(reason=Code.MAINTENANCE_OFF(), group=rights.name)]

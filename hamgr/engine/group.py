@@ -18,7 +18,7 @@ from collections.abc import Callable
 from hamgr.engine.service import LocalService, MonitorSchedule, merge_services, next_step
 from hamgr.model import effects as fx
 from hamgr.model.events import AddressesAdded, AddressesRemoved, ServiceAnswered, ServiceChanged
-from hamgr.model.reasons import Code
+from hamgr.model.reasons import Code, Reason, text
 from hamgr.model.spec import GroupSpec
 from hamgr.model.types import (
     ADDRESS_RETRY,
@@ -47,12 +47,13 @@ class LocalGroup:
         self.phase = Phase.INACTIVE
         self.epoch: Epoch = 0
         """The epoch in use; 0 when inactive."""
-        self.cause, self.armed = Cause(""), False
+        self.cause, self.armed = Cause(None), False
         self.addresses = "absent"
         """absent, claiming, present, withdrawing."""
         self.active_since: Instant = 0
         """0 until all of it has worked here, under the epoch in use."""
-        self.failure_reason = self.stop_failure = ""
+        self.failure_reason: Reason | None = None
+        self.stop_failure: Reason | None = None
         """Why the group shall leave this node: a failure beyond the limit (rule 12). Why this node
         cannot get rid of it, and is to be fenced (rule 13)."""
         self.hosting = self.held = self.searched = False
@@ -88,14 +89,15 @@ class LocalGroup:
             cause,
             0,
         )
-        self._probe, self.recovering, self.failure_reason, self.stop_failure = probe, None, "", ""
+        self._probe, self.recovering = probe, None
+        self.failure_reason = self.stop_failure = None
         self._monitors.forget()
         for service in self.services:
             service.blocked, service.is_optional, service.start_at = False, service.is_orphan, 0
         return [
             *self.arm(),
             *self._advance_start(now),
-            self._report(Code.STARTING, epoch=epoch, reason=cause.reason),
+            self._report(Code.STARTING(epoch=epoch, cause=cause.reason)),
         ]
 
     def adopt(self, epoch: Epoch, now: Instant) -> None:
@@ -113,7 +115,7 @@ class LocalGroup:
         if self.is_ending:
             return []
         self.phase, self.cause, self.recovering = Phase.STOPPING, cause, None
-        report = self._report(Code.STOPPING, epoch=self.epoch, reason=cause.reason)
+        report = self._report(Code.STOPPING(epoch=self.epoch, cause=cause.reason))
         steps = [*self._advance_stop(now), *self._cancel_runs()]
         return [*steps, report] if self.is_active else [report, *steps]
 
@@ -124,7 +126,8 @@ class LocalGroup:
         self.services = merge_services(spec, self.services, self.phase is Phase.ACTIVE)
         if self.is_active:
             self._retry_at = now
-        self.stop_failure *= self._stop_failure_applies()
+        if not self._stop_failure_applies():
+            self.stop_failure = None
         for one in self.services:
             if not self._monitors.is_running(one):
                 self._monitors.schedule(one, now)
@@ -179,10 +182,10 @@ class LocalGroup:
             return []
         self.phase = Phase.ACTIVE
         self._become_active(now)
-        return [self._report(Code.ACTIVE, epoch=self.epoch)]
+        return [self._report(Code.ACTIVE(epoch=self.epoch))]
 
     def _become_active(self, now: Instant) -> None:
-        self.active_since, self.failure_reason = now, ""
+        self.active_since, self.failure_reason = now, None
         self._monitors.restart(self.services, now)
 
     def _advance_stop(self, now: Instant) -> list[fx.Effect]:
@@ -206,14 +209,14 @@ class LocalGroup:
         return [fx.RemoveAddresses(group=self.spec.name, epoch=self.epoch)]
 
     def _finish_stop(self, now: Instant) -> list[fx.Effect]:
-        self.stop_failure = ""
+        self.stop_failure = None
         if self.recovering is not None:
             self.recovering, self.phase, self._probe = None, Phase.STARTING, "none"
             if self.failure_reason:
                 self._retry_at = now + RESTART_PAUSE
                 return []
             return self._advance_start(now)
-        report = self._report(Code.STOPPED, epoch=self.epoch)
+        report = self._report(Code.STOPPED(epoch=self.epoch))
         self.phase, self.epoch, self._retry_at = Phase.INACTIVE, 0, NEVER
         self._monitors.restart(self.services, now)
         for service in self.services:
@@ -228,7 +231,7 @@ class LocalGroup:
             self.addresses = "present"
             return self._advance(now)
         self.addresses, self._retry_at = "absent", now + ADDRESS_RETRY
-        return [self._report(Code.START_FAILED, what="the addresses", reason=event.reason)]
+        return [self._report(Code.START_FAILED(resource="the VIPs", detail=event.reason))]
 
     def addresses_removed(self, event: AddressesRemoved, now: Instant) -> list[fx.Effect]:
         """Go on after a verified withdrawal, or try it again."""
@@ -239,7 +242,7 @@ class LocalGroup:
             return self._advance(now)
         self.addresses, self._retry_at = "present", now + STOP_RETRY
         return self._record_stop_failure(
-            f"the addresses stay: {event.reason}", "the addresses", event.reason
+            Code.VIPS_REMAIN(detail=event.reason), "the VIPs", event.reason
         )
 
     def service_answered(self, event: ServiceAnswered, now: Instant) -> list[fx.Effect]:
@@ -261,11 +264,11 @@ class LocalGroup:
             return []  # whether it may rest here depends on what was found
         if ok or action == "probe" or (action in _UPWARD and self.phase is Phase.STOPPING):
             rests = not self.is_active and service.is_in(self._inactive_role(service))
-            told = self._report(Code.SERVICE_STATE, what=service.spec.name, state=service.state)
+            told = self._report(Code.SERVICE_STATE(service=service.spec.name, state=service.state))
             return [*([told] if rests else []), *self._advance(now)]
         if action not in _UPWARD:
             return self._stop_failed(service, action, event.reason, now)
-        report = self._report(Code.START_FAILED, what=service.spec.name, reason=event.reason)
+        report = self._report(Code.START_FAILED(resource=service.spec.name, detail=event.reason))
         if self.phase is Phase.ACTIVE or service.is_optional:  # the rest works without it
             self._retry_at = service.retry_at = now + RESTART_PAUSE
             service.is_optional = True
@@ -278,27 +281,27 @@ class LocalGroup:
         """Try it again later; what cannot be demoted may be stopped at once."""
         name = service.spec.name
         if action == "demote" and "stop" in service.spec.actions:
-            return [self._report(Code.STOP_FAILED, what=name, reason=reason), *self._advance(now)]
+            return [
+                self._report(Code.DEMOTE_FAILED(service=name, detail=reason)),
+                *self._advance(now),
+            ]
         again = self.phase is not Phase.STOPPING and service.retry_at > 0
         self._retry_at = service.retry_at = now + STOP_RETRY
-        told = (
-            []
-            if again
-            else self._record_stop_failure(f"{name} does not stop: {reason}", name, reason)
-        )
+        failure = Code.NO_STOP(service=name, detail=reason)
+        told = [] if again else self._record_stop_failure(failure, name, reason)
         return [
             *told,
             *(self._advance_start(now) if service.is_optional and self.phase in _UP else []),
         ]
 
-    def _record_stop_failure(self, stuck: str, what: str, reason: str) -> list[fx.Effect]:
+    def _record_stop_failure(self, stuck: Reason, what: str, reason: str) -> list[fx.Effect]:
         """Say it once. What the file has no more may take its time: nobody waits for that."""
         told, self.stop_failure = (
             self.stop_failure,
             stuck if self.phase is Phase.STOPPING else self.stop_failure,
         )
         code = Code.STOP_FAILED if self.phase is Phase.STOPPING else Code.STOP_RETRIED
-        return [self._report(code, what=what, reason=reason)] if stuck != told else []
+        return [self._report(code(resource=what, detail=reason))] if stuck != told else []
 
     def service_changed(self, event: ServiceChanged, now: Instant) -> list[fx.Effect]:
         """Go by what a driver noticed without being asked."""
@@ -319,7 +322,9 @@ class LocalGroup:
                 Role.PROMOTED if event.found is ObservedState.PROMOTED else Role.STARTED
             )
             return [
-                self._report(Code.UNEXPECTED_INSTANCE, what=service.spec.name, reason=event.reason),
+                self._report(
+                    Code.UNEXPECTED_INSTANCE(service=service.spec.name, detail=event.reason)
+                ),
                 *self._advance_inactive(now),
             ]
         return []
@@ -330,11 +335,9 @@ class LocalGroup:
         """Mend it on the spot, up to the limit in the window; beyond it goes by its word."""
         count, spec, reason = service.record_failure(now), service.spec, event.reason
         report = self._report(
-            Code.SERVICE_FAILED,
-            what=spec.name,
-            reason=reason,
-            count=count,
-            limit=service.restart_limit,
+            Code.SERVICE_FAILED(
+                service=spec.name, detail=reason, count=count, limit=service.restart_limit
+            )
         )
         if spec.on_failure is OnFailure.IGNORE:
             service.assume_role(service.role)
@@ -353,14 +356,18 @@ class LocalGroup:
             and (service.is_left_alone(self.is_active))
         ):
             if spec.on_failure is OnFailure.FENCE:
-                self.stop_failure = f"{spec.name} failed: {reason}"
-            return [report, self._report(Code.BLOCKED, what=spec.name), *self._advance(now)]
+                self.stop_failure = Code.FAILED(service=spec.name, detail=reason)
+            return [report, self._report(Code.BLOCKED(service=spec.name)), *self._advance(now)]
         if self.phase is Phase.INACTIVE:
             service.start_at = service.failures_expire_at()
             self._monitors.drop(service)
             return [report, *self._advance_inactive(now)]
         if service.is_over_limit:
-            self.failure_reason = f"{spec.name} failed {count} time{'s'[count == 1 :]}: {reason}"
+            self.failure_reason = (
+                Code.FAILURES(service=spec.name, count=count, detail=reason)
+                if count > 1
+                else Code.FAILED(service=spec.name, detail=reason)
+            )
         self.phase, self.recovering = Phase.STOPPING, service
         self._monitors.forget()
         return [report, *self._advance_stop(now), *self._cancel_runs()]
@@ -370,10 +377,9 @@ class LocalGroup:
         blocked = [one for one in self.services if one.blocked]
         for service in self.services:
             service.clear()
-        self.failure_reason, self.stop_failure = (
-            "",
-            self.stop_failure * self._stop_failure_applies(),
-        )
+        self.failure_reason = None
+        if not self._stop_failure_applies():
+            self.stop_failure = None
         if in_maintenance or self.held:
             for service in blocked:  # trusted, and looked at when maintenance ends
                 service.assume_role(service.role)
@@ -458,9 +464,9 @@ class LocalGroup:
             active=self.is_active or self.spec.clone,
             origin=cause.origin,
             target=cause.target,
-            reason=cause.reason,
+            reason=text(cause.reason),
             planned=cause.planned,
         )
 
-    def _report(self, reason: Code, /, **facts: str | int) -> fx.Log:
-        return fx.Log(reason=reason, group=self.spec.name, facts=facts)
+    def _report(self, reason: Reason) -> fx.Log:
+        return fx.Log(reason=reason, group=self.spec.name)

@@ -10,7 +10,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from hamgr.engine.detector import Peer
-from hamgr.engine.eligibility import WAITS, group_problem, has_orphans, is_last_resort_only
+from hamgr.engine.eligibility import group_problem, has_orphans, is_last_resort_only
 from hamgr.engine.engine import Engine
 from hamgr.engine.grants import ManagedGroup
 from hamgr.engine.leader.election import is_majority_reachable
@@ -30,6 +30,7 @@ from hamgr.engine.lease import LeaseManager
 from hamgr.engine.sender import HeartbeatBuilder
 from hamgr.engine.view import ClusterView
 from hamgr.model.heartbeat import GroupReport, Heartbeat
+from hamgr.model.reasons import Code, Reason, text
 from hamgr.model.records import UNPLANNED, Grant, GroupPlan, Leader, MemberRecord, Plan, Request
 from hamgr.model.types import (
     SECOND,
@@ -97,7 +98,7 @@ class GroupView(Struct, frozen=True, kw_only=True):
     """The epoch in use, 0 when inactive."""
     released: Epoch = 0
     eligible: bool = True
-    ineligible_reason: str = ""
+    ineligible_reason: Reason | None = None
     failed_lately: bool = False
     """Not fit for one reason alone: a service failed there beyond its limit."""
     armed: bool = False
@@ -107,8 +108,8 @@ class GroupView(Struct, frozen=True, kw_only=True):
     active_for: Duration | None = None
     reason: str = ""
     """The reason of the last change, in words."""
-    problem: str = ""
-    """What does not go on by itself here, or takes its time; "waits: ..." before it is started by
+    problem: Reason | None = None
+    """What does not go on by itself here, or takes its time; `Code.WAITS` before it is started by
     the right that this node has. As others are told."""
     services: tuple[ServiceView, ...] = ()
 
@@ -126,7 +127,7 @@ class Snapshot(Struct, frozen=True, kw_only=True):
     lease_left: Duration
     """Negative: passed so long ago."""
     zookeeper: bool
-    zookeeper_reason: str
+    zookeeper_reason: Reason | None
     leader: Leader | None
     leading: bool
     plan: Plan | None
@@ -223,7 +224,7 @@ def _group(rights: ManagedGroup, view: ClusterView, now: Instant) -> GroupView:
         failed_lately=is_last_resort_only(rights, now),
         armed=local.armed,
         maintenance=bool(rights.maintenance_epoch),
-        reason=local.cause.reason,
+        reason=text(local.cause.reason),
         problem=group_problem(rights, now),
         up=rights.is_up(),
         active_for=now - local.active_since if local.phase.value == "active" else None,
@@ -290,8 +291,10 @@ def explain_group(engine: Engine, group: GroupName, node: NodeName, now: Instant
     if node:
         if not (because := _on_its_way(decision, planned, node, says)):
             starts = node in decision.assignment.nodes and node not in decision.up
-            group_problem = troubles.pop(node, "") if starts else ""
-            because = why_not(decision, node, group_problem.removeprefix(WAITS))
+            problem = troubles.pop(node, None) if starts else None
+            if problem is not None and problem.code is Code.WAITS:
+                problem = problem.cause
+            because = why_not(decision, node, text(problem))
             if halts and starts:
                 because = f"{group} is not on {node}: {halts}"
         return Explanation(
@@ -405,14 +408,16 @@ def _goes_back(
     return {"goes_back": there if there != node else "", "failback_s": spec.failback / SECOND}
 
 
-def _trouble(group: GroupName, said: Heartbeat | None) -> str:
-    """Return what a node says that keeps it from having a group wholly up, or down."""
+def _trouble(group: GroupName, said: Heartbeat | None) -> Reason | None:
+    """Return the reported reason why a node cannot finish starting or stopping a group."""
     word = said.report(group) if said is not None else None
-    if word is None or not (
-        word.eligible or word.reason.startswith(WAITS) or (word.epoch and not word.up)
-    ):
-        return ""
-    return word.reason or ("its start or stop is under way" if word.epoch and not word.up else "")
+    if word is None:
+        return None
+    if word.epoch and not word.up:
+        return word.reason or Code.IN_TRANSITION()
+    if word.eligible or (word.reason is not None and word.reason.code is Code.WAITS):
+        return word.reason
+    return None
 
 
 def _late(engine: Engine, group: GroupName, says: HeartbeatLookup) -> Iterator[str]:
@@ -440,7 +445,7 @@ def _late(engine: Engine, group: GroupName, says: HeartbeatLookup) -> Iterator[s
             )
 
 
-def _by_node(troubles: dict[NodeName, str]) -> list[str]:
+def _by_node(troubles: dict[NodeName, Reason]) -> list[str]:
     return [f"{node}: {group_problem}" for node, group_problem in troubles.items()]
 
 

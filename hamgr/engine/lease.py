@@ -30,7 +30,7 @@ from hamgr.engine.detector import Quorum
 from hamgr.engine.view import ClusterView, is_confirmed_down, is_stop_confirmed
 from hamgr.model.effects import Effect, Log, Op, Read, SetDeadline, Write
 from hamgr.model.heartbeat import Heartbeat
-from hamgr.model.reasons import Code
+from hamgr.model.reasons import Code, Reason
 from hamgr.model.records import PLAN, UNPLANNED, MemberRecord, member_path
 from hamgr.model.types import (
     LEASED_STATES,
@@ -146,7 +146,7 @@ class LeaseManager:
         self.generation = 0
         """The round that we hold, or held last."""
         self.lease = Lease(view.timing.lease)
-        self.end_reason = ""
+        self.end_reason: Reason | None = None
         """Why this incarnation can never hold again; empty while it can."""
         self.end_incarnation = 0
         self.seat: MemberRecord | None = None
@@ -222,15 +222,14 @@ class LeaseManager:
         former = not self._has_written and self.pending is None
         if seen.record.incarnation >= incarnation + (not former):
             self._end(
-                f"the seat belongs to incarnation {seen.record.incarnation}",
-                seen.record.incarnation,
+                Code.NEWER_INCARNATION(incarnation=seen.record.incarnation), seen.record.incarnation
             )
         elif seen.record.incarnation == incarnation:
             self._own_seat_read(seen.record)
 
     def _own_seat_read(self, seat: MemberRecord) -> None:
         if seat.state is MemberState.DEAD:
-            self._end(f"declared dead by {seat.by}: {seat.reason}", seat.incarnation)
+            self._end(Code.DECLARED_DEAD_BY(leader=seat.by, detail=seat.reason), seat.incarnation)
         elif (
             seat.generation == self.generation
             and self.state is LeaseState.SETTLING
@@ -245,7 +244,7 @@ class LeaseManager:
             # A lost answer to a same-round claim: the record, not our memory, is what others see.
             self.state = LeaseState.SETTLING
 
-    def _end(self, reason: str, above: int) -> None:
+    def _end(self, reason: Reason, above: int) -> None:
         if not self.end_reason:
             self.end_reason, self.end_incarnation = reason, above
 
@@ -601,9 +600,8 @@ class PriorityDelay:
             self.to, self.until = other, now + delay
             return [
                 Log(
-                    reason=Code.PRIORITY_DELAY,
+                    reason=Code.PRIORITY_DELAY(peer=other, wait_ms=delay // MILLISECOND),
                     node=self._view.node,
-                    facts={"peer": other, "wait_ms": delay // MILLISECOND},
                 )
             ]
         self.to = self.to if now < self.until else ""

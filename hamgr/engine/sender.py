@@ -25,6 +25,7 @@ from hamgr.engine.lease import LeaseManager
 from hamgr.engine.view import ClusterView
 from hamgr.model.effects import SendHeartbeat
 from hamgr.model.heartbeat import REASON_MAX, Echo, Fragmenter, GroupReport, Heartbeat, Suspicion
+from hamgr.model.reasons import Reason, truncate
 from hamgr.model.records import UNPLANNED, Plan
 from hamgr.model.types import (
     LEASED_STATES,
@@ -301,6 +302,7 @@ class HeartbeatBuilder:
             and successor.node == self._view.node
             and (would_wait(local.spec, self._groups, self._view.spec))
         )
+        reported = found or _in_words(rights, reason, now)
         return GroupReport(
             rights.name,
             local.epoch,
@@ -310,7 +312,7 @@ class HeartbeatBuilder:
             rights.is_up(),
             is_last_resort_only(rights, now),
             rights.score,
-            (found or _in_words(rights, reason, now)).encode()[:REASON_MAX].decode(errors="ignore"),
+            truncate(reported, REASON_MAX) if reported else None,
             bool(waits) or unsearched,
             bool(local.stop_failure),
             is_replica_starting(rights),
@@ -347,7 +349,7 @@ def current_suspicions(detector: FailureDetector) -> tuple[Suspicion, ...]:
     )
 
 
-def _in_words(rights: ManagedGroup, reason: str, now: Instant) -> str:
+def _in_words(rights: ManagedGroup, reason: Reason | None, now: Instant) -> Reason | None:
     """What keeps a group down now counts before what made this node unfit for it."""
     is_kept_down = rights.local.stop_failure or rights.stop_wait
     return group_problem(rights, now) if is_kept_down or not reason else reason

@@ -22,6 +22,7 @@ from hamgr.engine.detector import FailureDetector, Peer, Quorum
 from hamgr.model import records as rec
 from hamgr.model.effects import Op
 from hamgr.model.heartbeat import FenceReport, GroupReport, Heartbeat, Relay
+from hamgr.model.reasons import Code, Reason
 from hamgr.model.records import UNPLANNED, Grant, Plan
 from hamgr.model.spec import ClusterSpec
 from hamgr.model.timing import Timing, timing_violations
@@ -153,7 +154,7 @@ class ClusterView:
         self.plan: rec.Plan | None = None
         self.plan_version = -1
         self.plan_read = False
-        self._unsafe_times = ""
+        self._unsafe_times: Reason | None = None
         self.members: dict[NodeName, KnownMember] = {}
         self.versions: dict[str, int] = {}
         """Of all but requests as last read, believed or not; -1: not there (rule 25)."""
@@ -197,29 +198,29 @@ class ClusterView:
         """Tell whether this node is a voter."""
         return self.node in self.voters.voting
 
-    def zk_problem(self) -> str:
+    def zk_problem(self) -> Reason | None:
         """Say why ZooKeeper's data cannot be built on, or nothing if it can (rule 25)."""
         if not self.connected:
-            return "not connected"
+            return Code.ZK_DISCONNECTED()
         if self._unsafe_times:
             return self._unsafe_times
         if self.foreign_reason():
             return self.foreign_reason()
         if not (self.root_read and self.plan_read and self.leader_read):
-            return "not read yet"
+            return Code.ZK_NOT_READ()
         if self._revision_read < self.revision:
-            return f"its plan has revision {self._revision_read}, and {self.revision} is known here"
-        return ""
+            return Code.ZK_PLAN_OUTDATED(stored=self._revision_read, known=self.revision)
+        return None
 
-    def foreign_reason(self) -> str:
+    def foreign_reason(self) -> Reason | None:
         """Say why what ZooKeeper has is not this cluster's data, or nothing (rule 25)."""
         if not self.cluster_id or not self.root_read:
-            return ""
+            return None
         if self.root is None:
-            return "the cluster's root record is missing"
+            return Code.ZK_ROOT_MISSING()
         if self.cluster_id != self.root.cluster_id and self.cluster_id not in self.root.follows:
-            return f"it carries cluster id {self.root.cluster_id}, ours is {self.cluster_id}"
-        return ""
+            return Code.ZK_OTHER_CLUSTER(stored=self.root.cluster_id, known=self.cluster_id)
+        return None
 
     def begins_anew(self) -> bool:
         """Tell once that everything must be read again: it is ours now, and was not before."""
@@ -484,10 +485,10 @@ class ClusterView:
         )
 
 
-def _unsafe(plan: rec.Plan | None) -> str:
+def _unsafe(plan: rec.Plan | None) -> Reason | None:
     """Say why a plan's times cannot be used: no agent wrote them."""
     faults = timing_violations(plan.times) if plan is not None else []
-    return f"its plan has unsafe times: {faults[0][1]}" if faults else ""
+    return Code.ZK_UNSAFE_TIMING(detail=faults[0][1]) if faults else None
 
 
 def is_stop_confirmed(grant: Grant, group: GroupName, view: ClusterView) -> bool:

@@ -23,11 +23,11 @@ latest, and by how much earlier it may have come is said.
 from collections.abc import Iterable, Mapping
 from typing import Any, NamedTuple
 
-from msgspec import Struct
+from msgspec import Struct, convert
 
 from hamgr.lab.probe import Gap
 from hamgr.lab.watch import Tenure
-from hamgr.model.reasons import Code
+from hamgr.model.reasons import Code, Reason
 from hamgr.model.types import MILLISECOND, Duration, Instant
 
 Entries = list[dict[str, Any]]
@@ -98,6 +98,7 @@ class Told(Struct, frozen=True):
     group: str
     reason: Code
     facts: dict[str, Any]
+    text: str = ""
 
 
 def passage(
@@ -113,7 +114,7 @@ def passage(
     moments = [
         (gap.start, gap.before, "last reply"),
         (cause[0], "", cause[1]),
-        *((one.at, one.node, one.reason.sentence(one.facts)) for one in told),
+        *((one.at, one.node, one.text) for one in told),
         *([(address.at, gap.after, f"{address.address} is on")] if address else []),
         (gap.end, gap.after, "first reply"),
     ]
@@ -162,7 +163,7 @@ def _until_start(gap: Gap, told: list[Told], start: Instant) -> dict[str, Instan
         one
         for one in told
         if one.reason in _ACCUSATIONS
-        and gap.before in (one.facts.get("peer"), one.facts.get("accused"))
+        and gap.before in (one.facts.get("peer"), one.facts.get("suspect"))
     ]
     if accused:
         known = [one.at for one in accused if one.node == gap.after and one.at <= start]
@@ -181,14 +182,13 @@ def _until_start(gap: Gap, told: list[Told], start: Instant) -> dict[str, Instan
 
 def reports(recorders: Mapping[str, Entries]) -> list[Told]:
     """Return the reports of all agents that tell of a failover, in the order of their times."""
-    wanted = {reason.value: reason for reason in _TOLD}
     return sorted(
         (
-            Told(entry["at"], node, fields["group"], wanted[fields["reason"]], fields["facts"])
+            Told(entry["at"], node, fields["group"], reason.code, reason.facts, str(reason))
             for node, entries in recorders.items()
             for entry in entries
             for name, fields in entry["effects"]
-            if name == "Log" and fields["reason"] in wanted
+            if name == "Log" and (reason := convert(fields["reason"], Reason)).code in _TOLD
         ),
         key=lambda one: one.at,
     )

@@ -36,7 +36,7 @@ from typing import Any
 import msgspec
 from msgspec import Struct
 
-from hamgr.model.heartbeat import BODY_MAX, Heartbeat
+from hamgr.model.heartbeat import BODY_MAX, REASON_MAX, Heartbeat, size
 from hamgr.model.records import (
     CONFIG,
     FORMAT,
@@ -190,6 +190,9 @@ def _mac_state(cluster: str, key: bytes) -> blake2b:
 
 def _is_sound(heartbeat: Heartbeat) -> bool:
     """Look at what the types of its fields do not say."""
+    for report in heartbeat.groups:
+        if report.reason is not None and size(report.reason) > REASON_MAX:
+            return False
     return (
         heartbeat.lease_state in _SEATS
         and heartbeat.fragment < heartbeat.fragment_count <= FRAGMENTS_MAX

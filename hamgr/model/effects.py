@@ -1,9 +1,9 @@
 """Everything that a node can want done, in the imperative; done in the order given."""
 
-from msgspec import Struct, field
+from msgspec import Struct
 
 from hamgr.model.heartbeat import Heartbeat
-from hamgr.model.reasons import Code
+from hamgr.model.reasons import Reason
 from hamgr.model.records import Record
 from hamgr.model.types import DeviceName, Duration, Epoch, GroupName, Instant, NodeName, ServiceName
 
@@ -169,10 +169,9 @@ class CancelDevice(Struct, frozen=True, kw_only=True):
 class Log(Struct, frozen=True, kw_only=True):
     """One line for people: what changed, and why."""
 
-    reason: Code
+    reason: Reason
     group: GroupName = ""
     node: NodeName = ""
-    facts: dict[str, str | int] = field(default_factory=dict)
 
 
 class BeginNewIncarnation(Struct, frozen=True, kw_only=True):

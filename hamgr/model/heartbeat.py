@@ -21,14 +21,14 @@ import msgspec
 from msgspec import Meta, Struct
 from msgspec.structs import replace
 
+from hamgr.model.reasons import Reason
 from hamgr.model.types import NEVER, NO_LEASE_ID, Epoch, GroupName, LeaseId, NodeName
 
 Number = Annotated[int, Meta(ge=0, lt=NEVER)]
 """Whatever counts or measures: decoding looks at its range."""
 Score = Annotated[int, Meta(gt=-NEVER, lt=NEVER)]
-STRAY = "without a right: "
-"""How a word begins on what was found running where its group is not active."""
 REASON_MAX = 80
+"""The maximum encoded size of the reason in a group report, in bytes."""
 
 
 class Echo(NamedTuple):
@@ -59,7 +59,7 @@ class GroupReport(Struct, frozen=True, array_like=True, gc=False):
     """Not fit for one reason alone: a service failed there beyond its limit, lately."""
     score: Score = 0
     """How well the node would do as the active one, by the word of its services."""
-    reason: Annotated[str, Meta(max_length=REASON_MAX)] = ""
+    reason: Reason | None = None
     """Why it is not fit, or what does not go on there, in words; cut off at WHY_MAX bytes."""
     waits: bool = False
     """It has the right to start it, now or as heir, and another group keeps it from that. In

@@ -3,10 +3,12 @@
 Where a group is on its way up or down, on what occasion, and how long it pauses there.
 """
 
-from enum import Enum, IntEnum
+from enum import Enum, IntEnum, StrEnum
 from typing import NamedTuple
 
 from msgspec import Struct
+
+from hamgr.model.reasons import Reason
 
 NodeName = str
 GroupName = str
@@ -90,6 +92,70 @@ class Role(IntEnum):
     PROMOTED = 2
 
 
+class ServiceAction(StrEnum):
+    """An action that a driver performs on a service."""
+
+    PROBE = "probe"
+    """Find out the state of the service without changing it."""
+    START = "start"
+    PROMOTE = "promote"
+    DEMOTE = "demote"
+    STOP = "stop"
+    MONITOR = "monitor"
+
+
+class DeviceAction(StrEnum):
+    """An action of a fence device, named as in the fence agent API."""
+
+    OFF = "off"
+    ON = "on"
+    STATUS = "status"
+    MONITOR = "monitor"
+
+
+class ProbeMode(StrEnum):
+    """When to probe for an address conflict (RFC 5227, IPv6 DAD) while adding a VIP."""
+
+    BEFORE = "before"
+    """Add the VIP only if the probe finds no conflict."""
+    CONCURRENT = "concurrent"
+    """Add the VIP at once, and report a conflict if the probe finds one."""
+    NONE = "none"
+
+
+class OpKind(StrEnum):
+    """An operation in a ZooKeeper transaction."""
+
+    CHECK = "check"
+    SET = "set"
+    CREATE = "create"
+    DELETE = "delete"
+
+
+class RequestKind(StrEnum):
+    """The operations that an operator can request from the leader."""
+
+    SWITCHOVER = "switchover"
+    STANDBY = "standby"
+    RESUME = "resume"
+    MAINTENANCE_ON = "maintenance-on"
+    MAINTENANCE_OFF = "maintenance-off"
+    CLEAR = "clear"
+    VOTERS = "voters"
+    TIMING = "times"
+    FENCE = "fence"
+    CONFIRM_DOWN = "down"
+    """A manual confirmation that a node is powered off (`hamgr fence --confirm`)."""
+
+
+class RequestState(StrEnum):
+    """The progress of an operator request."""
+
+    OPEN = "open"
+    DONE = "done"
+    REFUSED = "refused"
+
+
 class OnFailure(str, Enum):
     """What a service that failed more often than its limit allows does to its group."""
 
@@ -144,7 +210,7 @@ class Phase(str, Enum):
 class Cause(Struct, frozen=True):
     """Why a group starts or stops: facts for the hooks' environment and for people."""
 
-    reason: str
+    reason: Reason | None
     planned: bool = False
     origin: NodeName = ""
     target: NodeName = ""

@@ -28,7 +28,7 @@ TOGETHER: Duration = 30 * MILLISECOND
 """Equivalent log messages from several nodes within this time are merged into one step."""
 UNTOLD = (Code.PEER_REACHABLE, Code.PEER_SUSPECTS, Code.LOOP_LATE, Code.CONFIGURED, Code.ACTIVE)
 """Log messages that are omitted as noise or as duplicates of the `down` and `served` steps."""
-_OWN_NUMBERS = re.compile(r" \(life \d+\.\d+\)| in (?:round|term) \d+")
+_OWN_NUMBERS = re.compile(r" \((?:incarnation \d+, )?(?:generation|term) \d+\)")
 """Matches incarnations, generations and terms, which differ from those of the live cluster."""
 VARYING = ("silence_ms", "late_ms", "generation", "incarnation")
 """Log fields that are ignored when messages are compared for merging."""
@@ -163,16 +163,12 @@ class Calm(World):
 
     def report(self, node: NodeName, effect: Log) -> None:
         """Add a step for a log message from the node's engine."""
-        if effect.reason in UNTOLD:
+        if effect.reason.code in UNTOLD:
             return
-        facts = {"group": effect.group, "peer": effect.node, **effect.facts}
-        text = (
-            str(facts.get("reason", ""))
-            if effect.reason is Code.PLAN_WRITTEN
-            else effect.reason.sentence(facts)
-        )
+        facts = {"group": effect.group, "peer": effect.node, **effect.reason.facts}
+        text = str(facts["changes"] if effect.reason.code is Code.PLAN_WRITTEN else effect.reason)
         alike = (
-            effect.reason,
+            effect.reason.code,
             effect.group,
             *(
                 f"{key}={value}"

@@ -110,12 +110,11 @@ class World(SimulatedCluster):
     def report(self, node: NodeName, effect: Log) -> None:
         """Count a log effect and add it to the timeline. A planner exception is a violation."""
         self.counts[f"reason {effect.reason.name}"] += 1
-        if effect.reason is Code.PLANNING_FAILED:
-            self.watch.note_violation("exception", str(effect.facts["reason"]))
+        if effect.reason.code is Code.PLANNING_FAILED:
+            self.watch.note_violation("exception", str(effect.reason.fields["detail"]))
         if self.story is not None:
-            facts = {"group": effect.group, "peer": effect.node, **effect.facts}
             group = f"{effect.group}: " if effect.group else ""
-            self.note(node, group + effect.reason.sentence(facts))
+            self.note(node, group + str(effect.reason))
 
     def cut_power(self, node: NodeName) -> None:
         """Power off a host on behalf of its fence device, and schedule a manual power-on."""

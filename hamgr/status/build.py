@@ -12,6 +12,7 @@ from hamgr.control import DEADMAN, DEADMAN_CHILD, AgentStatus
 from hamgr.engine.detector import majority
 from hamgr.engine.inspect import GroupView, PeerView, Snapshot
 from hamgr.model.heartbeat import VOTERS_MAX
+from hamgr.model.reasons import Code, Reason
 from hamgr.model.records import GroupPlan, Leader, MemberRecord, Plan, Request, Root
 from hamgr.model.spec import ClusterSpec, GroupSpec, NodeSpec
 from hamgr.model.types import MILLISECOND, SECOND, GroupName, MemberState, NodeName
@@ -424,7 +425,7 @@ def _cut_off(
         )
 
 
-_AWAY, _UNREAD = "not connected", "not read yet"
+_AWAY, _UNREAD = Code.ZK_DISCONNECTED(), Code.ZK_NOT_READ()
 """Why an engine has no ZooKeeper, where that is no fault of what it holds."""
 
 
@@ -440,7 +441,7 @@ def _zookeeper_trouble(status: AgentStatus, snapshot: Snapshot) -> str:
 
 def _until_rebuilt(snapshot: Snapshot) -> str:
     """Name the remedy for data that was read, and is not believed (rule 25)."""
-    if snapshot.zookeeper_reason in ("", _AWAY, _UNREAD):
+    if snapshot.zookeeper_reason in (None, _AWAY, _UNREAD):
         return ""
     return (
         " until `hamgr rebuild`, on one node, writes it anew, or a server that lags has caught up"
@@ -517,7 +518,7 @@ def _service_problems(node: NodeName, view: GroupView) -> Iterator[Problem]:
             )
 
 
-def _troubles(status: AgentStatus, snapshot: Snapshot, group: GroupRow) -> dict[NodeName, str]:
+def _troubles(status: AgentStatus, snapshot: Snapshot, group: GroupRow) -> dict[NodeName, Reason]:
     """Return what does not go on by itself, or takes its time, by the word of each node."""
     said = [
         (peer.node, word.reason)

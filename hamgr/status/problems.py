@@ -27,9 +27,8 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from hamgr.control import AgentStatus
-from hamgr.engine.eligibility import WAITS
-from hamgr.engine.fencing import NOT_FENCED
 from hamgr.engine.inspect import GroupView, PeerView, Snapshot
+from hamgr.model.reasons import Code, Reason
 from hamgr.model.records import Plan
 from hamgr.model.spec import ClusterSpec, GroupSpec
 from hamgr.model.timing import Timing
@@ -117,16 +116,16 @@ def _times(times: Timing) -> str:
     return ", ".join(f"{name} {value / MILLISECOND:g} ms" for name, value in named)
 
 
-def _waits(group: GroupRow, troubles: dict[NodeName, str]) -> str:
+def _waits(group: GroupRow, troubles: dict[NodeName, Reason]) -> str:
     """Return what the next owner says that it waits for, or whoever says so while there is none,
     with the remedy if there is one."""
     for owner in (group.holder, group.successor) if group.holder else troubles:
-        _, waits, reason = troubles.get(owner, "").partition(WAITS)
-        if waits:
-            node, _, doubt = reason.partition(" ")
+        problem = troubles.get(owner)
+        if problem is not None and problem.code is Code.WAITS and (reason := problem.cause):
+            node = reason.fields.get("node")
             remedy = (
                 f"; if {node} is switched off, say so: hamgr fence --confirm {node}"
-                if doubt.startswith(NOT_FENCED) and node not in group.moving
+                if reason.code is Code.UNFENCED and node not in group.moving
                 else ""
             )
             return f": {owner if group.moving else 'it'} waits, {reason}{remedy}"
@@ -134,7 +133,7 @@ def _waits(group: GroupRow, troubles: dict[NodeName, str]) -> str:
 
 
 def owner_problems(
-    group: GroupRow, troubles: dict[NodeName, str], *, speaks: bool, planned: bool
+    group: GroupRow, troubles: dict[NodeName, Reason], *, speaks: bool, planned: bool
 ) -> Iterator[Problem]:
     """Yield what is wrong with where a group is. `speaks`: the agent of its holder answers.
     `planned`: the plan was read. `troubles`: what keeps each node from going on with it."""
@@ -248,9 +247,7 @@ def _dark(status: AgentStatus) -> dict[NodeName, list[int]]:
     }
 
 
-_SCORES = "{} gives this node a score of "
-"""How the engine begins to say that a service's score keeps this node from a group."""
-_LACKS = "attribute "
+_LACKS = (Code.ATTRIBUTE, Code.ATTRIBUTE_UNSET)
 """How it begins to say what this node has not, and a group needs."""
 
 
@@ -306,7 +303,7 @@ def heard_problems(
         for word in peer.reports if peer.node in spec.nodes and not is_silent(peer, status) else ():
             if word.group != spec.name or not word.reason or peer.node in group.moving:
                 continue
-            if word.reason.startswith(WAITS) or (peer.node in standby and not word.epoch):
+            if word.reason.code is Code.WAITS or (peer.node in standby and not word.epoch):
                 continue
             if not word.eligible and not _is_kept_back(peer.node, group, word.reason, spec):
                 yield degraded(f"{peer.node} cannot run {spec.name}: {word.reason}")
@@ -339,15 +336,13 @@ def gone_problems(status: AgentStatus, snapshot: Snapshot) -> Iterator[Problem]:
             yield degraded(f"{node} still stops services that are in the configuration no more")
 
 
-def _is_kept_back(node: NodeName, group: GroupRow, reason: str, spec: GroupSpec) -> bool:
+def _is_kept_back(node: NodeName, group: GroupRow, reason: Reason, spec: GroupSpec) -> bool:
     """Tell whether another node is kept back by the score of its replica, or by what the group
     needs, and a third is heir."""
     return (
         group.successor not in ("", node)
         and node not in group.active
-        and reason.startswith(
-            (_LACKS, *(_SCORES.format(service.name) for service in spec.services))
-        )
+        and reason.code in (*_LACKS, Code.SCORE)
     )
 
 
@@ -356,9 +351,14 @@ def _is_spared(node: NodeName, group: GroupRow, view: GroupView) -> bool:
     group needs, and another one is heir."""
     if view.phase != "inactive" or group.successor in ("", node):
         return False
-    return view.ineligible_reason.startswith(_LACKS) or (
+    reason = view.ineligible_reason
+    if reason is None:
+        return False
+    return reason.code in _LACKS or (
         any(
-            one.state == "started" and view.ineligible_reason.startswith(_SCORES.format(one.name))
+            one.state == "started"
+            and reason.code is Code.SCORE
+            and reason.fields["service"] == one.name
             for one in view.services
         )
         and all(one.state in ("started", "stopped") and not one.reason for one in view.services)

@@ -20,6 +20,7 @@ from hamgr.engine.leader.leader import Leadership
 from hamgr.engine.lease import LeaseManager
 from hamgr.engine.view import ClusterView
 from hamgr.model.effects import Effect, PinAddresses, SaveMaintenance
+from hamgr.model.reasons import Code, Reason
 from hamgr.model.records import GroupPlan, Voters
 from hamgr.model.spec import GroupSpec
 from hamgr.model.timing import Timing, timing_for_interval
@@ -83,10 +84,9 @@ def woken_goes_on(stack: ExitStack) -> None:
     """(w) Who hears a higher epoch, or its own round blocked, goes on (rule 11)."""
     grant = rights.stop_reason
 
-    def stop_reason(*args: Any) -> str:
-        reason = grant(*args)
-        heard = reason.endswith("is in use") or reason.startswith("own round is blocked")
-        return "" if heard else reason
+    def stop_reason(*args: Any) -> Reason | None:
+        reason: Reason | None = grant(*args)
+        return None if reason and reason.code in (Code.NEWER_EPOCH, Code.SELF_EVICTED) else reason
 
     put(stack, controller, "stop_reason", stop_reason)
 
@@ -161,7 +161,7 @@ def fence_not_awaited(stack: ExitStack) -> None:
 
     def resolve(self: Any, spec: GroupSpec, *rest: Any) -> tuple[list[Effect], str]:
         effects, waits = grant(self, spec, *rest)
-        return effects, "" if spec.fencing_required else waits
+        return effects, None if spec.fencing_required else waits
 
     put(stack, UncleanGrants, "resolve", resolve)
 
@@ -222,7 +222,9 @@ def fenced_without_a_lease(stack: ExitStack) -> None:
     def fence(self: Any, now: Instant, *_: Any) -> list[Effect]:
         for peer in self._view.detector.peers.values():
             if peer.is_suspected and self.fencing.devices(peer.node):
-                self._intents.setdefault(peer.node, FenceIntent(peer.known, True, "it is silent"))
+                self._intents.setdefault(
+                    peer.node, FenceIntent(peer.known, True, Code.TEXT(detail="it is unreachable"))
+                )
         effects: list[Effect] = self.fencing.act(self._intents, now)
         return effects
 

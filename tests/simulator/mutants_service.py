@@ -7,6 +7,7 @@ from hamgr.engine import controller, eligibility, group
 from hamgr.engine import grants as rights
 from hamgr.engine.service import LocalService, merge_services
 from hamgr.model.effects import Effect
+from hamgr.model.reasons import Code, Reason
 from hamgr.model.spec import GroupSpec
 from hamgr.model.types import LEASED_STATES, Instant, Role
 from tests.simulator.mutants_lease import put
@@ -89,9 +90,9 @@ def apart_not_looked_at(stack: ExitStack) -> None:
     """An heir does not look which other groups it has taken over already."""
     grant = eligibility.start_wait_reason
 
-    def start_wait_reason(spec: GroupSpec, *rest: Any) -> str:
-        reason = grant(spec, *rest)
-        return "" if "apart" in reason else reason
+    def start_wait_reason(spec: GroupSpec, *rest: Any) -> Reason | None:
+        reason: Reason | None = grant(spec, *rest)
+        return None if reason and reason.code is Code.ANTI_COLOCATED else reason
 
     put(stack, controller, "start_wait_reason", start_wait_reason)
 

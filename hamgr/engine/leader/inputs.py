@@ -10,6 +10,7 @@ from msgspec.structs import replace
 from hamgr.engine import view
 from hamgr.engine.view import ClusterView, KnownMember
 from hamgr.model.heartbeat import GroupReport, Heartbeat
+from hamgr.model.reasons import text
 from hamgr.model.records import UNPLANNED, Grant, GroupPlan, Plan
 from hamgr.model.spec import GroupSpec
 from hamgr.model.timing import Timing
@@ -93,7 +94,7 @@ def reported_ineligibility(word: GroupReport | None) -> str:
     """Say why a node, by its own word, cannot have a group, or nothing."""
     if word is None or word.eligible:
         return ""
-    return word.reason or (
+    return text(word.reason) or (
         FAILED_LATELY if word.failed else "its own conditions for the group fail"
     )
 
@@ -109,7 +110,7 @@ def nodes_being_fenced(heard: Iterable[Heartbeat]) -> set[NodeName]:
 
 def reported_problem(word: GroupReport | None) -> str:
     """Return what does not go on of a group though it is up; or nothing."""
-    return word.reason if word is not None and word.up and word.eligible else ""
+    return text(word.reason) if word is not None and word.up and word.eligible else ""
 
 
 def is_last_resort(word: GroupReport | None) -> bool:

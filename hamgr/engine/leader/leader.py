@@ -148,9 +148,7 @@ class Leadership:
         if pending.kind == "take" and leader is not None:
             self._led_since, self._unplaced_since = now, {}
             self._taken.append(now)
-            return [
-                Log(reason=Code.ELECTED, facts={"term": leader.term, "reason": pending.lines[0]})
-            ]
+            return [Log(reason=Code.ELECTED(term=leader.term, cause=pending.lines[0]))]
         return []
 
     def _planned(self, pending: PendingWrite) -> list[Effect]:
@@ -159,7 +157,7 @@ class Leadership:
         history = rec.History(revision=plan.revision, by=plan.by, lines=pending.lines)
         path = f"{rec.HISTORY}/{plan.revision}"
         effects: list[Effect] = [
-            Log(reason=Code.PLAN_WRITTEN, facts={"revision": plan.revision, "reason": plan.reason}),
+            Log(reason=Code.PLAN_WRITTEN(revision=plan.revision, changes=plan.reason)),
             Write(write=self._number(), ops=(Op(kind="create", path=path, record=history),)),
         ]
         if plan.revision > HISTORY_KEPT:
@@ -178,7 +176,7 @@ class Leadership:
             return self._act(own, seat, now)
         except Exception as error:  # a bug of ours, whatever its kind
             self._backoff_until = now + ERROR_BACKOFF
-            bug = Log(reason=Code.PLANNING_FAILED, facts={"reason": describe_error(error)})
+            bug = Log(reason=Code.PLANNING_FAILED(detail=describe_error(error)))
             return [bug, *self._act(own, seat, now)]
 
     def _act(self, own: OwnHeartbeat, seat: LeaseManager, now: Instant) -> list[Effect]:

@@ -28,7 +28,7 @@ from hamgr.engine.leader.reconfigure import (
     change_timing,
     change_voters,
 )
-from hamgr.model.heartbeat import STRAY
+from hamgr.model.reasons import Code
 from hamgr.model.records import UNPLANNED, Grant, GroupPlan, Request
 from hamgr.model.spec import GroupSpec
 from hamgr.model.types import SECOND, Duration, GroupName, Instant, LeaseId, Maintenance, NodeName
@@ -242,12 +242,12 @@ def _no_unexpected_instances(
         if said.zk_usable and word.waits and word.group in kept
     ]
     for node, word in late:
-        if word.reason.startswith(STRAY):
+        if word.reason is not None and word.reason.code in (Code.STRAY, Code.STRAY_NO_STOP):
             draft.answer(
                 request,
                 "refused",
                 (
-                    f"{word.group}: {word.reason.removeprefix(STRAY)} on {node}, which has no right to "
+                    f"{word.group}: {word.reason} on {node}, which has no right to "
                     "that; stop or demote it there, then say `hamgr maintenance off` again"
                 ),
             )

@@ -118,10 +118,9 @@ def test_a_report_of_the_engine_becomes_fields_of_the_journal(listener, logger):
     logger.addHandler(JournalHandler(listener.getsockname()))
     report(
         Log(
-            reason=Code.STARTING,
+            reason=Code.STARTING(epoch=7, cause=Code.ASSIGNED()),
             group="crm",
             node="n1",
-            facts={"epoch": 7, "reason": "the holder is out"},
         )
     )
     said = entry(listener)
@@ -138,7 +137,7 @@ def test_a_report_of_the_engine_becomes_fields_of_the_journal(listener, logger):
 
 def test_what_does_not_apply_is_no_field(listener, logger):
     logger.addHandler(JournalHandler(listener.getsockname()))
-    report(Log(reason=Code.LEASE_EXPIRED, facts={"generation": 2, "reason": "no credits"}))
+    report(Log(reason=Code.LEASE_EXPIRED(generation=2, cause=Code.NO_ACKS())))
     said = entry(listener)
     assert b"HAMGR_GROUP" not in said
     assert said[b"PRIORITY"] == b"4"

@@ -105,7 +105,7 @@ TABLE: list[tuple[Effect, list[tuple[Any, ...]]]] = [
     (TOLD, [("services.tell", TOLD)]),
     (SaveClusterState(cluster_id="5f3a", revision=7), [("store.save_revision", "5f3a", 7)]),
     (SaveMaintenance(group="crm", epoch=2, on=True), [("store.save_maintenance", "crm", 2, True)]),
-    (Log(reason=Code.ZK_LEASE_ACQUIRED, node="n1", facts={"generation": 2}), []),
+    (Log(reason=Code.ZK_LEASE_ACQUIRED(generation=2), node="n1"), []),
     (CUT_OFF, [("devices.run", CUT_OFF)]),
     (CancelDevice(run=5), [("devices.cancel", 5)]),
     (BeginNewIncarnation(incarnation_above=3), []),
@@ -174,7 +174,7 @@ def test_a_life_is_over_when_all_that_it_asked_for_is_answered() -> None:
 
 def test_a_report_is_one_line_with_its_facts(caplog: pytest.LogCaptureFixture) -> None:
     with caplog.at_level("INFO"):
-        performed(Bench(), Log(reason=Code.ACTIVE, group="crm", node="n1", facts={"epoch": 3}))
+        performed(Bench(), Log(reason=Code.ACTIVE(epoch=3), group="crm", node="n1"))
     (line,) = caplog.records
     assert line.getMessage() == "crm: n1: active under epoch 3"
     assert (line.reason, line.facts) == ("ACTIVE", {"epoch": 3})  # type: ignore[attr-defined]

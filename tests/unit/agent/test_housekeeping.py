@@ -14,7 +14,7 @@ from hamgr.model.events import StopRequested, Tick
 from hamgr.model.reasons import Code
 from hamgr.model.types import MILLISECOND, NEVER, SECOND, Instant
 
-ACCUSED = Log(reason=Code.SUSPECTED)
+ACCUSED = Log(reason=Code.SUSPECTED(peer="n2"))
 
 
 class House:

@@ -37,7 +37,7 @@ def test_an_entry_comes_back_as_it_was(tmp_path: Path) -> None:
         StopRequested(reason="SIGTERM"),
         [
             SetDeadline(deadline=9, serial=2),
-            Log(reason=Code.LEFT, node="n1", facts={"reason": "SIGTERM"}),
+            Log(reason=Code.LEFT(detail="SIGTERM"), node="n1"),
         ],
     )
     recorder.write(recorder.take(8))
@@ -48,10 +48,9 @@ def test_an_entry_comes_back_as_it_was(tmp_path: Path) -> None:
         (
             "Log",
             {
-                "reason": Code.LEFT.value,
+                "reason": ["LEFT", ["SIGTERM"]],
                 "group": "",
                 "node": "n1",
-                "facts": {"reason": "SIGTERM"},
             },
         ),
     )

@@ -25,8 +25,8 @@ def recorded(tmp_path: Path) -> Path:
         2_000,
         ZooKeeperChanged(connected=True),
         [
-            Log(reason=Code.ZOOKEEPER_UP, node="n1"),
-            Log(reason=Code.ACTIVE, group="crm", node="n1", facts={"epoch": 3}),
+            Log(reason=Code.ZOOKEEPER_UP(), node="n1"),
+            Log(reason=Code.ACTIVE(epoch=3), group="crm", node="n1"),
         ],
     )
     recorder.write(recorder.take(3_000))
@@ -71,7 +71,7 @@ def test_a_reason_of_another_version_is_shown_as_it_is(recorded: Path) -> None:
         path.unlink()
     recorder = Recorder(recorded)
     recorder.open()
-    report = Log(reason=Code.ACTIVE, facts={"epoch": 3})
+    report = Log(reason=Code.ACTIVE(epoch=3))
     recorder.record(1, Tick(), [report])
     taken = recorder.take(2).replace(b"active under epoch", b"active under EPOCH")
     recorder.write(taken)

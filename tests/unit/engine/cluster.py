@@ -266,13 +266,10 @@ class Cluster:
                     later(ANSWER_TAKES, self._read(path))
             case fx.SetDeadline(serial=serial, confirm=True):
                 later(100 * MICROSECOND, DeadlineSet(serial=serial))
-            case fx.Log(reason=reason, group=group, facts=facts):
-                assert reason is not Code.PLANNING_FAILED or self.plans_badly, facts["reason"]
-                if reason not in QUIET:
-                    self.say(
-                        node,
-                        f"{group}: {reason.sentence(facts)}" if group else reason.sentence(facts),
-                    )
+            case fx.Log(reason=reason, group=group):
+                assert reason.code is not Code.PLANNING_FAILED or self.plans_badly, str(reason)
+                if reason.code not in QUIET:
+                    self.say(node, f"{group}: {reason}" if group else str(reason))
             case fx.BeginNewIncarnation(incarnation_above=above):
                 self.lives[node] = max(self.lives[node], above)
                 self.boot(node)

@@ -120,8 +120,8 @@ def _accused_at(engine: Engine, node: str) -> Instant:
         for effect in engine.handle(Tick(), now):
             if (
                 isinstance(effect, Log)
-                and effect.reason is Code.SUSPECTED
-                and (effect.facts["peer"] == node)
+                and effect.reason.code is Code.SUSPECTED
+                and (effect.reason.facts["peer"] == node)
             ):
                 return now
     raise AssertionError(f"{node} was never accused")
