@@ -7,20 +7,21 @@ from typing import Any, TypeVar
 
 import click
 
-from hamgr.cli import prediction, screen
+from hamgr.cli import prediction as render
+from hamgr.cli import screen
 from hamgr.cli.layout import printable
 from hamgr.cli.options import config_option, run_dir_option
-from hamgr.client.initial_state import CannotTell, load_saved, save, take
-from hamgr.simulation.initial_state import Present
-from hamgr.simulation.prediction import Happening, foresee
+from hamgr.client.initial_state import StateUnavailable, load_saved, read_live, save
+from hamgr.simulation.prediction import InjectedEvent, predict
+from hamgr.status.initial_state import InitialState
 
 Command = TypeVar("Command", bound=Callable[..., Any])
 
 THEN = "then"
-CANNOT_TELL = prediction.EXIT["unknown"]
+EXIT_UNKNOWN = render.EXIT["unknown"]
 
 
-class InOrder(click.Command):
+class OrderedOptionsCommand(click.Command):
     """A command that records the order of its repeatable options, which click discards."""
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
@@ -36,17 +37,17 @@ class InOrder(click.Command):
         return super().parse_args(ctx, args)
 
 
-def _happens(name: str, help: str, **more: Any) -> Callable[[Command], Command]:
+def _event_option(name: str, help: str, **more: Any) -> Callable[[Command], Command]:
     return click.option(f"--{name}", multiple=True, help=help, expose_value=False, **more)
 
 
-@click.command(cls=InOrder)
-@_happens("crash", "Simulate a power failure of NODE.", metavar="NODE")
-@_happens("isolate", "Simulate NODE losing all network connectivity.", metavar="NODE")
-@_happens("stop", "Simulate a clean shutdown of the agent on NODE.", metavar="NODE")
-@_happens("standby", "Simulate putting NODE into standby.", metavar="NODE")
-@_happens("zookeeper-down", "Simulate an outage of all ZooKeeper servers.", is_flag=True)
-@_happens(THEN, "Let the cluster settle before the events that follow.", is_flag=True)
+@click.command(cls=OrderedOptionsCommand)
+@_event_option("crash", "Simulate a power failure of NODE.", metavar="NODE")
+@_event_option("isolate", "Simulate NODE losing all network connectivity.", metavar="NODE")
+@_event_option("stop", "Simulate a clean shutdown of the agent on NODE.", metavar="NODE")
+@_event_option("standby", "Simulate putting NODE into standby.", metavar="NODE")
+@_event_option("zookeeper-down", "Simulate an outage of all ZooKeeper servers.", is_flag=True)
+@_event_option(THEN, "Let the cluster settle before the events that follow.", is_flag=True)
 @click.option(
     "--from",
     "source",
@@ -83,43 +84,43 @@ def simulate(
     downtime, but all are active at the end; 2 if a group is down at the end; 3 if the state cannot
     be read or reproduced. With --save and no events: 0 if the state was saved, otherwise 3.
     """
-    rounds = _rounds(ctx.meta[__name__])
+    stages = _split_stages(ctx.meta[__name__])
     try:
-        present = load_saved(source) if source is not None else take(run_dir, config)
+        state = load_saved(source) if source is not None else read_live(run_dir, config)
         if target is not None:
-            save(present, target)
-    except CannotTell as error:
+            save(state, target)
+    except StateUnavailable as error:
         click.echo(printable(f"cannot simulate: {error}"), err=True)
-        sys.exit(CANNOT_TELL)
-    _check(rounds, present)
-    if target is not None and rounds == [[]]:
-        click.echo(printable(f"saved the state from {present.asked} to {target}"), err=as_json)
+        sys.exit(EXIT_UNKNOWN)
+    _check_nodes(stages, state)
+    if target is not None and stages == [[]]:
+        click.echo(printable(f"saved the state from {state.source} to {target}"), err=as_json)
         return
-    foresight = foresee(present, rounds)
+    prediction = predict(state, stages)
     click.echo(
-        prediction.as_json(present, foresight)
+        render.as_json(state, prediction)
         if as_json
-        else prediction.shown(present, foresight, screen.width()).rstrip("\n")
+        else render.as_text(state, prediction, screen.width()).rstrip("\n")
     )
-    sys.exit(prediction.EXIT[foresight.verdict])
+    sys.exit(render.EXIT[prediction.outcome])
 
 
-def _rounds(given: list[tuple[str, Any]]) -> list[list[Happening]]:
-    rounds: list[list[Happening]] = [[]]
+def _split_stages(given: list[tuple[str, Any]]) -> list[list[InjectedEvent]]:
+    stages: list[list[InjectedEvent]] = [[]]
     for name, value in given:
         if name == THEN:
-            rounds.append([])
+            stages.append([])
         else:
             node = value if isinstance(value, str) else ""
-            rounds[-1].append(Happening(kind=name.replace("_", "-"), node=node))
-    if len(rounds) > 1 and not all(rounds):
+            stages[-1].append(InjectedEvent(kind=name.replace("_", "-"), node=node))
+    if len(stages) > 1 and not all(stages):
         raise click.UsageError("--then must be preceded and followed by an event, such as --crash")
-    return rounds
+    return stages
 
 
-def _check(rounds: list[list[Happening]], present: Present) -> None:
-    nodes = [node.name for node in present.spec.nodes]
-    for events in rounds:
+def _check_nodes(stages: list[list[InjectedEvent]], state: InitialState) -> None:
+    nodes = [node.name for node in state.spec.nodes]
+    for events in stages:
         for event in events:
             if event.node and event.node not in nodes:
                 raise click.UsageError(

@@ -19,78 +19,78 @@ from hamgr.model.spec import ClusterSpec
 from hamgr.model.timing import timing_violations
 from hamgr.model.types import MILLISECOND, NodeName
 from hamgr.options.issues import ConfigError
-from hamgr.simulation.initial_state import SCHEMA, Present, Took, Unfit
 from hamgr.status import build
 from hamgr.status import build as from_records
+from hamgr.status.initial_state import SCHEMA, ActionDuration, IneligibleNode, InitialState
 from hamgr.status.model import ClusterStatus
 
 SERVERS = 3
 """The number of ZooKeeper servers to assume if the configuration cannot be parsed."""
 
 
-class CannotTell(Exception):
+class StateUnavailable(Exception):
     """The initial state cannot be read or saved. The message is meant for the operator."""
 
 
-class _Own(msgspec.Struct):
+class _ConfigurationReply(msgspec.Struct):
     """The required part of the agent's reply to the `configuration` request."""
 
     own: ConfigRecord
 
 
-def take(run_dir: Path, config: Path) -> Present:
+def read_live(run_dir: Path, config: Path) -> InitialState:
     """Return the state of the live cluster, from the agent or else from ZooKeeper.
 
     Raises `StateUnavailable` if neither can provide it.
     """
     try:
         status = agent.status(run_dir)
-        own = decode(call(run_dir, {"do": "configuration"}), _Own).own
+        own = decode(call(run_dir, {"do": "configuration"}), _ConfigurationReply).own
     except (AgentAccessDenied, AgentRefused) as error:
-        raise CannotTell(str(error)) from None
+        raise StateUnavailable(str(error)) from None
     except AgentDown as error:
         return _from_zookeeper(str(error), config)
     snapshot = status.snapshot
     if snapshot is None or snapshot.plan is None:
         reason = status.process.reason or "it has not read the plan yet"
-        raise CannotTell(
+        raise StateUnavailable(
             f"the agent on {status.node} does not know the cluster state: {reason}; "
             "run the command on another node"
         )
-    return _present(
+    return _build_state(
         build.status_from_agent(status, {}),
         status.spec,
         snapshot.plan,
         snapshot.members,
-        asked=f"the agent on {status.node}",
+        source=f"the agent on {status.node}",
         zookeeper=snapshot.zookeeper,
         document=parse(own.document).document,
-        unfit=tuple(_unfit(status, snapshot)),
-        took=tuple(_took(status)),
+        ineligible=tuple(_ineligible_nodes(status, snapshot)),
+        durations=tuple(_action_durations(status)),
         notes=tuple(_notes(status, snapshot)),
     )
 
 
-def _from_zookeeper(reason: str, config: Path) -> Present:
+def _from_zookeeper(reason: str, config: Path) -> InitialState:
     try:
         document = load(config)
     except ConfigError as error:
-        raise CannotTell(f"{reason}; cannot query ZooKeeper either: {error}") from None
+        raise StateUnavailable(f"{reason}; cannot query ZooKeeper either: {error}") from None
     from hamgr.client import zookeeper as direct
 
     try:
         records = direct.read_records(document)
     except direct.ZooKeeperUnavailable as error:
-        raise CannotTell(f"{reason}; {error}") from None
+        raise StateUnavailable(f"{reason}; {error}") from None
     if records.plan is None:
-        raise CannotTell(
+        raise StateUnavailable(
             f"{reason}; ZooKeeper has no plan for this cluster"
             + "".join(f"; {problem}" for problem in records.unreadable)
         )
     applied = parse(records.config.document).document if records.config is not None else None
     document = applied or document
     spec = cluster_spec(document)
-    survey = from_records.status_from_records(
+    status = from_records.status_from_records(
         spec,
         {},
         root=records.root,
@@ -101,82 +101,82 @@ def _from_zookeeper(reason: str, config: Path) -> Present:
         sessions=tuple(records.sessions),
         reason=reason,
     )
-    return _present(
-        survey,
+    return _build_state(
+        status,
         spec,
         records.plan,
         records.members,
         zookeeper=True,
         document=document,
-        asked=f"ZooKeeper ({reason})",
+        source=f"ZooKeeper ({reason})",
         notes=("service and link failures are ignored, because only an agent reports them",),
     )
 
 
-def _present(
-    survey: ClusterStatus,
+def _build_state(
+    status: ClusterStatus,
     spec: ClusterSpec,
     plan: Plan,
     members: dict[NodeName, MemberRecord],
     *,
-    asked: str,
+    source: str,
     zookeeper: bool,
     document: Config | None,
-    unfit: tuple[Unfit, ...] = (),
-    took: tuple[Took, ...] = (),
+    ineligible: tuple[IneligibleNode, ...] = (),
+    durations: tuple[ActionDuration, ...] = (),
     notes: tuple[str, ...] = (),
-) -> Present:
+) -> InitialState:
     """Build the initial state, adding a note for each condition that is not simulated."""
-    more = [f"a pending request is not simulated: {request}" for request in survey.requests]
+    more = [f"a pending request is not simulated: {request}" for request in status.requests]
     if plan.voters.outgoing or plan.voters.pending:
         more.append("a change of the voter set is in progress; its completion is not simulated")
-    return Present(
+    return InitialState(
         schema=SCHEMA,
         cluster=spec.name,
-        asked=asked,
+        source=source,
         spec=spec,
         plan=plan,
-        leader=survey.leader,
+        leader=status.leader,
         at=time.strftime("%Y-%m-%dT%H:%M:%S%z"),
-        up=tuple(node.name for node in survey.nodes if node.alive),
+        up=tuple(node.name for node in status.nodes if node.alive),
         members=dict(members),
-        active={group.name: group.active for group in survey.groups},
+        active={group.name: group.active for group in status.groups},
         zookeeper=zookeeper,
         servers=server_nodes(document) if document is not None else ("",) * SERVERS,
-        unfit=unfit,
-        took=took,
+        ineligible=ineligible,
+        durations=durations,
         notes=(*notes, *more),
     )
 
 
-def _unfit(status: AgentStatus, snapshot: Snapshot) -> Iterator[Unfit]:
+def _ineligible_nodes(status: AgentStatus, snapshot: Snapshot) -> Iterator[IneligibleNode]:
     for group in snapshot.groups:
         spec = status.spec.group(group.name)
         if spec is not None and status.node in spec.nodes and not group.eligible:
-            yield Unfit(
+            yield IneligibleNode(
                 group=group.name,
                 node=status.node,
                 reason=text(group.ineligible_reason),
                 failed=group.failed_lately,
             )
     for peer in snapshot.peers:
-        for word in peer.reports:
-            spec = status.spec.group(word.group)
-            if spec is not None and peer.node in spec.nodes and not word.eligible:
-                yield Unfit(
-                    group=word.group,
+        for report in peer.reports:
+            spec = status.spec.group(report.group)
+            if spec is not None and peer.node in spec.nodes and not report.eligible:
+                yield IneligibleNode(
+                    group=report.group,
                     node=peer.node,
-                    failed=word.failed,
-                    reason=text(word.reason) or "it reports that it is not eligible",
+                    failed=report.failed,
+                    reason=text(report.reason) or "it reports that it is not eligible",
                 )
 
 
-def _took(status: AgentStatus) -> Iterator[Took]:
+def _action_durations(status: AgentStatus) -> Iterator[ActionDuration]:
     """Yield the last duration of each promote and demote action in the local flight recorder."""
     from hamgr.agent.recorder import read
 
     started_at: dict[int, int] = {}
-    durations: dict[tuple[str, str, str], Took] = {}
+    durations: dict[tuple[str, str, str], ActionDuration] = {}
     names = {
         (group.name, service.name) for group in status.spec.groups for service in group.services
     }
@@ -190,8 +190,10 @@ def _took(status: AgentStatus) -> Iterator[Took]:
             ):
                 key = fields["group"], fields["service"], fields["action"]
                 if key[:2] in names and key[2] in ("promote", "demote"):
-                    took = (entry.at - started_at[fields["run"]]) // MILLISECOND
-                    durations[key] = Took(group=key[0], service=key[1], action=key[2], ms=took)
+                    elapsed_ms = (entry.at - started_at[fields["run"]]) // MILLISECOND
+                    durations[key] = ActionDuration(
+                        group=key[0], service=key[1], action=key[2], ms=elapsed_ms
+                    )
             started_at |= {
                 effect["run"]: entry.at for name, effect in entry.effects if name == "RunService"
             }
@@ -211,36 +213,36 @@ def _notes(status: AgentStatus, snapshot: Snapshot) -> Iterator[str]:
                 )
 
 
-def save(present: Present, file: Path) -> None:
+def save(state: InitialState, file: Path) -> None:
     """Write the state to a JSON file. Raises `StateUnavailable` if that fails."""
     try:
-        file.write_bytes(msgspec.json.format(msgspec.json.encode(present), indent=2) + b"\n")
+        file.write_bytes(msgspec.json.format(msgspec.json.encode(state), indent=2) + b"\n")
     except OSError as error:
-        raise CannotTell(f"cannot write {file}: {error.strerror}") from None
+        raise StateUnavailable(f"cannot write {file}: {error.strerror}") from None
 
 
-def load_saved(file: Path) -> Present:
+def load_saved(file: Path) -> InitialState:
     """Return the state saved in a file. Raises `StateUnavailable` if the file is unusable."""
     try:
         text = file.read_bytes()
-        schema = msgspec.json.decode(text, type=_Head).schema
+        schema = msgspec.json.decode(text, type=_Header).schema
         if schema != SCHEMA:
-            raise CannotTell(
+            raise StateUnavailable(
                 f"{file} has schema {schema}, but this version of hamgr reads schema {SCHEMA}; "
                 "save the state again or use the version that wrote the file"
             )
-        present = msgspec.json.decode(text, type=Present)
-        wrong = next(_wrong(present), "")
+        state = msgspec.json.decode(text, type=InitialState)
+        problem = next(_inconsistencies(state), "")
     except OSError as error:
-        raise CannotTell(f"cannot read {file}: {error.strerror}") from None
+        raise StateUnavailable(f"cannot read {file}: {error.strerror}") from None
     except msgspec.MsgspecError as error:
-        raise CannotTell(_unusable(file, str(error))) from None
-    if wrong:
-        raise CannotTell(_unusable(file, wrong))
-    return present
+        raise StateUnavailable(_unusable(file, str(error))) from None
+    if problem:
+        raise StateUnavailable(_unusable(file, problem))
+    return state
 
 
-class _Head(msgspec.Struct):
+class _Header(msgspec.Struct):
     """The schema number, which is decoded first because it determines the other fields."""
 
     schema: int
@@ -254,19 +256,19 @@ def _unusable(file: Path, reason: str) -> str:
     )
 
 
-def _wrong(present: Present) -> Iterator[str]:
+def _inconsistencies(state: InitialState) -> Iterator[str]:
     """Yield a message for each inconsistency in a saved state, naming the key."""
-    nodes = [node.name for node in present.spec.nodes]
+    nodes = [node.name for node in state.spec.nodes]
     named = [
-        ("up", present.up),
-        ("plan.voters.names", present.plan.voters.names),
-        *((f"active.{name}", names) for name, names in present.active.items()),
-        *((f"spec.groups, nodes of {group.name}", group.nodes) for group in present.spec.groups),
+        ("up", state.up),
+        ("plan.voters.names", state.plan.voters.names),
+        *((f"active.{name}", names) for name, names in state.active.items()),
+        *((f"spec.groups, nodes of {group.name}", group.nodes) for group in state.spec.groups),
         *(
-            (f"plan.groups.{name}", tuple(right.node for right in group.grants))
-            for name, group in present.plan.groups.items()
+            (f"plan.groups.{name}", tuple(grant.node for grant in group.grants))
+            for name, group in state.plan.groups.items()
         ),
-        ("servers", tuple(host for host in present.servers if host)),
+        ("servers", tuple(host for host in state.servers if host)),
     ]
     yield from (
         f"`{key}` names {node}, which is not in `spec.nodes`"
@@ -275,17 +277,17 @@ def _wrong(present: Present) -> Iterator[str]:
         if node not in nodes
     )
     yield from (
-        f"`plan.times.{name}`: {problem}" for name, problem in timing_violations(present.plan.times)
+        f"`plan.times.{name}`: {problem}" for name, problem in timing_violations(state.plan.times)
     )
     for key, names in (
         ("spec.nodes", nodes),
-        ("plan.voters.names", present.plan.voters.names),
-        ("servers", present.servers),
+        ("plan.voters.names", state.plan.voters.names),
+        ("servers", state.servers),
     ):
         if not names:
             yield f"`{key}` is empty"
     yield from (
         f"`durations`: {duration.action} of {duration.service} has a negative duration"
-        for duration in present.took
+        for duration in state.durations
         if duration.ms < 0
     )

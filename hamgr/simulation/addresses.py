@@ -11,11 +11,11 @@ from hamgr.simulation.kernel import Kernel
 RENEWAL: Duration = 500 * MILLISECOND
 PROBE_TIME: Duration = 30 * MILLISECOND
 NETLINK_TIME: Duration = 800 * MICROSECOND
-CLAIM_FAILURES = 0.002
-WITHDRAWAL_FAILURES = 0.001
+ADD_FAILURE_RATE = 0.002
+REMOVE_FAILURE_RATE = 0.001
 
 
-class AddressWork:
+class SimulatedAddresses:
     """Executes each group's VIP operations in order. Pending operations end with the agent."""
 
     def __init__(
@@ -31,47 +31,49 @@ class AddressWork:
         self._kernel = kernel
         self._post = post
         self._in_process = in_process
-        self._claims: dict[GroupName, Epoch] = {}
+        self._adding: dict[GroupName, Epoch] = {}
         self._free_at: dict[GroupName, Instant] = {}
         self._renewed: list[GroupName] = []
         self._ended = False
         scheduler.after(int(rng.random() * RENEWAL), in_process, self._renew)
 
-    def claiming(self, group: GroupName) -> bool:
+    def is_adding(self, group: GroupName) -> bool:
         """Return whether the group's VIPs are being added."""
-        return group in self._claims
+        return group in self._adding
 
-    def claim(self, group: GroupName, epoch: Epoch, probe: str) -> None:
+    def add(self, group: GroupName, epoch: Epoch, probe: str) -> None:
         """Add the group's VIPs after a random delay and post the result."""
-        self._claims[group] = epoch
+        self._adding[group] = epoch
         takes = PROBE_TIME if probe == "before" else NETLINK_TIME
-        self._later(group, takes, self._claimed, group, epoch)
+        self._later(group, takes, self._finish_add, group, epoch)
 
-    def withdraw(self, group: GroupName, epoch: Epoch) -> None:
+    def remove(self, group: GroupName, epoch: Epoch) -> None:
         """Remove the group's VIPs. An add operation that is still pending fails."""
-        claim = self._claims.pop(group, None)
-        if claim is not None:
+        pending_epoch = self._adding.pop(group, None)
+        if pending_epoch is not None:
             self._kernel.recheck(group)
-            self._post(AddressesAdded(group=group, epoch=claim, ok=False, reason="withdrawn"))
+            self._post(
+                AddressesAdded(group=group, epoch=pending_epoch, ok=False, reason="withdrawn")
+            )
         if group in self._renewed:
             self._renewed.remove(group)
-        self._later(group, NETLINK_TIME, self._withdrawn, group, epoch)
+        self._later(group, NETLINK_TIME, self._finish_remove, group, epoch)
 
-    def loosen(self, group: GroupName) -> None:
+    def pin(self, group: GroupName) -> None:
         """Give the group's VIPs an unlimited lifetime and stop renewing them."""
         if group in self._renewed:
             self._renewed.remove(group)
         if self._kernel.has(group):
             self._kernel.add(group, unlimited=True)
 
-    def tighten(self, group: GroupName, epoch: Epoch) -> None:
+    def unpin(self, group: GroupName, epoch: Epoch) -> None:
         """Limit the lifetime of the group's VIPs and renew them again. Fails if they are absent."""
-        self._later(group, NETLINK_TIME, self._tightened, group, epoch)
+        self._later(group, NETLINK_TIME, self._finish_unpin, group, epoch)
 
     def end(self) -> None:
         """Discard pending operations and stop renewing, because the incarnation has ended."""
         self._ended = True
-        self._claims.clear()
+        self._adding.clear()
         self._renewed.clear()
 
     def _later(
@@ -84,31 +86,31 @@ class AddressWork:
         self._free_at[group] = at
         self._scheduler.at(at, self._in_process, action, *args)
 
-    def _claimed(self, group: GroupName, epoch: Epoch) -> None:
-        if self._ended or self._claims.get(group) != epoch:
+    def _finish_add(self, group: GroupName, epoch: Epoch) -> None:
+        if self._ended or self._adding.get(group) != epoch:
             return
-        ok = self._rng.random() >= CLAIM_FAILURES
+        ok = self._rng.random() >= ADD_FAILURE_RATE
         if ok:
             self._kernel.add(group)
             self._renewed.append(group)
-        del self._claims[group]
+        del self._adding[group]
         if not ok:
             self._kernel.recheck(group)
         self._post(
             AddressesAdded(group=group, epoch=epoch, ok=ok, reason="" if ok else "address conflict")
         )
 
-    def _withdrawn(self, group: GroupName, epoch: Epoch) -> None:
+    def _finish_remove(self, group: GroupName, epoch: Epoch) -> None:
         if self._ended:
             return
-        ok = not self._kernel.has(group) or self._rng.random() >= WITHDRAWAL_FAILURES
+        ok = not self._kernel.has(group) or self._rng.random() >= REMOVE_FAILURE_RATE
         if ok:
             self._kernel.remove(group)
         self._post(
             AddressesRemoved(group=group, epoch=epoch, ok=ok, reason="" if ok else "netlink: EBUSY")
         )
 
-    def _tightened(self, group: GroupName, epoch: Epoch) -> None:
+    def _finish_unpin(self, group: GroupName, epoch: Epoch) -> None:
         if self._ended:
             return
         ok = self._kernel.has(group)

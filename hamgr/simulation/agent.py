@@ -32,14 +32,14 @@ from hamgr.model.types import (
     NodeName,
     ObservedState,
 )
-from hamgr.simulation.addresses import AddressWork
+from hamgr.simulation.addresses import SimulatedAddresses
 from hamgr.simulation.clock import Action
-from hamgr.simulation.disk import RETRY, DiskWork
-from hamgr.simulation.documents import Following, spec_of
+from hamgr.simulation.disk import RETRY, DiskWriter
+from hamgr.simulation.documents import ConfigFollower, spec_of
 from hamgr.simulation.environment import AgentHost
 from hamgr.simulation.network import Datagram
 from hamgr.simulation.services import UPWARD
-from hamgr.simulation.session import Session
+from hamgr.simulation.session import SimulatedSession
 from hamgr.simulation.versions import NEWER, as_newer
 
 LATE: Duration = 5 * MILLISECOND
@@ -61,7 +61,7 @@ SPINS_MAX = 300
 """The number of consecutive ticks that may leave the engine's deadline in the past."""
 
 
-class Agent:
+class SimulatedAgent:
     """One agent process. It can run several incarnations, each with a new engine."""
 
     def __init__(self, host: AgentHost, rng: random.Random) -> None:
@@ -69,39 +69,39 @@ class Agent:
         self.alive = True
         self.frozen = False
         self.incarnation = 0
-        self.born: Instant = host.world.now
+        self.started_at: Instant = host.world.now
         self.engine: Any = None
         self._world = host.world
         self.rng = self._rng = rng
         self.version = host.version
-        self.disk_work = DiskWork(host.world.scheduler, rng, lambda: host.disk, self.in_process)
-        self._following = Following(self, self._configure)
+        self.disk_writer = DiskWriter(host.world.scheduler, rng, lambda: host.disk, self.in_process)
+        self._config_follower = ConfigFollower(self, self._configure)
         self._wire = host.world.wire if host.version < NEWER else host.newer_wire
         self._mailbox: list[tuple[Action, tuple[Any, ...]]] = []
         self._datagrams = 0
         self._timer = host.clock.timer(self._tick_due)
         self._due: Instant = 0
         self._spins = 0
-        self._asked: list[int] = []  # deadline serials that the deadman has yet to confirm
+        self._unconfirmed: list[int] = []  # deadline serials that the deadman has yet to confirm
         self._deadline: Instant = 0
         self._armed: list[GroupName] = []
-        self._session: Session | None = None
-        self._addresses: AddressWork | None = None
-        self._above, self._stopping = 0, False
+        self._session: SimulatedSession | None = None
+        self._addresses: SimulatedAddresses | None = None
+        self._incarnation_floor, self._stopping = 0, False
         self._executors = self._make_executors()
 
     @property
-    def able(self) -> bool:
+    def is_running(self) -> bool:
         """Whether the process exists and is not frozen."""
         return self.alive and not self.frozen
 
-    def claiming(self, group: GroupName) -> bool:
+    def is_adding(self, group: GroupName) -> bool:
         """Return whether the group's VIPs are being added."""
-        return self._addresses is not None and self._addresses.claiming(group)
+        return self._addresses is not None and self._addresses.is_adding(group)
 
     def start(self) -> None:
         """Replace the previous deadman, clean up, and start the first incarnation."""
-        self.host.new_switch()
+        self.host.new_deadman()
         self._clean_later()
 
     def stop(self) -> None:
@@ -113,7 +113,7 @@ class Agent:
         """End the process. With `flush`, ZooKeeper requests already sent may still arrive."""
         self.alive = False
         self._timer.cancel()
-        self._end_life(flush)
+        self._end_incarnation(flush)
 
     def freeze(self) -> None:
         """Suspend the process, as SIGSTOP does."""
@@ -167,18 +167,18 @@ class Agent:
         if self.engine is not None and self.alive:
             self._handle(event, self.host.clock.now())
 
-    def switch_died(self) -> None:
+    def deadman_died(self) -> None:
         """Start a new deadman and restore the deadline and the armed groups."""
-        switch = self.host.new_switch()
-        switch.deadline = self._deadline  # the agent owns the shared page, so it survives
+        deadman = self.host.new_deadman()
+        deadman.deadline = self._deadline  # the agent owns the shared page, so it survives
         for group in self._armed:
-            switch.arm(group)
-        self._feed_switch()
+            deadman.arm(group)
+        self._feed_deadman()
 
     def _handle(self, event: Event, now: Instant) -> None:
         engine = self.engine
         if isinstance(event, RecordRead):
-            self._following.read(event)
+            self._config_follower.read(event)
         observer, node = self._world.observer, self.host.name
         observer.on_event(node, event)
         for effect in engine.handle(event, now):
@@ -195,7 +195,7 @@ class Agent:
             self._due = due
 
     def _tick_due(self) -> None:
-        if self.able and self.engine is not None:
+        if self.is_running and self.engine is not None:
             self._tick()
 
     def _tick(self) -> None:
@@ -220,22 +220,22 @@ class Agent:
         for group in self._world.group_names():
             if group not in kept:
                 self.host.kernel.remove(group)
-                self.host.services.sweep(group)
-        return self._begin_life()
+                self.host.services.clean_up(group)
+        return self._begin_incarnation()
 
-    def _begin_life(self) -> None:
+    def _begin_incarnation(self) -> None:
         disk = self.host.disk
         if disk.full:  # the incarnation number must be stored before it is used
-            self._world.scheduler.after(RETRY, self.in_process, self._begin_life)
+            self._world.scheduler.after(RETRY, self.in_process, self._begin_incarnation)
             return
-        disk.incarnation = self.incarnation = max(disk.incarnation, self._above) + 1
+        disk.incarnation = self.incarnation = max(disk.incarnation, self._incarnation_floor) + 1
         disk.maintenance = {
             group: epoch for group, epoch in disk.maintenance.items() if self.host.in_place(group)
         }
         world, host = self._world, self.host
         spec = host.installed if disk.document is None else spec_of(disk.document)
         names = tuple(world.fence_devices)  # every host, including those no longer configured
-        self._addresses = AddressWork(
+        self._addresses = SimulatedAddresses(
             world.scheduler, self._rng, host.kernel, self.post, self.in_process
         )
         now = host.clock.now()
@@ -251,7 +251,7 @@ class Agent:
             config_digest=disk.document.digest if disk.document is not None else "",
             version=str(self.version),
         )
-        self._session = Session(
+        self._session = SimulatedSession(
             world.scheduler,
             world.rng(f"session/{host.name}/{world.now}"),
             world.ensemble,
@@ -266,9 +266,9 @@ class Agent:
         self._due = now
         self._handle(Tick(), now)
         if not host.carrier:
-            self.tell_conditions()
+            self.post_carrier_state()
 
-    def tell_conditions(self) -> None:
+    def post_carrier_state(self) -> None:
         """Post the carrier state of the VIP interface to the engine, for every group."""
         carrier = self.host.carrier
         reason = "" if carrier else "no carrier"
@@ -279,11 +279,11 @@ class Agent:
         self._world.note(self.host.name, f"APPLIED configuration {digest}")
         self.post(ConfigurationApplied(spec=spec, digest=digest))
         if not self.host.carrier:
-            self.tell_conditions()
+            self.post_carrier_state()
 
-    def _end_life(self, flush: bool) -> None:
+    def _end_incarnation(self, flush: bool) -> None:
         self.engine = None
-        self._asked.clear()
+        self._unconfirmed.clear()
         if self._session is not None:
             self._session.end(flush)
             self._session = None
@@ -306,17 +306,17 @@ class Agent:
             fx.SetDeadline: self._set_deadline,
             fx.ArmDeadman: self._arm,
             fx.DisarmDeadman: self._disarm,
-            fx.AddAddresses: self._claim,
-            fx.RemoveAddresses: self._withdraw,
-            fx.PinAddresses: self._loosen,
-            fx.UnpinAddresses: self._tighten,
+            fx.AddAddresses: self._add_addresses,
+            fx.RemoveAddresses: self._remove_addresses,
+            fx.PinAddresses: self._pin,
+            fx.UnpinAddresses: self._unpin,
             fx.RunService: self._run_service,
             fx.CancelService: self._cancel_service,
             fx.RunDevice: self._run_device,
             fx.CancelDevice: self._cancel_device,
             fx.NotifyReplicas: lambda _: None,
             fx.Log: self._report,
-            fx.BeginNewIncarnation: self._new_life,
+            fx.BeginNewIncarnation: self._new_incarnation,
             fx.Exit: self._exit,
         }
 
@@ -339,30 +339,30 @@ class Agent:
         def write() -> None:
             self.host.disk.facts = (effect.cluster_id, effect.revision)
 
-        self.disk_work.submit(write)
+        self.disk_writer.submit(write)
 
     def _keep_maintenance(self, effect: fx.SaveMaintenance) -> None:
         def write() -> None:
             self.host.disk.save_maintenance(effect.group, effect.epoch, effect.on)
 
         engine = self.engine
-        self.disk_work.submit(
+        self.disk_writer.submit(
             write, lambda: self._post_to(engine, MaintenanceSaved(group=effect.group, on=effect.on))
         )
 
     def _set_deadline(self, effect: fx.SetDeadline) -> None:
         self._deadline = effect.deadline
-        self._asked += [effect.serial] if effect.confirm else []
-        self._feed_switch()
+        self._unconfirmed += [effect.serial] if effect.confirm else []
+        self._feed_deadman()
 
-    def _feed_switch(self) -> None:
-        asked = tuple(self._asked)  # includes serials that a dead deadman never confirmed
-        if self.host.switch is not None:
-            self.host.switch.set_deadline(self._deadline, lambda: self._confirmed(asked))
+    def _feed_deadman(self) -> None:
+        serials = tuple(self._unconfirmed)  # includes serials that a dead deadman never confirmed
+        if self.host.deadman is not None:
+            self.host.deadman.set_deadline(self._deadline, lambda: self._confirmed(serials))
 
     def _confirmed(self, serials: tuple[int, ...]) -> None:
-        for serial in [serial for serial in serials if serial in self._asked]:
-            self._asked.remove(serial)
+        for serial in [serial for serial in serials if serial in self._unconfirmed]:
+            self._unconfirmed.remove(serial)
             self._later(100 * MICROSECOND, DeadlineSet(serial=serial))
 
     def _arm(self, effect: fx.ArmDeadman) -> None:
@@ -371,33 +371,33 @@ class Agent:
         )
         if effect.group not in self._armed:
             self._armed.append(effect.group)
-        if self.host.switch is not None:
-            self.host.switch.arm(effect.group)
+        if self.host.deadman is not None:
+            self.host.deadman.arm(effect.group)
 
     def _disarm(self, effect: fx.DisarmDeadman) -> None:
         if effect.group in self._armed:
             self._armed.remove(effect.group)
-        if self.host.switch is not None:
-            self.host.switch.disarm(effect.group)
+        if self.host.deadman is not None:
+            self.host.deadman.disarm(effect.group)
 
-    def _claim(self, effect: fx.AddAddresses) -> None:
+    def _add_addresses(self, effect: fx.AddAddresses) -> None:
         assert self._addresses is not None
         assert effect.group in self._armed, f"VIPs of {effect.group} added with no deadman armed"
-        self._addresses.claim(effect.group, effect.epoch, effect.probe)
+        self._addresses.add(effect.group, effect.epoch, effect.probe)
         self._world.observer.on_start(self.host.name, effect.group, effect.epoch)
 
-    def _withdraw(self, effect: fx.RemoveAddresses) -> None:
+    def _remove_addresses(self, effect: fx.RemoveAddresses) -> None:
         assert self._addresses is not None
-        self._addresses.withdraw(effect.group, effect.epoch)
+        self._addresses.remove(effect.group, effect.epoch)
         self._world.observer.on_group_change(self.host.name, effect.group)
 
-    def _loosen(self, effect: fx.PinAddresses) -> None:
+    def _pin(self, effect: fx.PinAddresses) -> None:
         assert self._addresses is not None
-        self._addresses.loosen(effect.group)
+        self._addresses.pin(effect.group)
 
-    def _tighten(self, effect: fx.UnpinAddresses) -> None:
+    def _unpin(self, effect: fx.UnpinAddresses) -> None:
         assert self._addresses is not None
-        self._addresses.tighten(effect.group, effect.epoch)
+        self._addresses.unpin(effect.group, effect.epoch)
 
     def _run_service(self, effect: fx.RunService) -> None:
         self.host.services.run(effect, self._service_answered)
@@ -441,18 +441,20 @@ class Agent:
     def _report(self, effect: fx.Log) -> None:
         self._world.report(self.host.name, effect)
 
-    def _new_life(self, effect: fx.BeginNewIncarnation) -> None:
+    def _new_incarnation(self, effect: fx.BeginNewIncarnation) -> None:
         if self._stopping:
             return self._exit(fx.Exit())
-        self._above = effect.incarnation_above
-        self._world.note(self.host.name, f"NEW INCARNATION above {self._above}: {effect.reason}")
-        self._end_life(flush=True)
+        self._incarnation_floor = effect.incarnation_above
+        self._world.note(
+            self.host.name, f"NEW INCARNATION above {self._incarnation_floor}: {effect.reason}"
+        )
+        self._end_incarnation(flush=True)
         return self._clean_later()
 
     def _exit(self, _: fx.Exit) -> None:
         self._world.note(self.host.name, "EXIT")
         self.die(flush=True)
-        self.host.end_switch(act=False)
+        self.host.end_deadman(act=False)
         self.host.agent_gone()
 
     def _later(self, spread: Duration, event: Event) -> None:

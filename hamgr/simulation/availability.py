@@ -22,7 +22,7 @@ from hamgr.simulation.cluster import SimulatedCluster
 from hamgr.simulation.scenario import Fault
 from hamgr.simulation.service_safety import broken_replica, may_block
 
-WELL: Duration = 6 * SECOND
+HEALTHY_AFTER: Duration = 6 * SECOND
 """The time a node needs after a fault to rejoin, refute suspicions and finish its warm-up."""
 SERVED_WITHIN: Duration = 7 * SECOND
 """The longest downtime allowed once a majority is healthy.
@@ -30,8 +30,8 @@ SERVED_WITHIN: Duration = 7 * SECOND
 It covers a node without ZooKeeper ending its generation (ten failure timeouts), the expiry of a
 ZooKeeper lease (2.2 s), and nodes refuting stale suspicions one after another.
 """
-LOOK: Duration = 500 * MILLISECOND
-BY_OPERATORS = (
+POLL_INTERVAL: Duration = 500 * MILLISECOND
+OPERATOR_ACTIONS = (
     "switchover",
     "standby",
     "resume",
@@ -58,75 +58,75 @@ HARMLESS = (
 """Faults that cannot cause a failover by themselves. Devices affect only fenced groups."""
 
 
-class Wellness:
+class AvailabilityChecker:
     """Tracks which nodes are affected by faults and checks availability against that."""
 
     def __init__(self, world: SimulatedCluster, violate: Callable[[str, str], None]) -> None:
-        self.unneeded = 0
+        self.needless_failovers = 0
         """The number of failovers away from a healthy node."""
         self.faults_ended = False
         """Set when the convergence checks take over."""
         self._violate = violate
         self._world = world
         self._count = 0
-        self._at_work: dict[int, tuple[NodeName, ...]] = {}
-        self._hurt_at: dict[NodeName, Instant] = dict.fromkeys(world.hosts, 0)
-        self._asked_at: Instant = -WELL * 10
-        self._well_since: Instant = NEVER
+        self._active_faults: dict[int, tuple[NodeName, ...]] = {}
+        self._affected_at: dict[NodeName, Instant] = dict.fromkeys(world.hosts, 0)
+        self._requested_at: Instant = -HEALTHY_AFTER * 10
+        self._healthy_since: Instant = NEVER
         """The time since which a majority and ZooKeeper have been healthy, or NEVER."""
-        self._dark_since: dict[GroupName, Instant] = {}
-        self._owners: dict[GroupName, NodeName] = {}
+        self._down_since: dict[GroupName, Instant] = {}
+        self._holders: dict[GroupName, NodeName] = {}
         self._stopped_at: dict[GroupName, Instant] = {}
 
-    def begins(self, fault: Fault, target: NodeName, peer: NodeName) -> int:
+    def on_fault_start(self, fault: Fault, target: NodeName, peer: NodeName) -> int:
         """Record the start of a fault. Return the number to pass to `on_fault_end`."""
         self._count += 1
-        if fault.kind in BY_OPERATORS:
-            self._asked_at = self._world.now
+        if fault.kind in OPERATOR_ACTIONS:
+            self._requested_at = self._world.now
         if fault.kind in HARMLESS:
             return self._count
         named = tuple(name for name in (target, peer) if name)
-        alone = named and not fault.kind.startswith("zk_") and fault.kind != "partition"
-        hurt = named if alone else tuple(self._world.hosts)
+        is_local = named and not fault.kind.startswith("zk_") and fault.kind != "partition"
+        affected = named if is_local else tuple(self._world.hosts)
         with_server = fault.kind in ("crash", "pause", "pause_jump") and (
             self._world.scenario.ensemble_inside
         )
-        self._hurt(tuple(self._world.hosts) if with_server else hurt)
-        self._at_work[self._count] = hurt
+        self._mark_affected(tuple(self._world.hosts) if with_server else affected)
+        self._active_faults[self._count] = affected
         return self._count
 
-    def ends(self, number: int) -> None:
+    def on_fault_end(self, number: int) -> None:
         """Record that a fault has been undone, or was instantaneous."""
-        self._hurt(self._at_work.pop(number, ()))
+        self._mark_affected(self._active_faults.pop(number, ()))
 
     def poll(self) -> None:
         """Check that no group has been down for too long, and schedule the next check."""
         world = self._world
-        world.scheduler.after(LOOK, self.poll)
-        well = self._well(0)
-        if not self._is_majority(well) or world.ensemble.leader is None:
-            self._well_since = NEVER
+        world.scheduler.after(POLL_INTERVAL, self.poll)
+        healthy = self._healthy_nodes(0)
+        if not self._is_majority(healthy) or world.ensemble.leader is None:
+            self._healthy_since = NEVER
             return
-        self._well_since = min(self._well_since, world.now)
-        if self.faults_ended or world.now - self._asked_at <= WELL:
+        self._healthy_since = min(self._healthy_since, world.now)
+        if self.faults_ended or world.now - self._requested_at <= HEALTHY_AFTER:
             return
         for group in [spec.name for spec in world.spec.groups]:
-            if not self._must_be_served(group, well):
-                self._dark_since.pop(group, None)
+            if not self._must_be_served(group, healthy):
+                self._down_since.pop(group, None)
                 continue
             since = max(
-                self._dark_since.setdefault(group, world.now),
-                self._well_since,
-                self._asked_at + WELL,
+                self._down_since.setdefault(group, world.now),
+                self._healthy_since,
+                self._requested_at + HEALTHY_AFTER,
             )
             if world.now - since > SERVED_WITHIN:
                 self._violate(
-                    "downtime", f"{group} is not served although {', '.join(well)} are healthy"
+                    "downtime", f"{group} is not served although {', '.join(healthy)} are healthy"
                 )
 
     def fenced(self, node: NodeName) -> None:
         """Record that a fence device has powered off a node."""
-        self._hurt((node,))
+        self._mark_affected((node,))
 
     def stopped(self, group: GroupName) -> None:
         """Record that a group has stopped on a node."""
@@ -134,25 +134,27 @@ class Wellness:
 
     def started(self, group: GroupName, node: NodeName) -> None:
         """Record that a group starts under a new epoch, and count the failover if needless."""
-        before = self._owners.get(group, "")
-        self._owners[group] = node
+        before = self._holders.get(group, "")
+        self._holders[group] = node
         world, spec = self._world, self._world.spec.group(group)
         if spec is None or may_be_moved(world.spec, spec):
             return
-        if before in ("", node) or world.now - self._asked_at < 6 * WELL:
+        if before in ("", node) or world.now - self._requested_at < 6 * HEALTHY_AFTER:
             return
         # Fencing can delay the start, so consider health since the previous holder stopped.
-        well = self._well(WELL + world.now - self._stopped_at.get(group, world.now))
+        healthy = self._healthy_nodes(
+            HEALTHY_AFTER + world.now - self._stopped_at.get(group, world.now)
+        )
         # A group that stopped for lack of a majority or of ZooKeeper restarts within SERVED_WITHIN.
         if (
-            before in well
-            and self._is_majority(well)
-            and (world.now - self._well_since > SERVED_WITHIN)
+            before in healthy
+            and self._is_majority(healthy)
+            and (world.now - self._healthy_since > SERVED_WITHIN)
         ):
-            self.unneeded += 1
+            self.needless_failovers += 1
             world.note("", f"NEEDLESS failover of {group} from {before}")
 
-    def _must_be_served(self, name: GroupName, well: list[NodeName]) -> bool:
+    def _must_be_served(self, name: GroupName, healthy: list[NodeName]) -> bool:
         world, plan = self._world, self._world.plan()
         spec = world.spec.group(name)
         if (
@@ -164,25 +166,29 @@ class Wellness:
         ):
             return False
         planned = plan.groups.get(name)
-        free = planned is None or planned.maintenance is Maintenance.OFF
-        able = [
+        managed = planned is None or planned.maintenance is Maintenance.OFF
+        candidates = [
             node
             for node in spec.nodes
-            if node in well
+            if node in healthy
             and node not in plan.standby
             and not broken_replica(world.hosts[node], spec)
         ]
-        return free and bool(able) and not any(host.serving(name) for host in world.hosts.values())
+        return (
+            managed
+            and bool(candidates)
+            and not any(host.serving(name) for host in world.hosts.values())
+        )
 
-    def _well(self, for_at_least: Duration) -> list[NodeName]:
-        affected = {name for names in self._at_work.values() for name in names}
+    def _healthy_nodes(self, for_at_least: Duration) -> list[NodeName]:
+        affected = {name for names in self._active_faults.values() for name in names}
         return [
             name
             for name, host in self._world.hosts.items()
             if name not in affected
             and host.powered
             and not host.paused
-            and self._world.now - self._hurt_at[name] >= for_at_least
+            and self._world.now - self._affected_at[name] >= for_at_least
         ]
 
     def _is_majority(self, names: list[NodeName]) -> bool:
@@ -190,6 +196,6 @@ class Wellness:
         voters = plan.voters.names if plan is not None else self._world.spec.voters
         return 2 * sum(name in names for name in voters) > len(voters)
 
-    def _hurt(self, names: tuple[NodeName, ...]) -> None:
+    def _mark_affected(self, names: tuple[NodeName, ...]) -> None:
         for name in names:
-            self._hurt_at[name] = self._world.now
+            self._affected_at[name] = self._world.now

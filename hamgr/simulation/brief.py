@@ -22,17 +22,17 @@ def brief(record: Record | None) -> str:
 
 
 def _group(name: GroupName, group: GroupPlan) -> str:
-    words = [name, f"{_right(group.holder)} / {_right(group.successor)}"]
+    parts = [name, f"{_grant(group.holder)} / {_grant(group.successor)}"]
     if group.revoked:
-        words.append("revoked " + " ".join(_right(grant) for grant in group.revoked))
+        parts.append("revoked " + " ".join(_grant(grant) for grant in group.revoked))
     if group.handover:
-        words.append("handover")
+        parts.append("handover")
     if group.maintenance is not Maintenance.OFF:
-        words.append(f"maintenance {group.maintenance.value}")
-    return " ".join(words)
+        parts.append(f"maintenance {group.maintenance.value}")
+    return " ".join(parts)
 
 
-def _right(grant: Grant | None) -> str:
+def _grant(grant: Grant | None) -> str:
     if grant is None:
         return "-"
     return f"{grant.node}({grant.incarnation}.{grant.generation})e{grant.epoch}"

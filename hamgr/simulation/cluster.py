@@ -57,5 +57,5 @@ class SimulatedCluster(Environment):
         for server in self.ensemble.servers:
             if server.host == node and server.up != powered:
                 self.ensemble.set_up(server, powered)
-        self.ensemble.reconsider()
+        self.ensemble.update_quorum()
         self.observer.on_host_change(node)

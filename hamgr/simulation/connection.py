@@ -30,7 +30,7 @@ class Client(Protocol):
     def connection_lost(self, connection: "Connection") -> None:
         """Handle the loss of the connection."""
 
-    def heard(self, applied: int) -> None:
+    def on_reply(self, applied: int) -> None:
         """Record a reply from a server that has applied `applied` transactions."""
 
     def record_changed(self, connection: "Connection", path: str) -> None:
@@ -40,7 +40,7 @@ class Client(Protocol):
         """Handle a child watch event."""
 
 
-class Asked(NamedTuple):
+class QueuedRequest(NamedTuple):
     """A request that has reached the server."""
 
     needs_leader: bool
@@ -94,18 +94,18 @@ class Connection:
         self._ensemble = ensemble
         self._records: set[str] = set()
         self._folders: set[str] = set()
-        self._held: deque[Asked] = deque()
+        self._held: deque[QueuedRequest] = deque()
         self._to_server = Pipe(
             client.scheduler, client.delay, lambda: client.path_open(server, True)
         )
         self._to_client = Pipe(
             client.scheduler, client.delay, lambda: client.path_open(server, False)
         )
-        server.followers.append(self)
+        server.connections.append(self)
 
     def request(self, action: Action, *args: Any, needs_leader: bool = False) -> None:
         """Send a request, which runs `action` on the server."""
-        self._to_server.push(self._serve, Asked(needs_leader, action, args))
+        self._to_server.push(self._serve, QueuedRequest(needs_leader, action, args))
 
     def reply(self, action: Action, *args: Any) -> None:
         """Send a reply, which runs `action` on the client."""
@@ -120,15 +120,15 @@ class Connection:
         """Set a one-shot child watch on a znode."""
         self._folders.add(folder)
 
-    def path_changed(self, path: str, came_or_went: bool) -> None:
+    def path_changed(self, path: str, created_or_deleted: bool) -> None:
         """Fire the watches that a change of `path` triggers."""
         folder = folder_of(path)
         if path in self._records:
             self._records.discard(path)
-            self._tell(self._client.record_changed, path)
-        if came_or_went and folder in self._folders:
+            self._notify(self._client.record_changed, path)
+        if created_or_deleted and folder in self._folders:
             self._folders.discard(folder)
-            self._tell(self._client.folder_changed, folder)
+            self._notify(self._client.folder_changed, folder)
 
     def leader_found(self) -> None:
         """Serve the requests that waited for a leader, even if the client has since closed."""
@@ -154,7 +154,7 @@ class Connection:
         if not self._held:
             self._forget()
 
-    def _serve(self, request: Asked) -> None:
+    def _serve(self, request: QueuedRequest) -> None:
         if not self.server.up:
             return
         if self._held or (request.needs_leader and not self._ensemble.serves(self.server)):
@@ -165,16 +165,16 @@ class Connection:
 
     def _answered(self, applied: int, action: Action, args: tuple[Any, ...]) -> None:
         if self.is_live:
-            self._client.heard(applied)
+            self._client.on_reply(applied)
             action(*args)
 
-    def _tell(self, action: Action, path: str) -> None:
+    def _notify(self, action: Action, path: str) -> None:
         if self.is_live:
             self._to_client.push(action, self, path)
 
     def _forget(self) -> None:
-        if self in self.server.followers:
-            self.server.followers.remove(self)
+        if self in self.server.connections:
+            self.server.connections.remove(self)
 
 
 def folder_of(path: str) -> str:

@@ -14,11 +14,11 @@ from hamgr.simulation.cluster import SimulatedCluster
 from hamgr.simulation.host import Host
 from hamgr.simulation.services import UPWARD
 
-BELIEVED_FOR: Duration = SECOND
+REPORT_LIFETIME: Duration = SECOND
 """An upper bound on how long a node relies on a group report that is not repeated."""
 
 
-class TieConduct:
+class ConstraintChecker:
     """Checks the starts of groups that have constraints."""
 
     def __init__(self, world: SimulatedCluster, violate: Callable[[str, str], None]) -> None:
@@ -27,18 +27,18 @@ class TieConduct:
         self._required = tuple(
             dict.fromkeys(name for group in world.spec.groups for name in group.start_after)
         )
-        self._said_up: dict[GroupName, Instant] = {}
+        self._reported_up: dict[GroupName, Instant] = {}
         """For each group named in a `start_after`, the last time a heartbeat reported it up."""
         self._started: dict[tuple[NodeName, GroupName], Epoch] = {}
 
-    def sent(self, heartbeat: Heartbeat) -> None:
+    def on_heartbeat(self, heartbeat: Heartbeat) -> None:
         """Record which prerequisite groups a heartbeat reports as up."""
         for name in self._required:
-            word = heartbeat.report(name)
-            if word is not None and word.up:
-                self._said_up[name] = self._world.now
+            report = heartbeat.report(name)
+            if report is not None and report.up:
+                self._reported_up[name] = self._world.now
 
-    def does(self, host: Host, effect: AddAddresses | RunService) -> None:
+    def on_effect(self, host: Host, effect: AddAddresses | RunService) -> None:
         """Check the constraints of a group if the effect is part of starting it."""
         group = self._world.spec.group(effect.group)
         if (
@@ -61,8 +61,8 @@ class TieConduct:
     def _check_required(self, host: Host, group: GroupSpec) -> None:
         assert host.agent is not None
         for name in group.start_after:
-            last_report = self._said_up.get(name, -BELIEVED_FOR)
-            reported_up = self._world.now - last_report < BELIEVED_FOR
+            last_report = self._reported_up.get(name, -REPORT_LIFETIME)
+            reported_up = self._world.now - last_report < REPORT_LIFETIME
             local = host.agent.engine.controller.groups.get(name)
             if not reported_up and (local is None or not local.is_up()):
                 self._violate(

@@ -12,65 +12,65 @@ from hamgr.model.spec import GroupSpec
 from hamgr.model.types import SECOND, Duration, GroupName, Instant, NodeName, Role
 from hamgr.placement.constraints import may_be_moved
 from hamgr.simulation.cluster import SimulatedCluster
-from hamgr.simulation.service_safety import ServiceConduct
+from hamgr.simulation.service_safety import ServiceChecker
 from hamgr.simulation.zookeeper import Commit
 
-PATIENCE: Duration = 10 * SECOND
+RECOVERY_MIN: Duration = 10 * SECOND
 """The minimum recovery period. It covers an election, lease expiry and the operator's requests."""
 SETTLED: Duration = 4 * SECOND
 """The run ends early once all groups are served and nothing has changed for this long."""
 
 
-class Peace:
+class ConvergenceChecker:
     """Observes the cluster from the end of the last fault."""
 
     def __init__(
         self,
         world: SimulatedCluster,
-        services: ServiceConduct,
+        services: ServiceChecker,
         has_zk_lease: Callable[[NodeName], bool],
     ) -> None:
         self._world = world
         self._services = services
         self._has_zk_lease = has_zk_lease
         self.began: Instant = world.now
-        self.longest_dark: Duration = 0
+        self.longest_downtime: Duration = 0
         self.fenced = 0
         """The number of hosts that slow fence devices powered off after the faults had ended."""
-        groups = [group for group in world.group_names() if not _everywhere(world, group)]
-        self._dark_since: dict[GroupName, Instant] = dict.fromkeys(groups, world.now)
+        groups = [group for group in world.group_names() if not _is_clone(world, group)]
+        self._down_since: dict[GroupName, Instant] = dict.fromkeys(groups, world.now)
         self._served_by: dict[GroupName, NodeName] = {}
         self._changes: dict[GroupName, list[NodeName]] = {}
         self._written: list[tuple[Instant, str]] = []
         self._history: list[tuple[Instant, NodeName]] = []
         for group in groups:
-            self.look(group)
+            self.update(group)
 
-    def look(self, group: GroupName) -> None:
+    def update(self, group: GroupName) -> None:
         """Record which node serves the group now."""
-        if _everywhere(self._world, group):
+        if _is_clone(self._world, group):
             return
-        able = [host.name for host in self._world.hosts.values() if host.serving(group)]
+        nodes = [host.name for host in self._world.hosts.values() if host.serving(group)]
         before = self._served_by.get(group, "")
         # A host that resumes while another one serves the group is an overlap, not a move.
-        serving = before if before in able else next(iter(able), "")
+        serving = before if before in nodes else next(iter(nodes), "")
         if serving == before:
             return
         now = self._world.now
         self._served_by[group] = serving
         self._history.append((now, serving))
         if serving:
-            since = self._dark_since.pop(group, now)
-            self.longest_dark = max(self.longest_dark, now - since)
+            since = self._down_since.pop(group, now)
+            self.longest_downtime = max(self.longest_downtime, now - since)
             changes = self._changes.setdefault(group, [])
             if now - self.began < self._world.spec.timing.failure_timeout:
                 changes.clear()  # a host that has just resumed may serve for a moment longer
             if not changes or changes[-1] != serving:
                 changes.append(serving)
         else:
-            self._dark_since[group] = now
+            self._down_since[group] = now
 
-    def committed(self, commit: Commit) -> None:
+    def on_commit(self, commit: Commit) -> None:
         """Record a transaction, unless it only renews a ZooKeeper lease or updates requests."""
         paths = [path for path, _ in commit.changed]
         is_node = commit.by in self._world.hosts
@@ -86,19 +86,19 @@ class Peace:
     def settled(self) -> bool:
         """Return whether all groups are served and nothing has changed for SETTLED."""
         now = self._world.now
-        down = [group for group in self._dark_since if self._expected(group)]
+        down = [group for group in self._down_since if self._expected(group)]
         last_write = max((at for at, _ in self._written), default=self.began)
         last_change = max((at for at, _ in self._history), default=self.began)
-        missing = any(self._services.lacking())
+        missing = any(self._services.missing_services())
         return not down and not missing and now - max(last_write, last_change) >= SETTLED
 
     def violations(self) -> list[tuple[str, str]]:
         """Return (kind, message) for each way in which the cluster has not converged."""
         violations: list[tuple[str, str]] = []
         now = self._world.now
-        for group, since in self._dark_since.items():
+        for group, since in self._down_since.items():
             if self._expected(group):
-                self.longest_dark = max(self.longest_dark, now - since)
+                self.longest_downtime = max(self.longest_downtime, now - since)
                 violations.append(
                     ("downtime", f"{group} has been down for {(now - since) / SECOND:.1f} s")
                 )
@@ -110,9 +110,9 @@ class Peace:
                 violations.append(
                     ("flapping", f"{group} moved {' → '.join(nodes)} after the faults ended")
                 )
-        violations += [("constraint", text) for text in self._ties_broken()]
-        violations += [("stale suspicion", text) for text in self._scars()]
-        violations += [("not running", text) for text in self._services.lacking()]
+        violations += [("constraint", text) for text in self._constraint_violations()]
+        violations += [("stale suspicion", text) for text in self._stale_suspicions()]
+        violations += [("not running", text) for text in self._services.missing_services()]
         late = [text for at, text in self._written if at > now - SETTLED]
         if late:
             violations.append(
@@ -120,20 +120,22 @@ class Peace:
             )
         return violations
 
-    def _ties_broken(self) -> Iterator[str]:
+    def _constraint_violations(self) -> Iterator[str]:
         """Yield a message for each violated colocation or anti-colocation constraint."""
         for spec in self._world.spec.groups:
             here = self._served_by.get(spec.name, "")
-            for tie in spec.colocate_with:
-                there = self._served_by.get(tie.group, "")
-                if here and here != there and not _everywhere(self._world, tie.group):
-                    yield f"{spec.name} is on {here}, but {tie.group} is on {there or 'no node'}"
-            for tie in spec.anti_colocate_with:
-                there = self._served_by.get(tie.group, "")
-                if there and (here == there or (spec.clone and self._rests(spec, there))):
-                    yield f"{spec.name} and {tie.group} are both on {there}"
+            for constraint in spec.colocate_with:
+                there = self._served_by.get(constraint.group, "")
+                if here and here != there and not _is_clone(self._world, constraint.group):
+                    yield f"{spec.name} is on {here}, but {constraint.group} is not"
+            for constraint in spec.anti_colocate_with:
+                there = self._served_by.get(constraint.group, "")
+                if there and (
+                    here == there or (spec.clone and self._runs_any_service(spec, there))
+                ):
+                    yield f"{spec.name} and {constraint.group} are both on {there}"
 
-    def _rests(self, spec: GroupSpec, node: NodeName) -> bool:
+    def _runs_any_service(self, spec: GroupSpec, node: NodeName) -> bool:
         services = self._world.hosts[node].services
         return not all(
             services.is_in(spec.name, service.name, Role.STOPPED) for service in spec.services
@@ -143,21 +145,23 @@ class Peace:
         """Return whether constraints could legitimately keep the group from running anywhere."""
         served = self._served_by
         return (
-            any(not served.get(tie.group, "") for tie in spec.colocate_with)
-            or any(tie.group in served for tie in spec.anti_colocate_with)
+            any(not served.get(constraint.group, "") for constraint in spec.colocate_with)
+            or any(constraint.group in served for constraint in spec.anti_colocate_with)
             or any(not served.get(name, "") for name in spec.start_after)
         )
 
-    def _scars(self) -> list[str]:
+    def _stale_suspicions(self) -> list[str]:
         """Return a message for each voter that still suspects a reachable node (rule 19)."""
-        detection, plan = self._world.spec.timing.failure_timeout, self._world.plan()
+        failure_timeout, plan = self._world.spec.timing.failure_timeout, self._world.plan()
         voting = plan.voters.voting if plan is not None else ()
         return [
             f"{snapshot.node} still suspects {peer.node}, which is reachable"
             for snapshot in self._snapshots()
             if snapshot.node in voting
             for peer in snapshot.peers
-            if peer.suspected and peer.last_seen_ago is not None and peer.last_seen_ago < detection
+            if peer.suspected
+            and peer.last_seen_ago is not None
+            and peer.last_seen_ago < failure_timeout
         ]
 
     def _snapshots(self) -> list[Snapshot]:
@@ -178,12 +182,12 @@ class Peace:
             for snapshot in self._snapshots()
             for view in snapshot.groups
         )
-        able = [
+        nodes = [
             node for node in spec.nodes if self._world.hosts[node].powered and node not in standby
         ]
-        return bool(able) and not blocked
+        return bool(nodes) and not blocked
 
 
-def _everywhere(world: SimulatedCluster, name: GroupName) -> bool:
+def _is_clone(world: SimulatedCluster, name: GroupName) -> bool:
     group = world.spec.group(name)
     return group is not None and group.clone

@@ -17,7 +17,7 @@ LATENESS_MAX: Duration = 9 * MILLISECOND
 PIPE_DELAY: Duration = 150 * MICROSECOND
 
 
-class Switch:
+class SimulatedDeadman:
     """One deadman process. Every agent starts its own."""
 
     def __init__(
@@ -25,7 +25,7 @@ class Switch:
         scheduler: Scheduler,
         clock: Clock,
         rng: random.Random,
-        cut_off: Callable[[GroupName], None],
+        fire_group: Callable[[GroupName], None],
     ) -> None:
         self.alive = True
         self.frozen = False
@@ -40,13 +40,13 @@ class Switch:
         self._scheduler = scheduler
         self._clock = clock
         self._rng = rng
-        self._cut_off = cut_off
+        self._fire_group = fire_group
         self._timer = clock.timer(self._due)
         self._inbox: list[tuple[Instant, Callable[[], None]]] = []
         self._taken_by: Instant = 0
 
     @property
-    def able(self) -> bool:
+    def is_running(self) -> bool:
         """Whether the process exists and is not frozen."""
         return self.alive and not self.frozen
 
@@ -60,7 +60,9 @@ class Switch:
         """Start guarding a group. If the deadline has passed, the deadman fires promptly."""
         if group not in self.armed:
             self.armed.append(group)
-        if self.able and self._clock.now() >= self.deadline:  # a new deadline may be in the pipe
+        if (
+            self.is_running and self._clock.now() >= self.deadline
+        ):  # a new deadline may be in the pipe
             self._timer.set(self._clock.now(), PIPE_DELAY + self._lateness())
 
     def disarm(self, group: GroupName) -> None:
@@ -72,7 +74,7 @@ class Switch:
     def act(self) -> None:
         """Remove the VIPs of all armed groups and schedule the kill of their services."""
         for group in list(self.armed):
-            self._cut_off(group)
+            self._fire_group(group)
 
     def end(self) -> None:
         """End the process without firing."""
@@ -109,7 +111,7 @@ class Switch:
         return int(self._rng.random() * spread)
 
     def _due(self) -> None:
-        if not self.able:
+        if not self.is_running:
             return
         if self._clock.now() >= self.deadline:
             self.act()

@@ -19,7 +19,7 @@ class FenceTarget(Protocol):
     """The host whose power a device controls."""
 
     powered: bool
-    condemned: bool
+    power_off_pending: bool
 
     def boot(self) -> None:
         """Power the host on."""
@@ -44,9 +44,9 @@ class FenceDevice:
         self.fails = 0.2
         self.hangs = 0.0
         """The device neither acts nor replies."""
-        self.lies = 0.0
+        self.false_success = 0.0
         """The device reports success before the host is off."""
-        self.denies = 0.0
+        self.false_failure = 0.0
         """The device powers the host off but reports failure."""
         self._scheduler = scheduler
         self._host = host
@@ -93,7 +93,9 @@ class FenceDevice:
         elif effect.action == "on":
             self._host.boot()
         else:
-            power = Power.ON if self._host.powered and not self._host.condemned else Power.OFF
+            power = (
+                Power.ON if self._host.powered and not self._host.power_off_pending else Power.OFF
+            )
         answer(DeviceAnswered(run=effect.run, ok=not reason, reason=reason, power=power))
 
     def _cut(self) -> str:
@@ -101,13 +103,13 @@ class FenceDevice:
         host = self._host
         if self._rng.random() < self.fails:
             return "device timed out"
-        if self._rng.random() < self.lies and host.powered:
-            host.condemned = True
-            self._scheduler.after(int(self._rng.random() * LATE), self._at_last)
+        if self._rng.random() < self.false_success and host.powered:
+            host.power_off_pending = True
+            self._scheduler.after(int(self._rng.random() * LATE), self._late_power_off)
             return ""
         host.fence()
-        return "exit status 1" if self._rng.random() < self.denies else ""
+        return "exit status 1" if self._rng.random() < self.false_failure else ""
 
-    def _at_last(self) -> None:
-        if self._host.condemned:
+    def _late_power_off(self) -> None:
+        if self._host.power_off_pending:
             self._host.fence()

@@ -37,7 +37,7 @@ class Disk:
             self.maintenance[group], self.rebooted = epoch, False
 
 
-class DiskWork:
+class DiskWriter:
     """Executes an agent's disk writes in order, retrying every second while the disk is full."""
 
     def __init__(

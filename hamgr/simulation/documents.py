@@ -16,7 +16,7 @@ from hamgr.model.records import CONFIG, ConfigRecord
 from hamgr.model.spec import ClusterSpec
 from hamgr.model.types import MILLISECOND, SECOND, Duration, GroupName, Instant, Maintenance
 from hamgr.simulation.clock import Action
-from hamgr.simulation.disk import DiskWork
+from hamgr.simulation.disk import DiskWriter
 from hamgr.simulation.environment import AgentHost
 
 CONSIDERING: Duration = 40 * MILLISECOND
@@ -48,13 +48,13 @@ class AgentProcess(Protocol):
     host: AgentHost
     rng: random.Random
     engine: Any
-    disk_work: DiskWork
+    disk_writer: DiskWriter
 
     def in_process(self, action: Action, *args: Any) -> None:
         """Run an action as soon as the process is able to."""
 
 
-class Following:
+class ConfigFollower:
     """Applies changes of the configuration record in one agent process."""
 
     def __init__(self, agent: AgentProcess, enter: Callable[[ClusterSpec, str], None]) -> None:
@@ -112,7 +112,7 @@ class Following:
         ):
             self._later(HEIRS_STEP, self._wait_for_heirs, record, until)
         else:
-            agent.disk_work.submit(lambda: self._keep(record), lambda: self._take(record))
+            agent.disk_writer.submit(lambda: self._keep(record), lambda: self._take(record))
 
     def _going(self, record: ConfigRecord) -> list[GroupName]:
         spec = spec_of(record)

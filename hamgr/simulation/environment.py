@@ -17,7 +17,7 @@ from hamgr.model.heartbeat import Heartbeat
 from hamgr.model.spec import ClusterSpec
 from hamgr.model.types import Duration, Epoch, GroupName, Instant, NodeName
 from hamgr.simulation.clock import Clock, Scheduler
-from hamgr.simulation.deadman import Switch
+from hamgr.simulation.deadman import SimulatedDeadman
 from hamgr.simulation.devices import FenceDevice
 from hamgr.simulation.disk import Disk
 from hamgr.simulation.kernel import Kernel
@@ -99,7 +99,7 @@ class Environment(ABC):
         """The number of faults that cut each (node, direction); True is towards the servers."""
         self.wire = HeartbeatCodec(spec.name, [KEY])
         upgrades = any(fault.kind == "upgrade" for fault in scenario.faults)
-        self.encodes = upgrades or scenario.narrow or scenario.seed % ENCODED == 0
+        self.encodes = upgrades or scenario.small_datagrams or scenario.seed % ENCODED == 0
         """Whether heartbeats are encoded, signed and decoded, instead of passed as objects."""
         self.network = Network(self.scheduler, self.rng("network"), scenario.rings, self.deliver)
         self.ensemble = Ensemble(self.scheduler, self.rng("zookeeper"), servers, self.can_reach)
@@ -163,7 +163,7 @@ class AgentHost(Protocol):
     disk: Disk
     kernel: Kernel
     services: Services
-    switch: Switch | None
+    deadman: SimulatedDeadman | None
     installed: ClusterSpec
     version: int
     newer_wire: NewerWire
@@ -175,10 +175,10 @@ class AgentHost(Protocol):
     def reaches(self, server: Server, to_server: bool) -> bool:
         """Return whether messages to (or from) a ZooKeeper server are delivered."""
 
-    def new_switch(self) -> Switch:
+    def new_deadman(self) -> SimulatedDeadman:
         """Replace the deadman process and return the new one."""
 
-    def end_switch(self, act: bool) -> None:
+    def end_deadman(self, act: bool) -> None:
         """End the deadman process; with `act`, it removes the armed groups' VIPs first."""
 
     def agent_gone(self) -> None:

@@ -5,16 +5,16 @@ from hamgr.model.types import MILLISECOND, SECOND, NodeName, ObservedState
 from hamgr.simulation.disk import Disk
 from hamgr.simulation.fault_context import FaultContext, Inject, Undo
 from hamgr.simulation.host import Host
-from hamgr.simulation.network import Weather
+from hamgr.simulation.network import LinkProfile
 from hamgr.simulation.operators import (
-    change_times,
+    change_timing,
     change_voters,
     configure,
+    confirm_down,
     drain,
     remove_node,
     request_fault,
     upgrade,
-    vouch,
 )
 from hamgr.simulation.scenario import Fault
 
@@ -22,7 +22,7 @@ RESTART = 100 * MILLISECOND
 """systemd's RestartSec for the agent. Applies when `kill_agent` has no duration."""
 STOP_TIMEOUT = 8 * SECOND
 """systemd's TimeoutStopSec, after which an agent that is shutting down gets SIGKILL."""
-SWITCH_RESTART = 20 * MILLISECOND
+DEADMAN_RESTART = 20 * MILLISECOND
 """The time that an agent takes to replace a deadman that has died."""
 
 
@@ -30,7 +30,7 @@ def _host(context: FaultContext, node: NodeName) -> Host:
     return context.world.hosts[node]
 
 
-def _cast(context: FaultContext, fault: Fault, target: NodeName, peer: NodeName) -> None:
+def _bind_roles(context: FaultContext, fault: Fault, target: NodeName, peer: NodeName) -> None:
     roles = context.bound_roles
     for role in ("holder", "successor", "leader", "voter"):
         roles[role] = context.find(role)
@@ -81,84 +81,84 @@ def _stop_agent(context: FaultContext, fault: Fault, target: NodeName, peer: Nod
     return start_when_gone
 
 
-def _stall(agent: bool, switch: bool) -> Inject:
-    def strike(context: FaultContext, fault: Fault, target: NodeName, peer: NodeName) -> Undo:
+def _stall(agent: bool, deadman: bool) -> Inject:
+    def inject(context: FaultContext, fault: Fault, target: NodeName, peer: NodeName) -> Undo:
         host = _host(context, target)
-        host.stall(agent, switch)
+        host.stall(agent, deadman)
         return host.thaw
 
-    return strike
+    return inject
 
 
 def _pause(jump: bool) -> Inject:
-    def strike(context: FaultContext, fault: Fault, target: NodeName, peer: NodeName) -> Undo:
+    def inject(context: FaultContext, fault: Fault, target: NodeName, peer: NodeName) -> Undo:
         host = _host(context, target)
         host.pause()
         return lambda: host.wake(jump)
 
-    return strike
+    return inject
 
 
 def _wake(context: FaultContext, fault: Fault, target: NodeName, peer: NodeName) -> None:
     _host(context, target).wake()
 
 
-def _switch_crash(context: FaultContext, fault: Fault, target: NodeName, peer: NodeName) -> None:
+def _deadman_crash(context: FaultContext, fault: Fault, target: NodeName, peer: NodeName) -> None:
     host = _host(context, target)
-    if host.switch is None or not host.switch.alive:
+    if host.deadman is None or not host.deadman.alive:
         return
-    host.end_switch(act=False)
+    host.end_deadman(act=False)
     agent = host.agent
     if agent is not None:
 
         def restart() -> None:
-            if host.agent is agent and host.switch is None:
-                agent.in_process(agent.switch_died)
+            if host.agent is agent and host.deadman is None:
+                agent.in_process(agent.deadman_died)
 
-        context.world.scheduler.after(SWITCH_RESTART, restart)
+        context.world.scheduler.after(DEADMAN_RESTART, restart)
 
 
-def _links(
+def _cut_links(
     context: FaultContext, links: list[tuple[NodeName, NodeName]], ring: int | None = None
 ) -> Undo:
     world = context.world
     for sender, receiver in links:
         world.network.cut(sender, receiver, ring)
-    world.ensemble.reconsider()
+    world.ensemble.update_quorum()
 
-    def mend() -> None:
+    def undo() -> None:
         for sender, receiver in links:
-            world.network.mend(sender, receiver, ring)
-        world.ensemble.reconsider()
+            world.network.restore(sender, receiver, ring)
+        world.ensemble.update_quorum()
 
-    return mend
+    return undo
 
 
 def _cut(context: FaultContext, fault: Fault, target: NodeName, peer: NodeName) -> Undo:
-    return _links(context, [(target, peer)])
+    return _cut_links(context, [(target, peer)])
 
 
 def _cut_both(context: FaultContext, fault: Fault, target: NodeName, peer: NodeName) -> Undo:
-    return _links(context, [(target, peer), (peer, target)])
+    return _cut_links(context, [(target, peer), (peer, target)])
 
 
-def _around(inbound: bool, outbound: bool) -> Inject:
-    def strike(context: FaultContext, fault: Fault, target: NodeName, peer: NodeName) -> Undo:
+def _isolate(inbound: bool, outbound: bool) -> Inject:
+    def inject(context: FaultContext, fault: Fault, target: NodeName, peer: NodeName) -> Undo:
         others = [name for name in context.world.hosts if name != target]
         links = [(name, target) for name in others] if inbound else []
         links += [(target, name) for name in others] if outbound else []
-        mend = _links(context, links)
+        undo = _cut_links(context, links)
         if not fault.amount:
-            return mend
-        mend_zookeeper = _cut_zookeeper(context, [target], True, True)
+            return undo
+        undo_zookeeper = _cut_zookeeper(context, [target], True, True)
 
-        def both() -> None:
-            mend()
-            mend_zookeeper()
+        def undo_both() -> None:
+            undo()
+            undo_zookeeper()
 
-        return both
+        return undo_both
 
-    return strike
+    return inject
 
 
 def _partition(context: FaultContext, fault: Fault, target: NodeName, peer: NodeName) -> Undo:
@@ -167,34 +167,38 @@ def _partition(context: FaultContext, fault: Fault, target: NodeName, peer: Node
     names.remove(target)
     side = [target, *names[: max(0, int(fault.amount) - 1)]]
     rest = [name for name in context.world.hosts if name not in side]
-    return _links(context, [link for a in side for b in rest for link in ((a, b), (b, a))])
+    return _cut_links(context, [link for a in side for b in rest for link in ((a, b), (b, a))])
 
 
 def _ring_down(context: FaultContext, fault: Fault, target: NodeName, peer: NodeName) -> Undo:
     names = list(context.world.hosts)
     ring = int(fault.amount) % context.world.scenario.rings
-    return _links(context, [(a, b) for a in names for b in names if a != b], ring)
+    return _cut_links(context, [(a, b) for a in names for b in names if a != b], ring)
 
 
-def _weather(context: FaultContext, weather: Weather) -> Undo:
-    context.world.network.set_weather(weather)
-    return lambda: context.world.network.end_weather(weather)
+def _apply_profile(context: FaultContext, profile: LinkProfile) -> Undo:
+    context.world.network.add_profile(profile)
+    return lambda: context.world.network.remove_profile(profile)
 
 
 def _loss(context: FaultContext, fault: Fault, target: NodeName, peer: NodeName) -> Undo:
-    return _weather(context, Weather(target, loss=fault.amount))
+    return _apply_profile(context, LinkProfile(target, loss=fault.amount))
 
 
 def _late(context: FaultContext, fault: Fault, target: NodeName, peer: NodeName) -> Undo:
-    return _weather(context, Weather(target, late=fault.amount, lateness=600 * MILLISECOND))
+    return _apply_profile(
+        context, LinkProfile(target, late=fault.amount, lateness=600 * MILLISECOND)
+    )
 
 
 def _reordered(context: FaultContext, fault: Fault, target: NodeName, peer: NodeName) -> Undo:
-    return _weather(context, Weather(target, late=fault.amount, lateness=120 * MILLISECOND))
+    return _apply_profile(
+        context, LinkProfile(target, late=fault.amount, lateness=120 * MILLISECOND)
+    )
 
 
 def _duplicated(context: FaultContext, fault: Fault, target: NodeName, peer: NodeName) -> Undo:
-    return _weather(context, Weather(target, duplicate=fault.amount))
+    return _apply_profile(context, LinkProfile(target, duplicate=fault.amount))
 
 
 def _cut_zookeeper(
@@ -202,29 +206,29 @@ def _cut_zookeeper(
 ) -> Undo:
     cuts = context.world.zookeeper_cuts
     keys = [
-        (node, way)
+        (node, direction)
         for node in nodes
-        for way, chosen in ((True, requests), (False, replies))
+        for direction, chosen in ((True, requests), (False, replies))
         if chosen
     ]
     for key in keys:
         cuts[key] = cuts.get(key, 0) + 1
 
-    def mend() -> None:
+    def undo() -> None:
         for key in keys:
             left = cuts.pop(key, 0) - 1
             if left > 0:
                 cuts[key] = left
 
-    return mend
+    return undo
 
 
 def _zk_cut(requests: bool, replies: bool) -> Inject:
-    def strike(context: FaultContext, fault: Fault, target: NodeName, peer: NodeName) -> Undo:
+    def inject(context: FaultContext, fault: Fault, target: NodeName, peer: NodeName) -> Undo:
         nodes = [target] if target else list(context.world.hosts)
         return _cut_zookeeper(context, nodes, requests, replies)
 
-    return strike
+    return inject
 
 
 def _zk_down(context: FaultContext, fault: Fault, target: NodeName, peer: NodeName) -> Undo:
@@ -242,7 +246,7 @@ def _zk_down(context: FaultContext, fault: Fault, target: NodeName, peer: NodeNa
 
 def _zk_leaderless(context: FaultContext, fault: Fault, target: NodeName, peer: NodeName) -> Undo:
     context.world.ensemble.lose_leader(fault.duration)
-    return context.world.ensemble.hasten
+    return context.world.ensemble.shorten_election
 
 
 def _zk_isolate(context: FaultContext, fault: Fault, target: NodeName, peer: NodeName) -> Undo:
@@ -250,13 +254,13 @@ def _zk_isolate(context: FaultContext, fault: Fault, target: NodeName, peer: Nod
     number = (list(context.world.hosts).index(target) if target else int(fault.amount)) % 3
     server = ensemble.servers[number]
     server.isolated += 1
-    ensemble.reconsider()
+    ensemble.update_quorum()
 
-    def mend() -> None:
+    def undo() -> None:
         server.isolated -= 1
-        ensemble.reconsider()
+        ensemble.update_quorum()
 
-    return mend
+    return undo
 
 
 def _zk_slow(context: FaultContext, fault: Fault, target: NodeName, peer: NodeName) -> Undo:
@@ -278,11 +282,11 @@ def _slew(context: FaultContext, fault: Fault, target: NodeName, peer: NodeName)
     _host(context, target).clock.slew(int(fault.amount))
 
 
-def _luck(name: str) -> Inject:
-    def strike(context: FaultContext, fault: Fault, target: NodeName, peer: NodeName) -> Undo:
-        return _share(_host(context, target).services.luck, name, fault.amount)
+def _service_failure(name: str) -> Inject:
+    def inject(context: FaultContext, fault: Fault, target: NodeName, peer: NodeName) -> Undo:
+        return _set_probability(_host(context, target).services.failure_rates, name, fault.amount)
 
-    return strike
+    return inject
 
 
 def _service_dies(context: FaultContext, fault: Fault, target: NodeName, peer: NodeName) -> None:
@@ -304,14 +308,14 @@ def _service_dies(context: FaultContext, fault: Fault, target: NodeName, peer: N
                 )
 
 
-def _device(name: str) -> Inject:
-    def strike(context: FaultContext, fault: Fault, target: NodeName, peer: NodeName) -> Undo:
-        return _share(_host(context, target).device, name, fault.amount or 1.0)
+def _device_failure(name: str) -> Inject:
+    def inject(context: FaultContext, fault: Fault, target: NodeName, peer: NodeName) -> Undo:
+        return _set_probability(_host(context, target).device, name, fault.amount or 1.0)
 
-    return strike
+    return inject
 
 
-def _share(owner: object, name: str, amount: float) -> Undo:
+def _set_probability(owner: object, name: str, amount: float) -> Undo:
     usual = 0.2 if name == "fails" else 0.0
     setattr(owner, name, amount)
     return lambda: setattr(owner, name, usual)
@@ -333,7 +337,7 @@ def _carrier_lost(context: FaultContext, fault: Fault, target: NodeName, peer: N
     def set_carrier(ok: bool) -> None:
         host.carrier = ok
         if host.agent is not None:
-            host.agent.in_process(host.agent.tell_conditions)
+            host.agent.in_process(host.agent.post_carrier_state)
 
     set_carrier(False)
     return lambda: set_carrier(True)
@@ -347,23 +351,23 @@ def _address_removed(context: FaultContext, fault: Fault, target: NodeName, peer
 
 
 KINDS: dict[str, Inject] = {
-    "bind_roles": _cast,
+    "bind_roles": _bind_roles,
     "crash": _crash,
     "kill_agent": _kill_agent,
     "restart_agent": _restart_agent,
     "stop_agent": _stop_agent,
-    "stall": _stall(agent=True, switch=True),
-    "stall_agent": _stall(agent=True, switch=False),
-    "stall_deadman": _stall(agent=False, switch=True),
+    "stall": _stall(agent=True, deadman=True),
+    "stall_agent": _stall(agent=True, deadman=False),
+    "stall_deadman": _stall(agent=False, deadman=True),
     "pause": _pause(jump=False),
     "pause_jump": _pause(jump=True),
     "wake": _wake,
-    "deadman_crash": _switch_crash,
+    "deadman_crash": _deadman_crash,
     "cut": _cut,
     "cut_both": _cut_both,
-    "isolate": _around(inbound=True, outbound=True),
-    "drop_inbound": _around(inbound=True, outbound=False),
-    "drop_outbound": _around(inbound=False, outbound=True),
+    "isolate": _isolate(inbound=True, outbound=True),
+    "drop_inbound": _isolate(inbound=True, outbound=False),
+    "drop_outbound": _isolate(inbound=False, outbound=True),
     "partition": _partition,
     "ring_down": _ring_down,
     "loss": _loss,
@@ -386,26 +390,26 @@ KINDS: dict[str, Inject] = {
     "clear": request_fault("clear"),
     "drain": drain,
     "voters": change_voters,
-    "times": change_times,
+    "times": change_timing,
     "fence": request_fault("fence"),
-    "confirm_down": vouch,
+    "confirm_down": confirm_down,
     "configure": configure,
     "remove_node": remove_node,
     "upgrade": upgrade,
-    "start_fails": _luck("start_fails"),
-    "stop_fails": _luck("stop_fails"),
-    "services_false_success": _luck("lies"),
+    "start_fails": _service_failure("start_fails"),
+    "stop_fails": _service_failure("stop_fails"),
+    "services_false_success": _service_failure("false_success"),
     "service_dies": _service_dies,
-    "promote_fails": _luck("promote_fails"),
-    "demote_fails": _luck("demote_fails"),
-    "monitor_fails": _luck("monitor_fails"),
-    "services_hang": _luck("hangs"),
-    "demote_hangs": _luck("demote_hangs"),
-    "services_slow": _luck("slow"),
-    "fence_fails": _device("fails"),
-    "fence_hangs": _device("hangs"),
-    "fence_false_success": _device("lies"),
-    "fence_false_failure": _device("denies"),
+    "promote_fails": _service_failure("promote_fails"),
+    "demote_fails": _service_failure("demote_fails"),
+    "monitor_fails": _service_failure("monitor_fails"),
+    "services_hang": _service_failure("hangs"),
+    "demote_hangs": _service_failure("demote_hangs"),
+    "services_slow": _service_failure("slow"),
+    "fence_fails": _device_failure("fails"),
+    "fence_hangs": _device_failure("hangs"),
+    "fence_false_success": _device_failure("false_success"),
+    "fence_false_failure": _device_failure("false_failure"),
     "disk_full": _disk_full,
     "carrier_lost": _carrier_lost,
     "address_removed": _address_removed,

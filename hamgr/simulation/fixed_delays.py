@@ -16,17 +16,23 @@ from hamgr.model.heartbeat import Heartbeat
 from hamgr.model.reasons import Code
 from hamgr.model.spec import ClusterSpec
 from hamgr.model.types import MILLISECOND, SECOND, Duration, GroupName, Instant, NodeName
-from hamgr.simulation.initial_state import Present
-from hamgr.simulation.invariants import Watch
+from hamgr.simulation.invariants import InvariantChecker
 from hamgr.simulation.scenario import Scenario
 from hamgr.simulation.world import World
 from hamgr.simulation.zookeeper import Server
+from hamgr.status.initial_state import InitialState
 
-SERVICE_ASSUMED: Duration = SECOND
+ASSUMED_ACTION_DURATION: Duration = SECOND
 """The assumed duration of a service action for which there is no measurement."""
-TOGETHER: Duration = 30 * MILLISECOND
+MERGE_WINDOW: Duration = 30 * MILLISECOND
 """Equivalent log messages from several nodes within this time are merged into one step."""
-UNTOLD = (Code.PEER_REACHABLE, Code.PEER_SUSPECTS, Code.LOOP_LATE, Code.CONFIGURED, Code.ACTIVE)
+OMITTED_REASONS = (
+    Code.PEER_REACHABLE,
+    Code.PEER_SUSPECTS,
+    Code.LOOP_LATE,
+    Code.CONFIGURED,
+    Code.ACTIVE,
+)
 """Log messages that are omitted as noise or as duplicates of the `down` and `served` steps."""
 _OWN_NUMBERS = re.compile(r" \((?:incarnation \d+, )?(?:generation|term) \d+\)")
 """Matches incarnations, generations and terms, which differ from those of the live cluster."""
@@ -34,12 +40,12 @@ VARYING = ("silence_ms", "late_ms", "generation", "incarnation")
 """Log fields that are ignored when messages are compared for merging."""
 
 
-class Median(random.Random):
+class MedianRandom(random.Random):
     """A generator that always returns 0.5 and makes choices in round-robin order."""
 
-    def __init__(self, domain: str) -> None:
+    def __init__(self, stream: str) -> None:
         super().__init__(0)
-        self._turn = sum(domain.encode())
+        self._turn = sum(stream.encode())
 
     def random(self) -> float:
         """Return 0.5."""
@@ -51,7 +57,7 @@ class Median(random.Random):
         return seq[self._turn % len(seq)]
 
 
-class Step(Struct, frozen=True, kw_only=True):
+class PredictedStep(Struct, frozen=True, kw_only=True):
     """One entry in the predicted sequence of events."""
 
     at: Instant
@@ -61,19 +67,19 @@ class Step(Struct, frozen=True, kw_only=True):
     kind: str
     """`injected`, `down`, `served`, or the lower-case name of a log reason."""
     text: str
-    alike: tuple[object, ...] = ()
+    merge_key: tuple[object, ...] = ()
     """Steps from different nodes can be merged if this key is equal."""
 
 
-class DowntimeTracker(Watch):
+class DowntimeTracker(InvariantChecker):
     """Checks invariants and also tracks which node serves each group to clients."""
 
-    def __init__(self, world: "Calm") -> None:
+    def __init__(self, world: "PredictionWorld") -> None:
         super().__init__(world)
-        self.calm = world
+        self.prediction_world = world
         self.served: dict[GroupName, NodeName] = {}
         """The node that serves each group. A group that is down is missing or maps to ""."""
-        self.dark_since: dict[GroupName, Instant] = {}
+        self.down_since: dict[GroupName, Instant] = {}
         self.last_sent: dict[NodeName, Instant] = {}
 
     def on_heartbeat(self, node: NodeName, heartbeat: Heartbeat) -> None:
@@ -85,34 +91,36 @@ class DowntimeTracker(Watch):
     def on_group_change(self, node: NodeName, group: GroupName) -> None:
         """Update the serving node of the group."""
         super().on_group_change(node, group)
-        self.look(group)
+        self.update(group)
 
     def on_host_change(self, node: NodeName) -> None:
         """Update the serving node of every group."""
         super().on_host_change(node)
         for spec in self.world.spec.groups:
-            self.look(spec.name)
+            self.update(spec.name)
 
-    def able(self, group: GroupName) -> list[NodeName]:
+    def serving_nodes(self, group: GroupName) -> list[NodeName]:
         """Return the nodes on which clients can reach the group."""
         return [
             host.name
             for host in self.world.hosts.values()
-            if host.powered and host.name not in self.calm.isolated and host.serving(group)
+            if host.powered
+            and host.name not in self.prediction_world.isolated
+            and host.serving(group)
         ]
 
-    def look(self, group: GroupName) -> None:
+    def update(self, group: GroupName) -> None:
         """Record which node serves the group now, and add a step if that has changed."""
-        able = self.able(group)
+        nodes = self.serving_nodes(group)
         before, now = self.served.get(group, ""), self.world.now
-        serving = before if before in able else next(iter(able), "")
+        serving = before if before in nodes else next(iter(nodes), "")
         if serving == before:
             return
         self.served[group] = serving
         if not serving:
-            self.dark_since[group] = now
-            self.calm.tell(
-                Step(
+            self.down_since[group] = now
+            self.prediction_world.add_step(
+                PredictedStep(
                     at=now,
                     group=group,
                     kind="down",
@@ -120,42 +128,44 @@ class DowntimeTracker(Watch):
                 )
             )
             return
-        dark = now - self.dark_since.pop(group, now)
-        after = f", after {dark / SECOND:.2f} s" if dark else ""
-        self.calm.tell(
-            Step(at=now, group=group, kind="served", text=f"{group} is served by {serving}{after}")
+        downtime = now - self.down_since.pop(group, now)
+        after = f", after {downtime / SECOND:.2f} s" if downtime else ""
+        self.prediction_world.add_step(
+            PredictedStep(
+                at=now, group=group, kind="served", text=f"{group} is served by {serving}{after}"
+            )
         )
 
 
-class Calm(World):
+class PredictionWorld(World):
     """A world for predicting the behavior of a cluster from a given initial state."""
 
-    watch: DowntimeTracker
+    checker: DowntimeTracker
 
-    def __init__(self, present: Present) -> None:
-        self.present = present
+    def __init__(self, state: InitialState) -> None:
+        self.state = state
         self.isolated: list[NodeName] = []
         """Nodes that can reach neither other nodes nor clients."""
-        self.steps: list[Step] = []
+        self.steps: list[PredictedStep] = []
         super().__init__(Scenario(seed=0, name="prediction"))
         for host in self.hosts.values():
-            host.services.takes = times_of_services(present)
+            host.services.takes = action_durations(state)
 
     def configuration(self) -> ClusterSpec:
         """Return the applied configuration, with the timing taken from the plan."""
-        return replace(self.present.spec, timing=self.present.plan.times)
+        return replace(self.state.spec, timing=self.state.plan.times)
 
     def servers(self) -> tuple[NodeName, ...]:
         """Return the node of each ZooKeeper server, or "" for a dedicated machine."""
-        return self.present.servers
+        return self.state.servers
 
-    def make_checker(self) -> Watch:
+    def make_checker(self) -> InvariantChecker:
         """Return a checker that also records downtime."""
         return DowntimeTracker(self)
 
     def rng(self, stream: str) -> random.Random:
         """Return a generator that always draws the median."""
-        return Median(stream)
+        return MedianRandom(stream)
 
     def is_zookeeper_cut(self, node: NodeName, server: Server, to_server: bool) -> bool:
         """Return whether ZooKeeper traffic is blocked. A server on the same node is reachable."""
@@ -163,11 +173,11 @@ class Calm(World):
 
     def report(self, node: NodeName, effect: Log) -> None:
         """Add a step for a log message from the node's engine."""
-        if effect.reason.code in UNTOLD:
+        if effect.reason.code in OMITTED_REASONS:
             return
         facts = {"group": effect.group, "peer": effect.node, **effect.reason.facts}
         text = str(facts["changes"] if effect.reason.code is Code.PLAN_WRITTEN else effect.reason)
-        alike = (
+        merge_key = (
             effect.reason.code,
             effect.group,
             *(
@@ -176,37 +186,41 @@ class Calm(World):
                 if key not in VARYING and not (key == "peer" and value == node)
             ),
         )
-        self.tell(
-            Step(
+        self.add_step(
+            PredictedStep(
                 at=self.now,
                 nodes=(node,),
                 group=effect.group,
-                alike=alike,
+                merge_key=merge_key,
                 kind=effect.reason.name.lower(),
                 text=_OWN_NUMBERS.sub("", text),
             )
         )
 
-    def tell(self, step: Step) -> None:
+    def add_step(self, step: PredictedStep) -> None:
         """Append a step, or merge it into a recent equivalent step from another node."""
         for index in range(len(self.steps) - 1, -1, -1):
             other = self.steps[index]
-            if self.now - other.at > TOGETHER:
+            if self.now - other.at > MERGE_WINDOW:
                 break
-            if step.nodes and step.alike == other.alike and step.nodes[0] not in other.nodes:
+            if (
+                step.nodes
+                and step.merge_key == other.merge_key
+                and step.nodes[0] not in other.nodes
+            ):
                 self.steps[index] = replace(other, nodes=(*other.nodes, *step.nodes))
                 return
         self.steps.append(step)
 
 
-def times_of_services(present: Present) -> dict[tuple[GroupName, str, str], Duration]:
+def action_durations(state: InitialState) -> dict[tuple[GroupName, str, str], Duration]:
     """Return the measured or assumed duration of each (group, service, action)."""
     takes = {
-        (group.name, service.name, action): SERVICE_ASSUMED
-        for group in present.spec.groups
+        (group.name, service.name, action): ASSUMED_ACTION_DURATION
+        for group in state.spec.groups
         for service in group.services
         for action in service.actions
     }
     return takes | {
-        (took.group, took.service, took.action): took.ms * MILLISECOND for took in present.took
+        (last.group, last.service, last.action): last.ms * MILLISECOND for last in state.durations
     }

@@ -16,17 +16,17 @@ from hamgr.model.types import LeaseState, Maintenance, NodeName
 from hamgr.simulation.cluster import SimulatedCluster
 
 PLAN_BYTES_MAX = 4_000
-UNVERIFIED_MAX = 8
+UNCLEAN_MAX = 8
 """The maximum number of unclean grants per group."""
 SLACK = 4
 """Extra records that are tolerated because the leader deletes old ones with a later write."""
-HELD_MAX = 64
+COLLECTION_MAX = 64
 """The maximum size of any collection in an engine."""
 ENGINE_PACKAGES = ("hamgr.engine.", "hamgr.placement.", "hamgr.model.")
 """`collection_sizes` follows the attributes of objects whose classes are defined here."""
 
 
-def grown_records(world: SimulatedCluster) -> Iterator[str]:
+def oversized_records(world: SimulatedCluster) -> Iterator[str]:
     """Yield a message for each size limit that the ZooKeeper records exceed."""
     tree = world.ensemble.tree
     requests = [stored.record for path, stored in tree.items() if path.startswith(f"{REQUESTS}/")]
@@ -45,11 +45,11 @@ def grown_records(world: SimulatedCluster) -> Iterator[str]:
         yield f"a plan of {size} bytes"
     for name, group in plan.groups.items():
         unclean = group.unclean
-        if len(unclean) > UNVERIFIED_MAX or len(set(unclean)) < len(unclean):
+        if len(unclean) > UNCLEAN_MAX or len(set(unclean)) < len(unclean):
             yield f"{name} has {len(unclean)} unclean grants, which is too many or has duplicates"
 
 
-def left_over(world: SimulatedCluster, dead: list[NodeName]) -> Iterator[str]:
+def leftovers(world: SimulatedCluster, dead: list[NodeName]) -> Iterator[str]:
     """Yield a message for each unfinished operation in the plan, an engine or a host."""
     plan = world.plan()
     has_open_request = any(
@@ -66,7 +66,7 @@ def left_over(world: SimulatedCluster, dead: list[NodeName]) -> Iterator[str]:
                 yield f"{host.name} still runs {group}, which is no longer configured"
         # A removed node keeps its last configuration until an operator stops its agent.
         follows = host.name not in dead and world.spec.node(host.name) is not None
-        for name, service in host.services.there() if follows else ():
+        for name, service in host.services.running_services() if follows else ():
             spec = world.spec.group(name)
             if spec is None or service not in [configured.name for configured in spec.services]:
                 yield f"{host.name} still runs {service} of {name}, which is no longer configured"
@@ -101,15 +101,15 @@ def _in_engine(
     for rights in engine.controller.groups.values():
         if rights.keeping:
             yield f"{name} is still storing the maintenance state of {rights.name}"
-    sizes = list(_sizes(engine, name, {}))
+    sizes = list(collection_sizes(engine, name, {}))
     if not sizes:
         raise LookupError(f"found no collections in {type(engine)}; update ENGINE_PACKAGES")
     for path, size in sizes:
-        if size > HELD_MAX:
+        if size > COLLECTION_MAX:
             yield f"{path} has {size} entries"
 
 
-def _sizes(thing: Any, path: str, seen: dict[int, Any]) -> Iterator[tuple[str, int]]:
+def collection_sizes(thing: Any, path: str, seen: dict[int, Any]) -> Iterator[tuple[str, int]]:
     """Yield (attribute path, length) for every collection reachable from an engine object."""
     if id(thing) in seen:
         return
@@ -117,10 +117,10 @@ def _sizes(thing: Any, path: str, seen: dict[int, Any]) -> Iterator[tuple[str, i
     if isinstance(thing, dict | list | tuple | set):
         yield path, len(thing)
         for inner in thing.values() if isinstance(thing, dict) else thing:
-            yield from _sizes(inner, f"{path}[]", seen)
+            yield from collection_sizes(inner, f"{path}[]", seen)
     elif type(thing).__module__.startswith(ENGINE_PACKAGES) and not isinstance(thing, type):
         for name in _fields(thing):
-            yield from _sizes(getattr(thing, name, None), f"{path}.{name}", seen)
+            yield from collection_sizes(getattr(thing, name, None), f"{path}.{name}", seen)
 
 
 def _fields(thing: Any) -> tuple[str, ...]:

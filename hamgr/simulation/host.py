@@ -7,16 +7,16 @@ from typing import Any
 
 from hamgr.model.spec import GroupSpec
 from hamgr.model.types import MILLISECOND, SECOND, Duration, GroupName, Instant, NodeName
-from hamgr.simulation.agent import Agent
+from hamgr.simulation.agent import SimulatedAgent
 from hamgr.simulation.clock import Action, Clock
-from hamgr.simulation.deadman import Switch
+from hamgr.simulation.deadman import SimulatedDeadman
 from hamgr.simulation.devices import FenceDevice
 from hamgr.simulation.disk import Disk
 from hamgr.simulation.environment import Environment
 from hamgr.simulation.kernel import Kernel
 from hamgr.simulation.network import Datagram
 from hamgr.simulation.services import Services
-from hamgr.simulation.versions import KEY, THIS, NewerWire
+from hamgr.simulation.versions import CURRENT, KEY, NewerWire
 from hamgr.simulation.zookeeper import Server
 
 RING_BUFFER = 64
@@ -34,20 +34,20 @@ class Host:
         self.name = name
         self.powered = True
         self.paused = False
-        self.dead_for_good = False
+        self.stays_down = False
         self.disk = Disk()
         self.installed = world.spec
         """The local configuration file, used until the agent has stored an applied configuration.
         """
-        self.version = THIS
+        self.version = CURRENT
         """The installed hamgr version, used by the next agent that starts."""
         self.newer_wire = NewerWire(world.spec.name, [KEY])
         self.carrier = True
-        self.condemned = False
+        self.power_off_pending = False
         """Whether the fence device has reported the host as off while it is still running."""
-        self.woken_at: Instant = -1
+        self.resumed_at: Instant = -1
         """The world time at which the host last resumed from a pause, or -1."""
-        self.helped_at: Instant = -1
+        self.guarded_since: Instant = -1
         """The world time at which the host last ceased to be `unguarded`, or -1."""
         rng = world.rng(f"host/{name}")
         self.rng = rng
@@ -63,9 +63,9 @@ class Host:
             world.scheduler, world.rng(f"services/{name}"), self._changed, self.when_awake
         )
         for group in world.known_groups.values():
-            self.services.learn(group)
-        self.switch: Switch | None = None
-        self.agent: Agent | None = None
+            self.services.register(group)
+        self.deadman: SimulatedDeadman | None = None
+        self.agent: SimulatedAgent | None = None
         self._asleep: list[tuple[Action, tuple[Any, ...]]] = []
 
     def _group(self, name: GroupName) -> GroupSpec | None:
@@ -77,7 +77,7 @@ class Host:
         return (
             self.kernel.has(group)
             or self.services.running(group)
-            or (self.agent is not None and self.agent.claiming(group))
+            or (self.agent is not None and self.agent.is_adding(group))
         )
 
     def serving(self, group: GroupName) -> bool:
@@ -87,7 +87,7 @@ class Host:
             spec is not None
             and not self.paused
             and (self.kernel.has(group) or not spec.has_addresses)
-            and self.services.at_top(spec)
+            and self.services.is_fully_up(spec)
         )
 
     def in_place(self, group: GroupName) -> bool:
@@ -97,10 +97,10 @@ class Host:
         return self.kernel.has(group) or (services and not self.disk.rebooted)
 
     @property
-    def helpless(self) -> bool:
+    def unguarded(self) -> bool:
         """Whether the host is on, but neither the agent nor the deadman can stop a group."""
-        agent_able = self.agent is not None and self.agent.able
-        switch_able = self.switch is not None and self.switch.able and not self.switch.idle
+        agent_able = self.agent is not None and self.agent.is_running
+        switch_able = self.deadman is not None and self.deadman.is_running and not self.deadman.idle
         return self.powered and not (agent_able or switch_able)
 
     def reaches(self, server: Server, to_server: bool) -> bool:
@@ -119,12 +119,12 @@ class Host:
 
         A frozen deadman holds the run lock and cannot handle SIGTERM, so the start waits for it.
         """
-        if self.powered and self.switch is not None and self.switch.frozen:
+        if self.powered and self.deadman is not None and self.deadman.frozen:
             self.world.scheduler.after(LOCK_RETRY, self.start_agent)
         elif self.powered and not self.paused and self.agent is None:
-            if self.helpless:
-                self.helped_at = self.world.now
-            self.agent = Agent(self, self.world.rng(f"agent/{self.name}/{self.world.now}"))
+            if self.unguarded:
+                self.guarded_since = self.world.now
+            self.agent = SimulatedAgent(self, self.world.rng(f"agent/{self.name}/{self.world.now}"))
             self.agent.start()
 
     def start_after_stop(self) -> None:
@@ -137,56 +137,56 @@ class Host:
     def agent_gone(self) -> None:
         """Record that the agent process has exited. The deadman keeps running."""
         self.agent = None
-        if self.switch is not None:
-            self.switch.fed = False
+        if self.deadman is not None:
+            self.deadman.fed = False
         self.world.observer.on_host_change(self.name)
 
     def kill_agent(self) -> None:
         """Kill the agent, as SIGKILL does."""
         if self.agent is not None:
-            if self.switch is not None:
-                self.switch.idle = self.agent.engine is None
+            if self.deadman is not None:
+                self.deadman.idle = self.agent.engine is None
             self.agent.die(flush=True)
             self.agent_gone()
 
-    def new_switch(self) -> Switch:
+    def new_deadman(self) -> SimulatedDeadman:
         """Terminate the current deadman, which fires if it can, and return a new one."""
-        self.end_switch(act=True)
-        switch = self.switch = Switch(
+        self.end_deadman(act=True)
+        deadman = self.deadman = SimulatedDeadman(
             self.world.scheduler,
             self.clock,
             self.world.rng(f"switch/{self.name}/{self.world.now}"),
-            self.cut_off,
+            self.deadman_fired,
         )
-        return switch
+        return deadman
 
-    def end_switch(self, act: bool) -> None:
+    def end_deadman(self, act: bool) -> None:
         """End the deadman process. With `act` (SIGTERM) it fires first; a crash does not."""
-        if self.switch is not None:
-            if act and self.switch.able:
-                self.switch.act()
-            self.switch.end()
-            self.switch = None
+        if self.deadman is not None:
+            if act and self.deadman.is_running:
+                self.deadman.act()
+            self.deadman.end()
+            self.deadman = None
             self.world.observer.on_host_change(self.name)
 
-    def cut_off(self, group: GroupName) -> None:
+    def deadman_fired(self, group: GroupName) -> None:
         """Remove a group's VIPs for the deadman, and kill its services later (rule 14)."""
         self.world.note(self.name, f"DEADMAN fires for {group}")
         self.kernel.remove(group)
         within = self.world.stop_within[group]
-        assert self.switch is not None
+        assert self.deadman is not None
         self.world.scheduler.after(
             within * 9 // 10,
             self.when_awake,
             self._kill,
             group,
-            self.switch,
-            self.switch.disarmed[group],
+            self.deadman,
+            self.deadman.disarmed[group],
         )
 
-    def _kill(self, group: GroupName, switch: Switch, disarmed: int) -> None:
+    def _kill(self, group: GroupName, deadman: SimulatedDeadman, disarmed: int) -> None:
         """Kill the group's services, unless it has stopped since the deadman fired."""
-        if switch.disarmed[group] == disarmed:
+        if deadman.disarmed[group] == disarmed:
             self.services.kill(group)
 
     def fence(self) -> None:
@@ -197,14 +197,14 @@ class Host:
         """Cut the power, which ends all processes and removes all VIPs."""
         if not self.powered:
             return
-        self.powered = self.paused = self.condemned = False
+        self.powered = self.paused = self.power_off_pending = False
         self.disk.rebooted = True
         if self.agent is not None:
             self.agent.die(flush=False)
             self.agent = None
-        if self.switch is not None:
-            self.switch.end()
-            self.switch = None
+        if self.deadman is not None:
+            self.deadman.end()
+            self.deadman = None
         self._asleep.clear()
         self.world.observer.on_resources_lost(self.name)
         self.kernel.power_off()
@@ -213,7 +213,7 @@ class Host:
 
     def boot(self) -> None:
         """Power the host on and start the agent after a short delay."""
-        if self.powered or self.dead_for_good:
+        if self.powered or self.stays_down:
             return
         self.powered = True
         self.clock.restart(int((0.5 + self.rng.random()) * SECOND))
@@ -227,7 +227,7 @@ class Host:
         if self.powered and not self.paused:
             self.paused = True
             self.clock.stop()
-            self._freeze(agent=True, switch=True)
+            self._freeze(agent=True, deadman=True)
             self.world.power_changed(self.name)
 
     def wake(self, jump: bool = False) -> None:
@@ -239,7 +239,7 @@ class Host:
         if not self.paused:
             return
         self.paused = False
-        self.woken_at = self.world.now
+        self.resumed_at = self.world.now
         self.clock.go(jump)
         self.world.power_changed(self.name)
         asleep, self._asleep = self._asleep, []
@@ -247,19 +247,19 @@ class Host:
             self.when_awake(action, *args)
         self.thaw()
 
-    def stall(self, agent: bool = True, switch: bool = True) -> None:
+    def stall(self, agent: bool = True, deadman: bool = True) -> None:
         """Freeze the agent, the deadman or both. The kernel and the clock keep running."""
-        self._freeze(agent, switch)
+        self._freeze(agent, deadman)
         self.world.observer.on_host_change(self.name)
 
     def thaw(self) -> None:
         """Resume frozen processes, unless the whole host is paused."""
         if self.paused:
             return
-        if self.helpless:
-            self.helped_at = self.world.now
-        if self.switch is not None and self.switch.frozen:
-            self.switch.thaw()
+        if self.unguarded:
+            self.guarded_since = self.world.now
+        if self.deadman is not None and self.deadman.frozen:
+            self.deadman.thaw()
         if self.agent is not None and self.agent.frozen:
             self.agent.thaw()
         self.world.observer.on_host_change(self.name)
@@ -281,11 +281,11 @@ class Host:
         elif self.powered:
             action(*args)
 
-    def _freeze(self, agent: bool, switch: bool) -> None:
+    def _freeze(self, agent: bool, deadman: bool) -> None:
         if agent and self.agent is not None:
             self.agent.freeze()
-        if switch and self.switch is not None:
-            self.switch.freeze()
+        if deadman and self.deadman is not None:
+            self.deadman.freeze()
 
     def _changed(self, group: GroupName) -> None:
         self.world.observer.on_group_change(self.name, group)

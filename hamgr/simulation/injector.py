@@ -6,7 +6,7 @@ injected, so a scenario keeps its meaning when other faults are removed to shrin
 
 from hamgr.model.records import MemberRecord, Request, member_path
 from hamgr.model.types import MILLISECOND, SECOND, GroupName, Maintenance, NodeName
-from hamgr.simulation.availability import Wellness
+from hamgr.simulation.availability import AvailabilityChecker
 from hamgr.simulation.cluster import SimulatedCluster
 from hamgr.simulation.fault_context import FaultContext, Undo
 from hamgr.simulation.faults import KINDS, RESTART
@@ -17,10 +17,10 @@ from hamgr.simulation.zookeeper import Commit
 ELECTION_OVER = 5 * SECOND
 
 
-class Turmoil(FaultContext):
+class FaultInjector(FaultContext):
     """Injects the faults of one run and undoes each of them when it expires."""
 
-    def __init__(self, world: SimulatedCluster, availability: Wellness) -> None:
+    def __init__(self, world: SimulatedCluster, availability: AvailabilityChecker) -> None:
         super().__init__(world)
         self._availability = availability
         self._undo: dict[int, Undo] = {}
@@ -30,44 +30,44 @@ class Turmoil(FaultContext):
         """Schedule the scenario's faults and the availability checks."""
         self.world.scheduler.after(self.world.scenario.settle, self._availability.poll)
         for fault in self.world.scenario.faults:
-            if fault.at < self.world.scenario.peace_at:
+            if fault.at < self.world.scenario.faults_end:
                 self.world.scheduler.at(fault.at, self._begin, fault)
 
     def end(self) -> None:
         """Undo all remaining faults and restart all hosts except those that stay down."""
         world = self.world
         self._waiting.clear()
-        stay_dead = self._who_stays_dead()
+        stay_dead = self._hosts_to_keep_down()
         for name in stay_dead:
-            world.hosts[name].dead_for_good = True
+            world.hosts[name].stays_down = True
         for number in list(self._undo):
-            self._mend(number)
+            self._undo_fault(number)
         world.network.heal()
         world.zookeeper_cuts.clear()
-        self._requests_for_peace()
+        self._schedule_recovery_requests()
         for host in world.hosts.values():
             host.wake()
             host.thaw()
             host.boot()
             world.scheduler.after(RESTART, host.start_agent)
         world.note("", f"FAULTS END, hosts that stay down: {', '.join(stay_dead) or 'none'}")
-        world.ensemble.reconsider()
+        world.ensemble.update_quorum()
 
-    def committed(self, commit: Commit) -> None:
+    def on_commit(self, commit: Commit) -> None:
         """Inject the faults whose `when` condition this transaction meets."""
         for fault in [fault for fault in self._waiting if self._awaited(fault, commit)]:
             self._waiting.remove(fault)
-            self.world.scheduler.after(0, self._strike, fault)
+            self.world.scheduler.after(0, self._inject, fault)
 
     def _awaited(self, fault: Fault, commit: Commit) -> bool:
         state, _, role = fault.when.partition(" ")
-        seat = member_path(self.find(role)) if role else ""
+        member_record_path = member_path(self.find(role)) if role else ""
         return any(
             path == fault.when
             or (
                 isinstance(stored.record, MemberRecord)
                 and stored.record.state.value == state
-                and seat in ("", path)
+                and member_record_path in ("", path)
             )
             for path, stored in commit.changed
         )
@@ -76,9 +76,9 @@ class Turmoil(FaultContext):
         if fault.when:
             self._waiting.append(fault)
         else:
-            self._strike(fault)
+            self._inject(fault)
 
-    def _strike(self, fault: Fault) -> None:
+    def _inject(self, fault: Fault) -> None:
         target = self.find(fault.target) if fault.target else ""
         if fault.target and not target:
             return
@@ -86,23 +86,23 @@ class Turmoil(FaultContext):
         if fault.peer and not peer:
             return
         self.world.counts[f"fault {fault.kind}"] += 1
-        self.world.note("", _told(fault, target, peer))
-        number = self._availability.begins(fault, target, peer)
+        self.world.note("", _describe(fault, target, peer))
+        number = self._availability.on_fault_start(fault, target, peer)
         undo = KINDS[fault.kind](self, fault, target, peer)
         if undo is None:
-            self._availability.ends(number)
+            self._availability.on_fault_end(number)
             return
         self._undo[number] = undo
         if fault.duration:
-            self.world.scheduler.after(fault.duration, self._mend, number)
+            self.world.scheduler.after(fault.duration, self._undo_fault, number)
 
-    def _mend(self, number: int) -> None:
+    def _undo_fault(self, number: int) -> None:
         undo = self._undo.pop(number, None)
         if undo is not None:
             undo()
-            self._availability.ends(number)
+            self._availability.on_fault_end(number)
 
-    def _who_stays_dead(self) -> list[NodeName]:
+    def _hosts_to_keep_down(self) -> list[NodeName]:
         world = self.world
         dead = [
             name for name in dict.fromkeys(reversed(self.crashed)) if not world.hosts[name].powered
@@ -117,13 +117,13 @@ class Turmoil(FaultContext):
                 chosen.append(name)
         return chosen
 
-    def _requests_for_peace(self) -> None:
+    def _schedule_recovery_requests(self) -> None:
         # ZooKeeper may be in an election, so each request is retried until it is stored.
         for node in self.world.hosts:
             self.world.scheduler.after(ELECTION_OVER, self._resume, node)
         for name, host in self.world.hosts.items():
-            if host.dead_for_good:
-                self.world.scheduler.after(ELECTION_OVER, self._vouch, name)
+            if host.stays_down:
+                self.world.scheduler.after(ELECTION_OVER, self._confirm_down, name)
         for group in self.world.spec.groups:
             self.world.scheduler.after(ELECTION_OVER, self._end_maintenance, group.name)
             if may_block(group):
@@ -138,9 +138,9 @@ class Turmoil(FaultContext):
         ):
             self.world.scheduler.after(ELECTION_OVER, self._resume, node)
 
-    def _vouch(self, node: NodeName) -> None:
+    def _confirm_down(self, node: NodeName) -> None:
         if not self.submit(Request(id="", kind="down", node=node)):
-            self.world.scheduler.after(ELECTION_OVER, self._vouch, node)
+            self.world.scheduler.after(ELECTION_OVER, self._confirm_down, node)
 
     def _clear(self, group: GroupName) -> None:
         if not self.submit(Request(id="", kind="clear", group=group)):
@@ -159,12 +159,12 @@ class Turmoil(FaultContext):
             self.world.scheduler.after(ELECTION_OVER, self._end_maintenance, group)
 
 
-def _told(fault: Fault, target: NodeName, peer: NodeName) -> str:
-    words = [
+def _describe(fault: Fault, target: NodeName, peer: NodeName) -> str:
+    parts = [
         fault.kind,
         target,
         f"to {peer}" if peer else "",
         f"for {fault.duration / MILLISECOND:.0f} ms" if fault.duration else "",
         f"({fault.amount:g})" if fault.amount else "",
     ]
-    return "FAULT " + " ".join(word for word in words if word)
+    return "FAULT " + " ".join(part for part in parts if part)

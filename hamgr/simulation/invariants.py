@@ -15,15 +15,15 @@ from hamgr.model.heartbeat import Heartbeat
 from hamgr.model.records import PLAN, ConfigRecord, Plan
 from hamgr.model.spec import ClusterSpec
 from hamgr.model.types import MILLISECOND, Duration, Epoch, GroupName, Instant, NodeName
-from hamgr.simulation.availability import Wellness
+from hamgr.simulation.availability import AvailabilityChecker
 from hamgr.simulation.cluster import SimulatedCluster
-from hamgr.simulation.convergence import Peace
+from hamgr.simulation.convergence import ConvergenceChecker
 from hamgr.simulation.deadman import LATENESS_MAX
 from hamgr.simulation.documents import spec_of
-from hamgr.simulation.growth import grown_records, left_over
+from hamgr.simulation.growth import leftovers, oversized_records
 from hamgr.simulation.host import Host
-from hamgr.simulation.lease_model import LeaseTwin
-from hamgr.simulation.safety import Conduct
+from hamgr.simulation.lease_model import LeaseModel
+from hamgr.simulation.safety import SafetyChecker
 from hamgr.simulation.versions import lost_fields
 from hamgr.simulation.zookeeper import Commit
 
@@ -31,11 +31,11 @@ SLACK: Duration = LATENESS_MAX + 2 * MILLISECOND
 """The time allowed from lease expiry to VIP removal: the deadman's delay plus netlink."""
 
 
-UNNEEDED_MAX = 0
+NEEDLESS_FAILOVERS_MAX = 0
 """The number of failovers away from healthy nodes that a run may have."""
 
 
-class Violated(Exception):
+class InvariantViolated(Exception):
     """An invariant was violated. Raising this ends the run."""
 
 
@@ -47,52 +47,52 @@ class Violation(Struct, frozen=True):
     text: str
 
 
-class Verdict(Struct, frozen=True, kw_only=True):
+class RunResult(Struct, frozen=True, kw_only=True):
     """The result and statistics of one run."""
 
     seed: int
     name: str
     violations: tuple[Violation, ...]
     activations: int
-    by_heirs: int
+    by_successors: int
     """Activations under an epoch that the plan still assigned to the successor."""
     overlaps: int
     """The number of times that two nodes were active within a tolerated window."""
-    dark: Duration
+    downtime: Duration
     """The longest downtime of a runnable group during the recovery period."""
     steps: int
     duration: Duration
-    unneeded: int = 0
+    needless_failovers: int = 0
     """The number of failovers away from a healthy node in a healthy majority."""
-    reached: dict[str, int]
+    counts: dict[str, int]
     """Occurrences of each fault kind, incident and log reason."""
 
 
-class Watch:
+class InvariantChecker:
     """Checks the invariants of one run. Implements `environment.Observer`."""
 
     def __init__(self, world: SimulatedCluster) -> None:
         self.world = world
         self.violations: list[Violation] = []
         self.activations = 0
-        self.by_heirs = 0
+        self.by_successors = 0
         self.overlaps = 0
-        self.peace: Peace | None = None
-        self._twins: dict[NodeName, LeaseTwin] = {
-            node.name: LeaseTwin(node.name, world.spec.timing) for node in world.spec.nodes
+        self.convergence: ConvergenceChecker | None = None
+        self._lease_models: dict[NodeName, LeaseModel] = {
+            node.name: LeaseModel(node.name, world.spec.timing) for node in world.spec.nodes
         }
         self._active: dict[GroupName, list[Host]] = {}
         self._epochs: dict[tuple[GroupName, Epoch], tuple[NodeName, int]] = {}
-        self._tops: dict[GroupName, Epoch] = {}
-        self._loose: set[GroupName] = set()
+        self._highest_epochs: dict[GroupName, Epoch] = {}
+        self._was_maintained: set[GroupName] = set()
         """Groups that have been in maintenance, during which a grant survives an agent restart."""
         self._plan: Plan | None = None
-        self._woken_bounds: dict[NodeName, Instant] = {}
-        self._told: dict[tuple[NodeName, GroupName], Instant] = {}
+        self._resume_deadlines: dict[NodeName, Instant] = {}
+        self._superseded_at: dict[tuple[NodeName, GroupName], Instant] = {}
         """The time at which a resumed host first received a higher epoch for each group."""
         self._lease_checks: set[tuple[NodeName, GroupName]] = set()
-        self.conduct = Conduct(world, self.violate)
-        self.availability = Wellness(world, self.violate)
+        self.safety = SafetyChecker(world, self.violate)
+        self.availability = AvailabilityChecker(world, self.violate)
         self._applied(world.spec)
 
     def note_violation(self, kind: str, text: str) -> None:
@@ -103,51 +103,54 @@ class Watch:
     def violate(self, kind: str, text: str) -> None:
         """Record a violation and end the run by raising `InvariantViolated`."""
         self.note_violation(kind, text)
-        raise Violated(text)
+        raise InvariantViolated(text)
 
     def on_incarnation(self, node: NodeName) -> None:
         """Reset the node's lease model and check that maintenance survived the restart."""
-        self._twins[node].reborn()
-        self.conduct.reborn(self.world.hosts[node])
+        self._lease_models[node].on_incarnation()
+        self.safety.on_incarnation(self.world.hosts[node])
 
     def on_heartbeat(self, node: NodeName, heartbeat: Heartbeat) -> None:
         """Check a heartbeat that the node sends."""
-        self._twins[node].sent(heartbeat)
-        self.conduct.sent(self.world.hosts[node], heartbeat)
+        self._lease_models[node].on_heartbeat(heartbeat)
+        self.safety.on_heartbeat(self.world.hosts[node], heartbeat)
 
     def on_effect(self, node: NodeName, effect: Effect) -> None:
         """Check an effect on a group's VIPs or services before it is executed."""
-        self.conduct.does(self.world.hosts[node], effect)
+        self.safety.on_effect(self.world.hosts[node], effect)
 
     def on_write(self, node: NodeName, write: Write) -> None:
         """Record a transaction that the node sends to ZooKeeper."""
         host = self.world.hosts[node]
-        self._twins[node].write_sent(write, host.clock.now())
-        self.conduct.write_sent(host, write)
+        self._lease_models[node].on_write(write, host.clock.now())
+        self.safety.on_write(host, write)
 
     def on_event(self, node: NodeName, event: Event) -> None:
         """Record an event before the node's engine handles it."""
-        self._twins[node].seen(event)
-        if isinstance(event, HeartbeatReceived) and node in self._woken_bounds:
-            self._told_after_waking(self.world.hosts[node], event.heartbeat)
+        self._lease_models[node].on_event(event)
+        if isinstance(event, HeartbeatReceived) and node in self._resume_deadlines:
+            self._note_higher_epoch(self.world.hosts[node], event.heartbeat)
 
     def on_resources_lost(self, node: NodeName) -> None:
         """Record that a fault has removed the node's VIPs or services."""
-        self.conduct.lost(self.world.hosts[node])
+        self.safety.on_resources_lost(self.world.hosts[node])
 
-    def _told_after_waking(self, host: Host, heartbeat: Heartbeat) -> None:
+    def _note_higher_epoch(self, host: Host, heartbeat: Heartbeat) -> None:
         """Require a resumed host to stop on seeing a higher epoch, despite its lease (rule 11)."""
-        for word in heartbeat.groups:
-            rights = host.agent.engine.controller.groups.get(word.group) if host.agent else None
-            if rights is None or not 0 < rights.local.epoch < word.epoch:
+        for report in heartbeat.groups:
+            rights = host.agent.engine.controller.groups.get(report.group) if host.agent else None
+            if rights is None or not 0 < rights.local.epoch < report.epoch:
                 continue
-            if not self.world.stop_within[word.group] and (host.name, word.group) not in self._told:
-                self._told[host.name, word.group] = self.world.now
-                self.world.scheduler.after(SLACK + 2, self._judge, word.group)
+            if (
+                not self.world.stop_within[report.group]
+                and (host.name, report.group) not in self._superseded_at
+            ):
+                self._superseded_at[host.name, report.group] = self.world.now
+                self.world.scheduler.after(SLACK + 2, self._check_overlap, report.group)
 
     def on_fence_start(self, node: NodeName, target: NodeName) -> None:
         """Check that the node still needs the fence when its delay has passed."""
-        self.conduct.cutting_off(self.world.hosts[node], target)
+        self.safety.on_fence_start(self.world.hosts[node], target)
 
     def on_fence_request(self, node: NodeName, fence: RunDevice) -> None:
         """Check that the fencing node has a lease and is not fencing itself."""
@@ -157,28 +160,28 @@ class Watch:
             self.violate("fence", f"{host.name} fences itself")
         if not self._has_lease(host, 0):
             self.violate("fence", f"{host.name} fences {fence.node} without a lease")
-        self.conduct.fencing(host, fence, self._has_lease(self.world.hosts[fence.node], 0))
+        self.safety.on_fence_request(host, fence, self._has_lease(self.world.hosts[fence.node], 0))
 
     def on_fenced(self, node: NodeName) -> None:
         """Record that a fence device has powered off a host."""
         self.availability.fenced(node)
-        if self.peace is not None:
-            self.peace.fenced += 1
+        if self.convergence is not None:
+            self.convergence.fenced += 1
 
     def on_start(self, node: NodeName, group: GroupName, epoch: Epoch) -> None:
         """Check the epoch and the lease under which the node starts a group."""
         host = self.world.hosts[node]
         self.world.note(host.name, f"START {group} epoch {epoch}")
         assert host.agent is not None
-        self._own_epoch(group, epoch, host.name, host.agent.incarnation)
-        top = self._tops.get(group, 0)
-        if epoch < top and not self._excused(host, group):
+        self._check_epoch_unique(group, epoch, host.name, host.agent.incarnation)
+        top = self._highest_epochs.get(group, 0)
+        if epoch < top and not self._is_tolerated(host, group):
             self.violate(
                 "epoch order",
                 f"{host.name} starts {group} under epoch {epoch} after epoch {top} was in use",
             )
         if epoch > top:
-            self._tops[group] = epoch
+            self._highest_epochs[group] = epoch
             self.activations += 1
             self.availability.started(group, host.name)
             planned = self._plan.groups.get(group) if self._plan is not None else None
@@ -187,8 +190,8 @@ class Watch:
                 and planned.successor is not None
                 and planned.successor.epoch == epoch
             ):
-                self.by_heirs += 1
-        if not self._excused(host, group) and not self._has_lease(host, 0):
+                self.by_successors += 1
+        if not self._is_tolerated(host, group) and not self._has_lease(host, 0):
             self.violate("lease", f"{host.name} starts {group} without a lease")
         self.on_group_change(node, group)
 
@@ -200,36 +203,36 @@ class Watch:
             active.append(host)
             self.world.note(host.name, f"ACTIVE {group}")
             self._check_lease_later(host, group)
-            self._judge(group)
+            self._check_overlap(group)
         elif not is_active and host in active:
             active.remove(host)
             self.availability.stopped(group)
             self.world.note(host.name, f"INACTIVE {group}")
-        if self.peace is not None:
-            self.peace.look(group)
+        if self.convergence is not None:
+            self.convergence.update(group)
 
     def on_host_change(self, node: NodeName) -> None:
         """Check all groups after a change that can open or close a tolerated overlap."""
         host = self.world.hosts[node]
-        if host.woken_at == self.world.now:
-            twin = self._twins[host.name]
+        if host.resumed_at == self.world.now:
+            lease_model = self._lease_models[host.name]
             now = host.clock.now()
-            until = max(now + twin.lease, twin.deadline(self._voters()))
-            self._woken_bounds[host.name] = host.clock.world(until)
+            until = max(now + lease_model.lease, lease_model.deadline(self._voters()))
+            self._resume_deadlines[host.name] = host.clock.world(until)
             for group in self._active:
-                self._told.pop((host.name, group), None)
+                self._superseded_at.pop((host.name, group), None)
         for group in self._active:
-            if self.peace is not None:
-                self.peace.look(group)
+            if self.convergence is not None:
+                self.convergence.update(group)
             if host in self._active[group]:
                 self._check_lease_later(host, group)
-                self._judge(group)
+                self._check_overlap(group)
 
-    def committed(self, commit: Commit) -> None:
+    def on_commit(self, commit: Commit) -> None:
         """Check a transaction that ZooKeeper has committed."""
-        if self.peace is not None:
-            self.peace.committed(commit)
-        self.conduct.committed(commit)
+        if self.convergence is not None:
+            self.convergence.on_commit(commit)
+        self.safety.on_commit(commit)
         for path, stored in commit.changed:
             if path == PLAN and isinstance(stored.record, Plan):
                 self._check_plan(stored.record)
@@ -251,51 +254,51 @@ class Watch:
                 group.stop_within, world.stop_within.get(group.name, 0)
             )
             for host in self.world.hosts.values():
-                host.services.learn(group)
-            if self.peace is not None:
-                self.peace.look(group.name)
+                host.services.register(group)
+            if self.convergence is not None:
+                self.convergence.update(group.name)
 
-    def begin_peace(self) -> Peace:
+    def begin_recovery(self) -> ConvergenceChecker:
         """Start the convergence checks and return their checker."""
         self.availability.faults_ended = True
-        self.peace = Peace(self.world, self.conduct.services, self.on_claim)
-        return self.peace
+        self.convergence = ConvergenceChecker(self.world, self.safety.services, self.has_zk_lease)
+        return self.convergence
 
-    def end_peace(self) -> None:
+    def end_recovery(self) -> None:
         """Run the end-of-run checks and record their violations."""
-        assert self.peace is not None
-        for kind, text in self.peace.violations():
+        assert self.convergence is not None
+        for kind, text in self.convergence.violations():
             self.note_violation(kind, text)
-        for text in grown_records(self.world):
+        for text in oversized_records(self.world):
             self.note_violation("growth", text)
-        dead = [host.name for host in self.world.hosts.values() if host.dead_for_good]
-        for text in left_over(self.world, dead):
+        dead = [host.name for host in self.world.hosts.values() if host.stays_down]
+        for text in leftovers(self.world, dead):
             self.note_violation("leftover", text)
-        if self.availability.unneeded > UNNEEDED_MAX:
+        if self.availability.needless_failovers > NEEDLESS_FAILOVERS_MAX:
             self.note_violation(
                 "needless failover",
-                f"{self.availability.unneeded} failovers away from healthy nodes",
+                f"{self.availability.needless_failovers} failovers away from healthy nodes",
             )
 
-    def verdict(self) -> Verdict:
+    def result(self) -> RunResult:
         """Return the result of the run."""
         scenario = self.world.scenario
-        return Verdict(
+        return RunResult(
             seed=scenario.seed,
             name=scenario.name,
             violations=tuple(self.violations),
             activations=self.activations,
-            by_heirs=self.by_heirs,
+            by_successors=self.by_successors,
             overlaps=self.overlaps,
-            dark=self.peace.longest_dark if self.peace is not None else 0,
+            downtime=self.convergence.longest_downtime if self.convergence is not None else 0,
             steps=self.world.scheduler.steps,
             duration=self.world.now,
-            reached={**self.world.counts, f"incident {scenario.name}": 1},
+            counts={**self.world.counts, f"incident {scenario.name}": 1},
         )
 
-    def on_claim(self, node: NodeName) -> bool:
+    def has_zk_lease(self, node: NodeName) -> bool:
         """Return whether the node currently has a ZooKeeper lease."""
-        return self._twins[node].on_claim(self.world.hosts[node].clock.now())
+        return self._lease_models[node].has_zk_lease(self.world.hosts[node].clock.now())
 
     def lane(self, host: Host) -> str:
         """Return a compact summary of a node for the timeline, such as `M####. 2- a`.
@@ -305,8 +308,8 @@ class Watch:
         active groups (a is the first).
         """
         names = list(self.world.hosts)
-        hears = "".join(
-            str(number) if name in self._heard(host) else "-"
+        reachable = "".join(
+            str(number) if name in self._reachable_peers(host) else "-"
             for number, name in enumerate(names, 1)
             if name != host.name
         )
@@ -314,69 +317,71 @@ class Watch:
             chr(ord("a") + number) if host in active else "."
             for number, active in enumerate(self._active.values())
         )
-        return f"{self._bar(host)} {hears} {groups}"
+        return f"{self._lease_gauge(host)} {reachable} {groups}"
 
-    def _bar(self, host: Host) -> str:
+    def _lease_gauge(self, host: Host) -> str:
         if not host.powered:
             return "off..."
         now, timing = host.clock.now(), self.world.spec.timing
-        on_claim = self._twins[host.name].on_claim(now)
-        whole = timing.zk_lease_validity if on_claim else timing.lease
+        has_zk_lease = self._lease_models[host.name].has_zk_lease(now)
+        whole = timing.zk_lease_validity if has_zk_lease else timing.lease
         left = min(5, max(0, -(-5 * (self._deadline(host) - now) // whole)))
-        letter = "C" if on_claim else "M" if left else "-"
+        letter = "C" if has_zk_lease else "M" if left else "-"
         return letter + "#" * left + "." * (5 - left)
 
-    def _heard(self, host: Host) -> list[NodeName]:
+    def _reachable_peers(self, host: Host) -> list[NodeName]:
         if not host.powered or host.agent is None or host.agent.engine is None:
             return []
-        detection = self.world.spec.timing.failure_timeout
+        failure_timeout = self.world.spec.timing.failure_timeout
         return [
             peer.node
             for peer in snapshot(host.agent.engine, host.clock.now()).peers
-            if peer.last_seen_ago is not None and peer.last_seen_ago < detection
+            if peer.last_seen_ago is not None and peer.last_seen_ago < failure_timeout
         ]
 
     def _voters(self) -> tuple[NodeName, ...]:
         return self._plan.voters.names if self._plan is not None else self.world.spec.voters
 
     def _deadline(self, host: Host) -> Instant:
-        twin = self._twins[host.name]
+        lease_model = self._lease_models[host.name]
         former = self._plan.voters.outgoing if self._plan is not None else ()
-        deadline = twin.deadline(self._voters())
-        return max(deadline, twin.deadline(former)) if former else deadline
+        deadline = lease_model.deadline(self._voters())
+        return max(deadline, lease_model.deadline(former)) if former else deadline
 
     def _has_lease(self, host: Host, slack: Duration) -> bool:
         return host.clock.now() <= self._deadline(host) + slack
 
-    def _excuse_ends(self, host: Host, group: GroupName) -> Instant:
+    def _tolerated_until(self, host: Host, group: GroupName) -> Instant:
         """Return the world time until which the group may stay active on a recovering host."""
         grace = SLACK + self.world.stop_within[group]
-        woken = self._woken_bounds.get(host.name, -1)
-        woken = min(woken, self._told.get((host.name, group), woken))
-        ends = [at + grace for at in (host.helped_at, woken) if at >= 0]
+        resume_deadline = self._resume_deadlines.get(host.name, -1)
+        resume_deadline = min(
+            resume_deadline, self._superseded_at.get((host.name, group), resume_deadline)
+        )
+        ends = [at + grace for at in (host.guarded_since, resume_deadline) if at >= 0]
         return max(ends, default=-1)
 
-    def _excused(self, host: Host, group: GroupName) -> bool:
+    def _is_tolerated(self, host: Host, group: GroupName) -> bool:
         return (
             host.paused
-            or host.helpless
-            or host.condemned
-            or self.world.now <= self._excuse_ends(host, group)
+            or host.unguarded
+            or host.power_off_pending
+            or self.world.now <= self._tolerated_until(host, group)
         )
 
-    def _judge(self, group: GroupName) -> None:
+    def _check_overlap(self, group: GroupName) -> None:
         active = self._active[group]
         if len(active) < 2:
             return
-        culprits = [host for host in active if not self._excused(host, group)]
+        culprits = [host for host in active if not self._is_tolerated(host, group)]
         names = ", ".join(host.name for host in active)
         if len(culprits) > 1:
             self.violate("two active", f"{names} are active for {group}")
         self.overlaps += 1
         for host in active:
-            ends = self._excuse_ends(host, group)
+            ends = self._tolerated_until(host, group)
             if host not in culprits and ends >= self.world.now:
-                self.world.scheduler.at(ends + 1, self._judge, group)
+                self.world.scheduler.at(ends + 1, self._check_overlap, group)
 
     def _check_lease_later(self, host: Host, group: GroupName) -> None:
         if (host.name, group) not in self._lease_checks:
@@ -384,20 +389,24 @@ class Watch:
             self._check_lease(host, group)
 
     def _check_lease(self, host: Host, group: GroupName) -> None:
-        if not host.active(group) or host.paused or host.helpless or host.condemned:
+        if not host.active(group) or host.paused or host.unguarded or host.power_off_pending:
             self._lease_checks.discard((host.name, group))
             return
         slack = SLACK + self.world.stop_within[group]
-        due = max(host.clock.world(self._deadline(host)) + slack, self._excuse_ends(host, group))
-        if due < self.world.now and group not in self._loose:
+        due = max(
+            host.clock.world(self._deadline(host)) + slack, self._tolerated_until(host, group)
+        )
+        if due < self.world.now and group not in self._was_maintained:
             self.violate("lease", f"{host.name} is active for {group} after its lease expired")
         self.world.scheduler.at(
             max(due, self.world.now) + MILLISECOND, self._check_lease, host, group
         )
 
-    def _own_epoch(self, group: GroupName, epoch: Epoch, node: NodeName, incarnation: int) -> None:
+    def _check_epoch_unique(
+        self, group: GroupName, epoch: Epoch, node: NodeName, incarnation: int
+    ) -> None:
         first = self._epochs.setdefault((group, epoch), (node, incarnation))
-        if first == (node, incarnation) or (first[0] == node and group in self._loose):
+        if first == (node, incarnation) or (first[0] == node and group in self._was_maintained):
             return
         self.violate(
             "epoch twice",
@@ -411,9 +420,9 @@ class Watch:
             self.violate("plan", f"revision {plan.revision} follows {before.revision}")
         for name, group in plan.groups.items():
             if group.maintenance.value != "off":
-                self._loose.add(name)
+                self._was_maintained.add(name)
             for grant in group.grants:
-                self._own_epoch(name, grant.epoch, grant.node, grant.incarnation)
+                self._check_epoch_unique(name, grant.epoch, grant.node, grant.incarnation)
                 if grant.epoch > group.max_epoch:
                     self.violate("plan", f"{name}: epoch {grant.epoch} exceeds the highest epoch")
             former = before.groups.get(name) if before is not None else None

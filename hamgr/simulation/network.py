@@ -20,7 +20,7 @@ TAIL_DELAY = 25 * MILLISECOND
 """The occasional delay of a busy switch. Longer delays require a `LinkProfile`."""
 
 
-class Weather(NamedTuple):
+class LinkProfile(NamedTuple):
     """Probabilities of loss, duplication and delay for the datagrams to and from a node."""
 
     node: NodeName
@@ -44,14 +44,14 @@ class Network:
         self._rng = rng
         self._deliver = deliver
         self._cuts: dict[Link, int] = {}
-        self._weathers: list[Weather] = []
+        self._profiles: list[LinkProfile] = []
 
     def cut(self, sender: NodeName, receiver: NodeName, ring: int | None = None) -> None:
         """Drop all datagrams from `sender` to `receiver`, on one ring or (None) on all."""
         for link in self._links(sender, receiver, ring):
             self._cuts[link] = self._cuts.get(link, 0) + 1
 
-    def mend(self, sender: NodeName, receiver: NodeName, ring: int | None = None) -> None:
+    def restore(self, sender: NodeName, receiver: NodeName, ring: int | None = None) -> None:
         """Undo one cut of this direction."""
         for link in self._links(sender, receiver, ring):
             left = self._cuts.pop(link, 0) - 1
@@ -62,19 +62,19 @@ class Network:
         """Return whether the link from `sender` to `receiver` is intact."""
         return (ring, sender, receiver) not in self._cuts
 
-    def set_weather(self, weather: Weather) -> None:
+    def add_profile(self, profile: LinkProfile) -> None:
         """Start applying a link profile."""
-        self._weathers.append(weather)
+        self._profiles.append(profile)
 
-    def end_weather(self, weather: Weather) -> None:
+    def remove_profile(self, profile: LinkProfile) -> None:
         """Stop applying a link profile, if it is still active."""
-        if weather in self._weathers:
-            self._weathers.remove(weather)
+        if profile in self._profiles:
+            self._profiles.remove(profile)
 
     def heal(self) -> None:
         """Remove all cuts and link profiles."""
         self._cuts.clear()
-        self._weathers.clear()
+        self._profiles.clear()
 
     def cuts(self) -> list[Link]:
         """Return the cut links as a sorted list of (ring, sender, receiver)."""
@@ -89,23 +89,23 @@ class Network:
             delay = DELAY_MIN + int(self._rng.random() * DELAY_SPREAD)
             if self._rng.random() < TAIL_SHARE:
                 delay += int(self._rng.random() * TAIL_DELAY)
-            if self._weathers:
-                self._storm(sender, receiver, datagram, ring, delay)
+            if self._profiles:
+                self._send_impaired(sender, receiver, datagram, ring, delay)
             else:
                 self._scheduler.after(delay, self._deliver, receiver, datagram, ring)
 
-    def _storm(
+    def _send_impaired(
         self, sender: NodeName, receiver: NodeName, datagram: Datagram, ring: int, delay: Duration
     ) -> None:
         copies = 1
-        for weather in self._weathers:
-            if weather.node and weather.node not in (sender, receiver):
+        for profile in self._profiles:
+            if profile.node and profile.node not in (sender, receiver):
                 continue
-            if self._rng.random() < weather.loss:
+            if self._rng.random() < profile.loss:
                 return
-            if self._rng.random() < weather.late:
-                delay += int(self._rng.random() * weather.lateness)
-            if self._rng.random() < weather.duplicate:
+            if self._rng.random() < profile.late:
+                delay += int(self._rng.random() * profile.lateness)
+            if self._rng.random() < profile.duplicate:
                 copies += 1
         for copy in range(copies):
             after = delay + copy * int(self._rng.random() * 200 * MILLISECOND)

@@ -18,22 +18,22 @@ INTERVALS = (60, 110, 100)
 """Heartbeat intervals in ms whose failure timeout is compatible with a `lease_ttl` of 2 s."""
 ADDED = "extra"
 """The name of the group that a configuration change adds or removes."""
-UPGRADE_TAKES = 300 * MILLISECOND
+UPGRADE_DURATION = 300 * MILLISECOND
 
 
 def request_fault(kind: str) -> Inject:
     """Return an injection function that submits a request of this kind."""
 
-    def strike(context: FaultContext, fault: Fault, target: NodeName, peer: NodeName) -> None:
+    def inject(context: FaultContext, fault: Fault, target: NodeName, peer: NodeName) -> None:
         groups = [group.name for group in context.world.spec.groups]
         group = groups[int(fault.amount) % len(groups)] if groups else ""
         of_node = kind in ("standby", "resume", "fence")
         context.submit(Request(id="", kind=kind, group="" if of_node else group, node=target))
 
-    return strike
+    return inject
 
 
-def vouch(context: FaultContext, fault: Fault, target: NodeName, peer: NodeName) -> None:
+def confirm_down(context: FaultContext, fault: Fault, target: NodeName, peer: NodeName) -> None:
     """Confirm manually that the first powered-off host is down."""
     down = [name for name, host in context.world.hosts.items() if not host.powered]
     if down:
@@ -44,10 +44,10 @@ def drain(context: FaultContext, fault: Fault, target: NodeName, peer: NodeName)
     """Put the target into standby. The undo function resumes it."""
     context.submit(Request(id="", kind="standby", node=target))
 
-    def back() -> None:
+    def undo() -> None:
         context.submit(Request(id="", kind="resume", node=target))
 
-    return back
+    return undo
 
 
 def change_voters(context: FaultContext, fault: Fault, target: NodeName, peer: NodeName) -> Undo:
@@ -57,13 +57,13 @@ def change_voters(context: FaultContext, fault: Fault, target: NodeName, peer: N
     if len(others) > 1:
         context.submit(Request(id="", kind="voters", voters=others))
 
-    def back() -> None:
+    def undo() -> None:
         context.submit(Request(id="", kind="voters", voters=names))
 
-    return back
+    return undo
 
 
-def change_times(context: FaultContext, fault: Fault, target: NodeName, peer: NodeName) -> None:
+def change_timing(context: FaultContext, fault: Fault, target: NodeName, peer: NodeName) -> None:
     """Request a different heartbeat interval (rule 24)."""
     interval = INTERVALS[int(fault.amount) % len(INTERVALS)] * MILLISECOND
     context.submit(Request(id="", kind="times", times=timing_for_interval(interval)))
@@ -74,21 +74,21 @@ def configure(context: FaultContext, fault: Fault, target: NodeName, peer: NodeN
     world = context.world
     before = world.spec
     changes = (
-        _group_comes_or_goes,
-        _group_goes,
-        _order_turns,
-        _node_runs_it_no_more,
-        _services_change,
-        _addresses_come_or_go,
-        _first_service_renamed,
-        _services_turn,
+        _toggle_extra_group,
+        _remove_first_group,
+        _rotate_nodes,
+        _exclude_node,
+        _toggle_extra_service,
+        _toggle_vips,
+        _rename_first_service,
+        _reverse_services,
     )
     apply(context, changes[int(fault.amount) % len(changes)](before, target))
 
-    def back() -> None:
+    def undo() -> None:
         apply(context, before)
 
-    return back
+    return undo
 
 
 def remove_node(context: FaultContext, fault: Fault, target: NodeName, peer: NodeName) -> Undo:
@@ -107,12 +107,12 @@ def remove_node(context: FaultContext, fault: Fault, target: NodeName, peer: Nod
     if len(nodes) > 1:
         context.world.scheduler.after(2 * SECOND, apply, context, after)
 
-    def back() -> None:
+    def undo() -> None:
         apply(context, before)
         undo_drain()
         undo_voters()
 
-    return back
+    return undo
 
 
 def upgrade(context: FaultContext, fault: Fault, target: NodeName, peer: NodeName) -> None:
@@ -121,7 +121,7 @@ def upgrade(context: FaultContext, fault: Fault, target: NodeName, peer: NodeNam
     host.version = NEWER
     if host.agent is not None:
         host.agent.stop()
-    context.world.scheduler.after(UPGRADE_TAKES, host.start_after_stop)
+    context.world.scheduler.after(UPGRADE_DURATION, host.start_after_stop)
 
 
 def apply(context: FaultContext, spec: ClusterSpec) -> None:
@@ -144,26 +144,26 @@ def apply(context: FaultContext, spec: ClusterSpec) -> None:
         )
 
 
-def _group_comes_or_goes(spec: ClusterSpec, target: NodeName) -> ClusterSpec:
+def _toggle_extra_group(spec: ClusterSpec, target: NodeName) -> ClusterSpec:
     if spec.group(ADDED) is not None:
         return replace(spec, groups=tuple(group for group in spec.groups if group.name != ADDED))
     nodes = tuple(node.name for node in spec.nodes if not node.witness)
     return replace(spec, groups=(*spec.groups, group_of_kind(ADDED, "service", nodes[::-1])))
 
 
-def _group_goes(spec: ClusterSpec, target: NodeName) -> ClusterSpec:
+def _remove_first_group(spec: ClusterSpec, target: NodeName) -> ClusterSpec:
     return replace(spec, groups=spec.groups[1:])
 
 
-def _order_turns(spec: ClusterSpec, target: NodeName) -> ClusterSpec:
-    return _each(spec, lambda group: replace(group, nodes=(*group.nodes[1:], group.nodes[0])))
+def _rotate_nodes(spec: ClusterSpec, target: NodeName) -> ClusterSpec:
+    return _map_groups(spec, lambda group: replace(group, nodes=(*group.nodes[1:], group.nodes[0])))
 
 
-def _node_runs_it_no_more(spec: ClusterSpec, target: NodeName) -> ClusterSpec:
-    return _each(spec, lambda group: replace(group, nodes=_without(group.nodes, target)))
+def _exclude_node(spec: ClusterSpec, target: NodeName) -> ClusterSpec:
+    return _map_groups(spec, lambda group: replace(group, nodes=_without(group.nodes, target)))
 
 
-def _services_change(spec: ClusterSpec, target: NodeName) -> ClusterSpec:
+def _toggle_extra_service(spec: ClusterSpec, target: NodeName) -> ClusterSpec:
     def change(group: GroupSpec) -> GroupSpec:
         names = [service.name for service in group.services]
         if "queue" in names:
@@ -173,11 +173,11 @@ def _services_change(spec: ClusterSpec, target: NodeName) -> ClusterSpec:
         new = replace(group.services[0], name="queue", monitor_interval=700 * MILLISECOND)
         return replace(group, services=(*group.services, new))
 
-    return _each(spec, change)
+    return _map_groups(spec, change)
 
 
-def _first_service_renamed(spec: ClusterSpec, target: NodeName) -> ClusterSpec:
-    return _each(
+def _rename_first_service(spec: ClusterSpec, target: NodeName) -> ClusterSpec:
+    return _map_groups(
         spec,
         lambda group: replace(
             group,
@@ -191,18 +191,18 @@ def _first_service_renamed(spec: ClusterSpec, target: NodeName) -> ClusterSpec:
     )
 
 
-def _services_turn(spec: ClusterSpec, target: NodeName) -> ClusterSpec:
-    return _each(spec, lambda group: replace(group, services=group.services[::-1]))
+def _reverse_services(spec: ClusterSpec, target: NodeName) -> ClusterSpec:
+    return _map_groups(spec, lambda group: replace(group, services=group.services[::-1]))
 
 
-def _addresses_come_or_go(spec: ClusterSpec, target: NodeName) -> ClusterSpec:
-    return _each(
+def _toggle_vips(spec: ClusterSpec, target: NodeName) -> ClusterSpec:
+    return _map_groups(
         spec,
         lambda group: replace(group, has_addresses=not group.has_addresses or not group.services),
     )
 
 
-def _each(spec: ClusterSpec, change: Callable[[GroupSpec], GroupSpec]) -> ClusterSpec:
+def _map_groups(spec: ClusterSpec, change: Callable[[GroupSpec], GroupSpec]) -> ClusterSpec:
     return replace(spec, groups=tuple(map(change, spec.groups)))
 
 

@@ -14,17 +14,22 @@ from hamgr.model.types import (
     Maintenance,
     NodeName,
 )
-from hamgr.simulation.fixed_delays import SERVICE_ASSUMED, Calm, Step, times_of_services
-from hamgr.simulation.initial_state import Present
-from hamgr.simulation.invariants import Violated
-from hamgr.simulation.staging import seen, stage, strike
+from hamgr.simulation.fixed_delays import (
+    ASSUMED_ACTION_DURATION,
+    PredictedStep,
+    PredictionWorld,
+    action_durations,
+)
+from hamgr.simulation.invariants import InvariantViolated
+from hamgr.simulation.staging import build_world, inject, snapshots
+from hamgr.status.initial_state import InitialState
 
 QUIET: Duration = 8 * SECOND
 """A stage ends after this long without a step. It exceeds any election, lease or retry delay."""
-WATCHED_MAX: Duration = 180 * SECOND
+STAGE_MAX: Duration = 180 * SECOND
 TICK: Duration = 1 * MILLISECOND
 
-HAPPENINGS = {
+EVENTS = {
     "crash": ("crash", "{node} loses power"),
     "isolate": ("isolate", "{node} is isolated from all nodes and clients"),
     "stop": ("stop_agent", "the agent on {node} shuts down cleanly"),
@@ -34,7 +39,7 @@ HAPPENINGS = {
 """For each kind of event, its name in `faults.KINDS` and its description."""
 
 
-class Happening(Struct, frozen=True, kw_only=True):
+class InjectedEvent(Struct, frozen=True, kw_only=True):
     """A failure or operator action to simulate."""
 
     kind: str
@@ -43,10 +48,10 @@ class Happening(Struct, frozen=True, kw_only=True):
     @property
     def text(self) -> str:
         """The description shown to the operator."""
-        return HAPPENINGS[self.kind][1].format(node=self.node)
+        return EVENTS[self.kind][1].format(node=self.node)
 
 
-class Fate(Struct, frozen=True, kw_only=True):
+class GroupResult(Struct, frozen=True, kw_only=True):
     """The predicted result for one group."""
 
     name: GroupName
@@ -55,7 +60,7 @@ class Fate(Struct, frozen=True, kw_only=True):
     after: str
     clone: bool = False
     successor: NodeName = ""
-    dark: Duration = 0
+    downtime: Duration = 0
     """The total length of the outages that ended during the simulation."""
     reason: str = ""
     """The reason why the group is down at the end, if it is."""
@@ -65,76 +70,78 @@ class Fate(Struct, frozen=True, kw_only=True):
         """Whether the group was served throughout, and by the same node unless it is a clone."""
         return (
             bool(self.before and self.after)
-            and not self.dark
+            and not self.downtime
             and (self.clone or self.before == self.after)
         )
 
 
-class Round(Struct, frozen=True, kw_only=True):
+class Stage(Struct, frozen=True, kw_only=True):
     """Simultaneous events and the resulting steps, with times relative to the events."""
 
-    happenings: tuple[Happening, ...]
-    steps: tuple[Step, ...]
+    events: tuple[InjectedEvent, ...]
+    steps: tuple[PredictedStep, ...]
 
 
-class Foresight(Struct, frozen=True, kw_only=True):
+class Prediction(Struct, frozen=True, kw_only=True):
     """The result of `predict`."""
 
     differences: tuple[str, ...]
     """Differences between the live and the simulated initial state. Empty if they match."""
-    rounds: tuple[Round, ...]
-    fates: tuple[Fate, ...]
+    stages: tuple[Stage, ...]
+    groups: tuple[GroupResult, ...]
     assumptions: tuple[str, ...]
-    broken: str = ""
+    error: str = ""
     """The invariant violation that aborted the simulation, if any. It indicates a bug in hamgr."""
 
     @property
-    def verdict(self) -> str:
+    def outcome(self) -> str:
         """The overall result: `stays`, `moves`, `down` or `unknown`."""
-        if self.broken or self.differences:
+        if self.error or self.differences:
             return "unknown"
-        if any(not fate.after for fate in self.fates):
+        if any(not result.after for result in self.groups):
             return "down"
-        return "stays" if all(fate.stays for fate in self.fates) else "moves"
+        return "stays" if all(result.stays for result in self.groups) else "moves"
 
 
-def foresee(present: Present, rounds: Sequence[Sequence[Happening]]) -> Foresight:
+def predict(state: InitialState, stages: Sequence[Sequence[InjectedEvent]]) -> Prediction:
     """Simulate the stages in order, letting the cluster settle after each one."""
     try:
-        world, differences = stage(present)
-    except (Violated, AssertionError) as error:
-        return Foresight(
+        world, differences = build_world(state)
+    except (InvariantViolated, AssertionError) as cause:
+        return Prediction(
             differences=(),
-            rounds=(),
-            fates=(),
+            stages=(),
+            groups=(),
             assumptions=(),
-            broken=str(error) or type(error).__name__,
+            error=str(cause) or type(cause).__name__,
         )
     before = {group.name: _served_by(world, group) for group in world.spec.groups}
-    played, dark, broken = [], _Dark(world), ""
+    played, downtime, error = [], _Downtime(world), ""
     try:
-        for happenings in rounds:
-            played.append(_play(world, happenings))
-    except (Violated, AssertionError) as error:
-        broken = str(error) or type(error).__name__
-    fates = tuple(_fate(world, group, before[group.name], dark) for group in world.spec.groups)
-    return Foresight(
+        for events in stages:
+            played.append(_run_stage(world, events))
+    except (InvariantViolated, AssertionError) as cause:
+        error = str(cause) or type(cause).__name__
+    groups = tuple(
+        _group_result(world, group, before[group.name], downtime) for group in world.spec.groups
+    )
+    return Prediction(
         differences=differences,
-        rounds=tuple(played),
-        fates=fates,
-        broken=broken,
-        assumptions=tuple(_assumptions(world, rounds)),
+        stages=tuple(played),
+        groups=groups,
+        error=error,
+        assumptions=tuple(_assumptions(world, stages)),
     )
 
 
-class _Dark:
+class _Downtime:
     """Sums the downtime of each group from the time at which this object is created."""
 
-    def __init__(self, world: Calm) -> None:
+    def __init__(self, world: PredictionWorld) -> None:
         self._world, self._first, self._since = world, len(world.steps), world.now
 
     def total(self, group: GroupName) -> Duration:
-        total, since = 0, None if self._world.watch.served.get(group) else self._world.now
+        total, since = 0, None if self._world.checker.served.get(group) else self._world.now
         for step in self._world.steps[self._first :]:
             if step.group == group and step.kind == "down":
                 since = step.at
@@ -143,17 +150,17 @@ class _Dark:
         return total
 
 
-def _play(world: Calm, happenings: Sequence[Happening]) -> Round:
-    _in_the_middle_of_a_beat(world, happenings)
+def _run_stage(world: PredictionWorld, events: Sequence[InjectedEvent]) -> Stage:
+    _wait_for_mid_interval(world, events)
     began, first = world.now, len(world.steps)
-    for happening in happenings:
-        _strike(world, happening)
-    longest = max(times_of_services(world.present).values(), default=0)
-    _rest(world, began, QUIET + longest)
-    return Round(
-        happenings=tuple(happenings),
+    for event in events:
+        _inject_event(world, event)
+    longest = max(action_durations(world.state).values(), default=0)
+    _settle(world, began, QUIET + longest)
+    return Stage(
+        events=tuple(events),
         steps=tuple(
-            Step(
+            PredictedStep(
                 at=step.at - began,
                 nodes=tuple(name for name in world.hosts if name in step.nodes),
                 group=step.group,
@@ -165,114 +172,116 @@ def _play(world: Calm, happenings: Sequence[Happening]) -> Round:
     )
 
 
-def _in_the_middle_of_a_beat(world: Calm, happenings: Sequence[Happening]) -> None:
+def _wait_for_mid_interval(world: PredictionWorld, events: Sequence[InjectedEvent]) -> None:
     """Advance to half an interval after the first affected node's heartbeat, the average case."""
-    node = next((event.node for event in happenings if event.node in world.watch.last_sent), "")
+    node = next((event.node for event in events if event.node in world.checker.last_sent), "")
     interval = world.spec.timing.interval
     for _ in range(2 * interval // TICK if node else 0):
-        since = world.now - world.watch.last_sent[node]
+        since = world.now - world.checker.last_sent[node]
         if interval // 2 <= since < interval // 2 + 2 * TICK:
             return
         world.scheduler.run_until(world.now + TICK)
 
 
-def _strike(world: Calm, happening: Happening) -> None:
+def _inject_event(world: PredictionWorld, event: InjectedEvent) -> None:
     """Inject an event and add a step for it. If it can have no effect, the step explains why."""
-    host = world.hosts.get(happening.node)
+    host = world.hosts.get(event.node)
     obstacle = ""
     if host is not None and (not host.powered or host.name in world.isolated):
         obstacle = ": no effect, because the node is already down or isolated"
-    elif happening.kind == "standby" and world.ensemble.leader is None:
+    elif event.kind == "standby" and world.ensemble.leader is None:
         obstacle = ": the request fails, because ZooKeeper is unavailable"
-    world.tell(Step(at=world.now, kind="injected", text=happening.text + obstacle))
+    world.add_step(PredictedStep(at=world.now, kind="injected", text=event.text + obstacle))
     if obstacle:
         return
-    if happening.kind in ("crash", "isolate"):
-        _fell_the_leader(world, happening.node)
-    if happening.kind == "isolate":
-        world.isolated.append(happening.node)
-    strike(world, HAPPENINGS[happening.kind][0], happening.node)
-    if happening.kind == "isolate":
+    if event.kind in ("crash", "isolate"):
+        _assume_zookeeper_leader(world, event.node)
+    if event.kind == "isolate":
+        world.isolated.append(event.node)
+    inject(world, EVENTS[event.kind][0], event.node)
+    if event.kind == "isolate":
         for group in world.spec.groups:
-            world.watch.look(group.name)
+            world.checker.update(group.name)
 
 
-def _fell_the_leader(world: Calm, node: NodeName) -> None:
+def _assume_zookeeper_leader(world: PredictionWorld, node: NodeName) -> None:
     """Make the node's server the ZooKeeper leader. The real leader is unknown; this is slower."""
     for server in world.ensemble.servers:
         if node and server.host == node and world.ensemble.leader is not None and server.in_quorum:
             world.ensemble.leader = server
 
 
-def _rest(world: Calm, began: Instant, quiet: Duration) -> None:
+def _settle(world: PredictionWorld, began: Instant, quiet: Duration) -> None:
     """Run until no step has been added for `quiet`, or for at most WATCHED_MAX."""
-    while world.now < began + WATCHED_MAX:
+    while world.now < began + STAGE_MAX:
         count, since = len(world.steps), world.steps[-1].at if world.steps else began
         world.scheduler.run_until(max(since + quiet, world.now + SECOND))
         if len(world.steps) == count:
             return
 
 
-def _served_by(world: Calm, group: GroupSpec) -> str:
+def _served_by(world: PredictionWorld, group: GroupSpec) -> str:
     if group.clone:
-        return " and ".join(world.watch.able(group.name))
-    return world.watch.served.get(group.name, "")
+        return " and ".join(world.checker.serving_nodes(group.name))
+    return world.checker.served.get(group.name, "")
 
 
-def _fate(world: Calm, group: GroupSpec, before: str, dark: _Dark) -> Fate:
+def _group_result(
+    world: PredictionWorld, group: GroupSpec, before: str, downtime: _Downtime
+) -> GroupResult:
     after = _served_by(world, group)
     plan = world.plan()
     planned = plan.groups.get(group.name) if plan is not None else None
     successor = (
         planned.successor.node if planned is not None and planned.successor is not None else ""
     )
-    living = [name for name in seen(world) if name not in world.isolated]
-    return Fate(
+    living = [name for name in snapshots(world) if name not in world.isolated]
+    return GroupResult(
         name=group.name,
         before=before,
         after=after,
         clone=group.clone,
-        dark=dark.total(group.name),
+        downtime=downtime.total(group.name),
         successor=successor if after and successor in living and successor != after else "",
-        reason="" if after else _why_down(world, group.name),
+        reason="" if after else _down_reason(world, group.name),
     )
 
 
-def _why_down(world: Calm, group: GroupName) -> str:
+def _down_reason(world: PredictionWorld, group: GroupName) -> str:
     plan, spec = world.plan(), world.spec.group(group)
     assert plan is not None and spec is not None, f"{group} has no plan or configuration"
     planned = plan.groups.get(group)
     if planned is not None and planned.maintenance is not Maintenance.OFF:
         return "it is in maintenance, so no other node takes over"
-    obstacles = {node: _bar(world, node, group) for node in spec.nodes}
+    obstacles = {node: _obstacle(world, node, group) for node in spec.nodes}
     if all(obstacles.values()):
         return "none of its nodes can run it: " + ", ".join(
             f"{node} {obstacle}" for node, obstacle in obstacles.items()
         )
     voters = plan.voters.names
-    left = [name for name in voters if not _bar(world, name)]
-    serves = world.ensemble.leader is not None
-    outage = "" if serves else _zookeeper_gone(world)
-    if len(left) <= len(voters) // 2 and not serves:
+    remaining = [name for name in voters if not _obstacle(world, name)]
+    zookeeper_up = world.ensemble.leader is not None
+    outage = "" if zookeeper_up else _zookeeper_outage(world)
+    if len(remaining) <= len(voters) // 2 and not zookeeper_up:
         return (
-            f"only {len(left)} of {len(voters)} voters remain "
+            f"only {len(remaining)} of {len(voters)} voters remain "
             f"({len(voters) // 2 + 1} are needed), and {outage}"
         )
-    if not serves:
+    if not zookeeper_up:
         return f"no successor is left, and a new one cannot be appointed because {outage}"
     last = next((step.text for step in reversed(world.steps) if step.group == group), "")
     return f"it did not recover before the simulation ended; last message: {last}"
 
 
-def _zookeeper_gone(world: Calm) -> str:
+def _zookeeper_outage(world: PredictionWorld) -> str:
     servers = world.ensemble.servers
-    lost = [server for server in servers if server.host and _bar(world, server.host)]
+    lost = [server for server in servers if server.host and _obstacle(world, server.host)]
     if len(lost) * 2 >= len(servers) and any(server.up for server in servers):
         return "ZooKeeper has lost the majority of its servers"
     return "ZooKeeper is down"
 
 
-def _bar(world: Calm, node: NodeName, group: GroupName = "") -> str:
+def _obstacle(world: PredictionWorld, node: NodeName, group: GroupName = "") -> str:
     """Return why a node cannot run `group` (without a group: cannot vote), or "" if it can."""
     host, plan = world.hosts.get(node), world.plan()
     if host is None or not host.powered:
@@ -285,7 +294,7 @@ def _bar(world: Calm, node: NodeName, group: GroupName = "") -> str:
         return ""
     if plan is not None and node in plan.standby:
         return "is in standby"
-    view = next((view for view in seen(world)[node].groups if view.name == group), None)
+    view = next((view for view in snapshots(world)[node].groups if view.name == group), None)
     return (
         f"is not eligible ({view.ineligible_reason})"
         if view is not None and not view.eligible
@@ -293,31 +302,34 @@ def _bar(world: Calm, node: NodeName, group: GroupName = "") -> str:
     )
 
 
-def _assumptions(world: Calm, rounds: Sequence[Sequence[Happening]]) -> Iterator[str]:
-    present, interval = world.present, world.spec.timing.interval // MILLISECOND
+def _assumptions(
+    world: PredictionWorld, stages: Sequence[Sequence[InjectedEvent]]
+) -> Iterator[str]:
+    state, interval = world.state, world.spec.timing.interval // MILLISECOND
     yield (
         f"every delay is its median; events occur half an interval ({interval // 2} ms) "
         "after a heartbeat; nothing else fails"
     )
     measured = {
-        (duration.group, duration.service, duration.action): duration for duration in present.took
+        (duration.group, duration.service, duration.action): duration
+        for duration in state.durations
     }
     for group in world.spec.groups:
         for service in group.services:
             yield f"{service.name} of {group.name}: " + ", ".join(
-                f"{action} takes {took.ms / 1000:g} s, as last measured"
-                if (took := measured.get((group.name, service.name, action))) is not None
-                else f"{action} is assumed to take {SERVICE_ASSUMED / SECOND:g} s"
+                f"{action} takes {duration.ms / 1000:g} s, as last measured"
+                if (duration := measured.get((group.name, service.name, action))) is not None
+                else f"{action} is assumed to take {ASSUMED_ACTION_DURATION / SECOND:g} s"
                 for action in service.actions
             )
     if world.spec.devices:
         yield "every fence operation succeeds in about one second"
-    events = [event for stage in rounds for event in stage]
+    events = [event for stage in stages for event in stage]
     lost_nodes = [event.node for event in events if event.kind in ("crash", "isolate")]
-    zookeeper_up = present.zookeeper and all(event.kind != "zookeeper-down" for event in events)
-    if zookeeper_up and any(host in lost_nodes for host in present.servers if host):
+    zookeeper_up = state.zookeeper and all(event.kind != "zookeeper-down" for event in events)
+    if zookeeper_up and any(host in lost_nodes for host in state.servers if host):
         yield (
             "the ZooKeeper server on a failed node is the ZooKeeper leader; the election of a "
             "new one takes 2.5 s"
         )
-    yield from present.notes
+    yield from state.notes

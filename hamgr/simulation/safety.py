@@ -23,19 +23,19 @@ from hamgr.model.types import (
     NodeName,
 )
 from hamgr.simulation.cluster import SimulatedCluster
-from hamgr.simulation.constraint_safety import TieConduct
+from hamgr.simulation.constraint_safety import ConstraintChecker
 from hamgr.simulation.host import Host
-from hamgr.simulation.service_safety import ServiceConduct
-from hamgr.simulation.services import LOOKS
+from hamgr.simulation.service_safety import ServiceChecker
+from hamgr.simulation.services import READ_ONLY
 from hamgr.simulation.zookeeper import MISSING, Commit
 
-KNOWN_AFTER: Duration = 3 * SECOND
+PROPAGATION_MAX: Duration = 3 * SECOND
 """How long nodes may still act on outdated information, because writes can be in flight."""
 
 Violate = Callable[[str, str], None]
 
 
-class Conduct:
+class SafetyChecker:
     """Checks the heartbeats, effects and ZooKeeper writes of individual nodes."""
 
     def __init__(self, world: SimulatedCluster, violate: Violate) -> None:
@@ -43,24 +43,24 @@ class Conduct:
         self._violate = violate
         self._plan: Plan | None = None
         self._leader: Leader | None = None
-        self._accused_by: dict[NodeName, dict[NodeName, LeaseId]] = {}
+        self._suspicions_by: dict[NodeName, dict[NodeName, LeaseId]] = {}
         """For each node, the newest lease id that it has suspected of each peer."""
-        self._lives: dict[NodeName, tuple[LeaseId, LeaseId, Instant]] = {}
+        self._lease_ids: dict[NodeName, tuple[LeaseId, LeaseId, Instant]] = {}
         """For each member record: (current lease id, previous lease id, time of the change)."""
-        self._unsound_at: dict[NodeName, Instant] = {}
-        self._loose: dict[tuple[NodeName, GroupName], bool] = {}
+        self._zk_unusable_at: dict[NodeName, Instant] = {}
+        self._pinned: dict[tuple[NodeName, GroupName], bool] = {}
         """Whether the node has pinned the group's VIPs for maintenance."""
         self._rebooted: dict[NodeName, None] = {}
-        self.services = ServiceConduct(world, violate)
-        self._ties = TieConduct(world, violate)
-        self._taken_fairly: dict[tuple[NodeName, int], None] = {}
+        self.services = ServiceChecker(world, violate)
+        self._constraints = ConstraintChecker(world, violate)
+        self._justified: dict[tuple[NodeName, int], None] = {}
         """The (node, term) of each leader write that was justified when it was sent."""
 
-    def reborn(self, host: Host) -> None:
+    def on_incarnation(self, host: Host) -> None:
         """Check that an agent restart has not cleaned up a group that is in maintenance."""
         for group in self._world.group_names():
             if (
-                self._loose.get((host.name, group))
+                self._pinned.get((host.name, group))
                 and self._is_maintained(group)
                 and (host.name not in self._rebooted and group not in host.disk.maintenance)
             ):
@@ -69,40 +69,40 @@ class Conduct:
                     f"{host.name} cleaned up {group} on restart, although it is in maintenance",
                 )
         self._rebooted.pop(host.name, None)
-        self._accused_by[host.name] = {}
+        self._suspicions_by[host.name] = {}
         for group in self._world.group_names():
-            self._loose[host.name, group] = group in host.disk.maintenance
+            self._pinned[host.name, group] = group in host.disk.maintenance
 
-    def lost(self, host: Host) -> None:
+    def on_resources_lost(self, host: Host) -> None:
         """Record that a fault has removed the host's VIPs or services."""
         self._rebooted[host.name] = None
 
-    def sent(self, host: Host, heartbeat: Heartbeat) -> None:
+    def on_heartbeat(self, host: Host, heartbeat: Heartbeat) -> None:
         """Check the group reports and the suspicions in an outgoing heartbeat."""
         if not heartbeat.zk_usable:
-            self._unsound_at[host.name] = self._world.now
-        for word in heartbeat.groups:
-            if word.released and not word.epoch and host.active(word.group):
+            self._zk_unusable_at[host.name] = self._world.now
+        for report in heartbeat.groups:
+            if report.released and not report.epoch and host.active(report.group):
                 self._violate(
-                    "false release", f"{host.name} reports {word.group} as released while active"
+                    "false release", f"{host.name} reports {report.group} as released while active"
                 )
         if heartbeat.expired and heartbeat.fragment_count == 1:
-            reported = [word.group for word in heartbeat.groups if word.epoch]
+            reported = [report.group for report in heartbeat.groups if report.epoch]
             for group in self._world.group_names():
                 if group not in reported and host.active(group):
                     self._violate(
                         "false release",
                         f"{host.name} reports an expired lease but omits active group {group}",
                     )
-        self._ties.sent(heartbeat)
-        accused = self._accused_by.setdefault(host.name, {})
+        self._constraints.on_heartbeat(heartbeat)
+        suspected = self._suspicions_by.setdefault(host.name, {})
         if heartbeat.suspicions:
             assert host.agent is not None
             for suspicion in heartbeat.suspicions:
-                if suspicion.lease_id > accused.get(suspicion.node, NO_LEASE_ID):
-                    accused[suspicion.node] = suspicion.lease_id
+                if suspicion.lease_id > suspected.get(suspicion.node, NO_LEASE_ID):
+                    suspected[suspicion.node] = suspicion.lease_id
                     # A host that was paused cannot detect that time has passed.
-                    if host.woken_at != self._world.now and (
+                    if host.resumed_at != self._world.now and (
                         (suspicion.node, suspicion.incarnation) in host.agent.unread()
                     ):
                         self._violate(
@@ -110,7 +110,7 @@ class Conduct:
                             f"{host.name} suspects {suspicion.node} despite a queued heartbeat",
                         )
 
-    def write_sent(self, host: Host, write: fx.Write) -> None:
+    def on_write(self, host: Host, write: fx.Write) -> None:
         """Record whether a write of the leader record is justified at the time it is sent.
 
         The write may be committed much later. The check is deferred until the engine's other
@@ -118,52 +118,56 @@ class Conduct:
         """
         for op in write.ops:
             if isinstance(op.record, Leader):
-                self._world.scheduler.after(0, self._take_sent, host.name, op.record.term)
+                self._world.scheduler.after(0, self._note_leader_write, host.name, op.record.term)
 
-    def _take_sent(self, node: NodeName, term: int) -> None:
-        if self._leader is not None and self._lost_it(self._leader):
-            self._taken_fairly[node, term] = None
+    def _note_leader_write(self, node: NodeName, term: int) -> None:
+        if self._leader is not None and self._may_replace(self._leader):
+            self._justified[node, term] = None
 
-    def does(self, host: Host, effect: fx.Effect) -> None:
+    def on_effect(self, host: Host, effect: fx.Effect) -> None:
         """Check an effect against service order, constraints and maintenance."""
         if isinstance(effect, fx.RunService):
-            self.services.does(host, effect)
+            self.services.on_effect(host, effect)
         if isinstance(effect, fx.AddAddresses | fx.RunService):
-            self._ties.does(host, effect)
+            self._constraints.on_effect(host, effect)
         if isinstance(effect, fx.PinAddresses):
-            self._loose[host.name, effect.group] = True
+            self._pinned[host.name, effect.group] = True
         elif isinstance(effect, fx.UnpinAddresses) or (
             isinstance(effect, fx.SaveMaintenance) and not effect.on
         ):
-            self._loose[host.name, effect.group] = False
+            self._pinned[host.name, effect.group] = False
         elif (
             isinstance(effect, fx.AddAddresses | fx.RemoveAddresses | fx.RunService)
-            and getattr(effect, "action", "") not in LOOKS
-            and self._loose.get((host.name, effect.group))
+            and getattr(effect, "action", "") not in READ_ONLY
+            and self._pinned.get((host.name, effect.group))
             and self._is_maintained(effect.group)
         ):
             self._violate(
                 "maintenance", f"{host.name} acts on {effect.group}, which is in maintenance"
             )
 
-    def fencing(self, host: Host, fence: fx.RunDevice, lease_left: bool) -> None:
+    def on_fence_request(self, host: Host, fence: fx.RunDevice, lease_left: bool) -> None:
         """Check a fence request. `lease_left` is whether the target's modelled lease is valid."""
         self._check_race(host, fence.node)
-        self._check_shootout(host, fence.node)
+        self._check_mutual_fencing(host, fence.node)
         target = self._world.hosts[fence.node]
-        if not lease_left or _asks_for_it(target) or self._world.has_request("fence", fence.node):
+        if (
+            not lease_left
+            or _has_failed_stop(target)
+            or self._world.has_request("fence", fence.node)
+        ):
             return
         for name, planned in self._plan.groups.items() if self._plan is not None else ():
             if (
                 planned.holder is not None
                 and planned.holder.node == fence.node
-                and (_speaks_for(target, planned.holder))
+                and (_is_grant_valid(target, planned.holder))
             ):
                 self._violate(
                     "fence", f"{host.name} fences {fence.node}, which has a valid grant for {name}"
                 )
 
-    def cutting_off(self, host: Host, node: NodeName) -> None:
+    def on_fence_start(self, host: Host, node: NodeName) -> None:
         """Check that `host` still needs the fence when the device starts to power off `node`."""
         assert host.agent is not None
         job = host.agent.engine.controller.fencing.jobs.get(node)
@@ -179,14 +183,14 @@ class Conduct:
             return
         for heartbeat in engine.view.detector.reachable_heartbeats(host.clock.now()):
             if not heartbeat.expired and any(
-                word.node == node and not word.confirmed for word in heartbeat.fences
+                report.node == node and not report.confirmed for report in heartbeat.fences
             ):
                 self._violate(
                     "fence race",
                     f"{host.name} starts to fence {node} while {heartbeat.sender} is fencing it",
                 )
 
-    def _check_shootout(self, host: Host, node: NodeName) -> None:
+    def _check_mutual_fencing(self, host: Host, node: NodeName) -> None:
         """Check that two nodes do not fence each other, which would leave both powered off.
 
         This is allowed if operators requested both fences, or if the other agent is frozen.
@@ -194,7 +198,7 @@ class Conduct:
         other = self._world.hosts[node].agent
         job = (
             other.engine.controller.fencing.jobs.get(host.name)
-            if other is not None and other.able and other.engine is not None
+            if other is not None and other.is_running and other.engine is not None
             else None
         )
         requested = self._world.has_request
@@ -205,20 +209,20 @@ class Conduct:
         ):
             self._violate("mutual fencing", f"{host.name} and {node} are fencing each other")
 
-    def committed(self, commit: Commit) -> None:
+    def on_commit(self, commit: Commit) -> None:
         """Check a committed plan or leader record, and track changes of member records."""
         for path, stored in commit.changed:
             if isinstance(stored.record, Plan):
-                self._take_plan(stored.record)
+                self._check_plan(stored.record)
             elif path == LEADER and isinstance(stored.record, Leader):
-                self._take_leader(stored.record)
+                self._check_leader(stored.record)
             elif isinstance(stored.record, MemberRecord):
-                node, life = path.partition("/")[2], stored.record.lease_id
-                before = self._lives.get(node, (NO_LEASE_ID, NO_LEASE_ID, 0))[0]
-                if life != before:
-                    self._lives[node] = life, before, self._world.now
+                node, lease_id = path.partition("/")[2], stored.record.lease_id
+                before = self._lease_ids.get(node, (NO_LEASE_ID, NO_LEASE_ID, 0))[0]
+                if lease_id != before:
+                    self._lease_ids[node] = lease_id, before, self._world.now
 
-    def _take_plan(self, plan: Plan) -> None:
+    def _check_plan(self, plan: Plan) -> None:
         before, self._plan = self._plan, plan
         self.services.planned(plan)
         witnesses = [node.name for node in self._world.spec.nodes if node.witness]
@@ -233,57 +237,65 @@ class Conduct:
                         f"{name} is granted to {grant.node}, which is in standby or a witness",
                     )
 
-    def _take_leader(self, leader: Leader) -> None:
+    def _check_leader(self, leader: Leader) -> None:
         before, self._leader = self._leader, leader
         if (
             before is not None
             and before.node
             and leader.node not in ("", before.node)
-            and ((leader.node, leader.term) not in self._taken_fairly and not self._lost_it(before))
+            and (
+                (leader.node, leader.term) not in self._justified and not self._may_replace(before)
+            )
         ):
             self._violate(
                 "leader replaced", f"{leader.node} replaces leader {before.node} without cause"
             )
 
-    def _lost_it(self, leader: Leader) -> bool:
+    def _may_replace(self, leader: Leader) -> bool:
         """Return whether rule 15 allows another node to replace this leader."""
         tree = self._world.ensemble.tree
-        seat = tree.get(member_path(leader.node), MISSING).record
+        member = tree.get(member_path(leader.node), MISSING).record
         if (
-            not isinstance(seat, MemberRecord)
-            or seat.incarnation != leader.incarnation
-            or (seat.state in (MemberState.DEAD, MemberState.LEFT))
+            not isinstance(member, MemberRecord)
+            or member.incarnation != leader.incarnation
+            or (member.state in (MemberState.DEAD, MemberState.LEFT))
         ):
             return True
-        if self._world.now - self._unsound_at.get(leader.node, -KNOWN_AFTER) < KNOWN_AFTER:
+        if (
+            self._world.now - self._zk_unusable_at.get(leader.node, -PROPAGATION_MAX)
+            < PROPAGATION_MAX
+        ):
             return True
         voters = self._plan.voters.names if self._plan is not None else self._world.spec.voters
         against = [
             name
             for name in voters
             if name != leader.node
-            and (self._accuses(name, leader.node, seat.lease_id) or self._is_gone(name))
+            and (self._suspects(name, leader.node, member.lease_id) or self._is_gone(name))
         ]
         return len(against) >= len(voters) - len(voters) // 2
 
-    def _accuses(self, voter: NodeName, node: NodeName, life: LeaseId) -> bool:
+    def _suspects(self, voter: NodeName, node: NodeName, lease_id: LeaseId) -> bool:
         """Return whether the voter suspects this lease id, or one that ended only recently."""
-        _, before, ended_at = self._lives.get(node, (life, life, 0))
-        recent = before if self._world.now - ended_at < KNOWN_AFTER else life
-        return self._accused_by.get(voter, {}).get(node, NO_LEASE_ID) >= min(recent, life)
+        _, before, ended_at = self._lease_ids.get(node, (lease_id, lease_id, 0))
+        recent = before if self._world.now - ended_at < PROPAGATION_MAX else lease_id
+        return self._suspicions_by.get(voter, {}).get(node, NO_LEASE_ID) >= min(recent, lease_id)
 
     def _is_gone(self, node: NodeName) -> bool:
         """Return whether a voter is absent or has just restarted, and so counts as suspecting.
 
         Other nodes may not yet have read the voter's new member record.
         """
-        seat = self._world.ensemble.tree.get(member_path(node), MISSING).record
+        member = self._world.ensemble.tree.get(member_path(node), MISSING).record
         agent = self._world.hosts[node].agent
-        life, before, ended_at = self._lives.get(node, (NO_LEASE_ID, NO_LEASE_ID, 0))
-        restarted_at = ended_at if life.incarnation != before.incarnation else 0
-        if agent is None or self._world.now - max(agent.born, restarted_at) < 2 * KNOWN_AFTER:
+        lease_id, before, ended_at = self._lease_ids.get(node, (NO_LEASE_ID, NO_LEASE_ID, 0))
+        restarted_at = ended_at if lease_id.incarnation != before.incarnation else 0
+        if (
+            agent is None
+            or self._world.now - max(agent.started_at, restarted_at) < 2 * PROPAGATION_MAX
+        ):
             return True
-        return not isinstance(seat, MemberRecord) or seat.state in (
+        return not isinstance(member, MemberRecord) or member.state in (
             MemberState.DEAD,
             MemberState.LEFT,
         )
@@ -293,7 +305,7 @@ class Conduct:
         return planned is not None and planned.maintenance is Maintenance.ON
 
 
-def _asks_for_it(host: Host) -> bool:
+def _has_failed_stop(host: Host) -> bool:
     """Return whether the node reports a failed stop, which is a reason to fence it."""
     engine = host.agent.engine if host.agent is not None else None
     return engine is not None and any(
@@ -301,7 +313,7 @@ def _asks_for_it(host: Host) -> bool:
     )
 
 
-def _speaks_for(host: Host, grant: Grant) -> bool:
+def _is_grant_valid(host: Host, grant: Grant) -> bool:
     engine = host.agent.engine if host.agent is not None else None
     return (
         engine is not None
@@ -309,5 +321,5 @@ def _speaks_for(host: Host, grant: Grant) -> bool:
         and not host.paused
         and (engine.incarnation, engine.lease_manager.generation)
         == (grant.incarnation, grant.generation)
-        and host.woken_at < host.world.now - SECOND
+        and host.resumed_at < host.world.now - SECOND
     )

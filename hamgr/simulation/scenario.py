@@ -47,11 +47,11 @@ class Scenario(Struct, frozen=True, kw_only=True, omit_defaults=True):
     witnesses: int = 0
     """The number of witnesses, counted from the last node."""
     rings: int = 1
-    narrow: bool = False
+    small_datagrams: bool = False
     """Use tiny datagrams, so that heartbeats are fragmented as in a cluster with many groups."""
     groups: tuple[str, ...] = ("address",)
     """The kind of each group. See `group_of_kind`."""
-    tie: str = ""
+    constraint: str = ""
     """The second group's constraint on the first: colocate, anti_colocate, start_after or ""."""
     devices: bool = False
     """Whether every node has a fence device. A `fenced` group implies this."""
@@ -64,23 +64,23 @@ class Scenario(Struct, frozen=True, kw_only=True, omit_defaults=True):
     interval: Duration = 100 * MILLISECOND
     settle: Duration = 4 * SECOND
     """The time from the start of the agents to the first fault."""
-    turmoil: Duration = 14 * SECOND
+    fault_period: Duration = 14 * SECOND
     """The length of the period in which faults are injected. All are undone at its end."""
-    peace: Duration = 35 * SECOND
+    recovery_period: Duration = 35 * SECOND
     """The maximum length of the period after the faults. See `convergence.SETTLED`."""
     stay_dead: int = 0
     """The number of crashed hosts that stay down, as long as a majority of voters remains."""
     faults: tuple[Fault, ...] = ()
 
     @property
-    def peace_at(self) -> Instant:
+    def faults_end(self) -> Instant:
         """The world time at which the fault period ends."""
-        return self.settle + self.turmoil
+        return self.settle + self.fault_period
 
     @property
     def end(self) -> Instant:
         """The world time at which the run ends at the latest."""
-        return self.peace_at + self.peace
+        return self.faults_end + self.recovery_period
 
 
 def cluster_spec(scenario: Scenario) -> ClusterSpec:
@@ -124,12 +124,12 @@ def _with_policies(scenario: Scenario, groups: tuple[GroupSpec, ...]) -> tuple[G
     first, *others = groups
     if scenario.failback and not first.clone:
         first = replace(first, failback=scenario.failback, prefer={first.nodes[0]: 100})
-    if others and scenario.tie == "start_after":
+    if others and scenario.constraint == "start_after":
         others[0] = replace(others[0], start_after=(first.name,))
-    elif others and scenario.tie == "colocate":
+    elif others and scenario.constraint == "colocate":
         others[0] = replace(others[0], colocate_with=(Constraint(first.name),))
-    elif others and scenario.tie:
-        assert scenario.tie == "anti_colocate", f"unknown constraint: {scenario.tie}"
+    elif others and scenario.constraint:
+        assert scenario.constraint == "anti_colocate", f"unknown constraint: {scenario.constraint}"
         others[0] = replace(others[0], anti_colocate_with=(Constraint(first.name),))
     return (first, *others)
 

@@ -25,24 +25,24 @@ from hamgr.simulation.cluster import SimulatedCluster
 from hamgr.simulation.host import Host
 from hamgr.simulation.services import REACHES, UPWARD
 
-LATELY: Duration = 3 * SECOND
+PROPAGATION_MAX: Duration = 3 * SECOND
 """How long a node may still act on an outdated plan or replica state."""
 
 
-class ServiceConduct:
+class ServiceChecker:
     """Checks service actions and the choice of successors on all nodes."""
 
     def __init__(self, world: SimulatedCluster, violate: Callable[[str, str], None]) -> None:
         self._world = world
         self._violate = violate
-        self._emptied_at: dict[NodeName, Instant] = {}
+        self._standby_at: dict[NodeName, Instant] = {}
         """The last time at which a plan listed each node as in standby."""
         self._plan: Plan | None = None
 
     def planned(self, plan: Plan) -> None:
         """Check that a new plan does not appoint a successor whose replica is broken."""
         for node in plan.standby:
-            self._emptied_at[node] = self._world.now
+            self._standby_at[node] = self._world.now
         before, self._plan = self._plan, plan
         reconfigured = self._world.counts["fault configure"]
         for group in self._world.spec.groups if not reconfigured else ():
@@ -58,7 +58,7 @@ class ServiceConduct:
                     f"{successor.node} is made successor of {group.name} despite a broken replica",
                 )
 
-    def does(self, host: Host, effect: RunService) -> None:
+    def on_effect(self, host: Host, effect: RunService) -> None:
         """Check that a service action is in the correct order and is necessary."""
         group = self._world.spec.group(effect.group)
         if group is None or self._world.counts["fault configure"]:
@@ -68,37 +68,37 @@ class ServiceConduct:
             return
         at = names.index(effect.service)
         if effect.epoch:
-            self._in_order(host, effect, group, at)
+            self._check_order(host, effect, group, at)
         elif group.clone:
-            self._rests_in_order(host, effect, names[:at], names[at + 1 :])
+            self._check_clone_order(host, effect, names[:at], names[at + 1 :])
         if (
             effect.action == "stop"
             and group.clone
             and self._works(host, effect)
             and (
-                not any((group.name, name) in host.services.doubted for name in names[:at])
-                and not self._may_empty(host)
+                not any((group.name, name) in host.services.failed for name in names[:at])
+                and not self._may_stop_clones(host)
                 and host.agent is not None
-                and not self._is_kept_away(group, host.name, host.agent.engine.view.plan)
+                and not self._is_excluded(group, host.name, host.agent.engine.view.plan)
             )
         ):
             self._violate("needless action", f"{host.name} stops healthy service {effect.service}")
         if effect.action == "start" and group.services[at].has_status and self._runs(host, effect):
             self._violate("needless action", f"{host.name} starts running service {effect.service}")
 
-    def _in_order(self, host: Host, effect: RunService, group: GroupSpec, at: int) -> None:
+    def _check_order(self, host: Host, effect: RunService, group: GroupSpec, at: int) -> None:
         completed = host.services.last_action
         action = f"{host.name} runs {effect.action} on {effect.service}"
         if effect.action in UPWARD:
             for earlier in group.services[:at]:
-                if completed.get((group.name, earlier.name)) != _top(earlier):
+                if completed.get((group.name, earlier.name)) != _last_start_action(earlier):
                     self._violate("service order", f"{action} before {earlier.name} is up")
         elif effect.action in ("demote", "stop"):
             for later in group.services[at + 1 :]:
-                if completed.get((group.name, later.name)) in _above_rest(later):
+                if completed.get((group.name, later.name)) in _exclusive_actions(later):
                     self._violate("service order", f"{action} before {later.name} is down")
 
-    def _rests_in_order(
+    def _check_clone_order(
         self, host: Host, effect: RunService, before: list[ServiceName], after: list[ServiceName]
     ) -> None:
         """Check the order within a clone. Services found by a probe have no last action."""
@@ -118,12 +118,14 @@ class ServiceConduct:
 
     def _runs(self, host: Host, effect: RunService) -> bool:
         key, services = (effect.group, effect.service), host.services
-        return key not in services.doubted and (
+        return key not in services.failed and (
             services.is_in(*key, Role.STARTED) or services.is_in(*key, Role.PROMOTED)
         )
 
-    def _may_empty(self, host: Host) -> bool:
-        recently_in_standby = self._world.now - self._emptied_at.get(host.name, -LATELY) < LATELY
+    def _may_stop_clones(self, host: Host) -> bool:
+        recently_in_standby = (
+            self._world.now - self._standby_at.get(host.name, -PROPAGATION_MAX) < PROPAGATION_MAX
+        )
         plan = self._world.plan()
         return (
             recently_in_standby
@@ -133,7 +135,7 @@ class ServiceConduct:
             or (plan is not None and host.name in plan.standby)
         )
 
-    def lacking(self) -> Iterator[str]:
+    def missing_services(self) -> Iterator[str]:
         """Yield a message for each replica or clone service that should be running but is not."""
         plan = self._world.plan()
         if plan is None:
@@ -148,20 +150,22 @@ class ServiceConduct:
                     host.agent is None
                     or name in plan.standby
                     or not host.powered
-                    or (group.clone and self._is_kept_away(group, name, plan))
+                    or (group.clone and self._is_excluded(group, name, plan))
                 ):
                     continue
                 for service in group.services:
-                    if (group.clone or service.promotable) and not _rests(host, group, service):
+                    if (group.clone or service.promotable) and not _is_running(
+                        host, group, service
+                    ):
                         yield f"{service.name} of {group.name} does not run on {name}"
 
-    def _is_given_up(self, group: GroupName, grant: Grant) -> bool:
+    def _is_abandoned(self, group: GroupName, grant: Grant) -> bool:
         """Return whether the node has abandoned the grant, even if the plan still lists it."""
         agent = self._world.hosts[grant.node].agent
         rights = agent.engine.controller.groups.get(group) if agent and agent.engine else None
         return rights is not None and rights.abandoned >= grant.epoch
 
-    def _is_kept_away(self, group: GroupSpec, node: NodeName, plan: Plan | None) -> bool:
+    def _is_excluded(self, group: GroupSpec, node: NodeName, plan: Plan | None) -> bool:
         """Return whether a colocation or anti-colocation keeps a clone off the node."""
         if plan is None:
             return False
@@ -170,11 +174,11 @@ class ServiceConduct:
             for name, planned in plan.groups.items()
             if planned.holder is not None
             and planned.holder.node == node
-            and not self._is_given_up(name, planned.holder)
+            and not self._is_abandoned(name, planned.holder)
         }
         services = self._world.hosts[node].services
         if any(
-            not services.at_top(target) if target.clone else target.name not in held
+            not services.is_fully_up(target) if target.clone else target.name not in held
             for target in self._world.spec.colocation_targets(group)
         ):
             return True
@@ -192,29 +196,29 @@ def may_block(group: GroupSpec) -> bool:
 def broken_replica(host: Host, group: GroupSpec) -> bool:
     """Return whether any promotable service of the group is not running on the host."""
     return any(
-        service.promotable and not _rests(host, group, service) for service in group.services
+        service.promotable and not _is_running(host, group, service) for service in group.services
     )
 
 
 def _long_broken(host: Host, group: GroupSpec, now: Instant) -> bool:
     return host.powered and any(
         service.promotable
-        and not _rests(host, group, service)
-        and now - host.services.since.get((group.name, service.name), now) > LATELY
+        and not _is_running(host, group, service)
+        and now - host.services.since.get((group.name, service.name), now) > PROPAGATION_MAX
         for service in group.services
     )
 
 
-def _rests(host: Host, group: GroupSpec, service: ServiceSpec) -> bool:
+def _is_running(host: Host, group: GroupSpec, service: ServiceSpec) -> bool:
     top = Role.PROMOTED if "promote" in service.actions else Role.STARTED
     return host.services.is_in(group.name, service.name, top) or (
         service.promotable and host.services.is_in(group.name, service.name, Role.STARTED)
     )
 
 
-def _top(service: ServiceSpec) -> str:
+def _last_start_action(service: ServiceSpec) -> str:
     return "promote" if "promote" in service.actions else "start"
 
 
-def _above_rest(service: ServiceSpec) -> tuple[str, ...]:
+def _exclusive_actions(service: ServiceSpec) -> tuple[str, ...]:
     return ("promote",) if service.promotable else UPWARD

@@ -28,7 +28,7 @@ REACHES = {
     "stop": Role.STOPPED,
 }
 UPWARD = ("start", "promote")
-LOOKS = ("monitor", "probe")
+READ_ONLY = ("monitor", "probe")
 FOUND = {
     Role.STOPPED: ObservedState.STOPPED,
     Role.STARTED: ObservedState.STARTED,
@@ -36,7 +36,7 @@ FOUND = {
 }
 
 
-class Luck:
+class FailureRates:
     """The current failure probabilities of service actions. Faults raise them."""
 
     def __init__(self) -> None:
@@ -50,7 +50,7 @@ class Luck:
         self.demote_hangs = 0.0
         self.slow = 0.0
         """The probability that an action takes up to 90% of its timeout."""
-        self.lies = 0.0
+        self.false_success = 0.0
         """The probability that a monitor misses a failure, or a service exits right after starting.
         """
 
@@ -65,12 +65,12 @@ class Services:
         changed: Callable[[GroupName], None],
         when_awake: Callable[..., None],
     ) -> None:
-        self.luck = Luck()
+        self.failure_rates = FailureRates()
         self.takes: dict[tuple[GroupName, ServiceName, str], Duration] = {}
         """Fixed durations by (group, service, action). Other actions take a random time."""
         self.last_action: dict[Key, str] = {}
         """The last action on each service that was reported to the agent as successful."""
-        self.doubted: dict[Key, None] = {}
+        self.failed: dict[Key, None] = {}
         """The services that have crashed or failed an action since they were last started."""
         self.since: dict[Key, Instant] = {}
         """The last time at which each service changed its role or became indeterminate."""
@@ -80,11 +80,11 @@ class Services:
         self._when_awake = when_awake
         self._roles: dict[Key, Role] = {}
         """The highest role that each service may be in."""
-        self._unsure: dict[Key, None] = {}
+        self._indeterminate: dict[Key, None] = {}
         """Services in transition or after a failed action. They count as running."""
-        self._rest: dict[Key, Role] = {}
+        self._passive_role: dict[Key, Role] = {}
         """The highest role that each service may have without a grant."""
-        self._bare: dict[Key, None] = {}
+        self._without_stop: dict[Key, None] = {}
         """Services without a stop action, which count as stopped once demoted."""
         self._runs: dict[int, tuple[RunService, Answer]] = {}
         """Actions in progress, keyed by a host-wide number because they outlive their agent."""
@@ -92,18 +92,20 @@ class Services:
 
     def running(self, group: GroupName) -> bool:
         """Return whether any service of the group may be in a role that requires a grant."""
-        return any(role > self._rest[key] for key, role in self._roles.items() if key[0] == group)
+        return any(
+            role > self._passive_role[key] for key, role in self._roles.items() if key[0] == group
+        )
 
-    def there(self) -> list[Key]:
+    def running_services(self) -> list[Key]:
         """Return (group, service) for every service that may be running in any role."""
         return [key for key, role in self._roles.items() if role is not Role.STOPPED]
 
     def is_in(self, group: GroupName, service: ServiceName, role: Role) -> bool:
         """Return whether a service is known to be healthy and in the given role."""
         key = group, service
-        return self._roles.get(key, Role.STOPPED) is role and key not in self._unsure
+        return self._roles.get(key, Role.STOPPED) is role and key not in self._indeterminate
 
-    def at_top(self, group: GroupSpec) -> bool:
+    def is_fully_up(self, group: GroupSpec) -> bool:
         """Return whether all services of the group are started, or promoted where applicable."""
         return all(
             self.is_in(
@@ -120,34 +122,36 @@ class Services:
         number, key = self._numbers, (effect.group, effect.service)
         self._runs[number] = (effect, answer)
         role = self._roles.get(key, Role.STOPPED)
-        if effect.action in UPWARD or (effect.action not in LOOKS and role is not Role.STOPPED):
+        if effect.action in UPWARD or (effect.action not in READ_ONLY and role is not Role.STOPPED):
             self._roles[key] = max(role, REACHES[effect.action])
-            if key not in self._unsure:
-                self._unsure[key], self.since[key] = None, self._scheduler.now
+            if key not in self._indeterminate:
+                self._indeterminate[key], self.since[key] = None, self._scheduler.now
         self._changed(effect.group)
-        hangs = self.luck.hangs + self.luck.demote_hangs * (effect.action == "demote")
+        hangs = self.failure_rates.hangs + self.failure_rates.demote_hangs * (
+            effect.action == "demote"
+        )
         if self._rng.random() < hangs:
             return_at, ok, reason = effect.timeout, False, "timed out"
         else:
             spread = SLOW if self._rng.random() < 0.05 else QUICK
-            if self.luck.slow and self._rng.random() < self.luck.slow:
+            if self.failure_rates.slow and self._rng.random() < self.failure_rates.slow:
                 spread = effect.timeout * 9 // 10
             drawn = MILLISECOND + int(self._rng.random() * spread)
             return_at = self.takes.get((*key, effect.action), drawn)
-            ok = self._rng.random() >= self._chance(effect.action)
+            ok = self._rng.random() >= self._failure_rate(effect.action)
             reason = "" if ok else "exit status 1"
         self._scheduler.after(return_at, self._when_awake, self._finish, number, ok, reason)
 
-    def learn(self, group: GroupSpec) -> None:
+    def register(self, group: GroupSpec) -> None:
         """Register the group's services. They stay registered if removed from the configuration."""
         for service in group.services:
             key = group.name, service.name
             if group.clone:
-                self._rest[key] = Role.PROMOTED
+                self._passive_role[key] = Role.PROMOTED
             else:
-                self._rest[key] = Role.STARTED if service.promotable else Role.STOPPED
+                self._passive_role[key] = Role.STARTED if service.promotable else Role.STOPPED
             if "stop" not in service.actions:
-                self._bare[key] = None
+                self._without_stop[key] = None
 
     def cancel(self, run: int, answer: Answer) -> None:
         """Cancel the newest action with this run number and this agent's callback."""
@@ -161,7 +165,7 @@ class Services:
         """Kill all services of a group and its actions in progress."""
         self._end(group, everything=True)
 
-    def sweep(self, group: GroupName) -> None:
+    def clean_up(self, group: GroupName) -> None:
         """Kill pending actions and stop exclusive services, as an agent's startup cleanup does."""
         self._end(group, everything=False)
         self.last_action = {
@@ -172,17 +176,17 @@ class Services:
         for number in [n for n, (run, _) in self._runs.items() if run.group == group]:
             self._finish(number, False, "killed")
         for key in [key for key in self._roles if key[0] == group]:
-            rest = Role.STOPPED if everything else self._rest[key]
-            if everything or self._roles[key] > rest:
-                self._unsure.pop(key, None)
-                self._roles[key], self.since[key] = rest, self._scheduler.now
+            passive_role = Role.STOPPED if everything else self._passive_role[key]
+            if everything or self._roles[key] > passive_role:
+                self._indeterminate.pop(key, None)
+                self._roles[key], self.since[key] = passive_role, self._scheduler.now
         self._changed(group)
 
     def die(self, group: GroupName, service: ServiceName) -> None:
         """Make a service exit unexpectedly."""
         key = group, service
-        if key in self._roles and key not in self._unsure:
-            self.doubted[key] = None
+        if key in self._roles and key not in self._indeterminate:
+            self.failed[key] = None
             self._roles[key], self.since[key] = Role.STOPPED, self._scheduler.now
             self._changed(group)
 
@@ -191,22 +195,22 @@ class Services:
         self._runs.clear()
         groups = sorted({group for group, _ in self._roles})
         self._roles.clear()
-        self._unsure.clear()
+        self._indeterminate.clear()
         self.last_action.clear()
-        self.doubted.clear()
+        self.failed.clear()
         self.since = dict.fromkeys(self.since, self._scheduler.now)
         for group in groups:
             self._changed(group)
 
-    def _chance(self, action: str) -> float:
-        luck = self.luck
+    def _failure_rate(self, action: str) -> float:
+        failure_rates = self.failure_rates
         return {
-            "start": luck.start_fails,
-            "promote": luck.promote_fails,
-            "demote": luck.demote_fails,
-            "stop": luck.stop_fails,
-            "monitor": luck.monitor_fails,
-            "probe": luck.probe_fails,
+            "start": failure_rates.start_fails,
+            "promote": failure_rates.promote_fails,
+            "demote": failure_rates.demote_fails,
+            "stop": failure_rates.stop_fails,
+            "monitor": failure_rates.monitor_fails,
+            "probe": failure_rates.probe_fails,
         }[action]
 
     def _finish(self, number: int, ok: bool, reason: str) -> None:
@@ -214,29 +218,29 @@ class Services:
             return
         effect, answer = self._runs.pop(number)
         key, found = (effect.group, effect.service), ObservedState.UNKNOWN
-        if effect.action in LOOKS:
+        if effect.action in READ_ONLY:
             role = self._roles.get(key, Role.STOPPED)
-            found = ObservedState.FAILED if key in self._unsure else FOUND[role]
+            found = ObservedState.FAILED if key in self._indeterminate else FOUND[role]
             looks_healthy = found in (ObservedState.STARTED, ObservedState.PROMOTED) or (
-                self._rng.random() < self.luck.lies
+                self._rng.random() < self.failure_rates.false_success
             )
             if ok and effect.action == "monitor" and not looks_healthy:
                 ok, reason = False, "not running"
         elif ok:
-            bare = effect.action == "demote" and key in self._bare
+            bare = effect.action == "demote" and key in self._without_stop
             self._roles[key] = Role.STOPPED if bare else REACHES[effect.action]
-            self._unsure.pop(key, None)
+            self._indeterminate.pop(key, None)
             self.last_action[key], self.since[key] = effect.action, self._scheduler.now
         if not ok:
-            self.doubted[key] = None
+            self.failed[key] = None
         elif effect.action == "start":
-            self.doubted.pop(key, None)
+            self.failed.pop(key, None)
         self._changed(effect.group)
         answer(effect, ok, reason, found)
         if (
             ok
             and effect.action == "start"
-            and self.luck.lies
-            and (self._rng.random() < self.luck.lies)
+            and self.failure_rates.false_success
+            and (self._rng.random() < self.failure_rates.false_success)
         ):
             self.die(*key)

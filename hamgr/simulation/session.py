@@ -23,7 +23,7 @@ from hamgr.model.records import CONFIG, LEADER, PLAN, ROOT, member_path
 from hamgr.model.types import MICROSECOND, MILLISECOND, SECOND, Duration, NodeName, Outcome
 from hamgr.simulation.clock import Action, Scheduler
 from hamgr.simulation.connection import FOLDERS, Connection, folder_of
-from hamgr.simulation.zookeeper import MISSING, Admission, Ensemble, Server, Stored
+from hamgr.simulation.zookeeper import MISSING, Admission, Ensemble, Server, Znode
 
 CALL_DEADLINE = 1 * SECOND
 SESSION_TIMEOUT = 4 * SECOND
@@ -33,7 +33,7 @@ SESSIONS = "sessions"
 FIXED = (ROOT, LEADER, PLAN, CONFIG)
 
 
-class State(enum.Enum):
+class ConnectionState(enum.Enum):
     """The connection states of kazoo."""
 
     CONNECTED = enum.auto()
@@ -43,7 +43,7 @@ class State(enum.Enum):
     """No session exists yet, or a server has reported it as expired."""
 
 
-class Session:
+class SimulatedSession:
     """The ZooKeeper client of one agent process. It reports all results through `post`."""
 
     def __init__(
@@ -60,7 +60,7 @@ class Session:
     ) -> None:
         self.scheduler = scheduler
         self.path_open = path_open
-        self.states = [State.LOST]
+        self.states = [ConnectionState.LOST]
         """All connection states so far, ending with the current state."""
         self.number = 0
         """The session id, or 0 if there is no session."""
@@ -75,11 +75,11 @@ class Session:
         self._seats = tuple(member_path(name) for name in nodes)
         self._connection: Connection | None = None
         self._pending: dict[int, Write] = {}
-        self._known: dict[str, Stored] = {}
-        self._told: dict[str, None] = {}
-        self._seen = 0
+        self._known: dict[str, Znode] = {}
+        self._reported: dict[str, None] = {}
+        self._last_zxid = 0
         """The highest transaction count seen in a reply (ZooKeeper's last seen zxid)."""
-        self._heard = -1
+        self._last_reply = -1
         self._attempts = 0
         """Counts connection attempts, so that callbacks of earlier attempts can be ignored."""
 
@@ -121,7 +121,7 @@ class Session:
             self._known.clear()
             self._follow(self._connection)
         for path in paths:
-            self._read(self._connection, path, tell_all=True)
+            self._read(self._connection, path, force=True)
 
     def end(self, flush: bool) -> None:
         """Drop the client without closing its session. With `flush`, sent requests still arrive."""
@@ -160,7 +160,7 @@ class Session:
         if attempt != self._attempts:
             return
         if self.number:
-            admission = self._ensemble.resume(server, self.number, self._seen)
+            admission = self._ensemble.resume(server, self.number, self._last_zxid)
         elif self._ensemble.serves(server):
             self.number = self._ensemble.open_session(server, self._timeout)
             admission = Admission.IN
@@ -170,14 +170,14 @@ class Session:
             self._connected(server)
             return
         if admission is Admission.EXPIRED:
-            self.number = self._seen = 0
-            self.states.append(State.LOST)
+            self.number = self._last_zxid = 0
+            self.states.append(ConnectionState.LOST)
         self._try_again(attempt)
 
     def _connected(self, server: Server) -> None:
         self._attempts += 1
         connection = self._connection = Connection(self, self._ensemble, server, self.number)
-        self.states.append(State.CONNECTED)
+        self.states.append(ConnectionState.CONNECTED)
         self._known.clear()
         self._post(ZooKeeperChanged(connected=True))
         if connection is self._connection:
@@ -191,8 +191,8 @@ class Session:
 
     def _disconnect(self, connection: Connection) -> None:
         if connection is self._connection:
-            self.states.append(State.SUSPENDED)
-            self._gone(connection)
+            self.states.append(ConnectionState.SUSPENDED)
+            self._report_disconnect(connection)
             self._begin(0)
 
     def _replace_if(self, attempt: int) -> None:
@@ -202,15 +202,15 @@ class Session:
 
     def _stalled(self, connection: Connection) -> None:
         """Replace a client that receives no replies. The new client opens a new session."""
-        self._gone(connection)
+        self._report_disconnect(connection)
         self._forget_session()
 
     def _forget_session(self) -> None:
-        self.number = self._seen = 0
-        self.states.append(State.LOST)
+        self.number = self._last_zxid = 0
+        self.states.append(ConnectionState.LOST)
         self._begin(0)
 
-    def _gone(self, connection: Connection) -> None:
+    def _report_disconnect(self, connection: Connection) -> None:
         """Report the disconnect and fail pending writes, in random order like the real client."""
         connection.close(self._rng.random() < 0.5)
         self._connection = None
@@ -245,7 +245,7 @@ class Session:
             return
         self._ensemble.sync(connection.server)
         self._ensemble.announce(connection.server, connection.session, f"{SESSIONS}/{self._node}")
-        connection.reply(_nothing)
+        connection.reply(_ignore)
 
     def _serve_write(self, connection: Connection, write: Write) -> None:
         if self._is_at(connection):
@@ -259,11 +259,11 @@ class Session:
             connection.dropped()
         return taken
 
-    def _serve_read(self, connection: Connection, path: str, tell_all: bool) -> None:
+    def _serve_read(self, connection: Connection, path: str, force: bool) -> None:
         stored = connection.server.view.get(path, MISSING)
         if stored.version >= 0:
             connection.watch_record(path)  # the parent's child watch covers missing znodes
-        connection.reply(self._in_process, self._learn, connection, path, stored, tell_all)
+        connection.reply(self._in_process, self._learn, connection, path, stored, force)
 
     def _serve_list(self, connection: Connection, folder: str) -> None:
         connection.watch_folder(folder)
@@ -275,14 +275,14 @@ class Session:
     def _follow(self, connection: Connection) -> None:
         for folder in FOLDERS:
             self._list(connection, folder)
-        for path in dict.fromkeys((*FIXED, *self._seats, *self._told)):
+        for path in dict.fromkeys((*FIXED, *self._seats, *self._reported)):
             self._read(connection, path)
 
     def _list(self, connection: Connection, folder: str) -> None:
         self._call(connection, self._serve_list, connection, folder)
 
-    def _read(self, connection: Connection, path: str, tell_all: bool = False) -> None:
-        self._call(connection, self._serve_read, connection, path, tell_all)
+    def _read(self, connection: Connection, path: str, force: bool = False) -> None:
+        self._call(connection, self._serve_read, connection, path, force)
 
     def record_changed(self, connection: Connection, path: str) -> None:
         """Read a record after its watch has fired, which also sets the watch again."""
@@ -301,27 +301,27 @@ class Session:
             if (
                 connection is self._connection
                 and (folder or path in FIXED)
-                and path not in self._told
+                and path not in self._reported
             ):
                 self._read(connection, path)
 
-    def _learn(self, connection: Connection, path: str, stored: Stored, tell_all: bool) -> None:
-        if connection is not self._connection or not (tell_all or self._known.get(path) != stored):
+    def _learn(self, connection: Connection, path: str, stored: Znode, force: bool) -> None:
+        if connection is not self._connection or not (force or self._known.get(path) != stored):
             return
         self._known[path] = stored
         if stored.record is None:
-            self._told.pop(path, None)
+            self._reported.pop(path, None)
             self._post(RecordRead(path=path, record=None, version=-1))
         else:
-            self._told[path] = None
+            self._reported[path] = None
             self._post(RecordRead(path=path, record=stored.record, version=stored.version))
 
     # ---- calls
 
-    def heard(self, applied: int) -> None:
+    def on_reply(self, applied: int) -> None:
         """Record a reply from a server that has applied `applied` transactions."""
-        self._seen = max(self._seen, applied)
-        self._heard = self.scheduler.now
+        self._last_zxid = max(self._last_zxid, applied)
+        self._last_reply = self.scheduler.now
 
     def _call(
         self, connection: Connection, action: Action, *args: Any, needs_leader: bool = False
@@ -333,7 +333,7 @@ class Session:
 
     def _late(self, connection: Connection, sent: int) -> None:
         """At a call's deadline, replace the client if no reply has arrived since the call."""
-        if connection is self._connection and self._heard < sent:
+        if connection is self._connection and self._last_reply < sent:
             self._stalled(connection)
 
     def _answer_refused(self, number: int) -> None:
@@ -358,5 +358,5 @@ class Session:
             self.read(tuple(op.path for op in write.ops))
 
 
-def _nothing() -> None:
+def _ignore() -> None:
     """Ignore a reply."""

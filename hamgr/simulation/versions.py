@@ -19,7 +19,7 @@ from hamgr.model.types import NodeName
 from hamgr.simulation.zookeeper import Commit
 
 KEY = b"the key of a simulated cluster.."
-THIS, NEWER = 1, 2
+CURRENT, NEWER = 1, 2
 FIELD = "since_2"
 """The field that the newer version adds to the plan and its groups."""
 

@@ -14,22 +14,22 @@ from hamgr.model.types import MILLISECOND, SECOND, Duration, Instant, NodeName
 from hamgr.simulation.brief import brief
 from hamgr.simulation.clock import Livelock
 from hamgr.simulation.cluster import SimulatedCluster
-from hamgr.simulation.convergence import PATIENCE
+from hamgr.simulation.convergence import RECOVERY_MIN
 from hamgr.simulation.environment import MakeEngine
-from hamgr.simulation.injector import Turmoil
-from hamgr.simulation.invariants import Verdict, Violated, Watch
+from hamgr.simulation.injector import FaultInjector
+from hamgr.simulation.invariants import InvariantChecker, InvariantViolated, RunResult
 from hamgr.simulation.scenario import Scenario, cluster_spec
 from hamgr.simulation.zookeeper import Commit
 
-NARROW = 100
+SMALL_DATAGRAM = 100
 """A datagram size in bytes so small that every heartbeat entry is sent in its own fragment."""
-SOMEBODY_LOOKS: Duration = 8 * SECOND
+MANUAL_POWER_ON: Duration = 8 * SECOND
 """The time after which an operator powers on a fenced host, in case the device has not."""
 HISTORY_KEPT = 10
 """A history limit that is low enough for every run to exercise pruning."""
 
 
-class Line(Struct, frozen=True):
+class TimelineEntry(Struct, frozen=True):
     """One entry in the timeline of a run."""
 
     at: Instant
@@ -50,10 +50,10 @@ class World(SimulatedCluster):
         self.scenario = scenario
         self.spec = self.configuration()
         super().__init__(scenario, self.spec, self.servers(), make_engine)
-        self.story: list[Line] | None = [] if record else None
-        self.watch = self.make_checker()
-        self.observer = self.watch
-        self.turmoil = Turmoil(self, self.watch.availability)
+        self.timeline: list[TimelineEntry] | None = [] if record else None
+        self.checker = self.make_checker()
+        self.observer = self.checker
+        self.injector = FaultInjector(self, self.checker.availability)
         self.ensemble.on_commit = self._committed
 
     def configuration(self) -> ClusterSpec:
@@ -64,55 +64,57 @@ class World(SimulatedCluster):
         """Return the node of each ZooKeeper server, or "" for a dedicated machine."""
         return self.spec.servers
 
-    def make_checker(self) -> Watch:
+    def make_checker(self) -> InvariantChecker:
         """Return the invariant checker for this run."""
-        return Watch(self)
+        return InvariantChecker(self)
 
-    def run(self) -> Verdict:
+    def run(self) -> RunResult:
         """Run the scenario to its end or to the first violation."""
         starts = self.rng("starts")
         for host in self.hosts.values():
             self.scheduler.after(int(starts.random() * 200 * MILLISECOND), host.start_agent)
-        self.turmoil.schedule()
+        self.injector.schedule()
         try:
             with (
                 patch.object(leader, "HISTORY_KEPT", HISTORY_KEPT),
                 patch.object(
-                    heartbeat, "BODY_MAX", NARROW if self.scenario.narrow else heartbeat.BODY_MAX
+                    heartbeat,
+                    "BODY_MAX",
+                    SMALL_DATAGRAM if self.scenario.small_datagrams else heartbeat.BODY_MAX,
                 ),
             ):
-                self.scheduler.run_until(self.scenario.peace_at)
-                self._make_peace()
-        except Violated:
+                self.scheduler.run_until(self.scenario.faults_end)
+                self._run_recovery()
+        except InvariantViolated:
             pass
         except Livelock as error:
-            self.watch.note_violation("livelock", str(error))
+            self.checker.note_violation("livelock", str(error))
         except AssertionError as error:
-            self.watch.note_violation("assertion", describe_error(error))
+            self.checker.note_violation("assertion", describe_error(error))
         except Exception as error:  # any exception from an engine is a bug to report
-            self.watch.note_violation("exception", describe_error(error))
-        return self.watch.verdict()
+            self.checker.note_violation("exception", describe_error(error))
+        return self.checker.result()
 
-    def _make_peace(self) -> None:
-        peace = self.watch.begin_peace()
-        self.turmoil.end()
-        self.scheduler.run_until(self.now + PATIENCE)
-        while self.now < self.scenario.end and not peace.settled():
+    def _run_recovery(self) -> None:
+        convergence = self.checker.begin_recovery()
+        self.injector.end()
+        self.scheduler.run_until(self.now + RECOVERY_MIN)
+        while self.now < self.scenario.end and not convergence.settled():
             self.scheduler.run_until(self.now + SECOND)
-        self.watch.end_peace()
+        self.checker.end_recovery()
 
     def note(self, node: NodeName, text: str) -> None:
         """Add an entry to the timeline, if one is being recorded."""
-        if self.story is not None:
-            lanes = "  ".join(self.watch.lane(host) for host in self.hosts.values())
-            self.story.append(Line(self.now, node, text, lanes))
+        if self.timeline is not None:
+            lanes = "  ".join(self.checker.lane(host) for host in self.hosts.values())
+            self.timeline.append(TimelineEntry(self.now, node, text, lanes))
 
     def report(self, node: NodeName, effect: Log) -> None:
         """Count a log effect and add it to the timeline. A planner exception is a violation."""
         self.counts[f"reason {effect.reason.name}"] += 1
         if effect.reason.code is Code.PLANNING_FAILED:
-            self.watch.note_violation("exception", str(effect.reason.fields["detail"]))
-        if self.story is not None:
+            self.checker.note_violation("exception", str(effect.reason.fields["detail"]))
+        if self.timeline is not None:
             group = f"{effect.group}: " if effect.group else ""
             self.note(node, group + str(effect.reason))
 
@@ -120,12 +122,12 @@ class World(SimulatedCluster):
         """Power off a host on behalf of its fence device, and schedule a manual power-on."""
         self.note(node, "FENCED")
         self.hosts[node].crash()
-        self.scheduler.after(SOMEBODY_LOOKS, self.hosts[node].boot)
-        self.watch.on_fenced(node)
+        self.scheduler.after(MANUAL_POWER_ON, self.hosts[node].boot)
+        self.checker.on_fenced(node)
 
     def _committed(self, commit: Commit) -> None:
-        self.watch.committed(commit)
-        if self.story is not None:
+        self.checker.on_commit(commit)
+        if self.timeline is not None:
             records = [f"{path or 'root'}={brief(znode.record)}" for path, znode in commit.changed]
             self.note(commit.by, "WROTE " + ", ".join(records))
-        self.turmoil.committed(commit)
+        self.injector.on_commit(commit)

@@ -34,7 +34,7 @@ TICK = 500 * MILLISECOND
 """`tickTime` in systemd/zoo.cfg. Sessions expire on a tick and last at least two ticks."""
 
 
-class Stored(NamedTuple):
+class Znode(NamedTuple):
     """The content and metadata of a znode."""
 
     record: Record | None
@@ -45,8 +45,8 @@ class Stored(NamedTuple):
     """The session that owns an ephemeral znode, or 0."""
 
 
-MISSING = Stored(None, -1)
-FOLDER = Stored(None, 0)
+MISSING = Znode(None, -1)
+FOLDER = Znode(None, 0)
 """The root znode before it holds a record. It exists and therefore has a version."""
 
 
@@ -55,7 +55,7 @@ class Commit(NamedTuple):
 
     by: NodeName
     ops: tuple[Op, ...]
-    changed: tuple[tuple[str, Stored], ...]
+    changed: tuple[tuple[str, Znode], ...]
     opened: int = 0
     """The session that the transaction created, or 0."""
     ended: int = 0
@@ -72,7 +72,7 @@ class Admission(enum.Enum):
     """The server has no leader, or has applied fewer transactions than the client has seen."""
 
 
-class Member:
+class TrackedSession:
     """The leader's record of a session."""
 
     def __init__(self, timeout: Duration, server: "Server") -> None:
@@ -86,12 +86,12 @@ class Member:
         self.expires = ((now + self.timeout) // TICK + 1) * TICK
 
 
-class Follower(Protocol):
+class ClientConnection(Protocol):
     """A client connection, as seen by its server."""
 
     session: int
 
-    def path_changed(self, path: str, came_or_went: bool) -> None:
+    def path_changed(self, path: str, created_or_deleted: bool) -> None:
         """Handle a change of `path` in the server's view."""
 
     def leader_found(self) -> None:
@@ -111,7 +111,7 @@ class Server:
         self.up = True
         self.isolated = 0
         """The number of faults that separate it from the other servers, but not from clients."""
-        self.view: dict[str, Stored] = {ROOT: FOLDER}
+        self.view: dict[str, Znode] = {ROOT: FOLDER}
         self.sessions: set[int] = set()
         self.applied = 0
         self.led = False
@@ -119,13 +119,13 @@ class Server:
         self.in_quorum = True
         self.left_quorum = 0
         """How often it has lost its quorum. Used to ignore timers from earlier losses."""
-        self.followers: list[Follower] = []
+        self.connections: list[ClientConnection] = []
 
-    def drop_followers(self) -> None:
+    def drop_connections(self) -> None:
         """Close every connection."""
-        for follower in list(self.followers):
-            follower.dropped()
-        self.followers.clear()
+        for connection in list(self.connections):
+            connection.dropped()
+        self.connections.clear()
 
 
 class Ensemble:
@@ -138,9 +138,9 @@ class Ensemble:
         hosts: tuple[NodeName, ...],
         reachable: Callable[[NodeName, NodeName], bool],
     ) -> None:
-        self.tree: dict[str, Stored] = {ROOT: FOLDER}
+        self.tree: dict[str, Znode] = {ROOT: FOLDER}
         self.log: list[Commit] = []
-        self.members: dict[int, Member] = {}
+        self.sessions: dict[int, TrackedSession] = {}
         """The live sessions, by session id."""
         self.on_commit: Callable[[Commit], None] = lambda commit: None
         self.servers = [Server(f"z{number}", host) for number, host in enumerate(hosts, 1)]
@@ -164,9 +164,9 @@ class Ensemble:
         """Create a session and return its id. This is a write, so it requires a leader."""
         assert self.serves(server), "a session needs a leader"
         number = len(self.log) + 1
-        member = self.members[number] = Member(timeout, server)
-        member.touch(self._scheduler.now)
-        self._scheduler.at(member.expires, self._expire, number)
+        tracked = self.sessions[number] = TrackedSession(timeout, server)
+        tracked.touch(self._scheduler.now)
+        self._scheduler.at(tracked.expires, self._expire, number)
         self._commit(server, Commit("", (), (), opened=number))
         return number
 
@@ -175,28 +175,28 @@ class Ensemble:
         leads = server.up and server.led
         if not (self.serves(server) or leads) or server.applied < seen:
             return Admission.REFUSED
-        known = session in server.sessions if leads else session in self.members
+        known = session in server.sessions if leads else session in self.sessions
         if not known:
             return Admission.EXPIRED
         if not leads:
-            self.members[session].server = server
+            self.sessions[session].server = server
             self.touch(server, session)
         return Admission.IN
 
     def touch(self, server: Server, session: int) -> None:
         """Restart a session's timeout. A follower forwards this to the leader with a delay."""
-        if session in self.members and self.serves(server):
+        if session in self.sessions and self.serves(server):
             delay = 0 if server is self.leader else TICK // 2
-            self.members[session].touch(self._scheduler.now + delay)
+            self.sessions[session].touch(self._scheduler.now + delay)
 
     def is_at(self, server: Server, session: int) -> bool:
         """Return whether the session is alive and the leader associates it with this server."""
-        return session in self.members and self.members[session].server is server
+        return session in self.sessions and self.sessions[session].server is server
 
     def end_session(self, session: int) -> None:
         """End a closed or expired session and delete its ephemeral znodes."""
         assert self.leader is not None, "ending a session needs a leader"
-        if self.members.pop(session, None) is not None:
+        if self.sessions.pop(session, None) is not None:
             gone = tuple(
                 (path, MISSING) for path, stored in self.tree.items() if stored.owner == session
             )
@@ -205,18 +205,18 @@ class Ensemble:
     def announce(self, server: Server, session: int, path: str) -> None:
         """Create an ephemeral znode for the session, replacing that of any other session."""
         if self.tree.get(path, MISSING).owner != session:
-            stored = Stored(None, 0, len(self.log) + 1, session)
+            stored = Znode(None, 0, len(self.log) + 1, session)
             self._commit(server, Commit("", (), ((path, stored),)))
 
     def transact(
         self, server: Server, by: NodeName, ops: tuple[Op, ...]
     ) -> tuple[Outcome, tuple[int, ...]]:
         """Execute a transaction atomically. Return its outcome and the new znode versions."""
-        changed: dict[str, Stored] = {}
+        changed: dict[str, Znode] = {}
         versions: list[int] = []
         for op in ops:
             stored = changed.get(op.path) or self.tree.get(op.path, MISSING)
-            if not _may(op, stored):
+            if not _precondition_holds(op, stored):
                 return Outcome.CONFLICT, ()
             versions.append(_apply(op, stored, changed, len(self.log) + 1))
         commit = Commit(by, ops, tuple(changed.items()))
@@ -224,7 +224,7 @@ class Ensemble:
         self.on_commit(commit)
         return Outcome.DONE, tuple(versions)
 
-    def reconsider(self) -> None:
+    def update_quorum(self) -> None:
         """Recompute the quorum after a change of power or connectivity."""
         quorum = self._quorum()
         for server in self.servers:
@@ -237,7 +237,7 @@ class Ensemble:
             self.lose_leader()
         elif self.leader is None and quorum and not self._electing:
             self._start_election(0)
-        self._tell_of_leader()
+        self._notify_leader_found()
 
     def lose_leader(self, extra: Duration = 0) -> None:
         """Start an election that lasts 1 to 4 s plus `extra`."""
@@ -249,7 +249,7 @@ class Ensemble:
                     int(self._rng.random() * 400 * MILLISECOND), self._notice_leaderless, server
                 )
 
-    def hasten(self) -> None:
+    def shorten_election(self) -> None:
         """Restart a prolonged election so that it takes only the usual time."""
         if self.leader is None:
             self._start_election(0)
@@ -259,8 +259,8 @@ class Ensemble:
         server.up = up
         if not up:
             server.led = False
-            server.drop_followers()
-        self.reconsider()
+            server.drop_connections()
+        self.update_quorum()
 
     def _commit(self, server: Server, commit: Commit) -> None:
         for path, stored in commit.changed:
@@ -289,34 +289,34 @@ class Ensemble:
             for path, stored in commit.changed:
                 before = server.view.get(path, MISSING)
                 _put(server.view, path, stored)
-                for follower in list(server.followers):
-                    follower.path_changed(path, (before.version < 0) != (stored.version < 0))
+                for connection in list(server.connections):
+                    connection.path_changed(path, (before.version < 0) != (stored.version < 0))
             if commit.ended:
                 server.sessions.discard(commit.ended)
-                for follower in [
+                for connection in [
                     connection
-                    for connection in server.followers
+                    for connection in server.connections
                     if connection.session == commit.ended
                 ]:
-                    server.followers.remove(follower)
-                    follower.dropped()
+                    server.connections.remove(connection)
+                    connection.dropped()
 
     def _expire(self, session: int) -> None:
-        member = self.members.get(session)
-        if member is None:
+        tracked = self.sessions.get(session)
+        if tracked is None:
             return
-        if self.leader is None or self._scheduler.now < member.expires:
+        if self.leader is None or self._scheduler.now < tracked.expires:
             self._scheduler.at(
-                max(member.expires, self._scheduler.now + TICK), self._expire, session
+                max(tracked.expires, self._scheduler.now + TICK), self._expire, session
             )
         else:
             self.end_session(session)
 
-    def _tell_of_leader(self) -> None:
+    def _notify_leader_found(self) -> None:
         for server in self.servers:
             if self.serves(server):
-                for follower in list(server.followers):
-                    follower.leader_found()
+                for connection in list(server.connections):
+                    connection.leader_found()
 
     def _quorum(self) -> list[Server]:
         for first in self.servers:
@@ -338,7 +338,7 @@ class Ensemble:
         server.in_quorum = True
         if server.led:
             server.led = False
-            server.drop_followers()  # it restarts as a follower of the new leader
+            server.drop_connections()  # it restarts as a follower of the new leader
         self._catch_up(server, len(self.log))
 
     def _leave_behind(self, server: Server) -> None:
@@ -350,11 +350,11 @@ class Ensemble:
     def _give_up_clients(self, server: Server, left_quorum: int) -> None:
         if server.left_quorum == left_quorum and not server.in_quorum:
             server.led = False
-            server.drop_followers()
+            server.drop_connections()
 
     def _notice_leaderless(self, server: Server) -> None:
         if self.leader is None and server.in_quorum:
-            server.drop_followers()
+            server.drop_connections()
 
     def _start_election(self, extra: Duration) -> None:
         self._election += 1
@@ -370,12 +370,12 @@ class Ensemble:
         if quorum:
             self.leader = self._rng.choice(quorum)
             self._catch_up(self.leader, len(self.log))
-            for member in self.members.values():
-                member.touch(self._scheduler.now)  # a new leader restarts all session timeouts
-            self._tell_of_leader()
+            for tracked in self.sessions.values():
+                tracked.touch(self._scheduler.now)  # a new leader restarts all session timeouts
+            self._notify_leader_found()
 
 
-def _may(op: Op, stored: Stored) -> bool:
+def _precondition_holds(op: Op, stored: Znode) -> bool:
     if op.kind == "create":
         return stored == MISSING or (op.path == ROOT and stored == FOLDER)
     assert op.kind in ("check", "set", "delete"), f"unknown operation {op.kind}"
@@ -383,18 +383,18 @@ def _may(op: Op, stored: Stored) -> bool:
     return stored.version == op.version and not (op.kind == "delete" and op.path == ROOT)
 
 
-def _apply(op: Op, stored: Stored, changed: dict[str, Stored], number: int) -> int:
+def _apply(op: Op, stored: Znode, changed: dict[str, Znode], number: int) -> int:
     if op.kind == "check":
         return -1
     if op.kind == "delete":
         changed[op.path] = MISSING
         return -1
     assert op.record is not None, f"{op.kind} of {op.path!r} without a record"
-    changed[op.path] = Stored(op.record, stored.version + 1, number)
+    changed[op.path] = Znode(op.record, stored.version + 1, number)
     return stored.version + 1
 
 
-def _put(tree: dict[str, Stored], path: str, stored: Stored) -> None:
+def _put(tree: dict[str, Znode], path: str, stored: Znode) -> None:
     if stored.version < 0:
         tree.pop(path, None)
     else:

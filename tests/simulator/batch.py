@@ -10,7 +10,7 @@ from contextlib import ExitStack
 from msgspec import Struct, field, structs
 
 from hamgr.model.types import MILLISECOND, SECOND, Duration
-from hamgr.simulation.invariants import Verdict
+from hamgr.simulation.invariants import RunResult
 from hamgr.simulation.scenario import Scenario
 from hamgr.simulation.world import World
 from tests.simulator.coverage import count_rules
@@ -53,24 +53,24 @@ class Totals(Struct):
     broken: int = 0
     simulated: Duration = 0
     activations: int = 0
-    by_heirs: int = 0
+    by_successors: int = 0
     overlaps: int = 0
     darkest: Duration = 0
     darkest_seed: int = 0
-    reached: dict[str, int] = field(default_factory=dict)
+    counts: dict[str, int] = field(default_factory=dict)
 
-    def add(self, verdict: Verdict) -> None:
+    def add(self, verdict: RunResult) -> None:
         """Count one more run."""
         self.seeds += 1
         self.broken += bool(verdict.violations)
         self.simulated += verdict.duration
         self.activations += verdict.activations
-        self.by_heirs += verdict.by_heirs
+        self.by_successors += verdict.by_successors
         self.overlaps += verdict.overlaps
-        if verdict.dark > self.darkest:
-            self.darkest, self.darkest_seed = verdict.dark, verdict.seed
-        for name, count in verdict.reached.items():
-            self.reached[name] = self.reached.get(name, 0) + count
+        if verdict.downtime > self.darkest:
+            self.darkest, self.darkest_seed = verdict.downtime, verdict.seed
+        for name, count in verdict.counts.items():
+            self.counts[name] = self.counts.get(name, 0) + count
 
     def summary(self, took_s: float = 0.0) -> str:
         """Return the closing line."""
@@ -78,7 +78,7 @@ class Totals(Struct):
         rate = f", {simulated / took_s:.0f} cluster-seconds per second" if took_s else ""
         return (
             f"simulation: {self.seeds} seeds, {simulated:.0f} cluster-seconds{rate}; "
-            f"{self.activations} activations, {self.by_heirs} by heirs; "
+            f"{self.activations} activations, {self.by_successors} by heirs; "
             f"{self.overlaps} overlaps within bounds; "
             f"longest dark after peace {self.darkest // MILLISECOND} ms "
             f"(seed {self.darkest_seed}); {self.broken} violations"
@@ -122,11 +122,11 @@ class Progress:
 def scenario_of(seed: int, options: Options) -> Scenario:
     """Return the scenario that a seed stands for under these options."""
     return scenario_for(
-        seed, nodes=options.nodes, turmoil=options.seconds * SECOND, incident=options.incident
+        seed, nodes=options.nodes, fault_period=options.seconds * SECOND, incident=options.incident
     )
 
 
-def verdict_of(work: tuple[int, Options]) -> Verdict:
+def verdict_of(work: tuple[int, Options]) -> RunResult:
     """Run one seed."""
     seed, options = work
     world = World(scenario_of(seed, options))
@@ -136,10 +136,10 @@ def verdict_of(work: tuple[int, Options]) -> Verdict:
     with ExitStack() as stack:
         count_rules(stack, reached)
         verdict = world.run()
-    return structs.replace(verdict, reached={**verdict.reached, **reached})
+    return structs.replace(verdict, counts={**verdict.counts, **reached})
 
 
-def verdicts(seeds: Iterable[int], options: Options, jobs: int = 1) -> Iterator[Verdict]:
+def verdicts(seeds: Iterable[int], options: Options, jobs: int = 1) -> Iterator[RunResult]:
     """Run seeds on so many processes; verdicts come in the order of the seeds."""
     gc.set_threshold(YOUNG)
     work = ((seed, options) for seed in seeds)
@@ -150,7 +150,7 @@ def verdicts(seeds: Iterable[int], options: Options, jobs: int = 1) -> Iterator[
         yield from pool.imap(verdict_of, work)
 
 
-def found_line(verdict: Verdict, options: Options) -> str:
+def found_line(verdict: RunResult, options: Options) -> str:
     """Return what was broken, and the command that tells its story."""
     first = verdict.violations[0]
     again = " ".join((command(scenario_of(verdict.seed, options)), options.arguments())).strip()

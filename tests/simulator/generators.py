@@ -152,7 +152,7 @@ BURSTS: tuple[str, ...] = (
 
 
 def scenario_for(
-    seed: int, *, nodes: int = 0, turmoil: Duration = 14 * SECOND, incident: str = ""
+    seed: int, *, nodes: int = 0, fault_period: Duration = 14 * SECOND, incident: str = ""
 ) -> Scenario:
     """Return the scenario of a seed: generators take turns, sizes and weather are drawn.
 
@@ -162,7 +162,7 @@ def scenario_for(
     generator = "incidents" if incident else ("swarm", "bursts", "incidents")[seed % 3]
     if generator == "incidents":
         incident = incident or rng.choice(sorted(INCIDENTS))
-    base = _cluster(seed, rng, nodes, turmoil)
+    base = _cluster(seed, rng, nodes, fault_period)
     if generator == "incidents":
         return incident_scenario(INCIDENTS[incident], incident, base, rng)
     faults = _swarm(base, rng) if generator == "swarm" else _bursts(base, rng)
@@ -175,7 +175,7 @@ def incident_scenario(
     """Return a scenario that plays one incident, again and again, until peace."""
     faults: list[Fault] = []
     at = base.settle
-    while at < base.peace_at - 3 * SECOND:
+    while at < base.faults_end - 3 * SECOND:
         played = faults_of(incident, rng, at)
         faults += played
         last = max(fault.at for fault in played)
@@ -185,7 +185,7 @@ def incident_scenario(
     drift = max(base.drift_ppm, incident.drift_ppm)
     rings = incident.rings or base.rings
     inside = base.ensemble_inside if incident.inside is None else incident.inside
-    tie = base.tie if incident.tie is None else incident.tie
+    tie = base.constraint if incident.constraint is None else incident.constraint
     return _with(
         base,
         name=name,
@@ -195,18 +195,18 @@ def incident_scenario(
         groups=incident.groups or base.groups,
         drift_ppm=drift,
         ensemble_inside=inside,
-        tie=tie,
+        constraint=tie,
         faults=tuple(sorted(faults, key=lambda fault: fault.at)),
     )
 
 
-def _cluster(seed: int, rng: random.Random, nodes: int, turmoil: Duration) -> Scenario:
+def _cluster(seed: int, rng: random.Random, nodes: int, fault_period: Duration) -> Scenario:
     wide = random.Random(f"{seed}/wide").random() < WIDE and not nodes
     nodes = nodes or rng.choices((2, 3, 4, 5), (1, 6, 1, 2))[0]
     kinds = rng.choices(*zip(*KINDS_OF_GROUPS, strict=True), k=rng.choice((1, 1, 2, 3)))
     policies = random.Random(f"{seed}/policies")
     return Scenario(
-        tie=policies.choice(("", "", "", "colocate", "anti_colocate", "start_after")),
+        constraint=policies.choice(("", "", "", "colocate", "anti_colocate", "start_after")),
         devices=random.Random(f"{seed}/devices").random() < 0.25,
         failback=policies.choice((0, 0, 0, 2)) * SECOND,
         seed=seed,
@@ -217,9 +217,9 @@ def _cluster(seed: int, rng: random.Random, nodes: int, turmoil: Duration) -> Sc
         witnesses=1 if nodes > 2 and rng.random() < 0.15 and not wide else 0,
         ensemble_inside=rng.random() < 0.6,
         drift_ppm=rng.choice((0, 100, 80_000)),
-        turmoil=turmoil,
+        fault_period=fault_period,
         stay_dead=rng.choice((0, 1, 1)),
-        narrow=random.Random(f"{seed}/narrow").random() < 0.08,
+        small_datagrams=random.Random(f"{seed}/narrow").random() < 0.08,
         interval=(20 if random.Random(f"{seed}/quick").random() < QUICK else 100) * MILLISECOND,
     )
 
@@ -261,7 +261,7 @@ def _fault(base: Scenario, rng: random.Random, kind: str, at: int, length: Durat
 
 
 def _some_time(base: Scenario, rng: random.Random) -> int:
-    return base.settle + int(rng.random() * (base.turmoil - SECOND))
+    return base.settle + int(rng.random() * (base.fault_period - SECOND))
 
 
 def _some_length(rng: random.Random) -> Duration:

@@ -35,7 +35,7 @@ class Incident(NamedTuple):
     """Empty: as drawn."""
     inside: bool | None = None
     """Whether ZooKeeper runs on the nodes; None: as drawn."""
-    tie: str | None = None
+    constraint: str | None = None
     """As a scenario has it; None: as drawn."""
     drift_ppm: int = 0
 
@@ -594,7 +594,7 @@ INCIDENTS: dict[str, Incident] = {
         (Step(0, "crash", "n1", "", 2000), Step(8500, "crash", "n2", "", 3000)),
         nodes_max=3,
         groups=("fenced", "fenced"),
-        tie="",
+        constraint="",
         inside=False,
     ),
     # Two that cannot stop what they have: each waits for what the other is to be cut off for.
@@ -607,7 +607,7 @@ INCIDENTS: dict[str, Incident] = {
         ),
         nodes_max=3,
         groups=("fenced", "fenced"),
-        tie="",
+        constraint="",
         inside=False,
     ),
     "device-hangs": Incident(
@@ -661,13 +661,13 @@ INCIDENTS: dict[str, Incident] = {
         (Step(0, "crash", "n1", "", 4000), Step(20, "crash", "n2", "", 4000)),
         nodes=5,
         groups=("units", "service"),
-        tie="anti_colocate",
+        constraint="anti_colocate",
         inside=False,
     ),
     "required-fails-over": Incident(
         (CAST, Step(5, "crash", OWNER, "", 2500), Step(3000, "drain", HEIR, "", 2500)),
         groups=("service", "units"),
-        tie="start_after",
+        constraint="start_after",
     ),
     # Swizzle: every link of one node goes, one after the other, and comes back in another order.
     "swizzle": Incident(

@@ -131,7 +131,7 @@ def _many(parsed: argparse.Namespace, options: Options) -> int:
             _say(found_line(verdict, options))
         progress.step(totals)
     if parsed.reach:
-        for line in table(Counter(totals.reached), totals.seeds):
+        for line in table(Counter(totals.counts), totals.seeds):
             _say(line)
         _say("")
     _say(totals.summary(progress.took_s))

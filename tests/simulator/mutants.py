@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterator
 from contextlib import ExitStack
 from typing import NamedTuple
 
-from hamgr.simulation.invariants import Verdict
+from hamgr.simulation.invariants import RunResult
 from hamgr.simulation.world import World
 from tests.simulator import mutants_lease
 from tests.simulator import mutants_plan as plans
@@ -38,7 +38,7 @@ class Mistake(NamedTuple):
     )
     """The kinds of violation that count as finding it: safety, or else what it costs."""
 
-    def found_in(self, verdict: Verdict) -> bool:
+    def found_in(self, verdict: RunResult) -> bool:
         """Tell whether a run shows the mistake."""
         return any(violation.kind in self.breaks for violation in verdict.violations)
 
@@ -353,7 +353,7 @@ COSTS: dict[str, Mistake] = {
 MISTAKES: dict[str, Mistake] = {**SAFETY, **COSTS}
 
 
-def hunt(mistake: Mistake, first: int = 0) -> Iterator[Verdict]:
+def hunt(mistake: Mistake, first: int = 0) -> Iterator[RunResult]:
     """Run schedules with the mistake planted, until one breaks an invariant."""
     with ExitStack() as stack:
         mistake.plant(stack)

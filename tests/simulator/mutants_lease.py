@@ -22,7 +22,7 @@ from hamgr.model.records import Grant, GroupPlan
 from hamgr.model.timing import Timing, timing_for_interval
 from hamgr.model.types import NO_LEASE_ID, MemberState, Outcome
 from hamgr.simulation import scenario as scenarios
-from hamgr.simulation.agent import Agent
+from hamgr.simulation.agent import SimulatedAgent
 
 
 def put(stack: ExitStack, owner: Any, name: str, wrong: Any) -> None:
@@ -292,7 +292,7 @@ def accuses_one_round_only(stack: ExitStack) -> None:
 
 def leftovers_stay(stack: ExitStack) -> None:
     """(u) Rule 21."""
-    put(stack, Agent, "_clean", lambda self: self._begin_life())
+    put(stack, SimulatedAgent, "_clean", lambda self: self._begin_incarnation())
 
 
 def acts_on_its_old_round(stack: ExitStack) -> None:

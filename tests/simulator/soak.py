@@ -84,7 +84,7 @@ def soak(path: str, options: Options, *, hours: float, seeds: int, jobs: int, sa
             if hours and time.monotonic() - began > hours * 3600:
                 break
     _save(file, state)
-    for line in table(Counter(part.totals.reached), part.totals.seeds):
+    for line in table(Counter(part.totals.counts), part.totals.seeds):
         say(line)
     say("")
     say(f"this time  {session.summary(progress.took_s)}")

@@ -12,7 +12,7 @@ import re
 from hamgr.engine.inspect import snapshot
 from hamgr.model.types import MILLISECOND, SECOND, Instant, NodeName
 from hamgr.simulation.scenario import Scenario, cluster_spec
-from hamgr.simulation.world import Line, World
+from hamgr.simulation.world import TimelineEntry, World
 
 STORY_LINES = 60
 QUIET = re.compile(r"is heard|history/|accuses |^plan \d+:")
@@ -26,8 +26,8 @@ def command(scenario: Scenario) -> str:
 
 def story(world: World, lines: int = STORY_LINES, full: bool = False) -> list[str]:
     """Return the last lines of a recorded run, up to its violation."""
-    assert world.story is not None, "the run was not recorded"
-    chosen = [line for line in world.story if full or not QUIET.search(line.text)]
+    assert world.timeline is not None, "the run was not recorded"
+    chosen = [line for line in world.timeline if full or not QUIET.search(line.text)]
     return [*_heading(world), *(_render(line) for line in chosen[-lines:]), *_ending(world)]
 
 
@@ -55,7 +55,7 @@ def _heading(world: World) -> list[str]:
     ]
 
 
-def _render(line: Line) -> str:
+def _render(line: TimelineEntry) -> str:
     return f"{line.at / MILLISECOND:10.1f}  {line.lanes}  {line.node or '---':4} {line.text}"
 
 
@@ -68,7 +68,8 @@ def _ending(world: World) -> list[str]:
     for host in world.hosts.values():
         lines.append(f"{host.name}: {_state(world, host.name)}")
     lines += [
-        f"VIOLATION at {_seconds(one.at)}: {one.kind}: {one.text}" for one in world.watch.violations
+        f"VIOLATION at {_seconds(one.at)}: {one.kind}: {one.text}"
+        for one in world.checker.violations
     ]
     return lines
 
@@ -90,7 +91,7 @@ def _state(world: World, name: NodeName) -> str:
         )
         if host.agent.frozen:
             words.append("frozen")
-    if host.switch is None or not host.switch.able:
+    if host.deadman is None or not host.deadman.is_running:
         words.append("no switch")
     return ", ".join(words)
 

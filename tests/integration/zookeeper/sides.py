@@ -18,7 +18,7 @@ from hamgr.model.effects import Op
 from hamgr.model.events import Event, WriteAnswered, ZooKeeperChanged
 from hamgr.model.types import SECOND
 from hamgr.simulation.clock import Scheduler
-from hamgr.simulation.session import State
+from hamgr.simulation.session import ConnectionState
 from hamgr.simulation.zookeeper import Ensemble
 from tests.integration.zookeeper.sequences import NAMES, Ask, Look
 from tests.support.coordinator import TIMEOUT_S, Node
@@ -52,7 +52,8 @@ class Model:
         """Let time pass until everybody is connected and everything is told."""
         self.scheduler.run_until(self.scheduler.now + QUIET)
         while any(
-            client.session.states[-1] is not State.CONNECTED for client in self.clients.values()
+            client.session.states[-1] is not ConnectionState.CONNECTED
+            for client in self.clients.values()
         ):
             self.scheduler.run_until(self.scheduler.now + QUIET)
 

@@ -15,7 +15,7 @@ from hamgr.model.events import Event, RecordRead, WriteAnswered
 from hamgr.model.records import ROOT, Leader
 from hamgr.model.types import MILLISECOND, SECOND, NodeName, Outcome
 from hamgr.simulation.clock import Scheduler
-from hamgr.simulation.session import State
+from hamgr.simulation.session import ConnectionState
 from hamgr.simulation.zookeeper import Commit, Ensemble, Server
 from tests.integration.zookeeper.alike import Different, Story, run_all
 from tests.integration.zookeeper.sides import changes, kept_away
@@ -106,13 +106,13 @@ class Forgetful(Ensemble):
     """Tells nobody of what was deleted."""
 
     def _catch_up(self, server: Server, upto: int) -> None:
-        followers = server.followers
+        followers = server.connections
         if server.applied < upto and any(
             stored.version < 0 for _, stored in self.log[server.applied].changed
         ):
-            server.followers = []
+            server.connections = []
         super()._catch_up(server, upto)
-        server.followers = followers
+        server.connections = followers
 
 
 @pytest.mark.parametrize(
@@ -159,10 +159,10 @@ def outlived_in_model(seed: int, timeout: int) -> tuple[float, list[str]]:
     begin = len(states)
     alone.client.cut()
     for server in alone.ensemble.servers:
-        server.drop_followers()
+        server.drop_connections()
     took = alone.until(lambda: "sessions/n1" not in alone.ensemble.tree)
     alone.client.cut(False)
-    alone.until(lambda: states[-1] is State.CONNECTED)
+    alone.until(lambda: states[-1] is ConnectionState.CONNECTED)
     return took / SECOND, [state.name for state in states[begin:]]
 
 
@@ -205,11 +205,11 @@ def cut_off_in_model() -> tuple[list[int], list[Outcome], Outcome]:
     client, ensemble = alone.client, alone.ensemble
     client.write(create("leader", Leader(term=1)))
     alone.until(lambda: bool(answers(client.told)))
-    mine = next(server for server in ensemble.servers if server.followers)
+    mine = next(server for server in ensemble.servers if server.connections)
     if mine is ensemble.leader:  # it would be gone for an election
         ensemble.leader = next(server for server in ensemble.servers if server is not mine)
     mine.isolated += 1
-    ensemble.reconsider()
+    ensemble.update_quorum()
     mark = len(client.told)
     client.session.read(("leader",))
     client.write(lead(2, 0))
@@ -217,7 +217,7 @@ def cut_off_in_model() -> tuple[list[int], list[Outcome], Outcome]:
     alone.scheduler.run_until(alone.scheduler.now + 300 * MILLISECOND)
     meanwhile = client.told[mark:]
     mine.isolated -= 1
-    ensemble.reconsider()
+    ensemble.update_quorum()
     alone.until(lambda: len(answers(client.told)) == 2)
     return reads(meanwhile), answers(meanwhile), answers(client.told)[-1]
 
@@ -268,11 +268,11 @@ def cut_from_the_writers_in_model(long: bool) -> Seen:
     client, ensemble = alone.client, alone.ensemble
     client.write(create("leader", Leader(term=1)))
     alone.until(lambda: bool(answers(client.told)))
-    mine = next(server for server in ensemble.servers if server.followers)
+    mine = next(server for server in ensemble.servers if server.connections)
     ensemble.leader = next(server for server in ensemble.servers if server is not mine)
     client.cut_from = [server for server in ensemble.servers if server is not mine]
     mine.isolated += 1
-    ensemble.reconsider()
+    ensemble.update_quorum()
     assert ensemble.transact(ensemble.leader, "n2", (lead(2, 0),))[0] is DONE
     mark = len(client.told)
     client.session.read(("leader",))
@@ -283,7 +283,7 @@ def cut_from_the_writers_in_model(long: bool) -> Seen:
     given_up = changes(client.told[mark:])
     mark = len(client.told)
     mine.isolated -= 1
-    ensemble.reconsider()
+    ensemble.update_quorum()
     alone.until(lambda: 1 in reads(client.told[mark:]))
     return Seen(reads(meanwhile), given_up, list(dict.fromkeys(reads(client.told[mark:]))))
 

@@ -21,8 +21,8 @@ from hamgr.model.records import FenceRecord, Grant, GroupPlan, MemberRecord, Pla
 from hamgr.model.spec import ClusterSpec, GroupSpec, NodeSpec, ServiceSpec
 from hamgr.model.timing import Timing
 from hamgr.model.types import Maintenance, MemberState
-from hamgr.simulation.initial_state import Present, Took, Unfit
-from hamgr.simulation.prediction import Happening, foresee
+from hamgr.simulation.prediction import InjectedEvent, predict
+from hamgr.status.initial_state import ActionDuration, IneligibleNode, InitialState
 from tests.unit.status import cluster
 
 FORETOLD = Path(__file__).parent / "foretold"
@@ -41,7 +41,7 @@ def members(names: tuple[str, ...], **states: MemberState) -> dict[str, MemberRe
     }
 
 
-def state(nodes: int = 3, **changes: Any) -> Present:
+def healthy_state(nodes: int = 3, **changes: Any) -> InitialState:
     """Return a healthy cluster: a database on n1, an address on n2, ZooKeeper on the nodes."""
     names = tuple(f"n{number}" for number in range(1, nodes + 1))
     spec = ClusterSpec(
@@ -67,10 +67,10 @@ def state(nodes: int = 3, **changes: Any) -> Present:
         },
     )
     return replace(
-        Present(
+        InitialState(
             schema=1,
             cluster="crm",
-            asked="the agent on n2",
+            source="the agent on n2",
             at="2026-11-24T03:12:00+0100",
             spec=spec,
             plan=plan,
@@ -80,20 +80,20 @@ def state(nodes: int = 3, **changes: Any) -> Present:
             zookeeper=True,
             active={"crm": ("n1",), "web": ("n2",)},
             servers=(names if nodes > 2 else ("", "", "")),
-            took=(Took(group="crm", service="db", action="promote", ms=2400),),
+            durations=(ActionDuration(group="crm", service="db", action="promote", ms=2400),),
         ),
         **changes,
     )
 
 
-def planned(present: Present, **group: Any) -> Present:
+def planned(state: InitialState, **group: Any) -> InitialState:
     """Return the same with another plan for crm."""
-    changed = replace(present.plan.groups["crm"], **group)
-    groups = {**present.plan.groups, "crm": changed}
-    return replace(present, plan=replace(present.plan, groups=groups))
+    changed = replace(state.plan.groups["crm"], **group)
+    groups = {**state.plan.groups, "crm": changed}
+    return replace(state, plan=replace(state.plan, groups=groups))
 
 
-ONE_DOWN = planned(state(), successor=right("n3", 8))
+ONE_DOWN = planned(healthy_state(), successor=right("n3", 8))
 ONE_DOWN = replace(
     ONE_DOWN,
     up=("n1", "n3"),
@@ -108,9 +108,9 @@ ONE_DOWN = replace(
         },
     ),
 )
-SPEC = state().spec
+SPEC = healthy_state().spec
 BALANCED = replace(
-    state(),
+    healthy_state(),
     spec=replace(
         SPEC,
         groups=(
@@ -124,9 +124,9 @@ BALANCED = replace(
             ),
         ),
     ),
-    active={**state().active, "lb": ("n1", "n2", "n3")},
+    active={**healthy_state().active, "lb": ("n1", "n2", "n3")},
 )
-DRAINED = planned(state(), successor=None)
+DRAINED = planned(healthy_state(), successor=None)
 DRAINED = replace(
     DRAINED,
     plan=replace(
@@ -138,41 +138,49 @@ DRAINED = replace(
     spec=replace(SPEC, groups=(replace(SPEC.groups[0], nodes=("n1", "n2")), SPEC.groups[1])),
 )
 FENCED = replace(
-    state(),
-    plan=replace(state().plan, fences={"n3": FenceRecord(incarnation=6, generation=1, count=1)}),
+    healthy_state(),
+    plan=replace(
+        healthy_state().plan, fences={"n3": FenceRecord(incarnation=6, generation=1, count=1)}
+    ),
 )
-CASES: dict[str, tuple[Present, str, int]] = {
-    "owner_crashes": (state(), "--crash n1", 1),
+CASES: dict[str, tuple[InitialState, str, int]] = {
+    "owner_crashes": (healthy_state(), "--crash n1", 1),
     "owner_crashes_beside_one_on_every_node": (BALANCED, "--crash n1", 1),
     "as_it_is_with_one_that_stays_in_standby": (DRAINED, "", 0),
-    "standby_crashes": (state(), "--crash n3", 0),
+    "standby_crashes": (healthy_state(), "--crash n3", 0),
     "owner_crashes_beside_one_that_was_fenced": (FENCED, "--crash n1", 1),
-    "owner_is_isolated": (state(), "--isolate n1", 1),
-    "zookeeper_down_then_crash": (state(), "--zookeeper-down --then --crash n1", 1),
-    "two_crash_one_after_the_other": (state(), "--crash n1 --then --crash n2", 2),
-    "two_crash_at_once": (state(), "--crash n1 --crash n2", 2),
-    "owner_to_standby": (state(), "--standby n1", 1),
-    "standby_without_zookeeper": (state(), "--zookeeper-down --standby n1", 0),
-    "owner_is_stopped": (state(), "--stop n1", 1),
-    "of_two_nodes_the_owner_crashes": (state(2), "--crash n1", 1),
-    "of_two_nodes_and_zookeeper_down": (state(2), "--zookeeper-down --crash n1", 2),
+    "owner_is_isolated": (healthy_state(), "--isolate n1", 1),
+    "zookeeper_down_then_crash": (healthy_state(), "--zookeeper-down --then --crash n1", 1),
+    "two_crash_one_after_the_other": (healthy_state(), "--crash n1 --then --crash n2", 2),
+    "two_crash_at_once": (healthy_state(), "--crash n1 --crash n2", 2),
+    "owner_to_standby": (healthy_state(), "--standby n1", 1),
+    "standby_without_zookeeper": (healthy_state(), "--zookeeper-down --standby n1", 0),
+    "owner_is_stopped": (healthy_state(), "--stop n1", 1),
+    "of_two_nodes_the_owner_crashes": (healthy_state(2), "--crash n1", 1),
+    "of_two_nodes_and_zookeeper_down": (healthy_state(2), "--zookeeper-down --crash n1", 2),
     "in_maintenance": (
-        planned(state(), maintenance=Maintenance.ON, successor=None),
+        planned(healthy_state(), maintenance=Maintenance.ON, successor=None),
         "--crash n1",
         2,
     ),
     "heir_unfit": (
         replace(
-            planned(state(), successor=right("n3", 8)),
-            unfit=(Unfit(group="crm", node="n2", failed=True, reason="a service failed here"),),
+            planned(healthy_state(), successor=right("n3", 8)),
+            ineligible=(
+                IneligibleNode(group="crm", node="n2", failed=True, reason="a service failed here"),
+            ),
         ),
         "--crash n1 --then --crash n3",
         2,
     ),
     "one_is_down_already": (ONE_DOWN, "--crash n3", 2),
-    "without_zookeeper_already": (replace(state(), zookeeper=False), "--crash n2", 1),
-    "nothing_happens": (state(), "", 0),
-    "cannot_be_reproduced": (replace(state(), active={"crm": ("n3",), "web": ("n2",)}), "", 3),
+    "without_zookeeper_already": (replace(healthy_state(), zookeeper=False), "--crash n2", 1),
+    "nothing_happens": (healthy_state(), "", 0),
+    "cannot_be_reproduced": (
+        replace(healthy_state(), active={"crm": ("n3",), "web": ("n2",)}),
+        "",
+        3,
+    ),
 }
 
 
@@ -183,15 +191,15 @@ def simulate(*words: str) -> Result:
 @pytest.fixture
 def saved(tmp_path: Path) -> Path:
     file = tmp_path / "state.json"
-    taking.save(state(), file)
+    taking.save(healthy_state(), file)
     return file
 
 
 @pytest.mark.parametrize("name", CASES)
 def test_a_saved_state_has_one_answer(name: str, tmp_path: Path) -> None:
-    present, words, status = CASES[name]
+    state, words, status = CASES[name]
     file, expected = tmp_path / "state.json", FORETOLD / f"{name}.txt"
-    taking.save(present, file)
+    taking.save(state, file)
     said = simulate("--from", str(file), *words.split())
     text = f"$ hamgr simulate {words}".rstrip() + f"\n{said.output}"
     if os.environ.get("HAMGR_REWRITE"):
@@ -287,35 +295,35 @@ def test_what_the_agent_says_becomes_the_state(
     monkeypatch.setattr(
         taking, "first", lambda run_dir, request: {"own": {"revision": 1, "document": text}}
     )
-    present = taking.take(tmp_path, tmp_path)
-    assert present.up == ("n1", "n2")
-    assert present.active == {"crm": ("n1",)}
-    assert present.leader == "n1"
-    assert present.servers == ("n1", "n2", "")
-    assert [(one.node, one.failed) for one in present.unfit] == [("n1", False)]
+    state = taking.read_live(tmp_path, tmp_path)
+    assert state.up == ("n1", "n2")
+    assert state.active == {"crm": ("n1",)}
+    assert state.leader == "n1"
+    assert state.servers == ("n1", "n2", "")
+    assert [(one.node, one.failed) for one in state.ineligible] == [("n1", False)]
     file = tmp_path / "state.json"
-    taking.save(present, file)
-    assert taking.load_saved(file) == present
+    taking.save(state, file)
+    assert taking.load_saved(file) == state
 
 
 def test_the_answer_is_the_same_each_time() -> None:
-    rounds = [[Happening(kind="isolate", node="n2")], [Happening(kind="crash", node="n1")]]
-    assert msgspec.json.encode(foresee(state(), rounds)) == msgspec.json.encode(
-        foresee(state(), rounds)
+    stages = [[InjectedEvent(kind="isolate", node="n2")], [InjectedEvent(kind="crash", node="n1")]]
+    assert msgspec.json.encode(predict(healthy_state(), stages)) == msgspec.json.encode(
+        predict(healthy_state(), stages)
     )
 
 
 @pytest.mark.parametrize("nodes", [2, 3, 5, 7, 9])
 def test_clusters_of_all_sizes_come_to_their_state(nodes: int) -> None:
-    present = state(nodes)
-    voters = tuple(node.name for node in present.spec.nodes)[:7]
+    state = healthy_state(nodes)
+    voters = tuple(node.name for node in state.spec.nodes)[:7]
     spec = replace(
-        present.spec,
-        nodes=tuple(replace(node, voter=node.name in voters) for node in present.spec.nodes),
+        state.spec,
+        nodes=tuple(replace(node, voter=node.name in voters) for node in state.spec.nodes),
     )
-    present = replace(
-        present, spec=spec, plan=replace(present.plan, voters=Voters(number=1, names=voters))
+    state = replace(
+        state, spec=spec, plan=replace(state.plan, voters=Voters(number=1, names=voters))
     )
-    seen = foresee(present, [[Happening(kind="crash", node="n1")]])
-    assert (seen.differences, seen.broken) == ((), "")
-    assert seen.fates[0].after == "n2"
+    seen = predict(state, [[InjectedEvent(kind="crash", node="n1")]])
+    assert (seen.differences, seen.error) == ((), "")
+    assert seen.groups[0].after == "n2"

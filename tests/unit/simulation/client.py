@@ -6,7 +6,7 @@ from hamgr.model.effects import Op, Write
 from hamgr.model.events import Event, RecordRead, WriteAnswered
 from hamgr.model.types import Duration, Outcome
 from hamgr.simulation.clock import Scheduler
-from hamgr.simulation.session import SESSION_TIMEOUT, Session
+from hamgr.simulation.session import SESSION_TIMEOUT, SimulatedSession
 from hamgr.simulation.zookeeper import Ensemble, Server
 
 
@@ -28,7 +28,7 @@ class Client:
         self.cut_from: list[Server] = []
         """Servers that it cannot reach."""
         self._numbers = 0
-        self.session = Session(
+        self.session = SimulatedSession(
             scheduler,
             random.Random(f"{seed}/{name}"),
             ensemble,

@@ -8,9 +8,9 @@ from hamgr.model.effects import Op
 from hamgr.model.records import Record
 from hamgr.model.types import Outcome
 from hamgr.simulation.clock import Scheduler
-from hamgr.simulation.zookeeper import Ensemble, Stored
+from hamgr.simulation.zookeeper import Ensemble, Znode
 
-Tree = Mapping[str, Stored]
+Tree = Mapping[str, Znode]
 Seen = Mapping[str, tuple[Record | None, int]]
 
 
@@ -46,7 +46,7 @@ def content(tree: Tree) -> dict[str, tuple[Record | None, int]]:
 
 
 def _search(
-    tree: dict[str, Stored], queues: dict[str, list[Asked]], after: Seen
+    tree: dict[str, Znode], queues: dict[str, list[Asked]], after: Seen
 ) -> list[Asked] | None:
     if not any(queues.values()):
         return [] if content(tree) == after else None
@@ -74,9 +74,9 @@ def _search(
 
 
 def _carried_out(
-    tree: dict[str, Stored],
+    tree: dict[str, Znode],
     ops: tuple[Op, ...],
-) -> tuple[dict[str, Stored], Outcome, tuple[int, ...]]:
+) -> tuple[dict[str, Znode], Outcome, tuple[int, ...]]:
     ensemble = Ensemble(Scheduler(), random.Random(0), ("",), lambda one, other: True)
     ensemble.tree = dict(tree)
     outcome, versions = ensemble.transact(ensemble.servers[0], "", ops)

@@ -33,9 +33,9 @@ class StubEngine:
 def world_of_stubs(**scenario: Any) -> World:
     """Return a world whose agents run stubs, one second after their start; leases go unchecked."""
     world = World(Scenario(seed=1, **scenario), make_engine=StubEngine)
-    world.watch.on_start = lambda *_: None  # type: ignore[method-assign]
-    world.watch.on_group_change = lambda *_: None  # type: ignore[method-assign]
-    world.watch.on_host_change = lambda *_: None  # type: ignore[method-assign]
+    world.checker.on_start = lambda *_: None  # type: ignore[method-assign]
+    world.checker.on_group_change = lambda *_: None  # type: ignore[method-assign]
+    world.checker.on_host_change = lambda *_: None  # type: ignore[method-assign]
     for host in world.hosts.values():
         host.start_agent()
     world.scheduler.run_until(SECOND)

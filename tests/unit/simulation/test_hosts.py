@@ -76,7 +76,7 @@ def test_a_new_agent_ends_the_former_switch_and_cleans_up_before_its_engine_begi
     world = world_of_stubs()
     make_active(world, "n1", lease=100 * SECOND)
     host = world.hosts["n1"]
-    first = host.switch
+    first = host.deadman
     assert first is not None
     host.kill_agent()
     host.start_agent()
@@ -98,8 +98,8 @@ def test_maintenance_is_kept_on_disk_and_survives_the_agent() -> None:
         SaveClusterState(cluster_id="c", revision=7),
     )
     world.scheduler.run_until(world.now + 10 * MILLISECOND)
-    assert host.switch is not None
-    host.switch.disarm("g1")
+    assert host.deadman is not None
+    host.deadman.disarm("g1")
     host.kill_agent()
     host.start_agent()
     world.scheduler.run_until(world.now + SECOND)
@@ -218,11 +218,11 @@ def test_a_switch_that_crashed_is_replaced_and_takes_the_deadline_over() -> None
     world = world_of_stubs()
     make_active(world, "n1", lease=SECOND)
     host = world.hosts["n1"]
-    first = host.switch
-    host.end_switch(act=False)
+    first = host.deadman
+    host.end_deadman(act=False)
     assert host.agent is not None
-    host.agent.switch_died()
-    assert host.switch is not first
+    host.agent.deadman_died()
+    assert host.deadman is not first
     host.kill_agent()
     world.scheduler.run_until(world.now + 1100 * MILLISECOND)
     assert not host.kernel.has("g1")
@@ -240,12 +240,12 @@ def test_no_deadline_overtakes_another_on_its_way_to_the_switch() -> None:
     """Else a switch may go by the lease that was, and cut its owner off (seed 3338)."""
     world = world_of_stubs()
     host = world.hosts["n1"]
-    assert host.switch is not None
+    assert host.deadman is not None
     deadlines = [host.clock.now() + number * SECOND for number in range(1, 50)]
     for deadline in deadlines:
-        host.switch.set_deadline(deadline, lambda: None)
+        host.deadman.set_deadline(deadline, lambda: None)
     world.scheduler.run_until(world.now + MILLISECOND)
-    assert host.switch.deadline == deadlines[-1]
+    assert host.deadman.deadline == deadlines[-1]
 
 
 def test_a_monitor_finds_that_a_service_was_killed() -> None:

@@ -82,7 +82,7 @@ class DeafEngine(Engine):
 
 
 def test_a_violation_is_told_with_the_command_that_repeats_it_and_shrinks_to_its_cause() -> None:
-    scenario = scenario_for(1, turmoil=6 * SECOND)
+    scenario = scenario_for(1, fault_period=6 * SECOND)
     crash = Fault(at=6 * SECOND, kind="crash", target="holder")
     noise = tuple(Fault(at=(4 + i) * SECOND, kind="switchover") for i in range(3))
     from msgspec.structs import replace

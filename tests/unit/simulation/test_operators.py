@@ -14,7 +14,7 @@ def played(
             seed=3,
             nodes=nodes,
             groups=groups,
-            turmoil=60 * SECOND,
+            fault_period=60 * SECOND,
             faults=faults,
             ensemble_inside=False,
         ),
@@ -22,13 +22,13 @@ def played(
     )
     for host in world.hosts.values():
         host.start_agent()
-    world.turmoil.schedule()
+    world.injector.schedule()
     world.scheduler.run_until(until * SECOND)
     return world
 
 
 def told(world: World, words: str) -> list[str]:
-    return [line.node for line in world.story or () if words in line.text]
+    return [line.node for line in world.timeline or () if words in line.text]
 
 
 def test_a_group_that_operators_add_runs_and_one_that_they_take_out_stops() -> None:
@@ -55,7 +55,7 @@ def test_a_node_whose_disk_is_full_goes_by_the_old_document_until_there_is_room(
         Fault(at=4 * SECOND, kind="disk_full", target="n3", duration=3 * SECOND),
         Fault(at=5 * SECOND, kind="configure", amount=2),
     )
-    at = {line.node: line.at for line in world.story or () if "GOES BY" in line.text}
+    at = {line.node: line.at for line in world.timeline or () if "GOES BY" in line.text}
     assert at["n1"] < 6 * SECOND
     assert at["n3"] > 14 * SECOND
 

@@ -11,7 +11,7 @@ from hamgr.simulation.world import World
 from tests.simulator.coverage import RULES, count_rules, numbers, places, table
 
 CRASH = Scenario(
-    seed=2, turmoil=5 * SECOND, faults=(Fault(at=5 * SECOND, kind="crash", target="holder"),)
+    seed=2, fault_period=5 * SECOND, faults=(Fault(at=5 * SECOND, kind="crash", target="holder"),)
 )
 
 
@@ -44,14 +44,14 @@ def test_a_crash_reaches_detection_and_leaves_no_counting_behind() -> None:
     assert (view.ClusterView.evicted_by, planner.plan_group) == before
     assert reached["rule knowledge.blocked"] > 0
     assert reached["rule planner.plan_group"] > 0
-    assert verdict.reached["fault crash"] == 1
-    assert verdict.reached["reason ACCUSED"] == 2
+    assert verdict.counts["fault crash"] == 1
+    assert verdict.counts["reason ACCUSED"] == 2
 
 
 def test_what_is_called_by_way_of_a_table_counts_too() -> None:
     reached: Counter[str] = Counter()
     asked = Scenario(
-        seed=2, turmoil=5 * SECOND, faults=(Fault(at=5 * SECOND, kind="maintenance_on"),)
+        seed=2, fault_period=5 * SECOND, faults=(Fault(at=5 * SECOND, kind="maintenance_on"),)
     )
     with ExitStack() as stack:
         count_rules(stack, reached)

@@ -30,9 +30,9 @@ sys.stdout.write(fingerprint(3) + fingerprint(7))
 
 def fingerprint(seed: int) -> str:
     """Return a digest of all that happened in the run of a seed."""
-    world = World(scenario_for(seed, turmoil=SHORT), record=True)
+    world = World(scenario_for(seed, fault_period=SHORT), record=True)
     verdict = world.run()
-    told = repr([(line.at, line.node, line.text) for line in world.story or ()])
+    told = repr([(line.at, line.node, line.text) for line in world.timeline or ()])
     return hashlib.sha256((told + repr(verdict)).encode()).hexdigest()
 
 
@@ -58,7 +58,7 @@ def test_a_run_does_not_depend_on_the_hash_seed() -> None:
 
 
 def test_recording_the_story_changes_nothing() -> None:
-    scenario = scenario_for(5, turmoil=SHORT)
+    scenario = scenario_for(5, fault_period=SHORT)
     recorded, plain = World(scenario, record=True), World(scenario)
     assert recorded.run() == plain.run()
 
@@ -68,11 +68,11 @@ def test_another_seed_is_another_story() -> None:
 
 
 def test_a_calm_cluster_is_served_and_writes_nothing() -> None:
-    world = World(Scenario(seed=1, turmoil=5 * SECOND), record=True)
+    world = World(Scenario(seed=1, fault_period=5 * SECOND), record=True)
     verdict = world.run()
     assert verdict.violations == ()
-    assert (verdict.activations, verdict.dark) == (1, 0)
-    late = [line for line in world.story or () if line.at > 5 * SECOND and "WROTE" in line.text]
+    assert (verdict.activations, verdict.downtime) == (1, 0)
+    late = [line for line in world.timeline or () if line.at > 5 * SECOND and "WROTE" in line.text]
     assert late == []
 
 
@@ -80,13 +80,13 @@ def test_a_calm_cluster_is_served_and_writes_nothing() -> None:
 def test_the_heir_takes_over_from_a_dead_owner_within_detection_and_a_little(inside: bool) -> None:
     scenario = Scenario(
         seed=2,
-        turmoil=5 * SECOND,
+        fault_period=5 * SECOND,
         ensemble_inside=inside,
         faults=(Fault(at=5 * SECOND, kind="crash", target="holder"),),
     )
     world = World(scenario, record=True)
     assert world.run().violations == ()
-    lines = [line for line in world.story or () if line.at >= 5 * SECOND]
+    lines = [line for line in world.timeline or () if line.at >= 5 * SECOND]
     died = next(line.at for line in lines if "FAULT crash" in line.text)
     active = next(line.at for line in lines if line.text == "ACTIVE g1")
     timing = world.spec.timing
@@ -96,7 +96,7 @@ def test_the_heir_takes_over_from_a_dead_owner_within_detection_and_a_little(ins
 def test_the_heir_takes_over_while_zookeeper_is_down() -> None:
     scenario = Scenario(
         seed=2,
-        turmoil=9 * SECOND,
+        fault_period=9 * SECOND,
         ensemble_inside=False,
         faults=(
             Fault(at=5 * SECOND, kind="zk_down"),
@@ -106,20 +106,20 @@ def test_the_heir_takes_over_while_zookeeper_is_down() -> None:
     world = World(scenario, record=True)
     verdict = world.run()
     assert verdict.violations == ()
-    down = [line for line in world.story or () if 5 * SECOND <= line.at < 13 * SECOND]
+    down = [line for line in world.timeline or () if 5 * SECOND <= line.at < 13 * SECOND]
     assert not any("WROTE" in line.text for line in down)
     assert any(line.text == "ACTIVE g1" for line in down)
 
 
 @pytest.mark.parametrize("seed", range(SEEDS))
 def test_no_seed_breaks_an_invariant(seed: int) -> None:
-    world = World(scenario_for(seed, turmoil=SHORT), record=True)
+    world = World(scenario_for(seed, fault_period=SHORT), record=True)
     assert world.run().violations == (), "\n".join(story(world))
 
 
 @pytest.mark.parametrize("name", sorted(INCIDENTS))
 def test_no_incident_breaks_an_invariant(name: str) -> None:
-    world = World(scenario_for(1, turmoil=SHORT, incident=name), record=True)
+    world = World(scenario_for(1, fault_period=SHORT, incident=name), record=True)
     assert world.run().violations == (), "\n".join(story(world))
 
 

@@ -170,9 +170,9 @@ def test_a_server_without_its_majority_answers_reads_from_the_past_and_writes_no
 ) -> None:
     client.write(create())
     scheduler.run_until(2 * SECOND)
-    mine = next(server for server in ensemble.servers if server.followers)
+    mine = next(server for server in ensemble.servers if server.connections)
     mine.isolated = 1
-    ensemble.reconsider()
+    ensemble.update_quorum()
     others = next(server for server in ensemble.servers if server is not mine)
     scheduler.run_until(scheduler.now + ELECTION_MIN + ELECTION_SPREAD)
     assert ensemble.leader is not mine
@@ -180,16 +180,16 @@ def test_a_server_without_its_majority_answers_reads_from_the_past_and_writes_no
     ensemble.transact(others, "n2", (Op(kind="create", path="members/n2", record=seat),))
     assert mine.view.get("members/n2") is None
     mine.isolated = 0
-    ensemble.reconsider()
+    ensemble.update_quorum()
     assert mine.view["members/n2"].version == 0
 
 
 def test_writes_through_a_stale_server_stay_unknown(
     scheduler: Scheduler, ensemble: Ensemble, client: Client
 ) -> None:
-    mine = next(server for server in ensemble.servers if server.followers)
+    mine = next(server for server in ensemble.servers if server.connections)
     mine.isolated = 1
-    ensemble.reconsider()
+    ensemble.update_quorum()
     number = client.write(create())
     scheduler.run_until(scheduler.now + CALL_DEADLINE + 1)
     assert client.answers()[-1] == (number, Outcome.UNKNOWN)

@@ -10,7 +10,7 @@ from hamgr.model.events import WriteAnswered, ZooKeeperChanged
 from hamgr.model.records import Leader, MemberRecord, Request
 from hamgr.model.types import MILLISECOND, SECOND, MemberState, Outcome
 from hamgr.simulation.clock import Scheduler
-from hamgr.simulation.session import CALL_DEADLINE, SESSION_TIMEOUT, State
+from hamgr.simulation.session import CALL_DEADLINE, SESSION_TIMEOUT, ConnectionState
 from hamgr.simulation.zookeeper import TICK, Admission, Ensemble, Server
 from tests.integration.zookeeper.sequences import NAMES, Ask, next_step
 from tests.unit.simulation.client import Client
@@ -34,7 +34,7 @@ class World:
         )
         self.client = Client(self.scheduler, self.ensemble, seed=str(seed))
         self.pass_by(SECOND)
-        assert self.client.session.states == [State.LOST, State.CONNECTED]
+        assert self.client.session.states == [ConnectionState.LOST, ConnectionState.CONNECTED]
         self.client.write(CREATE)
         self.pass_by(SECOND)
 
@@ -47,7 +47,7 @@ class World:
         return next(
             server
             for server in self.ensemble.servers
-            if any(one.session == self.client.session.number for one in server.followers)
+            if any(one.session == self.client.session.number for one in server.connections)
         )
 
     @property
@@ -56,11 +56,11 @@ class World:
 
     def isolate(self, server: Server) -> None:
         server.isolated += 1
-        self.ensemble.reconsider()
+        self.ensemble.update_quorum()
 
     def mend(self, server: Server) -> None:
         server.isolated -= 1
-        self.ensemble.reconsider()
+        self.ensemble.update_quorum()
 
     def follow(self) -> None:
         """See to it that the client's server follows another."""
@@ -96,11 +96,15 @@ def test_a_client_that_is_away_learns_of_the_end_of_its_session_when_it_is_back(
     first = world.client.session.number
     world.client.cut()
     world.pass_by(2 * SESSION_TIMEOUT)
-    assert first not in world.ensemble.members
-    assert world.client.session.states[-1] is State.SUSPENDED
+    assert first not in world.ensemble.sessions
+    assert world.client.session.states[-1] is ConnectionState.SUSPENDED
     world.client.cut(False)
     world.pass_by(2 * SECOND)
-    assert world.client.session.states[-3:] == [State.SUSPENDED, State.LOST, State.CONNECTED]
+    assert world.client.session.states[-3:] == [
+        ConnectionState.SUSPENDED,
+        ConnectionState.LOST,
+        ConnectionState.CONNECTED,
+    ]
     assert world.client.session.number not in (0, first)
     assert world.ensemble.tree[MINE].owner == world.client.session.number
 
@@ -110,7 +114,7 @@ def test_nothing_expires_without_a_leader_and_the_next_one_counts_anew(world: Wo
     world.ensemble.lose_leader(3 * SESSION_TIMEOUT)
     world.pass_by(3 * SESSION_TIMEOUT)
     assert MINE in world.ensemble.tree
-    world.ensemble.hasten()
+    world.ensemble.shorten_election()
     while world.ensemble.leader is None:
         world.pass_by(MILLISECOND)
     world.pass_by(SESSION_TIMEOUT)
@@ -126,7 +130,10 @@ def test_a_client_whose_server_dies_goes_on_with_its_session_at_another(world: W
     world.pass_by(3 * SECOND)
     assert world.mine is not server
     assert world.client.session.number == first
-    assert world.client.session.states[-2:] == [State.SUSPENDED, State.CONNECTED]
+    assert world.client.session.states[-2:] == [
+        ConnectionState.SUSPENDED,
+        ConnectionState.CONNECTED,
+    ]
     assert world.client.reads("leader")[-2:] == [0, 0], "all is read again"
 
 
@@ -154,7 +161,7 @@ def test_an_orderly_end_takes_along_what_is_ephemeral_at_once(world: World) -> N
     world.client.session.close()
     world.pass_by(200 * MILLISECOND)
     assert MINE not in world.ensemble.tree
-    assert world.client.session.number not in world.ensemble.members
+    assert world.client.session.number not in world.ensemble.sessions
 
 
 def test_a_server_that_is_behind_what_a_client_has_seen_refuses_it(world: World) -> None:
@@ -226,7 +233,7 @@ def test_a_leader_that_lost_its_majority_takes_its_clients_back_but_writes_nothi
     world.mend(server)
     world.pass_by(10 * SECOND)
     assert world.client.told.count(ZooKeeperChanged(connected=False)) >= 1
-    assert world.client.session.states[-1] is State.CONNECTED
+    assert world.client.session.states[-1] is ConnectionState.CONNECTED
 
 
 def test_a_request_that_went_while_nobody_looked_is_told_as_gone(world: World) -> None:
@@ -235,7 +242,7 @@ def test_a_request_that_went_while_nobody_looked_is_told_as_gone(world: World) -
     world.pass_by(SECOND)
     world.client.cut()
     world.pass_by(SESSION_TIMEOUT)
-    assert world.client.session.states[-1] is State.SUSPENDED
+    assert world.client.session.states[-1] is ConnectionState.SUSPENDED
     assert (
         world.ensemble.transact(
             world.ensemble.servers[0], "n2", (Op(kind="delete", path="requests/r", version=0),)
@@ -279,11 +286,11 @@ def disturb(
         return lambda: ensemble.set_up(server, True)
     elif what == "isolated":
         server.isolated += 1
-        ensemble.reconsider()
+        ensemble.update_quorum()
 
         def mend() -> None:
             server.isolated -= 1
-            ensemble.reconsider()
+            ensemble.update_quorum()
 
         return mend
     else:
@@ -325,7 +332,10 @@ def test_an_order_explains_all_answers_whatever_breaks() -> None:
             assert orders(before, asked, content(ensemble.tree)) is not None, (seed, asked)
             for one in asked:
                 outcomes[one.outcome] = outcomes.get(one.outcome, 0) + 1
-            assert all(client.session.states[-1] is State.CONNECTED for client in clients.values())
+            assert all(
+                client.session.states[-1] is ConnectionState.CONNECTED
+                for client in clients.values()
+            )
     assert all(
         outcomes[outcome] > 20 for outcome in (Outcome.DONE, Outcome.CONFLICT, Outcome.UNKNOWN)
     ), outcomes

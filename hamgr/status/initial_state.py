@@ -13,7 +13,7 @@ SCHEMA = 2
 """The version of the file format. Raise it when a field is renamed or removed."""
 
 
-class Unfit(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+class IneligibleNode(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """A node that reports that it cannot run a group at present."""
 
     group: GroupName
@@ -23,7 +23,7 @@ class Unfit(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     reason: str = ""
 
 
-class Took(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+class ActionDuration(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """The duration of the last successful run of a service action."""
 
     group: GroupName
@@ -33,12 +33,12 @@ class Took(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     ms: int
 
 
-class Present(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+class InitialState(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """The state of a cluster at one moment."""
 
     schema: int
     cluster: str
-    asked: str
+    source: str
     """Where the state came from, for display, such as "the agent on n1"."""
     at: str
     """The wall-clock time at which the state was read, in ISO 8601 format."""
@@ -53,7 +53,7 @@ class Present(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     zookeeper: bool
     servers: tuple[NodeName, ...]
     """The node of each ZooKeeper server, or "" for a dedicated machine."""
-    unfit: tuple[Unfit, ...] = ()
-    took: tuple[Took, ...] = ()
+    ineligible: tuple[IneligibleNode, ...] = ()
+    durations: tuple[ActionDuration, ...] = ()
     notes: tuple[str, ...] = ()
     """Known conditions that the simulation ignores. They are shown as assumptions."""
