@@ -1,6 +1,7 @@
 """A valid configuration file for tests, and helpers that modify and parse it."""
 
 import os
+import re
 
 import pytest
 
@@ -73,3 +74,8 @@ def pretend_owner(monkeypatch: pytest.MonkeyPatch, uid: int) -> None:
         return os.stat_result((*real[:4], uid, *real[5:]))
 
     monkeypatch.setattr(os, "fstat", with_owner)
+
+
+def matches(texts: list[str], patterns: list[str]) -> bool:
+    """Return whether there is one text per pattern, and each contains its regular expression."""
+    return len(texts) == len(patterns) and all(map(re.search, patterns, texts))

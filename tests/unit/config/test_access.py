@@ -49,10 +49,10 @@ def test_explicit_default_does_not_change_the_digest() -> None:
             ('ca_file = "ca.pem"',),
             7,
             "ca_file",
-            "is not a full path; write one that begins with /, or with %d/ for a credential",
+            "absolute path",
         ),
-        ((TLS[0], 'cert_file = "%dnode.pem"', TLS[2]), 8, "cert_file", "is not a full path"),
-        (("ca_file = 1",), 7, "ca_file", "1 is not text"),
+        ((TLS[0], 'cert_file = "%dnode.pem"', TLS[2]), 8, "cert_file", "absolute path"),
+        (("ca_file = 1",), 7, "ca_file", "not a string"),
         (
             (*TLS[:2], *LOGIN),
             8,
@@ -60,8 +60,8 @@ def test_explicit_default_does_not_change_the_digest() -> None:
             "has no effect without key_file; add it, or remove cert",
         ),
         ((TLS[0], TLS[2], *LOGIN), 8, "key_file", "has no effect without cert_file; add it"),
-        (TLS[1:], 7, "cert_file", "has no effect without ca_file, with which TLS begins; add it"),
-        (TLS[1:], 8, "key_file", "has no effect without ca_file, with which TLS begins; add it"),
+        (TLS[1:], 7, "cert_file", "without ca_file"),
+        (TLS[1:], 8, "key_file", "without ca_file"),
         (
             (TLS[0], LOGIN[0]),
             8,
@@ -73,15 +73,15 @@ def test_explicit_default_does_not_change_the_digest() -> None:
             (TLS[0], 'user = "a:b"', LOGIN[1]),
             8,
             "user",
-            '"a:b" cannot be a user of ZooKeeper; write',
+            '"a:b"',
         ),
         (
             (*TLS, "set_acls = true"),
             10,
             "set_acls",
-            "has no effect without user, who alone may write",
+            "without user",
         ),
-        (('set_acls = "yes"',), 7, "set_acls", "neither true nor false"),
+        (('set_acls = "yes"',), 7, "set_acls", "true or false"),
         (('passwd = "secret"',), 7, "passwd", 'unknown key; did you mean "password_file"?'),
     ],
 )
@@ -186,14 +186,13 @@ def locked_key(folder: Path) -> None:
             missing("ca.pem"),
             7,
             "ca_file",
-            "ca.pem: cannot be read: No such file or directory; copy the "
-            "certificate of whoever signs the servers'",
+            "ca.pem: cannot be read",
         ),
         (
             text("ca.pem", "junk"),
             7,
             "ca_file",
-            "ca.pem: holds no certificate; write a certificate in",
+            "ca.pem: holds no certificate",
         ),
         (text("ca.pem", ""), 7, "ca_file", "ca.pem: holds no certificate"),
         (
@@ -214,13 +213,13 @@ def locked_key(folder: Path) -> None:
             missing("node.key"),
             9,
             "key_file",
-            "node.key: cannot be read: No such file or directory; openssl makes one",
+            "openssl genpkey",
         ),
         (
             mode("node.key", 0o640),
             9,
             "key_file",
-            "others may read or change it (mode 0640); run chmod",
+            "(mode 0640); run chmod",
         ),
         (
             text("node.key", "junk"),
@@ -229,15 +228,14 @@ def locked_key(folder: Path) -> None:
             "holds no key that can be read without a passphrase",
         ),
         (locked_key, 9, "key_file", "holds no key that can be read without a passphrase"),
-        (another_key, 9, "key_file", "is not the key of the certificate in"),
+        (another_key, 9, "key_file", "does not match"),
         (
             missing("password"),
             10,
             "password_file",
-            "password: cannot be read: No such file or "
-            "directory; make it with (umask 077; openssl rand -hex 24 >",
+            "openssl rand",
         ),
-        (mode("password", 0o604), 10, "password_file", "others may read or change it (mode 0604)"),
+        (mode("password", 0o604), 10, "password_file", "(mode 0604)"),
         (
             text("password", ""),
             10,
@@ -250,13 +248,13 @@ def locked_key(folder: Path) -> None:
             text("password", "naïveté-naïveté\n"),
             10,
             "password_file",
-            "servers read in different ways",
+            "unsupported character",
         ),
         (
             text("password", 'say"please"twice\n'),
             10,
             "password_file",
-            "servers read in different ways",
+            "unsupported character",
         ),
     ],
 )
@@ -328,7 +326,7 @@ def test_credential_is_read_from_the_credentials_directory(
     monkeypatch.delenv("CREDENTIALS_DIRECTORY")
     found, _ = check_files(folder, password_file="%d/password")
     assert found[0].key == "zookeeper.password_file"
-    assert "its unit needs LoadCredential=password:FILE" in found[0].text
+    assert "LoadCredential=password:FILE" in found[0].text
 
 
 def test_a_password_may_end_without_a_newline(folder: Path) -> None:

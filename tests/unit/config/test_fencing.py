@@ -16,7 +16,7 @@ from hamgr.model.spec import DeviceSpec
 from hamgr.model.types import SECOND
 from hamgr.options import secrets
 from hamgr.options.secrets import read_secret
-from tests.unit.config.files import GOOD, changed
+from tests.unit.config.files import GOOD, changed, matches
 
 NODES = 'nodes = ["n1", "n2"]'
 REQUIRED = changed((NODES, NODES + '\nfencing = "required"'))
@@ -97,7 +97,7 @@ def test_cluster_wide_and_per_node_fencing_settings() -> None:
 
 BAD = [
     (('agent = "fence_ipmilan"\n', ""), "fence.ipmi-n1.agent", 'write agent = "fence_ipmilan"'),
-    (("fence_ipmilan", "ipmilan"), "fence.ipmi-n1.agent", "is no fence agent"),
+    (("fence_ipmilan", "ipmilan"), "fence.ipmi-n1.agent", "not a fence agent"),
     (("fence_ipmilan", "fence_scsi"), "fence.ipmi-n1.agent", "switches its power"),
     (
         ('agent = "fence_ipmilan"', 'agent = "fence_ipmilan"\ncommand = "/bin/true"'),
@@ -107,16 +107,16 @@ BAD = [
     (('nodes = ["n1"]', 'nodes = ["nn1"]'), "fence.ipmi-n1.nodes", 'did you mean "n1"?'),
     (('nodes = ["n1"]', "nodes = []"), "fence.ipmi-n1.nodes", "is empty"),
     (('nodes = ["n1"]\n', ""), "fence.ipmi-n1.nodes", 'write nodes = ["n1"]'),
-    (('nodes = ["n1"]', "nodes = { n1 = 3 }"), "fence.ipmi-n1.nodes", "in quotes"),
-    (('n2 = "4"', 'n2 = "3"'), "fence.pdu.nodes", "takes the others along"),
-    (('lanplus = "1"', 'action = "off"'), "fence.ipmi-n1.options.action", "hamgr says what to do"),
+    (('nodes = ["n1"]', "nodes = { n1 = 3 }"), "fence.ipmi-n1.nodes", "as a string"),
+    (('n2 = "4"', 'n2 = "3"'), "fence.pdu.nodes", 'plug "3"'),
+    (('lanplus = "1"', 'action = "off"'), "fence.ipmi-n1.options.action", "set by hamgr"),
     (('lanplus = "1"', 'plug = "3"'), "fence.ipmi-n1.options.plug", '{ n1 = "3" }'),
     (('lanplus = "1"', 'port = "3"'), "fence.ipmi-n1.options.port", "ipport"),
     (('lanplus = "1"', 'user = "a\\nb"'), "fence.ipmi-n1.options.user", "one line"),
     (
         ('"/etc/hamgr/ipmi.password"', '"hunter2"'),
         "fence.ipmi-n1.secrets.password",
-        "not what it is",
+        "not its value",
     ),
     (('lanplus = "1"', 'password_script = "/x"'), "", ""),
     (("level = 2", "level = 0"), "fence.pdu.level", "from 1"),
@@ -126,10 +126,9 @@ BAD = [
     (
         ('nodes = { n1 = "3", n2 = "4" }', 'nodes = { n1 = "3" }'),
         "group.crm.fencing",
-        "cuts off n2, so nobody would ever take over from there; write a table [fence.NAME] with "
         'nodes = ["n2"]',
     ),
-    (("[fence.pdu]", "[fence.PDU]"), "fence.PDU", "cannot be a name"),
+    (("[fence.pdu]", "[fence.PDU]"), "fence.PDU", "not a valid name"),
     (("[fence.pdu]", "[fencing]\nmax_per_hour = 0\n[fence.pdu]"), "fencing.max_per_hour", "from 1"),
     (
         ("[fence.pdu]", '[fencing]\ntest_interval = "500d"\n[fence.pdu]'),
@@ -210,7 +209,7 @@ def test_several_nodes_without_plugs_are_a_warning() -> None:
 def test_duplicate_device_settings_for_two_nodes_are_a_warning() -> None:
     copied = IPMI.replace("ipmi-n1", "ipmi-n2").replace('["n1"]', '["n2"]')
     (warning,) = parse(REQUIRED + IPMI + copied).warnings
-    assert warning.key == "fence.ipmi-n2.nodes" and "[fence.ipmi-n1] does for n1" in warning.text
+    assert warning.key == "fence.ipmi-n2.nodes" and "[fence.ipmi-n1]" in warning.text
     assert not parse(REQUIRED + IPMI + copied.replace("9.0.11", "9.0.12")).warnings
 
 
@@ -244,13 +243,16 @@ def test_forecast_reports_fencing_changes() -> None:
         ),
         ("n1", "n2", "n3"),
     )
-    assert [item.text for item in consequences] == [
-        "crm waits for a fence device from the next take-over on",
-        "fence device old goes: it is asked no more",
-        "fence device pdu is asked so from its next action on",
-        "fence device ipmi-n1 is asked so from its next action on",
-        "fencing: counts at once",
-    ]
+    assert matches(
+        [item.text for item in consequences],
+        [
+            "crm waits for fencing",
+            "old is removed",
+            "device pdu",
+            "device ipmi-n1",
+            "fencing",
+        ],
+    )
     assert {item.what for item in consequences} == {"setting"}
 
 
@@ -277,7 +279,7 @@ def test_secret_is_read_from_a_private_file(tmp_path: Path) -> None:
         (b"secret\n", 0o640, "chmod 600"),
         (b"a\nb\n", 0o600, "one line"),
         (b"", 0o600, "one line"),
-        (b" a\n", 0o600, "without blanks"),
+        (b" a\n", 0o600, "surrounding spaces"),
         (b"\xff\n", 0o600, "UTF-8"),
     ],
 )

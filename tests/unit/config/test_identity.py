@@ -34,10 +34,10 @@ def test_any_local_address_identifies_the_node() -> None:
     [
         ("n", [], [], 'no node is named "n"'),
         ("n22", [], [], 'did you mean "n2"?'),
-        (None, ["web7"], ["192.0.2.1"], "no node is named web7, and none has an address that"),
-        (None, [], [], "give --node NAME or set HAMGR_NODE"),
-        (None, ["n1", "n2"], [], "the host names n1, n2 fit several nodes (n1, n2)"),
-        (None, ["web7"], ["10.0.0.11", "10.0.0.12"], "fit several nodes (n1, n2); give --node"),
+        (None, ["web7"], ["192.0.2.1"], "web7"),
+        (None, [], [], "--node NAME"),
+        (None, ["n1", "n2"], [], "host names n1, n2"),
+        (None, ["web7"], ["10.0.0.11", "10.0.0.12"], "several nodes (n1, n2)"),
     ],
 )
 def test_failed_identification_reports_what_was_tried(

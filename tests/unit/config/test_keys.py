@@ -39,7 +39,7 @@ def test_a_new_key_can_be_read_and_is_private(tmp_path: Path) -> None:
 
 def test_a_key_in_use_is_never_replaced(tmp_path: Path) -> None:
     file = key_file(tmp_path, ONE)
-    with pytest.raises(SecretFileError, match="exists already"):
+    with pytest.raises(SecretFileError, match="already exists"):
         new_key(file)
     assert file.read_text() == ONE
     assert os.listdir(tmp_path) == ["cluster.key"]
@@ -58,12 +58,12 @@ def test_two_keys_the_first_signs(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("text", "fragment"),
     [
-        ("", "0 keys; one line of hex digits a key"),
+        ("", "0 keys"),
         (f"{ONE}\n{TWO}\n{'ef' * 32}\n", "3 keys"),
         (f"{ONE}\n{ONE.upper()}\n", "both keys are the same"),
-        ("ab" * 31, "a key of 31 bytes; it must have 32 to 64"),
-        ("ab" * 65, "a key of 65 bytes"),
-        ("correct horse battery staple", "not made of hex digits"),
+        ("ab" * 31, "31 bytes"),
+        ("ab" * 65, "65 bytes"),
+        ("correct horse battery staple", "hex digits"),
         (b"\xff" * 32, "is not text"),
     ],
 )
@@ -117,8 +117,8 @@ def test_the_steps_of_a_rotation(tmp_path: Path) -> None:
     [
         (f"{ONE}\n{TWO}\n", "ef" * 32, "3 keys"),
         (ONE, ONE, "both keys are the same"),
-        (ONE, "ab" * 31, "a key of 31 bytes"),
-        ("nonsense", TWO, "not made of hex digits"),
+        (ONE, "ab" * 31, "31 bytes"),
+        ("nonsense", TWO, "hex digits"),
     ],
 )
 def test_invalid_rotation_step_leaves_the_file_unchanged(

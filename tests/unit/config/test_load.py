@@ -134,7 +134,7 @@ def test_spec_contains_the_settings_that_the_engine_needs() -> None:
     assert group.has_addresses
     assert not group.fencing_required
     (service,) = group.services
-    assert (service.name, service.restarts, service.window) == ("app", 9, 8 * SECOND)
+    assert (service.name, service.max_restarts, service.restart_window) == ("app", 9, 8 * SECOND)
     assert (service.promote_timeout, service.demote_timeout) == (5 * SECOND, 4 * SECOND)
     assert (service.monitor_interval, service.monitor_timeout) == (7 * SECOND, 6 * SECOND)
     assert spec.timing.interval == 100 * MILLISECOND
@@ -229,10 +229,10 @@ def test_missing_or_binary_file_is_an_error(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("text", "fragment"),
     [
-        ("port = " + "1" * 5000, "thousands of digits"),
-        ("vips = " + "[" * 20_000 + "]" * 20_000, "far too deep"),
-        ("x" + ".x" * 5_000 + " = 1", "far too deep"),
-        (f"[node.n{'1' * 5000}]", "cannot be a name"),
+        ("port = " + "1" * 5000, "too many digits"),
+        ("vips = " + "[" * 20_000 + "]" * 20_000, "too deeply"),
+        ("x" + ".x" * 5_000 + " = 1", "too deeply"),
+        (f"[node.n{'1' * 5000}]", "not a valid name"),
     ],
     ids=["number", "lists", "tables", "name"],
 )

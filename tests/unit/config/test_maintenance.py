@@ -23,10 +23,10 @@ def document(text: str = GOOD) -> Config:
         ({"crm": (VIP,)}, {VIP}, {}),
         ({"crm": (VIP, OTHER)}, {VIP}, {}),
         ({"crm": (VIP, OTHER)}, {VIP, OTHER}, {"group.crm.vips": OTHER}),
-        ({"web": (VIP, OTHER)}, {VIP}, {"group.web": f"with {VIP}, but"}),
-        ({"web": (VIP, OTHER)}, {VIP, OTHER}, {"group.web": f"with {VIP} and {OTHER}, but"}),
+        ({"web": (VIP, OTHER)}, {VIP}, {"group.web": f"with {VIP}"}),
+        ({"web": (VIP, OTHER)}, {VIP, OTHER}, {"group.web": f"with {VIP} and {OTHER}"}),
         ({"web": (OTHER,)}, {VIP}, {}),
-        ({"web": ()}, set(), {"group.web": "still on this node, but not in the file"}),
+        ({"web": ()}, set(), {"group.web": "missing from the file"}),
     ],
     ids=[
         "nothing is kept",

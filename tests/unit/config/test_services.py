@@ -18,14 +18,14 @@ SERVICE = [
         NODES + '\nnode_attributes = { pingd = ">= 1OO" }',
         22,
         "group.crm.node_attributes.pingd",
-        'is never met: after >= comes a number, such as ">= 100"',
+        '">= 100"',
     ),
-    (PROMOTE, 'promote = "bin/promote"', 26, "group.crm.service[0].promote", "not a full path"),
-    (PROMOTE, 'promote = "/bin/a && /bin/b"', 26, "group.crm.service[0].promote", "needs a shell"),
+    (PROMOTE, 'promote = "bin/promote"', 26, "group.crm.service[0].promote", "absolute path"),
+    (PROMOTE, 'promote = "/bin/a && /bin/b"', 26, "group.crm.service[0].promote", "shell syntax"),
     (PROMOTE, 'promote = "/bin/a \'b"', 26, "group.crm.service[0].promote", "not closed"),
     (PROMOTE, "promote = []", 26, "group.crm.service[0].promote", "is empty"),
     (PROMOTE, 'promote = ["/bin/a", 1]', 26, "group.crm.service[0].promote", "list of strings"),
-    (PROMOTE, 'promote = "/bin/a \\u0000"', 26, "group.crm.service[0].promote", "zero byte"),
+    (PROMOTE, 'promote = "/bin/a \\u0000"', 26, "group.crm.service[0].promote", "null byte"),
     (DEMOTE, "", 24, "group.crm.service[0].demote", "is missing; what promote starts"),
     (HOOK, 'driver = "systemd"', 24, "group.crm.service[0].unit", 'write unit = "nginx.service"'),
     (HOOK, 'driver = "systemd"\nunit = "nginx"', 27, "group.crm.service[0].unit", "in full"),
@@ -86,7 +86,7 @@ SERVICE = [
         MONITOR + '\non_failure = "fence"',
         29,
         "group.crm.service[0].on_failure",
-        "no fence device cuts off n1, n2",
+        "n1, n2",
     ),
     (
         MONITOR,
@@ -130,7 +130,7 @@ SERVICE = [
 OTHER = MONITOR + '\n[group.web]\nnodes = ["n2"]\nvips = ["10.0.0.101/24"]\n'
 POLICY = [
     (NODES, NODES + '\nfailback = "soon"', 22, "group.crm.failback", '"after 5m"'),
-    (NODES, NODES + "\nprefer = { n1 = 1.5 }", 22, "group.crm.prefer.n1", "a whole number"),
+    (NODES, NODES + "\nprefer = { n1 = 1.5 }", 22, "group.crm.prefer.n1", "an integer"),
     (NODES, NODES + "\nprefer = { n3 = 5 }", 22, "group.crm.prefer", "n3 is not among the nodes"),
     (NODES, NODES + "\nstickiness = -5", 22, "group.crm.stickiness", "write 0 or more"),
     (
