@@ -24,7 +24,7 @@ from hamgr.config.schema import (
 )
 from hamgr.config.specs import group_spec
 from hamgr.engine.eligibility import COMPARISONS, parse_number
-from hamgr.model.heartbeat import BODY_MAX, REASON_MAX, ROOM_MIN, VOTERS_MAX, frame_bytes
+from hamgr.model.heartbeat import BODY_MAX, REASON_MAX, ROOM_MIN, VOTERS_MAX, fixed_bytes
 from hamgr.model.records import Grant, GroupPlan, Plan, Voters
 from hamgr.model.timing import Timing, timing_violations, watchdog_reset_time
 from hamgr.model.types import MILLISECOND, SECOND, Duration
@@ -1145,7 +1145,7 @@ def _voters(document: Config, issues: Issues) -> None:
             f"{voters} voters exceed the limit of {VOTERS_MAX}; set voter = false on "
             f"{voters - VOTERS_MAX} or more nodes",
         )
-    elif frame_bytes(document.node) > BODY_MAX - ROOM_MIN:
+    elif fixed_bytes(document.node) > BODY_MAX - ROOM_MIN:
         issues.error(
             ("node",),
             f"the names of {len(document.node)} nodes do not fit into one "

@@ -459,7 +459,7 @@ class GroupController:
         if doubted or rights.wait_reason:
             return effects
         rights.unclean = UncleanGrants()
-        self._view.observe_epoch(rights.name, granted.grant.epoch)
+        self._view.groups.observe_epoch(rights.name, granted.grant.epoch)
         self._changed = True
         started = rights.local.start(granted.grant.epoch, granted.cause, granted.probe, now)
         return [*effects, *started]

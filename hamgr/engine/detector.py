@@ -1,11 +1,11 @@
-"""Counting voters: majorities, and when a round is blocked (rules 9, 17, 23).
+"""Failure detection: reachability, suspicion and eviction (rules 2, 3, 8, 9, 23).
 
-Who is heard, and who is accused (rules 2, 3, 8, 9).
+A peer becomes unreachable after `failure_timeout` without a regular heartbeat on any ring. Replies
+do not count. A node sends its regular heartbeat to all peers at once, so their timeouts for it end
+at nearly the same time.
 
-A peer is silent when no heartbeat but answers was heard of it, on any ring, for `detection`: all
-its peers get those in the same instant, so they also miss them in the same. A voter then accuses
-the highest life that it knows of the peer: a promise never again to credit it, kept for as long
-as this incarnation of the voter lives. Nothing here reads a clock: instants are handed in.
+A voter then suspects the peer's highest known lease ID. A suspicion is a promise never to ack that
+lease ID again, and it lasts as long as the voter's incarnation.
 """
 
 from collections.abc import Collection, Iterable
@@ -15,111 +15,112 @@ from hamgr.model.heartbeat import Echo, Heartbeat, Reassembler, Suspicion
 from hamgr.model.timing import Timing, min_failure_timeout
 from hamgr.model.types import NO_LEASE_ID, Duration, Instant, LeaseId, NodeName
 
+LOSS_INTERVALS = 20
+"""A gap in a peer's sequence numbers counts as packet loss for this many intervals (rule 1.8)."""
+
 
 class Quorum(NamedTuple):
-    """The voters that count, and during a change of voters the former ones as well."""
+    """The current voters and, while the voter set changes, the outgoing voters."""
 
     names: tuple[NodeName, ...]
     outgoing: tuple[NodeName, ...] = ()
 
     @property
     def majority(self) -> int:
-        """How many of the present voters are more than half."""
+        """The smallest number of current voters that is a majority."""
         return majority(self.names)
 
     def acks_needed(self, node: NodeName) -> int:
-        """How many other voters must credit this node, so that it has a majority with itself."""
+        """Return how many other voters must ack a node. A voter counts itself (rule 4.1)."""
         return self.majority - (node in self.names)
 
-    def is_majority(self, backers: Collection[NodeName]) -> bool:
-        """Tell whether more than half of the present voters are among these."""
-        return sum(voter in backers for voter in self.names) >= self.majority
+    def is_majority(self, nodes: Collection[NodeName]) -> bool:
+        """Return whether these nodes include a majority of the current voters."""
+        return sum(voter in nodes for voter in self.names) >= self.majority
 
-    def evicts(self, node: NodeName, accusers: Collection[NodeName]) -> bool:
-        """Tell whether these accusers leave no majority of credits to `node`.
+    def evicts(self, node: NodeName, suspecters: Collection[NodeName]) -> bool:
+        """Return whether too few voters remain to give `node` a majority of acks (rule 9.1).
 
-        During a change of voters they must do so in the old and in the new set (rule 23).
+        While the voter set changes, this must hold in both sets (rule 23.5).
         """
         sets = (self.names, self.outgoing) if self.outgoing else (self.names,)
-        return all(_blocks(voters, node, accusers) for voters in sets)
+        return all(_evicts(voters, node, suspecters) for voters in sets)
 
 
 def majority(voters: Collection[NodeName]) -> int:
-    """How many of these voters are more than half."""
+    """Return the smallest number of these voters that is more than half."""
     return len(voters) // 2 + 1
 
 
-def _blocks(voters: tuple[NodeName, ...], node: NodeName, accusers: Collection[NodeName]) -> bool:
+def _evicts(voters: tuple[NodeName, ...], node: NodeName, suspecters: Collection[NodeName]) -> bool:
     needed = len(voters) - majority(voters) + 1
-    return sum(voter in accusers and voter != node for voter in voters) >= needed
-
-
-LATELY_INTERVALS = 20
-"""A heartbeat that was missed counts for so long as a sign of loss."""
+    return sum(voter in suspecters and voter != node for voter in voters) >= needed
 
 
 class Peer:
-    """One other node: the newest that was heard of it, and what is held against it."""
+    """The failure detector's state for one other node. Only `FailureDetector` changes it."""
 
     __slots__ = (
-        "suspicions",
-        "suspected",
         "echo",
-        "last_seen_at",
-        "reassembler",
+        "first_seen_at",
         "heartbeat",
         "known",
-        "first_seen_at",
+        "last_seen_at",
         "missed_at",
         "node",
+        "reassembler",
         "rings",
         "suspect_at",
+        "suspected",
+        "suspicions",
     )
 
     def __init__(self, node: NodeName, suspect_at: Instant) -> None:
         self.node = node
         self.heartbeat: Heartbeat | None = None
-        """The newest, with the words of all its parts."""
+        """The peer's newest heartbeat, with the group reports of all its fragments."""
         self.reassembler = Reassembler()
         self.echo: Echo | None = None
-        """Of the newest but answers: what is credited is what silence counts from."""
+        """Identifies the newest regular heartbeat. Both the ack and the timeout refer to it."""
         self.last_seen_at: Instant | None = None
+        """When the newest regular heartbeat arrived."""
         self.first_seen_at: Instant = 0
-        """When its present incarnation was first heard by us as a voter."""
+        """When this node, as a voter, first received the peer's current incarnation."""
         self.missed_at: Instant | None = None
-        """When a gap in its numbers was last seen."""
+        """When the last gap in the peer's sequence numbers was detected."""
         self.rings: dict[int, Instant] = {}
+        """When a heartbeat last arrived on each ring."""
         self.known: LeaseId = NO_LEASE_ID
-        """The highest life known of it, from heartbeat, seat or plan."""
+        """The peer's highest lease ID in any heartbeat, member record or plan."""
         self.suspected: LeaseId = NO_LEASE_ID
-        """Our own accusation: this life and all before it."""
+        """This node suspects the peer's lease IDs up to and including this value."""
         self.suspect_at: Instant = suspect_at
+        """When the peer becomes unreachable unless another heartbeat arrives."""
         self.suspicions: dict[NodeName, LeaseId] = {}
-        """Whom it accuses, by its newest heartbeat."""
+        """The suspicions in the peer's newest heartbeat."""
 
     @property
     def is_suspected(self) -> bool:
-        """Tell whether our accusation covers the newest life that we know of it."""
+        """Whether this node suspects the peer's highest known lease ID."""
         return self.suspected >= self.known and self.suspected != NO_LEASE_ID
 
-    def newer(self, heartbeat: Heartbeat) -> bool:
-        """Tell whether a heartbeat is newer than all heard so far (rule 3)."""
+    def is_newer(self, heartbeat: Heartbeat) -> bool:
+        """Return whether a heartbeat is newer than all received from this peer (rule 3.2)."""
         if heartbeat.incarnation < self.known.incarnation:
             return False
         last = self.heartbeat
-        return last is None or (heartbeat.incarnation, heartbeat.sequence) > (
-            last.incarnation,
-            last.sequence,
-        )
+        if last is None:
+            return True
+        return (heartbeat.incarnation, heartbeat.sequence) > (last.incarnation, last.sequence)
 
-    def echoes(self, incarnation: int) -> Echo | None:
-        """Return its echo of a heartbeat of ours, if it is of this incarnation of ours."""
+    def echo_for(self, incarnation: int) -> Echo | None:
+        """Return the echo in the peer's newest heartbeat if it names this local incarnation."""
         echo = self.heartbeat.echo if self.heartbeat is not None else None
         return echo if echo is not None and echo.incarnation == incarnation else None
 
 
 class FailureDetector:
-    """All peers of one node in one incarnation."""
+    """Tracks all peers of one incarnation of this node."""
 
     def __init__(
         self,
@@ -133,100 +134,96 @@ class FailureDetector:
         self.incarnation = incarnation
         self.timing = timing
         self.peers: dict[NodeName, Peer] = {}
-        self._known: dict[NodeName, Peer] = {}
-        """Whoever was a peer in this life: what was promised of it is not forgotten (rule 8)."""
-        self._accusing: list[Peer] = []
-        """The peers whose newest word accuses anybody."""
+        self._all_peers: dict[NodeName, Peer] = {}
+        """Current and former peers. Suspicions must survive a peer's removal (rule 8.5)."""
+        self._suspecting: list[Peer] = []
+        """The peers whose newest heartbeat contains a suspicion."""
         self.set_peers(peers, started)
 
     def set_peers(self, names: Iterable[NodeName], now: Instant) -> None:
-        """Have these for peers from now on; who was none before gets a detection to be heard."""
-        before, self.peers = (
-            self.peers,
-            {name: self._known.setdefault(name, Peer(name, 0)) for name in names},
-        )
+        """Replace the set of peers. The timeout of each new peer starts at `now`."""
+        previous = self.peers
+        self.peers = {name: self._all_peers.setdefault(name, Peer(name, 0)) for name in names}
         for name, peer in self.peers.items():
-            if name not in before:
+            if name not in previous:
                 peer.suspect_at = now + self.timing.failure_timeout
-        self._accusing = [one for one in self.peers.values() if one.suspicions]
+        self._update_suspecting()
+
+    def _update_suspecting(self) -> None:
+        self._suspecting = [peer for peer in self.peers.values() if peer.suspicions]
 
     def receive(self, heartbeat: Heartbeat, ring: int, now: Instant) -> bool:
-        """Take in a heartbeat; False if a newer one was heard already (rule 3)."""
+        """Process a heartbeat. Return False if it is a duplicate, outdated or from a non-peer."""
         peer = self.peers.get(heartbeat.sender)
         if peer is None:
             return False
-        if not peer.newer(heartbeat):
-            return self._hear_again(peer, heartbeat, ring, now)
+        if not peer.is_newer(heartbeat):
+            return self._receive_again(peer, heartbeat, ring, now)
         peer.rings[ring] = now
         last = peer.heartbeat
-        if (
-            last is not None
-            and last.incarnation == heartbeat.incarnation
-            and (heartbeat.sequence > last.sequence + 1)
-        ):
-            peer.missed_at = now
         if last is None or last.incarnation != heartbeat.incarnation:
             peer.first_seen_at = now
+        elif heartbeat.sequence > last.sequence + 1:
+            peer.missed_at = now
         peer.heartbeat = peer.reassembler.add_fragment(heartbeat)
         if heartbeat.suspicions or peer.suspicions:
-            peer.suspicions = {one.node: one.lease_id for one in heartbeat.suspicions}
-            self._accusing = [one for one in self.peers.values() if one.suspicions]
+            peer.suspicions = {entry.node: entry.lease_id for entry in heartbeat.suspicions}
+            self._update_suspecting()
         self.learn(peer.node, heartbeat.lease_id, now)
         if not heartbeat.is_reply:
-            self._echo(peer, heartbeat, now)
+            self._restart_timeout(peer, heartbeat, now)
         return True
 
-    def _hear_again(self, peer: Peer, heartbeat: Heartbeat, ring: int, now: Instant) -> bool:
-        """Take in the newest heartbeat on another ring, or another part of it (True: news)."""
+    def _receive_again(self, peer: Peer, heartbeat: Heartbeat, ring: int, now: Instant) -> bool:
+        """Process a heartbeat that is not newer. Return True if it is a missing fragment."""
         last = peer.heartbeat
-        if last is None or (heartbeat.incarnation, heartbeat.sequence) != (
-            last.incarnation,
-            last.sequence,
+        if (
+            last is None
+            or heartbeat.incarnation != last.incarnation
+            or heartbeat.sequence != last.sequence
         ):
-            self._hear_late(peer, heartbeat, now)
+            self._receive_late(peer, heartbeat, now)
             return False
         peer.rings[ring] = now
-        if not peer.reassembler.lacks(heartbeat):
+        if not peer.reassembler.is_missing(heartbeat):
             return False
         peer.heartbeat = peer.reassembler.add_fragment(heartbeat)
         return True
 
-    def _hear_late(self, peer: Peer, heartbeat: Heartbeat, now: Instant) -> None:
-        """Take one that an answer has overtaken for what it is worth: its time, for the echo.
+    def _receive_late(self, peer: Peer, heartbeat: Heartbeat, now: Instant) -> None:
+        """Use the send time of a regular heartbeat that a reply has overtaken (rule 3.2).
 
-        Both are sent at the same moment where nodes beat together.
+        A peer sends both at almost the same time when its heartbeats are synchronized with ours.
         """
         last, echo = peer.heartbeat, peer.echo
         if (
-            last is None
-            or heartbeat.is_reply
-            or heartbeat.lease_id != last.lease_id
-            or echo is None
-            or (heartbeat.sent <= echo.sent)
+            last is not None
+            and not heartbeat.is_reply
+            and heartbeat.lease_id == last.lease_id
+            and echo is not None
+            and heartbeat.sent > echo.sent
         ):
-            return
-        self._echo(peer, heartbeat, now)
+            self._restart_timeout(peer, heartbeat, now)
 
-    def _echo(self, peer: Peer, heartbeat: Heartbeat, now: Instant) -> None:
+    def _restart_timeout(self, peer: Peer, heartbeat: Heartbeat, now: Instant) -> None:
         peer.last_seen_at = now
         peer.echo = Echo(heartbeat.incarnation, heartbeat.generation, heartbeat.sent, False)
-        peer.suspect_at = now + self._detection(heartbeat)
+        peer.suspect_at = now + self._timeout_for(heartbeat)
 
-    def _detection(self, heartbeat: Heartbeat) -> Duration:
-        """Rule 24: never shorter than is safe against the lease that the peer itself names."""
+    def _timeout_for(self, heartbeat: Heartbeat) -> Duration:
+        """Return `failure_timeout`, raised if needed to outlast the sender's lease (rule 24.2)."""
         return max(self.timing.failure_timeout, min_failure_timeout(heartbeat.lease))
 
     def set_timing(self, timing: Timing) -> None:
-        """Use other times (rule 24): nobody is accused earlier than the longer detection allows."""
-        longer = timing.failure_timeout - self.timing.failure_timeout
+        """Use new timing. A longer `failure_timeout` also extends running timeouts (rule 24.2)."""
+        increase = timing.failure_timeout - self.timing.failure_timeout
         self.timing = timing
-        self.extend_timeouts(max(0, longer))
+        self.extend_timeouts(max(0, increase))
 
     def learn(self, node: NodeName, lease_id: LeaseId, now: Instant) -> None:
-        """Take in a life that a seat or the plan shows.
+        """Record a peer's lease ID. A higher ID gets a full `failure_timeout` (rule 8.2).
 
-        It gets a whole detection to be heard in: a node that comes back writes its seat a moment
-        before or after its first heartbeat arrives.
+        A rejoining node's member record can arrive shortly before its first heartbeat.
         """
         peer = self.peers.get(node)
         if peer is not None and lease_id > peer.known:
@@ -234,27 +231,27 @@ class FailureDetector:
             peer.suspect_at = max(peer.suspect_at, now + self.timing.failure_timeout)
 
     def begin_voting(self, now: Instant) -> None:
-        """Neither accuse nor credit anybody at once, as after a start (rules 2, 8)."""
+        """Delay acks and suspicions when this node becomes a voter (rules 2.3, 8.2)."""
         for peer in self.peers.values():
             peer.first_seen_at = now
             peer.suspect_at = max(peer.suspect_at, now + self.timing.failure_timeout)
 
-    def extend_timeouts(self, lateness: Duration) -> None:
-        """Rule 8: add the lateness of our own loop to every peer's allowance."""
+    def extend_timeouts(self, delay: Duration) -> None:
+        """Extend every peer's timeout, for example after a delay of the event loop (rule 8.4)."""
         for peer in self.peers.values():
-            peer.suspect_at += lateness
+            peer.suspect_at += delay
 
     def suspect_unreachable(self, now: Instant) -> list[Suspicion]:
-        """Accuse every peer that has been silent for its detection; return the new accusations."""
-        fresh = []
+        """Suspect every peer whose timeout has ended, and return the new suspicions (rule 8.1)."""
+        suspicions = []
         for peer in self.peers.values():
             if peer.suspect_at <= now and not peer.is_suspected and peer.known != NO_LEASE_ID:
                 peer.suspected = peer.known
-                fresh.append(Suspicion(peer.node, *peer.known))
-        return fresh
+                suspicions.append(Suspicion(peer.node, *peer.known))
+        return suspicions
 
     def timeouts(self) -> list[Instant]:
-        """Return the instants at which a peer that is not accused becomes silent."""
+        """Return the time at which each unsuspected peer would be suspected."""
         return [
             peer.suspect_at
             for peer in self.peers.values()
@@ -262,50 +259,61 @@ class FailureDetector:
         ]
 
     def evaluation_interval(self) -> Duration:
-        """Return how often to look, without news: more, if anybody is accused by us or a peer."""
-        troubled = bool(self._accusing) or any(peer.is_suspected for peer in self.peers.values())
-        return self.timing.interval if troubled else self.timing.failure_timeout
+        """Return how often the engine evaluates its state when nothing changes.
+
+        The result is `interval` while any suspicion exists, and `failure_timeout` otherwise.
+        """
+        if self._suspecting or any(peer.is_suspected for peer in self.peers.values()):
+            return self.timing.interval
+        return self.timing.failure_timeout
 
     def is_stale(self, peer: Peer, now: Instant) -> bool:
-        """Tell whether a peer's word counts for nothing just now, so that hearing it is news."""
+        """Return whether a peer is unreachable or its suspicions are not fresh.
+
+        The next heartbeat of such a peer can affect decisions even if its content is unchanged.
+        """
         return not self.is_reachable(peer.node, now) or (
             bool(peer.suspicions) and not self.is_fresh(peer, now)
         )
 
     def may_ack(self, peer: Peer, now: Instant) -> bool:
-        """Tell whether a voter has heard this incarnation for long enough to credit it (rule 2).
+        """Return whether this voter has known a peer's incarnation long enough to ack it.
 
-        It may have accused it in a former life, and forgotten that.
+        An earlier incarnation of this voter may have suspected the peer (rule 2.3).
         """
         heartbeat = peer.heartbeat
         return heartbeat is not None and (
-            now - peer.first_seen_at >= self._detection(heartbeat) * 22 // 10
+            now - peer.first_seen_at >= self._timeout_for(heartbeat) * 22 // 10
         )
 
     def is_reachable(self, node: NodeName, now: Instant) -> bool:
-        """Tell whether a peer was heard within its detection; oneself always is."""
+        """Return whether a node is this node or has sent a heartbeat within its timeout."""
         if node == self.node:
             return True
         peer = self.peers.get(node)
         return peer is not None and peer.last_seen_at is not None and now < peer.suspect_at
 
     def last_heartbeat(self, node: NodeName, now: Instant) -> Heartbeat | None:
-        """Return the newest word of a peer, if it is heard."""
+        """Return a peer's newest heartbeat, or None if the peer is unreachable."""
         peer = self.peers.get(node)
         return peer.heartbeat if peer is not None and self.is_reachable(node, now) else None
 
     def reachable_heartbeats(self, now: Instant) -> list[Heartbeat]:
-        """Return the newest words of all peers that are heard."""
-        return [word for name in self.peers if (word := self.last_heartbeat(name, now)) is not None]
+        """Return the newest heartbeat of each reachable peer."""
+        return [
+            heartbeat
+            for name in self.peers
+            if (heartbeat := self.last_heartbeat(name, now)) is not None
+        ]
 
     def misses(self, peer: Peer, now: Instant) -> bool:
-        """Tell whether heartbeats of a peer were missed lately, on all rings."""
+        """Return whether a heartbeat from a peer was recently lost on all rings."""
         return peer.missed_at is not None and (
-            now - peer.missed_at < LATELY_INTERVALS * self.timing.interval
+            now - peer.missed_at < LOSS_INTERVALS * self.timing.interval
         )
 
     def is_lossy(self, now: Instant) -> bool:
-        """Tell whether heartbeats to or from a peer are lost just now."""
+        """Return whether heartbeats to or from any peer were recently lost (rule 1.8)."""
         return any(
             self.misses(peer, now)
             or (
@@ -317,25 +325,24 @@ class FailureDetector:
         )
 
     def suspecters(self, node: NodeName, lease_id: LeaseId, now: Instant) -> tuple[NodeName, ...]:
-        """Return who accuses this life of a node, ourselves included.
+        """Return the nodes, including this one, that suspect a lease ID of `node`.
 
-        An accusation of another counts only while fresh: it came in a message whose echo names a
-        heartbeat of our own sent within the last detection (rule 9).
+        A peer's suspicion counts only while it is fresh (rule 9.2).
         """
-        own = self.peers.get(node)
-        found = [self.node] if own is not None and own.suspected >= lease_id else []
-        for peer in self._accusing:
+        target = self.peers.get(node)
+        suspecters = [self.node] if target is not None and target.suspected >= lease_id else []
+        for peer in self._suspecting:
             if peer.suspicions.get(node, NO_LEASE_ID) >= lease_id and self.is_fresh(peer, now):
-                found.append(peer.node)
-        return tuple(found)
+                suspecters.append(peer.node)
+        return tuple(suspecters)
 
     def is_mutually_reachable(self, node: NodeName, now: Instant) -> bool:
-        """Tell whether a peer is heard that hears us as well; oneself always is."""
+        """Return whether a node is this node or heartbeats pass in both directions."""
         return node == self.node or (
             self.is_reachable(node, now) and self.is_fresh(self.peers[node], now)
         )
 
     def is_fresh(self, peer: Peer, now: Instant) -> bool:
-        """Tell whether the newest word of a peer echoes a heartbeat sent within detection."""
-        echo = peer.echoes(self.incarnation)
+        """Return whether a peer echoes a heartbeat sent within `failure_timeout` (rule 9.2)."""
+        echo = peer.echo_for(self.incarnation)
         return echo is not None and 0 <= now - echo.sent <= self.timing.failure_timeout

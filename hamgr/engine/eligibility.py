@@ -67,7 +67,7 @@ def colocation_step_down_reason(
     everywhere but not here (rule 12). They have one heir."""
     file, spec, planned = view.spec, rights.local.spec, view.planned
     is_led = (
-        view.connected
+        view.records.connected
         and view.leader is not None
         and (view.detector.is_mutually_reachable(view.leader.node, now))
     )
@@ -85,7 +85,7 @@ def colocation_step_down_reason(
             one is None
             or plan.holder is None
             or plan.holder.node != view.node
-            or not (view.missed_plan or (heirs[0] and heirs[0] == heirs[1]))
+            or not (view.plan_lag.missed or (heirs[0] and heirs[0] == heirs[1]))
         ):
             continue
         if name not in file.dependents.get(rights.name, ()):

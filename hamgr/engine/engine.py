@@ -10,7 +10,8 @@ from collections.abc import Mapping
 
 from hamgr.engine.controller import GroupController, replica_notifications
 from hamgr.engine.leader.leader import Leadership
-from hamgr.engine.lease import SHUTDOWN_TIMEOUT, LeaseManager, PriorityDelay, RejoinPolicy
+from hamgr.engine.lease import SHUTDOWN_TIMEOUT, LeaseManager
+from hamgr.engine.rejoin import PriorityDelay, RejoinPolicy
 from hamgr.engine.sender import (
     HeartbeatBuilder,
     HeartbeatTimer,
@@ -39,7 +40,7 @@ from hamgr.model.types import (
     NodeName,
 )
 
-LOSSY_BEATS = 3
+LOSSY_HEARTBEATS = 3
 """Heartbeats in an interval while some are lost: of ten in a row within a detection, at 20 % loss,
 all are lost once in ten million times."""
 
@@ -75,21 +76,21 @@ class Engine:
         self.heartbeats = HeartbeatBuilder(self.view, self.lease_manager, self.controller, version)
         self.controller.adopt(in_place or {}, now)
         self._now: Instant = now
-        self._beat = HeartbeatTimer(now)
+        self._timer = HeartbeatTimer(now)
         self._next_extra: Instant = NEVER
         self._plan_by: Instant = now
         self._deadline_sent: Instant = -1
-        self._say_now = self._calm = False
+        self._send_now = self._steady = False
         self._wake_at: Instant = now
         """When something is due by what was known at the last decision or heartbeat."""
-        self._look_by: Instant = now
+        self._evaluate_by: Instant = now
         self._changed = True
         """Something that a leader's decision may rest on."""
-        self._scars = RejoinPolicy(self.view)
+        self._rejoin = RejoinPolicy(self.view)
         self.stopping = ""
         self._stop_by: Instant = NEVER
         self._ended = False
-        self._facts_kept = (known_cluster, known_revision)
+        self._saved_state = (known_cluster, known_revision)
 
     def handle(self, event: ev.Event, now: Instant) -> list[fx.Effect]:
         """Take in what happened and return what shall be done, in this order."""
@@ -97,36 +98,36 @@ class Engine:
             return []
         self._now = max(self._now, now)
         effects: list[fx.Effect] = []
-        due, calm = now >= self._wake_at or now >= self._look_by, self._calm
+        due, calm = now >= self._wake_at or now >= self._evaluate_by, self._steady
         self._check_lease(now, effects)
         if isinstance(event, ev.HeartbeatReceived):
-            if not (self._heard(event.heartbeat, event.ring, now, effects) or effects) and (
+            if not (self._receive(event.heartbeat, event.ring, now, effects) or effects) and (
                 now < self.deadline()
             ):
                 return effects
         elif not isinstance(event, ev.Tick):
             self._changed = True
-            self._take_in(event, now, effects)
-        decides = due or not calm or self._changed or self._say_now
+            self._dispatch(event, now, effects)
+        decides = due or not calm or self._changed or self._send_now
         if decides:
-            self.heartbeats.reconsider()
+            self.heartbeats.invalidate()
             self._decide(now, effects)
-            self._calm, self._look_by = (
-                self._is_calm(),
+            self._steady, self._evaluate_by = (
+                self._is_steady(),
                 now + self.view.detector.evaluation_interval(),
             )
         if not self._ended:
-            self._speak(now, effects)
-        if decides or self._wake_at <= self._beat.next:  # by now it may be due later
+            self._send_heartbeats(now, effects)
+        if decides or self._wake_at <= self._timer.next:  # by now it may be due later
             self._wake_at = self._wake()
-        self._hand_deadline_over(effects)
+        self._update_deadman(effects)
         return effects
 
     def deadline(self) -> Instant:
         """Return when a Tick is wanted; NEVER once this life is over."""
         if self._ended:
             return NEVER
-        return min(self._beat.next, self._next_extra, self._wake_at)
+        return min(self._timer.next, self._next_extra, self._wake_at)
 
     def _wake(self) -> Instant:
         """Return when something is to be decided without any event."""
@@ -143,7 +144,7 @@ class Engine:
         # What was due by the last call has had its chance, and waits for an event now.
         return min((at for at in wakes if at > self._now), default=NEVER)
 
-    def _is_calm(self) -> bool:
+    def _is_steady(self) -> bool:
         """Tell whether nothing is decided by a heartbeat that says nothing new, or an own one.
 
         Most are such: the credit and the echo that they bring only put off what is due.
@@ -156,29 +157,29 @@ class Engine:
 
     def _check_lease(self, now: Instant, effects: list[fx.Effect]) -> None:
         """Rule 4: past the deadline the round is over, before anything received is looked at."""
-        seat, fenced = (
+        lease_manager, fenced = (
             self.lease_manager,
             self.view.is_fenced(self.node, self.lease_manager.lease_id),
         )
-        if seat.state in LEASED_STATES and (fenced or now >= seat.deadline):
-            reason = Code.NO_ACKS() if seat.generation else Code.NO_LEASE()
-            self._end_round(Code.SELF_FENCED() if fenced else reason, effects)
+        if lease_manager.state in LEASED_STATES and (fenced or now >= lease_manager.deadline):
+            reason = Code.NO_ACKS() if lease_manager.generation else Code.NO_LEASE()
+            self._end_generation(Code.SELF_FENCED() if fenced else reason, effects)
 
-    def _end_round(self, reason: Reason, effects: list[fx.Effect]) -> None:
+    def _end_generation(self, reason: Reason, effects: list[fx.Effect]) -> None:
         self.lease_manager.expire()
-        self._say_now = True
+        self._send_now = True
         effects.append(
             self._report(Code.LEASE_EXPIRED(generation=self.lease_manager.generation, cause=reason))
         )
 
-    def _take_in(self, event: ev.ChangeEvent, now: Instant, effects: list[fx.Effect]) -> None:
+    def _dispatch(self, event: ev.ChangeEvent, now: Instant, effects: list[fx.Effect]) -> None:
         match event:
             case ev.RecordRead():
                 self._record_read(event, now, effects)
             case ev.WriteAnswered():
                 self._write_answered(event, now, effects)
             case ev.LoopDelayed(lateness=lateness):
-                self._was_late(lateness, effects)
+                self._loop_delayed(lateness, effects)
             case ev.ZooKeeperChanged(connected=connected):
                 self._zookeeper_changed(connected, effects)
             case ev.DeviceAnswered():
@@ -198,31 +199,31 @@ class Engine:
                 effects += self.controller.handle(event, now)
 
     def _decide(self, now: Instant, effects: list[fx.Effect]) -> None:
-        view, seat = self.view, self.lease_manager
+        view, lease_manager = self.view, self.lease_manager
         if view.is_voter:
-            self._accuse(now, effects)
-        self._scars.look_at_plans(now)
+            self._suspect_unreachable(now, effects)
+        view.update_plan_lag(now)
         effects += self.controller.act(now, bool(self.stopping))
         effects += replica_notifications(self.controller.groups.values(), view)
         if self.controller.take_changed():
-            self._say_now = self._changed = True
-        if seat.state is LeaseState.EXPIRED and not self.controller.has_exclusive_groups():
-            seat.stopped()
-        if seat.end_reason and not self.controller.has_exclusive_groups():
-            self._begin_new_life(effects)
+            self._send_now = self._changed = True
+        if lease_manager.state is LeaseState.EXPIRED and not self.controller.has_exclusive_groups():
+            lease_manager.stopped()
+        if lease_manager.end_reason and not self.controller.has_exclusive_groups():
+            self._end_incarnation(effects)
             return
         if self.stopping:
-            self._leave(now, effects)
+            self._shut_down(now, effects)
         elif self.controller.may_end_generation():
-            self._heal_scar(now, effects)
-        vacate = self.leadership.resign_op() if self.stopping else None
-        effects += self.priority_delay.look(seat.state is LeaseState.JOINING, now)
-        may_claim = not self.controller.has_exclusive_groups() and not self.priority_delay.to
+            self._end_generation_if_stale(now, effects)
+        resign = self.leadership.resign_op() if self.stopping else None
+        effects += self.priority_delay.update(lease_manager.state is LeaseState.JOINING, now)
+        may_acquire = not self.controller.has_exclusive_groups() and not self.priority_delay.peer
         effects += self.lease_manager.act(
             now,
-            may_claim=may_claim,
-            may_reclaim=self.controller.may_acquire_zk_lease(),
-            vacate=vacate,
+            may_acquire=may_acquire,
+            may_reacquire=self.controller.may_acquire_zk_lease(),
+            resign=resign,
             serial=self._number,
         )
         if not self.stopping:
@@ -234,19 +235,19 @@ class Engine:
             self._changed, self._plan_by = False, now + self.view.timing.interval
             effects += self.leadership.act(self.heartbeats.own, self.lease_manager, now)
 
-    def _speak(self, now: Instant, effects: list[fx.Effect]) -> None:
+    def _send_heartbeats(self, now: Instant, effects: list[fx.Effect]) -> None:
         """Send heartbeats: when they are due, and at once when something must be known."""
-        regular, interval = now >= self._beat.next, self.view.timing.interval
+        regular, interval = now >= self._timer.next, self.view.timing.interval
         if regular:
             self.lease_manager.interval_passed(now)
-            self._beat.pass_by(now, interval)
-        if regular or self._say_now or now >= self._next_extra:
-            self._say_now = False
-            effects += self.heartbeats.heartbeats(recipients(self.view), now)
+            self._timer.advance(now, interval)
+        if regular or self._send_now or now >= self._next_extra:
+            self._send_now = False
+            effects += self.heartbeats.build(recipients(self.view), now)
             lossy = self.view.detector.is_lossy(now)
-            self._next_extra = now + interval // LOSSY_BEATS if lossy else NEVER
+            self._next_extra = now + interval // LOSSY_HEARTBEATS if lossy else NEVER
 
-    def _hand_deadline_over(self, effects: list[fx.Effect]) -> None:
+    def _update_deadman(self, effects: list[fx.Effect]) -> None:
         """Tell the switch, before anything else is done (rule 4)."""
         deadline, before = self.lease_manager.deadline, self._deadline_sent
         if deadline == before:
@@ -258,7 +259,7 @@ class Engine:
             at = 0 if deadline > before or self.controller.has_exclusive_groups() else len(effects)
             effects.insert(at, fx.SetDeadline(deadline=deadline, serial=self._number()))
 
-    def _heard(
+    def _receive(
         self, heartbeat: Heartbeat, ring: int, now: Instant, effects: list[fx.Effect]
     ) -> bool:
         """Take in a heartbeat; False if it is not news, such as the same one on another ring."""
@@ -308,10 +309,10 @@ class Engine:
             self.lease_manager.lease.add_ack(heartbeat.sender, echo.sent)
         # One in parts is answered once: when nothing of its wording is missing any more.
         if not heartbeat.is_reply and peer.reassembler.is_complete and view.is_voter:
-            self._answer(heartbeat, now, effects)
+            self._reply(heartbeat, now, effects)
         return True
 
-    def _answer(self, heartbeat: Heartbeat, now: Instant, effects: list[fx.Effect]) -> None:
+    def _reply(self, heartbeat: Heartbeat, now: Instant, effects: list[fx.Effect]) -> None:
         """Have its echo back at its sender at once: with our own heartbeat, if that can go now."""
         view, sender, lossless = self.view, heartbeat.sender, self._next_extra == NEVER
         if not (
@@ -322,29 +323,29 @@ class Engine:
         if (
             lossless
             and is_timing_source(sender, view.plan)
-            and (self._beat.follow(now, view.timing.interval))
+            and (self._timer.synchronize(now, view.timing.interval))
         ):
             return
-        if not self._calm or self._changed or self._say_now:
-            self.heartbeats.reconsider()
-        effects += self.heartbeats.heartbeats([sender], now, answer=True)
+        if not self._steady or self._changed or self._send_now:
+            self.heartbeats.invalidate()
+        effects += self.heartbeats.build([sender], now, is_reply=True)
 
     def _record_read(self, event: ev.RecordRead, now: Instant, effects: list[fx.Effect]) -> None:
         view = self.view
         was_unsound = view.zk_problem()
         if event.path == member_path(self.node) and self.lease_manager.is_past(event.version):
-            view.forget_records()
+            view.records.invalidate()
         news = view.apply_record(event.path, event.record, event.version, now)
         if event.path == member_path(self.node):
-            self.lease_manager.seat_read(now)
-        if view.begins_anew():
+            self.lease_manager.on_member_record(now)
+        if view.records.take_reread():
             self.lease_manager.forget()
             self.leadership.on_rebuild(now)
             effects.append(fx.Read(paths=()))
         if news:
             self.leadership.record_read()
             if event.path == PLAN:
-                self._plan_taken(now)
+                self._on_new_plan(now)
         unsound = view.zk_problem()
         suspect = unsound is not None and unsound.code not in (
             Code.ZK_DISCONNECTED,
@@ -352,23 +353,23 @@ class Engine:
         )
         if suspect and unsound != was_unsound:
             effects.append(self._report(Code.ZOOKEEPER_DATA_UNUSABLE(cause=unsound)))
-        self._keep_facts(effects)
+        self._save_cluster_state(effects)
 
-    def _plan_taken(self, now: Instant) -> None:
+    def _on_new_plan(self, now: Instant) -> None:
         """A new plan: adopt its times; tell everybody which revision is read."""
         timing = self.view.timing
         if timing.lease != self.lease_manager.lease.length:
             self.lease_manager.lease.set_length(timing.lease, now)
         plan = self.view.plan
-        self._say_now |= isinstance(plan, Plan) and any(
+        self._send_now |= isinstance(plan, Plan) and any(
             grant.node == self.node for group in plan.groups.values() for grant in group.grants
         )
 
-    def _keep_facts(self, effects: list[fx.Effect]) -> None:
+    def _save_cluster_state(self, effects: list[fx.Effect]) -> None:
         view = self.view
-        facts = (view.cluster_id, view.revision)
-        if facts != self._facts_kept and not view.zk_problem():
-            self._facts_kept = facts
+        facts = (view.records.cluster_id, view.records.revision)
+        if facts != self._saved_state and not view.zk_problem():
+            self._saved_state = facts
             effects.append(fx.SaveClusterState(cluster_id=facts[0], revision=facts[1]))
 
     def _write_answered(
@@ -376,23 +377,23 @@ class Engine:
     ) -> None:
         before = self.lease_manager.state
         if self.lease_manager.answered(event.write, event.outcome, event.versions, now):
-            self._report_standing(before, effects)
+            self._report_lease_state(before, effects)
             return
-        revision = self.view.revision
+        revision = self.view.records.revision
         effects += self.leadership.answered(event.write, event.outcome, event.versions, now)
-        self.lease_manager.seat_read(now)
-        if self.view.revision != revision:
-            self._plan_taken(now)
-            self._keep_facts(effects)
+        self.lease_manager.on_member_record(now)
+        if self.view.records.revision != revision:
+            self._on_new_plan(now)
+            self._save_cluster_state(effects)
 
-    def _report_standing(self, before: LeaseState, effects: list[fx.Effect]) -> None:
+    def _report_lease_state(self, before: LeaseState, effects: list[fx.Effect]) -> None:
         after = self.lease_manager.state
-        self._say_now |= after is not before
+        self._send_now |= after is not before
         told = {LeaseState.ZK_LEASE: Code.ZK_LEASE_ACQUIRED, LeaseState.ONLINE: Code.ONLINE}
         if after is not before and after in told:
             effects.append(self._report(told[after](generation=self.lease_manager.generation)))
 
-    def _was_late(self, lateness: Duration, effects: list[fx.Effect]) -> None:
+    def _loop_delayed(self, lateness: Duration, effects: list[fx.Effect]) -> None:
         # A moment more: what came meanwhile is read before anybody is accused (rule 8).
         self.view.detector.extend_timeouts(lateness + MILLISECOND)
         self.heartbeats.lateness = lateness
@@ -400,18 +401,18 @@ class Engine:
             effects.append(self._report(Code.LOOP_LATE(late_ms=lateness // MILLISECOND)))
 
     def _zookeeper_changed(self, connected: bool, effects: list[fx.Effect]) -> None:
-        if connected == self.view.connected:
+        if connected == self.view.records.connected:
             return
-        self.view.connected = connected
+        self.view.records.set_connected(connected)
         self.lease_manager.disconnected()
         self.leadership.disconnected()
         effects.append(self._report(Code.ZOOKEEPER_UP() if connected else Code.ZOOKEEPER_DOWN()))
 
-    def _accuse(self, now: Instant, effects: list[fx.Effect]) -> None:
+    def _suspect_unreachable(self, now: Instant, effects: list[fx.Effect]) -> None:
         """Rule 8: accuse the silent, and tell everyone at once."""
         detector = self.view.detector
         for one in detector.suspect_unreachable(now):
-            self._say_now = self._changed = True
+            self._send_now = self._changed = True
             seen = self.view.members.get(one.node)
             if seen is not None and seen.record.state is MemberState.LEFT:
                 continue
@@ -428,24 +429,24 @@ class Engine:
                 )
             )
 
-    def _heal_scar(self, now: Instant, effects: list[fx.Effect]) -> None:
+    def _end_generation_if_stale(self, now: Instant, effects: list[fx.Effect]) -> None:
         """Rules 18, 19: end a round that is accused, or that a plan may name which we cannot read,
         if there are voters enough.
 
         Nothing is active in it.
         """
         scars = self.heartbeats.stale_suspicions(now)
-        if self._scars.may_heal(scars, now):
+        if self._rejoin.may_refute(scars, now):
             effects.append(self._report(Code.REFUTING(voters=", ".join(scars))))
-            self._end_round(Code.STALE_SUSPICION(), effects)
-        elif self.view.is_behind and self._scars.is_one_too_many(now):
-            self._end_round(Code.PLAN_MISSED(), effects)
+            self._end_generation(Code.STALE_SUSPICION(), effects)
+        elif self.view.plan_lag.is_behind and self._rejoin.may_expire_without_rejoining(now):
+            self._end_generation(Code.PLAN_MISSED(), effects)
         else:
             return
         self.lease_manager.stopped()
         effects += self.controller.act(now, False)
 
-    def _begin_new_life(self, effects: list[fx.Effect]) -> None:
+    def _end_incarnation(self, effects: list[fx.Effect]) -> None:
         self._ended = True
         reason, above = (
             self.lease_manager.end_reason,
@@ -458,28 +459,28 @@ class Engine:
 
     def _stop(self, reason: str, now: Instant) -> None:
         if not self.stopping:
-            self.stopping, self.heartbeats.shutting_down, self._say_now = reason, True, True
+            self.stopping, self.heartbeats.shutting_down, self._send_now = reason, True, True
             self._stop_by = now + SHUTDOWN_TIMEOUT
 
-    def _leave(self, now: Instant, effects: list[fx.Effect]) -> None:
+    def _shut_down(self, now: Instant, effects: list[fx.Effect]) -> None:
         """Rule 21: hand over, say done, stop crediting, write `left`, go."""
-        seat = self.lease_manager
+        lease_manager = self.lease_manager
         if self.controller.has_exclusive_groups():
             self._stop_by = max(self._stop_by, now + self.view.timing.interval)
             self._plan(now, effects)
             return
-        needed = is_awaited(self.view, now) or not self._scars.can_be_spared(now)
-        if needed and seat.state in LEASED_STATES and now < self._stop_by:
+        needed = is_awaited(self.view, now) or not self._rejoin.are_acks_dispensable(now)
+        if needed and lease_manager.state in LEASED_STATES and now < self._stop_by:
             self._plan(now, effects)
             return
-        if seat.state is not LeaseState.LEFT:
-            seat.leave(self.stopping)
-            self._say_now = True
+        if lease_manager.state is not LeaseState.LEFT:
+            lease_manager.leave(self.stopping)
+            self._send_now = True
         if self.controller.has_nonexclusive_services():
             return
-        if now >= self._stop_by or (seat.has_left and not is_awaited(self.view, now)):
+        if now >= self._stop_by or (lease_manager.has_left and not is_awaited(self.view, now)):
             self._ended = True
-            effects += self.heartbeats.heartbeats(recipients(self.view), now)
+            effects += self.heartbeats.build(recipients(self.view), now)
             effects += [self._report(Code.LEFT(detail=self.stopping)), fx.Exit()]
 
     def _number(self) -> int:

@@ -30,9 +30,9 @@ from typing import NamedTuple
 
 from msgspec import Struct, field
 
+from hamgr.engine.reports import FenceOperation
 from hamgr.engine.view import (
     ClusterView,
-    FenceOperation,
     is_confirmed_down,
     is_stop_confirmed,
     is_stop_failed,
@@ -135,7 +135,7 @@ class PowerOn:
                 self.wake = min(self.wake, due)
                 continue
             devices = [one for one in devices if one.reboot]
-            self._view.fenced.operations[node] = forgotten[node]._replace(finished=True)
+            self._view.fenced.finish(node, forgotten[node])
             if devices and not (
                 self._view.detector.is_reachable(node, now)
                 or is_confirmed_down(node, forgotten[node].lease_id, self._view)
@@ -391,7 +391,7 @@ class Fencing:
             if not self._view.is_fenced(node, want.lease_id):
                 effects += self._begin(node, want, now)
         effects += self._power_on.take_over(self.jobs, now)
-        self._view.fenced.hear(self._view.node, self._view.incarnation, self.reports())
+        self._view.fenced.add_reports(self._view.node, self._view.incarnation, self.reports())
         self.wake = min(self.wake, self._power_on.wake)
         return effects
 
@@ -587,7 +587,7 @@ class Fencing:
         if not level or not all(name in job.confirmed for name in level):
             return [] if job.wanted else self._finish_cancelled(node, job)
         peer = self._view.detector.peers.get(node)
-        self._view.fenced.end(node, max(job.lease_id, peer.known if peer else job.lease_id))
+        self._view.fenced.confirm(node, max(job.lease_id, peer.known if peer else job.lease_id))
         self._changed = True
         told = self._report(Code.FENCED(peer=node, devices=" and ".join(level)))
         return [told, *self._cancel_commands(job), *self._start_power_on(node, job)]

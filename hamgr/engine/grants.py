@@ -293,7 +293,7 @@ def abandon_unusable_grants(
             or (plan.handover and grant == plan.holder)
             or (
                 grant == plan.successor
-                and (view.missed_plan if rights.condition_failure else view.is_behind)
+                and (view.plan_lag.missed if rights.condition_failure else view.plan_lag.is_behind)
             )
         )
         if (told and unused) or rights.is_unconfigured or seat.has_ended(grant.lease_id):
@@ -356,10 +356,10 @@ def _is_usable(rights: ManagedGroup, grant: Grant, view: ClusterView) -> bool:
     return (
         grant.epoch > rights.released
         and grant.epoch > rights.abandoned
-        and view.epochs.get(rights.name, 0) <= grant.epoch
+        and view.groups.epochs.get(rights.name, 0) <= grant.epoch
         and all(
             word.epoch < grant.epoch  # else another node is active under this, or a later
-            for _, word in view.reports.get(rights.name, {}).values()
+            for _, word in view.groups.reports.get(rights.name, {}).values()
         )
     )
 
@@ -388,7 +388,7 @@ def stop_reason(
         return Code.HANDOVER()
     if plan.holder is not None and plan.holder.epoch > epoch:
         return Code.NEWER_HOLDER(epoch=plan.holder.epoch)
-    heard = view.epochs.get(rights.name, 0)
+    heard = view.groups.epochs.get(rights.name, 0)
     if heard > epoch:
         return Code.NEWER_EPOCH(epoch=heard)
     # On a claim no heir stands that could act on accusations (rule 19).
@@ -414,7 +414,7 @@ def may_step_down(rights: ManagedGroup, plan: GroupPlan, view: ClusterView, now:
     ]  # knows what our file needs
     if successor is not None and is_successor_ready(successor, rights.name, view, now):
         return any(said.sender == successor.node for said in heard)
-    return view.missed_plan and any(
+    return view.plan_lag.missed and any(
         said.zk_usable
         and not said.expired
         and said.sender in rights.local.spec.nodes

@@ -144,15 +144,15 @@ class Snapshot(Struct, frozen=True, kw_only=True):
 
 def snapshot(engine: Engine, now: Instant) -> Snapshot:
     """Return one node's view of everything at `now`."""
-    view, seat, voice = engine.view, engine.lease_manager, engine.heartbeats
+    view, lease_manager, voice = engine.view, engine.lease_manager, engine.heartbeats
     return Snapshot(
         cluster=view.spec.name,
-        cluster_id=view.cluster_id,
+        cluster_id=view.records.cluster_id,
         node=view.node,
         incarnation=view.incarnation,
-        generation=seat.generation,
-        lease=seat.state.value,
-        lease_left=seat.deadline - now if seat.deadline else 0,
+        generation=lease_manager.generation,
+        lease=lease_manager.state.value,
+        lease_left=lease_manager.deadline - now if lease_manager.deadline else 0,
         zookeeper=not view.zk_problem(),
         zookeeper_reason=view.zk_problem(),
         leader=view.leader,
@@ -161,7 +161,9 @@ def snapshot(engine: Engine, now: Instant) -> Snapshot:
         members={node: seen.record for node, seen in view.members.items()},
         voters=view.voters.names,
         lateness=voice.lateness,
-        peers=tuple(_peer(peer, view, seat, voice, now) for peer in view.detector.peers.values()),
+        peers=tuple(
+            _peer(peer, view, lease_manager, voice, now) for peer in view.detector.peers.values()
+        ),
         groups=tuple(_group(rights, view, now) for rights in engine.controller.groups.values()),
         requests=tuple(request for request, _ in view.requests.values()),
         stopping=bool(engine.stopping),
@@ -170,7 +172,11 @@ def snapshot(engine: Engine, now: Instant) -> Snapshot:
 
 
 def _peer(
-    peer: Peer, view: ClusterView, seat: LeaseManager, voice: HeartbeatBuilder, now: Instant
+    peer: Peer,
+    view: ClusterView,
+    lease_manager: LeaseManager,
+    voice: HeartbeatBuilder,
+    now: Instant,
 ) -> PeerView:
     heartbeat = peer.heartbeat
     rings = range(max(peer.rings, default=-1) + 1)
@@ -181,7 +187,7 @@ def _peer(
         incarnation=peer.known.incarnation,
         generation=peer.known.generation,
         acked=voice.acks_heartbeat(peer, now),
-        acks_us=peer.node in seat.lease.ackers(now),
+        acks_us=peer.node in lease_manager.lease.ackers(now),
         suspected=peer.is_suspected,
         suspected_by=view.detector.suspecters(peer.node, peer.known, now),
         evicted=bool(view.evicted_by(peer.node, peer.known, now)),
@@ -482,10 +488,10 @@ def _hand_over(group: GroupName, planned: GroupPlan, says: HeartbeatLookup) -> t
 def _halts(engine: Engine, says: HeartbeatLookup, now: Instant) -> str:
     """Say why nobody can decide anything now, or nothing."""
     view, leader = engine.view, engine.view.leader
-    if engine.priority_delay.to:
+    if engine.priority_delay.peer:
         left = (engine.priority_delay.until - now) / SECOND
         return (
-            f"{engine.node} leaves {engine.priority_delay.to} {left:.1f} s more to stop and to go "
+            f"{engine.node} leaves {engine.priority_delay.peer} {left:.1f} s more to stop and to go "
             "on, as it has more to lose (priority_delay)"
         )
     node = leader.node if leader is not None else ""

@@ -85,7 +85,7 @@ def needs_every_acker(view: ClusterView, peer: Heartbeat, now: Instant) -> bool:
     return min(heard, sum(name in backers for name in names)) <= view.quorum.majority
 
 
-ON_A_CLAIM = ("zk-lease", "settling")
+ZK_LEASE_STATES = ("zk-lease", "settling")
 
 
 class HeartbeatTimer:
@@ -102,7 +102,7 @@ class HeartbeatTimer:
         self._last: Instant = now
         self._patience: Duration = 0
 
-    def follow(self, now: Instant, interval: Duration) -> bool:
+    def synchronize(self, now: Instant, interval: Duration) -> bool:
         """Take in that a holder beats; tell whether our own is due with it, or drawn nearer."""
         since = now - self._last
         follows = since >= interval // 2
@@ -114,7 +114,7 @@ class HeartbeatTimer:
             self.next = now + interval + interval // 16
         return follows
 
-    def pass_by(self, now: Instant, interval: Duration) -> None:
+    def advance(self, now: Instant, interval: Duration) -> None:
         """Take in that the next one is sent now."""
         late = now - self.next
         self.next += interval * (1 + late // interval) + self._patience
@@ -131,7 +131,7 @@ def needs_reply(heartbeat: Heartbeat, plan: Plan | None, own: NodeName) -> bool:
         (one.holder and one.holder.node, one.successor and one.successor.node)
         for one in (plan.groups.values() if plan is not None else ())
     )
-    return heartbeat.lease_state in ON_A_CLAIM or any(
+    return heartbeat.lease_state in ZK_LEASE_STATES or any(
         holder == heartbeat.sender or (successor == heartbeat.sender and holder != own)
         for holder, successor in pairs
     )
@@ -147,17 +147,24 @@ class HeartbeatBuilder:
     """Composes heartbeats; remembers only their numbers, and the attributes of this node."""
 
     def __init__(
-        self, view: ClusterView, seat: LeaseManager, controller: GroupController, version: str
+        self,
+        view: ClusterView,
+        lease_manager: LeaseManager,
+        controller: GroupController,
+        version: str,
     ) -> None:
         self._view = view
-        self._lease_manager = seat
+        self._lease_manager = lease_manager
         self._groups, self._fencing = controller.groups, controller.fencing
         self.attributes = NodeAttributes(view, controller.groups)
         self._version = version
         self._sequences: dict[NodeName, int] = {}
         self.shutting_down = False
         self._room_for = view.detector.peers
-        self._speech, self._briefly = Fragmenter(self._names()), Fragmenter(self._names(), odd=True)
+        self._speech, self._briefly = (
+            Fragmenter(self._names()),
+            Fragmenter(self._names(), odd_ids=True),
+        )
         self._said: list[Heartbeat] = []
         """What the next heartbeats say; empty: to be composed anew."""
         self._brief = self._said
@@ -186,16 +193,16 @@ class HeartbeatBuilder:
         ):
             return False
         return all(
-            word.epoch == 0 or word.epoch >= view.epochs.get(word.group, 0)
+            word.epoch == 0 or word.epoch >= view.groups.epochs.get(word.group, 0)
             for word in heartbeat.groups
         )
 
-    def reconsider(self) -> None:
+    def invalidate(self) -> None:
         """Compose anew what is said next: something may have changed since."""
         self._said = []
 
-    def heartbeats(
-        self, to: list[NodeName], now: Instant, *, answer: bool = False
+    def build(
+        self, to: list[NodeName], now: Instant, *, is_reply: bool = False
     ) -> list[SendHeartbeat]:
         """Return the next heartbeat to each of these peers: one body, an echo for each.
 
@@ -228,29 +235,29 @@ class HeartbeatBuilder:
                             sequence=sequence,
                             sent=now,
                             echo=echo,
-                            is_reply=answer,
+                            is_reply=is_reply,
                             misses=misses,
                         ),
                     )
                 )
-                if answer:
+                if is_reply:
                     break
         return sent
 
     def own(self, now: Instant) -> Heartbeat:
         """Return what we say of ourselves: a leader judges itself by the same words."""
-        view, seat = self._view, self._lease_manager
+        view, lease_manager = self._view, self._lease_manager
         return Heartbeat(
-            cluster=view.cluster_id,
+            cluster=view.records.cluster_id,
             sender=view.node,
             incarnation=view.incarnation,
-            generation=seat.generation,
+            generation=lease_manager.generation,
             sequence=0,
             sent=now,
             is_reply=False,
-            lease_state=seat.state.value,
-            expired=not seat.is_valid(now),
-            lease=seat.lease.length,
+            lease_state=lease_manager.state.value,
+            expired=not lease_manager.is_valid(now),
+            lease=lease_manager.lease.length,
             voters=view.voters.number,
             revision=view.plan.revision if view.plan else 0,
             lateness=self.lateness,
@@ -258,7 +265,7 @@ class HeartbeatBuilder:
             groups=self._words(now),
             suspicions=current_suspicions(view.detector) if view.is_voter else (),
             relays=view.relays() if view.is_voter else (),
-            ackers=seat.lease.ackers(now),
+            ackers=lease_manager.lease.ackers(now),
             epochs=self._epochs(),
             config=view.digest,
             version=self._version,
@@ -324,7 +331,7 @@ class HeartbeatBuilder:
         Those under which we are active ourselves stand in our words.
         """
         groups = self._groups
-        epochs = self._view.epochs.items() if self._view.is_voter else ()
+        epochs = self._view.groups.epochs.items() if self._view.is_voter else ()
         return tuple(
             (name, epoch)
             for name, epoch in epochs

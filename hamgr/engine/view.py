@@ -1,124 +1,71 @@
-"""What fence devices have done to nodes, by all that this node has done and heard (rule 13).
+"""This node's view of the cluster: the input of every decision that the engine makes.
 
-Which stops had failed and are over: what was once said of a node must not outlive it (rule 13).
+`ClusterView` combines components that each own one kind of state:
 
-A word that is remembered and a plan may each be older than the other. Whichever said last that a
-node has got rid of a group after all is right, until that node says again that it has not.
+- `records` (`RecordCache`): the ZooKeeper records.
+- `detector` (`FailureDetector`): reachability and suspicions.
+- `groups` (`GroupTracker`): group reports, epochs in use and releases.
+- `fenced` (`FenceTracker`): fence operations and confirmations.
+- `plan_lag` (`PlanLag`): whether peers have a plan that this node cannot read.
 
-What this node has read and heard: records, other nodes' words; and which rights are out.
-
-Nothing is decided here. Records of a lower version or revision than known are dropped, since a
-ZooKeeper server that lags may answer a new session with older data (rule 25).
-
-Who cannot get rid of a group: by its last word, or as the plan remembers it (rule 13).
+Only a component's own methods change its state. This module routes records and heartbeats to the
+components and answers questions that involve several of them. It makes no decisions.
 """
 
-from collections.abc import Collection, Iterable
-from typing import NamedTuple
-
-from msgspec.structs import replace
+from collections.abc import Mapping
 
 from hamgr.engine.detector import FailureDetector, Peer, Quorum
+from hamgr.engine.record_cache import KnownMember, RecordCache
+from hamgr.engine.reports import FenceTracker, GroupTracker
 from hamgr.model import records as rec
-from hamgr.model.effects import Op
-from hamgr.model.heartbeat import FenceReport, GroupReport, Heartbeat, Relay
-from hamgr.model.reasons import Code, Reason
+from hamgr.model.heartbeat import GroupReport, Heartbeat, Relay
+from hamgr.model.reasons import Reason
 from hamgr.model.records import UNPLANNED, Grant, Plan
 from hamgr.model.spec import ClusterSpec
-from hamgr.model.timing import Timing, timing_violations
+from hamgr.model.timing import Timing
 from hamgr.model.types import (
     NEVER,
-    NO_LEASE_ID,
-    Epoch,
     GroupName,
     Instant,
     LeaseId,
+    Maintenance,
     MemberState,
     NodeName,
 )
 
-
-class FenceOperation(NamedTuple):
-    """Who was last at a node's power: to cut it off, and to switch it on again after that."""
-
-    by: NodeName
-    incarnation: int
-    """Of the one who was: its next one knows nothing of it."""
-    lease_id: LeaseId
-    """Which life of the node it was about."""
-    finished: bool = False
+PLAN_LAG_TIMEOUTS = 10
+"""A node is behind after missing a plan for this many `failure_timeout` periods (rule 18.12)."""
 
 
-class FenceTracker:
-    """The last life of each node that fencing ended, until the plan has it; and who is at it."""
+class PlanLag:
+    """Tracks whether peers have read a newer plan while this node cannot use ZooKeeper.
+
+    That plan may have revoked this node's grants or given it new ones, and other nodes may be
+    waiting for it to release them (rules 18.12, 18.13).
+    """
 
     def __init__(self) -> None:
-        self.ended: dict[NodeName, LeaseId] = {}
-        self.operations: dict[NodeName, FenceOperation] = {}
+        self.missed = False
+        """A reachable peer reports a newer plan."""
+        self.is_behind = False
+        """`missed` has been true for `PLAN_LAG_TIMEOUTS` failure timeouts."""
+        self.blocks_group = False
+        """For equally long, `missed` has been true and a group has been active nowhere."""
+        self._missed_since: Instant = NEVER
+        self._group_down_since: Instant = NEVER
 
-    def hear(self, by: NodeName, incarnation: int, words: Collection[FenceReport]) -> None:
-        """Take in all that a node says: what it does not speak of any more is over."""
-        at_work = set()
-        for word in words:
-            if word.confirmed:
-                self.end(word.node, word.lease_id)
-            if word.in_progress:
-                at_work.add(word.node)
-                self.operations[word.node] = FenceOperation(by, incarnation, word.lease_id)
-        for node, work in self.operations.items():
-            if node not in at_work and (work.by, work.incarnation) == (by, incarnation):
-                self.operations[node] = work._replace(finished=True)
-
-    def end(self, node: NodeName, lease_id: LeaseId) -> None:
-        """Remember that a device has confirmed the end of a life."""
-        self.ended[node] = max(self.ended.get(node, lease_id), lease_id)
-
-    def has_ended(self, node: NodeName, lease_id: LeaseId) -> bool:
-        """Tell whether a device has confirmed the end of this life."""
-        return self.ended.get(node, NO_LEASE_ID) >= lease_id
-
-
-class Freed:
-    """The rights, by their epochs, that were stuck and are not any more."""
-
-    def __init__(self) -> None:
-        self._epochs: dict[GroupName, set[Epoch]] = {}
-
-    def hear(self, before: GroupReport | None, word: GroupReport) -> None:
-        """Take in what a node says of a group, after what it had said before."""
-        if word.stop_failed:
-            self._epochs.get(word.group, set()).discard(word.epoch)
-        elif before is not None and before.stop_failed:
-            self._epochs.setdefault(word.group, set()).add(before.epoch)
-
-    def read(self, before: Plan | None, plan: Plan) -> None:
-        """Take in a plan, after the one before it."""
-        known = before.groups if before is not None else {}
-        for name in dict.fromkeys((*known, *plan.groups)):
-            was, now = (
-                known.get(name, UNPLANNED).stop_failed,
-                plan.groups.get(name, UNPLANNED).stop_failed,
-            )
-            if was != now:
-                epochs = self._epochs.setdefault(name, set())
-                epochs.update(epoch for epoch in was if epoch not in now)
-                epochs.difference_update(epoch for epoch in now if epoch not in was)
-
-    def has(self, group: GroupName, epoch: Epoch) -> bool:
-        """Tell whether a stop under this epoch had failed, and is over."""
-        return epoch in self._epochs.get(group, ())
-
-
-class KnownMember(NamedTuple):
-    """A seat as read: `since` when this very version is known here."""
-
-    record: rec.MemberRecord
-    version: int
-    since: Instant
+    def update(self, missed: bool, group_down: bool, timing: Timing, now: Instant) -> None:
+        """Record the current conditions. `group_down` is true only together with `missed`."""
+        limit = PLAN_LAG_TIMEOUTS * timing.failure_timeout
+        self._missed_since = min(self._missed_since, now) if missed else NEVER
+        self._group_down_since = min(self._group_down_since, now) if group_down else NEVER
+        self.missed = missed
+        self.is_behind = now >= self._missed_since + limit
+        self.blocks_group = now >= self._group_down_since + limit
 
 
 class ClusterView:
-    """The facts that decisions on this node rest on."""
+    """The configuration, records and peer reports known to one incarnation of a node."""
 
     def __init__(
         self,
@@ -130,369 +77,255 @@ class ClusterView:
         revision: int,
         digest: str = "",
     ) -> None:
-        self.spec, self.digest, self.configured_at, self.refused = spec, digest, now, ""
         self.node = node
         self.incarnation = incarnation
         self.started = now
+
+        self.spec = spec
+        self.digest = digest
+        """The digest of the configuration in use."""
+        self.refused = ""
+        """The digest of an applied configuration that this node cannot use, if there is one."""
+        self.configured_at = now
+
+        # The plan overrides these three as soon as it has been read.
         self.timing: Timing = spec.timing
         self.voters = rec.Voters(number=0, names=spec.voters)
         self.quorum = Quorum(spec.voters)
-        """The voters that count now."""
-        others = (one.name for one in spec.nodes if one.name != node)
-        self.detector = FailureDetector(node, incarnation, others, spec.timing, now)
-        self.connected = self.missed_plan = self.is_behind = (
-            False  # missed a later plan; behind for long
-        )
-        self.cluster_id = cluster_id
-        self.revision = revision
-        """The highest plan revision ever known here, also in former lives."""
-        self.root: rec.Root | None = None
-        self.root_read = False
-        self.leader: rec.Leader | None = None
-        self.leader_version = -1
-        self.leader_read = False
-        self.plan: rec.Plan | None = None
-        self.plan_version = -1
-        self.plan_read = False
-        self._unsafe_times: Reason | None = None
-        self.members: dict[NodeName, KnownMember] = {}
-        self.versions: dict[str, int] = {}
-        """Of all but requests as last read, believed or not; -1: not there (rule 25)."""
-        self._contradicted, self._begins_anew = set[str](), False
-        self._revision_read = 0
-        """Of the plan as last read, believed or not: a server may lag, or have an old copy."""
-        self.requests: dict[str, tuple[rec.Request, int]] = {}
-        self._groups = {group.name for group in spec.groups}  # and those that there were
-        self.epochs: dict[GroupName, Epoch] = {}
-        """The greatest epoch heard in use, by group; our own included."""
-        self.reports: dict[GroupName, dict[NodeName, tuple[int, GroupReport]]] = {}
-        """The newest word of a node on a group, with the incarnation that spoke."""
-        self.fenced, self.freed = FenceTracker(), Freed()
-        self.dones: dict[tuple[NodeName, GroupName], tuple[int, Epoch]] = {}
+
+        peers = (other.name for other in spec.nodes if other.name != node)
+        self.records = RecordCache(cluster_id, revision)
+        self.detector = FailureDetector(node, incarnation, peers, spec.timing, now)
+        self.groups = GroupTracker(group.name for group in spec.groups)
+        self.fenced = FenceTracker()
+        self.plan_lag = PlanLag()
+
+    # Inputs
 
     def configure(self, spec: ClusterSpec, digest: str, refused: str, now: Instant) -> None:
-        """Go by another file, or by the same though another one is applied (`refused`)."""
+        """Switch to a configuration. The arguments are the fields of `ConfigurationApplied`."""
         self.spec, self.digest, self.configured_at, self.refused = spec, digest, now, refused
-        self._groups |= {group.name for group in spec.groups}
-        self._follow(now)
+        self.groups.add_groups(group.name for group in spec.groups)
+        self._update_peers(now)
 
-    def _follow(self, now: Instant) -> None:
-        """Have for peers, with the lives known of them, whom the file names, and whatever it says
-        who votes or has a right (rule 8)."""
+    def apply_record(
+        self, path: str, record: rec.Record | None, version: int, now: Instant
+    ) -> bool:
+        """Process a record that was read or written. Return whether the view changed."""
+        changed, accepted = self.records.apply(path, record, version, now)
+        if isinstance(accepted, Plan):
+            self._apply_plan(accepted, now)
+        elif isinstance(accepted, rec.MemberRecord):
+            self.detector.learn(path.partition("/")[2], accepted.lease_id, now)
+        elif isinstance(accepted, rec.Leader) and accepted.node:
+            self.detector.learn(accepted.node, LeaseId(accepted.incarnation, 0), now)
+        return changed
+
+    def receive(self, heartbeat: Heartbeat, ring: int, now: Instant) -> bool:
+        """Process a heartbeat. Return False if it is a duplicate or outdated (rule 3.2)."""
+        if not self.detector.receive(heartbeat, ring, now):
+            return False
+        sender, incarnation, groups = heartbeat.sender, heartbeat.incarnation, self.groups
+        self.records.learn_cluster_id(heartbeat.cluster)
+        for report in heartbeat.groups:
+            groups.add_report(sender, incarnation, report)
+        for group, epoch in heartbeat.epochs:
+            groups.observe_epoch(group, epoch)
+        fences = [fence for fence in heartbeat.fences if self.spec.node(fence.node) is not None]
+        self.fenced.add_reports(sender, incarnation, fences)
+        for relay in heartbeat.relays:
+            if relay.node in self.detector.peers:
+                groups.add_release(relay.node, relay.incarnation, relay.group, relay.released)
+        return True
+
+    def update_plan_lag(self, now: Instant) -> None:
+        """Recompute `plan_lag` from the peers' current heartbeats."""
+        missed = bool(self.records.zk_problem()) and any(
+            heartbeat.zk_usable and heartbeat.revision > self.records.revision
+            for heartbeat in self.detector.reachable_heartbeats(now)
+        )
+        self.plan_lag.update(missed, missed and self._is_any_group_down(now), self.timing, now)
+
+    def _apply_plan(self, plan: Plan, now: Instant) -> None:
+        self.groups.apply_plan(plan)
+        was_voter = self.is_voter
+        if plan.revision >= self.records.revision:
+            self.voters = plan.voters
+            self.quorum = Quorum(plan.voters.names, plan.voters.outgoing)
+            if plan.times != self.timing:
+                self.timing = plan.times
+                self.detector.set_timing(plan.times)
+        grants = [grant for group in plan.groups.values() for grant in group.grants]
+        required = {*self.voters.voting, *(grant.node for grant in grants)}
+        if not required <= {self.node, *self.detector.peers}:
+            self._update_peers(now)
+        if self.is_voter and not was_voter:
+            self.detector.begin_voting(now)
+        for grant in grants:
+            self.detector.learn(grant.node, grant.lease_id, now)
+
+    def _update_peers(self, now: Instant) -> None:
+        """Make every configured node, voter and grantee a peer (rule 8.5)."""
         names = (
             *(node.name for node in self.spec.nodes),
             *self.voters.voting,
             *(grant.node for group in self.planned.values() for grant in group.grants),
         )
         self.detector.set_peers(dict.fromkeys(name for name in names if name != self.node), now)
-        for name, seen in self.members.items():
-            self.detector.learn(name, seen.record.lease_id, now)
+        for name, member in self.members.items():
+            self.detector.learn(name, member.record.lease_id, now)
+
+    def _is_any_group_down(self, now: Instant) -> bool:
+        """Return whether a configured group outside maintenance is active on no reachable peer."""
+        active = {
+            report.group
+            for heartbeat in self.detector.reachable_heartbeats(now)
+            for report in heartbeat.groups
+            if report.epoch
+        }
+        return any(
+            name not in active
+            and group.maintenance is Maintenance.OFF
+            and self.spec.group(name) is not None
+            for name, group in self.planned.items()
+        )
+
+    # Read-only access to the records
+
+    @property
+    def plan(self) -> Plan | None:
+        """The newest plan that was read, or None."""
+        return self.records.plan
 
     @property
     def planned(self) -> dict[GroupName, rec.GroupPlan]:
-        """The groups of the plan; none without a plan."""
-        return self.plan.groups if self.plan is not None else {}
+        """The plan's entry for each group. Empty if no plan has been read."""
+        plan = self.records.plan
+        return plan.groups if plan is not None else {}
+
+    @property
+    def leader(self) -> rec.Leader | None:
+        """The leader record, or None."""
+        return self.records.leader
+
+    @property
+    def members(self) -> Mapping[NodeName, KnownMember]:
+        """The member record of each node that has one."""
+        return self.records.members
+
+    @property
+    def requests(self) -> Mapping[str, tuple[rec.Request, int]]:
+        """Each operator request with its version, by request ID."""
+        return self.records.requests
+
+    def zk_problem(self) -> Reason | None:
+        """Return why ZooKeeper is not usable, or None if it is (rule 25.2)."""
+        return self.records.zk_problem()
+
+    # Nodes
 
     @property
     def is_voter(self) -> bool:
-        """Tell whether this node is a voter."""
+        """Whether this node is a current, outgoing or pending voter."""
         return self.node in self.voters.voting
 
-    def zk_problem(self) -> Reason | None:
-        """Say why ZooKeeper's data cannot be built on, or nothing if it can (rule 25)."""
-        if not self.connected:
-            return Code.ZK_DISCONNECTED()
-        if self._unsafe_times:
-            return self._unsafe_times
-        if self.foreign_reason():
-            return self.foreign_reason()
-        if not (self.root_read and self.plan_read and self.leader_read):
-            return Code.ZK_NOT_READ()
-        if self._revision_read < self.revision:
-            return Code.ZK_PLAN_OUTDATED(stored=self._revision_read, known=self.revision)
-        return None
-
-    def foreign_reason(self) -> Reason | None:
-        """Say why what ZooKeeper has is not this cluster's data, or nothing (rule 25)."""
-        if not self.cluster_id or not self.root_read:
-            return None
-        if self.root is None:
-            return Code.ZK_ROOT_MISSING()
-        if self.cluster_id != self.root.cluster_id and self.cluster_id not in self.root.follows:
-            return Code.ZK_OTHER_CLUSTER(stored=self.root.cluster_id, known=self.cluster_id)
-        return None
-
-    def begins_anew(self) -> bool:
-        """Tell once that everything must be read again: it is ours now, and was not before."""
-        begins, self._begins_anew = self._begins_anew, False
-        return begins
-
-    def apply_record(
-        self, path: str, record: rec.Record | None, version: int, now: Instant
-    ) -> bool:
-        """Take in a record that was read; True if it is news."""
-        folder, _, name = path.partition("/")
-        if folder != rec.REQUESTS:
-            if path in self._contradicted and 0 <= version < self._believed(path):
-                self.forget_records()
-            self._contradicted.discard(path)
-            self.versions[path] = version
-        if path == rec.ROOT:
-            return self._take_root(record)
-        if self.foreign_reason():
-            return False
-        if path == rec.LEADER:
-            return self._take_leader(record, version, now)
-        if path == rec.PLAN:
-            return self._take_plan(record, version, now)
-        if folder == rec.MEMBERS:
-            return self._take_seat(name, record, version, now)
-        if folder == rec.REQUESTS:
-            return self._take_request(name, record, version)
-        return False
-
-    def _take_root(self, record: rec.Record | None) -> bool:
-        assert record is None or isinstance(record, rec.Root)
-        news = not self.root_read or self.root != record
-        was_foreign = bool(self.foreign_reason())
-        self.root, self.root_read = record, True
-        if record is not None and not self.foreign_reason():
-            if was_foreign or self.cluster_id in record.follows:
-                self.forget_records()
-            self.cluster_id = record.cluster_id
-        return news
-
-    def note_conflict(self, ops: Iterable[Op]) -> None:
-        """A write met other versions than known here: what is read next is the truth (rule 25).
-
-        Else a lower version is of a server that lags; now it is of data that was restored.
-        """
-        self._contradicted |= {op.path for op in ops}
-
-    def _believed(self, path: str) -> int:
-        """Return the version of a record that decisions here rest on; -1: none."""
-        seen = self.members.get(path.removeprefix(f"{rec.MEMBERS}/"))
-        return {rec.LEADER: self.leader_version, rec.PLAN: self.plan_version}.get(
-            path, seen.version if seen is not None else -1
-        )
-
-    def forget_records(self) -> None:
-        """Begin anew, as versions do with other data; the plan stays until a newer one is read."""
-        self.leader, self.leader_version, self.plan_version = None, -1, -1
-        self.leader_read = self.plan_read = False
-        self.members.clear()
-        self.requests.clear()
-        self._begins_anew = True
-
-    def _take_leader(self, record: rec.Record | None, version: int, now: Instant) -> bool:
-        assert record is None or isinstance(record, rec.Leader)
-        if self.leader_read and record is not None and version < self.leader_version:
-            return False
-        news = not self.leader_read or self.leader != record
-        self.leader, self.leader_version, self.leader_read = record, version, True
-        if record is not None and record.node:
-            self.detector.learn(record.node, LeaseId(record.incarnation, 0), now)
-        return news
-
-    def _take_plan(self, record: rec.Record | None, version: int, now: Instant) -> bool:
-        assert record is None or isinstance(record, rec.Plan)
-        self._revision_read = record.revision if record is not None else 0
-        if record is not None and self.plan is not None and record.revision < self.plan.revision:
-            self.plan_read = True
-            return False
-        self._unsafe_times = _unsafe(record)
-        if self._unsafe_times:
-            return False
-        news = not self.plan_read or (record is not None and record != self.plan)
-        self.plan_read = True
-        if record is None:
-            return news
-        self.freed.read(self.plan, record)
-        self.plan, self.plan_version = record, version
-        # Before the first plan nothing was known of what can have been given.
-        self.epochs = {
-            group: epoch for group, epoch in self.epochs.items() if epoch <= self._given(group)
-        }
-        self._groups |= record.groups.keys()
-        voted = self.is_voter
-        if record.revision >= self.revision:
-            self.revision = record.revision
-            self.voters = record.voters
-            self.quorum = Quorum(record.voters.names, record.voters.outgoing)
-            if record.times != self.timing:
-                self.timing = record.times
-                self.detector.set_timing(record.times)
-        rights = [grant for group in record.groups.values() for grant in group.grants]
-        named = {self.node, *self.detector.peers}.issuperset
-        if not named((*self.voters.voting, *(grant.node for grant in rights))):
-            self._follow(now)
-        if self.is_voter and not voted:
-            self.detector.begin_voting(now)
-        for grant in rights:
-            self.detector.learn(grant.node, grant.lease_id, now)
-        return news
-
-    def _take_seat(
-        self, node: NodeName, record: rec.Record | None, version: int, now: Instant
-    ) -> bool:
-        assert record is None or isinstance(record, rec.MemberRecord)
-        seen = self.members.get(node)
-        if record is None:
-            return self.members.pop(node, None) is not None
-        if seen is not None and version <= seen.version:
-            return False
-        self.members[node] = KnownMember(record, version, now)
-        self.detector.learn(node, record.lease_id, now)
-        return True
-
-    def _take_request(self, name: str, record: rec.Record | None, version: int) -> bool:
-        assert record is None or isinstance(record, rec.Request)
-        if record is None:
-            return self.requests.pop(name, None) is not None
-        seen = self.requests.get(name)
-        if seen is not None and version <= seen[1]:
-            return False
-        # The path is its name: whatever an operator's script wrote into the record.
-        self.requests[name] = (replace(record, id=name), version)
-        return True
-
-    def receive(self, heartbeat: Heartbeat, ring: int, now: Instant) -> bool:
-        """Take in a heartbeat and all it says; False if it is not news (rule 3)."""
-        if not self.detector.receive(heartbeat, ring, now):
-            return False
-        if not self.cluster_id:
-            # An empty disk: the others know which cluster this is (rule 25).
-            self.cluster_id = heartbeat.cluster
-        for word in heartbeat.groups:
-            if word.group in self._groups:
-                words = self.reports.setdefault(word.group, {})
-                self.freed.hear(words.get(heartbeat.sender, (0, None))[1], word)
-                words[heartbeat.sender] = (heartbeat.incarnation, word)
-                self.observe_epoch(word.group, word.epoch)
-                self._heard_done(heartbeat.sender, heartbeat.incarnation, word.group, word.released)
-        for group, epoch in heartbeat.epochs:
-            self.observe_epoch(group, epoch)
-        self.fenced.hear(
-            heartbeat.sender,
-            heartbeat.incarnation,
-            [one for one in heartbeat.fences if self.spec.node(one.node) is not None],
-        )
-        for relay in heartbeat.relays:
-            if relay.group in self._groups and relay.node in self.detector.peers:
-                self._heard_done(relay.node, relay.incarnation, relay.group, relay.released)
-        return True
-
     def is_standby(self) -> bool:
-        """Tell whether this node is in standby, as far as a plan says so."""
-        return self.plan is None or self.node in self.plan.standby
+        """Return whether this node is in standby. Until it has read a plan, it assumes so."""
+        plan = self.records.plan
+        return plan is None or self.node in plan.standby
 
     def is_fenced(self, node: NodeName, lease_id: LeaseId) -> bool:
-        """Tell whether a fence device has confirmed the end of this life of a node."""
-        noted = self.plan.fences.get(node) if self.plan is not None else None
-        return (noted is not None and noted.lease_id >= lease_id) or self.fenced.has_ended(
-            node, lease_id
-        )
-
-    def observe_epoch(self, group: GroupName, epoch: Epoch) -> None:
-        """Remember an epoch heard in use, our own included, unless nobody can have given it."""
-        if group in self._groups and self.epochs.get(group, 0) < epoch <= self._given(group):
-            self.epochs[group] = epoch
-
-    def _given(self, group: GroupName) -> Epoch:
-        """Return an epoch beyond all that can have been given, two rebuilds ahead of our plan."""
-        top = self.plan.groups.get(group, rec.UNPLANNED).max_epoch if self.plan else NEVER
-        return top + 2 * rec.EPOCHS_SKIPPED
-
-    def _heard_done(self, node: NodeName, incarnation: int, group: GroupName, done: Epoch) -> None:
-        self.dones[node, group] = max(self.dones.get((node, group), (0, 0)), (incarnation, done))
-
-    def report(self, grant: rec.Grant, group: GroupName) -> GroupReport | None:
-        """Return the newest word of a right's own incarnation on a group."""
-        incarnation, word = self.reports.get(group, {}).get(grant.node, (0, None))
-        return word if word is not None and incarnation == grant.incarnation else None
-
-    def relays(self) -> tuple[Relay, ...]:
-        """Return the `done` of others that the plan waits for (rule 12)."""
-        found = []
-        for name, group in self.planned.items():
-            for grant in group.grants:
-                incarnation, done = self.dones.get((grant.node, name), (0, 0))
-                if (
-                    grant.node != self.node
-                    and incarnation == grant.incarnation
-                    and (done >= grant.epoch)
-                ):
-                    found.append(Relay(grant.node, incarnation, name, done))
-        return tuple(found)
-
-    def has_released(self, grant: rec.Grant, group: GroupName, explicit: bool = False) -> bool:
-        """Tell whether a right's own incarnation said `done` for it; `aloud`: in that very word.
-
-        A later incarnation that is heard has said it for all before: it cleaned up before its
-        first heartbeat (rule 21).
-        """
-        peer = self.detector.peers.get(grant.node)
-        if (
-            peer is not None
-            and peer.heartbeat is not None
-            and (peer.heartbeat.incarnation > grant.incarnation)
-        ):
+        """Return whether the plan or a heartbeat confirms a fence that covers this lease ID."""
+        plan = self.records.plan
+        fence = plan.fences.get(node) if plan is not None else None
+        if fence is not None and fence.lease_id >= lease_id:
             return True
-        incarnation, done = self.dones.get((grant.node, group), (0, 0))
-        return (not explicit and self._lapsed_idle(peer, grant, group)) or (
-            incarnation == grant.incarnation and done >= grant.epoch
-        )
-
-    def _lapsed_idle(self, peer: Peer | None, grant: rec.Grant, group: GroupName) -> bool:
-        """Tell whether a right's own round is heard lapsed, with nothing of the group active.
-
-        A lapse is final (rule 4), also for rights that its node has yet to read.
-        """
-        said = peer.heartbeat if peer is not None else None
-        if peer is None or said is None or not said.expired or said.lease_id != grant.lease_id:
-            return False
-        word = said.report(group)
-        return peer.reassembler.is_complete and (word is None or word.epoch == 0)
+        return self.fenced.has_ended(node, lease_id)
 
     def evicted_by(self, node: NodeName, lease_id: LeaseId, now: Instant) -> tuple[NodeName, ...]:
-        """Return the accusers if this life is blocked in our own view (rule 9), or nothing."""
-        accusers = self.detector.suspecters(node, lease_id, now)
-        return accusers if self.quorum.evicts(node, accusers) else ()
+        """Return the nodes that suspect a lease ID if it is evicted (rule 9), otherwise ()."""
+        suspecters = self.detector.suspecters(node, lease_id, now)
+        return suspecters if self.quorum.evicts(node, suspecters) else ()
 
     def is_gone(self, node: NodeName, now: Instant) -> bool:
-        """Tell whether a node's seat has said dead or left for `detection`."""
-        seen = self.members.get(node)
+        """Return whether a member record has been `dead` or `left` for `failure_timeout`."""
+        member = self.records.members.get(node)
         return (
-            seen is not None
-            and seen.record.state in (MemberState.DEAD, MemberState.LEFT)
-            and now - seen.since >= self.timing.failure_timeout
+            member is not None
+            and member.record.state in (MemberState.DEAD, MemberState.LEFT)
+            and now - member.since >= self.timing.failure_timeout
         )
 
     def remaining_voters(self, now: Instant) -> list[NodeName]:
-        """Return the voters whose seats are not dead or left."""
+        """Return the current voters for which `is_gone` is false."""
         return [name for name in self.voters.names if not self.is_gone(name, now)]
 
-    def is_stopped_by_member_record(self, grant: rec.Grant) -> bool:
-        """Tell whether a right's node has verified, by its seat alone, that nothing runs any more.
+    # Grants
 
-        A round is claimed only with nothing exclusive active (rule 5), an incarnation begins only
-        when its leftovers are gone (rule 21), and `left` is written when all has stopped.
+    def report(self, grant: Grant, group: GroupName) -> GroupReport | None:
+        """Return the grantee's newest report on a group, if the grant's incarnation sent it."""
+        incarnation, report = self.groups.reports.get(group, {}).get(grant.node, (0, None))
+        return report if incarnation == grant.incarnation else None
+
+    def relays(self) -> tuple[Relay, ...]:
+        """Return the releases of other nodes' grants that are still in the plan (rule 12.1)."""
+        relays = []
+        for name, group in self.planned.items():
+            for grant in group.grants:
+                incarnation, released = self.groups.released(grant.node, name)
+                if (
+                    grant.node != self.node
+                    and incarnation == grant.incarnation
+                    and released >= grant.epoch
+                ):
+                    relays.append(Relay(grant.node, incarnation, name, released))
+        return tuple(relays)
+
+    def has_released(self, grant: Grant, group: GroupName, explicit: bool = False) -> bool:
+        """Return whether heartbeats show that a grant is released (rule 17.1).
+
+        A heartbeat from a later incarnation counts as a release, because an agent cleans up before
+        its first heartbeat (rule 21.1). An expired lease with the group inactive also counts,
+        unless `explicit` is true.
         """
-        seen = self.members.get(grant.node)
-        return seen is not None and (
-            seen.record.lease_id > grant.lease_id
-            or (seen.record.lease_id == grant.lease_id and seen.record.state is MemberState.LEFT)
+        peer = self.detector.peers.get(grant.node)
+        if peer is not None and peer.heartbeat is not None:
+            if peer.heartbeat.incarnation > grant.incarnation:
+                return True
+            if not explicit and _is_expired_and_inactive(peer, grant, group):
+                return True
+        incarnation, released = self.groups.released(grant.node, group)
+        return incarnation == grant.incarnation and released >= grant.epoch
+
+    def is_stopped_by_member_record(self, grant: Grant) -> bool:
+        """Return whether the grantee's member record proves that the group has stopped there.
+
+        A node starts a new generation (rule 5.2) or incarnation (rule 21.1), or writes `left`, only
+        after all its exclusive groups have stopped.
+        """
+        member = self.records.members.get(grant.node)
+        return member is not None and (
+            member.record.lease_id > grant.lease_id
+            or (
+                member.record.lease_id == grant.lease_id and member.record.state is MemberState.LEFT
+            )
         )
 
 
-def _unsafe(plan: rec.Plan | None) -> Reason | None:
-    """Say why a plan's times cannot be used: no agent wrote them."""
-    faults = timing_violations(plan.times) if plan is not None else []
-    return Code.ZK_UNSAFE_TIMING(detail=faults[0][1]) if faults else None
+def _is_expired_and_inactive(peer: Peer, grant: Grant, group: GroupName) -> bool:
+    """Return whether the grantee reports the grant's lease as expired and the group as inactive.
+
+    Expiry also ends grants that the node has not read yet (rule 4.3).
+    """
+    heartbeat = peer.heartbeat
+    if heartbeat is None or not heartbeat.expired or heartbeat.lease_id != grant.lease_id:
+        return False
+    report = heartbeat.report(group)
+    return peer.reassembler.is_complete and (report is None or report.epoch == 0)
 
 
 def is_stop_confirmed(grant: Grant, group: GroupName, view: ClusterView) -> bool:
-    """Tell whether nothing runs under a right any more: by its node's word, its seat or a fence."""
+    """Return whether a release, a member record or a fence shows that a grant is not in use."""
     return (
         view.has_released(grant, group)
         or view.is_stopped_by_member_record(grant)
@@ -501,62 +334,58 @@ def is_stop_confirmed(grant: Grant, group: GroupName, view: ClusterView) -> bool
 
 
 def is_stop_failed(grant: Grant, group: GroupName, view: ClusterView) -> bool:
-    """Tell whether a right's node cannot get rid of a group, by its last word or the plan."""
-    if view.freed.has(group, grant.epoch):
+    """Return whether the grantee's last report or the plan marks a grant `stop_failed`."""
+    if view.groups.is_stop_failure_cleared(group, grant.epoch):
         return False
-    word = view.report(grant, group)
-    return (word is not None and word.stop_failed and word.epoch == grant.epoch) or (
-        grant.epoch in view.planned.get(group, UNPLANNED).stop_failed
-    )
+    report = view.report(grant, group)
+    if report is not None and report.stop_failed and report.epoch == grant.epoch:
+        return True
+    return grant.epoch in view.planned.get(group, UNPLANNED).stop_failed
 
 
 def is_confirmed_down(
     node: NodeName, lease_id: LeaseId, view: ClusterView, *, done: bool = False
 ) -> bool:
-    """Tell whether an operator has said that a life of a node is down (`hamgr fence --confirm`);
-    `done`: also nobody who voted heard it."""
+    """Return whether an operator has confirmed a lease ID as down with `hamgr fence --confirm`.
+
+    If `done` is true, the confirmation counts only once the leader has accepted it (rule 13.25).
+    """
     for request, _ in view.requests.values():
         if request.kind != "down" or request.node != node or request.state == "refused":
             continue
-        if lease_id <= (request.incarnation, request.generation) or (
-            request.state != "done" and not done and lease_id.incarnation <= request.incarnation
-        ):
+        if lease_id <= (request.incarnation, request.generation):
+            return True
+        if not done and request.state != "done" and lease_id.incarnation <= request.incarnation:
             return True
     return False
 
 
 def unplanned_stop_failures(group: GroupName, view: ClusterView, now: Instant) -> tuple[Grant, ...]:
-    """Return the former rights of nodes that are heard to be unable to get rid of a group, and that
-    the plan took for stopped: it names them no more.
+    """Return grants that are no longer in the plan although their nodes report `stop_failed`.
 
-    Of a silent one the leader may not have heard that. It counts until somebody has been active
-    since: whoever that was has waited for it.
+    The leader may have missed the report of a node that is now unreachable. Such a report counts
+    until a higher epoch has been in use, because the node that used that epoch has already waited
+    for the stop (rules 13.4, 13.6).
     """
     plan = view.planned.get(group, UNPLANNED)
-    found = []
-    for node, (incarnation, word) in view.reports.get(group, {}).items():
+    grants = []
+    for node, (incarnation, report) in view.groups.reports.get(group, {}).items():
         peer = view.detector.peers.get(node)
         if (
-            not word.stop_failed
+            not report.stop_failed
             or peer is None
             or peer.known.incarnation != incarnation
-            or any(grant.epoch == word.epoch for grant in (*plan.grants, *plan.unclean))
+            or any(grant.epoch == report.epoch for grant in (*plan.grants, *plan.unclean))
+            or view.groups.is_stop_failure_cleared(group, report.epoch)
+            or view.is_fenced(node, peer.known)
         ):
             continue
-        counts = not view.freed.has(group, word.epoch) and (
-            view.detector.is_reachable(node, now)
-            or (
-                view.epochs.get(group, 0) <= word.epoch
-                and not is_confirmed_down(node, peer.known, view, done=True)
+        if view.detector.is_reachable(node, now) or (
+            view.groups.epochs.get(group, 0) <= report.epoch
+            and not is_confirmed_down(node, peer.known, view, done=True)
+        ):
+            generation = peer.known.generation
+            grants.append(
+                Grant(node=node, incarnation=incarnation, generation=generation, epoch=report.epoch)
             )
-        )
-        if counts and not view.is_fenced(node, peer.known):
-            found.append(
-                Grant(
-                    node=node,
-                    incarnation=incarnation,
-                    generation=peer.known.generation,
-                    epoch=word.epoch,
-                )
-            )
-    return tuple(found)
+    return tuple(grants)

@@ -234,7 +234,7 @@ class Reassembler:
         self.is_complete = False
         """All parts of its present wording were heard."""
 
-    def lacks(self, part: Heartbeat) -> bool:
+    def is_missing(self, part: Heartbeat) -> bool:
         """Tell whether this part of its wording was not heard yet."""
         return part.fragment_count > 1 and not (
             self._key == _key(part) and part.fragment in self._pieces
@@ -276,11 +276,11 @@ _LARGEST = 2**63 - 1
 _NUMBER = 2**31
 """No incarnation, round or revision gets so far."""
 _ENCODER = msgspec.msgpack.Encoder()
-ADDRESS_BYTES = len(_ENCODER.encode(Echo(_NUMBER, _NUMBER, _LARGEST, True))) + 4 * 5 + 3 * 4 + 8
+RECIPIENT_BYTES = len(_ENCODER.encode(Echo(_NUMBER, _NUMBER, _LARGEST, True))) + 4 * 5 + 3 * 4 + 8
 """At most: echo, sequence, time, the three numbers of a part, and how long three lists are."""
 
 
-def frame_bytes(nodes: Iterable[NodeName]) -> int:
+def fixed_bytes(nodes: Iterable[NodeName]) -> int:
     """Return how long a heartbeat of such a cluster can be before it says a word on groups.
 
     At worst the seven longest names vote. A node that is accused is not heard, and so neither
@@ -315,7 +315,7 @@ def frame_bytes(nodes: Iterable[NodeName]) -> int:
             FenceReport(name, _NUMBER, _NUMBER, True, True) for name in names[:FENCES_MAX]
         ),
     )
-    return size(worst) + ADDRESS_BYTES
+    return size(worst) + RECIPIENT_BYTES
 
 
 def size(said: object) -> int:
@@ -329,20 +329,20 @@ Said = GroupReport | Relay | tuple[GroupName, Epoch]
 class Fragmenter:
     """Splits what one node says, and numbers its wordings: evenly, or oddly."""
 
-    def __init__(self, nodes: Iterable[NodeName], odd: bool = False) -> None:
-        self._wording = int(odd)
+    def __init__(self, nodes: Iterable[NodeName], odd_ids: bool = False) -> None:
+        self._wording = int(odd_ids)
         self._shares: list[list[Said]] = []
         """Dealt once a wording: parts of two deals would leave gaps."""
         self.configure(nodes)
 
     def configure(self, nodes: Iterable[NodeName]) -> None:
         """Make room for these names. What is said is dealt anew, under a number of its own."""
-        self._room = BODY_MAX - frame_bytes(nodes) - ATTRIBUTE_BYTES
+        self._room = BODY_MAX - fixed_bytes(nodes) - ATTRIBUTE_BYTES
         self._said: tuple[object, ...] = ()
 
     def split(self, body: Heartbeat) -> list[Heartbeat]:
         """Return the parts of a heartbeat that has yet to be addressed: mostly one, itself."""
-        if size(body) + ADDRESS_BYTES + ATTRIBUTE_BYTES <= BODY_MAX:
+        if size(body) + RECIPIENT_BYTES + ATTRIBUTE_BYTES <= BODY_MAX:
             return [body]
         said = (body.groups, body.epochs, body.relays)
         if said != self._said:

@@ -301,7 +301,7 @@ class SimulatedAgent:
             fx.SendHeartbeat: self._send,
             fx.Write: self._write,
             fx.Read: self._read,
-            fx.SaveClusterState: self._keep_facts,
+            fx.SaveClusterState: self._save_cluster_state,
             fx.SaveMaintenance: self._keep_maintenance,
             fx.SetDeadline: self._set_deadline,
             fx.ArmDeadman: self._arm,
@@ -335,7 +335,7 @@ class SimulatedAgent:
         assert self._session is not None
         self._session.read(effect.paths)
 
-    def _keep_facts(self, effect: fx.SaveClusterState) -> None:
+    def _save_cluster_state(self, effect: fx.SaveClusterState) -> None:
         def write() -> None:
             self.host.disk.facts = (effect.cluster_id, effect.revision)
 

@@ -95,7 +95,7 @@ def _in_engine(
     if deleted:
         yield f"{name} still remembers deleted requests: {', '.join(deleted)}"
     if plan is not None and view.plan != plan:
-        yield f"{name} uses plan {view.revision} instead of {plan.revision}"
+        yield f"{name} uses plan {view.records.revision} instead of {plan.revision}"
     if engine.lease_manager.state not in (LeaseState.ONLINE, LeaseState.ZK_LEASE):
         yield f"{name} is {engine.lease_manager.state.value}"
     for rights in engine.controller.groups.values():

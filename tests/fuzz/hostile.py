@@ -76,9 +76,9 @@ class Receiver:
     def check(self) -> None:
         """Look at what is left when the script is over."""
         known = self.view
-        assert known.epochs.keys() <= GROUPS and known.detector.peers.keys() <= {*NODES}
-        said = [(node, group) for group, words in known.reports.items() for node in words]
-        for node, group in (*said, *known.dones):
+        assert known.groups.epochs.keys() <= GROUPS and known.detector.peers.keys() <= {*NODES}
+        said = [(node, group) for group, words in known.groups.reports.items() for node in words]
+        for node, group in (*said, *known.groups._released):
             assert node in NODES and group in GROUPS
         for peer in known.detector.peers.values():
             hearing = peer.reassembler
@@ -96,7 +96,7 @@ def seeds() -> tuple[bytes, ...]:
         cluster.crash("n1")
         cluster.advance(400 * MILLISECOND)
         for node in ("n2", "n3"):
-            sent = cluster.engines[node].heartbeats.heartbeats(["n1"], cluster.now)
+            sent = cluster.engines[node].heartbeats.build(["n1"], cluster.now)
             bodies = [msgspec.msgpack.encode(one.heartbeat) for one in sent]
             # A Victim's script begins with the choice of its engine.
             found += [b"".join(map(saying, bodies)), bytes(1) + b"".join(map(saying, bodies))]

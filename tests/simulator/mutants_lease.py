@@ -9,9 +9,8 @@ from unittest.mock import patch
 
 from msgspec.structs import replace
 
-from hamgr.engine import detector, grants, sender
+from hamgr.engine import detector, grants, record_cache, sender
 from hamgr.engine import lease as seat
-from hamgr.engine import view as view
 from hamgr.engine.detector import FailureDetector
 from hamgr.engine.engine import Engine
 from hamgr.engine.leader import election, inputs, planner, reconfigure
@@ -47,7 +46,7 @@ def one_accusation_less(stack: ExitStack) -> None:
         needed = len(voters) - detector.majority(voters)
         return sum(voter in accusers and voter != node for voter in voters) >= needed
 
-    put(stack, detector, "_blocks", blocks)
+    put(stack, detector, "_evicts", blocks)
 
 
 def forgets_the_heir(stack: ExitStack) -> None:
@@ -77,8 +76,8 @@ def detection_below_lease(stack: ExitStack) -> None:
         return replace(grant, lease=grant.failure_timeout, failure_timeout=grant.lease * 8 // 10)
 
     put(stack, scenarios, "timing_for_interval", times)
-    put(stack, FailureDetector, "_detection", lambda self, heartbeat: self.timing.failure_timeout)
-    put(stack, view, "_unsafe", lambda plan: "")
+    put(stack, FailureDetector, "_timeout_for", lambda self, heartbeat: self.timing.failure_timeout)
+    put(stack, record_cache, "_unsafe", lambda plan: "")
 
 
 def credits_after_lapse(stack: ExitStack) -> None:
@@ -94,12 +93,12 @@ def credits_after_lapse(stack: ExitStack) -> None:
     grant = sender.HeartbeatBuilder.acks_heartbeat
 
     def credits(self: Any, peer: Any, now: int) -> bool:
-        keeper = self._seat
-        self._seat = Holds(keeper)
+        keeper = self._lease_manager
+        self._lease_manager = Holds(keeper)
         try:
             return grant(self, peer, now)
         finally:
-            self._seat = keeper
+            self._lease_manager = keeper
 
     put(stack, sender.HeartbeatBuilder, "acks_heartbeat", credits)
 
@@ -188,9 +187,9 @@ def lapse_is_not_final(stack: ExitStack) -> None:
     """(n) Rule 4."""
 
     def check(self: Any, now: int, effects: list[Effect]) -> None:
-        held, holds = self.__dict__.get("held", False), self.seat.is_valid(now)
+        held, holds = self.__dict__.get("held", False), self.lease_manager.is_valid(now)
         self.__dict__["held"] = holds
-        self._say_now |= held and not holds
+        self._send_now |= held and not holds
 
     put(stack, Engine, "_check_lease", check)
     put(stack, grants, "_is_usable", lambda own, grant, view: True)
@@ -216,38 +215,38 @@ def heir_beside_a_claim(stack: ExitStack) -> None:
         members = dict(draft.view.members)
         for name, seen in members.items():
             if seen.record.state is MemberState.ZK_LEASE:
-                draft.view.members[name] = seen._replace(
+                draft.view.records.members[name] = seen._replace(
                     record=replace(seen.record, state=MemberState.ONLINE)
                 )
         try:
             grant(draft, spec, group, wanted, frozen)
         finally:
-            draft.view.members.update(members)
+            draft.view.records.members.update(members)
 
     put(stack, planner, "_plan_successor", care_for_heir)
 
 
 def claim_renewed_by_reading(stack: ExitStack) -> None:
     """(q) Rule 6."""
-    grant = seat.LeaseManager.seat_read
+    grant = seat.LeaseManager.on_member_record
 
-    def seat_read(self: Any, now: int) -> None:
+    def on_member_record(self: Any, now: int) -> None:
         grant(self, now)
-        seen = self.seat
+        seen = self.record
         if (
-            self.standing is seat.LeaseState.ZK_LEASE
+            self.state is seat.LeaseState.ZK_LEASE
             and seen is not None
             and (seen.state is MemberState.ZK_LEASE)
         ):
             self.lease.extend_zk_lease(now + self._view.timing.zk_lease_validity)
 
-    put(stack, seat.LeaseManager, "seat_read", seat_read)
+    put(stack, seat.LeaseManager, "on_member_record", on_member_record)
 
     handle = Engine.handle
 
     def handle_and_read(self: Any, event: Any, now: int) -> list[Effect]:
-        if self.seat.state is seat.LeaseState.ZK_LEASE and self.view.connected:
-            self.seat.seat_read(now)
+        if self.lease_manager.state is seat.LeaseState.ZK_LEASE and self.view.records.connected:
+            self.lease_manager.on_member_record(now)
         return handle(self, event, now)
 
     put(stack, Engine, "handle", handle_and_read)
@@ -315,16 +314,16 @@ def acts_on_its_old_round(stack: ExitStack) -> None:
 def credits_from_their_arrival(stack: ExitStack) -> None:
     """Words: a credit's time is the send time of the heartbeat."""
     grant = Lease.add_ack
-    heard = Engine._heard
+    heard = Engine._receive
 
     def hear(self: Any, heartbeat: Any, ring: int, now: int, effects: Any) -> None:
-        self.seat.lease.__dict__["now"] = now
+        self.lease_manager.lease.__dict__["now"] = now
         heard(self, heartbeat, ring, now, effects)
 
     def credit(self: Any, voter: str, sent: int) -> None:
         grant(self, voter, max(sent, self.__dict__.get("now", sent)))
 
-    put(stack, Engine, "_heard", hear)
+    put(stack, Engine, "_receive", hear)
     put(stack, Lease, "add_ack", credit)
 
 
@@ -350,7 +349,7 @@ def epochs_given_twice(stack: ExitStack) -> None:
     """Rule 18."""
 
     def new_right(draft: Any, node: str, group: GroupPlan) -> Grant:
-        life = draft.view.members[node].seat.lease_id
+        life = draft.view.members[node].record.lease_id
         return Grant(
             node=node,
             incarnation=life.incarnation,

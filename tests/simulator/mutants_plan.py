@@ -8,7 +8,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from hamgr.engine import controller, fencing, grants, group, view
+from hamgr.engine import controller, fencing, grants, group, record_cache
 from hamgr.engine import grants as rights
 from hamgr.engine.detector import FailureDetector
 from hamgr.engine.fencing import FenceIntent, Fencing, UncleanGrants
@@ -76,8 +76,8 @@ def no_room_for_drift(stack: ExitStack) -> None:
         return replace(grant, failure_timeout=grant.lease)
 
     put(stack, scenarios, "timing_for_interval", times)
-    put(stack, FailureDetector, "_detection", lambda self, heartbeat: self.timing.failure_timeout)
-    put(stack, view, "_unsafe", lambda plan: "")
+    put(stack, FailureDetector, "_timeout_for", lambda self, heartbeat: self.timing.failure_timeout)
+    put(stack, record_cache, "_unsafe", lambda plan: "")
 
 
 def woken_goes_on(stack: ExitStack) -> None:
@@ -116,26 +116,22 @@ def deaf_leader_stays(stack: ExitStack) -> None:
 
 def lost_answer_to_member(stack: ExitStack) -> None:
     """(z) `member` is written once, and a lost answer never made up for (rule 7)."""
-    grant, act = LeaseManager._own_seat_read, LeaseManager.act
+    grant, act = LeaseManager._on_own_record, LeaseManager.act
 
     def read(self: Any, seen: Any) -> None:
-        if self.standing is not LeaseState.SETTLING:
+        if self.state is not LeaseState.SETTLING:
             grant(self, seen)
 
     def act_once(self: Any, now: Instant, **how: Any) -> list[Effect]:
         asked = getattr(self, "_asked_member", None)
-        if (
-            self.standing is LeaseState.SETTLING
-            and asked == self.generation
-            and not self.renewed_to()
-        ):
+        if self.state is LeaseState.SETTLING and asked == self.generation and not self.renewed_to():
             return []
         effects = act(self, now, **how)
         if self.pending is not None and self.pending.kind == "online":
             self._asked_member = self.generation
         return effects
 
-    put(stack, LeaseManager, "_own_seat_read", read)
+    put(stack, LeaseManager, "_on_own_record", read)
     put(stack, LeaseManager, "act", act_once)
 
 
@@ -292,7 +288,7 @@ def times_change_at_once(stack: ExitStack) -> None:
         return "", "the plan"
 
     put(stack, requests, "change_timing", change)
-    put(stack, FailureDetector, "_detection", lambda self, heartbeat: self.timing.failure_timeout)
+    put(stack, FailureDetector, "_timeout_for", lambda self, heartbeat: self.timing.failure_timeout)
     put(stack, FailureDetector, "set_timing", lambda self, timing: setattr(self, "timing", timing))
 
 

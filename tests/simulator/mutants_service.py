@@ -55,7 +55,7 @@ def lapse_stops_what_rests(stack: ExitStack) -> None:
 
     def host(self: Any, rights: Any, plan: Any, stopping: bool) -> None:
         grant(self, rights, plan, stopping)
-        rights.local.hosting &= self._seat.state in LEASED_STATES
+        rights.local.hosting &= self._lease_manager.state in LEASED_STATES
 
     put(stack, controller.GroupController, "_update_hosting", host)
 

@@ -83,7 +83,7 @@ class Draft:
     def has_read(self, node: NodeName) -> bool:
         """Tell whether a node is heard to have read the plan as it stands in ZooKeeper."""
         heartbeat = self.says(node)
-        return heartbeat is not None and heartbeat.revision >= self.view.revision
+        return heartbeat is not None and heartbeat.revision >= self.view.records.revision
 
     def wake_at(self, at: Instant) -> None:
         """Ask to be asked again at this instant."""
@@ -121,7 +121,7 @@ class Draft:
             # Only its node's own word counts, whichever incarnation speaks it (rule 22).
             if grant.node == self.own.sender:
                 return self._is_released_locally(grant, group)
-            incarnation, done = view.dones.get((grant.node, group), (0, 0))
+            incarnation, done = view.groups.released(grant.node, group)
             return incarnation >= grant.incarnation and done >= grant.epoch
         return (
             self.is_released(grant, group)

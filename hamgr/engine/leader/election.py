@@ -10,7 +10,8 @@ from hamgr.engine.leader.inputs import (
     zk_lease_expiry,
     zk_lease_wait,
 )
-from hamgr.engine.view import ClusterView, KnownMember
+from hamgr.engine.record_cache import KnownMember
+from hamgr.engine.view import ClusterView
 from hamgr.model.heartbeat import Heartbeat
 from hamgr.model.records import UNPLANNED, member_path
 from hamgr.model.types import NEVER, Instant, LeaseId, MemberState, NodeName
@@ -39,7 +40,7 @@ class Election:
             return self._no_leader(now)
         seen = view.members.get(leader.node)
         if seen is None:
-            missing = member_path(leader.node) in view.versions
+            missing = member_path(leader.node) in view.records.versions
             return f"{leader.node} has no seat" if missing else ""
         lease_id = max(
             seen.record.lease_id, LeaseId(leader.incarnation, 0)

@@ -8,7 +8,8 @@ from collections.abc import Callable, Collection, Iterable, Mapping
 from msgspec.structs import replace
 
 from hamgr.engine import view
-from hamgr.engine.view import ClusterView, KnownMember
+from hamgr.engine.record_cache import KnownMember
+from hamgr.engine.view import ClusterView
 from hamgr.model.heartbeat import GroupReport, Heartbeat
 from hamgr.model.reasons import text
 from hamgr.model.records import UNPLANNED, Grant, GroupPlan, Plan

@@ -21,7 +21,7 @@ from hamgr.engine.leader.inputs import EligibleSince
 from hamgr.engine.leader.planner import plan_group, planned_groups
 from hamgr.engine.leader.rebalance import Rebalancer
 from hamgr.engine.leader.requests import end_maintenance, process_requests
-from hamgr.engine.lease import LeaseManager
+from hamgr.engine.lease import LeaseManager, WriteKind
 from hamgr.engine.view import ClusterView
 from hamgr.model import records as rec
 from hamgr.model.effects import Effect, Log, Op, Write
@@ -131,7 +131,7 @@ class Leadership:
         if outcome is not Outcome.DONE:
             self._retry_at = self._wake = now + self._view.timing.interval
             if outcome is Outcome.CONFLICT:
-                self._view.note_conflict(pending.ops)
+                self._view.records.note_conflict(pending.ops)
             return []
         for op, version in zip(pending.ops, versions, strict=True):
             if op.record is not None:
@@ -181,7 +181,9 @@ class Leadership:
 
     def _act(self, own: OwnHeartbeat, seat: LeaseManager, now: Instant) -> list[Effect]:
         holds = seat.is_valid(now)
-        self._zk_lease_renewal_pending = seat.pending is not None and seat.pending.kind == "renew"
+        self._zk_lease_renewal_pending = (
+            seat.pending is not None and seat.pending.kind is WriteKind.RENEW
+        )
         self._lease_invalid_since = NEVER if holds else min(self._lease_invalid_since, now)
         self._wake = max(self._retry_at, self._not_before)
         if self._pending is not None or now < self._wake:
@@ -194,7 +196,7 @@ class Leadership:
             self._wake = max(self._backoff_until, now + outdated)
             vacate = self.resign_op()
             return [] if vacate is None else self._write("vacate", (vacate,))
-        if self._view.root is None:
+        if self._view.records.root is None:
             return self._create_root(now)
         if self.is_leader:
             return self._lead(own, holds, now)
@@ -234,7 +236,7 @@ class Leadership:
         lead = Op(
             kind="create" if leader is None else "set",
             path=rec.LEADER,
-            version=view.leader_version,
+            version=view.records.leader_version,
             record=record,
         )
         seen = view.members.get(leader.node) if leader is not None else None
@@ -260,7 +262,7 @@ class Leadership:
         return Op(
             kind="set",
             path=rec.LEADER,
-            version=self._view.leader_version,
+            version=self._view.records.leader_version,
             record=replace(leader, node="", incarnation=0),
         )
 
@@ -301,9 +303,9 @@ class Leadership:
         view = self._view
         draft = Draft(view, own(now), self._led_since, now)
         draft.unplaced_since = self._unplaced_since
-        if reconfigure.all_have_read(draft, revision=view.revision):
-            if self._acked[0] != view.revision:
-                self._acked = (view.revision, now)
+        if reconfigure.all_have_read(draft, revision=view.records.revision):
+            if self._acked[0] != view.records.revision:
+                self._acked = (view.records.revision, now)
             draft.acked_at = self._acked[1]
         for name in view.requests:
             self._request_since.setdefault(name, now)
@@ -410,11 +412,11 @@ class Leadership:
     ) -> list[Effect]:
         """Rule 16: one transaction, under the leader record's and the plan's version."""
         view = self._view
-        lead = Op(kind="check", path=rec.LEADER, version=view.leader_version)
+        lead = Op(kind="check", path=rec.LEADER, version=view.records.leader_version)
         if view.plan is None:
             op = Op(kind="create", path=rec.PLAN, record=plan)
         else:
-            op = Op(kind="set", path=rec.PLAN, version=view.plan_version, record=plan)
+            op = Op(kind="set", path=rec.PLAN, version=view.records.plan_version, record=plan)
         return self._write("plan", (lead, op, *extra), lines)
 
     def _write(self, kind: str, ops: tuple[Op, ...], lines: tuple[str, ...] = ()) -> list[Effect]:

@@ -238,7 +238,7 @@ def change_timing(draft: Draft, request: Request) -> Answer:
         return "refused", "; ".join(faults)
     if times == target:
         return "done", f"lease {times.lease} ns, detection {times.failure_timeout} ns"
-    if not all_have_read(draft, revision=draft.view.revision):
+    if not all_have_read(draft, revision=draft.view.records.revision):
         return "", "every node to read the times"
     if times.failure_timeout < target.failure_timeout:
         step = replace(times, failure_timeout=target.failure_timeout)
@@ -285,7 +285,10 @@ def rebuild_transaction(
     plan = _rebuilt_plan(view.plan, view.node)
     root = rec.Root(
         cluster_id=cluster_id,
-        follows=(*(view.root.follows if view.root else ()), view.cluster_id),
+        follows=(
+            *(view.records.root.follows if view.records.root else ()),
+            view.records.cluster_id,
+        ),
     )
     leader = rec.Leader(term=(view.leader.term if view.leader else 0) + 1)
     ops = (
@@ -301,7 +304,11 @@ def rebuild_refusal(view: ClusterView, down: tuple[NodeName, ...], now: Instant)
     """Say why a rebuild would not be safe now, or not needed, or nothing."""
     if not view.zk_problem():
         return "ZooKeeper has this cluster's data: there is nothing to rebuild"
-    if not view.connected or not view.root_read or rec.PLAN not in view.versions:
+    if (
+        not view.records.connected
+        or not view.records.root_read
+        or rec.PLAN not in view.records.versions
+    ):
         return "this node cannot read ZooKeeper, which has to serve before"
     if view.plan is None:
         return "this node knows no plan"
@@ -340,7 +347,7 @@ def _rebuilt_plan(plan: rec.Plan, by: str) -> rec.Plan:
 
 
 def _put(path: str, view: ClusterView, record: rec.Record) -> Op:
-    version = view.versions.get(path, -1)
+    version = view.records.versions.get(path, -1)
     if version >= 0:
         return Op(kind="set", path=path, version=version, record=record)
     return Op(kind="create", path=path, record=record)

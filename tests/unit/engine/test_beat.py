@@ -136,8 +136,8 @@ def test_when_the_holder_is_silent_the_others_go_on_at_their_own_time() -> None:
 
 def test_one_that_beats_just_before_the_holder_falls_in_behind_it() -> None:
     beat, now = HeartbeatTimer(0), 0
-    assert not beat.follow(now, INTERVAL)
+    assert not beat.synchronize(now, INTERVAL)
     assert beat.next > INTERVAL, "it waits for the holder"
-    assert beat.follow(INTERVAL, INTERVAL)
-    beat.pass_by(INTERVAL, INTERVAL)
+    assert beat.synchronize(INTERVAL, INTERVAL)
+    beat.advance(INTERVAL, INTERVAL)
     assert 2 * INTERVAL < beat.next < 2 * INTERVAL + INTERVAL // 8

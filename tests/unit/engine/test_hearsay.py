@@ -91,5 +91,5 @@ def test_an_epoch_that_was_believed_before_the_first_plan_is_forgotten_with_it()
     cluster.engines["n2"].handle(HeartbeatReceived(heartbeat=lie), cluster.now)
     cluster.connect("n2")
     cluster.advance(5 * SECOND)
-    assert cluster.engines["n2"].view.epochs["crm"] < 2**20
+    assert cluster.engines["n2"].view.groups.epochs["crm"] < 2**20
     assert snapshot(cluster.engines["n1"], cluster.now).peers[0].acks_us, "and credits again"

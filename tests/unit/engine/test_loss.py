@@ -4,8 +4,8 @@ import random
 
 import pytest
 
-from hamgr.engine.detector import LATELY_INTERVALS, FailureDetector
-from hamgr.engine.engine import LOSSY_BEATS, Engine
+from hamgr.engine.detector import LOSS_INTERVALS, FailureDetector
+from hamgr.engine.engine import LOSSY_HEARTBEATS, Engine
 from hamgr.model import effects as fx
 from hamgr.model.heartbeat import Heartbeat
 from hamgr.model.types import MILLISECOND, SECOND
@@ -52,13 +52,13 @@ def test_one_lost_heartbeat_has_all_beat_faster_for_a_while_and_then_no_more() -
     cluster.cuts.add(("n3", "n2"))
     cluster.advance(INTERVAL)
     cluster.cuts.clear()
-    cluster.advance(LATELY_INTERVALS * INTERVAL)
+    cluster.advance(LOSS_INTERVALS * INTERVAL)
     faster, cluster.sent = cluster.sent, 0
     cluster.advance(INTERVAL)
     cluster.sent = 0
     cluster.advance(5 * SECOND)
     assert cluster.sent == usual
-    assert faster > usual * 21 // 50 * LOSSY_BEATS * 0.6, "two of three beat faster"
+    assert faster > usual * 21 // 50 * LOSSY_HEARTBEATS * 0.6, "two of three beat faster"
 
 
 def test_silence_is_no_loss() -> None:

@@ -17,7 +17,7 @@ from hamgr.model.heartbeat import (
     GroupReport,
     Heartbeat,
     Reassembler,
-    frame_bytes,
+    fixed_bytes,
 )
 from hamgr.model.spec import ClusterSpec, GroupSpec, NodeSpec
 from hamgr.model.types import MILLISECOND, SECOND
@@ -196,7 +196,7 @@ def test_rule_2_what_is_said_with_epochs_and_without_is_not_taken_for_one_wordin
         sequence=0,
         groups=tuple(GroupReport(name, 1, 0, True, True) for name in GROUPS),
     )
-    with_epochs, without = Fragmenter(NODES[:3]), Fragmenter(NODES[:3], odd=True)
+    with_epochs, without = Fragmenter(NODES[:3]), Fragmenter(NODES[:3], odd_ids=True)
     for _ in range(3):
         body = replace(body, groups=body.groups[::-1])
         hearing, brief, whole = Reassembler(), without.split(body), with_epochs.split(body)
@@ -215,8 +215,8 @@ def test_no_frame_is_longer_than_the_configuration_was_checked_for() -> None:
     cluster.advance(SECOND)
     frames = [replace(heartbeat, groups=(), epochs=(), relays=()) for _, heartbeat in cluster.said]
     assert any(frame.stale_suspicions for frame in frames)
-    assert max(len(msgpack.encode(frame)) for frame in frames) <= frame_bytes(NODES)
-    assert frame_bytes(NODES) + ROOM_MIN <= BODY_MAX
+    assert max(len(msgpack.encode(frame)) for frame in frames) <= fixed_bytes(NODES)
+    assert fixed_bytes(NODES) + ROOM_MIN <= BODY_MAX
 
 
 def test_parts_may_come_in_any_order_and_one_that_is_late_is_not_waited_for() -> None:

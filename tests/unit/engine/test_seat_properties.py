@@ -161,7 +161,7 @@ class Seats(RuleBasedStateMachine):
         """With no seat yet, or some way on from there, where all is well."""
         self.read()
         for _ in range(far):
-            self.act(may_claim=True, may_reclaim=False)
+            self.act(may_acquire=True, may_reacquire=False)
             if self.sent:
                 self.zookeeper_answers(Fate.DONE)
             self.is_credited(0)
@@ -194,11 +194,15 @@ class Seats(RuleBasedStateMachine):
             self.is_credited(0)
             self.keeper.interval_passed(self.now)
 
-    @rule(may_claim=st.booleans(), may_reclaim=st.booleans())
-    def act(self, may_claim: bool, may_reclaim: bool) -> None:
+    @rule(may_acquire=st.booleans(), may_reacquire=st.booleans())
+    def act(self, may_acquire: bool, may_reacquire: bool) -> None:
         self._step()
         effects = self.keeper.act(
-            self.now, may_claim=may_claim, may_reclaim=may_reclaim, vacate=None, serial=self._serial
+            self.now,
+            may_acquire=may_acquire,
+            may_reacquire=may_reacquire,
+            resign=None,
+            serial=self._serial,
         )
         self._carry_out(effects)
         self._look()
@@ -208,9 +212,9 @@ class Seats(RuleBasedStateMachine):
     def credits_become_good_while_a_renewal_is_on_its_way(self) -> None:
         self.wait(600, False)
         self.keeper.interval_passed(self.now)  # a bad one: so it renews first
-        self.act(may_claim=False, may_reclaim=False)
+        self.act(may_acquire=False, may_reacquire=False)
         self.intervals_pass(11)
-        self.act(may_claim=False, may_reclaim=False)
+        self.act(may_acquire=False, may_reacquire=False)
 
     @precondition(lambda self: self.sent)
     @rule(fate=st.sampled_from((Fate.DONE, *Fate)))
@@ -249,7 +253,7 @@ class Seats(RuleBasedStateMachine):
         self._step()
         deadline = self.keeper.deadline
         self.known.take(member_path("n1"), self.record, self.version, self.now)
-        self.keeper.seat_read(self.now)
+        self.keeper.on_member_record(self.now)
         assert self.keeper.deadline <= deadline, "rule 6: reads never extend it"
         self._look()
 
@@ -309,7 +313,7 @@ class Seats(RuleBasedStateMachine):
             self.adopt()
             if leaving:
                 self.leave()
-            self.act(may_claim=True, may_reclaim=False)
+            self.act(may_acquire=True, may_reacquire=False)
             while self.sent:
                 self.zookeeper_answers(Fate.DONE)
             while self.late:

@@ -25,7 +25,7 @@ from hamgr.model.heartbeat import (
     Reassembler,
     Relay,
     Suspicion,
-    frame_bytes,
+    fixed_bytes,
 )
 from hamgr.model.records import (
     CONFIG,
@@ -152,7 +152,7 @@ def test_parts_in_any_order_some_of_them_twice_are_whole_when_none_is_missing(
     arriving = [*parts, *dice.sample(parts, dice.randint(0, len(parts)))]
     dice.shuffle(arriving)
     for part in arriving:
-        assert hearing.lacks(part) == (part.fragment_count > 1 and part.fragment not in heard)
+        assert hearing.is_missing(part) == (part.fragment_count > 1 and part.fragment not in heard)
         whole = hearing.add_fragment(part)
         heard.add(part.fragment)
         assert hearing.is_complete == (len(heard) == len(parts))
@@ -186,9 +186,9 @@ def test_no_cluster_of_sixteen_leaves_too_little_room_for_words_or_is_told_so(
     names: list[str],
 ) -> None:
     """With the longest names there may be too little; the check of files says so then."""
-    room = BODY_MAX - frame_bytes(names)
+    room = BODY_MAX - fixed_bytes(names)
     assert room >= ROOM_MIN or sum(map(len, names)) > 200
-    assert frame_bytes(names) == frame_bytes(reversed(names))
+    assert fixed_bytes(names) == fixed_bytes(reversed(names))
 
 
 numbers = st.integers(0, NEVER - 1)

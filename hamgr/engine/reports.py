@@ -1,0 +1,140 @@
+"""Facts collected from heartbeats that must outlast the heartbeat that carried them."""
+
+from collections.abc import Collection, Iterable
+from typing import NamedTuple
+
+from hamgr.model.heartbeat import FenceReport, GroupReport
+from hamgr.model.records import EPOCHS_SKIPPED, UNPLANNED, Plan
+from hamgr.model.types import NEVER, NO_LEASE_ID, Epoch, GroupName, LeaseId, NodeName
+
+
+class GroupTracker:
+    """The newest report of each node on each group, with the epochs in use and released.
+
+    The tracker ignores groups that no configuration or plan has named, and epochs that cannot have
+    been granted, so that a faulty peer cannot fill memory or block a group (rule 3.4).
+    """
+
+    def __init__(self, groups: Iterable[GroupName]) -> None:
+        self.reports: dict[GroupName, dict[NodeName, tuple[int, GroupReport]]] = {}
+        """Each node's newest report on a group, with the incarnation that sent it."""
+        self.epochs: dict[GroupName, Epoch] = {}
+        """The highest epoch known to have been in use on any node, including this one."""
+        self._released: dict[tuple[NodeName, GroupName], tuple[int, Epoch]] = {}
+        self._cleared_stop_failures: dict[GroupName, set[Epoch]] = {}
+        self._known = set(groups)
+        self._plan: Plan | None = None
+
+    def add_groups(self, groups: Iterable[GroupName]) -> None:
+        """Accept reports on these groups from now on."""
+        self._known.update(groups)
+
+    def apply_plan(self, plan: Plan) -> None:
+        """Update the known groups, plausible epochs and cleared stop failures from a new plan."""
+        previous = self._plan.groups if self._plan is not None else {}
+        for name in previous.keys() | plan.groups.keys():
+            before = previous.get(name, UNPLANNED).stop_failed
+            after = plan.groups.get(name, UNPLANNED).stop_failed
+            if before != after:
+                cleared = self._cleared_stop_failures.setdefault(name, set())
+                cleared.update(epoch for epoch in before if epoch not in after)
+                cleared.difference_update(epoch for epoch in after if epoch not in before)
+        self._plan = plan
+        # Epochs received before the first plan could not be checked.
+        self.epochs = {
+            group: epoch for group, epoch in self.epochs.items() if epoch <= self._max_epoch(group)
+        }
+        self.add_groups(plan.groups)
+
+    def add_report(self, node: NodeName, incarnation: int, report: GroupReport) -> None:
+        """Store a node's report on a group."""
+        group = report.group
+        if group not in self._known:
+            return
+        reports = self.reports.setdefault(group, {})
+        _, previous = reports.get(node, (0, None))
+        if report.stop_failed:
+            self._cleared_stop_failures.get(group, set()).discard(report.epoch)
+        elif previous is not None and previous.stop_failed:
+            self._cleared_stop_failures.setdefault(group, set()).add(previous.epoch)
+        reports[node] = (incarnation, report)
+        self.observe_epoch(group, report.epoch)
+        self.add_release(node, incarnation, group, report.released)
+
+    def observe_epoch(self, group: GroupName, epoch: Epoch) -> None:
+        """Record that an epoch is in use on some node, unless the epoch is implausibly high."""
+        if group in self._known and self.epochs.get(group, 0) < epoch <= self._max_epoch(group):
+            self.epochs[group] = epoch
+
+    def add_release(self, node: NodeName, incarnation: int, group: GroupName, epoch: Epoch) -> None:
+        """Record that an incarnation has released all its grants for a group up to `epoch`."""
+        if group in self._known:
+            key = (node, group)
+            self._released[key] = max(self._released.get(key, (0, 0)), (incarnation, epoch))
+
+    def released(self, node: NodeName, group: GroupName) -> tuple[int, Epoch]:
+        """Return the node's latest release for a group as (incarnation, epoch), or (0, 0)."""
+        return self._released.get((node, group), (0, 0))
+
+    def is_stop_failure_cleared(self, group: GroupName, epoch: Epoch) -> bool:
+        """Return whether a stop under this epoch failed and has since succeeded (rule 13.6).
+
+        The stored report and the plan can each be older than the other. The source that last
+        cleared the failure therefore wins, until a source reports the failure again.
+        """
+        return epoch in self._cleared_stop_failures.get(group, ())
+
+    def _max_epoch(self, group: GroupName) -> Epoch:
+        """Return the highest plausible epoch: that of the local plan, plus two rebuilds."""
+        granted = self._plan.groups.get(group, UNPLANNED).max_epoch if self._plan else NEVER
+        return granted + 2 * EPOCHS_SKIPPED
+
+
+class FenceOperation(NamedTuple):
+    """The latest known attempt to fence a node and power it on again."""
+
+    by: NodeName
+    """The node that runs the fence devices."""
+    incarnation: int
+    """The incarnation of `by`. A later incarnation does not continue the operation."""
+    lease_id: LeaseId
+    """The lease ID of the target."""
+    finished: bool = False
+
+
+class FenceTracker:
+    """Fence operations and confirmations, including those not yet in the plan (rule 13)."""
+
+    def __init__(self) -> None:
+        self.ended: dict[NodeName, LeaseId] = {}
+        """The highest lease ID of each node for which a device has confirmed a fence."""
+        self.operations: dict[NodeName, FenceOperation] = {}
+        """The latest operation on each target."""
+
+    def add_reports(self, by: NodeName, incarnation: int, reports: Collection[FenceReport]) -> None:
+        """Store all fence reports of one heartbeat. An operation that they omit has finished."""
+        in_progress = set()
+        for report in reports:
+            if report.confirmed:
+                self.confirm(report.node, report.lease_id)
+            if report.in_progress:
+                in_progress.add(report.node)
+                self.operations[report.node] = FenceOperation(by, incarnation, report.lease_id)
+        for node, operation in self.operations.items():
+            if node not in in_progress and (operation.by, operation.incarnation) == (
+                by,
+                incarnation,
+            ):
+                self.finish(node, operation)
+
+    def finish(self, node: NodeName, operation: FenceOperation) -> None:
+        """Record an operation on a node as finished."""
+        self.operations[node] = operation._replace(finished=True)
+
+    def confirm(self, node: NodeName, lease_id: LeaseId) -> None:
+        """Record that a device has fenced a node, which ends this and all earlier lease IDs."""
+        self.ended[node] = max(self.ended.get(node, lease_id), lease_id)
+
+    def has_ended(self, node: NodeName, lease_id: LeaseId) -> bool:
+        """Return whether a confirmed fence covers this lease ID."""
+        return self.ended.get(node, NO_LEASE_ID) >= lease_id
