@@ -1,6 +1,7 @@
-"""Which groups have a say in where others go, by what their policies say of each other.
+"""Constraints between groups, and the bans and scores that follow from them during placement.
 
-What bars each node from each group, and what the node scores, while places are being decided.
+If group A has `colocate_with = ["B"]`, then B is a *target* of A, and A is a *dependent* of B.
+Unless they are called optional, constraints in this package are mandatory.
 """
 
 from collections.abc import Collection
@@ -11,498 +12,559 @@ from hamgr.model.spec import FORBIDDEN, MANDATORY, ClusterSpec, Constraint, Grou
 from hamgr.model.types import GroupName, NodeName
 from hamgr.placement.model import UNPLACED, Ban, GroupState, PlacementInput
 
+BANNED, LAST_RESORT, ELIGIBLE = 0, 1, 2
+"""Eligibility levels of a node for a group, from worst to best."""
 
-class Ties:
-    """Every tie between groups that are configured, as both ends see it."""
+ScoreParts = list[tuple[str, int]]
+"""The terms of a score as (label, value)."""
+Nodes = tuple[NodeName, ...]
 
-    def __init__(self, specs: dict[GroupName, GroupSpec]) -> None:
-        self.followers: dict[GroupName, list[GroupName]] = {}
-        """Who must be beside a group; not those that follow them."""
-        self.admirers: dict[GroupName, list[Constraint]] = {}
-        """Who would like to be beside a group."""
-        self.foes: dict[GroupName, list[GroupName]] = {}
-        """Who must be apart from a group, whichever of both says so."""
-        self.shy: dict[GroupName, list[Constraint]] = {}
-        """Who would like to be apart from a group, whichever of both says so."""
-        self.circles: dict[GroupName, int] = {}
-        """Groups that are tied, directly or through others, have the same number; others none."""
-        self._wishful: dict[GroupName, bool] = {}
-        self._near: dict[GroupName, list[GroupName]] = {}
-        for name in sorted(specs):
-            self._note_beside(specs[name], specs)
-        self._note_apart(specs)
-        self._number_circles()
-
-    def wishes(self, name: GroupName) -> bool:
-        """Tell whether a group's score has parts that come from other groups."""
-        return name in self._wishful
-
-    def _note_beside(self, policy: GroupSpec, specs: dict[GroupName, GroupSpec]) -> None:
-        for tie in policy.colocate_with:
-            if tie.group not in specs:
-                continue
-            self._join(policy.name, tie.group)
-            if tie.mandatory:
-                self.followers.setdefault(tie.group, []).append(policy.name)
-            else:
-                self.admirers.setdefault(tie.group, []).append(Constraint(policy.name, tie.score))
-                self._wishful[policy.name] = self._wishful[tie.group] = True
-
-    def _note_apart(self, specs: dict[GroupName, GroupSpec]) -> None:
-        """Where both say how much they want to be apart, the stronger wish counts."""
-        scores: dict[GroupName, dict[GroupName, int]] = {}
-        for name in sorted(specs):
-            for tie in specs[name].anti_colocate_with:
-                if tie.group in specs and tie.group != name:
-                    self._join(name, tie.group)
-                    for one, other in ((name, tie.group), (tie.group, name)):
-                        of_one = scores.setdefault(one, {})
-                        of_one[other] = max(tie.score, of_one.get(other, 0))
-        for name, of_name in scores.items():
-            for other, score in of_name.items():
-                if score >= MANDATORY:
-                    self.foes.setdefault(name, []).append(other)
-                else:
-                    self.shy.setdefault(name, []).append(Constraint(other, score))
-                    self._wishful[name] = True
-
-    def _join(self, one: GroupName, other: GroupName) -> None:
-        self._near.setdefault(one, []).append(other)
-        self._near.setdefault(other, []).append(one)
-
-    def _number_circles(self) -> None:
-        for number, first in enumerate(self._near):
-            queue = [] if first in self.circles else [first]
-            while queue:
-                name = queue.pop()
-                if name not in self.circles:
-                    self.circles[name] = number
-                    queue += self._near[name]
+_PREFER_NEVER = Ban('prefer is "never" for this node')
 
 
-def may_be_moved(file: ClusterSpec, group: GroupSpec) -> bool:
-    """Tell whether policies may ask for a move of a group although its node is well."""
+def may_be_moved(cluster: ClusterSpec, group: GroupSpec) -> bool:
+    """Return whether a constraint or failback can move the group away from a healthy node."""
     return bool(
         group.colocate_with
         or group.anti_colocate_with
         or group.failback is not None
-        or group.name in file.dependents
-        or group.name in file.anti_colocated
+        or group.name in cluster.dependents
+        or group.name in cluster.anti_colocated
     )
 
 
-NEVER_THERE = Ban("its preference says never")
-IN_A_CIRCLE = "must be placed after this one, in a circle"
-NO, LAST_RESORT, YES = 0, 1, 2
-"""How well a node can have a group."""
-Parts = list[tuple[str, int]]
-Spots = tuple[NodeName, ...]
+def eligibility_under(ban: Ban | None) -> int:
+    """Return the eligibility level of a node that has the given ban."""
+    if ban is None:
+        return ELIGIBLE
+    return LAST_RESORT if ban.last_resort else BANNED
 
 
-class Terms:
-    """The policies in the order of decisions, and the spots that are decided so far."""
+class ConstraintGraph:
+    """An index of colocation and anti-colocation constraints, accessible from both groups.
 
-    def __init__(self, situation: PlacementInput) -> None:
-        self.foreseen: dict[GroupName, Spots] = {}
-        """Where groups that are not decided yet are thought to be: where they are, or where they
-        were to be when all were decided before."""
-        self.situation = situation
-        self.states = situation.groups
-        self.nodes = situation.nodes
-        as_given = {policy.name: policy for policy in situation.specs}
-        self.specs = as_important(as_given)
-        self._priorities = {name: policy.priority for name, policy in as_given.items()}
+    Constraints that refer to a group that is not configured are ignored.
+    """
+
+    def __init__(self, specs: dict[GroupName, GroupSpec]) -> None:
+        self.dependents: dict[GroupName, list[GroupName]] = {}
+        """The direct mandatory dependents of each group."""
+        self.optional_dependents: dict[GroupName, list[Constraint]] = {}
+        """The groups that have an optional colocation with each group, and its score."""
+        self.anti_colocated: dict[GroupName, list[GroupName]] = {}
+        """The groups that must not share a node with each group. The relation is symmetric."""
+        self.optional_anti_colocated: dict[GroupName, list[Constraint]] = {}
+        """The groups that should not share a node with each group. The relation is symmetric."""
+        self.components: dict[GroupName, int] = {}
+        """The connected component of each group. Groups without constraints have no entry."""
+        self._has_optional: set[GroupName] = set()
+        self._neighbours: dict[GroupName, list[GroupName]] = {}
+        for name in sorted(specs):
+            self._add_colocations(specs[name], specs)
+        self._add_anti_colocations(specs)
+        self._number_components()
+
+    def has_optional(self, name: GroupName) -> bool:
+        """Return whether optional constraints contribute to the group's scores."""
+        return name in self._has_optional
+
+    def _add_colocations(self, spec: GroupSpec, specs: dict[GroupName, GroupSpec]) -> None:
+        for constraint in spec.colocate_with:
+            target = constraint.group
+            if target not in specs:
+                continue
+            self._connect(spec.name, target)
+            if constraint.mandatory:
+                self.dependents.setdefault(target, []).append(spec.name)
+            else:
+                reverse = Constraint(spec.name, constraint.score)
+                self.optional_dependents.setdefault(target, []).append(reverse)
+                self._has_optional.update((spec.name, target))
+
+    def _add_anti_colocations(self, specs: dict[GroupName, GroupSpec]) -> None:
+        """Index the anti-colocations. If both groups declare one, the higher score applies."""
+        scores: dict[GroupName, dict[GroupName, int]] = {}
+        for name in sorted(specs):
+            for constraint in specs[name].anti_colocate_with:
+                if constraint.group in specs and constraint.group != name:
+                    self._connect(name, constraint.group)
+                    for first, second in ((name, constraint.group), (constraint.group, name)):
+                        row = scores.setdefault(first, {})
+                        row[second] = max(constraint.score, row.get(second, 0))
+        for name, row in scores.items():
+            for other, score in row.items():
+                if score >= MANDATORY:
+                    self.anti_colocated.setdefault(name, []).append(other)
+                else:
+                    optional = self.optional_anti_colocated.setdefault(name, [])
+                    optional.append(Constraint(other, score))
+                    self._has_optional.add(name)
+
+    def _connect(self, first: GroupName, second: GroupName) -> None:
+        self._neighbours.setdefault(first, []).append(second)
+        self._neighbours.setdefault(second, []).append(first)
+
+    def _number_components(self) -> None:
+        for number, start in enumerate(self._neighbours):
+            queue = [start]
+            while queue:
+                name = queue.pop()
+                if name not in self.components:
+                    self.components[name] = number
+                    queue += self._neighbours[name]
+
+
+class PlacementContext:
+    """The working state of a placement run.
+
+    The context records the groups that have been placed so far. From these it derives the bans,
+    eligibility levels and scores of nodes for the remaining groups.
+    """
+
+    def __init__(self, inputs: PlacementInput) -> None:
+        self.now = inputs.now
+        self.nodes = inputs.nodes
+        self._states = inputs.groups
+        configured = {spec.name: spec for spec in inputs.specs}
+        self._configured_priorities = {name: spec.priority for name, spec in configured.items()}
+        self.specs = _inherit_priorities(configured)
+        """The groups, with the priorities that they inherit through `start_after`."""
         self.order = decision_order(self.specs)
-        self.position = {name: number for number, name in enumerate(self.order)}
-        self.assignments: dict[GroupName, Spots] = {}
-        """What is decided."""
-        self.awaited: dict[GroupName, list[NodeName]] = {}
-        """Nodes to which groups go, away from one in standby, as soon as they can."""
-        self.ties = Ties(self.specs)
-        for foes in self.ties.foes.values():
-            foes.sort(key=self.position.__getitem__)  # the more important first
-        self._fitness: dict[tuple[GroupName, NodeName], int] = {}
-        for name in self.order:
-            state = self.state(name)
-            self.foreseen[name] = (state.holder,) if state.holder else state.up
+        self._position = {name: number for number, name in enumerate(self.order)}
+        self.graph = ConstraintGraph(self.specs)
+        for others in self.graph.anti_colocated.values():
+            others.sort(key=self._position.__getitem__)
+        self.placed: dict[GroupName, Nodes] = {}
+        """The nodes of each group that has been placed in this pass."""
+        self.predicted = {name: self.current_nodes(name) for name in self.order}
+        """The assumed nodes of groups that have not been placed yet: their current nodes in the
+        first pass, and the result of the previous pass after that."""
+        self._reserved: dict[GroupName, list[NodeName]] = {}
+        self._eligibility: dict[tuple[GroupName, NodeName], int] = {}
 
     def state(self, name: GroupName) -> GroupState:
-        """Return what is so of a group."""
-        return self.states.get(name, UNPLACED)
+        """Return the current state of the group."""
+        return self._states.get(name, UNPLACED)
 
-    def is_tied(self, name: GroupName) -> bool:
-        """Tell whether another group has a say in where this one goes."""
-        return name in self.ties.circles
+    def current_nodes(self, name: GroupName) -> Nodes:
+        """Return the group's holder or, for a clone, the nodes on which it is running."""
+        state = self.state(name)
+        return (state.holder,) if state.holder else state.up
 
-    def targets(self, policy: GroupSpec, *, everywhere: bool) -> list[GroupName]:
-        """Return the groups, of one mode, that a group must be beside."""
+    def is_constrained(self, name: GroupName) -> bool:
+        """Return whether the group is part of any colocation or anti-colocation."""
+        return name in self.graph.components
+
+    def anti_colocated(self, name: GroupName) -> Collection[GroupName]:
+        """Return the groups that must not share a node with the group, in decision order."""
+        return self.graph.anti_colocated.get(name, ())
+
+    def targets(self, spec: GroupSpec, *, clone: bool) -> list[GroupName]:
+        """Return the group's colocation targets: either those that are clones, or the others."""
         return [
-            tie.group
-            for tie in policy.colocate_with
-            if tie.mandatory
-            and tie.group in self.specs
-            and self.specs[tie.group].clone is everywhere
+            constraint.group
+            for constraint in spec.colocate_with
+            if constraint.mandatory
+            and constraint.group in self.specs
+            and self.specs[constraint.group].clone is clone
         ]
 
-    def is_outweighed(self, follower: GroupName, target: GroupName) -> bool:
-        """Tell whether a group is less important than one that it must be beside: by their own
-        priorities, not by those of groups that require them."""
-        return self._priorities[follower] < self._priorities[target]
-
-    def decide(self, name: GroupName, nodes: Spots) -> None:
-        """Fix the spot of a group."""
-        self.assignments[name] = nodes
-        if self._fitness and self.is_tied(name):
-            self._fitness.clear()
-
-    def ban(self, policy: GroupSpec, node: NodeName) -> Ban | None:
-        """Return what keeps a group from a node by all that is decided so far."""
-        own = self.own_bar(policy, node)
-        if own is not None and not own.last_resort:
-            return own
-        return self._tie_bar(policy, node) or own
-
-    def own_bar(self, policy: GroupSpec, node: NodeName) -> Ban | None:
-        """Return what keeps a group from a node, whatever becomes of other groups."""
-        return self._own_bar(policy, self.state(policy.name), node)
-
-    def _own_bar(self, policy: GroupSpec, state: GroupState, node: NodeName) -> Ban | None:
-        there = self.nodes.get(node)
-        of_node = there.ban if there is not None else None
-        if of_node is not None and of_node.transient and node in state.up:
-            of_node = None  # it goes on there meanwhile
-        if of_node is not None:
-            of_node = _as_met(of_node, state, node)
-            if not of_node.last_resort:
-                return of_node
-        if policy.prefer.get(node, 0) <= FORBIDDEN:
-            return NEVER_THERE
-        of_group = state.bans.get(node)
-        if of_group is not None:
-            of_group = _as_met(of_group, state, node)
-            if not of_group.last_resort:
-                return of_group
-        score = state.scores.get(node, 0)
-        if score < 0:
-            return Ban(f"its services score {score} there")
-        return of_group or of_node
-
-    def _tie_bar(self, policy: GroupSpec, node: NodeName) -> Ban | None:
-        for tie in policy.colocate_with:
-            if not tie.mandatory:
-                continue
-            if tie.group not in self.specs:
-                return Ban(f"{tie.group}, which it must be with, is not configured")
-            assignment = self.assignments.get(tie.group)
-            if assignment is not None and node not in assignment:
-                return Ban(_elsewhere(tie.group, assignment))
-            if assignment is None and self.position[tie.group] >= self.position[policy.name]:
-                return Ban(f"{tie.group} {IN_A_CIRCLE}")
-        return self._foe_bar(policy, node) if policy.name in self.ties.foes else None
-
-    def _foe_bar(self, policy: GroupSpec, node: NodeName) -> Ban | None:
-        for foe in self.ties.foes[policy.name]:
-            assignment = self.assignments.get(foe)
-            if assignment is None:
-                if (
-                    node in self.foreseen[foe]
-                    and node != self.state(policy.name).holder
-                    and self.holds_out(foe, node, policy.name, policy.priority)
-                ):
-                    return Ban(
-                        f"{foe}, which it must be apart from, is to be there and can run "
-                        "nowhere else"
-                    )
-            elif node in assignment:
-                is_up = node in self.state(foe).up
-                return Ban(
-                    f"{foe}, which it must be apart from, {'is' if is_up else 'is to be'} there"
-                )
-            elif node in self.awaited.get(foe, ()) and node != self.state(policy.name).holder:
-                return Ban(f"{foe}, which it must be apart from, is about to go there")
-        return None
-
-    def holds_out(self, foe: GroupName, node: NodeName, name: GroupName, priority: int) -> bool:
-        """Tell whether a group that is not decided yet does not leave a node for another one of
-        this priority: it is as important, does not wait for that one, and cannot make room.
-        Everywhere is more than one node."""
-        policy = self.specs[foe]
-        waits = not self.state(foe).up and self._needs(policy, name)
-        return (
-            policy.priority >= priority
-            and not waits
-            and not policy.clone
-            and self.expects(foe, node)
-            and not self.can_make_room(policy, {node: name}, priority)
+    def dependents(self, name: GroupName) -> list[GroupName]:
+        """Return the direct and indirect dependents, by descending priority and decision order."""
+        dependents: set[GroupName] = set()
+        queue = [name]
+        while queue:
+            for dependent in self.graph.dependents.get(queue.pop(), ()):
+                if dependent not in dependents and dependent != name:
+                    dependents.add(dependent)
+                    queue.append(dependent)
+        return sorted(
+            dependents, key=lambda group: (-self.specs[group].priority, self._position[group])
         )
 
-    def _needs(self, policy: GroupSpec, name: GroupName) -> bool:
-        """Tell whether a group cannot be started before another one has a node: it requires that
-        one, or must be with it, directly or through others."""
-        found, queue = {policy.name: True}, [policy]
+    def has_lower_priority(self, dependent: GroupName, target: GroupName) -> bool:
+        """Compare the configured priorities of two groups, ignoring inherited priorities."""
+        return self._configured_priorities[dependent] < self._configured_priorities[target]
+
+    def assign(self, name: GroupName, nodes: Nodes) -> None:
+        """Record the nodes that were selected for a group."""
+        self.placed[name] = nodes
+        if self._eligibility and self.is_constrained(name):
+            self._eligibility.clear()
+
+    def reserve(self, name: GroupName, nodes: list[NodeName]) -> None:
+        """Keep anti-colocated groups from moving to nodes that the group is about to move to."""
+        self._reserved[name] = nodes
+
+    def begin_next_pass(self) -> bool:
+        """Prepare to place again every connected component whose result was mispredicted.
+
+        The result of the last pass becomes the new prediction. Return False if all predictions
+        were correct, so that no further pass is needed.
+        """
+        components = self.graph.components
+        mispredicted = {
+            components[name]
+            for name, nodes in self.placed.items()
+            if name in components and nodes != self.predicted[name]
+        }
+        if not mispredicted:
+            return False
+        self.predicted = self.placed
+        self.placed = {
+            name: nodes
+            for name, nodes in self.placed.items()
+            if components.get(name) not in mispredicted
+        }
+        self._eligibility.clear()
+        return True
+
+    def is_placed_on(self, name: GroupName, node: NodeName) -> bool:
+        """Return whether the group has been placed on the node in this pass."""
+        return node in self.placed.get(name, ())
+
+    def is_expected_on(self, name: GroupName, node: NodeName) -> bool:
+        """Return whether the group is placed on the node, or is predicted and able to be there."""
+        placed = self.placed.get(name)
+        if placed is not None:
+            return node in placed
+        return node in self.predicted[name] and self.eligibility(name, node) != BANNED
+
+    def ban(self, spec: GroupSpec, node: NodeName) -> Ban | None:
+        """Return the node's ban for the group, including bans that follow from constraints."""
+        own = self.own_ban(spec, node)
+        if own is not None and not own.last_resort:
+            return own
+        return self._colocation_ban(spec, node) or self._anti_colocation_ban(spec, node) or own
+
+    def own_ban(self, spec: GroupSpec, node: NodeName) -> Ban | None:
+        """Return the node's ban for the group, disregarding all other groups."""
+        state, node_state = self.state(spec.name), self.nodes.get(node)
+        node_ban = node_state.ban if node_state is not None else None
+        if node_ban is not None and node_ban.transient and node in state.up:
+            node_ban = None  # A transient ban does not move a running group.
+        if node_ban is not None:
+            node_ban = _effective_ban(node_ban, state, node)
+            if not node_ban.last_resort:
+                return node_ban
+        if spec.prefer.get(node, 0) <= FORBIDDEN:
+            return _PREFER_NEVER
+        group_ban = state.bans.get(node)
+        if group_ban is not None:
+            group_ban = _effective_ban(group_ban, state, node)
+            if not group_ban.last_resort:
+                return group_ban
+        score = state.scores.get(node, 0)
+        if score < 0:
+            return Ban(f"the service score is negative ({score})")
+        return group_ban or node_ban
+
+    def _colocation_ban(self, spec: GroupSpec, node: NodeName) -> Ban | None:
+        for constraint in spec.colocate_with:
+            if not constraint.mandatory:
+                continue
+            target = constraint.group
+            placed = self.placed.get(target)
+            if target not in self.specs:
+                problem = "is not configured"
+            elif placed is None and self._position[target] >= self._position[spec.name]:
+                problem = "is part of a colocation cycle"
+            elif placed is None or node in placed:
+                continue
+            elif placed:
+                problem = f"is on {' and '.join(placed)}"
+            else:
+                problem = "cannot run on any node"
+            return Ban(f"must be colocated with {target}, which {problem}")
+        return None
+
+    def _anti_colocation_ban(self, spec: GroupSpec, node: NodeName) -> Ban | None:
+        for other in self.anti_colocated(spec.name):
+            placed = self.placed.get(other)
+            is_holder = node == self.state(spec.name).holder
+            if placed is None:
+                if (
+                    node in self.predicted[other]
+                    and not is_holder
+                    and self.keeps_node(other, node, spec.name, spec.priority)
+                ):
+                    return Ban(f"anti-colocated group {other} has no other node to run on")
+            elif node in placed:
+                verb = "runs on" if node in self.state(other).up else "is assigned to"
+                return Ban(f"anti-colocated group {other} {verb} this node")
+            elif node in self._reserved.get(other, ()) and not is_holder:
+                return Ban(f"anti-colocated group {other} is about to move to this node")
+        return None
+
+    def keeps_node(
+        self, occupant: GroupName, node: NodeName, newcomer: GroupName, priority: int
+    ) -> bool:
+        """Return whether `occupant`, which is not placed yet, keeps the node against `newcomer`.
+
+        The occupant keeps the node if it has at least the given priority and cannot move
+        elsewhere. A clone always yields, and so does a stopped group that cannot start before
+        the newcomer has a node.
+        """
+        spec = self.specs[occupant]
+        waits_for_newcomer = not self.state(occupant).up and self._depends_on(spec, newcomer)
+        return (
+            spec.priority >= priority
+            and not waits_for_newcomer
+            and not spec.clone
+            and self.is_expected_on(occupant, node)
+            and not self.can_make_room(spec, {node: newcomer}, priority)
+        )
+
+    def _depends_on(self, spec: GroupSpec, name: GroupName) -> bool:
+        """Return whether `name` is reachable through `start_after` and non-clone colocations."""
+        reached, queue = {spec.name}, [spec]
         while queue:
-            one = queue.pop()
-            for other in (*one.start_after, *self.targets(one, everywhere=False)):
-                if other in self.specs and other not in found:
-                    found[other] = True
+            group = queue.pop()
+            for other in (*group.start_after, *self.targets(group, clone=False)):
+                if other in self.specs and other not in reached:
+                    reached.add(other)
                     queue.append(self.specs[other])
-        return name in found
+        return name in reached
 
     def can_make_room(
-        self, policy: GroupSpec, taken: dict[NodeName, GroupName], priority: int
+        self, spec: GroupSpec, taken: dict[NodeName, GroupName], priority: int
     ) -> bool:
-        """Tell whether a group has another node than those that are taken, so that nobody would
-        have to stop who is of this priority."""
-        return self._can_leave(policy, taken, {}, priority)
+        """Return whether the group can run on another node if the nodes in `taken` are occupied.
 
-    def _can_leave(
+        Anti-colocated groups may be moved in turn, but no group of at least the given priority
+        may have to stop.
+        """
+        return self._can_move(spec, taken, set(), priority)
+
+    def _can_move(
         self,
-        policy: GroupSpec,
+        spec: GroupSpec,
         taken: dict[NodeName, GroupName],
-        asked: dict[GroupName, bool],
+        visited: set[GroupName],
         priority: int,
     ) -> bool:
-        """Tell whether a group has another node than those that are taken by groups from which it
-        must be apart, if need be by others that leave theirs in turn, each asked once, and
-        without stopping anyone of this priority."""
-        if self.state(policy.name).up and self.waits(policy, (), soon=False):
-            return False  # it could not be started again
-        asked[policy.name] = True
-        foes = self.ties.foes.get(policy.name, ())
-        for node in policy.nodes:
+        """Search depth-first for a chain of moves that frees a node. Each group is tried once."""
+        if self.state(spec.name).up and self.wait_reason(spec, (), permanent_only=True):
+            return False  # The group could not start again after the move.
+        visited.add(spec.name)
+        others = self.anti_colocated(spec.name)
+        for node in spec.nodes:
             taker = taken.get(node, "")
-            if taker in foes or taker == policy.name or self.fitness(policy.name, node) == NO:
+            if taker in others or taker == spec.name or self.eligibility(spec.name, node) == BANNED:
                 continue
-            there = [
-                self.specs[foe]
-                for foe in foes
-                if foe not in self.assignments
-                and foe not in taken.values()
-                and self.expects(foe, node)
-                and self.specs[foe].priority >= priority
+            occupants = [
+                self.specs[other]
+                for other in others
+                if other not in self.placed
+                and other not in taken.values()
+                and self.is_expected_on(other, node)
+                and self.specs[other].priority >= priority
             ]
             if all(
-                foe.name not in asked
-                and self._can_leave(foe, {**taken, node: policy.name}, asked, priority)
-                for foe in there
+                occupant.name not in visited
+                and self._can_move(occupant, {**taken, node: spec.name}, visited, priority)
+                for occupant in occupants
             ):
                 return True
         return False
 
-    def waits(self, policy: GroupSpec, nodes: Spots, *, soon: bool = True) -> str:
-        """Say what keeps a group from being started on some nodes though it may be there: what it
-        requires is active nowhere, or what it must be with is not active there; or nothing.
+    def wait_reason(self, spec: GroupSpec, nodes: Nodes, *, permanent_only: bool = False) -> str:
+        """Return why the group cannot start on the given nodes yet, or "" if it can.
 
-        `soon`: also for what it requires and can be active soon.
+        A group waits until its `start_after` groups are active on some node, and until its clone
+        targets are active on the given nodes. With `permanent_only`, an inactive `start_after`
+        group counts only if no node can run it.
         """
-        for required in policy.start_after:
-            if required not in self.specs:
-                return f"{required} is not configured"
-            if not self.state(required).up:
-                nowhere = not (
-                    self.assignments[required]
-                    if required in self.assignments
-                    else [
-                        node
-                        for node in self.specs[required].nodes
-                        if self.fitness(required, node) != NO
-                    ]
-                )
-                if soon or nowhere:
-                    return f"{required} is not active{', and can run nowhere' if nowhere else ''}"
-        for target in self.targets(policy, everywhere=True):
-            lacking = [node for node in nodes if node not in self.state(target).up]
-            if lacking:
-                return f"{target} is not active on {' and '.join(lacking)}"
+        for prerequisite in spec.start_after:
+            if prerequisite not in self.specs:
+                return f"{prerequisite} is not configured"
+            if self.state(prerequisite).up:
+                continue
+            if not self._possible_nodes(prerequisite):
+                return f"{prerequisite} cannot run on any node"
+            if not permanent_only:
+                return f"{prerequisite} is not active"
+        for target in self.targets(spec, clone=True):
+            missing = [node for node in nodes if node not in self.state(target).up]
+            if missing:
+                return f"{target} is not active on {' and '.join(missing)}"
         return ""
 
-    def fitness(self, name: GroupName, node: NodeName) -> int:
-        """Tell how well a node can have a group, if what it must be with and is not decided yet
-        goes there too."""
-        known = self._fitness.get((name, node))
-        if known is None:
-            self._fitness[name, node] = YES  # as long as the question leads back to itself
-            known = self._fitness[name, node] = self._find_fitness(self.specs[name], node)
-        return known
+    def _possible_nodes(self, name: GroupName) -> Collection[NodeName]:
+        if name in self.placed:
+            return self.placed[name]
+        return [node for node in self.specs[name].nodes if self.eligibility(name, node) != BANNED]
 
-    def only_node(self, policy: GroupSpec) -> NodeName:
-        """Return the node that can have a group if there is just one, else nothing; a last resort
-        counts if there is no other, and so does a node that is about to be able."""
-        fitness = {node: self.fitness(policy.name, node) for node in policy.nodes}
-        best = max(fitness.values(), default=NO)
-        able = [
-            node
-            for node, one in fitness.items()
-            if one == best != NO
-            or ((ban := self.own_bar(policy, node)) is not None and ban.transient)
-        ]
-        return able[0] if len(able) == 1 else ""
+    def eligibility(self, name: GroupName, node: NodeName) -> int:
+        """Return the node's eligibility level for the group.
 
-    def _find_fitness(self, policy: GroupSpec, node: NodeName) -> int:
-        if policy.name in self.assignments:
-            return YES if node in self.assignments[policy.name] else NO
-        if node not in policy.nodes:
-            return NO
-        fitness = fitness_by(self.ban(policy, node))
-        for tie in policy.colocate_with:
-            if fitness and tie.mandatory and tie.group not in self.assignments:
-                fitness = min(fitness, self.fitness(tie.group, node))
-        return fitness
-
-    def parts(self, policy: GroupSpec, node: NodeName, beside: Collection[GroupName] = ()) -> Parts:
-        """Return what makes a group's own score of a node, in words, zeroes too.
-
-        `beside`: who goes where it goes, so that wishes about those do not tell nodes apart.
+        Colocation targets that are not placed yet would have to use the same node, so the result
+        is the lowest level among the group and those targets.
         """
-        state, there = self.state(policy.name), self.nodes.get(node)
-        parts = [
-            ("prefer", policy.prefer.get(node, 0)),
-            ("stickiness", policy.stickiness if node == state.holder else 0),
-            ("service score", state.scores.get(node, 0)),
-            ("node health", there.score if there is not None else 0),
+        level = self._eligibility.get((name, node))
+        if level is None:
+            self._eligibility[name, node] = ELIGIBLE  # Ends the recursion if it returns here.
+            level = self._compute_eligibility(self.specs[name], node)
+            self._eligibility[name, node] = level
+        return level
+
+    def _compute_eligibility(self, spec: GroupSpec, node: NodeName) -> int:
+        if spec.name in self.placed:
+            return ELIGIBLE if node in self.placed[spec.name] else BANNED
+        if node not in spec.nodes:
+            return BANNED
+        level = eligibility_under(self.ban(spec, node))
+        for constraint in spec.colocate_with:
+            if level != BANNED and constraint.mandatory and constraint.group not in self.placed:
+                level = min(level, self.eligibility(constraint.group, node))
+        return level
+
+    def only_node(self, spec: GroupSpec) -> NodeName:
+        """Return the only node that can run the group, or "" if there are none or several.
+
+        A last resort counts if no node is eligible. A node with a transient ban always counts.
+        """
+        levels = {node: self.eligibility(spec.name, node) for node in spec.nodes}
+        best = max(levels.values(), default=BANNED)
+        possible = [
+            node
+            for node, level in levels.items()
+            if level == best != BANNED or self.has_transient_ban(spec, node)
         ]
-        for tie in policy.colocate_with:
-            if not tie.mandatory and tie.group not in beside and self.is_at(tie.group, node):
-                parts.append((f"with {tie.group}", tie.score))
-        for tie in self.ties.admirers.get(policy.name, ()):
-            if tie.group not in beside and self._could_join(tie.group, node):
-                parts.append((f"{tie.group} could be with it", tie.score))
-        for tie in self.ties.shy.get(policy.name, ()):
-            if tie.group not in beside and self.expects(tie.group, node):
-                parts.append((f"apart from {tie.group}", -tie.score))
+        return possible[0] if len(possible) == 1 else ""
+
+    def has_transient_ban(self, spec: GroupSpec, node: NodeName) -> bool:
+        """Return whether the node is banned for the group but is expected to be eligible soon."""
+        ban = self.own_ban(spec, node)
+        return ban is not None and ban.transient
+
+    def score_parts(
+        self, spec: GroupSpec, node: NodeName, moving_along: Collection[GroupName] = ()
+    ) -> ScoreParts:
+        """Return the terms of the node's score for the group, including those that are zero.
+
+        `moving_along` names the groups that will be placed on the same node in any case. Optional
+        constraints with these groups are the same for all nodes and are left out.
+        """
+        state, node_state = self.state(spec.name), self.nodes.get(node)
+        parts = [
+            ("prefer", spec.prefer.get(node, 0)),
+            ("stickiness", spec.stickiness if node == state.holder else 0),
+            ("service score", state.scores.get(node, 0)),
+            ("node health", node_state.score if node_state is not None else 0),
+        ]
+        for constraint in spec.colocate_with:
+            other = constraint.group
+            if (
+                not constraint.mandatory
+                and other not in moving_along
+                and self.is_placed_on(other, node)
+            ):
+                parts.append((f"colocation with {other}", constraint.score))
+        for constraint in self.graph.optional_dependents.get(spec.name, ()):
+            other = constraint.group
+            if other not in moving_along and self._could_join(other, node):
+                parts.append((f"colocation with {other}", constraint.score))
+        for constraint in self.graph.optional_anti_colocated.get(spec.name, ()):
+            other = constraint.group
+            if other not in moving_along and self.is_expected_on(other, node):
+                parts.append((f"anti-colocation with {other}", -constraint.score))
         return parts
 
-    def score(self, policy: GroupSpec, node: NodeName, beside: Collection[GroupName] = ()) -> int:
-        """Return a group's own score of a node: the sum of its parts."""
-        if self.ties.wishes(policy.name):
-            return sum([value for _, value in self.parts(policy, node, beside)])
-        state, there = self.states.get(policy.name, UNPLACED), self.nodes.get(node)
-        score = policy.prefer.get(node, 0) + state.scores.get(node, 0)
+    def score(
+        self, spec: GroupSpec, node: NodeName, moving_along: Collection[GroupName] = ()
+    ) -> int:
+        """Return the sum of `score_parts`."""
+        if self.graph.has_optional(spec.name):
+            return sum([value for _, value in self.score_parts(spec, node, moving_along)])
+        # Most groups have no optional constraints; avoid building the list for them.
+        state, node_state = self._states.get(spec.name, UNPLACED), self.nodes.get(node)
+        score = spec.prefer.get(node, 0) + state.scores.get(node, 0)
         if node == state.holder:
-            score += policy.stickiness
-        return score if there is None else score + there.score
+            score += spec.stickiness
+        return score if node_state is None else score + node_state.score
 
-    def is_at(self, name: GroupName, node: NodeName) -> bool:
-        """Tell whether it is decided that a group shall be on a node."""
-        return node in self.assignments.get(name, ())
-
-    def _could_join(self, name: GroupName, node: NodeName) -> bool:
-        """Tell whether a node would fulfil the wish of a group to be with one that is decided
-        before it: it runs there and stays, or is free to go there."""
-        if name in self.assignments:
-            return self.is_at(name, node)
-        stays = [there for there in self.foreseen[name] if self.expects(name, there)]
-        if stays and self.specs[name].failback is None:
-            return node in stays
-        return self.fitness(name, node) != NO
-
-    def expects(self, name: GroupName, node: NodeName) -> bool:
-        """Tell whether a group is to be on a node or, while it is not decided, is likely to be."""
-        assignment = self.assignments.get(name)
-        if assignment is not None:
-            return node in assignment
-        return node in self.foreseen[name] and self.fitness(name, node) != NO
-
-    def begin_again(self) -> bool:
-        """Foresee what is decided now, and forget it where ties lead to what was not foreseen."""
-        circles = self.ties.circles
-        changed = {
-            circles[name]: True
-            for name, assignment in self.assignments.items()
-            if name in circles and assignment != self.foreseen[name]
-        }
-        if not changed:
-            return False
-        self.foreseen = self.assignments
-        self.assignments = {
-            name: assignment
-            for name, assignment in self.assignments.items()
-            if circles.get(name) not in changed
-        }
-        self._fitness.clear()
-        return True
-
-    def follows(self, name: GroupName) -> list[GroupName]:
-        """Return everyone who must be beside a group, or beside those: the higher priority
-        first, then in the order of decisions."""
-        found: dict[GroupName, bool] = {}
-        queue = [name]
-        while queue:
-            for follower in self.ties.followers.get(queue.pop(), ()):
-                if follower not in found and follower != name:
-                    found[follower] = True
-                    queue.append(follower)
-        return sorted(found, key=lambda one: (-self.specs[one].priority, self.position[one]))
+    def _could_join(self, dependent: GroupName, node: NodeName) -> bool:
+        """Return whether an optional dependent will stay on the node or is free to move to it."""
+        if dependent in self.placed:
+            return self.is_placed_on(dependent, node)
+        current = [
+            predicted
+            for predicted in self.predicted[dependent]
+            if self.is_expected_on(dependent, predicted)
+        ]
+        if current and self.specs[dependent].failback is None:
+            return node in current
+        return self.eligibility(dependent, node) != BANNED
 
 
-def _as_met(ban: Ban, state: GroupState, node: NodeName) -> Ban:
-    """Return a bar as a group meets it that is there already, or is not."""
+def _effective_ban(ban: Ban, state: GroupState, node: NodeName) -> Ban:
+    """Weaken a `spares_running` ban to a last resort if the group is already on the node."""
     if ban.spares_running and (node == state.holder or node in state.up):
         return Ban(ban.reason, last_resort=True)
     return ban
 
 
-def fitness_by(ban: Ban | None) -> int:
-    """Return how well a node can have a group that this keeps from it."""
-    if ban is None:
-        return YES
-    return LAST_RESORT if ban.last_resort else NO
+def _inherit_priorities(specs: dict[GroupName, GroupSpec]) -> dict[GroupName, GroupSpec]:
+    """Raise the priority of each group to that of the groups that name it in `start_after`.
 
-
-def _elsewhere(target: GroupName, assignment: Spots) -> str:
-    if not assignment:
-        return f"{target}, which it must be with, can run nowhere"
-    return f"{target}, which it must be with, is on {' and '.join(assignment)}"
-
-
-def as_important(specs: dict[GroupName, GroupSpec]) -> dict[GroupName, GroupSpec]:
-    """Return policies by which what a group requires is at least as important as that group; not
-    what runs everywhere, as each node decides by itself which of two such groups it has."""
-    found = dict(specs)
-    queue = [policy for policy in specs.values() if policy.start_after]
+    Clones keep their priority, because each node resolves a conflict between two clones locally
+    from the configured priorities.
+    """
+    result = dict(specs)
+    queue = [spec for spec in specs.values() if spec.start_after]
     while queue:
-        policy = queue.pop()
-        for name in policy.start_after:
-            if name in found and not found[name].clone and (found[name].priority < policy.priority):
-                found[name] = replace(found[name], priority=policy.priority)
-                queue.append(found[name])
-    return found
+        spec = queue.pop()
+        for name in spec.start_after:
+            if name in result and not result[name].clone and result[name].priority < spec.priority:
+                result[name] = replace(result[name], priority=spec.priority)
+                queue.append(result[name])
+    return result
 
 
 def decision_order(specs: dict[GroupName, GroupSpec]) -> list[GroupName]:
-    """Return who is decided after whom: what a group is to be with, and what it requires, comes
-    before it; then the higher priority, one node before everywhere, the name.
+    """Return the groups in the order in which they are placed.
 
-    As Pacemaker orders them, which compares the scores of their nodes before names, and does not
-    ask who requires whom.
+    A group follows the groups in its `colocate_with` and the non-clone groups in its
+    `start_after`. Otherwise the order is higher priority first, then non-clones, then the name.
+    Pacemaker's order is similar, but compares node scores before names and ignores ordering
+    constraints.
     """
-    specs = as_important(specs)
+    specs = _inherit_priorities(specs)
     ranked = sorted(specs, key=lambda name: (-specs[name].priority, specs[name].clone, name))
-    beside = {name: [tie.group for tie in policy.colocate_with] for name, policy in specs.items()}
-    needs = {
-        name: beside[name]
-        + [one for one in policy.start_after if one in specs and not specs[one].clone]
-        for name, policy in specs.items()
+    targets = {
+        name: [constraint.group for constraint in spec.colocate_with]
+        for name, spec in specs.items()
     }
-    # Where both go in a circle, what a group is to be with counts.
-    return _one_after_another(_one_after_another(ranked, needs), beside)
+    prerequisites = {
+        name: targets[name]
+        + [other for other in spec.start_after if other in specs and not specs[other].clone]
+        for name, spec in specs.items()
+    }
+    # The second sort lets colocation win if the two relations together form a cycle.
+    return _stable_topological_order(_stable_topological_order(ranked, prerequisites), targets)
 
 
-def _one_after_another(
-    ranked: list[GroupName], before: dict[GroupName, list[GroupName]]
+def _stable_topological_order(
+    ranked: list[GroupName], predecessors: dict[GroupName, list[GroupName]]
 ) -> list[GroupName]:
-    """Return groups in the order given, but each after those that are to come before it."""
+    """Return `ranked` with the predecessors of each group moved in front of it.
+
+    Unlike graphlib, this preserves the given order as far as possible and tolerates cycles.
+    """
     rank = {name: number for number, name in enumerate(ranked)}
-    order: dict[GroupName, bool] = {}
-    entered: dict[GroupName, bool] = {}
-    for first in ranked:
-        stack = [first]
+    order: dict[GroupName, None] = {}
+    visited: set[GroupName] = set()
+    for start in ranked:
+        stack = [start]
         while stack:
             name = stack[-1]
-            entered[name] = True
-            open_ones = [one for one in before[name] if one in rank and one not in entered]
-            if open_ones:
-                stack.append(min(open_ones, key=rank.__getitem__))
+            visited.add(name)
+            pending = [
+                other for other in predecessors[name] if other in rank and other not in visited
+            ]
+            if pending:
+                stack.append(min(pending, key=rank.__getitem__))
             else:
-                order[stack.pop()] = True
+                order[stack.pop()] = None
     return list(order)

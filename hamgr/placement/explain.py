@@ -1,148 +1,160 @@
-"""An account of a decision in words: the table of `hamgr explain`, the line of `hamgr why-not`."""
+"""Render a placement `Decision` as text for `hamgr explain`, `hamgr why-not` and the history."""
 
 from hamgr.model.types import NodeName
-from hamgr.placement.model import AS_IT_IS, Candidate, Decision
+from hamgr.placement.model import Candidate, Decision, Immovable
+
+_IMMOVABLE = {
+    Immovable.MAINTENANCE: "the group is in maintenance",
+    Immovable.STOP_FAILED: "the group failed to stop and its node has no fence device",
+    Immovable.HOLDER_UNREACHABLE: "the holder is unreachable and may still be running the group",
+}
 
 
 def explain(decision: Decision) -> list[str]:
-    """Return what becomes of a group and why, then a line for each node: score, parts, remark."""
-    nodes = [candidate.node for candidate in decision.candidates]
-    width = max([len(node) for node in nodes], default=0)
+    """Return the lines of `hamgr explain`: the headline, a row per node, and the failover order.
+
+    A row shows the node's score, the terms of the score, and the reason against the node. An
+    asterisk marks the selected nodes, and a banned node has "-" as its score.
+    """
+    assignment = decision.assignment
+    width = max([len(candidate.node) for candidate in decision.candidates], default=0)
     lines = [headline(decision)]
-    if decision.assignment.waits:
-        lines.append(f"it is not started yet: {decision.assignment.waits}")
-    lines += [_line(decision, candidate, width) for candidate in decision.candidates]
-    if decision.assignment.successors:
-        lines.append(f"if {decision.assignment.node} dies: {_then(decision.assignment.successors)}")
+    if assignment.wait_reason:
+        lines.append(f"start is delayed: {assignment.wait_reason}")
+    lines += [_row(decision, candidate, width) for candidate in decision.candidates]
+    if assignment.successors:
+        lines.append(f"failover order: {', '.join(assignment.successors)}")
     return lines
 
 
 def headline(decision: Decision) -> str:
-    """Return what becomes of a group and why, in one line."""
-    return f"{decision.group} {_what(decision)}: {_because(decision)}"
+    """Return the decision and its reason in one line, beginning with the group's name."""
+    return f"{decision.group} {summary(decision)}"
+
+
+def summary(decision: Decision) -> str:
+    """Return the headline without the group's name, such as "stays on n1: ..."."""
+    return f"{_outcome(decision)}: {_reason(decision)}"
 
 
 def move_reason(decision: Decision) -> str:
-    """Return why a group leaves its node for another one."""
-    left = next((one for one in decision.candidates if one.node == decision.holder), None)
-    fails_back = left is not None and left.ban is None and not left.rejection
-    return f"{'it fails back, as ' if fails_back else ''}{_because(decision)}"
+    """Return why the group moves from its holder to another node."""
+    holder = _candidate(decision, decision.holder)
+    is_failback = holder is not None and holder.ban is None and not holder.rejection
+    return f"failback, because {_reason(decision)}" if is_failback else _reason(decision)
 
 
-def why_not(decision: Decision, node: NodeName, trouble: str = "") -> str:
-    """Return the one reason why a group is not on a node, or why it is.
+def why_not(decision: Decision, node: NodeName, problem: str = "") -> str:
+    """Return the line of `hamgr why-not`: the main reason why the group is not on the node.
 
-    `trouble`: what keeps it from being started there, by the word of that node.
+    `problem` is the reason that the node itself reports for not having started the group.
     """
-    if node in decision.up and node in decision.assignment.nodes:
-        return f"it is: {headline(decision)}"
-    if node in decision.assignment.nodes:
-        if decision.reason in AS_IT_IS or not (decision.clone or node == decision.holder):
-            return headline(decision)
-        because = trouble or decision.assignment.waits
-        return (
-            f"{decision.group} shall be on {node}, and is not up yet"
-            f"{f': {because}' if because else ''}"
-        )
-    found = [candidate for candidate in decision.candidates if candidate.node == node]
-    reason = _against(decision, found[0]) if found else "not among its nodes"
-    return f"{decision.group} is not to be on {node}: {reason}"
+    group, assignment = decision.group, decision.assignment
+    if node not in assignment.nodes:
+        return f"{group} is not placed on {node}: {_reason_against(decision, node)}"
+    if node in decision.up:
+        return f"{group} is running on {node}: {_reason(decision)}"
+    if decision.immovable or not (decision.clone or node == decision.holder):
+        return headline(decision)
+    line = f"{group} is assigned to {node} but has not started yet"
+    cause = problem or assignment.wait_reason
+    return f"{line}: {cause}" if cause else line
 
 
-def _what(decision: Decision) -> str:
+def _candidate(decision: Decision, node: NodeName) -> Candidate | None:
+    return next((candidate for candidate in decision.candidates if candidate.node == node), None)
+
+
+def _outcome(decision: Decision) -> str:
     holder, nodes = decision.holder, decision.assignment.nodes
     if not nodes:
-        return f"leaves {holder} and runs nowhere" if holder else "runs nowhere"
+        return f"must stop on {holder}" if holder else "is not placed"
     ban = decision.candidates[0].ban if decision.candidates else None
-    last = ban is not None and ban.last_resort and decision.reason not in AS_IT_IS
-    resort = " as a last resort" if last else ""
-    as_is = decision.reason in AS_IT_IS or all(node in decision.up for node in nodes)
+    is_last_resort = ban is not None and ban.last_resort and not decision.immovable
+    suffix = " as a last resort" if is_last_resort else ""
+    is_unchanged = decision.immovable is not None or all(node in decision.up for node in nodes)
     if decision.clone:
-        return f"{'runs' if as_is else 'shall run'} on {', '.join(nodes)}{resort}"
-    if decision.reason in AS_IT_IS and not decision.up:
-        return f"is left to {nodes[0]}"
+        return f"{'runs' if is_unchanged else 'will run'} on {', '.join(nodes)}{suffix}"
+    if decision.immovable and not decision.up:
+        return f"remains assigned to {nodes[0]}"
     if holder == nodes[0]:
-        return f"{'stays' if as_is else 'shall be'} on {holder}{resort}"
+        return f"{'stays on' if is_unchanged else 'is assigned to'} {holder}{suffix}"
     if holder:
-        return f"moves from {holder} to {nodes[0]}{resort}"
-    return f"goes to {nodes[0]}{resort}"
+        return f"moves from {holder} to {nodes[0]}{suffix}"
+    return f"will start on {nodes[0]}{suffix}"
 
 
-def _because(decision: Decision) -> str:
+def _reason(decision: Decision) -> str:
+    if decision.immovable:
+        return _IMMOVABLE[decision.immovable]
     holder, node = decision.holder, decision.assignment.node
     if not node:
-        return decision.reason or "no node can have it"
+        return decision.reason or "no node is eligible"
     if holder and holder != node:
-        left = [candidate for candidate in decision.candidates if candidate.node == holder]
-        return f"{holder} " + (_left(decision, left[0]) if left else "is not among its nodes")
-    best = _best_lost(decision)
-    if best is not None:
-        return f"{_would_score(decision, best)}, but {best.rejection}"
+        return _reason_for_leaving(decision)
+    if holder == node and (rejected := _best_rejected(decision)) is not None:
+        return f"{_higher_score(rejected, decision.candidates[0])}, but {rejected.rejection}"
     return decision.reason
 
 
-def _left(decision: Decision, holder: Candidate) -> str:
+def _reason_for_leaving(decision: Decision) -> str:
+    holder = _candidate(decision, decision.holder)
+    if holder is None:
+        return f"{decision.holder} is not in the group's node list"
     if holder.ban is None and not holder.rejection:
-        return (
-            f"scores {holder.score}, and {decision.assignment.node} {decision.candidates[0].score}"
-        )
-    return f"is out ({holder.ban.reason if holder.ban is not None else holder.rejection})"
+        return _higher_score(decision.candidates[0], holder)
+    cause = holder.ban.reason if holder.ban is not None else holder.rejection
+    return f"{holder.node} is excluded ({cause})"
 
 
-def _best_lost(decision: Decision) -> Candidate | None:
-    """Return the node that would have won by its score alone, if one would have."""
-    if decision.holder != decision.assignment.node:
-        return None
+def _best_rejected(decision: Decision) -> Candidate | None:
+    """Return the rejected candidate that would have won on score alone, or None."""
     better = [
         candidate
         for candidate in decision.candidates
         if candidate.rejection and candidate.score > decision.candidates[0].score
     ]
-    return max(better, key=lambda one: one.score) if better else None
+    return max(better, key=lambda candidate: candidate.score, default=None)
 
 
-def _against(decision: Decision, candidate: Candidate) -> str:
-    if decision.reason in AS_IT_IS:
-        return decision.reason
-    chosen = decision.candidates[0]
-    runs = chosen.node in decision.up
+def _reason_against(decision: Decision, node: NodeName) -> str:
+    candidate = _candidate(decision, node)
+    if candidate is None:
+        return f"{node} is not in the group's node list"
+    if decision.immovable:
+        return _IMMOVABLE[decision.immovable]
+    selected = decision.candidates[0]
     if candidate.ban is not None:
-        last = candidate.ban.last_resort and decision.assignment.nodes
-        return candidate.ban.reason + (
-            f"; only if no other node can have it, and {chosen.node} can" if last else ""
-        )
+        if candidate.ban.last_resort and decision.assignment.nodes:
+            return (
+                f"{candidate.ban.reason}; {node} is only a last resort, and {selected.node} can "
+                "run the group"
+            )
+        return candidate.ban.reason
+    is_holder = selected.node == decision.holder
+    verb = "running on" if selected.node in decision.up else "assigned to"
+    current = f"the group is already {verb} {selected.node}"
     if candidate.rejection:
-        if candidate.score > chosen.score:
-            return f"{_would_score(decision, candidate)}, but {candidate.rejection}"
-        there = f"it {'runs on' if runs else 'belongs to'} {chosen.node}, and "
-        return (there if chosen.node == decision.holder else "") + candidate.rejection
-    if candidate.score < chosen.score:
-        return f"it scores {candidate.score}, and {chosen.node} {chosen.score}"
-    better = (
-        "which comes first in its list"
-        if chosen.node != decision.holder
-        else "where it runs"
-        if runs
-        else "where it belongs"
-    )
-    return f"it scores {candidate.score}, as {chosen.node} does, {better}"
+        if candidate.score > selected.score:
+            return f"{_higher_score(candidate, selected)}, but {candidate.rejection}"
+        return f"{current} and {candidate.rejection}" if is_holder else candidate.rejection
+    if candidate.score < selected.score:
+        return _higher_score(selected, candidate)
+    deciding = current if is_holder else f"{selected.node} is listed first"
+    return f"{node} and {selected.node} have the same score ({candidate.score}), and {deciding}"
 
 
-def _would_score(decision: Decision, candidate: Candidate) -> str:
-    return f"{candidate.node} would score {candidate.score} against {decision.candidates[0].score}"
+def _higher_score(higher: Candidate, lower: Candidate) -> str:
+    return f"{higher.node} scores higher than {lower.node} ({higher.score} vs. {lower.score})"
 
 
-def _line(decision: Decision, candidate: Candidate, width: int) -> str:
-    barred = candidate.ban is not None and not candidate.ban.last_resort
-    score = "-" if barred else str(candidate.score)
-    parts = "" if barred else ", ".join(f"{name} {value}" for name, value in candidate.parts)
-    remark = candidate.ban.reason if candidate.ban is not None else candidate.rejection
-    if candidate.ban is not None and candidate.ban.last_resort:
-        remark += " (last resort)"
+def _row(decision: Decision, candidate: Candidate, width: int) -> str:
+    ban = candidate.ban
+    if ban is not None and not ban.last_resort:
+        score, details = "-", ban.reason
+    else:
+        terms = ", ".join(f"{label} {value:+}" for label, value in candidate.score_parts)
+        remark = candidate.rejection if ban is None else f"{ban.reason} (last resort)"
+        score, details = str(candidate.score), "; ".join(filter(None, (terms, remark)))
     mark = "*" if candidate.node in decision.assignment.nodes else " "
-    text = "; ".join(part for part in (parts, remark) if part)
-    return f"{mark} {candidate.node:{width}} {score:>7}  {text}".rstrip()
-
-
-def _then(heirs: tuple[NodeName, ...]) -> str:
-    return ", else ".join(heirs)
+    return f"{mark} {candidate.node:{width}} {score:>7}  {details}".rstrip()

@@ -1,9 +1,11 @@
-"""What operators want of the places of their groups, what is so now, and where each shall be.
+"""Input and output types of `scheduler.place`.
 
-The words are Pacemaker's where it has one (Pacemaker Explained, chapter "Resource Constraints"):
-a preference is its location constraint, `beside` and `apart` are its colocation with a positive and
-with a negative score, `requires` is its mandatory order of starts.
+The concepts follow Pacemaker Explained, chapter "Resource Constraints". `prefer` corresponds to a
+location constraint, `colocate_with` and `anti_colocate_with` to colocation constraints with a
+positive and a negative score, and `start_after` to a mandatory ordering of starts.
 """
+
+from enum import Enum
 
 from msgspec import Struct
 
@@ -12,129 +14,141 @@ from hamgr.model.types import NEVER, GroupName, Instant, NodeName
 
 
 class Ban(Struct, frozen=True):
-    """Why a node cannot have a group, in words that follow "n1:"."""
+    """Excludes a node as a candidate for a group, or allows it only as a last resort."""
 
     reason: str
+    """Text that is displayed next to the node's name, such as "in standby"."""
     last_resort: bool = False
-    """The node is used if no other can have the group at all."""
+    """The node is still used if no other node can run the group."""
     spares_running: bool = False
-    """A group that is there stays if no other node can have it, and none comes: for standby."""
+    """The node remains a last resort for a group that is already on it, as in standby."""
     transient: bool = False
-    """It is soon over by itself: nobody makes room elsewhere meanwhile for a group that runs."""
+    """The ban is expected to end soon, so waiting is better than displacing another group."""
+
+
+class Immovable(str, Enum):
+    """Why placement must leave a group where it is."""
+
+    MAINTENANCE = "maintenance"
+    STOP_FAILED = "stop-failed"
+    """The group failed to stop, and its holder has no fence device."""
+    HOLDER_UNREACHABLE = "holder-unreachable"
+    """The holder sends no heartbeats, but its grant has not ended."""
 
 
 class NodeState(Struct, frozen=True, kw_only=True):
-    """What is so of a node, for every group."""
+    """The state of a node that applies to all groups."""
 
     ban: Ban | None = None
-    """For example: not heard; in standby."""
+    """Set if, for example, the node is unreachable or in standby."""
     score: int = 0
-    """What its health adds to the score of every group there, or takes from it if less than 0."""
+    """The node's health score, which is added to its score for every group."""
 
 
 class GroupState(Struct, frozen=True, kw_only=True):
-    """What is so of a group."""
+    """The current state of a group."""
 
     holder: NodeName = ""
-    """The node that it belongs to now, whether it is up there or not; nothing: nowhere, or it runs
-    everywhere."""
+    """The node to which the group is assigned, even if it has not started there. Empty for a
+    clone and for an unassigned group."""
     up: tuple[NodeName, ...] = ()
-    """Where it is active: completely started."""
+    """The nodes on which the group has started completely."""
     problem: str = ""
-    """What does not go on all the same where it is up, and might keep it from coming up elsewhere,
-    or from stopping; or nothing."""
+    """A problem of the running group that might make a move fail. It postpones failback."""
     maintenance: bool = False
-    """It stays where it is, whatever is so."""
-    fixed: str = ""
-    """Why nobody can move it from there now, though it is in no maintenance; one of AS_IT_IS."""
+    """The group is in maintenance and must not be moved."""
+    immovable: Immovable | None = None
+    """A reason other than maintenance for which the group cannot be moved."""
     bans: dict[NodeName, Ban] = {}
-    """Why nodes cannot have this group, beyond what bars them for every group."""
+    """Bans that apply to this group only, in addition to `NodeState.ban`."""
     scores: dict[NodeName, int] = {}
-    """What its services say of each node, such as promotion scores. Less than 0: not there."""
+    """Scores reported by the group's services, such as promotion scores. A negative score bans
+    the node."""
     eligible_since: dict[NodeName, Instant] = {}
-    """Since when each node could have had it without a break; asked for `failback` only. A node
-    that is missing has only become fit; NEVER: it was fenced as often as it may be."""
+    """Since when each node has been continuously eligible; used for failback only. A missing node
+    has just become eligible. NEVER marks a node that has reached its hourly fencing limit."""
     unfenced: tuple[NodeName, Instant] = ("", 0)
-    """A former owner that has to be cut off before it is started anywhere, and since when that one
-    is known to be gone."""
+    """A former holder that must be fenced before the group can start, and the time at which it
+    was found to have failed. The name is empty if there is no such node."""
 
 
 UNPLACED = GroupState()
-MAINTAINED = "it is in maintenance, and stays as it is"
-STUCK = "it does not stop there, and no device can cut that node off"
-UNHEARD = "the node that has it is not heard, and may run it still"
-AS_IT_IS = (MAINTAINED, STUCK, UNHEARD)
-"""Why a group is where it is that nothing moves, as accounts say it."""
+"""The state of a group that has no holder and runs nowhere."""
 
 
 class PlacementInput(Struct, frozen=True, kw_only=True):
-    """All that decides about places, at one instant."""
+    """The configuration and cluster state from which a placement is computed."""
 
     now: Instant
     specs: tuple[GroupSpec, ...]
-    """In any order: the outcome is the same."""
+    """The configured groups. Their order does not affect the result."""
     nodes: dict[NodeName, NodeState] = {}
-    """Nodes that are missing have no bar and no score."""
+    """A missing node has no ban and a health score of 0."""
     groups: dict[GroupName, GroupState] = {}
-    """Groups that are missing are nowhere."""
+    """A missing group has the state UNPLACED."""
 
 
 class Assignment(Struct, frozen=True, kw_only=True):
-    """Where one group shall be."""
+    """The nodes selected for a group."""
 
     nodes: tuple[NodeName, ...] = ()
-    """One node; all of them for a group that runs everywhere; none if no node can have it."""
+    """A single node, or several for a clone. Empty if no node can run the group."""
     successors: tuple[NodeName, ...] = ()
-    """Who should take over if that node dies, the best first: nodes that could have the group now.
-    For a group beside others they are heirs of those too."""
-    waits: str = ""
-    """What it waits for before it is started there, in words: "db is not active"."""
+    """The nodes that could take over if the selected node fails, best first. The successors of a
+    dependent group are also successors of its colocation targets."""
+    wait_reason: str = ""
+    """The unmet start condition, such as "db is not active". Empty if the group can start."""
 
     @property
     def node(self) -> NodeName:
-        """The node of a group that runs on one, or nothing."""
+        """The selected node of a non-clone group, or "" if there is none."""
         return self.nodes[0] if self.nodes else ""
 
 
 class Candidate(Struct, frozen=True, kw_only=True):
-    """What was said for and against one node."""
+    """The evaluation of a node for a group: one row of `hamgr explain`."""
 
     node: NodeName
     ban: Ban | None = None
-    """Why it was not to be had, or only as a last resort."""
-    parts: tuple[tuple[str, int], ...] = ()
-    """What its score is made of: ("prefer", 100), ("stickiness", 50). Zeroes are left out."""
+    score_parts: tuple[tuple[str, int], ...] = ()
+    """The non-zero terms of the score as (label, value), such as ("stickiness", 50)."""
     rejection: str = ""
-    """Why the choice was made without it, though it has no bar: what would have come of it."""
+    """Why a selection rule dropped the node although it is not banned. Empty if none did."""
+    left_to: GroupName = ""
+    """The anti-colocated group for whose sake the node was dropped, if any."""
 
     @property
     def score(self) -> int:
-        """The sum of the parts."""
-        return sum(value for _, value in self.parts)
+        """The total score of the node."""
+        return sum(value for _, value in self.score_parts)
 
 
 class Decision(Struct, frozen=True, kw_only=True):
-    """How one group came to its spot."""
+    """The assignment of a group together with the reasoning that led to it."""
 
     group: GroupName
     assignment: Assignment
     holder: NodeName = ""
-    """Where it belonged."""
+    """The node to which the group was assigned before this decision."""
     up: tuple[NodeName, ...] = ()
-    """Where it was active: completely started."""
+    """The nodes on which the group was running before this decision."""
     clone: bool = False
     candidates: tuple[Candidate, ...] = ()
-    """Every node of its list, the chosen one first, then by rank."""
+    """All nodes configured for the group: the selected nodes first, then the others by rank."""
     reason: str = ""
-    """What decided, in one clause: "the highest score"."""
+    """The rule that decided, as a clause for display. Empty if all nodes are banned or the group
+    is immovable."""
+    immovable: Immovable | None = None
+    """Set if the group was left in place without comparing nodes."""
 
 
 class Placement(Struct, frozen=True, kw_only=True):
-    """Where all groups shall be."""
+    """The result of `scheduler.place`."""
 
     assignments: dict[GroupName, Assignment]
-    """Every group of the policies, by name."""
+    """An entry for every configured group, in the order in which the groups were placed."""
     wake: Instant = NEVER
-    """When a node will have been fit for long enough to be moved to: ask again then."""
+    """The next time at which the same input can give another result, for example because a
+    failback delay ends."""
     decisions: dict[GroupName, Decision] = {}
-    """Of the groups that were asked for."""
+    """An entry for each group for which the caller requested an explanation."""

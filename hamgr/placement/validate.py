@@ -1,222 +1,216 @@
-"""What is wrong with policies, in words: asked before a configuration is applied."""
+"""Check the placement settings of groups before a configuration is applied."""
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator
+from graphlib import CycleError, TopologicalSorter
 from typing import NamedTuple
 
 from hamgr.model.spec import FORBIDDEN, GroupSpec
 from hamgr.model.types import GroupName, NodeName
 
 CHAIN_MAX = 100
-"""Groups that must be beside each other one after another; beyond that it is certainly an error,
-and each of them is a level of recursion for who decides."""
+"""The maximum number of groups in a colocation chain. Placement recurses once per group."""
+
+_Specs = dict[GroupName, GroupSpec]
+_Edges = dict[GroupName, list[GroupName]]
 
 
-class Fault(NamedTuple):
-    """One thing that is wrong, at a key of a group as configurations name it."""
+class PlacementIssue(NamedTuple):
+    """An error in the configuration key `group.<group>.<key>`."""
 
     group: GroupName
     key: str
     text: str
 
 
-def find_errors(specs: Iterable[GroupSpec]) -> list[Fault]:
-    """Return everything that is wrong with the policies of a cluster, by the name of the group.
+def find_errors(specs: Iterable[GroupSpec]) -> list[PlacementIssue]:
+    """Return the errors in the placement settings of the given groups.
 
-    `place` answers for policies with faults too, without raising; but the answer may surprise.
+    Contradictory constraints are reported only if there are no other errors, because that check
+    requires valid references without cycles.
     """
-    known = {policy.name: policy for policy in sorted(specs, key=lambda one: one.name)}
-    found: list[Fault] = []
-    for policy in known.values():
-        found += _numbers(policy)
-        found += [
-            Fault(policy.name, "prefer", f"{node} is not among the nodes of the group")
-            for node in policy.prefer
-            if node not in policy.nodes
-        ]
-        found += _names(policy, known)
-        found += _mode(policy)
-    found += _circles(known)
-    if not found:
-        found = [
-            fault
-            for policy in known.values()
-            for fault in (*_contradictions(policy, known), *_rivals(policy, known))
-        ]
-    return found
+    by_name = {spec.name: spec for spec in sorted(specs, key=lambda spec: spec.name)}
+    errors: list[PlacementIssue] = []
+    for spec in by_name.values():
+        errors += _value_errors(spec)
+        errors += _reference_errors(spec, by_name)
+        errors += _clone_errors(spec)
+    errors += _cycle_errors(by_name)
+    if not errors:
+        for spec in by_name.values():
+            errors += _impossible_colocations(spec, by_name)
+            errors += _impossible_anti_colocations(spec, by_name)
+    return errors
 
 
-def find_reference_errors(specs: Iterable[GroupSpec]) -> list[Fault]:
-    """Return what is wrong with the groups that policies name, whatever their nodes are."""
-    known = {policy.name: policy for policy in specs}
-    return [fault for policy in known.values() for fault in _names(policy, known)]
+def find_reference_errors(specs: Iterable[GroupSpec]) -> list[PlacementIssue]:
+    """Return only the errors in references to other groups. The node lists need not be valid."""
+    by_name = {spec.name: spec for spec in specs}
+    return [error for spec in by_name.values() for error in _reference_errors(spec, by_name)]
 
 
-def _numbers(policy: GroupSpec) -> list[Fault]:
-    found = []
-    if policy.stickiness < 0:
-        found.append(("stickiness", f"{policy.stickiness} is negative; write 0 or more"))
-    if policy.failback is not None and policy.failback < 0:
-        found.append(("failback", "is a negative time; write 0s or more"))
-    for key, ties in (("with", policy.colocate_with), ("apart", policy.anti_colocate_with)):
-        found += [
-            (
-                key,
-                f"the score of {tie.group} is {tie.score}; write more than 0, and use "
-                f"{'apart' if key == 'with' else 'with'} for the opposite",
-            )
-            for tie in ties
-            if tie.score <= 0
-        ]
-    return [Fault(policy.name, key, text) for key, text in found]
-
-
-def _names(policy: GroupSpec, known: dict[GroupName, GroupSpec]) -> list[Fault]:
-    found = []
-    for key, names in (
-        ("with", [tie.group for tie in policy.colocate_with]),
-        ("apart", [tie.group for tie in policy.anti_colocate_with]),
-        ("requires", list(policy.start_after)),
+def _value_errors(spec: GroupSpec) -> Iterator[PlacementIssue]:
+    if spec.stickiness < 0:
+        yield PlacementIssue(spec.name, "stickiness", f"must be 0 or more, not {spec.stickiness}")
+    if spec.failback is not None and spec.failback < 0:
+        yield PlacementIssue(spec.name, "failback", "the delay must not be negative")
+    for key, opposite, constraints in (
+        ("colocate_with", "anti_colocate_with", spec.colocate_with),
+        ("anti_colocate_with", "colocate_with", spec.anti_colocate_with),
     ):
-        for number, name in enumerate(names):
-            if name in names[:number]:
-                found.append(Fault(policy.name, key, f"{name} is named twice"))
-            elif name == policy.name:
-                found.append(Fault(policy.name, key, "names the group itself"))
-            elif name not in known:
-                found.append(Fault(policy.name, key, f"{name} is not configured"))
-    return found
-
-
-def _mode(policy: GroupSpec) -> list[Fault]:
-    if not policy.clone:
-        return []
-    found = []
-    if policy.has_addresses:
-        found.append(
-            (
-                "vips",
-                "an address can be on one node only; give it to a group of its own "
-                f'that has with = ["{policy.name}"]',
-            )
-        )
-    if policy.failback is not None or policy.stickiness:
-        found.append(
-            (
-                "failback" if policy.failback is not None else "stickiness",
-                "a group that runs everywhere never moves",
-            )
-        )
-    return [Fault(policy.name, key, text) for key, text in found]
-
-
-def _circles(known: dict[GroupName, GroupSpec]) -> list[Fault]:
-    beside = {name: [tie.group for tie in policy.colocate_with] for name, policy in known.items()}
-    # What runs everywhere is to be up before who must be with it is started, as what is required.
-    requires = {
-        name: [
-            *policy.start_after,
-            *(
-                tie.group
-                for tie in policy.colocate_with
-                if tie.mandatory and tie.group in known and known[tie.group].clone
-            ),
-        ]
-        for name, policy in known.items()
-    }
-    found = []
-    for key, edges in (("with", beside), ("requires", requires)):
-        circle, depth = _circle(edges)
-        if circle:
-            found.append(Fault(circle[0], key, f"goes in a circle: {' -> '.join(circle)}"))
-        elif key == "with" and depth and len(depth) > CHAIN_MAX:
-            found.append(
-                Fault(
-                    depth[0],
+        for constraint in constraints:
+            if constraint.score <= 0:
+                yield PlacementIssue(
+                    spec.name,
                     key,
-                    f"begins a chain of {len(depth)} groups; {CHAIN_MAX} is the limit",
+                    f"the score for {constraint.group} must be positive, not {constraint.score}; "
+                    f"use {opposite} for the opposite effect",
                 )
+    for node in spec.prefer:
+        if node not in spec.nodes:
+            yield PlacementIssue(spec.name, "prefer", f"{node} is not in the group's node list")
+
+
+def _reference_errors(spec: GroupSpec, specs: _Specs) -> Iterator[PlacementIssue]:
+    for key, names in (
+        ("colocate_with", [constraint.group for constraint in spec.colocate_with]),
+        ("anti_colocate_with", [constraint.group for constraint in spec.anti_colocate_with]),
+        ("start_after", list(spec.start_after)),
+    ):
+        for index, name in enumerate(names):
+            if name in names[:index]:
+                yield PlacementIssue(spec.name, key, f"group {name} is listed twice")
+            elif name == spec.name:
+                yield PlacementIssue(spec.name, key, "a group cannot refer to itself")
+            elif name not in specs:
+                yield PlacementIssue(spec.name, key, f"group {name} is not configured")
+
+
+def _clone_errors(spec: GroupSpec) -> Iterator[PlacementIssue]:
+    if not spec.clone:
+        return
+    if spec.has_addresses:
+        yield PlacementIssue(
+            spec.name,
+            "vips",
+            "a clone cannot have VIPs; move them to a separate group with "
+            f'colocate_with = ["{spec.name}"]',
+        )
+    if spec.failback is not None or spec.stickiness:
+        key = "failback" if spec.failback is not None else "stickiness"
+        yield PlacementIssue(spec.name, key, "a clone never moves; remove this key")
+
+
+def _cycle_errors(specs: _Specs) -> Iterator[PlacementIssue]:
+    """Report cycles in colocations and in the start order, and an overlong colocation chain."""
+    colocations: _Edges = {}
+    start_order: _Edges = {}
+    for name, spec in specs.items():
+        # `_reference_errors` reports unknown groups and references to the group itself.
+        constraints = [
+            constraint
+            for constraint in spec.colocate_with
+            if constraint.group in specs and constraint.group != name
+        ]
+        colocations[name] = [constraint.group for constraint in constraints]
+        start_order[name] = [
+            other for other in spec.start_after if other in specs and other != name
+        ]
+        # A dependent of a clone also waits until the clone is active.
+        start_order[name] += [
+            constraint.group
+            for constraint in constraints
+            if constraint.mandatory and specs[constraint.group].clone
+        ]
+    if cycle := _find_cycle(colocations):
+        yield _cycle_error("colocate_with", cycle)
+    else:
+        yield from _chain_errors(colocations)
+    if cycle := _find_cycle(start_order):
+        yield _cycle_error("start_after", cycle)
+
+
+def _find_cycle(edges: _Edges) -> list[GroupName]:
+    """Return the groups of a cycle, beginning with the smallest name, or [] if there is none."""
+    try:
+        TopologicalSorter(edges).prepare()
+    except CycleError as error:
+        # graphlib lists the cycle against the direction of the edges and repeats the first group.
+        cycle: list[GroupName] = error.args[1][:0:-1]
+        start = cycle.index(min(cycle))
+        return cycle[start:] + cycle[:start]
+    return []
+
+
+def _cycle_error(key: str, cycle: list[GroupName]) -> PlacementIssue:
+    path = " -> ".join([*cycle, cycle[0]])
+    return PlacementIssue(cycle[0], key, f"the constraints form a cycle: {path}")
+
+
+def _chain_errors(colocations: _Edges) -> Iterator[PlacementIssue]:
+    lengths: dict[GroupName, int] = {}
+    for name in TopologicalSorter(colocations).static_order():
+        lengths[name] = 1 + max((lengths[target] for target in colocations[name]), default=0)
+    head = max(colocations, key=lengths.__getitem__, default=None)
+    if head is not None and lengths[head] > CHAIN_MAX:
+        yield PlacementIssue(
+            head,
+            "colocate_with",
+            f"the colocation chain has {lengths[head]} groups; the limit is {CHAIN_MAX}",
+        )
+
+
+def _impossible_colocations(spec: GroupSpec, specs: _Specs) -> Iterator[PlacementIssue]:
+    """Report if the group and its direct and indirect targets can never share a node."""
+    colocated = _group_and_targets(spec.name, specs)
+    if len(colocated) < 2:
+        return
+    for name in colocated:
+        for constraint in specs[name].anti_colocate_with:
+            if constraint.mandatory and constraint.group in colocated:
+                targets = [group for group in (name, constraint.group) if group != spec.name]
+                yield PlacementIssue(
+                    spec.name,
+                    "colocate_with",
+                    f"{spec.name} must be colocated with {' and '.join(targets)}, but {name} and "
+                    f"{constraint.group} are anti-colocated",
+                )
+    if not any(all(_is_allowed(specs[name], node) for name in colocated) for node in spec.nodes):
+        yield PlacementIssue(
+            spec.name,
+            "colocate_with",
+            f"{' and '.join(colocated)} have no allowed node in common; check nodes and prefer",
+        )
+
+
+def _impossible_anti_colocations(spec: GroupSpec, specs: _Specs) -> Iterator[PlacementIssue]:
+    """Report anti-colocated groups that must both be colocated with the same non-clone group."""
+    own = _group_and_targets(spec.name, specs)
+    for constraint in spec.anti_colocate_with:
+        other = _group_and_targets(constraint.group, specs)
+        shared = [name for name in own if name in other and not specs[name].clone]
+        if (
+            constraint.mandatory
+            and shared
+            and constraint.group not in own
+            and spec.name not in other
+        ):
+            yield PlacementIssue(
+                spec.name,
+                "anti_colocate_with",
+                f"{spec.name} and {constraint.group} cannot run on different nodes, because both "
+                f"must be colocated with {shared[0]}",
             )
-    return found
 
 
-def _circle(edges: dict[GroupName, list[GroupName]]) -> tuple[list[GroupName], list[GroupName]]:
-    """Return the first circle, its first group twice, or nothing; and the longest chain."""
-    longest: dict[GroupName, list[GroupName]] = {}
-    for first in edges:
-        path: list[GroupName] = [first]
-        while path:
-            group = path[-1]
-            targets = [target for target in edges[group] if target in edges and target != group]
-            open_ones = [target for target in targets if target not in longest]
-            if not open_ones:
-                longest[group] = [
-                    group,
-                    *max([longest[target] for target in targets], key=len, default=[]),
-                ]
-                path.pop()
-            elif open_ones[0] in path:
-                return [*path[path.index(open_ones[0]) :], open_ones[0]], []
-            else:
-                path.append(open_ones[0])
-    return [], max(longest.values(), key=len, default=[])
+def _group_and_targets(name: GroupName, specs: _Specs) -> list[GroupName]:
+    """Return the group followed by its direct and indirect mandatory colocation targets."""
+    groups = [name]
+    for group in groups:  # The list grows during this breadth-first search.
+        for constraint in specs[group].colocate_with:
+            if constraint.mandatory and constraint.group not in groups:
+                groups.append(constraint.group)
+    return groups
 
 
-def _contradictions(policy: GroupSpec, known: dict[GroupName, GroupSpec]) -> list[Fault]:
-    """With whom a group must be, directly or not, and whether all of them can be on one node."""
-    together = _together(policy.name, known)
-    if len(together) < 2:
-        return []
-    found = []
-    for name in together:
-        for tie in known[name].anti_colocate_with:
-            if tie.mandatory and tie.group in together:
-                found.append(
-                    Fault(
-                        policy.name,
-                        "with",
-                        f"{name} and {tie.group} must be apart, "
-                        f"and {policy.name} with {_both(policy.name, name, tie.group)}",
-                    )
-                )
-    common = [node for node in policy.nodes if all(_may(known[name], node) for name in together)]
-    if not common:
-        others = " and ".join(name for name in together if name != policy.name)
-        found.append(Fault(policy.name, "with", f"no node is among those of {others} too"))
-    return found
-
-
-def _rivals(policy: GroupSpec, known: dict[GroupName, GroupSpec]) -> list[Fault]:
-    """Find who must be apart from a group though both must be with a third one, on one node."""
-    ours, found = _together(policy.name, known), []
-    for tie in policy.anti_colocate_with:
-        theirs = _together(tie.group, known)
-        common = [name for name in ours if name in theirs and not known[name].clone]
-        if tie.mandatory and common and tie.group not in ours and policy.name not in theirs:
-            found.append(
-                Fault(
-                    policy.name,
-                    "apart",
-                    f"{policy.name} and {tie.group} must both be "
-                    f"with {common[0]}, which is on one node",
-                )
-            )
-    return found
-
-
-def _together(name: GroupName, known: dict[GroupName, GroupSpec]) -> Sequence[GroupName]:
-    found = {name: True}
-    queue = [name]
-    while queue:
-        for tie in known[queue.pop(0)].colocate_with:
-            if tie.mandatory and tie.group not in found:
-                found[tie.group] = True
-                queue.append(tie.group)
-    return list(found)
-
-
-def _both(name: GroupName, one: GroupName, other: GroupName) -> str:
-    return " and ".join(each for each in (one, other) if each != name)
-
-
-def _may(policy: GroupSpec, node: NodeName) -> bool:
-    return node in policy.nodes and policy.prefer.get(node, 0) > FORBIDDEN
+def _is_allowed(spec: GroupSpec, node: NodeName) -> bool:
+    return node in spec.nodes and spec.prefer.get(node, 0) > FORBIDDEN

@@ -28,12 +28,11 @@ from hamgr.model.types import (
 from hamgr.placement.constraints import may_be_moved
 from hamgr.placement.explain import move_reason
 from hamgr.placement.model import (
-    STUCK,
-    UNHEARD,
     Assignment,
     Ban,
     Decision,
     GroupState,
+    Immovable,
     NodeState,
     Placement,
     PlacementInput,
@@ -428,7 +427,7 @@ class Placer:
             scores=scores,
             eligible_since=since,
             maintenance=group.maintenance in (Maintenance.ON, Maintenance.ENDING),
-            fixed="" if spec.clone else self._fixed(spec, group),
+            immovable=None if spec.clone else self._immovable(spec, group),
             unfenced=self._unfenced(spec, group),
         )
 
@@ -441,16 +440,16 @@ class Placer:
                 return grant.node, seen.since
         return "", 0
 
-    def _fixed(self, spec: GroupSpec, group: GroupPlan) -> str:
+    def _immovable(self, spec: GroupSpec, group: GroupPlan) -> Immovable | None:
         """Say why others have to arrange themselves with where a group is, or nothing: it neither
         stops nor can be ended there, or nobody knows yet whether it is."""
         file, holder = self._view.spec, group.holder
         said = self._says(holder.node) if holder is not None else None
         word = said.report(spec.name) if said is not None else None
         if holder is not None and said is None and not has_ended(holder, self._view, self._now):
-            return UNHEARD
+            return Immovable.HOLDER_UNREACHABLE
         if holder is None or word is None or not word.stop_failed or word.epoch != holder.epoch:
-            return ""
+            return None
         can_be_fenced = any(holder.node in device.nodes for device in file.devices)
         is_tied = (
             spec.colocate_with
@@ -461,7 +460,7 @@ class Placer:
                 for tie in (*one.colocate_with, *one.anti_colocate_with)
             )
         )
-        return STUCK if is_tied and not can_be_fenced else ""
+        return Immovable.STOP_FAILED if is_tied and not can_be_fenced else None
 
     def _up(self, spec: GroupSpec, group: GroupPlan) -> tuple[NodeName, ...]:
         found = []

@@ -18,7 +18,7 @@ from hamgr.model.records import UNPLANNED
 from hamgr.model.spec import GroupSpec
 from hamgr.model.types import Epoch, GroupName, Instant, Maintenance, NodeName
 from hamgr.placement.constraints import may_be_moved
-from hamgr.placement.explain import headline
+from hamgr.placement.explain import summary
 
 SUCCESSOR_REPLACEMENT_TIMEOUTS = 10
 """An heir is replaced by a node that has been a better one for so many `detection`."""
@@ -167,7 +167,7 @@ class Rebalancer:
         draft.set_group(
             spec.name,
             replace(group, handover=True),
-            headline(decision).removeprefix(f"{spec.name} "),
+            summary(decision),
         )
 
     def _track_eligibility(self, draft: Draft, specs: list[GroupSpec]) -> None:

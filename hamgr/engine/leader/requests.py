@@ -34,7 +34,7 @@ from hamgr.model.spec import GroupSpec
 from hamgr.model.types import SECOND, Duration, GroupName, Instant, LeaseId, Maintenance, NodeName
 from hamgr.placement.constraints import may_be_moved
 from hamgr.placement.explain import headline, why_not
-from hamgr.placement.model import UNHEARD
+from hamgr.placement.model import Immovable
 
 
 class RequestedChanges(Struct):
@@ -428,7 +428,7 @@ def _is_under_way(draft: Draft, request: Request) -> bool:
             or (
                 group.holder.node == request.node
                 and not group.unclean
-                and not draft.placer.assignment(request.group).waits
+                and not draft.placer.assignment(request.group).wait_reason
             )
         )
         and (not is_reported_active(draft, group.holder, request.group, up=True))
@@ -503,7 +503,7 @@ def _switchover(draft: Draft, request: Request, changes: RequestedChanges) -> No
                     )
                 ),
             )
-        waits = draft.placer.assignment(spec.name).waits
+        waits = draft.placer.assignment(spec.name).wait_reason
         changes.waits[request.id] = (
             _handover_wait(draft, group, target, target)
             if group.unclean
@@ -563,7 +563,9 @@ def _move_refusal(draft: Draft, spec: GroupSpec, holder: Grant, target: NodeName
     if decision is None or decision.assignment.node != target:
         return why_not(decision, target) if decision is not None else ""
     waits = (
-        decision.assignment.waits if is_reported_active(draft, holder, spec.name, up=True) else ""
+        decision.assignment.wait_reason
+        if is_reported_active(draft, holder, spec.name, up=True)
+        else ""
     )
     return f"it could not be started there yet: {waits}" if waits else ""
 
@@ -634,7 +636,11 @@ def _reason_to_stay(draft: Draft, name: GroupName, node: NodeName) -> str:
     )
     if "" in bans.values():
         decision = draft.placer.decision(name)
-        if decision is None or node not in decision.assignment.nodes or decision.reason == UNHEARD:
+        if (
+            decision is None
+            or node not in decision.assignment.nodes
+            or decision.immovable is Immovable.HOLDER_UNREACHABLE
+        ):
             return ""
         bans = {
             one.node: one.ban.reason if one.ban is not None else one.rejection

@@ -1,7 +1,7 @@
-"""Where hamgr's answer is meant to differ from Pacemaker's (docs/explanation/placement.md has the table).
+"""Classify the intended differences between the placements of hamgr and Pacemaker.
 
-Each class says by which part of a situation it can be known, and how to take that part out. A
-difference belongs to a class if both agree once the part is gone.
+docs/explanation/placement.md describes the classes. Most classes have a function that removes one
+feature from the input. A difference belongs to the class if removing that feature resolves it.
 """
 
 from collections.abc import Callable
@@ -14,286 +14,286 @@ from hamgr.model.types import GroupName, NodeName
 from hamgr.placement.constraints import decision_order
 from hamgr.placement.model import UNPLACED, PlacementInput
 from hamgr.placement.scheduler import place
-from tests.integration.pacemaker.pacemaker import InvalidTransition, Places, is_promotable, simulate
-from tests.unit.placement.dice import BARRED, settled, without
+from tests.integration.pacemaker.pacemaker import (
+    InvalidTransition,
+    Locations,
+    is_promotable,
+    simulate,
+)
+from tests.unit.placement.generator import CONDITION_FAILED, settle, without_group
 
-RUNS_MORE = "hamgr runs groups that Pacemaker leaves down"
-REQUIRES = "requires: who runs is not stopped"
-MOVES_FEWER = "hamgr moves fewer running groups"
-KEEPS = "who runs does not stop for one that is as important"
-FREE_CHOICE = "who is decided first chooses freely"
-INVALID = "Pacemaker finds no valid transition"
+IDENTICAL = ""
+RUNS_MORE = "More groups run"
+START_ORDER = "Start order stops no group"
+MOVES_FEWER = "Fewer groups move"
+EQUAL_PRIORITY = "Equal priority stops no group"
+FIRST_GROUP = "Scores of anti-colocated groups"
+INVALID = "Invalid transition"
 UNEXPLAINED = "unexplained"
 
 
-class Class(NamedTuple):
-    """A kind of difference: its name, and a situation without what makes it."""
+class DifferenceClass(NamedTuple):
+    """A class of differences and the function that removes its cause from an input."""
 
     name: str
-    without: Callable[[PlacementInput], PlacementInput]
+    remove_cause: Callable[[PlacementInput], PlacementInput]
 
 
-def ours(situation: PlacementInput) -> Places:
-    """Return where hamgr has every group in the end."""
-    groups = settled(situation).groups
-    return {
-        policy.name: tuple(sorted(groups.get(policy.name, UNPLACED).up))
-        for policy in situation.specs
-    }
+def hamgr_locations(inputs: PlacementInput) -> Locations:
+    """Return the nodes on which each group runs after hamgr's placement has settled."""
+    groups = settle(inputs).groups
+    return {spec.name: tuple(sorted(groups.get(spec.name, UNPLACED).up)) for spec in inputs.specs}
 
 
-def class_of(situation: PlacementInput) -> str:
-    """Return the class of a difference: what hamgr does better, or the last part that has to go
-    until nothing but that is left; nothing if both agree, `unexplained` if there is no class."""
+def classify(inputs: PlacementInput) -> str:
+    """Return the class of the difference, IDENTICAL if there is none, or UNEXPLAINED."""
     try:
-        return _class_of(situation)
+        return _classify(inputs)
     except InvalidTransition:
         return INVALID
 
 
-def _class_of(situation: PlacementInput) -> str:
-    verdict = _verdict(situation)
-    if verdict == RUNS_MORE and not _verdict(_running_requires_nothing(situation)):
-        return REQUIRES
-    if verdict is not None:
-        return verdict
-    for kind in CLASSES:
-        smaller = kind.without(situation)
-        if smaller != situation:
-            if _verdict(smaller) is not None:
-                return kind.name
-            situation = smaller
+def _classify(inputs: PlacementInput) -> str:
+    outcome = _compare(inputs)
+    if outcome == RUNS_MORE and not _compare(_without_start_order_of_running(inputs)):
+        return START_ORDER
+    if outcome is not None:
+        return outcome
+    # Features are removed cumulatively. The removal that resolves the difference names the class.
+    for difference in CLASSES:
+        simpler = difference.remove_cause(inputs)
+        if simpler != inputs:
+            if _compare(simpler) is not None:
+                return difference.name
+            inputs = simpler
     return UNEXPLAINED
 
 
-def _verdict(situation: PlacementInput) -> str | None:
-    """Return nothing if both agree, what hamgr does better, or None if it is another answer."""
-    here, there = ours(situation), simulate(situation)
-    if here == there:
-        return ""
-    more = {name for name in here if here[name]}
-    fewer = {name for name in there if there[name]}
-    if more > fewer:
+def _compare(inputs: PlacementInput) -> str | None:
+    """Return IDENTICAL, a class that is evident from the two results, or None."""
+    hamgr, pacemaker = hamgr_locations(inputs), simulate(inputs)
+    if hamgr == pacemaker:
+        return IDENTICAL
+    running_in_hamgr = {name for name in hamgr if hamgr[name]}
+    running_in_pacemaker = {name for name in pacemaker if pacemaker[name]}
+    if running_in_hamgr > running_in_pacemaker:
         return RUNS_MORE
-    if len(more) >= len(fewer) and _moved(situation, here) < _moved(situation, there):
-        return MOVES_FEWER
-    if _moved(situation, here) < _moved(situation, there) and any(
-        here[name] and not there[name] for name in _moved(situation, there)
-    ):
-        return KEEPS
-    return _chooses_freely(situation, here, there)
+    if _moved(inputs, hamgr) < _moved(inputs, pacemaker):
+        if len(running_in_hamgr) >= len(running_in_pacemaker):
+            return MOVES_FEWER
+        if any(hamgr[name] and not pacemaker[name] for name in _moved(inputs, pacemaker)):
+            return EQUAL_PRIORITY
+    return FIRST_GROUP if _is_caused_by_later_groups(inputs, hamgr, pacemaker) else None
 
 
-def _moved(situation: PlacementInput, places: Places) -> set[GroupName]:
-    """Return the groups that run and shall be elsewhere, or run on fewer nodes."""
-    return {name for name, state in situation.groups.items() if not {*state.up} <= {*places[name]}}
+def _moved(inputs: PlacementInput, locations: Locations) -> set[GroupName]:
+    """Return the groups that have to stop on a node on which they are running."""
+    return {name for name, state in inputs.groups.items() if not {*state.up} <= {*locations[name]}}
 
 
-def _chooses_freely(situation: PlacementInput, here: Places, there: Places) -> str | None:
-    """Tell whether Pacemaker would agree on the first group it has elsewhere if nobody were decided
-    later and those before were bound to their places, and on all others if it were bound too."""
-    specs = {policy.name: policy for policy in situation.specs}
+def _is_caused_by_later_groups(
+    inputs: PlacementInput, hamgr: Locations, pacemaker: Locations
+) -> bool:
+    """Return whether the difference arises only because Pacemaker weighs groups placed later.
+
+    Take the first group that is placed differently. Pacemaker must agree on that group once the
+    later groups are removed and the earlier groups are fixed. It must also agree on the other
+    groups once that group is fixed.
+    """
+    specs = {spec.name: spec for spec in inputs.specs}
     order = decision_order(specs)
-    first = next(name for name in order if here[name] != there[name])
-    kept = order[: order.index(first) + 1]
-    kept += [name for name in order if name not in kept and _follows(specs[name], kept)]
-    alone = situation
+    first = next(name for name in order if hamgr[name] != pacemaker[name])
+    earlier = order[: order.index(first)]
+    kept = [*earlier, first]
+    kept += [name for name in order if name not in kept and _is_dependent_of(specs[name], kept)]
+
+    def fixed(inputs: PlacementInput, name: GroupName) -> PlacementInput:
+        others = [node for node in specs[name].nodes if node not in hamgr[name]]
+        return _with_bans(inputs, name, others)
+
+    reduced = inputs
     for name in order:
-        alone = alone if name in kept else without(alone, name)
-    alone = _barred(alone, first, _left_for_others(situation, first))
-    for name in order[: order.index(first)]:
+        if name not in kept:
+            reduced = without_group(reduced, name)
+    candidates = place(inputs, (first,)).decisions[first].candidates
+    left_free = [candidate.node for candidate in candidates if candidate.left_to]
+    reduced = _with_bans(reduced, first, left_free)
+    for name in earlier:
         if not specs[name].clone:
-            alone = _barred(
-                alone, name, [node for node in specs[name].nodes if node not in here[name]]
-            )
-    if simulate(alone)[first] != here[first] or specs[first].clone:
-        return None
-    bound = _barred(
-        situation, first, [node for node in specs[first].nodes if node not in here[first]]
-    )
-    return FREE_CHOICE if bound != situation and _verdict(bound) is not None else None
+            reduced = fixed(reduced, name)
+    if simulate(reduced)[first] != hamgr[first] or specs[first].clone:
+        return False
+    first_fixed = fixed(inputs, first)
+    return first_fixed != inputs and _compare(first_fixed) is not None
 
 
-def _barred(situation: PlacementInput, name: GroupName, nodes: list[NodeName]) -> PlacementInput:
-    state = situation.groups.get(name, UNPLACED)
-    bans = {**state.bans, **dict.fromkeys(nodes, BARRED)}
-    return replace(situation, groups={**situation.groups, name: replace(state, bans=bans)})
+def _with_bans(inputs: PlacementInput, name: GroupName, nodes: list[NodeName]) -> PlacementInput:
+    state = inputs.groups.get(name, UNPLACED)
+    bans = {**state.bans, **dict.fromkeys(nodes, CONDITION_FAILED)}
+    return replace(inputs, groups={**inputs.groups, name: replace(state, bans=bans)})
 
 
-def _left_for_others(situation: PlacementInput, name: GroupName) -> list[NodeName]:
-    """Return the nodes that a group leaves to those that are decided later and must be apart."""
-    decision = place(situation, (name,)).decisions[name]
-    return [one.node for one in decision.candidates if "which must be apart" in one.rejection]
+def _mandatory(constraints: tuple[Constraint, ...]) -> tuple[Constraint, ...]:
+    return tuple(constraint for constraint in constraints if constraint.mandatory)
 
 
-def _follows(policy: GroupSpec, kept: list[GroupName]) -> bool:
-    return any(tie.mandatory and tie.group in kept for tie in policy.colocate_with)
+def _targets(spec: GroupSpec) -> list[GroupName]:
+    return [constraint.group for constraint in _mandatory(spec.colocate_with)]
 
 
-def _policies(
-    situation: PlacementInput, change: Callable[[GroupSpec], GroupSpec]
-) -> PlacementInput:
-    return replace(situation, specs=tuple(change(one) for one in situation.specs))
+def _anti_colocated(inputs: PlacementInput, spec: GroupSpec) -> list[GroupName]:
+    return [
+        *(constraint.group for constraint in _mandatory(spec.anti_colocate_with)),
+        *(
+            other.name
+            for other in inputs.specs
+            if Constraint(spec.name) in other.anti_colocate_with
+        ),
+    ]
 
 
-def _running_requires_nothing(situation: PlacementInput) -> PlacementInput:
-    return _policies(
-        situation,
-        lambda policy: (
-            replace(policy, start_after=())
-            if situation.groups.get(policy.name, UNPLACED).up
-            else policy
+def _is_dependent_of(spec: GroupSpec, names: list[GroupName]) -> bool:
+    return any(target in names for target in _targets(spec))
+
+
+def _map_specs(inputs: PlacementInput, change: Callable[[GroupSpec], GroupSpec]) -> PlacementInput:
+    return replace(inputs, specs=tuple(change(spec) for spec in inputs.specs))
+
+
+def _without_start_order_of_running(inputs: PlacementInput) -> PlacementInput:
+    return _map_specs(
+        inputs,
+        lambda spec: (
+            replace(spec, start_after=()) if inputs.groups.get(spec.name, UNPLACED).up else spec
         ),
     )
 
 
-def _nothing_broken(situation: PlacementInput) -> PlacementInput:
-    """Stop the one that is decided later of each two that break a rule where they are."""
-    specs = {policy.name: policy for policy in situation.specs}
-    groups = dict(situation.groups)
+def _without_violations(inputs: PlacementInput) -> PlacementInput:
+    """Stop each group whose current node violates a mandatory constraint, in decision order."""
+    specs = {spec.name: spec for spec in inputs.specs}
+    groups = dict(inputs.groups)
+
+    def runs_on(name: GroupName, node: NodeName) -> bool:
+        return node in groups.get(name, UNPLACED).up
+
     for name in decision_order(specs):
-        state = groups.get(name, UNPLACED)
-        if state.holder and _breaks(name, specs, replace(situation, groups=groups)):
-            groups[name] = replace(state, holder="", up=())
-    return replace(situation, groups=groups)
+        node = groups.get(name, UNPLACED).holder
+        if node and (
+            not all(runs_on(target, node) for target in _targets(specs[name]))
+            or any(runs_on(other, node) for other in _anti_colocated(inputs, specs[name]))
+        ):
+            groups[name] = replace(groups[name], holder="", up=())
+    return replace(inputs, groups=groups)
 
 
-def _breaks(name: GroupName, specs: dict[GroupName, GroupSpec], now: PlacementInput) -> bool:
-    def up(group: GroupName) -> tuple[str, ...]:
-        return now.groups.get(group, UNPLACED).up
-
-    node = now.groups[name].holder
-    rivals = [tie.group for tie in specs[name].anti_colocate_with if tie.mandatory]
-    rivals += [one.name for one in specs.values() if Constraint(name) in one.anti_colocate_with]
-    return any(
-        node not in up(tie.group) for tie in specs[name].colocate_with if tie.mandatory
-    ) or any(node in up(rival) for rival in rivals)
-
-
-def _no_advice(situation: PlacementInput) -> PlacementInput:
-    def rules(ties: tuple[Constraint, ...]) -> tuple[Constraint, ...]:
-        return tuple(tie for tie in ties if tie.mandatory)
-
-    return _policies(
-        situation,
-        lambda policy: replace(
-            policy,
-            colocate_with=rules(policy.colocate_with),
-            anti_colocate_with=rules(policy.anti_colocate_with),
+def _without_optional_constraints(inputs: PlacementInput) -> PlacementInput:
+    return _map_specs(
+        inputs,
+        lambda spec: replace(
+            spec,
+            colocate_with=_mandatory(spec.colocate_with),
+            anti_colocate_with=_mandatory(spec.anti_colocate_with),
         ),
     )
 
 
-def _one_target(situation: PlacementInput) -> PlacementInput:
-    return _policies(
-        situation, lambda policy: replace(policy, colocate_with=policy.colocate_with[:1])
-    )
+def _with_single_targets(inputs: PlacementInput) -> PlacementInput:
+    return _map_specs(inputs, lambda spec: replace(spec, colocate_with=spec.colocate_with[:1]))
 
 
-def _not_promotable(situation: PlacementInput) -> PlacementInput:
-    tied = {
+def _without_constrained_promotion_scores(inputs: PlacementInput) -> PlacementInput:
+    constrained = {
         name
-        for policy in situation.specs
-        for tie in (*policy.colocate_with, *policy.anti_colocate_with)
-        for name in (policy.name, tie.group)
+        for spec in inputs.specs
+        for constraint in (*spec.colocate_with, *spec.anti_colocate_with)
+        for name in (spec.name, constraint.group)
     }
     return replace(
-        situation,
+        inputs,
         groups={
             name: replace(state, scores={})
-            if name in tied and is_promotable(situation, name)
+            if name in constrained and is_promotable(inputs, name)
             else state
-            for name, state in situation.groups.items()
+            for name, state in inputs.groups.items()
         },
     )
 
 
-def _followers_barred(situation: PlacementInput) -> PlacementInput:
-    """Bar groups that must be with others from where groups that they must be apart from go."""
-    places, groups = ours(situation), dict(situation.groups)
-    for policy in situation.specs:
-        rivals = [tie.group for tie in policy.anti_colocate_with if tie.mandatory]
-        rivals += [
-            one.name for one in situation.specs if Constraint(policy.name) in one.anti_colocate_with
+def _with_explicit_bans_for_dependents(inputs: PlacementInput) -> PlacementInput:
+    """Ban each dependent from the nodes that hamgr gives to its anti-colocated groups."""
+    locations, groups = hamgr_locations(inputs), dict(inputs.groups)
+    for spec in inputs.specs:
+        if _targets(spec):
+            occupied = {
+                node: CONDITION_FAILED
+                for other in _anti_colocated(inputs, spec)
+                for node in locations[other]
+            }
+            state = groups.get(spec.name, UNPLACED)
+            groups[spec.name] = replace(state, bans={**occupied, **state.bans})
+    return replace(inputs, groups=groups)
+
+
+def _without_anti_colocated_clones(inputs: PlacementInput) -> PlacementInput:
+    clones = [spec.name for spec in inputs.specs if spec.clone]
+
+    def change(spec: GroupSpec) -> GroupSpec:
+        kept = [
+            constraint for constraint in spec.anti_colocate_with if constraint.group not in clones
         ]
-        taken = {node: BARRED for rival in rivals for node in places[rival]}
-        if any(tie.mandatory for tie in policy.colocate_with):
-            state = groups.get(policy.name, UNPLACED)
-            groups[policy.name] = replace(state, bans={**taken, **state.bans})
-    return replace(situation, groups=groups)
+        return replace(spec, anti_colocate_with=tuple(kept)) if spec.clone else spec
+
+    return _map_specs(inputs, change)
 
 
-def _clones_not_apart(situation: PlacementInput) -> PlacementInput:
-    everywhere = [policy.name for policy in situation.specs if policy.clone]
-    return _policies(
-        situation,
-        lambda policy: (
-            policy
-            if not policy.clone
-            else replace(
-                policy,
-                anti_colocate_with=tuple(
-                    tie for tie in policy.anti_colocate_with if tie.group not in everywhere
-                ),
-            )
-        ),
-    )
+def _with_priorities_of_targets(inputs: PlacementInput) -> PlacementInput:
+    """Raise the priority of each dependent to that of its targets."""
+    specs = {spec.name: spec for spec in inputs.specs}
+    priorities = {spec.name: spec.priority for spec in inputs.specs}
+    for name in decision_order(specs):
+        priorities[name] = max(priorities[group] for group in (name, *_targets(specs[name])))
+    return _map_specs(inputs, lambda spec: replace(spec, priority=priorities[spec.name]))
 
 
-def _followers_as_important(situation: PlacementInput) -> PlacementInput:
-    priorities = {policy.name: policy.priority for policy in situation.specs}
-    for name in decision_order({policy.name: policy for policy in situation.specs}):
-        for policy in situation.specs:
-            if policy.name == name:
-                priorities[name] = max(
-                    [
-                        policy.priority,
-                        *(priorities[tie.group] for tie in policy.colocate_with if tie.mandatory),
-                    ]
-                )
-    return _policies(situation, lambda one: replace(one, priority=priorities[one.name]))
+def _without_stopped_dependents(inputs: PlacementInput) -> PlacementInput:
+    """Remove the dependents that hamgr leaves stopped although a target of theirs is running."""
+    locations, reduced = hamgr_locations(inputs), inputs
+    for spec in inputs.specs:
+        if not locations[spec.name] and any(locations[target] for target in _targets(spec)):
+            reduced = without_group(reduced, spec.name)
+    return reduced
 
 
-def _followers_that_meet(situation: PlacementInput) -> PlacementInput:
-    """Leave out who must be with groups that are elsewhere for the sake of others."""
-    places, smaller = ours(situation), situation
-    for policy in situation.specs:
-        if not places[policy.name] and any(
-            tie.mandatory and places[tie.group] for tie in policy.colocate_with
-        ):
-            smaller = without(smaller, policy.name)
-    return smaller
-
-
-def _nowhere_yet(situation: PlacementInput) -> PlacementInput:
-    """Have what runs everywhere up nowhere: then whoever goes with it waits on each node."""
-    everywhere = {policy.name for policy in situation.specs if policy.clone}
+def _with_clones_stopped(inputs: PlacementInput) -> PlacementInput:
+    """Stop all clone instances, so that a dependent would have to wait on every node."""
+    clones = {spec.name for spec in inputs.specs if spec.clone}
     return replace(
-        situation,
+        inputs,
         groups={
-            name: replace(state, up=()) if name in everywhere else state
-            for name, state in situation.groups.items()
+            name: replace(state, up=()) if name in clones else state
+            for name, state in inputs.groups.items()
         },
     )
 
 
 CLASSES = (
-    Class(REQUIRES, _running_requires_nothing),
-    Class("two that run everywhere are kept apart", _clones_not_apart),
-    Class("advice: wishes of those decided later", _no_advice),
-    Class("promotable and tied", _not_promotable),
-    Class("a less important follower moves nobody", _followers_as_important),
-    Class("two targets", _one_target),
-    Class("of followers that cannot meet, the more important", _followers_that_meet),
-    Class("what keeps a follower away counts", _followers_barred),
-    Class("broken at the start", _nothing_broken),
-    Class("beside what is up already", _nowhere_yet),
+    DifferenceClass(START_ORDER, _without_start_order_of_running),
+    DifferenceClass("Anti-colocated clones", _without_anti_colocated_clones),
+    DifferenceClass("Optional constraints", _without_optional_constraints),
+    DifferenceClass("Promotion scores under constraints", _without_constrained_promotion_scores),
+    DifferenceClass("Lower-priority dependent", _with_priorities_of_targets),
+    DifferenceClass("Two colocation targets", _with_single_targets),
+    DifferenceClass("Conflicting dependents", _without_stopped_dependents),
+    DifferenceClass("Anti-colocation of a dependent", _with_explicit_bans_for_dependents),
+    DifferenceClass("Initially violated constraint", _without_violations),
+    DifferenceClass("Active clone instance", _with_clones_stopped),
 )
 CLASS_NAMES = (
     RUNS_MORE,
     MOVES_FEWER,
-    KEEPS,
-    FREE_CHOICE,
+    EQUAL_PRIORITY,
+    FIRST_GROUP,
     INVALID,
-    *(kind.name for kind in CLASSES),
+    *(difference.name for difference in CLASSES),
 )

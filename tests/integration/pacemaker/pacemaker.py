@@ -1,14 +1,13 @@
-"""A situation as a configuration of Pacemaker, and what crm_simulate makes of it.
+"""Translate a placement input into a Pacemaker CIB, and run crm_simulate on it.
 
-Where hamgr's keys have the same meaning as Pacemaker's they are written as such (Pacemaker
-Explained, chapters "Resource Constraints", "Advanced Resource Types"). The rest:
+Settings with a direct equivalent are translated as described in Pacemaker Explained, chapters
+"Resource Constraints" and "Advanced Resource Types". The others are modelled as follows:
 
-- `nodes` is an opt-in cluster in which each listed node scores BASE, so that no sum is negative:
-  Pacemaker never uses a node whose sum is. The order of the list is a small difference on top.
-- `failback` never is an infinite stickiness.
-- Who must be apart from whom: of two groups, the one that is decided later depends on the other.
-- A group that has service scores is promotable: the scores are promotion scores, and its place
-  is where it is promoted.
+- `nodes`: an opt-in cluster in which each listed node scores BASE, because Pacemaker never uses a
+  node with a negative total. The position in the list adds a small amount.
+- `failback = "never"`: infinite stickiness.
+- Anti-colocation: the group that hamgr places later depends on the other group.
+- Service scores: the promotion scores of a promotable clone. The group's node is the promoted node.
 """
 
 import os
@@ -23,13 +22,15 @@ from hamgr.model.spec import FORBIDDEN, GroupSpec
 from hamgr.model.types import GroupName, NodeName
 from hamgr.placement.constraints import decision_order
 from hamgr.placement.model import UNPLACED, PlacementInput
+from tests.unit.placement.generator import STRICT_STANDBY
+from tests.unit.placement.interpreter import STANDBY
 
 BASE = 50_000
-"""More than all that can be taken from a node's score."""
+"""The score of every listed node. It exceeds the sum of all negative terms."""
 SCALE = 100
-"""Scores are multiplied by it, so that the order of nodes counts for less than one."""
-TIE = 10
-"""More than the order of nodes can make: a tie goes to the present holder."""
+"""The factor for all scores, which makes the node order count for less than one point."""
+HOLDER_BONUS = 10
+"""The stickiness that makes the holder win when scores are equal. It outweighs the node order."""
 PROPERTIES = {
     "symmetric-cluster": "false",
     "stonith-enabled": "false",
@@ -38,53 +39,53 @@ PROPERTIES = {
 }
 STARTED, STOPPED, PROMOTED = "0", "7", "8"
 FEATURES = "3.16.1"
-"""The feature set of Pacemaker 2.1.5; it refuses what claims a later one."""
+"""The feature set of Pacemaker 2.1.5, which rejects a CIB with a later feature set."""
 MAGIC = "1:1:{result}:00000000-0000-0000-0000-000000000000"
 CLONE = re.compile(r"Clone Set: \S+ \[(\S+)\]")
 INSTANCES = re.compile(r"\* (Started|Promoted|Unpromoted|Stopped): \[ (.*) \]")
 PRIMITIVE = re.compile(r"\* (\S+)\s+\(ocf:pacemaker:\w+\):\s+Started (\S+)")
 INVALID = "An invalid transition was produced"
-Places = dict[GroupName, tuple[NodeName, ...]]
+Locations = dict[GroupName, tuple[NodeName, ...]]
 
 
 class InvalidTransition(Exception):
-    """Pacemaker made a transition that it could not carry out."""
+    """Pacemaker computed a transition that it cannot execute."""
 
 
-def simulate(situation: PlacementInput) -> Places:
-    """Return where Pacemaker would have every group after one transition.
+def simulate(inputs: PlacementInput) -> Locations:
+    """Return the nodes on which Pacemaker runs each group after one transition.
 
-    Raises InvalidTransition if there is no such place.
+    Raises InvalidTransition if crm_simulate reports that its transition is invalid.
     """
-    with TemporaryDirectory() as shadow:  # its files are named by process only
-        done = subprocess.run(
+    with TemporaryDirectory() as shadow:  # Concurrent runs must not share a shadow CIB.
+        result = subprocess.run(
             ["crm_simulate", "--xml-pipe", "--simulate"],
-            input=cib(situation),
+            input=cib(inputs),
             capture_output=True,
             text=True,
             check=False,
             env={**os.environ, "CIB_shadow_dir": shadow},
         )
-    if INVALID in done.stdout + done.stderr:
+    if INVALID in result.stdout + result.stderr:
         raise InvalidTransition
-    done.check_returncode()
-    return _places(situation, done.stdout)
+    result.check_returncode()
+    return _parse_locations(inputs, result.stdout)
 
 
-def cib(situation: PlacementInput) -> str:
-    """Return the whole configuration and status as Pacemaker keeps them."""
-    return ET.tostring(_Cib(situation).root, encoding="unicode")
+def cib(inputs: PlacementInput) -> str:
+    """Return the CIB, with configuration and status, as XML."""
+    return ET.tostring(_Cib(inputs).root, encoding="unicode")
 
 
-def is_promotable(situation: PlacementInput, name: GroupName) -> bool:
-    """Tell whether a group's place is that of its promoted service."""
-    return bool(situation.groups.get(name, UNPLACED).scores)
+def is_promotable(inputs: PlacementInput, name: GroupName) -> bool:
+    """Return whether the group is modelled as a promotable clone, because it has scores."""
+    return bool(inputs.groups.get(name, UNPLACED).scores)
 
 
 class _Cib:
-    def __init__(self, situation: PlacementInput) -> None:
-        self.situation = situation
-        self.specs = {policy.name: policy for policy in situation.specs}
+    def __init__(self, inputs: PlacementInput) -> None:
+        self.inputs = inputs
+        self.specs = {spec.name: spec for spec in inputs.specs}
         self.order = decision_order(self.specs)
         self._ids = count(1)
         self.root = Element(
@@ -104,22 +105,22 @@ class _Cib:
         self._nodes(SubElement(configuration, "nodes"))
         self._resources(SubElement(configuration, "resources"))
         self.constraints = SubElement(configuration, "constraints")
-        for policy in situation.specs:
-            self._locations(policy)
-            self._colocations(policy)
-            self._orders(policy)
+        for spec in inputs.specs:
+            self._locations(spec)
+            self._colocations(spec)
+            self._orders(spec)
         self._status(SubElement(self.root, "status"))
 
     def _id(self) -> str:
         return f"id{next(self._ids)}"
 
     def _set(self, parent: Element, tag: str, values: dict[str, str]) -> None:
-        inside = SubElement(parent, tag, {"id": self._id()})
+        element = SubElement(parent, tag, {"id": self._id()})
         for name, value in values.items():
-            SubElement(inside, "nvpair", {"id": self._id(), "name": name, "value": value})
+            SubElement(element, "nvpair", {"id": self._id(), "name": name, "value": value})
 
     def _promotable(self, name: GroupName) -> bool:
-        return is_promotable(self.situation, name)
+        return is_promotable(self.inputs, name)
 
     def _rsc(self, name: GroupName) -> str:
         clone = self.specs[name].clone or self._promotable(name)
@@ -129,68 +130,75 @@ class _Cib:
         return {key: "Promoted"} if self._promotable(name) else {}
 
     def _nodes(self, parent: Element) -> None:
-        for number, (name, state) in enumerate(self.situation.nodes.items(), 1):
+        for number, (name, state) in enumerate(self.inputs.nodes.items(), 1):
             node = SubElement(parent, "node", {"id": str(number), "uname": name})
-            if state.ban is not None and state.ban.reason == "in standby":
+            if state.ban in (STANDBY, STRICT_STANDBY):
                 self._set(node, "instance_attributes", {"standby": "on"})
 
     def _resources(self, parent: Element) -> None:
-        for policy in sorted(self.situation.specs, key=lambda one: one.name):
-            meta = {"priority": str(policy.priority)}
-            promotable = self._promotable(policy.name)
-            if policy.clone or promotable:
-                parent_here = SubElement(parent, "clone", {"id": f"{policy.name}-clone"})
+        for spec in sorted(self.inputs.specs, key=lambda spec: spec.name):
+            meta = {"priority": str(spec.priority)}
+            promotable = self._promotable(spec.name)
+            if spec.clone or promotable:
+                container = SubElement(parent, "clone", {"id": f"{spec.name}-clone"})
                 self._set(
-                    parent_here,
+                    container,
                     "meta_attributes",
                     {
                         **meta,
                         "interleave": "true",
                         "promotable": str(promotable).lower(),
-                        "clone-max": str(len(self.situation.nodes)),
+                        "clone-max": str(len(self.inputs.nodes)),
                     },
                 )
             else:
-                parent_here = parent
-                meta["resource-stickiness"] = self._stickiness(policy)
+                container = parent
+                meta["resource-stickiness"] = self._stickiness(spec)
             primitive = SubElement(
-                parent_here,
+                container,
                 "primitive",
                 {
-                    "id": policy.name,
+                    "id": spec.name,
                     "class": "ocf",
                     "provider": "pacemaker",
                     "type": "Stateful" if promotable else "Dummy",
                 },
             )
-            if parent_here is parent:
+            if container is parent:
                 self._set(primitive, "meta_attributes", meta)
 
-    def _stickiness(self, policy: GroupSpec) -> str:
-        if policy.failback is None:
+    def _stickiness(self, spec: GroupSpec) -> str:
+        if spec.failback is None:
             return "INFINITY"
-        return str(policy.stickiness * SCALE + (0 if self._led(policy) else TIE))
-
-    def _led(self, policy: GroupSpec) -> bool:
-        """Tell whether the order of a group's nodes does not count."""
-        return policy.clone or any(
-            tie.mandatory and not self.specs[tie.group].clone for tie in policy.colocate_with
+        return str(
+            spec.stickiness * SCALE + (0 if self._ignores_node_order(spec) else HOLDER_BONUS)
         )
 
-    def _locations(self, policy: GroupSpec) -> None:
-        state = self.situation.groups.get(policy.name, UNPLACED)
-        promotable = self._promotable(policy.name)
-        for number, node in enumerate(policy.nodes):
-            score = policy.prefer.get(node, 0)
-            barred = score <= FORBIDDEN or node in state.bans
-            wish = BASE + score * SCALE + (0 if self._led(policy) else len(policy.nodes) - number)
-            if barred or not promotable:
-                self._location(policy.name, node, "-INFINITY" if barred else str(wish))
+    def _ignores_node_order(self, spec: GroupSpec) -> bool:
+        """Return whether the order of the group's nodes is irrelevant: it is a clone or dependent."""
+        return spec.clone or any(
+            constraint.mandatory and not self.specs[constraint.group].clone
+            for constraint in spec.colocate_with
+        )
+
+    def _locations(self, spec: GroupSpec) -> None:
+        state = self.inputs.groups.get(spec.name, UNPLACED)
+        promotable = self._promotable(spec.name)
+        for number, node in enumerate(spec.nodes):
+            score = spec.prefer.get(node, 0)
+            banned = score <= FORBIDDEN or node in state.bans
+            total = (
+                BASE
+                + score * SCALE
+                + (0 if self._ignores_node_order(spec) else len(spec.nodes) - number)
+            )
+            if banned or not promotable:
+                self._location(spec.name, node, "-INFINITY" if banned else str(total))
                 continue
-            self._location(policy.name, node, str(BASE))
-            self._location(policy.name, node, str(wish), promoted=True)
+            self._location(spec.name, node, str(BASE))
+            self._location(spec.name, node, str(total), promoted=True)
             if node == state.holder:
-                self._location(policy.name, node, self._stickiness(policy), promoted=True)
+                self._location(spec.name, node, self._stickiness(spec), promoted=True)
 
     def _location(
         self, name: GroupName, node: NodeName, score: str, *, promoted: bool = False
@@ -209,13 +217,13 @@ class _Cib:
             {"id": self._id(), "attribute": "#uname", "operation": "eq", "value": node},
         )
 
-    def _colocations(self, policy: GroupSpec) -> None:
-        for tie in policy.colocate_with:
-            score = "INFINITY" if tie.mandatory else str(tie.score * SCALE)
-            self._colocation(policy.name, tie.group, score)
-        for tie in policy.anti_colocate_with:
-            score = "-INFINITY" if tie.mandatory else str(-tie.score * SCALE)
-            first, then = sorted((policy.name, tie.group), key=self.order.index)
+    def _colocations(self, spec: GroupSpec) -> None:
+        for constraint in spec.colocate_with:
+            score = "INFINITY" if constraint.mandatory else str(constraint.score * SCALE)
+            self._colocation(spec.name, constraint.group, score)
+        for constraint in spec.anti_colocate_with:
+            score = "-INFINITY" if constraint.mandatory else str(-constraint.score * SCALE)
+            first, then = sorted((spec.name, constraint.group), key=self.order.index)
             self._colocation(then, first, score)
 
     def _colocation(self, name: GroupName, target: GroupName, score: str) -> None:
@@ -232,42 +240,42 @@ class _Cib:
             },
         )
 
-    def _orders(self, policy: GroupSpec) -> None:
-        for required in policy.start_after:
+    def _orders(self, spec: GroupSpec) -> None:
+        for prerequisite in spec.start_after:
             actions = {
                 key: "promote" if self._promotable(name) else "start"
-                for key, name in (("first-action", required), ("then-action", policy.name))
+                for key, name in (("first-action", prerequisite), ("then-action", spec.name))
             }
             SubElement(
                 self.constraints,
                 "rsc_order",
                 {
                     "id": self._id(),
-                    "first": self._rsc(required),
-                    "then": self._rsc(policy.name),
+                    "first": self._rsc(prerequisite),
+                    "then": self._rsc(spec.name),
                     "kind": "Mandatory",
                     **actions,
                 },
             )
 
     def _status(self, parent: Element) -> None:
-        for number, (name, state) in enumerate(self.situation.nodes.items(), 1):
-            heard = state.ban is None or state.ban.reason == "in standby"
-            there = SubElement(
+        for number, (name, state) in enumerate(self.inputs.nodes.items(), 1):
+            online = state.ban in (None, STANDBY, STRICT_STANDBY)
+            node_state = SubElement(
                 parent,
                 "node_state",
                 {
                     "id": str(number),
                     "uname": name,
-                    "in_ccm": str(heard).lower(),
-                    "crmd": "online" if heard else "offline",
-                    "join": "member" if heard else "down",
-                    "expected": "member" if heard else "down",
+                    "in_ccm": str(online).lower(),
+                    "crmd": "online" if online else "offline",
+                    "join": "member" if online else "down",
+                    "expected": "member" if online else "down",
                 },
             )
-            if heard:
-                self._attributes(there, number, name)
-                self._operations(there, number, name)
+            if online:
+                self._attributes(node_state, number, name)
+                self._operations(node_state, number, name)
 
     def _attributes(self, parent: Element, number: int, node: NodeName) -> None:
         transient = SubElement(parent, "transient_attributes", {"id": str(number)})
@@ -275,20 +283,20 @@ class _Cib:
             f"master-{name}": str(state.scores[node] * SCALE)
             if state.scores[node] >= 0
             else "-INFINITY"
-            for name, state in self.situation.groups.items()
+            for name, state in self.inputs.groups.items()
             if node in state.scores
         }
         self._set(transient, "instance_attributes", scores)
 
     def _operations(self, parent: Element, number: int, node: NodeName) -> None:
         lrm = SubElement(SubElement(parent, "lrm", {"id": str(number)}), "lrm_resources")
-        for policy in self.situation.specs:
-            promotable, result = self._promotable(policy.name), self._found(policy, node)
+        for spec in self.inputs.specs:
+            promotable, result = self._promotable(spec.name), self._probe_result(spec, node)
             resource = SubElement(
                 lrm,
                 "lrm_resource",
                 {
-                    "id": policy.name,
+                    "id": spec.name,
                     "class": "ocf",
                     "provider": "pacemaker",
                     "type": "Stateful" if promotable else "Dummy",
@@ -299,8 +307,8 @@ class _Cib:
                 resource,
                 "lrm_rsc_op",
                 {
-                    "id": f"{policy.name}_last_0",
-                    "operation_key": f"{policy.name}_monitor_0",
+                    "id": f"{spec.name}_last_0",
+                    "operation_key": f"{spec.name}_monitor_0",
                     "operation": "monitor",
                     "crm_feature_set": FEATURES,
                     "transition-key": key,
@@ -312,31 +320,31 @@ class _Cib:
                 },
             )
 
-    def _found(self, policy: GroupSpec, node: NodeName) -> str:
-        """Return what a monitor found: a promotable service is up wherever it can be."""
-        state = self.situation.groups.get(policy.name, UNPLACED)
+    def _probe_result(self, spec: GroupSpec, node: NodeName) -> str:
+        """Return the OCF exit code of the probe. Replicas run on all nodes that are not banned."""
+        state = self.inputs.groups.get(spec.name, UNPLACED)
         if node in state.up:
-            return PROMOTED if self._promotable(policy.name) else STARTED
+            return PROMOTED if self._promotable(spec.name) else STARTED
         idle = (
-            not self._promotable(policy.name)
-            or node not in policy.nodes
+            not self._promotable(spec.name)
+            or node not in spec.nodes
             or node in state.bans
-            or self.situation.nodes[node].ban is not None
+            or self.inputs.nodes[node].ban is not None
         )
         return STOPPED if idle else STARTED
 
 
-def _places(situation: PlacementInput, answer: str) -> Places:
-    """Read the last status: XML would not say on which nodes the instances of a clone are."""
-    places: dict[GroupName, tuple[NodeName, ...]] = {one.name: () for one in situation.specs}
+def _parse_locations(inputs: PlacementInput, output: str) -> Locations:
+    """Parse the final cluster status. The XML output would omit the nodes of clone instances."""
+    locations: dict[GroupName, tuple[NodeName, ...]] = {spec.name: () for spec in inputs.specs}
     name = ""
-    for line in answer.rpartition("Revised Cluster Status:")[2].splitlines():
-        if found := CLONE.search(line):
-            name = found[1]
-        elif found := INSTANCES.search(line):
-            wanted = "Promoted" if is_promotable(situation, name) else "Started"
-            if found[1] == wanted:
-                places[name] = tuple(sorted(found[2].split()))
-        elif found := PRIMITIVE.search(line):
-            places[found[1]] = (found[2],)
-    return places
+    for line in output.rpartition("Revised Cluster Status:")[2].splitlines():
+        if match := CLONE.search(line):
+            name = match[1]
+        elif match := INSTANCES.search(line):
+            wanted = "Promoted" if is_promotable(inputs, name) else "Started"
+            if match[1] == wanted:
+                locations[name] = tuple(sorted(match[2].split()))
+        elif match := PRIMITIVE.search(line):
+            locations[match[1]] = (match[2],)
+    return locations

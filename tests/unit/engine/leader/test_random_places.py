@@ -98,7 +98,7 @@ def misplaced(cluster: Cluster) -> Iterator[str]:
             continue  # where it failed everywhere, it waits until that has aged
         there = acting(cluster, spec.name, spec.services[0])
         if set(there) != set(decision.assignment.nodes) and not (
-            decision.assignment.waits and not there
+            decision.assignment.wait_reason and not there
         ):
             yield (
                 f"{spec.name} is on {' '.join(there) or 'no node'}, and shall be on "

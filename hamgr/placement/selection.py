@@ -1,0 +1,452 @@
+"""Select the node for a single non-clone group.
+
+A sequence of rules narrows down the candidates, and the highest score decides among the rest.
+docs/explanation/placement.md lists the rules.
+"""
+
+from collections.abc import Iterator
+
+from hamgr.model.spec import GroupSpec
+from hamgr.model.types import NEVER, SECOND, Duration, GroupName, Instant, NodeName
+from hamgr.placement.constraints import (
+    BANNED,
+    ELIGIBLE,
+    LAST_RESORT,
+    PlacementContext,
+    ScoreParts,
+    eligibility_under,
+)
+
+FENCING_WAIT_MAX: Duration = 30 * SECOND
+"""How long a group that waits for its former holder to be fenced may displace other groups."""
+
+
+class NodeSelection:
+    """Selects the node for a group and its dependents, and records the reasons for display."""
+
+    def __init__(self, context: PlacementContext, spec: GroupSpec) -> None:
+        self._context = context
+        self._spec = spec
+        self._holder = context.state(spec.name).holder
+        self._candidates: list[NodeName] = []
+        """The nodes that no rule has dropped yet, in the order of the group's `nodes`."""
+        self._members = [spec]
+        """The groups for which the node is selected: this group, and the dependents that can
+        run on the remaining candidates."""
+        self._may_stay = False
+        """The holder is eligible or at least a last resort."""
+        self._overruled: GroupName = ""
+        """A dependent that needs another node, but whose priority is too low to force a move."""
+        self.rejections: dict[NodeName, str] = {}
+        """Why each dropped node was dropped."""
+        self.left_to: dict[NodeName, GroupName] = {}
+        """The nodes that were dropped for the sake of an anti-colocated group, and that group."""
+        self.reason = ""
+        """The last rule that changed the outcome."""
+        self.wake: Instant = NEVER
+        """When a delay ends that affected the selection."""
+
+    def select(self) -> NodeName:
+        """Apply the rules and return the selected node, or "" if no candidate remains."""
+        is_constrained = self._context.is_constrained(self._spec.name)
+        self._drop_banned()
+        if self._is_draining():
+            self._stay_for_dependents()
+            self._wait_for_transient_bans()
+        self._drop_where_start_would_wait(self._spec)
+        if self._context.anti_colocated(self._spec.name):
+            self._yield_while_unable_to_start()
+        if self._candidates and is_constrained:
+            self._prefer_nodes_of_dependents()
+            for member in self._members[1:]:
+                self._drop_where_start_would_wait(member)
+            for member, other in self._unplaced_anti_colocated():
+                self._give_way(member, other)
+        if len(self._candidates) > 1:
+            self._prefer_current_node()
+        if len(self._candidates) > 1 and is_constrained:
+            self._prefer_active_clones()
+            for _, other in self._unplaced_anti_colocated():
+                self._avoid_displacing(other)
+            for _, other in self._unplaced_anti_colocated():
+                self._avoid_only_node(other, exempt=self._holder)
+        if not self._candidates:
+            return ""
+        best = self._best()
+        if best == self._holder and self._overruled:
+            self.reason += f"; {self._overruled} needs another node but has a lower priority"
+        return best
+
+    def score_parts(self, node: NodeName) -> ScoreParts:
+        """Return the non-zero terms of the node's score, including those of the dependents."""
+        names = self._member_names()
+        parts = self._context.score_parts(self._spec, node, names)
+        for member in self._members[1:]:
+            parts += [
+                (f"{member.name}'s {label}", value)
+                for label, value in self._context.score_parts(member, node, names)
+            ]
+        return [(label, value) for label, value in parts if value]
+
+    def _score(self, node: NodeName) -> int:
+        """Return the node's score summed over the group and its dependents, as Pacemaker does."""
+        if len(self._members) == 1:
+            return self._context.score(self._spec, node)
+        names = self._member_names()
+        return sum([self._context.score(member, node, names) for member in self._members])
+
+    def _member_names(self) -> list[GroupName]:
+        return [member.name for member in self._members]
+
+    def _narrow(
+        self, kept: list[NodeName], rejection: str, reason: str, left_to: GroupName = ""
+    ) -> bool:
+        """Reduce the candidates to `kept`. If `kept` is empty, change nothing and return False.
+
+        `rejection` is recorded for each dropped node, and `reason` for the selection.
+        """
+        if not kept:
+            return False
+        if len(kept) < len(self._candidates):
+            dropped = [node for node in self._candidates if node not in kept]
+            self._reject(dropped, rejection, left_to)
+            self.reason = reason
+        return True
+
+    def _reject(self, nodes: list[NodeName], rejection: str, left_to: GroupName = "") -> None:
+        """Drop the nodes, even if no candidate remains."""
+        self.rejections.update(dict.fromkeys(nodes, rejection))
+        self.left_to.update(dict.fromkeys(nodes, left_to))
+        self._candidates = [node for node in self._candidates if node not in nodes]
+
+    def _already_there(self, member: GroupSpec) -> str:
+        """Return a clause stating that a group runs on its holder or is only assigned to it."""
+        state = self._context.state(member.name)
+        subject = "it" if member is self._spec else member.name
+        return f"{subject} is already {'running' if state.holder in state.up else 'assigned'} there"
+
+    def _drop_banned(self) -> None:
+        """Start with the eligible nodes or, if there are none, with the last resorts."""
+        by_level: tuple[list[NodeName], ...] = ([], [], [])
+        for node in self._spec.nodes:
+            by_level[eligibility_under(self._context.ban(self._spec, node))].append(node)
+        self._candidates = by_level[ELIGIBLE] or by_level[LAST_RESORT]
+        self._may_stay = self._holder in by_level[ELIGIBLE] + by_level[LAST_RESORT]
+
+    def _is_draining(self) -> bool:
+        """Return whether the group is running and healthy on a node that is in standby."""
+        node_state = self._context.nodes.get(self._holder)
+        state = self._context.state(self._spec.name)
+        return (
+            node_state is not None
+            and node_state.ban is not None
+            and node_state.ban.spares_running
+            and self._holder in state.up
+            and self._holder not in state.bans
+        )
+
+    def _stay_for_dependents(self) -> None:
+        """Stay on the standby node if a running dependent could not follow to any candidate."""
+        context = self._context
+        if self._holder in self._candidates:
+            return
+        for name in context.dependents(self._spec.name):
+            if (
+                self._holder in context.state(name).up
+                and not context.has_lower_priority(name, self._spec.name)
+                and all(context.eligibility(name, node) == BANNED for node in self._candidates)
+            ):
+                rejection, self.reason = _dependent_texts(name)
+                self._reject(self._candidates, rejection)
+                self._candidates = [self._holder]
+                return
+
+    def _wait_for_transient_bans(self) -> None:
+        """Do not displace other groups to leave standby if a node is about to become eligible."""
+        context, name = self._context, self._spec.name
+        soon_eligible = [
+            node for node in self._spec.nodes if context.has_transient_ban(self._spec, node)
+        ]
+        context.reserve(name, soon_eligible)
+        occupied = [
+            node
+            for node in self._candidates
+            if node != self._holder
+            and any(context.is_expected_on(other, node) for other in context.anti_colocated(name))
+        ]
+        if soon_eligible and occupied:
+            waiting = f"waiting for {soon_eligible[0]}, which is about to become eligible"
+            self._reject(occupied, waiting)
+            self._candidates = self._candidates or [self._holder]
+            self.reason = f"{self._already_there(self._spec)} and is {waiting}"
+
+    def _drop_where_start_would_wait(self, member: GroupSpec) -> None:
+        """Do not move a running group to a node on which it could not start yet."""
+        context = self._context
+        if not self._may_stay or self._holder not in context.state(member.name).up:
+            return
+        wait_reasons = {
+            node: context.wait_reason(member, (node,), permanent_only=member is not self._spec)
+            for node in self._candidates
+            if node != self._holder
+        }
+        if not any(wait_reasons.values()):
+            return
+        for node, wait_reason in wait_reasons.items():
+            if wait_reason:
+                self._reject([node], f"{member.name} could not start there because {wait_reason}")
+        self._candidates = self._candidates or [self._holder]
+        self.reason = f"{self._already_there(member)} and could not start on another node yet"
+
+    def _yield_while_unable_to_start(self) -> None:
+        """Leave nodes to anti-colocated groups while this group cannot start anywhere (rule 18).
+
+        A group that has a node keeps it. For a group that has none, all its eligible nodes stay
+        free.
+        """
+        context, name = self._context, self._spec.name
+        obstacle = "" if context.state(name).up else self._start_obstacle()
+        if not obstacle:
+            return
+        for other in context.anti_colocated(name):
+            if other in context.placed:
+                continue
+            spec = context.specs[other]
+            eligible = [node for node in spec.nodes if context.own_ban(spec, node) is None]
+            needed = [node for node in eligible if node in context.predicted[other]] or eligible
+            occupied = [node for node in self._candidates if node in needed]
+            if occupied:
+                rejection = f"left to anti-colocated group {other} while {obstacle}"
+                self._reject(occupied, rejection, left_to=other)
+                self.reason = f"{obstacle}, so anti-colocated group {other} takes precedence"
+
+    def _start_obstacle(self) -> str:
+        """Return why the group cannot be expected to start soon on any node, or ""."""
+        spec, context = self._spec, self._context
+        for name in (spec.name, *spec.start_after, *context.targets(spec, clone=False)):
+            node, since = context.state(name).unfenced
+            if not node:
+                continue
+            due = since + FENCING_WAIT_MAX
+            if not context.state(name).up and context.now >= due:
+                return f"{node} has not been fenced"
+            self.wake = min(self.wake, due)
+        return context.wait_reason(spec, (), permanent_only=True)
+
+    def _prefer_nodes_of_dependents(self) -> None:
+        """Keep the candidates on which the dependents can also run, in order of their priority.
+
+        A dependent with a lower priority than this group never causes a move. Pacemaker has no
+        such rule; its closest equivalent is a colocation with `influence=false`.
+        """
+        context = self._context
+        for name in context.dependents(self._spec.name):
+            if self._conflicts_with_members(name):
+                continue
+            levels = {
+                node: BANNED
+                if self._would_stop_other(node, name)
+                else context.eligibility(name, node)
+                for node in self._candidates
+            }
+            required = ELIGIBLE if ELIGIBLE in levels.values() else LAST_RESORT
+            forces_move = levels.get(self._holder, required) < required
+            # A dependent in maintenance is brought back to its target when maintenance ends.
+            if forces_move and context.state(name).maintenance:
+                continue
+            if forces_move and context.has_lower_priority(name, self._spec.name):
+                self._overruled = name
+                continue
+            suitable = [node for node in self._candidates if levels[node] >= required]
+            if self._narrow(suitable, *_dependent_texts(name)):
+                self._members.append(context.specs[name])
+        self._add_targets_of_dependents()
+
+    def _conflicts_with_members(self, dependent: GroupName) -> bool:
+        """Return whether the dependent is anti-colocated with a group that shares this node."""
+        names = self._member_names()
+        return any(other in names for other in self._context.anti_colocated(dependent))
+
+    def _would_stop_other(self, node: NodeName, dependent: GroupName) -> bool:
+        """Return whether a move to the node would stop a group of equal or higher priority."""
+        context, priority = self._context, self._context.specs[dependent].priority
+        return node != self._holder and any(
+            [
+                other not in context.placed and context.keeps_node(other, node, name, priority)
+                for name in (self._spec.name, dependent)
+                for other in context.anti_colocated(name)
+            ]
+        )
+
+    def _add_targets_of_dependents(self) -> None:
+        """Include the dependents' other unplaced targets, which will need the same node."""
+        context, included = self._context, set(self._member_names())
+        for member in self._members[1:]:
+            for constraint in member.colocate_with:
+                target = constraint.group
+                if constraint.mandatory and target not in context.placed and target not in included:
+                    included.add(target)
+                    self._members.append(context.specs[target])
+
+    def _prefer_current_node(self) -> None:
+        """Keep each group on its holder if that is a candidate, unless failback allows a move."""
+        for member in self._members:
+            state = self._context.state(member.name)
+            holder = state.holder
+            if len(self._candidates) < 2 or holder not in self._candidates or member.clone:
+                continue
+            is_dependent = member is not self._spec
+            failback = f"failback of {member.name}" if is_dependent else "failback"
+            if member.failback is not None:
+                self._apply_failback(member, holder, failback)
+                continue
+            if is_dependent and holder not in state.up:
+                rejection = f"colocated group {member.name} is assigned to {holder}"
+            else:
+                rejection = f"{failback} is disabled"
+            reason = f"{self._already_there(member)} and failback is disabled"
+            self._narrow([holder], rejection, reason)
+
+    def _apply_failback(self, member: GroupSpec, holder: NodeName, label: str) -> None:
+        """Keep the holder and the higher-scoring nodes whose failback delay has passed."""
+        state = self._context.state(member.name)
+        if holder not in state.up or state.problem:
+            if holder in state.up:
+                postponed = f"is postponed by a problem ({state.problem})"
+            else:
+                postponed = "is postponed until the group has started"
+            self._narrow(
+                [holder],
+                f"{label} {postponed}",
+                f"{self._already_there(member)} and failback {postponed}",
+            )
+            return
+        already_there = self._already_there(self._spec)
+        holder_score = self._score(holder)
+        better = [node for node in self._candidates if self._score(node) > holder_score]
+        self._narrow(
+            self._holder_and(holder, better),
+            f"{label} requires a higher score",
+            f"{already_there} and no node has a higher score",
+        )
+        better = [node for node in better if state.eligible_since.get(node) != NEVER]
+        self._narrow(
+            self._holder_and(holder, better),
+            "the node has reached its hourly fencing limit",
+            f"{already_there} and the preferred node has reached its hourly fencing limit",
+        )
+        better = [node for node in better if self._failback_delay_has_passed(member, node)]
+        self._narrow(
+            self._holder_and(holder, better),
+            f"the delay for {label} has not passed yet",
+            f"{already_there} and the delay for failback has not passed yet",
+        )
+
+    def _holder_and(self, holder: NodeName, nodes: list[NodeName]) -> list[NodeName]:
+        return [node for node in self._candidates if node == holder or node in nodes]
+
+    def _failback_delay_has_passed(self, member: GroupSpec, node: NodeName) -> bool:
+        assert member.failback is not None
+        now = self._context.now
+        due = self._context.state(member.name).eligible_since.get(node, now) + member.failback
+        if due > now:
+            self.wake = min(self.wake, due)
+        return due <= now
+
+    def _prefer_active_clones(self) -> None:
+        """Prefer nodes on which the clones that the group is colocated with are already active."""
+        for target in self._context.targets(self._spec, clone=True):
+            self._narrow(
+                self._holder_and(self._holder, list(self._context.state(target).up)),
+                f"colocated clone {target} is not active there yet",
+                f"colocated clone {target} is already active there",
+            )
+
+    def _unplaced_anti_colocated(self) -> Iterator[tuple[GroupSpec, GroupSpec]]:
+        """Yield (member, other) for each unplaced group that is anti-colocated with a member."""
+        names = self._member_names()
+        for member in self._members:
+            for other in self._context.anti_colocated(member.name):
+                if other not in self._context.placed and other not in names:
+                    yield member, self._context.specs[other]
+
+    def _give_way(self, member: GroupSpec, other: GroupSpec) -> None:
+        """Avoid the only node of an anti-colocated group, even if this group has to move.
+
+        The other group needs at least the same priority, or a higher priority if it is a clone.
+        """
+        context = self._context
+        required_priority = max(member.priority, self._spec.priority) + (1 if other.clone else 0)
+        if (
+            self._holder
+            and other.priority >= required_priority
+            and (
+                context.only_node(other) != self._holder
+                or context.can_make_room(member, {self._holder: other.name}, other.priority)
+            )
+        ):
+            self._avoid_only_node(other, exempt="")
+
+    def _avoid_displacing(self, other: GroupSpec) -> None:
+        """Drop candidates on which an anti-colocated group is expected, unless none would remain.
+
+        The current holder is not dropped.
+        """
+        if not self._context.predicted[other.name]:
+            return
+        self._narrow(
+            [
+                node
+                for node in self._candidates
+                if node == self._holder or not self._context.is_expected_on(other.name, node)
+            ],
+            f"anti-colocated group {other.name} would be displaced",
+            f"this avoids displacing anti-colocated group {other.name}",
+            left_to=other.name,
+        )
+
+    def _avoid_only_node(self, other: GroupSpec, exempt: NodeName) -> None:
+        """Drop the only node that can run an anti-colocated group, unless that node is `exempt`."""
+        context = self._context
+        if not context.state(other.name).up and context.wait_reason(other, (), permanent_only=True):
+            return
+        only = context.only_node(other)
+        self._narrow(
+            [node for node in self._candidates if node == exempt or node != only],
+            f"anti-colocated group {other.name} has no other node to run on",
+            f"anti-colocated group {other.name} needs {only}",
+            left_to=other.name,
+        )
+
+    def _best(self) -> NodeName:
+        """Return the highest-scoring candidate. The holder wins a draw, then the first listed."""
+        if len(self._candidates) == 1:
+            if not self.reason:
+                targets = self._context.targets(self._spec, clone=False)
+                self.reason = (
+                    f"it must be colocated with {' and '.join(targets)}"
+                    if targets
+                    else "no other node is eligible"
+                )
+            return self._candidates[0]
+        scores = [self._score(node) for node in self._candidates]
+        highest = max(scores)
+        best = [
+            node for node, score in zip(self._candidates, scores, strict=True) if score == highest
+        ]
+        if len(best) == 1:
+            self.reason = f"{best[0]} has the highest score"
+        elif self._holder in best:
+            self.reason = f"{self._already_there(self._spec)} and no node has a higher score"
+            return self._holder
+        else:
+            self.reason = f"{best[0]} is listed first among the nodes with the highest score"
+        return best[0]
+
+
+def _dependent_texts(dependent: GroupName) -> tuple[str, str]:
+    """Return the rejection and the reason for a selection that a dependent has restricted."""
+    return (
+        f"colocated group {dependent} cannot run there",
+        f"colocated group {dependent} cannot run on the other nodes",
+    )
