@@ -15,13 +15,13 @@ from hamgr.engine.engine import Engine
 from hamgr.engine.grants import ManagedGroup
 from hamgr.engine.leader.election import is_majority_reachable
 from hamgr.engine.leader.inputs import (
-    NOT_HEARD,
     EligibleSince,
     HeartbeatLookup,
     Placer,
     effective_plan,
     has_quorum_without_holder,
     is_last_resort,
+    node_ineligibility,
     reported_ineligibility,
     reported_problem,
 )
@@ -310,19 +310,26 @@ def explain_group(engine: Engine, group: GroupName, node: NodeName, now: Instant
         )
     now_so = (*doubts, *_now(group, planned, says), *_by_node(troubles))
     lines = (
-        _headline(decision, planned, bool(halts and moves)),
+        _headline(decision, planned, bool(halts and moves), view, says),
         *explain(decision)[1:],
         *_no_heir(decision, view, placer),
     )
     return Explanation(lines=(*now_so, *lines), decision=decision, now=now_so, **more)
 
 
-def _headline(decision: Decision, planned: GroupPlan, halts: bool) -> str:
+def _headline(
+    decision: Decision, planned: GroupPlan, halts: bool, view: ClusterView, says: HeartbeatLookup
+) -> str:
     """Say what becomes of a group, whatever its place says if nobody moves it, or somebody does."""
     if (
         decision.clone
         and not decision.assignment.nodes
-        and any(one.ban is not None and one.ban.reason == NOT_HEARD for one in decision.candidates)
+        and view.plan is not None
+        and any(
+            node_ineligibility(candidate.node, view, says, view.plan.standby)
+            == Code.NODE_UNREACHABLE()
+            for candidate in decision.candidates
+        )
     ):
         return f"{decision.group} runs on no node that is heard"
     if halts:

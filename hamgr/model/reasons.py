@@ -14,6 +14,7 @@ field names. A template can therefore be reworded freely, but the name and the f
 code must not change; add a new code instead.
 """
 
+from collections.abc import Iterable
 from enum import Enum, IntEnum
 from functools import lru_cache
 from string import Formatter
@@ -76,6 +77,11 @@ class Reason(Struct, frozen=True, array_like=True):
 def text(reason: Reason | None) -> str:
     """Render a reason; return an empty string for None."""
     return "" if reason is None else str(reason)
+
+
+def join(parts: Iterable[Reason | str]) -> Reason:
+    """Combine several messages into one, separated by semicolons. Their codes are lost."""
+    return Code.TEXT(detail="; ".join(map(str, parts)))
 
 
 @lru_cache(maxsize=1024)
@@ -303,6 +309,183 @@ class Code(Enum):
     MAY_STILL_RUN = "{group} may still be running there"
     OPERATOR_REQUEST = "requested by an operator"
     CONFIRMED_DOWN = "an operator confirmed that the node is down and may be working on it"
+
+    # Why the leader does not assign a group to a node. The node's name precedes the message.
+    NODE_NOT_LISTED = "not in the group's node list"
+    NODE_UNKNOWN = "not in the configuration"
+    NODE_WITNESS = "a witness does not run groups"
+    NODE_STANDBY = "in standby"
+    NODE_NEVER_JOINED = "has never joined the cluster"
+    NODE_DEAD = "declared dead"
+    NODE_LEFT = "its agent is stopped"
+    NODE_UNREACHABLE = "unreachable"
+    NODE_EXPIRED = "its lease has expired"
+    NODE_SHUTTING_DOWN = "its agent is shutting down"
+    NODE_REJOINING = "rejoining with a new generation"
+    NODE_BEING_FENCED = "being fenced, or failed to stop a group"
+    NODE_NOT_ONLINE = "not online yet"
+    NODE_SUSPECTED = "suspected by {voters}"
+    NODE_NEEDS_HOLDER = "its lease depends on the holder's acknowledgements"
+    NODE_CONSTRAINED = "a colocation or anti-colocation constraint excludes the node"
+
+    # Why a node takes over as the leader.
+    FIRST_LEADER = "the cluster had no leader yet"
+    NO_LEADER = "no node was the leader"
+    LEADER_NO_RECORD = "the previous leader {node} has no member record"
+    LEADER_DEAD = "the previous leader {node} was declared dead"
+    LEADER_LEFT = "the previous leader {node} left the cluster"
+    LEADER_RESTARTED = "the previous leader {node} rejoined as a new incarnation"
+    LEADER_EVICTED = "the previous leader {node} was evicted"
+    LEADER_CONFIRMED_DOWN = "an operator confirmed that the previous leader {node} is down"
+    LEADER_NO_ZOOKEEPER = "the previous leader {node} cannot use ZooKeeper"
+    LEADER_STOP_FAILED = "the previous leader {node} failed to stop {group} and cannot reach {peer}"
+
+    # Changes to a group in the plan. The history prefixes each message with the group.
+    HOLDER_ASSIGNED = "{node} is the holder (epoch {epoch})"
+    SUCCESSOR_ASSIGNED = "{node} is the successor (epoch {epoch})"
+    TOOK_OVER = "{node} has taken over as holder (epoch {epoch})"
+    TAKING_OVER = "{node} is taking over; the plan does not record this yet"
+    HOLDER_ENDED = "{node} is no longer the holder: {cause}"
+    HOLDER_REPLACED = "{successor} replaces {node} as holder (epoch {epoch}): {cause}"
+    SUCCESSOR_ENDED = "removed the ended successor grant of {node} (epoch {epoch})"
+    SUCCESSOR_REVOKED = "revoked the successor grant of {node}: {cause}"
+    REVOKED_RELEASED = "removed the released grant of {nodes}"
+    REVOKED_ENDED = "removed the expired grant of {nodes}"
+    HANDOVER_STARTED = "{node} is handing over to {successor}: {cause}"
+    HANDOVER_CANCELLED = "cancelled the handover from {node}"
+    HOLDER_STOPS = "{node} must stop the group: {cause}"
+    PREDECESSORS_STOPPED = "{node} no longer waits for a previous holder to stop"
+    STOP_FAILURE_RECORDED = "{nodes} failed to stop the group"
+    STOP_FAILURE_UNPLANNED = "{nodes} failed to stop the group and no longer has a grant"
+    STOP_FAILURE_CLEARED = "the stop failure on {nodes} is resolved"
+    ENTERING_MAINTENANCE = "entering maintenance"
+    IN_MAINTENANCE = "in maintenance"
+    MAINTENANCE_CANCELLED = "cancelled the entry into maintenance"
+    MAINTENANCE_REVERTED = "leaving maintenance, because the holder did not confirm entering it"
+    LEAVING_MAINTENANCE = "leaving maintenance"
+    LEFT_MAINTENANCE = "left maintenance: {cause}"
+
+    # Causes of those changes.
+    BETTER_SUCCESSOR = "{node} is a better successor"
+    MOVING_TO = "the group is moving to {node}"
+    SUCCESSORS_SUSPENDED = "not allowed during maintenance, a voter change or a generation bump"
+    REQUESTED_BY = "requested by {operator}"
+    NOT_RUNNING = "the group was not running"
+    STILL_HOLDER = "{node} remains the holder"
+    EVICTED = "evicted by voters {voters}"
+    CONFIRMED_BY_OPERATOR = "an operator confirmed that {node} is down"
+    CONFIRMED_BY = "{operator} confirmed that {node} is down"
+
+    # Changes to the plan as a whole.
+    FIRST_PLAN = "initial plan"
+    REBUILT = "rebuilt by an operator"
+    MORE_CHANGES = "and {count} more changes"
+    DECLARED_DEAD = "declared {node} dead: {cause}"
+    NODE_FENCED = "{node} was fenced"
+    STANDBY_AFTER_FENCING = "{cause}; {node} stays in standby until `hamgr resume {node}`"
+    FENCING_AGED = "a fencing of {node} is over an hour old and no longer counts toward the limit"
+    FENCING_FINISHED = "finished fencing {node}"
+    BACK_AFTER_FENCING = "{node} is back after fencing"
+    STANDBY_SET = "put {node} in standby"
+    STANDBY_ENDED = "took {node} out of standby"
+    BUMP_PREPARED = "{node} may acquire a ZooKeeper lease to prepare for a new generation"
+    BUMP_CANCELLED = "cancelled the new generation for {node}"
+    BUMPED = "{node} continues with generation {generation}"
+    VOTERS_PENDING = "preparing to change the voters to {voters}"
+    VOTERS_CHANGING = "changing the voters to {voters}"
+    VOTERS_CHANGED = "the voters are {voters}"
+    VOTERS_UNCHANGED = "cancelled the voter change; the voters remain {voters}"
+    TIMING = "interval is {interval} ms, lease {lease} ms, failure_timeout {failure_timeout} ms"
+
+    # Results of requests.
+    SWITCHED_OVER = "{group} is active on {node} (epoch {epoch})"
+    NODE_IN_STANDBY = "{node} is in standby"
+    GROUP_STAYS = "{group} stays there: {cause}"
+    NOT_UP_YET = "{group} is assigned to {node} but is not up yet"
+    RESUMED = "{node} can run groups again"
+    MOVES_FROM_STANDBY = "{group} moves to {node}, because its holder {holder} is in standby"
+    GROUPS_IN_MAINTENANCE = "in maintenance: {groups}"
+    GROUPS_INACTIVE = "not active on any node: {groups}"
+    GROUPS_OUT_OF_MAINTENANCE = "out of maintenance: {groups}"
+    CLEARED = "cleared the failures of {groups}"
+    REBUILD_DONE = "rewrote plan {old} as plan {new}"
+
+    # Why a request is refused, or a group cannot move.
+    NO_SUCH_GROUP = "unknown group '{group}'"
+    NO_SUCH_NODE = "unknown node '{node}'"
+    UNSUPPORTED_REQUEST = "the leader's version of hamgr does not support the request '{kind}'"
+    SUPERSEDED = "superseded by a later request"
+    TIMED_OUT = "timed out after {seconds} s: {cause}"
+    GROUP_IS_CLONE = "{group} is a clone: it runs on all its nodes and cannot be moved"
+    GROUP_INACTIVE = "{group} is not active on any node"
+    GROUP_IN_MAINTENANCE = "{group} is in maintenance"
+    NO_OTHER_NODE = "no other node can run the group: {detail}"
+    TARGET_INELIGIBLE = "{node} cannot run the group: {cause}"
+    TARGET_WOULD_WAIT = "the group could not start on {node} yet: {detail}"
+    MAY_RUN_UNFENCED = "{node} may still be running the group and has not been fenced"
+    STRAY_IN_MAINTENANCE = (
+        "{group} on {node}: {cause}. Stop or demote the service there, then run "
+        "`hamgr maintenance off` again"
+    )
+    TARGET_NO_DEVICE = "no fence device is configured for {node}"
+    TARGET_NEVER_JOINED = "{node} has never joined the cluster"
+    ALREADY_FENCED = "{node} is already fenced and has not rejoined since; check that node"
+    REQUEST_UNBOUND = "the member record of {node} had not been read yet; repeat the request"
+    REQUEST_OUTDATED = "{node} has restarted since the request was made"
+    NOT_DOWN = "{node} is not down: {observer} receives its heartbeats"
+    NOT_DOWN_LEADER = "{node} is not down: it is the leader"
+    NO_VOTERS = "the list of voters is empty"
+    DUPLICATE_VOTER = "a voter is listed twice"
+    TOO_MANY_VOTERS = "old and new voters together exceed {limit}; change fewer voters at a time"
+    VOTER_IS_HOLDER = "{node} is the holder of {group}; put it in standby first"
+    NO_TIMING = "the request contains no timing settings"
+    LEASE_TTL_FIXED = "lease_ttl cannot be changed while the cluster is running"
+    REBUILD_NOT_NEEDED = "ZooKeeper has this cluster's data; there is nothing to rebuild"
+    REBUILD_NO_ZOOKEEPER = "this node cannot read from ZooKeeper; make ZooKeeper available first"
+    REBUILD_NO_PLAN = "this node has no copy of the plan; run the rebuild on another node"
+    REBUILD_NEWER_PLAN = "{node} has a newer plan; run the rebuild on that node"
+    REBUILD_UNREACHABLE = (
+        "{node} is unreachable; verify that it is powered off, then add `--down {node}`"
+    )
+    REBUILD_NO_MAJORITY = "a majority of the voters must be reachable"
+
+    # What an open request waits for.
+    AWAIT_CLUSTER = "waiting for the cluster"
+    AWAIT_HANDOVER = "waiting for the holder of {group} to hand it over"
+    AWAIT_HOLDER_READ = "waiting for the holder of {group} to read the plan"
+    AWAIT_NO_SUCCESSOR = "waiting for the successor of {group} to release its grant"
+    AWAIT_DISARM = "waiting for the holder of {group} to confirm maintenance"
+    AWAIT_REARM = "waiting for {node} to resume managing {group}"
+    AWAIT_REARM_UNREACHABLE = (
+        "waiting for {node} to resume managing {group}, but {node} is unreachable. Verify that it "
+        "is powered off, then run `hamgr maintenance off --holder-is-down`"
+    )
+    AWAIT_MAJORITY = "waiting for a majority of the voters to be reachable"
+    AWAIT_ZOOKEEPER = "waiting for {node} to be able to use ZooKeeper"
+    AWAIT_REACHABLE = "waiting for {node} to be reachable from the leader {leader}"
+    AWAIT_STOP = "waiting for {node} to stop {groups} or be fenced; see `hamgr status`"
+    AWAIT_STOP_CONFIRMED = (
+        "waiting for confirmation that {nodes} has stopped. Check its fence devices, or verify "
+        "that it is powered off and run `hamgr fence --confirm`"
+    )
+    AWAIT_ACTIVE = "waiting for the group to become active on {node}: {detail}"
+    AWAIT_PLAN_READ = "waiting for {node} to read the plan"
+    AWAIT_TAKEOVER = "waiting for {node} to become the successor and take over"
+    AWAIT_MOVE = "waiting for {groups} to move"
+    AWAIT_DRAIN = "waiting for the groups on {node} to move"
+    AWAIT_FENCING = "waiting for {fencer} to fence {node}; see the log of {fencer}"
+    AWAIT_FENCER = "waiting for a voter that can fence {node}; no other voter is reachable"
+    AWAIT_SUSPICION = "waiting for {voters} to stop receiving heartbeats from {node}"
+    AWAIT_GRANTS_ENDED = "waiting for the grants of {node} to end"
+    AWAIT_CONFIRMATIONS = (
+        "waiting for `hamgr fence --confirm` for {nodes} as well: without a majority, every "
+        "unreachable voter must be confirmed as down"
+    )
+    AWAIT_CLEAR = "waiting for {node} to clear its failures"
+    AWAIT_VOTERS_READ = "waiting for all nodes to read the new voters"
+    AWAIT_ACKS = "waiting for a majority of {voters} to acknowledge the heartbeats of {node}"
+    AWAIT_TIMING_READ = "waiting for all nodes to read the new timing settings"
+    AWAIT_OLD_LEASES = "waiting for leases of the old length to expire"
 
 
 _CODES = {code.name: code for code in Code}

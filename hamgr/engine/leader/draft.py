@@ -14,6 +14,7 @@ from hamgr.engine.leader.inputs import (
 )
 from hamgr.engine.view import ClusterView
 from hamgr.model.heartbeat import GroupReport, Heartbeat
+from hamgr.model.reasons import Code, Reason
 from hamgr.model.records import FenceRecord, Grant, GroupPlan, MemberRecord, Plan, Request
 from hamgr.model.types import (
     NEVER,
@@ -25,6 +26,7 @@ from hamgr.model.types import (
     Maintenance,
     MemberState,
     NodeName,
+    RequestKind,
 )
 
 LIVE_STATES = (MemberState.ZK_LEASE, MemberState.ONLINE)
@@ -52,7 +54,7 @@ class Draft:
         )  # who cannot be declared dead, by what is known now
         self.requests: dict[str, Request] = {}
         """Requests that are answered or made definite."""
-        self.confirmed_down: dict[NodeName, str] = {}
+        self.confirmed_down: dict[NodeName, Reason] = {}
         """Nodes that are down by somebody's word, and whose: nobody waits for their rights."""
         self.bump_node: NodeName = ""
         """Whose round is being renewed: it is given no right meanwhile (rule 19)."""
@@ -89,8 +91,13 @@ class Draft:
         """Ask to be asked again at this instant."""
         self.wake = min(self.wake, at)
 
-    def set_group(self, name: GroupName, group: GroupPlan, line: str) -> GroupPlan:
+    def note(self, change: Reason) -> None:
+        """Describe a change for the log and the history."""
+        self.lines.append(str(change))
+
+    def set_group(self, name: GroupName, group: GroupPlan, change: Reason) -> GroupPlan:
         """Put a changed group into the plan, with the line that says why."""
+        line = str(change)
         self.lines.append(f"{name}: {line}")
         named = [grant.epoch for grant in (*group.grants, *group.unclean)]
         self.plan.groups[name] = changed = replace(
@@ -100,9 +107,9 @@ class Draft:
         )
         return changed
 
-    def answer(self, request: Request, state: str, reason: str) -> None:
+    def answer(self, request: Request, state: str, reason: Reason) -> None:
         """Answer an operator's request."""
-        self.requests[request.id] = replace(request, state=state, reason=reason)
+        self.requests[request.id] = replace(request, state=state, reason=str(reason))
 
     def check_member(self, node: NodeName) -> bool:
         """Make the transaction depend on a seat as it was read; False if it never was."""
@@ -173,13 +180,13 @@ class Draft:
         ]
         if not view.quorum.evicts(node, accusers):
             return False
-        if not self.write_dead(node, f"blocked, accused by {', '.join(accusers)}"):
+        if not self.write_dead(node, Code.EVICTED(voters=", ".join(accusers))):
             return False
         for voter in accusers:
             self.check_member(voter)
         return True
 
-    def write_dead(self, node: NodeName, reason: str) -> bool:
+    def write_dead(self, node: NodeName, reason: Reason) -> bool:
         """Write a node's seat `dead`, unless it may still renew a claim or is not alive by it."""
         seen = self.view.members.get(node)
         if seen is None or seen.record.state not in LIVE_STATES:
@@ -187,9 +194,9 @@ class Draft:
         if self.now < (abandoned := zk_lease_expiry(seen, self.view)):
             self.wake_at(abandoned)
             return False
-        dead = replace(seen.record, state=MemberState.DEAD, by=self.view.node, reason=reason)
+        dead = replace(seen.record, state=MemberState.DEAD, by=self.view.node, reason=str(reason))
         self.members[node] = (dead, seen.version)
-        self.lines.append(f"{node}: {reason}")
+        self.note(Code.DECLARED_DEAD(node=node, cause=reason))
         return True
 
 
@@ -228,14 +235,15 @@ class FenceCounter:
             if len(young) < noted.count:
                 self._since[node] = young
                 _set_fence_record(draft, node, replace(noted, count=len(young)))
-                draft.lines.append(f"{node} was fenced an hour ago: that counts no more")
+                draft.note(Code.FENCING_AGED(node=node))
             there = view.detector.last_heartbeat(node, draft.now)
             is_back = there is not None and there.lease_id > noted.lease_id
             if noted.by and (is_back or node not in pending_power_ons(view, draft.now)):
                 _set_fence_record(
                     draft, node, replace(draft.plan.fences[node], by="", by_incarnation=0)
                 )
-                draft.lines.append(f"{node} is back" if is_back else f"fencing {node} is over")
+                code = Code.BACK_AFTER_FENCING if is_back else Code.FENCING_FINISHED
+                draft.note(code(node=node))
 
     def _add(self, draft: Draft, node: NodeName, lease_id: LeaseId, times: int) -> None:
         work = pending_power_ons(draft.view, draft.now).get(node)
@@ -250,17 +258,19 @@ class FenceCounter:
                 by_incarnation=work.incarnation if work is not None else 0,
             ),
         )
-        draft.lines.append(f"{node} was fenced{standby_after_fencing(draft, node)}")
+        draft.note(standby_after_fencing(draft, node, Code.NODE_FENCED(node=node)))
 
 
-def standby_after_fencing(draft: Draft, node: NodeName) -> str:
-    """Have a node whose life was ended by others wait for an operator, if it shall start clean;
-    return that in words."""
+def standby_after_fencing(draft: Draft, node: NodeName, event: Reason) -> Reason:
+    """Put a fenced node in standby if it is configured with `standby_after_fencing`.
+
+    Return `event`, extended by a note about the standby if the plan was changed.
+    """
     spec = draft.view.spec.node(node)
     if spec is None or not spec.standby_after_fencing or node in draft.plan.standby:
-        return ""
+        return event
     draft.plan = replace(draft.plan, standby=(*draft.plan.standby, node))
-    return f", and waits for `hamgr resume {node}`"
+    return Code.STANDBY_AFTER_FENCING(node=node, cause=event)
 
 
 def _set_fence_record(draft: Draft, node: NodeName, noted: FenceRecord) -> None:
@@ -269,7 +279,7 @@ def _set_fence_record(draft: Draft, node: NodeName, noted: FenceRecord) -> None:
 
 def _was_requested(draft: Draft, node: NodeName, lease_id: LeaseId) -> bool:
     return any(
-        request.kind == "fence"
+        request.kind == RequestKind.FENCE
         and request.node == node
         and request.incarnation == lease_id.incarnation
         for request, _ in draft.view.requests.values()

@@ -13,8 +13,17 @@ from hamgr.engine.leader.inputs import (
 from hamgr.engine.record_cache import KnownMember
 from hamgr.engine.view import ClusterView
 from hamgr.model.heartbeat import Heartbeat
+from hamgr.model.reasons import Code, Reason
 from hamgr.model.records import UNPLANNED, member_path
-from hamgr.model.types import NEVER, Instant, LeaseId, MemberState, NodeName
+from hamgr.model.types import (
+    NEVER,
+    Instant,
+    LeaseId,
+    MemberState,
+    NodeName,
+    RequestKind,
+    RequestState,
+)
 
 OwnHeartbeat = Callable[[Instant], Heartbeat]
 """What this node says of itself at an instant."""
@@ -25,13 +34,13 @@ class Election:
 
     def __init__(self, view: ClusterView) -> None:
         self._view = view
-        self._problem: tuple[str, Instant] = ("", NEVER)
+        self._problem: tuple[Reason | None, Instant] = (None, NEVER)
         """What is wrong with the leader, and since when."""
         self._confirmed_down_since: Instant = NEVER
         self.wake: Instant = NEVER
         """When the answer may be another one without any event."""
 
-    def reason(self, own: OwnHeartbeat, now: Instant) -> str:
+    def reason(self, own: OwnHeartbeat, now: Instant) -> Reason | None:
         """Say why the leader record may be taken, or nothing."""
         self.wake = NEVER
         view = self._view
@@ -41,7 +50,7 @@ class Election:
         seen = view.members.get(leader.node)
         if seen is None:
             missing = member_path(leader.node) in view.records.versions
-            return f"{leader.node} has no seat" if missing else ""
+            return Code.LEADER_NO_RECORD(node=leader.node) if missing else None
         lease_id = max(
             seen.record.lease_id, LeaseId(leader.incarnation, 0)
         )  # a seat of before it led is old
@@ -49,32 +58,33 @@ class Election:
             MemberState.DEAD,
             MemberState.LEFT,
         ):
-            return f"the seat of {leader.node} says {seen.record.state.value}"
+            code = Code.LEADER_DEAD if seen.record.state is MemberState.DEAD else Code.LEADER_LEFT
+            return code(node=leader.node)
         if lease_id.incarnation != leader.incarnation:
-            return f"{leader.node} has begun another life"
+            return Code.LEADER_RESTARTED(node=leader.node)
         if self._holds_zk_lease(seen, now) and not self._misses_eligible_node(
             leader.node, own, now
         ):
-            return ""
+            return None
         # Where few voters are left, the dead ones alone may block anybody: hear for oneself too.
         if not view.detector.is_reachable(leader.node, now) and (
             evicting_voters(view, leader.node, lease_id, now)
         ):
-            return f"{leader.node} is blocked"
+            return Code.LEADER_EVICTED(node=leader.node)
         return self._confirmed_down(leader.node, now) or self._after_failure_timeout(
             self._lacks_zookeeper(leader.node, now)
             or self._stop_failed_on_leader(leader.node, own, now),
             now,
         )
 
-    def _no_leader(self, now: Instant) -> str:
+    def _no_leader(self, now: Instant) -> Reason | None:
         """Whoever hears no majority would give the record up again, and takes it only where an
         operator waits for an answer."""
         view = self._view
-        asked = any(request.state == "open" for request, _ in view.requests.values())
+        asked = any(request.state == RequestState.OPEN for request, _ in view.requests.values())
         if not asked and not is_majority_reachable(view, now):
-            return ""
-        return "there was none" if view.leader is None else "the record was vacant"
+            return None
+        return Code.FIRST_LEADER() if view.leader is None else Code.NO_LEADER()
 
     def _holds_zk_lease(self, seen: KnownMember, now: Instant) -> bool:
         """Tell whether a leader's seat is renewed, where we have no majority without it: with the
@@ -107,42 +117,46 @@ class Election:
         }
         return any(word is not None and word.eligible for word in words.values())
 
-    def _confirmed_down(self, leader: NodeName, now: Instant) -> str:
+    def _confirmed_down(self, leader: NodeName, now: Instant) -> Reason | None:
         """Say that all who are silent are down by an operator's word, the leader among them, which
         has not answered him (rule 15)."""
         silent, said = unreachable_and_confirmed_down(self._view, now)
         if leader not in silent or not silent <= said:
             self._confirmed_down_since = NEVER
-            return ""
+            return None
         self._confirmed_down_since = min(self._confirmed_down_since, now)
         due = self._confirmed_down_since + zk_lease_wait(self._view.timing)
         self.wake = min(self.wake, due)
-        return f"{leader} is down by an operator's word" if now >= due else ""
+        return Code.LEADER_CONFIRMED_DOWN(node=leader) if now >= due else None
 
-    def _after_failure_timeout(self, fault: str, now: Instant) -> str:
+    def _after_failure_timeout(self, fault: Reason | None, now: Instant) -> Reason | None:
         """Return what is wrong with the leader once that has been so for `detection`."""
         if self._problem[0] != fault:
             self._problem = fault, now
         due = self._problem[1] + self._view.timing.failure_timeout
         if fault and now < due:
             self.wake = min(self.wake, due)
-        return fault if now >= due else ""
+        return fault if now >= due else None
 
-    def _lacks_zookeeper(self, leader: NodeName, now: Instant) -> str:
+    def _lacks_zookeeper(self, leader: NodeName, now: Instant) -> Reason | None:
         """Say that the leader, by its own word, lacks ZooKeeper."""
         said = self._view.detector.last_heartbeat(
             leader, now
         )  # a silent one may have changed its mind
-        return f"{leader} cannot use ZooKeeper" if said is not None and not said.zk_usable else ""
+        if said is None or said.zk_usable:
+            return None
+        return Code.LEADER_NO_ZOOKEEPER(node=leader)
 
-    def _stop_failed_on_leader(self, leader: NodeName, own: OwnHeartbeat, now: Instant) -> str:
+    def _stop_failed_on_leader(
+        self, leader: NodeName, own: OwnHeartbeat, now: Instant
+    ) -> Reason | None:
         """Say that the leader cannot get rid of a group, and names nobody who would cut it off and
         take over, since it does not hear the one that we know (rule 15)."""
         view = self._view
         if not view.detector.is_reachable(leader, now) or not any(
             leader in device.nodes for device in view.spec.devices
         ):
-            return ""
+            return None
         kept = [
             spec
             for spec in view.spec.groups
@@ -153,7 +167,7 @@ class Election:
             and group.holder.epoch in group.stop_failed
         ]
         if not kept or any(word.stop_failed for word in own(now).groups):
-            return ""
+            return None
 
         def says(node: NodeName) -> Heartbeat | None:
             return own(now) if node == view.node else view.detector.last_heartbeat(node, now)
@@ -168,8 +182,8 @@ class Election:
                     and not node_ineligibility(node, view, says, standby)
                     and (not reported_ineligibility(said.report(spec.name)))
                 ):
-                    return f"{leader} cannot get rid of {spec.name}, and does not hear {node}"
-        return ""
+                    return Code.LEADER_STOP_FAILED(node=leader, group=spec.name, peer=node)
+        return None
 
 
 def peer_has_newer_config(view: ClusterView, now: Instant) -> bool:
@@ -204,8 +218,8 @@ def unreachable_and_confirmed_down(
     return silent, {
         request.node
         for request, _ in view.requests.values()
-        if request.kind == "down"
-        and request.state == "open"
+        if request.kind == RequestKind.CONFIRM_DOWN
+        and request.state == RequestState.OPEN
         and request.node in view.members
         and view.members[request.node].record.incarnation <= request.incarnation
     }

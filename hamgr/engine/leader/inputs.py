@@ -11,7 +11,7 @@ from hamgr.engine import view
 from hamgr.engine.record_cache import KnownMember
 from hamgr.engine.view import ClusterView
 from hamgr.model.heartbeat import GroupReport, Heartbeat
-from hamgr.model.reasons import text
+from hamgr.model.reasons import Code, Reason, text
 from hamgr.model.records import UNPLANNED, Grant, GroupPlan, Plan
 from hamgr.model.spec import GroupSpec
 from hamgr.model.timing import Timing
@@ -24,6 +24,8 @@ from hamgr.model.types import (
     Maintenance,
     MemberState,
     NodeName,
+    RequestKind,
+    RequestState,
 )
 from hamgr.placement.constraints import may_be_moved
 from hamgr.placement.explain import move_reason
@@ -39,10 +41,6 @@ from hamgr.placement.model import (
 )
 from hamgr.placement.scheduler import place
 
-FAILED_LATELY = "a service of the group failed there beyond its limit"
-"""Why a node gets the group only if no other can have it."""
-IN_STANDBY, NOT_HEARD, BETWEEN_ROUNDS = "in standby", "not heard", "is between two rounds"
-CUT_OFF = "it is being cut off, or a stop has failed there"
 HeartbeatLookup = Callable[[NodeName], Heartbeat | None]
 """A node's newest word on itself, if it is heard; our own for ourselves."""
 
@@ -53,50 +51,48 @@ def ineligibility(
     view: ClusterView,
     says: HeartbeatLookup,
     standby: Collection[NodeName],
-) -> str:
+) -> Reason | None:
     """Say why a node cannot be given a group now, or nothing if it can."""
     if node not in group.nodes:
-        return "not among the group's nodes"
+        return Code.NODE_NOT_LISTED()
     reason = node_ineligibility(node, view, says, standby)
     said = says(node)
-    return reason or (reported_ineligibility(said.report(group.name)) if said is not None else "")
+    return reason or (reported_ineligibility(said.report(group.name)) if said is not None else None)
 
 
 def node_ineligibility(
     node: NodeName, view: ClusterView, says: HeartbeatLookup, standby: Collection[NodeName]
-) -> str:
+) -> Reason | None:
     """Say why a node cannot be given any group now, or nothing."""
     spec = view.spec.node(node)
     if spec is None:
-        return "not configured"
+        return Code.NODE_UNKNOWN()
     if spec.witness:
-        return "a witness runs no group"
+        return Code.NODE_WITNESS()
     if node in standby:
-        return IN_STANDBY
+        return Code.NODE_STANDBY()
     seen = view.members.get(node)
     if seen is None:
-        return "has never joined"
+        return Code.NODE_NEVER_JOINED()
     if seen.record.state is MemberState.DEAD:
-        return "it fell silent, and was declared dead"
+        return Code.NODE_DEAD()
     if seen.record.state is MemberState.LEFT:
-        return "its agent was stopped"
+        return Code.NODE_LEFT()
     heartbeat = says(node)
     if heartbeat is None:
-        return NOT_HEARD
+        return Code.NODE_UNREACHABLE()
     if heartbeat.expired:
-        return "its lease has lapsed"
+        return Code.NODE_EXPIRED()
     if heartbeat.shutting_down:
-        return "it is about to leave"
-    return BETWEEN_ROUNDS if heartbeat.lease_id != seen.record.lease_id else ""
+        return Code.NODE_SHUTTING_DOWN()
+    return Code.NODE_REJOINING() if heartbeat.lease_id != seen.record.lease_id else None
 
 
-def reported_ineligibility(word: GroupReport | None) -> str:
+def reported_ineligibility(word: GroupReport | None) -> Reason | None:
     """Say why a node, by its own word, cannot have a group, or nothing."""
     if word is None or word.eligible:
-        return ""
-    return text(word.reason) or (
-        FAILED_LATELY if word.failed else "its own conditions for the group fail"
-    )
+        return None
+    return word.reason or (Code.RECENT_FAILURE() if word.failed else Code.CONDITION())
 
 
 def nodes_being_fenced(heard: Iterable[Heartbeat]) -> set[NodeName]:
@@ -120,21 +116,21 @@ def is_last_resort(word: GroupReport | None) -> bool:
 
 def successor_ineligibility(
     node: NodeName, holder: NodeName, view: ClusterView, says: HeartbeatLookup, now: Instant
-) -> str:
+) -> Reason | None:
     """Say why a node that is fit would be a weak heir, or nothing (rules 18, 19)."""
     seen = view.members.get(node)
     if seen is None or seen.record.state is not MemberState.ONLINE:
-        return "still on a claim"
+        return Code.NODE_NOT_ONLINE()
     # The holder's own credit is not counted on (see `outlives`), so nor is its accusation.
     accusers = [
         one for one in view.detector.suspecters(node, seen.record.lease_id, now) if one != holder
     ]
     if accusers:
-        return f"accused by {', '.join(accusers)}"
+        return Code.NODE_SUSPECTED(voters=", ".join(accusers))
     heartbeat = says(node)
     if heartbeat is not None and not has_quorum_without_holder(heartbeat, holder, view, says):
-        return "its lease rests on the holder"
-    return ""
+        return Code.NODE_NEEDS_HOLDER()
+    return None
 
 
 def is_partitioned(
@@ -211,7 +207,7 @@ def effective_plan(
                 successor=None,
                 handover=False,
                 unclean=(),
-                reason=f"{successor.node} takes over, which the plan has yet to note",
+                reason=str(Code.TAKING_OVER(node=successor.node)),
             )
     return replace(plan, groups=groups)
 
@@ -309,15 +305,16 @@ class Placer:
         """Return how a group comes to its spot."""
         return self._decide((group,)).decisions.get(group)
 
-    def move_cause(self, group: GroupName) -> str:
+    def move_cause(self, group: GroupName) -> Reason | None:
         """Say why a group moves, by its policy or an operator; or nothing."""
         if group in self.requested:
             asked = [
                 request.by
                 for request, _ in self._view.requests.values()
-                if (request.kind, request.group, request.state) == ("switchover", group, "open")
+                if (request.kind, request.group, request.state)
+                == (RequestKind.SWITCHOVER, group, RequestState.OPEN)
             ]
-            return f": {asked[-1]} asks for it" if any(asked) else ""
+            return Code.REQUESTED_BY(operator=asked[-1]) if asked and asked[-1] else None
         if self._accounts is None:  # of all at once: a thousand groups may go back together
             self._accounts = self._decide(
                 [
@@ -328,9 +325,9 @@ class Placer:
             ).decisions
         decision = self._accounts.get(group)
         return (
-            f": {move_reason(decision)}"
+            Code.TEXT(detail=move_reason(decision))
             if decision is not None and decision.assignment.node not in ("", decision.holder)
-            else ""
+            else None
         )
 
     def decision_if_moved(self, group: GroupName, target: NodeName) -> Decision | None:
@@ -359,9 +356,9 @@ class Placer:
                 reason = node_ineligibility(node.name, view, self._says, plan.standby)
                 nodes[node.name] = NodeState(
                     ban=Ban(
-                        reason,
-                        spares_running=reason == IN_STANDBY,
-                        transient=reason == BETWEEN_ROUNDS,
+                        str(reason),
+                        spares_running=reason.code is Code.NODE_STANDBY,
+                        transient=reason.code is Code.NODE_REJOINING,
                     )
                     if reason
                     else None,
@@ -408,13 +405,13 @@ class Placer:
             if reason:
                 # Who has it gives it up of its own accord, and only to one that is fit (rule 12).
                 bans[node] = Ban(
-                    reason,
+                    str(reason),
                     last_resort=is_last_resort(word),
                     spares_running=True,
                     transient=word is not None and word.replica_starting,
                 )
             elif node in self._cut_off and node != holder and not spec.clone:
-                bans[node] = Ban(CUT_OFF, last_resort=True)
+                bans[node] = Ban(str(Code.NODE_BEING_FENCED()), last_resort=True)
             if spec.failback is not None and (spec.name, node) in self.eligible_since:
                 since[node] = self.eligible_since[spec.name, node]
             if node in fences and fences[node].count >= self._view.spec.fences_per_hour:

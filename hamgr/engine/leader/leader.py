@@ -25,7 +25,7 @@ from hamgr.engine.lease import LeaseManager, WriteKind
 from hamgr.engine.view import ClusterView
 from hamgr.model import records as rec
 from hamgr.model.effects import Effect, Log, Op, Write
-from hamgr.model.reasons import Code, describe_error
+from hamgr.model.reasons import Code, Reason, describe_error
 from hamgr.model.types import (
     NEVER,
     SECOND,
@@ -34,7 +34,9 @@ from hamgr.model.types import (
     Instant,
     MemberState,
     NodeName,
+    OpKind,
     Outcome,
+    RequestState,
 )
 
 HISTORY_KEPT = 200
@@ -158,11 +160,11 @@ class Leadership:
         path = f"{rec.HISTORY}/{plan.revision}"
         effects: list[Effect] = [
             Log(reason=Code.PLAN_WRITTEN(revision=plan.revision, changes=plan.reason)),
-            Write(write=self._number(), ops=(Op(kind="create", path=path, record=history),)),
+            Write(write=self._number(), ops=(Op(kind=OpKind.CREATE, path=path, record=history),)),
         ]
         if plan.revision > HISTORY_KEPT:
             path = f"{rec.HISTORY}/{plan.revision - HISTORY_KEPT}"
-            op = Op(kind="delete", path=path, version=0)
+            op = Op(kind=OpKind.DELETE, path=path, version=0)
             effects.append(Write(write=self._number(), ops=(op,)))
         return effects
 
@@ -200,7 +202,7 @@ class Leadership:
             return self._create_root(now)
         if self.is_leader:
             return self._lead(own, holds, now)
-        reason = self._election.reason(own, now) if holds and self._view.is_voter else ""
+        reason = self._election.reason(own, now) if holds and self._view.is_voter else None
         self._wake = min(self._wake, self._election.wake)
         if not reason:
             self._wanted_since = None
@@ -214,9 +216,9 @@ class Leadership:
             self._wake = due
             return []
         root = rec.Root(cluster_id=self._fresh_id)
-        return self._write("root", (Op(kind="create", path=rec.ROOT, record=root),))
+        return self._write("root", (Op(kind=OpKind.CREATE, path=rec.ROOT, record=root),))
 
-    def _take_when_due(self, reason: str, now: Instant) -> list[Effect]:
+    def _take_when_due(self, reason: Reason, now: Instant) -> list[Effect]:
         timing = self._view.timing
         if self._wanted_since is None:
             self._wanted_since = now
@@ -234,7 +236,7 @@ class Leadership:
             incarnation=view.incarnation,
         )
         lead = Op(
-            kind="create" if leader is None else "set",
+            kind=OpKind.CREATE if leader is None else OpKind.SET,
             path=rec.LEADER,
             version=view.records.leader_version,
             record=record,
@@ -243,9 +245,9 @@ class Leadership:
         seat = (
             ()
             if leader is None or seen is None
-            else (Op(kind="check", path=rec.member_path(leader.node), version=seen.version),)
+            else (Op(kind=OpKind.CHECK, path=rec.member_path(leader.node), version=seen.version),)
         )
-        return self._write("take", (lead, *seat), (reason,))
+        return self._write("take", (lead, *seat), (str(reason),))
 
     def _preceding_voters(self, now: Instant) -> int:
         """Count the voters before us in the configuration that are heard with a valid lease."""
@@ -260,7 +262,7 @@ class Leadership:
         if leader is None or not self.is_leader:
             return None
         return Op(
-            kind="set",
+            kind=OpKind.SET,
             path=rec.LEADER,
             version=self._view.records.leader_version,
             record=replace(leader, node="", incarnation=0),
@@ -282,7 +284,7 @@ class Leadership:
                 by=view.node,
                 times=view.spec.timing,
                 voters=rec.Voters(number=1, names=view.spec.voters),
-                reason="first plan",
+                reason=str(Code.FIRST_PLAN()),
             )
             return self._write_plan(plan, (), (plan.reason,))
         draft = self._draft(own, now)
@@ -361,12 +363,12 @@ class Leadership:
     def _submit(self, draft: Draft) -> list[Effect]:
         view = self._view
         extra = [
-            Op(kind="set", path=rec.member_path(node), version=version, record=seat)
+            Op(kind=OpKind.SET, path=rec.member_path(node), version=version, record=seat)
             for node, (seat, version) in draft.members.items()
         ]
         extra += [
             Op(
-                kind="check",
+                kind=OpKind.CHECK,
                 path=rec.member_path(node),
                 version=version + (self._zk_lease_renewal_pending and node == view.node),
             )
@@ -375,7 +377,7 @@ class Leadership:
         ]
         answers = [
             Op(
-                kind="set",
+                kind=OpKind.SET,
                 path=f"{rec.REQUESTS}/{name}",
                 record=request,
                 version=view.requests[name][1],
@@ -396,7 +398,9 @@ class Leadership:
 
     def _prune_requests(self) -> list[Effect]:
         answered = sorted(
-            name for name, (request, _) in self._view.requests.items() if request.state != "open"
+            name
+            for name, (request, _) in self._view.requests.items()
+            if request.state != RequestState.OPEN
         )
         if len(answered) <= REQUESTS_KEPT:
             return []
@@ -404,7 +408,7 @@ class Leadership:
         self._request_since.pop(oldest, None)
         version = self._view.requests[oldest][1]
         return self._write(
-            "prune", (Op(kind="delete", path=f"{rec.REQUESTS}/{oldest}", version=version),)
+            "prune", (Op(kind=OpKind.DELETE, path=f"{rec.REQUESTS}/{oldest}", version=version),)
         )
 
     def _write_plan(
@@ -412,11 +416,11 @@ class Leadership:
     ) -> list[Effect]:
         """Rule 16: one transaction, under the leader record's and the plan's version."""
         view = self._view
-        lead = Op(kind="check", path=rec.LEADER, version=view.records.leader_version)
+        lead = Op(kind=OpKind.CHECK, path=rec.LEADER, version=view.records.leader_version)
         if view.plan is None:
-            op = Op(kind="create", path=rec.PLAN, record=plan)
+            op = Op(kind=OpKind.CREATE, path=rec.PLAN, record=plan)
         else:
-            op = Op(kind="set", path=rec.PLAN, version=view.records.plan_version, record=plan)
+            op = Op(kind=OpKind.SET, path=rec.PLAN, version=view.records.plan_version, record=plan)
         return self._write("plan", (lead, op, *extra), lines)
 
     def _write(self, kind: str, ops: tuple[Op, ...], lines: tuple[str, ...] = ()) -> list[Effect]:
@@ -426,7 +430,7 @@ class Leadership:
 
 def _summarize(lines: list[str]) -> str:
     more = (
-        [f"and {len(lines) - SUMMARY_CHANGES_MAX} changes more"]
+        [str(Code.MORE_CHANGES(count=len(lines) - SUMMARY_CHANGES_MAX))]
         if len(lines) > SUMMARY_CHANGES_MAX
         else []
     )

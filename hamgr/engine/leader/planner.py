@@ -13,7 +13,6 @@ from msgspec.structs import replace
 from hamgr.engine.grants import is_stranded
 from hamgr.engine.leader.draft import Draft
 from hamgr.engine.leader.inputs import (
-    IN_STANDBY,
     HeartbeatLookup,
     ineligibility,
     is_last_resort,
@@ -23,6 +22,7 @@ from hamgr.engine.leader.inputs import (
     successor_ineligibility,
 )
 from hamgr.engine.view import ClusterView, is_stop_failed, unplanned_stop_failures
+from hamgr.model.reasons import Code, Reason
 from hamgr.model.records import UNPLANNED, Grant, GroupPlan
 from hamgr.model.spec import GroupSpec
 from hamgr.model.types import (
@@ -68,7 +68,8 @@ def awaits_better_node(draft: Draft, spec: GroupSpec, best: NodeName) -> bool:
         node
         for node in spec.nodes
         if node not in draft.members
-        and node_ineligibility(node, draft.view, draft.says, standby) not in ("", IN_STANDBY)
+        and node_ineligibility(node, draft.view, draft.says, standby)
+        not in (None, Code.NODE_STANDBY())
         and not (
             node in members and members[node].record.state in (MemberState.DEAD, MemberState.LEFT)
         )
@@ -183,7 +184,7 @@ def _clear_unclean(draft: Draft, spec: GroupSpec, group: GroupPlan, holder: Gran
     return draft.set_group(
         spec.name,
         replace(group, unclean=stuck),
-        f"{holder.node} has waited for its predecessors",
+        Code.PREDECESSORS_STOPPED(node=holder.node),
     )
 
 
@@ -195,7 +196,7 @@ def _record_stop_failures(draft: Draft, spec: GroupSpec, group: GroupPlan) -> Gr
         group = draft.set_group(
             spec.name,
             replace(group, unclean=(*group.unclean, *late)),
-            f"{nodes} still has it, without a right",
+            Code.STOP_FAILURE_UNPLANNED(nodes=nodes),
         )
     stuck = []
     for grant in (*group.grants, *group.unclean):
@@ -220,7 +221,9 @@ def _record_stop_failures(draft: Draft, spec: GroupSpec, group: GroupPlan) -> Gr
     return draft.set_group(
         spec.name,
         replace(group, stop_failed=tuple(stuck)),
-        f"{nodes} {'cannot get' if is_so else 'has got'} rid of it",
+        Code.STOP_FAILURE_RECORDED(nodes=nodes)
+        if is_so
+        else Code.STOP_FAILURE_CLEARED(nodes=nodes),
     )
 
 
@@ -233,7 +236,7 @@ def _apply_confirmations(draft: Draft, spec: GroupSpec, group: GroupPlan) -> Gro
     return draft.set_group(
         spec.name,
         replace(group, unclean=rest),
-        f"{gone[0].node} is down by {draft.confirmed_down[gone[0].node]}",
+        draft.confirmed_down[gone[0].node],
     )
 
 
@@ -248,7 +251,7 @@ def _record_takeover(draft: Draft, spec: GroupSpec, group: GroupPlan) -> GroupPl
             group, holder=grant, successor=None, handover=False, revoked=others, unclean=()
         )
         group = draft.set_group(
-            spec.name, changed, f"{grant.node} takes over under epoch {grant.epoch}"
+            spec.name, changed, Code.TOOK_OVER(node=grant.node, epoch=grant.epoch)
         )
         above = grant.epoch
     return group
@@ -271,18 +274,20 @@ def _remove_ended_grants(draft: Draft, spec: GroupSpec, group: GroupPlan) -> Gro
         gone = [one for one in group.revoked if one not in leaving]
         changed = replace(_record_unclean(draft, spec, group, gone), revoked=leaving)
         said = all(draft.is_released(one, spec.name) for one in gone)
+        code = Code.REVOKED_RELEASED if said else Code.REVOKED_ENDED
         group = draft.set_group(
-            spec.name,
-            changed,
-            f"{', '.join(one.node for one in gone)} "
-            f"{'has given up its former right' if said else 'is out'}",
+            spec.name, changed, code(nodes=", ".join(grant.node for grant in gone))
         )
     if group.successor is not None and draft.is_ended(
         group.successor, spec.name, group.maintenance
     ):
         gone = [] if _successor_never_started(draft, spec, group) else [group.successor]
         changed = replace(_record_unclean(draft, spec, group, gone), successor=None, handover=False)
-        group = draft.set_group(spec.name, changed, f"heir {group.successor.node} is out")
+        group = draft.set_group(
+            spec.name,
+            changed,
+            Code.SUCCESSOR_ENDED(node=group.successor.node, epoch=group.successor.epoch),
+        )
     holder, successor = group.holder, group.successor
     if (
         holder is None
@@ -303,11 +308,14 @@ def _remove_ended_grants(draft: Draft, spec: GroupSpec, group: GroupPlan) -> Gro
         successor=None,
         handover=False,
     )
-    reason = "" if group.handover else reported_ineligibility(draft.word(holder, spec.name))
-    inherits = f", {successor.node} inherits" if successor is not None else ""
-    return draft.set_group(
-        spec.name, changed, f"{holder.node} is out{reason and f' ({reason})'}{inherits}"
-    )
+    reason = None if group.handover else reported_ineligibility(draft.word(holder, spec.name))
+    if successor is None:
+        change = Code.HOLDER_ENDED(node=holder.node, cause=reason)
+    else:
+        change = Code.HOLDER_REPLACED(
+            node=holder.node, successor=successor.node, epoch=successor.epoch, cause=reason
+        )
+    return draft.set_group(spec.name, changed, change)
 
 
 def _successor_never_started(draft: Draft, spec: GroupSpec, group: GroupPlan) -> bool:
@@ -371,7 +379,9 @@ def _assign_holder(draft: Draft, spec: GroupSpec, group: GroupPlan) -> GroupPlan
     grant = _new_grant(draft, fit[0], group)
     draft.check_member(grant.node)
     changed = replace(group, holder=grant, max_epoch=grant.epoch, handover=False)
-    return draft.set_group(spec.name, changed, f"{grant.node} is holder, epoch {grant.epoch}")
+    return draft.set_group(
+        spec.name, changed, Code.HOLDER_ASSIGNED(node=grant.node, epoch=grant.epoch)
+    )
 
 
 def is_last_resort_node(draft: Draft, spec: GroupSpec, node: NodeName) -> bool:
@@ -383,10 +393,10 @@ def is_last_resort_node(draft: Draft, spec: GroupSpec, node: NodeName) -> bool:
     return not barred and said is not None and is_last_resort(said.report(spec.name))
 
 
-def draft_ineligibility(draft: Draft, spec: GroupSpec, node: NodeName) -> str:
+def draft_ineligibility(draft: Draft, spec: GroupSpec, node: NodeName) -> Reason | None:
     """Say why a node cannot be given a group by this draft, or nothing if it can."""
     if node in draft.members:
-        return "declared dead"
+        return Code.NODE_DEAD()
     return ineligibility(node, spec, draft.view, draft.says, draft.plan.standby)
 
 
@@ -448,10 +458,10 @@ def _plan_successor(
         and is_reported_active(draft, holder, spec.name, up=True)
     ):
         group = draft.set_group(
-            spec.name, replace(group, handover=False), f"{holder.node} need not hand over any more"
+            spec.name, replace(group, handover=False), Code.HANDOVER_CANCELLED(node=holder.node)
         )
     if frozen or bans or (wanted and best and best != successor.node):
-        reason = bans or (f"{best} shall be heir" if not frozen else "no heir may stand now")
+        reason = bans or (Code.SUCCESSORS_SUSPENDED() if frozen else Code.MOVING_TO(node=best))
         revoke_successor(draft, spec, reason)
     elif (wanted == successor.node if wanted else _is_unused(draft, group, spec.name)) and (
         _may_hand_over(draft, spec, holder, successor)
@@ -459,7 +469,9 @@ def _plan_successor(
         draft.set_group(
             spec.name,
             replace(group, handover=True),
-            f"{holder.node} hands over to {successor.node}{draft.placer.move_cause(spec.name)}",
+            Code.HANDOVER_STARTED(
+                node=holder.node, successor=successor.node, cause=draft.placer.move_cause(spec.name)
+            ),
         )
 
 
@@ -485,16 +497,16 @@ def _may_hand_over(draft: Draft, spec: GroupSpec, holder: Grant, successor: Gran
     )
 
 
-def unfenced_grantee_reason(draft: Draft, name: GroupName) -> str:
+def unfenced_grantee_reason(draft: Draft, name: GroupName) -> Reason | None:
     """Say which node keeps an active group from being started elsewhere, or nothing (rule 13)."""
     group = draft.plan.groups.get(name, UNPLANNED)
     stuck = [grant.node for grant in group.unclean if grant.epoch in group.stop_failed]
     if group.holder is None or not stuck or not is_reported_active(draft, group.holder, name):
-        return ""  # whoever is not active yet waits, which is not for ever
-    return f"{stuck[0]} may still run it, and is not fenced"
+        return None  # whoever is not active yet waits, which is not for ever
+    return Code.MAY_RUN_UNFENCED(node=stuck[0])
 
 
-def revoke_successor(draft: Draft, spec: GroupSpec, reason: str) -> GroupPlan:
+def revoke_successor(draft: Draft, spec: GroupSpec, reason: Reason) -> GroupPlan:
     """Take an heir's right back: it is leaving until its node says that it will not use it."""
     group = draft.plan.groups[spec.name]
     successor = group.successor
@@ -502,19 +514,19 @@ def revoke_successor(draft: Draft, spec: GroupSpec, reason: str) -> GroupPlan:
     return draft.set_group(
         spec.name,
         replace(group, successor=None, revoked=(*group.revoked, successor)),
-        f"heir {successor.node} is withdrawn: {reason}",
+        Code.SUCCESSOR_REVOKED(node=successor.node, cause=reason),
     )
 
 
-def _constraint_violation(draft: Draft, spec: GroupSpec, successor: NodeName) -> str:
+def _constraint_violation(draft: Draft, spec: GroupSpec, successor: NodeName) -> Reason | None:
     """Say why an heir must not take over, by where other groups are, or nothing."""
     if not spec.colocate_with and spec.name not in draft.view.spec.anti_colocated:
-        return ""
+        return None
     assignment = draft.placer.assignment(spec.name)
     able = (
         successor in assignment.nodes or successor in assignment.successors
     ) and _targets_follow(draft, spec, successor)
-    return "" if able else "other groups keep it from there"
+    return None if able else Code.NODE_CONSTRAINED()
 
 
 def _targets_follow(
@@ -532,14 +544,14 @@ def _targets_follow(
     return True
 
 
-def best_successor(draft: Draft, spec: GroupSpec, holder: NodeName, wanted: NodeName) -> str:
+def best_successor(draft: Draft, spec: GroupSpec, holder: NodeName, wanted: NodeName) -> NodeName:
     """Return the best heir: the wanted node if it can be, else by strength, hearing and place."""
     fit, view = _eligible_alternatives(draft, spec, holder), draft.view
     if wanted:
         return (
             wanted
             if wanted in fit
-            and _successor_ineligibility(draft, wanted, holder) != "still on a claim"
+            and _successor_ineligibility(draft, wanted, holder) != Code.NODE_NOT_ONLINE()
             else ""
         )
     strong = [node for node in fit if not _successor_ineligibility(draft, node, holder)]
@@ -575,15 +587,17 @@ def _release_without_successor(
     assert group.holder is not None
     holder = group.holder.node
     asked = wanted if draft.placer.requested.get(spec.name) == wanted else ""  # no mere preference
-    reason = f"it is to be on {asked}" if asked else draft_ineligibility(draft, spec, holder)
+    reason = Code.MOVING_TO(node=asked) if asked else draft_ineligibility(draft, spec, holder)
     others = (
         _eligible_alternatives(draft, spec, holder) if reason and draft.has_read(holder) else []
     )
     if asked in others or (others and not asked):
-        draft.set_group(spec.name, replace(group, handover=True), f"{holder} stops: {reason}")
+        draft.set_group(
+            spec.name, replace(group, handover=True), Code.HOLDER_STOPS(node=holder, cause=reason)
+        )
 
 
-def _successor_ineligibility(draft: Draft, node: NodeName, holder: NodeName) -> str:
+def _successor_ineligibility(draft: Draft, node: NodeName, holder: NodeName) -> Reason | None:
     return successor_ineligibility(node, holder, draft.view, draft.says, draft.now)
 
 
@@ -615,7 +629,7 @@ def _assign_successor(draft: Draft, spec: GroupSpec, group: GroupPlan, node: Nod
     draft.set_group(
         spec.name,
         replace(group, successor=grant, max_epoch=grant.epoch),
-        f"{node} is heir, epoch {grant.epoch}",
+        Code.SUCCESSOR_ASSIGNED(node=node, epoch=grant.epoch),
     )
 
 

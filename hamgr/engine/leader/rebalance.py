@@ -14,6 +14,7 @@ from hamgr.engine.leader.planner import (
     planned_groups,
     revoke_successor,
 )
+from hamgr.model.reasons import Code
 from hamgr.model.records import UNPLANNED
 from hamgr.model.spec import GroupSpec
 from hamgr.model.types import Epoch, GroupName, Instant, Maintenance, NodeName
@@ -143,7 +144,7 @@ class Rebalancer:
                 since = better, draft.now
             self._better_since[spec.name] = since
             if draft.now - since[1] >= SUCCESSOR_REPLACEMENT_TIMEOUTS * failure_timeout:
-                revoke_successor(draft, spec, f"{better} would be a better one")
+                revoke_successor(draft, spec, Code.BETTER_SUCCESSOR(node=better))
             draft.wake_at(self._compared_at + failure_timeout)
 
     def _stop_group(self, draft: Draft, spec: GroupSpec) -> None:
@@ -167,7 +168,7 @@ class Rebalancer:
         draft.set_group(
             spec.name,
             replace(group, handover=True),
-            summary(decision),
+            Code.TEXT(detail=summary(decision)),
         )
 
     def _track_eligibility(self, draft: Draft, specs: list[GroupSpec]) -> None:

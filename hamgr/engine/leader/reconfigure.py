@@ -13,6 +13,7 @@ it writes that one, like every other, learns by reading it.
 """
 
 from collections.abc import Iterator
+from typing import NamedTuple
 
 from msgspec.structs import replace
 
@@ -22,14 +23,28 @@ from hamgr.engine.view import ClusterView
 from hamgr.model import records as rec
 from hamgr.model.effects import Op
 from hamgr.model.heartbeat import VOTERS_MAX, Heartbeat
+from hamgr.model.reasons import Code, Reason, join
 from hamgr.model.records import GroupPlan, Request, Voters
-from hamgr.model.timing import timing_violations
-from hamgr.model.types import Instant, LeaseId, MemberState, NodeName
+from hamgr.model.timing import Timing, timing_violations
+from hamgr.model.types import (
+    MILLISECOND,
+    Instant,
+    LeaseId,
+    MemberState,
+    NodeName,
+    OpKind,
+    RequestState,
+)
 
-Answer = tuple[str, str]
-"""("done" | "refused" | "" for not yet | FREEZE, what was done or what it waits for)."""
-FREEZE = "freeze"
-"""Not yet, and no heir may stand meanwhile."""
+
+class Answer(NamedTuple):
+    """The progress of a request to change the voters or the timing."""
+
+    state: RequestState
+    reason: Reason
+    """The result, or the condition that an open request waits for."""
+    frozen: bool = False
+    """No group may have a successor until the request has advanced."""
 
 
 def nodes_to_bump(draft: Draft) -> list[NodeName]:
@@ -107,7 +122,7 @@ def bump_generation(draft: Draft, node: NodeName) -> None:
         or (heartbeat is None or heartbeat.expired or not heartbeat.zk_usable)
     ):
         if draft.plan.generation_bump:
-            draft.lines.append(f"{draft.plan.generation_bump} needs no new round any more")
+            draft.note(Code.BUMP_CANCELLED(node=draft.plan.generation_bump))
             draft.plan = replace(draft.plan, generation_bump="")
         return
     if any(group.successor is not None or group.revoked for group in owned.values()):
@@ -115,7 +130,7 @@ def bump_generation(draft: Draft, node: NodeName) -> None:
     if seen.record.state is MemberState.ONLINE:
         if draft.plan.generation_bump != node:
             draft.plan = replace(draft.plan, generation_bump=node)
-            draft.lines.append(f"{node} may claim in its round, to be given a new one")
+            draft.note(Code.BUMP_PREPARED(node=node))
         return
     _write_new_generation(draft, node, owned)
 
@@ -126,17 +141,17 @@ def _write_new_generation(draft: Draft, node: NodeName, owned: dict[str, GroupPl
     new = LeaseId(old.incarnation, old.generation + 1)
     by = draft.view.node
     seat = replace(
-        seen.record, generation=new.generation, by=by, reason="accused, but heard: a new round"
+        seen.record, generation=new.generation, by=by, reason=str(Code.STALE_SUSPICION())
     )
     draft.members[node] = (seat, seen.version)
     if not owned:
-        draft.lines.append(f"{node} goes on in round {new.generation}")
+        draft.note(Code.BUMPED(node=node, generation=new.generation))
     for name, group in owned.items():
         holder = group.holder
         if holder is not None and (holder.node, holder.lease_id) == (node, old):
             holder = replace(holder, generation=new.generation)
         draft.set_group(
-            name, replace(group, holder=holder), f"{node} goes on in round {new.generation}"
+            name, replace(group, holder=holder), Code.BUMPED(node=node, generation=new.generation)
         )
     draft.plan = replace(draft.plan, generation_bump="")
 
@@ -149,46 +164,46 @@ def change_voters(draft: Draft, request: Request) -> Answer:
     """
     voters, coming = draft.plan.voters, request.voters
     if voters.outgoing:
-        return "", "every node to read the new voters"
+        return Answer(RequestState.OPEN, Code.AWAIT_VOTERS_READ())
     if set(coming) == set(voters.names):
-        return "done", f"the voters are {', '.join(voters.names)}"
+        return Answer(RequestState.DONE, Code.VOTERS_CHANGED(voters=", ".join(voters.names)))
     fault = _voters_error(draft, coming)
     if fault:
-        return "refused", fault
+        return Answer(RequestState.REFUSED, fault)
     if voters.pending != coming:
         draft.plan = replace(
             draft.plan, voters=replace(voters, number=voters.number + 1, pending=coming)
         )
-        draft.lines.append(f"{', '.join(coming)} shall be the voters, and credit from now on")
-        return "", "every node to read the coming voters"
+        draft.note(Code.VOTERS_PENDING(voters=", ".join(coming)))
+        return Answer(RequestState.OPEN, Code.AWAIT_VOTERS_READ())
     if not all_have_read(draft, voters=voters.number):
-        return "", "every node to read the coming voters"
+        return Answer(RequestState.OPEN, Code.AWAIT_VOTERS_READ())
     weak = _node_without_quorum(draft, Quorum(coming))
     if weak:
-        return "", f"{weak} to be credited by most of {', '.join(coming)}"
+        return Answer(RequestState.OPEN, Code.AWAIT_ACKS(node=weak, voters=", ".join(coming)))
     for name, group in draft.plan.groups.items():
         if group.successor is not None or group.revoked:
-            return FREEZE, f"{name} to have no heir"
+            return Answer(RequestState.OPEN, Code.AWAIT_NO_SUCCESSOR(group=name), frozen=True)
     draft.plan = replace(
         draft.plan, voters=Voters(number=voters.number + 1, names=coming, outgoing=voters.names)
     )
-    draft.lines.append(f"voters become {', '.join(coming)}")
-    return "", "every node to read the new voters"
+    draft.note(Code.VOTERS_CHANGING(voters=", ".join(coming)))
+    return Answer(RequestState.OPEN, Code.AWAIT_VOTERS_READ())
 
 
-def _voters_error(draft: Draft, coming: tuple[NodeName, ...]) -> str:
+def _voters_error(draft: Draft, coming: tuple[NodeName, ...]) -> Reason | None:
     names = draft.plan.voters.names
     if len(set(coming)) < len(coming):
-        return "a voter is named twice"
+        return Code.DUPLICATE_VOTER()
     if len({*coming, *names}) > VOTERS_MAX:
-        return f"more than {VOTERS_MAX} voters, old and new: change fewer at once"
+        return Code.TOO_MANY_VOTERS(limit=VOTERS_MAX)
     unknown = [name for name in coming if draft.view.spec.node(name) is None]
     if unknown or not coming:
-        return f"there is no node {', '.join(unknown) or 'named'}"
+        return Code.NO_SUCH_NODE(node=unknown[0]) if unknown else Code.NO_VOTERS()
     for name, group in draft.plan.groups.items():
         if group.holder is not None and group.holder.node in {*names} - {*coming}:
-            return f"{group.holder.node} has a right in {name}; put it in standby first"
-    return ""
+            return Code.VOTER_IS_HOLDER(node=group.holder.node, group=name)
+    return None
 
 
 def _node_without_quorum(draft: Draft, quorum: Quorum) -> NodeName:
@@ -210,7 +225,7 @@ def cancel_voter_change(draft: Draft) -> None:
         draft.plan = replace(
             draft.plan, voters=replace(voters, number=voters.number + 1, pending=())
         )
-        draft.lines.append(f"the voters stay {', '.join(voters.names)}")
+        draft.note(Code.VOTERS_UNCHANGED(voters=", ".join(voters.names)))
 
 
 def finish_voter_change(draft: Draft) -> None:
@@ -218,7 +233,7 @@ def finish_voter_change(draft: Draft) -> None:
     voters = draft.plan.voters
     if voters.outgoing and all_have_read(draft, voters=voters.number):
         draft.plan = replace(draft.plan, voters=replace(voters, outgoing=()))
-        draft.lines.append(f"voters are {', '.join(voters.names)}")
+        draft.note(Code.VOTERS_CHANGED(voters=", ".join(voters.names)))
 
 
 def change_timing(draft: Draft, request: Request) -> Answer:
@@ -230,16 +245,16 @@ def change_timing(draft: Draft, request: Request) -> Answer:
     """
     target, times = request.times, draft.plan.times
     if target is None:
-        return "refused", "no times given"
+        return Answer(RequestState.REFUSED, Code.NO_TIMING())
     faults = [sentence for _, sentence in timing_violations(target)]
     if target.lease_ttl != times.lease_ttl:
-        faults.append("claim cannot be changed while the cluster runs")
+        faults.append(str(Code.LEASE_TTL_FIXED()))
     if faults:
-        return "refused", "; ".join(faults)
+        return Answer(RequestState.REFUSED, join(faults))
     if times == target:
-        return "done", f"lease {times.lease} ns, detection {times.failure_timeout} ns"
+        return Answer(RequestState.DONE, _describe_timing(times))
     if not all_have_read(draft, revision=draft.view.records.revision):
-        return "", "every node to read the times"
+        return Answer(RequestState.OPEN, Code.AWAIT_TIMING_READ())
     if times.failure_timeout < target.failure_timeout:
         step = replace(times, failure_timeout=target.failure_timeout)
     elif (times.lease, times.interval) != (target.lease, target.interval):
@@ -248,11 +263,19 @@ def change_timing(draft: Draft, request: Request) -> Answer:
         due = draft.acked_at + times.failure_timeout
         if draft.now < due:
             draft.wake_at(due)
-            return "", "the old lease to pass"
+            return Answer(RequestState.OPEN, Code.AWAIT_OLD_LEASES())
         step = target
     draft.plan = replace(draft.plan, times=step)
-    draft.lines.append("times change")
-    return "", "every node to read the times"
+    draft.note(_describe_timing(step))
+    return Answer(RequestState.OPEN, Code.AWAIT_TIMING_READ())
+
+
+def _describe_timing(timing: Timing) -> Reason:
+    return Code.TIMING(
+        interval=f"{timing.interval / MILLISECOND:g}",
+        lease=f"{timing.lease / MILLISECOND:g}",
+        failure_timeout=f"{timing.failure_timeout / MILLISECOND:g}",
+    )
 
 
 def all_have_read(draft: Draft, revision: int = 0, voters: int = 0) -> bool:
@@ -297,39 +320,39 @@ def rebuild_transaction(
         _put(rec.PLAN, view, plan),
         *_dead_member_ops(view, down),
     )
-    return ops, f"plan {view.plan.revision} is written anew as plan {plan.revision}"
+    return ops, str(Code.REBUILD_DONE(old=view.plan.revision, new=plan.revision))
 
 
-def rebuild_refusal(view: ClusterView, down: tuple[NodeName, ...], now: Instant) -> str:
+def rebuild_refusal(view: ClusterView, down: tuple[NodeName, ...], now: Instant) -> Reason | None:
     """Say why a rebuild would not be safe now, or not needed, or nothing."""
     if not view.zk_problem():
-        return "ZooKeeper has this cluster's data: there is nothing to rebuild"
+        return Code.REBUILD_NOT_NEEDED()
     if (
         not view.records.connected
         or not view.records.root_read
         or rec.PLAN not in view.records.versions
     ):
-        return "this node cannot read ZooKeeper, which has to serve before"
+        return Code.REBUILD_NO_ZOOKEEPER()
     if view.plan is None:
-        return "this node knows no plan"
+        return Code.REBUILD_NO_PLAN()
     peers, heard = view.detector.peers, [view.node]
     for node in down:
         # Declared dead, it would lose rights on which it may be active.
         if view.detector.is_reachable(node, now):
-            return f"{node} is heard: it is not down"
+            return Code.NOT_DOWN(node=node, observer=view.node)
         if node not in peers:
-            return f"{node}, said to be down, is no node of this cluster"
+            return Code.NO_SUCH_NODE(node=node)
     for node, peer in peers.items():
         if view.detector.is_reachable(node, now) and peer.heartbeat is not None:
             if peer.heartbeat.revision > view.plan.revision:
-                return f"{node} knows a newer plan: rebuild from there"
+                return Code.REBUILD_NEWER_PLAN(node=node)
             heard.append(node)
         elif node not in down:
-            return f"{node} is not heard: see that it is powered off, and say so (--down {node})"
+            return Code.REBUILD_UNREACHABLE(node=node)
     names = view.voters.names
     if sum(name in heard for name in names) < majority(names):
-        return "no majority of voters is heard"
-    return ""
+        return Code.REBUILD_NO_MAJORITY()
+    return None
 
 
 def _rebuilt_plan(plan: rec.Plan, by: str) -> rec.Plan:
@@ -342,15 +365,15 @@ def _rebuilt_plan(plan: rec.Plan, by: str) -> rec.Plan:
         revision=plan.revision + rec.EPOCHS_SKIPPED,
         by=by,
         groups=groups,
-        reason="rebuilt by an operator",
+        reason=str(Code.REBUILT()),
     )
 
 
 def _put(path: str, view: ClusterView, record: rec.Record) -> Op:
     version = view.records.versions.get(path, -1)
     if version >= 0:
-        return Op(kind="set", path=path, version=version, record=record)
-    return Op(kind="create", path=path, record=record)
+        return Op(kind=OpKind.SET, path=path, version=version, record=record)
+    return Op(kind=OpKind.CREATE, path=path, record=record)
 
 
 def _dead_member_ops(view: ClusterView, down: tuple[NodeName, ...]) -> list[Op]:
@@ -363,7 +386,7 @@ def _dead_member_ops(view: ClusterView, down: tuple[NodeName, ...]) -> list[Op]:
             generation=lease_id.generation,
             state=MemberState.DEAD,
             by=view.node,
-            reason="down by an operator's word",
+            reason=str(Code.CONFIRMED_BY_OPERATOR(node=node)),
         )
         ops.append(_put(rec.member_path(node), view, seat))
     return ops

@@ -7,7 +7,7 @@ What operators asked for, turned into wishes that the planner can follow (rules 
 A request stays open in ZooKeeper until it is done or refused, so a new leader goes on with it.
 """
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 
 from msgspec import Struct, field
 from msgspec.structs import replace
@@ -15,7 +15,7 @@ from msgspec.structs import replace
 from hamgr.engine.fencing import first_fencing_voter
 from hamgr.engine.leader.draft import LIVE_STATES, Draft, standby_after_fencing
 from hamgr.engine.leader.election import is_majority_reachable, unreachable_and_confirmed_down
-from hamgr.engine.leader.inputs import CUT_OFF, nodes_being_fenced
+from hamgr.engine.leader.inputs import nodes_being_fenced
 from hamgr.engine.leader.planner import (
     best_successor,
     draft_ineligibility,
@@ -23,15 +23,24 @@ from hamgr.engine.leader.planner import (
     unfenced_grantee_reason,
 )
 from hamgr.engine.leader.reconfigure import (
-    FREEZE,
     cancel_voter_change,
     change_timing,
     change_voters,
 )
-from hamgr.model.reasons import Code
+from hamgr.model.reasons import Code, Reason, join
 from hamgr.model.records import UNPLANNED, Grant, GroupPlan, Request
 from hamgr.model.spec import GroupSpec
-from hamgr.model.types import SECOND, Duration, GroupName, Instant, LeaseId, Maintenance, NodeName
+from hamgr.model.types import (
+    SECOND,
+    Duration,
+    GroupName,
+    Instant,
+    LeaseId,
+    Maintenance,
+    NodeName,
+    RequestKind,
+    RequestState,
+)
 from hamgr.placement.constraints import may_be_moved
 from hamgr.placement.explain import headline, why_not
 from hamgr.placement.model import Immovable
@@ -44,7 +53,7 @@ class RequestedChanges(Struct):
     """When this leader first saw each request."""
     moves: dict[GroupName, NodeName] = field(default_factory=dict)
     """Where a group shall go."""
-    waits: dict[str, str] = field(default_factory=dict)
+    waits: dict[str, Reason] = field(default_factory=dict)
     """For each open request, what it waits for."""
     maintenance: set[GroupName] = field(default_factory=set)
     """Groups that shall be in maintenance."""
@@ -62,19 +71,19 @@ def requested_groups(draft: Draft, request: Request) -> list[GroupName]:
     """Return the groups that a request is about; one that is not there is refused."""
     names = [group.name for group in draft.view.spec.groups]
     if request.group and request.group not in names:
-        draft.answer(request, "refused", f"there is no group {request.group!r}")
+        draft.answer(request, RequestState.REFUSED, Code.NO_SUCH_GROUP(group=request.group))
         return []
     return [request.group] if request.group else names
 
 
 def wait_or_answer(
-    draft: Draft, request: Request, changes: RequestedChanges, waits: list[str], done: str
+    draft: Draft, request: Request, changes: RequestedChanges, waits: list[Reason], done: Reason
 ) -> None:
     """Answer that it is done when it waits for nothing more, unless it was answered already."""
     if waits:
         changes.waits[request.id] = waits[0]
     elif request.id not in draft.requests:
-        draft.answer(request, "done", done)
+        draft.answer(request, RequestState.DONE, done)
 
 
 def voters_not_suspecting(draft: Draft, node: NodeName) -> list[NodeName]:
@@ -91,9 +100,11 @@ def voters_not_suspecting(draft: Draft, node: NodeName) -> list[NodeName]:
     ]
 
 
-def confirmed_by(request: Request) -> str:
-    """Say whose word a request is."""
-    return f"the word of {request.by}" if request.by else "an operator's word"
+def confirmation(request: Request, node: NodeName) -> Reason:
+    """Describe the operator's confirmation, made in `request`, that a node is down."""
+    if request.by:
+        return Code.CONFIRMED_BY(operator=request.by, node=node)
+    return Code.CONFIRMED_BY_OPERATOR(node=node)
 
 
 PROBE_WAIT_MAX: Duration = 20 * SECOND
@@ -112,25 +123,28 @@ def maintenance_on(draft: Draft, request: Request, changes: RequestedChanges) ->
         changes.maintenance.add(name)
         group = draft.plan.groups.get(name, UNPLANNED)
         if _is_stepping_down(draft, group, name):
-            waits.append(f"{name}: its owner to hand over")
+            waits.append(Code.AWAIT_HANDOVER(group=name))
             continue
         if group.maintenance is Maintenance.OFF:
             changed = replace(group, maintenance=Maintenance.ENTERING)
-            group = draft.set_group(name, changed, "enters maintenance")
+            group = draft.set_group(name, changed, Code.ENTERING_MAINTENANCE())
         reads = group.holder is None or draft.has_read(group.holder.node)
         bare = group.successor is None and not group.revoked and not group.handover
         if group.maintenance is Maintenance.ENDING or (
             group.maintenance is Maintenance.ENTERING and bare and reads
         ):
             changed = replace(group, maintenance=Maintenance.ON)
-            group = draft.set_group(name, changed, "is in maintenance")
+            group = draft.set_group(name, changed, Code.IN_MAINTENANCE())
         if group.maintenance is Maintenance.ENTERING:
-            waits.append(f"{name}: {'its owner to read the plan' if bare else 'heir to step back'}")
+            code = Code.AWAIT_HOLDER_READ if bare else Code.AWAIT_NO_SUCCESSOR
+            waits.append(code(group=name))
         elif group.holder is not None and _armed(draft, group, name) is not False:
-            waits.append(f"{name}: its owner to disarm")
+            waits.append(Code.AWAIT_DISARM(group=name))
     down = [name for name in names if _is_inactive(draft, name)]
-    left = f"; active nowhere: {', '.join(down)}" if down else ""
-    wait_or_answer(draft, request, changes, waits, f"in maintenance: {', '.join(names)}{left}")
+    done = Code.GROUPS_IN_MAINTENANCE(groups=", ".join(names))
+    if down:
+        done = join([done, Code.GROUPS_INACTIVE(groups=", ".join(down))])
+    wait_or_answer(draft, request, changes, waits, done)
 
 
 def _is_stepping_down(draft: Draft, group: GroupPlan, name: GroupName) -> bool:
@@ -184,7 +198,7 @@ def cancel_incomplete_maintenance(draft: Draft, changes: RequestedChanges) -> No
             draft.set_group(
                 name,
                 replace(group, maintenance=Maintenance.OFF),
-                "does not enter maintenance after all",
+                Code.MAINTENANCE_CANCELLED(),
             )
         elif (
             name in changes.abandoned
@@ -194,7 +208,7 @@ def cancel_incomplete_maintenance(draft: Draft, changes: RequestedChanges) -> No
             draft.set_group(
                 name,
                 replace(group, maintenance=Maintenance.ENDING),
-                "leaves maintenance, its owner has not disarmed",
+                Code.MAINTENANCE_REVERTED(),
             )
 
 
@@ -208,20 +222,22 @@ def maintenance_off(draft: Draft, request: Request, changes: RequestedChanges) -
         group = draft.plan.groups.get(name, UNPLANNED)
         if group.maintenance is Maintenance.ON:
             group = draft.set_group(
-                name, replace(group, maintenance=Maintenance.ENDING), "leaves maintenance"
+                name, replace(group, maintenance=Maintenance.ENDING), Code.LEAVING_MAINTENANCE()
             )
-            waits.append(f"{name}: {_maintenance_exit_wait(draft, group)}")
+            waits.append(_maintenance_exit_wait(draft, name, group))
         elif group.maintenance is Maintenance.ENDING:
             down = _holder_confirmed_down(draft, group, request)
             if down:
                 draft.set_group(
                     name,
                     replace(group, maintenance=Maintenance.OFF, holder=None),
-                    f"{down} is down by {confirmed_by(request)}",
+                    Code.LEFT_MAINTENANCE(cause=confirmation(request, down)),
                 )
             else:
-                waits.append(f"{name}: {_maintenance_exit_wait(draft, group)}")
-    wait_or_answer(draft, request, changes, waits, f"out of maintenance: {', '.join(names)}")
+                waits.append(_maintenance_exit_wait(draft, name, group))
+    wait_or_answer(
+        draft, request, changes, waits, Code.GROUPS_OUT_OF_MAINTENANCE(groups=", ".join(names))
+    )
 
 
 def _no_unexpected_instances(
@@ -245,25 +261,20 @@ def _no_unexpected_instances(
         if word.reason is not None and word.reason.code in (Code.STRAY, Code.STRAY_NO_STOP):
             draft.answer(
                 request,
-                "refused",
-                (
-                    f"{word.group}: {word.reason} on {node}, which has no right to "
-                    "that; stop or demote it there, then say `hamgr maintenance off` again"
-                ),
+                RequestState.REFUSED,
+                Code.STRAY_IN_MAINTENANCE(group=word.group, node=node, cause=word.reason),
             )
             return False
     return not late or draft.now >= changes.since.get(request.id, draft.now) + PROBE_WAIT_MAX
 
 
-def _maintenance_exit_wait(draft: Draft, group: GroupPlan) -> str:
-    """Say who has yet to take a group back, and what an operator can do if that one is dead."""
-    owner = group.holder.node if group.holder is not None else "its owner"
-    if group.holder is None or draft.says(owner) is not None:
-        return f"{owner} to take it back"
-    return (
-        f"{owner} to take it back, which is not heard; if it is down for certain, say so: "
-        "`hamgr maintenance off --holder-is-down`"
-    )
+def _maintenance_exit_wait(draft: Draft, name: GroupName, group: GroupPlan) -> Reason:
+    """Return what a group that is leaving maintenance waits for."""
+    if group.holder is None:
+        return Code.AWAIT_CLUSTER()
+    node = group.holder.node
+    code = Code.AWAIT_REARM if draft.says(node) is not None else Code.AWAIT_REARM_UNREACHABLE
+    return code(node=node, group=name)
 
 
 def _holder_confirmed_down(draft: Draft, group: GroupPlan, request: Request) -> NodeName:
@@ -281,18 +292,18 @@ def end_maintenance(draft: Draft) -> None:
         holder = group.holder
         if holder is None or draft.is_ended(holder, name, group.maintenance):
             spec = draft.view.spec.group(name)
-            found = "" if spec is not None and spec.clone else ", nothing was in place"
+            cause = None if spec is not None and spec.clone else Code.NOT_RUNNING()
             draft.set_group(
                 name,
                 replace(group, maintenance=Maintenance.OFF, holder=None),
-                f"out of maintenance{found}",
+                Code.LEFT_MAINTENANCE(cause=cause),
             )
             continue
         if holder.node in draft.confirmed_down:
             draft.set_group(
                 name,
                 replace(group, maintenance=Maintenance.OFF, holder=None),
-                f"{holder.node} is down by {draft.confirmed_down[holder.node]}",
+                Code.LEFT_MAINTENANCE(cause=draft.confirmed_down[holder.node]),
             )
             continue
         heartbeat, seen = draft.says(holder.node), draft.view.members.get(holder.node)
@@ -304,7 +315,7 @@ def end_maintenance(draft: Draft) -> None:
             draft.set_group(
                 name,
                 replace(group, maintenance=Maintenance.OFF, holder=None),
-                f"{holder.node} was fenced",
+                Code.LEFT_MAINTENANCE(cause=Code.NODE_FENCED(node=holder.node)),
             )
             continue
         word = heartbeat.report(name) if heartbeat is not None else None
@@ -321,7 +332,7 @@ def end_maintenance(draft: Draft) -> None:
             draft.set_group(
                 name,
                 replace(group, maintenance=Maintenance.OFF, holder=same),
-                f"out of maintenance, {holder.node} guards it",
+                Code.LEFT_MAINTENANCE(cause=Code.STILL_HOLDER(node=holder.node)),
             )
 
 
@@ -338,17 +349,17 @@ def process_requests(draft: Draft, since: dict[str, Instant]) -> RequestedChange
     opened = sorted(
         (since.get(name, draft.now), name, request)
         for name, (request, _) in draft.view.requests.items()
-        if request.state == "open"
+        if request.state == RequestState.OPEN
     )
     for at, (seen, _, request) in enumerate(opened, 1):
         handler = _HANDLERS.get(request.kind)
         if any(_supersedes(other, request) for _, _, other in opened[at:]):
-            _refuse(draft, request, changes, "a later request takes its place")
+            _refuse(draft, request, changes, Code.SUPERSEDED())
         elif handler is None:
-            _refuse(draft, request, changes, f"this version knows no request {request.kind!r}")
+            _refuse(draft, request, changes, Code.UNSUPPORTED_REQUEST(kind=request.kind))
         else:
             handler(draft, request, changes)
-            changes.settling |= request.kind == "clear" and draft.now < seen + settles
+            changes.settling |= request.kind == RequestKind.CLEAR and draft.now < seen + settles
             _enforce_timeout(draft, request, changes, seen + REQUEST_TIMEOUT)
     if not changes.voters:
         cancel_voter_change(draft)
@@ -363,13 +374,15 @@ def _enforce_timeout(
     draft: Draft, request: Request, changes: RequestedChanges, late: Instant
 ) -> None:
     """Refuse what is not done by then, unless it is under way and will go on."""
-    if draft.requests.get(request.id, request).state != "open" or _is_under_way(draft, request):
+    if draft.requests.get(request.id, request).state != RequestState.OPEN or _is_under_way(
+        draft, request
+    ):
         return
     if draft.now < late:
         draft.wake_at(late)
         return
-    if request.kind == "standby":
-        until = f"until {_drain_obstacle(draft, request.node)}"
+    if request.kind == RequestKind.STANDBY:
+        until = _drain_obstacle(draft, request.node)
         names = [
             name
             for name, group in draft.plan.groups.items()
@@ -377,20 +390,22 @@ def _enforce_timeout(
         ]
         _complete_standby(draft, request, dict.fromkeys(names, until))
     else:
-        waited = changes.waits.get(request.id, "the cluster")
-        _refuse(draft, request, changes, f"not done in 30 s, it waited for {waited}")
+        waited = changes.waits.get(request.id, Code.AWAIT_CLUSTER())
+        _refuse(
+            draft, request, changes, Code.TIMED_OUT(seconds=REQUEST_TIMEOUT // SECOND, cause=waited)
+        )
 
 
-def _drain_obstacle(draft: Draft, node: NodeName) -> str:
+def _drain_obstacle(draft: Draft, node: NodeName) -> Reason | None:
     """Say what has to come about before a node can hand anything over, or nothing."""
     if not is_majority_reachable(draft.view, draft.now):
-        return "a majority of the voters is heard again"
+        return Code.AWAIT_MAJORITY()
     said = draft.says(node)
     if said is None or not said.zk_usable:
         return (
-            f"{node} can use ZooKeeper again"
+            Code.AWAIT_ZOOKEEPER(node=node)
             if said is not None
-            else f"{node} is heard again by {draft.own.sender}, which leads"
+            else Code.AWAIT_REACHABLE(node=node, leader=draft.own.sender)
         )
     stuck = [
         name
@@ -400,27 +415,27 @@ def _drain_obstacle(draft: Draft, node: NodeName) -> str:
         and group.holder.epoch in group.stop_failed
     ]
     if stuck:
-        return f"{node} has got rid of {', '.join(stuck)}, or is fenced"
+        return Code.AWAIT_STOP(node=node, groups=", ".join(stuck))
     unsure = {
         grant.node: True
         for group in draft.plan.groups.values()
         if group.holder is not None and group.holder.node == node
         for grant in group.unclean
     }
-    return f"it is certain that {', '.join(unsure)} has stopped" if unsure else ""
+    return Code.AWAIT_STOP_CONFIRMED(nodes=", ".join(unsure)) if unsure else None
 
 
 def _is_under_way(draft: Draft, request: Request) -> bool:
     """Tell whether it cannot be taken back any more, however long a service takes to stop."""
-    if request.kind == "voters":
+    if request.kind == RequestKind.VOTERS:
         return bool(draft.plan.voters.outgoing)
-    if request.kind == "standby":
+    if request.kind == RequestKind.STANDBY:
         return not _drain_obstacle(draft, request.node)
-    if request.kind == "fence":
+    if request.kind == RequestKind.FENCE:
         return _is_being_fenced(draft, request.node)
     group = draft.plan.groups.get(request.group, UNPLANNED)
     return (
-        request.kind == "switchover"
+        request.kind == RequestKind.SWITCHOVER
         and group.holder is not None
         and (group.holder.epoch not in group.stop_failed)
         and (
@@ -442,16 +457,16 @@ def _is_being_fenced(draft: Draft, node: NodeName) -> bool:
     )
 
 
-def _refuse(draft: Draft, request: Request, changes: RequestedChanges, reason: str) -> None:
+def _refuse(draft: Draft, request: Request, changes: RequestedChanges, reason: Reason) -> None:
     """Answer no, and wish no more of it: what is refused is not carried out later (rule 12)."""
-    if request.kind == "maintenance-on" and (entered := disarmed(draft)):
-        reason += f"; in maintenance are {', '.join(entered)}"
-    draft.answer(request, "refused", reason)
-    if request.kind == "voters":
+    if request.kind == RequestKind.MAINTENANCE_ON and (entered := disarmed(draft)):
+        reason = join([reason, Code.GROUPS_IN_MAINTENANCE(groups=", ".join(entered))])
+    draft.answer(request, RequestState.REFUSED, reason)
+    if request.kind == RequestKind.VOTERS:
         changes.voters = changes.frozen = False
-    elif request.kind == "switchover":
+    elif request.kind == RequestKind.SWITCHOVER:
         changes.moves.pop(request.group, None)
-    elif request.kind == "maintenance-on":
+    elif request.kind == RequestKind.MAINTENANCE_ON:
         names = {request.group} if request.group else set(draft.plan.groups)
         changes.maintenance -= names
         changes.abandoned |= names
@@ -461,9 +476,14 @@ def _supersedes(later: Request, earlier: Request) -> bool:
     """Tell whether a later request of the same matter makes an earlier one void."""
     if _SUBJECT.get(later.kind, later.kind) != _SUBJECT.get(earlier.kind, earlier.kind):
         return False
-    if earlier.kind == "switchover":
+    if earlier.kind == RequestKind.SWITCHOVER:
         return later.group == earlier.group
-    if later.kind in ("standby", "resume", "fence", "down"):
+    if later.kind in (
+        RequestKind.STANDBY,
+        RequestKind.RESUME,
+        RequestKind.FENCE,
+        RequestKind.CONFIRM_DOWN,
+    ):
         return later.node == earlier.node
     contradicts = later.kind != earlier.kind and not earlier.group
     return later.group in ("", earlier.group) or contradicts
@@ -472,13 +492,15 @@ def _supersedes(later: Request, earlier: Request) -> bool:
 def _switchover(draft: Draft, request: Request, changes: RequestedChanges) -> None:
     spec = draft.view.spec.group(request.group)
     if spec is None:
-        return draft.answer(request, "refused", f"there is no group {request.group!r}")
+        return draft.answer(request, RequestState.REFUSED, Code.NO_SUCH_GROUP(group=request.group))
     if spec.clone:
-        return draft.answer(request, "refused", f"{spec.name} runs everywhere, and does not move")
+        return draft.answer(request, RequestState.REFUSED, Code.GROUP_IS_CLONE(group=spec.name))
     group = draft.plan.groups.get(spec.name, UNPLANNED)
     if group.holder is None:
-        reason = _target_refusal(draft, spec, request.node) if request.node else ""
-        return draft.answer(request, "refused", reason or f"{spec.name} is active nowhere")
+        reason = _target_refusal(draft, spec, request.node) if request.node else None
+        return draft.answer(
+            request, RequestState.REFUSED, reason or Code.GROUP_INACTIVE(group=spec.name)
+        )
     target = request.node or (
         group.successor.node
         if group.successor is not None
@@ -488,44 +510,46 @@ def _switchover(draft: Draft, request: Request, changes: RequestedChanges) -> No
         kept = group.maintenance is not Maintenance.OFF
         return draft.answer(
             request,
-            "refused",
-            f"{spec.name} is in maintenance" if kept else "no other node can take it now",
+            RequestState.REFUSED,
+            Code.GROUP_IN_MAINTENANCE(group=spec.name) if kept else Code.NO_OTHER_NODE(),
         )
     if group.holder.node == target:
         if is_reported_active(draft, group.holder, spec.name, up=True):
             draft.answer(
                 request,
-                "done",
-                "; ".join(
+                RequestState.DONE,
+                join(
                     (
-                        f"{target} is active under epoch {group.holder.epoch}",
+                        Code.SWITCHED_OVER(group=spec.name, node=target, epoch=group.holder.epoch),
                         *_stopped_dependents(draft, spec),
                     )
                 ),
             )
         waits = draft.placer.assignment(spec.name).wait_reason
         changes.waits[request.id] = (
-            _handover_wait(draft, group, target, target)
+            _handover_wait(draft, spec.name, target, target)
             if group.unclean
-            else f"{target} to become active{waits and f': {waits}'}"
+            else Code.AWAIT_ACTIVE(node=target, detail=waits)
         )
         return None
     if group.maintenance is not Maintenance.OFF and not group.handover:
-        return draft.answer(request, "refused", f"{spec.name} is in maintenance")
+        return draft.answer(
+            request, RequestState.REFUSED, Code.GROUP_IN_MAINTENANCE(group=spec.name)
+        )
     reason = (
-        ""
+        None
         if group.handover
         else unfenced_grantee_reason(draft, spec.name)
         or (_move_refusal(draft, spec, group.holder, target))
     )
     if reason:
         if not is_reported_active(draft, group.holder, spec.name, up=True):
-            reason += f"; {spec.name} is not up yet, and is to be on {group.holder.node}"
-        return draft.answer(request, "refused", reason)
+            reason = join([reason, Code.NOT_UP_YET(group=spec.name, node=group.holder.node)])
+        return draft.answer(request, RequestState.REFUSED, reason)
     if not request.node:
         draft.requests[request.id] = replace(request, node=target)
     changes.moves[spec.name] = target
-    changes.waits[request.id] = _handover_wait(draft, group, group.holder.node, target)
+    changes.waits[request.id] = _handover_wait(draft, spec.name, group.holder.node, target)
     return None
 
 
@@ -538,52 +562,49 @@ def _stopped_dependents(draft: Draft, spec: GroupSpec) -> Iterator[str]:
             yield headline(decision)
 
 
-def _handover_wait(draft: Draft, group: GroupPlan, holder: NodeName, target: NodeName) -> str:
-    """Say what keeps a group from being handed over."""
+def _handover_wait(draft: Draft, name: GroupName, holder: NodeName, target: NodeName) -> Reason:
+    """Return what the handover of a group from `holder` to `target` waits for."""
+    group = draft.plan.groups[name]
     if not draft.has_read(holder):
-        return f"{holder} to read the plan"
+        return Code.AWAIT_PLAN_READ(node=holder)
     if group.holder is not None and group.holder.epoch in group.stop_failed:
-        return f"{holder} to get rid of it, or to be fenced: `hamgr status` says what is wrong"
-    unsure = ", ".join(grant.node for grant in group.unclean)
-    return (
-        f"{holder}, which has to be sure first that {unsure} has stopped: see its fence "
-        "devices, or say `hamgr fence --confirm` if it is down for certain"
-        if unsure
-        else f"{target} to become heir and to take over"
-    )
+        return Code.AWAIT_STOP(node=holder, groups=name)
+    if group.unclean:
+        return Code.AWAIT_STOP_CONFIRMED(nodes=", ".join(grant.node for grant in group.unclean))
+    return Code.AWAIT_TAKEOVER(node=target)
 
 
-def _move_refusal(draft: Draft, spec: GroupSpec, holder: Grant, target: NodeName) -> str:
+def _move_refusal(draft: Draft, spec: GroupSpec, holder: Grant, target: NodeName) -> Reason | None:
     """Say why a group cannot be moved to a node, or nothing if it can."""
     if reason := _target_refusal(draft, spec, target):
         return reason
     if not (may_be_moved(draft.view.spec, spec) or spec.start_after):
-        return ""
+        return None
     decision = draft.placer.decision_if_moved(spec.name, target)
     if decision is None or decision.assignment.node != target:
-        return why_not(decision, target) if decision is not None else ""
+        return Code.TEXT(detail=why_not(decision, target)) if decision is not None else None
     waits = (
         decision.assignment.wait_reason
         if is_reported_active(draft, holder, spec.name, up=True)
         else ""
     )
-    return f"it could not be started there yet: {waits}" if waits else ""
+    return Code.TARGET_WOULD_WAIT(node=target, detail=waits) if waits else None
 
 
-def _target_refusal(draft: Draft, spec: GroupSpec, target: NodeName) -> str:
+def _target_refusal(draft: Draft, spec: GroupSpec, target: NodeName) -> Reason | None:
     reason = draft_ineligibility(draft, spec, target) or (
-        CUT_OFF if _is_being_fenced(draft, target) else ""
+        Code.NODE_BEING_FENCED() if _is_being_fenced(draft, target) else None
     )
-    return f"{target} cannot take it: {reason}" if reason else ""
+    return Code.TARGET_INELIGIBLE(node=target, cause=reason) if reason else None
 
 
 def _standby(draft: Draft, request: Request, changes: RequestedChanges) -> None:
     if draft.view.spec.node(request.node) is None:
-        return draft.answer(request, "refused", f"there is no node {request.node!r}")
+        return draft.answer(request, RequestState.REFUSED, Code.NO_SUCH_NODE(node=request.node))
     if request.node not in draft.plan.standby:
         draft.plan = replace(draft.plan, standby=(*draft.plan.standby, request.node))
-        draft.lines.append(f"{request.node} goes to standby")
-        changes.waits[request.id] = "its groups to move"
+        draft.note(Code.STANDBY_SET(node=request.node))
+        changes.waits[request.id] = Code.AWAIT_DRAIN(node=request.node)
         return None
     staying = {
         name: _reason_to_stay(draft, name, request.node)
@@ -591,17 +612,20 @@ def _standby(draft: Draft, request: Request, changes: RequestedChanges) -> None:
         if group.holder is not None and group.holder.node == request.node
     }
     if not all(staying.values()):
-        changes.waits[request.id] = next(f"{name} to move" for name in staying if not staying[name])
+        moving = [name for name in staying if not staying[name]]
+        changes.waits[request.id] = Code.AWAIT_MOVE(groups=moving[0])
         return None
     return _complete_standby(draft, request, staying)
 
 
-def _complete_standby(draft: Draft, request: Request, staying: dict[GroupName, str]) -> None:
+def _complete_standby(
+    draft: Draft, request: Request, staying: dict[GroupName, Reason | None]
+) -> None:
     """Answer that a node is in standby, and which groups stay there, and why."""
-    reason = [f"{request.node} is in standby"]
-    reason += [f"{name} stays there, {tie}" for name, tie in staying.items()]
+    reason: list[Reason | str] = [Code.NODE_IN_STANDBY(node=request.node)]
+    reason += [Code.GROUP_STAYS(group=name, cause=cause) for name, cause in staying.items()]
     reason += [
-        f"{name} is not up yet on {group.holder.node}"
+        Code.NOT_UP_YET(group=name, node=group.holder.node)
         for name, group in draft.plan.groups.items()
         if group.holder is not None
         and group.maintenance is Maintenance.OFF
@@ -616,92 +640,92 @@ def _complete_standby(draft: Draft, request: Request, staying: dict[GroupName, s
         and (decision := draft.placer.decision(spec.name)) is not None
     ]
     return draft.answer(
-        replace(request, remaining_groups=tuple(staying)), "done", "; ".join(reason)
+        replace(request, remaining_groups=tuple(staying)), RequestState.DONE, join(reason)
     )
 
 
-def _reason_to_stay(draft: Draft, name: GroupName, node: NodeName) -> str:
+def _reason_to_stay(draft: Draft, name: GroupName, node: NodeName) -> Reason | None:
     """Say why a group cannot leave a node that is in standby, or nothing if it can."""
     if draft.plan.groups[name].handover:
-        return ""
+        return None
     if draft.plan.groups[name].maintenance is not Maintenance.OFF:
-        return "it is in maintenance"
+        return Code.IN_MAINTENANCE()
     if still := unfenced_grantee_reason(draft, name):
-        return f"as {still}"
+        return still
     spec = draft.view.spec.group(name)
-    bans = (
+    bans: dict[NodeName, Reason | str | None] = (
         {one: draft_ineligibility(draft, spec, one) for one in spec.nodes}
         if spec is not None
         else {}
     )
-    if "" in bans.values():
+    if None in bans.values():
         decision = draft.placer.decision(name)
         if (
             decision is None
             or node not in decision.assignment.nodes
             or decision.immovable is Immovable.HOLDER_UNREACHABLE
         ):
-            return ""
+            return None
         bans = {
             one.node: one.ban.reason if one.ban is not None else one.rejection
             for one in decision.candidates
         }
-    told = ", ".join(f"{other}: {ban}" for other, ban in bans.items() if other != node)
-    return f"no other node can take it{told and f' ({told})'}"
+    told = ", ".join(f"{other} ({ban})" for other, ban in bans.items() if other != node)
+    return Code.NO_OTHER_NODE(detail=told)
 
 
 def _resume(draft: Draft, request: Request, changes: RequestedChanges) -> None:
     if draft.view.spec.node(request.node) is None:
-        return draft.answer(request, "refused", f"there is no node {request.node!r}")
+        return draft.answer(request, RequestState.REFUSED, Code.NO_SUCH_NODE(node=request.node))
     moves = []
     if request.node in draft.plan.standby:
         standby = tuple(node for node in draft.plan.standby if node != request.node)
         draft.plan = replace(draft.plan, standby=standby)
-        draft.lines.append(f"{request.node} is back from standby")
+        draft.note(Code.STANDBY_ENDED(node=request.node))
         moves = [
-            f"; {name} moves to {target}, since its owner {owner} is in standby"
+            Code.MOVES_FROM_STANDBY(group=name, node=target, holder=owner)
             for name, (owner, target) in _groups_to_drain(draft).items()
             if target == request.node and draft.plan.groups[name].maintenance is Maintenance.OFF
         ]
-    return draft.answer(request, "done", f"{request.node} may run groups{''.join(moves)}")
+    return draft.answer(request, RequestState.DONE, join([Code.RESUMED(node=request.node), *moves]))
 
 
 def _fence(draft: Draft, request: Request, changes: RequestedChanges) -> None:
     """Who fences does so by the request alone (hamgr.engine.fencing): this answers it."""
     view, node = draft.view, request.node
     if view.spec.node(node) is None:
-        return draft.answer(request, "refused", f"there is no node {node!r}")
+        return draft.answer(request, RequestState.REFUSED, Code.NO_SUCH_NODE(node=node))
     if not any(node in device.nodes for device in view.spec.devices):
-        return draft.answer(request, "refused", f"no fence device can cut {node} off")
+        return draft.answer(request, RequestState.REFUSED, Code.TARGET_NO_DEVICE(node=node))
     seen = view.members.get(node)
     if seen is None:
-        return draft.answer(request, "refused", f"{node} has never joined")
+        return draft.answer(request, RequestState.REFUSED, Code.TARGET_NEVER_JOINED(node=node))
     lease_id = seen.record.lease_id
     if request.generation and view.is_fenced(
         node, LeaseId(request.incarnation, request.generation)
     ):
-        return draft.answer(request, "done", f"{node} was cut off")
+        return draft.answer(request, RequestState.DONE, Code.NODE_FENCED(node=node))
     if lease_id.incarnation > request.incarnation and not _is_being_fenced(draft, node):
-        return draft.answer(request, "refused", _incarnation_mismatch(request))
+        return draft.answer(request, RequestState.REFUSED, _incarnation_mismatch(request))
     if not request.generation:
         if view.is_fenced(node, lease_id):
             return draft.answer(
                 request,
-                "refused",
-                f"{node} is cut off already, and has not been back since: see what is wrong there",
+                RequestState.REFUSED,
+                Code.ALREADY_FENCED(node=node),
             )
         draft.requests[request.id] = replace(request, generation=lease_id.generation)
     by = first_fencing_voter(node, view, draft.now)
-    changes.waits[request.id] = f"{node} to be cut off by " + (
-        f"{by}, whose log says what its devices say" if by else "another voter: none is heard"
+    changes.waits[request.id] = (
+        Code.AWAIT_FENCING(node=node, fencer=by) if by else Code.AWAIT_FENCER(node=node)
     )
     return None
 
 
-def _incarnation_mismatch(request: Request) -> str:
+def _incarnation_mismatch(request: Request) -> Reason:
     if not request.incarnation:
-        return f"whoever asked had not read the seat of {request.node} yet: ask again"
-    return f"{request.node} has been started again since that was said"
+        return Code.REQUEST_UNBOUND(node=request.node)
+    return Code.REQUEST_OUTDATED(node=request.node)
 
 
 def _down(draft: Draft, request: Request, changes: RequestedChanges) -> None:
@@ -715,42 +739,45 @@ def _down(draft: Draft, request: Request, changes: RequestedChanges) -> None:
     rights = [grant for group in groups for grant in group.grants if grant.node == node]
     doubted = any(grant.node == node for group in groups for grant in group.unclean)
     if draft.view.spec.node(node) is None and not rights and not doubted:
-        return draft.answer(request, "refused", f"there is no node {node!r}")
+        return draft.answer(request, RequestState.REFUSED, Code.NO_SUCH_NODE(node=node))
     if draft.says(node) is not None:
-        how = "leads" if node == draft.own.sender else f"is heard by {draft.own.sender}"
-        return draft.answer(request, "refused", f"{node} is not down: it {how}")
+        if node == draft.own.sender:
+            return draft.answer(request, RequestState.REFUSED, Code.NOT_DOWN_LEADER(node=node))
+        return draft.answer(
+            request, RequestState.REFUSED, Code.NOT_DOWN(node=node, observer=draft.own.sender)
+        )
     if seen is not None and seen.record.incarnation > request.incarnation:
-        return draft.answer(request, "refused", _incarnation_mismatch(request))
+        return draft.answer(request, RequestState.REFUSED, _incarnation_mismatch(request))
     if hear := voters_not_suspecting(draft, node):
-        changes.waits[request.id] = f"{', '.join(hear)} to hear {node} no more"
+        changes.waits[request.id] = Code.AWAIT_SUSPICION(voters=", ".join(hear), node=node)
         return None
-    draft.confirmed_down[node] = confirmed_by(request)
+    draft.confirmed_down[node] = confirmation(request, node)
     if doubt := _confirm_down_without_quorum(draft, request):
         changes.waits[request.id] = doubt
         return None
     if rights:
-        changes.waits[request.id] = f"the rights of {node} to go out"
+        changes.waits[request.id] = Code.AWAIT_GRANTS_ENDED(node=node)
         return None
     request = replace(request, generation=seen.record.generation if seen is not None else 0)
     return draft.answer(
         request,
-        "done",
-        f"{node} is down by {confirmed_by(request)}{standby_after_fencing(draft, node)}",
+        RequestState.DONE,
+        standby_after_fencing(draft, node, confirmation(request, node)),
     )
 
 
-def _confirm_down_without_quorum(draft: Draft, request: Request) -> str:
+def _confirm_down_without_quorum(draft: Draft, request: Request) -> Reason | None:
     """Without a majority nobody else can say that a node is dead: its seat says so by an operator's
     word, once he has said it of every voter that is silent (rule 13). Return what is missing."""
     view = draft.view
     if is_majority_reachable(view, draft.now):
-        return ""
+        return None
     silent, said = unreachable_and_confirmed_down(view, draft.now)
     if silent <= said:
-        draft.write_dead(request.node, f"down by {confirmed_by(request)}")
-        return ""
+        draft.write_dead(request.node, confirmation(request, request.node))
+        return None
     others = " and ".join(sorted(silent - said))
-    return f"a word on {others}, too: without a majority every silent voter has to be down"
+    return Code.AWAIT_CONFIRMATIONS(nodes=others)
 
 
 def _groups_to_drain(draft: Draft) -> dict[GroupName, tuple[NodeName, NodeName]]:
@@ -774,44 +801,44 @@ def _groups_to_drain(draft: Draft) -> dict[GroupName, tuple[NodeName, NodeName]]
 def _clear(draft: Draft, request: Request, changes: RequestedChanges) -> None:
     """Each node does it by itself as it reads the request, and says so by being fit again."""
     if request.node and draft.view.spec.node(request.node) is None:
-        return draft.answer(request, "refused", f"there is no node {request.node!r}")
+        return draft.answer(request, RequestState.REFUSED, Code.NO_SUCH_NODE(node=request.node))
     names, waits = requested_groups(draft, request), []
     for node in draft.view.spec.nodes:
         heartbeat = draft.says(node.name) if request.node in ("", node.name) else None
         words = [heartbeat.report(name) for name in names] if heartbeat is not None else []
         if any(word is not None and word.failed for word in words):
-            waits.append(f"{node.name} to forget its failures")
-    return wait_or_answer(draft, request, changes, waits, f"forgotten: {', '.join(names)}")
+            waits.append(Code.AWAIT_CLEAR(node=node.name))
+    return wait_or_answer(draft, request, changes, waits, Code.CLEARED(groups=", ".join(names)))
 
 
 def _change(draft: Draft, request: Request, changes: RequestedChanges) -> None:
-    change = change_voters if request.kind == "voters" else change_timing
-    state, reason = change(draft, request)
-    if state in ("done", "refused"):
+    change = change_voters if request.kind == RequestKind.VOTERS else change_timing
+    state, reason, frozen = change(draft, request)
+    if state != RequestState.OPEN:
         return draft.answer(request, state, reason)
-    if request.kind == "voters":
-        changes.voters, changes.frozen = True, state == FREEZE
+    if request.kind == RequestKind.VOTERS:
+        changes.voters, changes.frozen = True, frozen
     changes.waits[request.id] = reason
     return None
 
 
-_HANDLERS = {
-    "switchover": _switchover,
-    "standby": _standby,
-    "resume": _resume,
-    "maintenance-on": maintenance_on,
-    "maintenance-off": maintenance_off,
-    "clear": _clear,
-    "voters": _change,
-    "times": _change,
-    "fence": _fence,
-    "down": _down,
+_HANDLERS: dict[str, Callable[[Draft, Request, RequestedChanges], None]] = {
+    RequestKind.SWITCHOVER: _switchover,
+    RequestKind.STANDBY: _standby,
+    RequestKind.RESUME: _resume,
+    RequestKind.MAINTENANCE_ON: maintenance_on,
+    RequestKind.MAINTENANCE_OFF: maintenance_off,
+    RequestKind.CLEAR: _clear,
+    RequestKind.VOTERS: _change,
+    RequestKind.TIMING: _change,
+    RequestKind.FENCE: _fence,
+    RequestKind.CONFIRM_DOWN: _down,
 }
-_SUBJECT = {
-    "standby": "drain",
-    "resume": "drain",
-    "fence": "power",
-    "down": "power",
-    "maintenance-on": "maintenance",
-    "maintenance-off": "maintenance",
+_SUBJECT: dict[str, str] = {
+    RequestKind.STANDBY: "drain",
+    RequestKind.RESUME: "drain",
+    RequestKind.FENCE: "power",
+    RequestKind.CONFIRM_DOWN: "power",
+    RequestKind.MAINTENANCE_ON: "maintenance",
+    RequestKind.MAINTENANCE_OFF: "maintenance",
 }
