@@ -27,6 +27,8 @@ MANUAL_POWER_ON: Duration = 8 * SECOND
 """The time after which an operator powers on a fenced host, in case the device has not."""
 HISTORY_KEPT = 10
 """A history limit that is low enough for every run to exercise pruning."""
+ROUTINE = (Code.PEER_REACHABLE, Code.PEER_SUSPECTS, Code.PLAN_WRITTEN)
+"""Log messages that are too frequent, or that repeat another entry of the timeline."""
 
 
 class TimelineEntry(Struct, frozen=True):
@@ -38,6 +40,8 @@ class TimelineEntry(Struct, frozen=True):
     text: str
     lanes: str = ""
     """A summary of every node at that time. See `InvariantChecker.lane`."""
+    routine: bool = False
+    """Whether a short timeline omits the entry."""
 
 
 class World(SimulatedCluster):
@@ -103,11 +107,11 @@ class World(SimulatedCluster):
             self.scheduler.run_until(self.now + SECOND)
         self.checker.end_recovery()
 
-    def note(self, node: NodeName, text: str) -> None:
+    def note(self, node: NodeName, text: str, routine: bool = False) -> None:
         """Add an entry to the timeline, if one is being recorded."""
         if self.timeline is not None:
             lanes = "  ".join(self.checker.lane(host) for host in self.hosts.values())
-            self.timeline.append(TimelineEntry(self.now, node, text, lanes))
+            self.timeline.append(TimelineEntry(self.now, node, text, lanes, routine))
 
     def report(self, node: NodeName, effect: Log) -> None:
         """Count a log effect and add it to the timeline. A planner exception is a violation."""
@@ -116,7 +120,7 @@ class World(SimulatedCluster):
             self.checker.note_violation("exception", str(effect.reason.fields["detail"]))
         if self.timeline is not None:
             group = f"{effect.group}: " if effect.group else ""
-            self.note(node, group + str(effect.reason))
+            self.note(node, group + str(effect.reason), effect.reason.code in ROUTINE)
 
     def cut_power(self, node: NodeName) -> None:
         """Power off a host on behalf of its fence device, and schedule a manual power-on."""

@@ -1,4 +1,4 @@
-"""python -m hamgr.simulation."""
+"""Entry point of `python -m tests.simulator`."""
 
 import sys
 

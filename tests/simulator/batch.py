@@ -1,4 +1,4 @@
-"""Many runs: from seeds to verdicts, on one core or several, with progress and a sum."""
+"""Runs many seeds, optionally in parallel, and reports progress and totals."""
 
 import gc
 import multiprocessing
@@ -17,144 +17,144 @@ from tests.simulator.coverage import count_rules
 from tests.simulator.generators import scenario_for
 from tests.simulator.trace import command
 
-Say = Callable[[str], None]
+Output = Callable[[str], None]
 
 PROGRESS_EVERY_S = 10
-YOUNG = 200_000
-"""Objects between two collections: mostly messages, which die at once (a tenth of the time)."""
+GC_THRESHOLD = 200_000
+"""A high garbage collection threshold saves 10% of the time; most objects are short-lived."""
 
 
 class Options(Struct, frozen=True):
-    """What decides, beside the seed, which scenario is run, and what is counted meanwhile."""
+    """The settings that, together with a seed, determine a run."""
 
     nodes: int = 0
-    """0: as drawn."""
+    """The number of nodes. With 0, it is chosen at random."""
     seconds: int = 14
-    """Length of the turmoil."""
+    """The length of the fault period."""
     incident: str = ""
-    """Play this one only."""
-    reach: bool = False
-    """Count the calls of what keeps the rules: a fifth slower."""
+    """If set, every seed runs this incident."""
+    coverage: bool = False
+    """Count calls of the functions that implement protocol rules. This is about 20% slower."""
 
     def arguments(self) -> str:
-        """Return what the command line needs to draw the same scenario again."""
-        words = [
+        """Return the command-line arguments that reproduce these settings."""
+        parts = [
             f"--nodes {self.nodes}" if self.nodes else "",
             f"--seconds {self.seconds}" if self.seconds != Options().seconds else "",
             f"--incident {self.incident}" if self.incident else "",
         ]
-        return " ".join(word for word in words if word)
+        return " ".join(part for part in parts if part)
 
 
 class Totals(Struct):
-    """The sum of many verdicts."""
+    """The accumulated statistics of many runs."""
 
     seeds: int = 0
-    broken: int = 0
+    failed: int = 0
     simulated: Duration = 0
     activations: int = 0
     by_successors: int = 0
     overlaps: int = 0
-    darkest: Duration = 0
-    darkest_seed: int = 0
+    longest_downtime: Duration = 0
+    longest_downtime_seed: int = 0
     counts: dict[str, int] = field(default_factory=dict)
 
-    def add(self, verdict: RunResult) -> None:
-        """Count one more run."""
+    def add(self, result: RunResult) -> None:
+        """Add the result of a run."""
         self.seeds += 1
-        self.broken += bool(verdict.violations)
-        self.simulated += verdict.duration
-        self.activations += verdict.activations
-        self.by_successors += verdict.by_successors
-        self.overlaps += verdict.overlaps
-        if verdict.downtime > self.darkest:
-            self.darkest, self.darkest_seed = verdict.downtime, verdict.seed
-        for name, count in verdict.counts.items():
+        self.failed += bool(result.violations)
+        self.simulated += result.duration
+        self.activations += result.activations
+        self.by_successors += result.by_successors
+        self.overlaps += result.overlaps
+        if result.downtime > self.longest_downtime:
+            self.longest_downtime, self.longest_downtime_seed = result.downtime, result.seed
+        for name, count in result.counts.items():
             self.counts[name] = self.counts.get(name, 0) + count
 
     def summary(self, took_s: float = 0.0) -> str:
-        """Return the closing line."""
+        """Return a one-line summary, including the speed if `took_s` is given."""
         simulated = self.simulated / SECOND
         rate = f", {simulated / took_s:.0f} cluster-seconds per second" if took_s else ""
         return (
             f"simulation: {self.seeds} seeds, {simulated:.0f} cluster-seconds{rate}; "
-            f"{self.activations} activations, {self.by_successors} by heirs; "
-            f"{self.overlaps} overlaps within bounds; "
-            f"longest dark after peace {self.darkest // MILLISECOND} ms "
-            f"(seed {self.darkest_seed}); {self.broken} violations"
+            f"{self.activations} activations, {self.by_successors} by successors; "
+            f"{self.overlaps} tolerated overlaps; "
+            f"longest downtime during recovery {self.longest_downtime // MILLISECOND} ms "
+            f"(seed {self.longest_downtime_seed}); {self.failed} failed"
         )
 
 
 class Progress:
-    """Says now and then how far it is, how fast, and what is left."""
+    """Periodically prints the number of finished runs, the speed and the remaining time."""
 
-    def __init__(self, seeds: int, say: Say) -> None:
-        """`seeds`: how many are to be run; 0: nobody knows."""
+    def __init__(self, seeds: int, output: Output) -> None:
+        """`seeds` is the total number of runs, or 0 if there is no limit."""
         self._seeds = seeds
-        self._say = say
+        self._output = output
         self._done = 0
         self._simulated: Duration = 0
-        self._began = self._told = time.monotonic()
+        self._began = self._printed = time.monotonic()
 
     @property
     def took_s(self) -> float:
-        """Seconds since the beginning."""
+        """The seconds elapsed since the batch started."""
         return time.monotonic() - self._began
 
     def step(self, totals: Totals) -> None:
-        """One more run is over."""
+        """Count a finished run, and print a progress line if one is due."""
         self._done += 1
-        if time.monotonic() - self._told < PROGRESS_EVERY_S:
+        if time.monotonic() - self._printed < PROGRESS_EVERY_S:
             return
-        self._told = time.monotonic()
+        self._printed = time.monotonic()
         rate = totals.simulated / SECOND / self.took_s
-        words = [
+        parts = [
             f"{self._done} of {self._seeds} seeds" if self._seeds else f"{self._done} seeds",
-            f"{totals.broken} broken",
+            f"{totals.failed} failed",
             f"{rate:.0f} cluster-seconds per second",
         ]
         if self._seeds:
             left_s = self.took_s / self._done * (self._seeds - self._done)
-            words.append(f"{left_s / 60:.0f} min left" if left_s > 90 else f"{left_s:.0f} s left")
-        self._say("... " + ", ".join(words))
+            parts.append(f"{left_s / 60:.0f} min left" if left_s > 90 else f"{left_s:.0f} s left")
+        self._output("... " + ", ".join(parts))
 
 
 def scenario_of(seed: int, options: Options) -> Scenario:
-    """Return the scenario that a seed stands for under these options."""
+    """Return the scenario for a seed and options."""
     return scenario_for(
         seed, nodes=options.nodes, fault_period=options.seconds * SECOND, incident=options.incident
     )
 
 
-def verdict_of(work: tuple[int, Options]) -> RunResult:
+def run_seed(work: tuple[int, Options]) -> RunResult:
     """Run one seed."""
     seed, options = work
     world = World(scenario_of(seed, options))
-    if not options.reach:
+    if not options.coverage:
         return world.run()
-    reached: Counter[str] = Counter()
+    rule_counts: Counter[str] = Counter()
     with ExitStack() as stack:
-        count_rules(stack, reached)
-        verdict = world.run()
-    return structs.replace(verdict, counts={**verdict.counts, **reached})
+        count_rules(stack, rule_counts)
+        result = world.run()
+    return structs.replace(result, counts={**result.counts, **rule_counts})
 
 
-def verdicts(seeds: Iterable[int], options: Options, jobs: int = 1) -> Iterator[RunResult]:
-    """Run seeds on so many processes; verdicts come in the order of the seeds."""
-    gc.set_threshold(YOUNG)
+def run_seeds(seeds: Iterable[int], options: Options, jobs: int = 1) -> Iterator[RunResult]:
+    """Run the seeds in `jobs` processes and yield the results in seed order."""
+    gc.set_threshold(GC_THRESHOLD)
     work = ((seed, options) for seed in seeds)
     if jobs <= 1:
-        yield from map(verdict_of, work)
+        yield from map(run_seed, work)
         return
     with multiprocessing.Pool(jobs) as pool:
-        yield from pool.imap(verdict_of, work)
+        yield from pool.imap(run_seed, work)
 
 
-def found_line(verdict: RunResult, options: Options) -> str:
-    """Return what was broken, and the command that tells its story."""
-    first = verdict.violations[0]
-    again = " ".join((command(scenario_of(verdict.seed, options)), options.arguments())).strip()
+def describe_failure(result: RunResult, options: Options) -> str:
+    """Return the first violation of a failed run and the command that reproduces it."""
+    first = result.violations[0]
+    again = " ".join((command(scenario_of(result.seed, options)), options.arguments())).strip()
     return (
-        f"seed {verdict.seed} ({verdict.name}) at {first.at / SECOND:.3f} s: "
+        f"seed {result.seed} ({result.name}) at {first.at / SECOND:.3f} s: "
         f"{first.kind}: {first.text}\n    {again}"
     )

@@ -1,12 +1,10 @@
-"""`python -m tests.simulator.compiled`: engine and simulator as machine code, for whoever simulates for long.
+"""Compiles the engine and the simulator with mypyc: `python -m tests.simulator.compiled`.
 
-mypyc compiles the modules below, from the very text that agents run, into build/compiled: more than
-twice as many cluster-seconds in a second. Records, events and effects stay as they are, since
-msgspec makes their classes. Planted mistakes and the counting of rules put other functions in
-place of some, which machine code does not allow: they run from the source.
+The result is a copy of the package in build/compiled that simulates about twice as fast. Modules
+that define msgspec structs cannot be compiled. Mutants and rule coverage replace functions at run
+time, so they need the uncompiled source.
 
-Before it ends, some seeds are run both ways: they must have the same story, and leave engines that
-hold as much.
+After the build, a few seeds run both compiled and uncompiled, and the results must be identical.
 """
 
 import os
@@ -16,98 +14,81 @@ import sys
 import time
 from pathlib import Path
 
+from tests.simulator.sources import source_files
+
 ROOT = Path(__file__).resolve().parents[2]
 BUILD = ROOT / "build" / "compiled"
-GROUPS = {
+LIBRARIES = {
     "decisions": (
-        *(
-            f"core/{name}"
-            for name in (
-                "activity",
-                "chances",
-                "electorate",
-                "knowledge",
-                "lease",
-                "liveness",
-                "maintenance",
-                "monitors",
-                "parts",
-                "rights",
-                "seat",
-                "service",
-            )
-        ),
-        *(
-            f"leader/{name}"
-            for name in (
-                "changes",
-                "choice",
-                "heirs",
-                "leadership",
-                "moves",
-                "place",
-                "placement",
-                "planner",
-                "situation",
-                "terms",
-                "ties",
-                "vacancy",
-            )
-        ),
-        *(
-            f"speech/{name}"
-            for name in ("audience", "beat", "scars", "room", "trouble", "voice", "wording")
-        ),
-        "engine",
+        "engine.controller",
+        "engine.detector",
+        "engine.eligibility",
+        "engine.engine",
+        "engine.grants",
+        "engine.lease",
+        "engine.sender",
+        "engine.service",
+        "engine.view",
+        "engine.leader.election",
+        "engine.leader.inputs",
+        "engine.leader.leader",
+        "engine.leader.planner",
+        "engine.leader.rebalance",
+        "engine.leader.reconfigure",
+        "placement.constraints",
+        "placement.scheduler",
     ),
-    "world": tuple(
-        f"simulation/{name}"
-        for name in (
-            "addresses",
-            "agent",
-            "clock",
-            "conduct",
-            "connection",
-            "disk",
-            "host",
-            "kernel",
-            "network",
-            "services",
-            "session",
-            "switch",
-            "twin",
-            "zookeeper",
-        )
+    "world": (
+        "simulation.addresses",
+        "simulation.agent",
+        "simulation.clock",
+        "simulation.connection",
+        "simulation.deadman",
+        "simulation.disk",
+        "simulation.host",
+        "simulation.kernel",
+        "simulation.lease_model",
+        "simulation.network",
+        "simulation.safety",
+        "simulation.services",
+        "simulation.session",
+        "simulation.zookeeper",
     ),
 }
-"""Where the time goes; each group becomes one library, and has a processor to itself."""
+"""The modules of `hamgr` that dominate the run time. The libraries are built in parallel."""
 SEEDS = 4
-STORIES = f"""
+FINGERPRINT_SCRIPT = f"""
 import hashlib
-from hamgr import engine
-from hamgr.simulation.batch import Options, scenario_of
-from hamgr.simulation.growth import _sizes
+from hamgr.engine import engine
+from hamgr.simulation.growth import collection_sizes
 from hamgr.simulation.world import World
+from tests.simulator.batch import Options, scenario_of
 for seed in range({SEEDS}):
     world = World(scenario_of(seed, Options(seconds=8)), record=True)
-    verdict = world.run()
-    held = [sorted(size for _, size in _sizes(host.agent.engine, name, {{}}))
-            for name, host in world.hosts.items() if host.agent is not None]
-    story = repr((verdict, held, [(line.at, line.node, line.text) for line in world.story]))
-    print(engine.__file__.endswith(".py"), hashlib.sha256(story.encode()).hexdigest())
+    result = world.run()
+    sizes = [sorted(size for _, size in collection_sizes(host.agent.engine, name, {{}}))
+             for name, host in world.hosts.items() if host.agent is not None]
+    text = repr((result, sizes, [(entry.at, entry.node, entry.text) for entry in world.timeline]))
+    print(engine.__file__.endswith(".py"), hashlib.sha256(text.encode()).hexdigest())
 """
 
 
 def main() -> None:
-    """Compile, and compare. Exit status 1, with what the compiler said, if either fails."""
+    """Build and verify the compiled package. Exit with status 1 if either step fails."""
+    existing = source_files("hamgr")
+    missing = [
+        name for names in LIBRARIES.values() for name in names if f"hamgr.{name}" not in existing
+    ]
+    if missing:
+        sys.exit(f"LIBRARIES lists modules that do not exist: {', '.join(missing)}")
     start = time.monotonic()
     shutil.rmtree(BUILD, ignore_errors=True)
     shutil.copytree(
         ROOT / "hamgr", BUILD / "hamgr", ignore=shutil.ignore_patterns("__pycache__", "*.so")
     )
     done = subprocess.run(
-        [sys.executable, __file__, "build"],
-        cwd=BUILD,
+        [sys.executable, "-m", "tests.simulator.compiled", "build"],
+        cwd=ROOT,
         check=False,
         text=True,
         stdout=subprocess.PIPE,
@@ -115,22 +96,25 @@ def main() -> None:
     )
     if done.returncode:
         sys.exit(f"cannot compile the engine and the simulator:\n{done.stdout}")
-    if (source := _stories(ROOT, "True")) != (compiled := _stories(BUILD, "False")):
-        sys.exit(f"compiled, seeds run otherwise:\n{compiled}for\n{source}")
+    source, compiled = _fingerprints(ROOT, False), _fingerprints(BUILD, True)
+    if source != compiled:
+        sys.exit(f"the compiled code behaves differently:\n{compiled}instead of\n{source}")
     (BUILD / ".ready").touch()
     sys.stdout.write(
-        f"compiled: {sum(map(len, GROUPS.values()))} modules in "
-        f"{time.monotonic() - start:.0f} s; {SEEDS} seeds run as from the source\n"
+        f"compiled {sum(map(len, LIBRARIES.values()))} modules in "
+        f"{time.monotonic() - start:.0f} s; {SEEDS} seeds match the uncompiled code\n"
     )
 
 
 def _build() -> None:
-    """Compile in the working directory, which is a copy of the source."""
+    """Compile the copy of the package in BUILD."""
     from mypyc.build import mypycify
     from setuptools import setup
 
+    os.chdir(BUILD)
     groups: list[tuple[list[str], str | None]] = [
-        ([f"hamgr/{name}.py" for name in names], library) for library, names in GROUPS.items()
+        ([f"hamgr/{name.replace('.', '/')}.py" for name in names], library)
+        for library, names in LIBRARIES.items()
     ]
     modules = mypycify(
         [
@@ -151,18 +135,18 @@ def _build() -> None:
     )
 
 
-def _stories(root: Path, from_source: str) -> str:
-    """Return a digest of the story of each seed; what runs must come from where it shall."""
+def _fingerprints(root: Path, compiled: bool) -> str:
+    """Return a digest of each seed's run with the package in `root`, one per line."""
     done = subprocess.run(
-        [sys.executable, "-P", "-c", STORIES],
+        [sys.executable, "-P", "-c", FINGERPRINT_SCRIPT],
         check=True,
         text=True,
         stdout=subprocess.PIPE,
-        env={**os.environ, "PYTHONPATH": str(root)},
+        env={**os.environ, "PYTHONPATH": os.pathsep.join((str(root), str(ROOT)))},
     )
     rows = [line.split() for line in done.stdout.splitlines()]
-    if {kind for kind, _ in rows} != {from_source}:
-        sys.exit(f"{root} is not what ran")
+    if {from_source for from_source, _ in rows} != {str(not compiled)}:
+        sys.exit(f"the engine was not imported from {root} as expected")
     return "".join(f"{digest}\n" for _, digest in rows)
 
 

@@ -1,8 +1,8 @@
-"""What the runs reached: faults, reasons, incidents, and the functions that keep each rule.
+"""Reports which faults, incidents, log reasons and protocol rules the runs have exercised.
 
-A run in which nothing breaks proves nothing about what it never came to. Kinds of faults and
-reasons are counted in every run; the rules only on demand, since counting calls costs time. Which
-function keeps which rule is read from their own text, where every rule is quoted by number.
+Faults, incidents and reasons are counted in every run. Rules are counted only on request, because
+that slows the run down. A function is taken to implement a rule if its docstring or comments cite
+the rule's number.
 """
 
 import ast
@@ -13,82 +13,76 @@ from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
 from functools import wraps
-from pathlib import Path
 from types import FunctionType, ModuleType
 from typing import Any, NamedTuple
 from unittest.mock import patch
 
-import hamgr
 from hamgr.model.reasons import Code
 from hamgr.simulation.faults import KINDS
 from tests.simulator.incidents import INCIDENTS
+from tests.simulator.sources import DECISION_PACKAGES, source_files
 
 RULES = range(1, 26)
-DECISIONS = ("core/*.py", "leader/*.py", "speech/*.py", "engine.py")
-"""Files of the package that decide, as patterns."""
-QUOTED = re.compile(r"\b[Rr]ules? (\d+(?:(?:, | and | to )\d+)*)")
+CLAUSE = re.compile(r"(?<=\d)\.\d+")
+CITATION = re.compile(r"\b[Rr]ules? (\d+(?:(?:, | and | to )\d+)*)")
 
 
-class Place(NamedTuple):
-    """A function, of those that decide, in which a rule is quoted."""
+class RuleFunction(NamedTuple):
+    """A function that cites a protocol rule."""
 
     module: str
     name: str
-    """As Python qualifies it: `Seat.act`."""
+    """The qualified name, such as `Engine.handle`."""
 
     @property
     def label(self) -> str:
-        """What it is called in the table."""
+        """The short name used in the report: `module.function`."""
         return f"{self.module.rpartition('.')[2]}.{self.name.rpartition('.')[2]}"
 
 
-def numbers(text: str) -> set[int]:
-    """Return the rules that a text quotes: `rules 10 to 12 and 19` are 10, 11, 12 and 19."""
+def cited_rules(text: str) -> set[int]:
+    """Return the rules that a text cites: "rules 10 to 12 and 19.2" gives 10, 11, 12 and 19."""
     found: set[int] = set()
-    for quoted in QUOTED.findall(text):
+    for quoted in CITATION.findall(CLAUSE.sub("", text)):
         for part in re.split(r", | and ", quoted):
             first, _, last = part.partition(" to ")
             found.update(range(int(first), int(last or first) + 1))
     return found
 
 
-def _pure() -> list[Path]:
-    root = Path(hamgr.__path__[0])
-    return sorted(path for pattern in DECISIONS for path in root.glob(pattern))
-
-
-def _dotted(path: Path) -> str:
-    return ".".join(path.relative_to(Path(hamgr.__path__[0]).parent).with_suffix("").parts)
-
-
-def places() -> dict[int, list[Place]]:
-    """Return, for every rule, the functions that quote it."""
-    kept: dict[int, list[Place]] = {rule: [] for rule in RULES}
-    for path in _pure():
+def rule_functions() -> dict[int, list[RuleFunction]]:
+    """Return the functions that cite each rule. Raises LookupError if there are none at all."""
+    functions: dict[int, list[RuleFunction]] = {rule: [] for rule in RULES}
+    for module, path in source_files(*DECISION_PACKAGES).items():
         source = path.read_text()
         lines = source.splitlines()
         for name, node in _functions(ast.parse(source), ""):
             text = " ".join(line.strip(" #") for line in lines[node.lineno - 1 : node.end_lineno])
-            for rule in numbers(text):
-                kept[rule].append(Place(_dotted(path), name))
-    return kept
+            for rule in cited_rules(text):
+                functions[rule].append(RuleFunction(module, name))
+    if not any(functions.values()):
+        raise LookupError(f"no function in {', '.join(DECISION_PACKAGES)} cites a protocol rule")
+    return functions
 
 
 def count_rules(stack: ExitStack, reached: Counter[str]) -> None:
-    """Count, until the stack ends, how often each function that keeps a rule is called.
+    """Count the calls of every function that cites a rule, until `stack` is closed.
 
-    What answers yes or no, or something or nothing, is counted apart: `place` and `place yes`.
+    Calls are counted under "rule LABEL". For a function that returns a bool, a string or an
+    optional value, true results are also counted under "rule LABEL yes".
     """
-    modules = [importlib.import_module(_dotted(path)) for path in _pure()]
-    for place in {place for kept in places().values() for place in kept}:
-        _count(stack, reached, place, modules)
+    modules = [importlib.import_module(name) for name in source_files(*DECISION_PACKAGES)]
+    for function_ref in {
+        function_ref for functions in rule_functions().values() for function_ref in functions
+    }:
+        _count(stack, reached, function_ref, modules)
 
 
 def table(reached: Counter[str], runs: int) -> list[str]:
-    """Return what was reached, and above all what was not, as lines."""
-    lines = [f"reached in {runs} runs:"]
+    """Return the lines of the coverage report, which names everything that never occurred."""
+    lines = [f"coverage of {runs} runs:"]
     for title, prefix, names in (
-        ("kinds of faults", "fault", sorted(KINDS)),
+        ("fault kinds", "fault", sorted(KINDS)),
         ("incidents", "incident", sorted(INCIDENTS)),
         ("reasons", "reason", [reason.name for reason in Code]),
     ):
@@ -101,22 +95,28 @@ def table(reached: Counter[str], runs: int) -> list[str]:
         never = [name for name, count in counts.items() if not count]
         lines += [f"  never: {', '.join(never)}"] if never else []
     if any(key.startswith("rule ") for key in reached):
-        lines += ["", "rules: calls of the functions that quote them"]
-        lines += [_rule(reached, rule, kept) for rule, kept in places().items() if kept]
+        lines += ["", "rules: calls of the functions that cite them"]
+        lines += [
+            _rule(reached, rule, functions)
+            for rule, functions in rule_functions().items()
+            if functions
+        ]
     return lines
 
 
-def _rule(reached: Counter[str], rule: int, kept: list[Place]) -> str:
-    calls = {place.label: reached[f"rule {place.label}"] for place in kept}
+def _rule(reached: Counter[str], rule: int, functions: list[RuleFunction]) -> str:
+    calls = {
+        function_ref.label: reached[f"rule {function_ref.label}"] for function_ref in functions
+    }
     never = [label for label, count in calls.items() if not count]
     one_sided = [
         f"{label} ({'always' if reached[f'rule {label} yes'] else 'never'} true)"
         for label, count in calls.items()
         if count and f"rule {label} yes" in reached and reached[f"rule {label} yes"] in (0, count)
     ]
-    words = f"  {rule:2}  {sum(calls.values()):12,} calls of {len(calls)} functions"
-    words += f"; never called: {', '.join(never)}" if never else ""
-    return words + (f"; {', '.join(one_sided)}" if one_sided else "")
+    line = f"  {rule:2}  {sum(calls.values()):12,} calls of {len(calls)} functions"
+    line += f"; never called: {', '.join(never)}" if never else ""
+    return line + (f"; {', '.join(one_sided)}" if one_sided else "")
 
 
 def _columns(counts: dict[str, int], columns: int = 3) -> Iterator[str]:
@@ -134,19 +134,22 @@ def _functions(node: ast.AST, within: str) -> Iterator[tuple[str, ast.FunctionDe
 
 
 def _count(
-    stack: ExitStack, reached: Counter[str], place: Place, modules: list[ModuleType]
+    stack: ExitStack, reached: Counter[str], function_ref: RuleFunction, modules: list[ModuleType]
 ) -> None:
-    owner: Any = importlib.import_module(place.module)
-    *classes, name = place.name.split(".")
+    owner: Any = importlib.import_module(function_ref.module)
+    *classes, name = function_ref.name.split(".")
     for inner in classes:
         owner = getattr(owner, inner)
     found = inspect.getattr_static(owner, name)
-    key = f"rule {place.label}"
+    key = f"rule {function_ref.label}"
     if isinstance(found, property):
         assert found.fget is not None
         stack.enter_context(patch.object(owner, name, property(_counted(reached, key, found.fget))))
+    elif isinstance(found, staticmethod | classmethod):
+        wrapper = type(found)(_counted(reached, key, found.__func__))
+        stack.enter_context(patch.object(owner, name, wrapper))
     elif classes:
-        assert isinstance(found, FunctionType), f"{place} is no plain method"
+        assert isinstance(found, FunctionType), f"cannot count calls of {function_ref}"
         stack.enter_context(patch.object(owner, name, _counted(reached, key, found)))
     else:
         counted = _counted(reached, key, found)
@@ -160,16 +163,17 @@ def _count(
 
 def _counted(reached: Counter[str], key: str, function: Callable[..., Any]) -> Callable[..., Any]:
     yes = f"{key} yes"
-    decides = inspect.signature(function).return_annotation in (bool, str)
+    returns = inspect.signature(function).return_annotation
+    decides = returns in (bool, str) or type(None) in getattr(returns, "__args__", ())
     if decides:
         reached[yes] += 0
 
     @wraps(function)
     def counted(*args: Any, **kwargs: Any) -> Any:
-        answer = function(*args, **kwargs)
+        value = function(*args, **kwargs)
         reached[key] += 1
-        if decides and answer:
+        if decides and value:
             reached[yes] += 1
-        return answer
+        return value
 
     return counted

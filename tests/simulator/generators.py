@@ -1,8 +1,8 @@
-"""Scenarios from seeds: three generators, since none finds everything that another finds.
+"""Generates a scenario from a seed. Three generators take turns, as each finds different bugs.
 
-`swarm` draws which kinds of faults occur at all, then when and whom (swarm testing: a run with
-few kinds goes deeper than one with all). `bursts` aims short faults at those who hold or inherit.
-`incidents` plays compound faults from the library, with their times shaken.
+`swarm` picks a random subset of the fault kinds and then random faults from it (swarm testing).
+`bursts` injects clusters of short faults. `incidents` repeats a handwritten sequence of faults with
+random variations in timing.
 """
 
 import random
@@ -11,10 +11,10 @@ from hamgr.model.types import MILLISECOND, SECOND, Duration
 from hamgr.simulation.scenario import Fault, Scenario
 from tests.simulator.incidents import INCIDENTS, Incident, faults_of
 
-AIMED = ("holder", "successor", "leader", "voter", "random")
+TARGETS = ("holder", "successor", "leader", "voter", "random")
 NEEDS_PEER = ("cut", "cut_both")
-EVERYWHERE = ("zk_down", "zk_leaderless", "zk_slow", "ring_down")
-KINDS_OF_GROUPS = (
+UNTARGETED = ("zk_down", "zk_leaderless", "zk_slow", "ring_down")
+GROUP_KIND_WEIGHTS = (
     ("address", 8),
     ("service", 6),
     ("fenced", 2),
@@ -23,7 +23,7 @@ KINDS_OF_GROUPS = (
     ("clone", 2),
     ("blocking", 2),
 )
-SHARES = (
+TAKES_PROBABILITY = (
     "loss",
     "late",
     "reordered",
@@ -38,7 +38,7 @@ SHARES = (
     "services_slow",
     "services_false_success",
 )
-NUMBERED = (
+TAKES_INDEX = (
     "partition",
     "ring_down",
     "switchover",
@@ -48,15 +48,15 @@ NUMBERED = (
     "configure",
     "service_dies",
 )
-GRAVER = ("isolate", "drop_inbound", "drop_outbound", "crash")
+HAS_SEVERE_VARIANT = ("isolate", "drop_inbound", "drop_outbound", "crash")
 
 WIDE = 0.02
-"""Chance of more than seven nodes, most of whom do not vote, and do not hear each other."""
+"""The probability of a cluster with more than seven nodes, some of which do not vote."""
 
 QUICK = 0.04
-"""Chance of the shortest interval that is tuned for: leases of 50 ms, five times the events."""
+"""The probability of a 20 ms heartbeat interval, which produces five times as many events."""
 
-MENU: dict[str, float] = {
+SWARM_KINDS: dict[str, float] = {
     **dict.fromkeys(
         (
             "crash",
@@ -133,7 +133,7 @@ MENU: dict[str, float] = {
         0.1,
     ),
 }
-"""Kinds of faults, each with the chance that a run has it at all."""
+"""For each fault kind, the probability that a swarm run uses it."""
 BURSTS: tuple[str, ...] = (
     "crash",
     "kill_agent",
@@ -154,9 +154,9 @@ BURSTS: tuple[str, ...] = (
 def scenario_for(
     seed: int, *, nodes: int = 0, fault_period: Duration = 14 * SECOND, incident: str = ""
 ) -> Scenario:
-    """Return the scenario of a seed: generators take turns, sizes and weather are drawn.
+    """Return the scenario for a seed, with a random cluster and random faults.
 
-    `incident` plays that one from the library; KeyError if there is none of this name.
+    If `incident` is given, the faults come from that incident. Raises KeyError if it is unknown.
     """
     rng = random.Random(f"{seed}/scenario")
     generator = "incidents" if incident else ("swarm", "bursts", "incidents")[seed % 3]
@@ -172,7 +172,7 @@ def scenario_for(
 def incident_scenario(
     incident: Incident, name: str, base: Scenario, rng: random.Random
 ) -> Scenario:
-    """Return a scenario that plays one incident, again and again, until peace."""
+    """Return a scenario that repeats one incident throughout the fault period."""
     faults: list[Fault] = []
     at = base.settle
     while at < base.faults_end - 3 * SECOND:
@@ -185,7 +185,7 @@ def incident_scenario(
     drift = max(base.drift_ppm, incident.drift_ppm)
     rings = incident.rings or base.rings
     inside = base.ensemble_inside if incident.inside is None else incident.inside
-    tie = base.constraint if incident.constraint is None else incident.constraint
+    constraint = base.constraint if incident.constraint is None else incident.constraint
     return _with(
         base,
         name=name,
@@ -195,7 +195,7 @@ def incident_scenario(
         groups=incident.groups or base.groups,
         drift_ppm=drift,
         ensemble_inside=inside,
-        constraint=tie,
+        constraint=constraint,
         faults=tuple(sorted(faults, key=lambda fault: fault.at)),
     )
 
@@ -203,7 +203,7 @@ def incident_scenario(
 def _cluster(seed: int, rng: random.Random, nodes: int, fault_period: Duration) -> Scenario:
     wide = random.Random(f"{seed}/wide").random() < WIDE and not nodes
     nodes = nodes or rng.choices((2, 3, 4, 5), (1, 6, 1, 2))[0]
-    kinds = rng.choices(*zip(*KINDS_OF_GROUPS, strict=True), k=rng.choice((1, 1, 2, 3)))
+    kinds = rng.choices(*zip(*GROUP_KIND_WEIGHTS, strict=True), k=rng.choice((1, 1, 2, 3)))
     policies = random.Random(f"{seed}/policies")
     return Scenario(
         constraint=policies.choice(("", "", "", "colocate", "anti_colocate", "start_after")),
@@ -225,9 +225,9 @@ def _cluster(seed: int, rng: random.Random, nodes: int, fault_period: Duration) 
 
 
 def _swarm(base: Scenario, rng: random.Random) -> list[Fault]:
-    kinds = [kind for kind, chance in MENU.items() if rng.random() < chance] or ["crash"]
+    kinds = [kind for kind, chance in SWARM_KINDS.items() if rng.random() < chance] or ["crash"]
     return [
-        _fault(base, rng, rng.choice(kinds), _some_time(base, rng), _some_length(rng))
+        _fault(base, rng, rng.choice(kinds), _random_time(base, rng), _random_duration(rng))
         for _ in range(rng.randint(3, 14))
     ]
 
@@ -235,7 +235,7 @@ def _swarm(base: Scenario, rng: random.Random) -> list[Fault]:
 def _bursts(base: Scenario, rng: random.Random) -> list[Fault]:
     faults: list[Fault] = []
     for _ in range(rng.randint(2, 5)):
-        start = _some_time(base, rng)
+        start = _random_time(base, rng)
         for _ in range(rng.randint(2, 4)):
             at = start + int(rng.random() * 900) * MILLISECOND
             length = int(rng.choice((150, 320, 380, 600, 1500)) * (0.7 + 0.6 * rng.random()))
@@ -244,27 +244,27 @@ def _bursts(base: Scenario, rng: random.Random) -> list[Fault]:
 
 
 def _fault(base: Scenario, rng: random.Random, kind: str, at: int, length: Duration) -> Fault:
-    target = "" if kind in EVERYWHERE else rng.choice(AIMED)
-    peer = rng.choice(AIMED) if kind in NEEDS_PEER else ""
+    target = "" if kind in UNTARGETED else rng.choice(TARGETS)
+    peer = rng.choice(TARGETS) if kind in NEEDS_PEER else ""
     amount = 0.0
-    if kind in SHARES:
+    if kind in TAKES_PROBABILITY:
         amount = round(rng.choice((0.05, 0.2, 0.5)) * (0.5 + rng.random()), 3)
     elif kind == "zk_slow":
         amount = round(rng.random() * 1.5, 2)
     elif kind == "slew":
         amount = round((2 * rng.random() - 1) * base.drift_ppm)
-    elif kind in NUMBERED:
+    elif kind in TAKES_INDEX:
         amount = rng.randint(0, 7 if kind == "configure" else 2)
-    elif kind in GRAVER:
+    elif kind in HAS_SEVERE_VARIANT:
         amount = 1.0 if rng.random() < 0.15 else 0.0
     return Fault(at=at, kind=kind, target=target, peer=peer, duration=length, amount=amount)
 
 
-def _some_time(base: Scenario, rng: random.Random) -> int:
+def _random_time(base: Scenario, rng: random.Random) -> int:
     return base.settle + int(rng.random() * (base.fault_period - SECOND))
 
 
-def _some_length(rng: random.Random) -> Duration:
+def _random_duration(rng: random.Random) -> Duration:
     low, high = rng.choice(((50, 450), (50, 450), (300, 3000), (3000, 10000)))
     return rng.randint(low, high) * MILLISECOND
 

@@ -1,7 +1,7 @@
-"""A library of nasty compound faults: what random faults alone do not find.
+"""Handwritten fault sequences that random generation is unlikely to produce.
 
-Each is named for its story; the letters are those of the protocol's list of mistakes that the
-incident is aimed at. Times are milliseconds from its beginning, shaken for every play.
+Most incidents target one protocol rule; mutants.py lists the incidents that detect each mutant.
+Step times are in milliseconds from the start of the incident and vary randomly in every run.
 """
 
 import random
@@ -24,178 +24,178 @@ class Step(NamedTuple):
 
 
 class Incident(NamedTuple):
-    """A story, and what cluster it needs."""
+    """A sequence of faults and the kind of cluster that it needs."""
 
     steps: tuple[Step, ...]
     nodes: int = 3
     nodes_max: int = 5
     rings: int = 0
-    """0: as drawn."""
+    """With 0, the number is chosen at random."""
     groups: tuple[str, ...] = ()
-    """Empty: as drawn."""
+    """If empty, the groups are chosen at random."""
     inside: bool | None = None
-    """Whether ZooKeeper runs on the nodes; None: as drawn."""
+    """Whether ZooKeeper runs on the nodes. With None, this is chosen at random."""
     constraint: str | None = None
-    """As a scenario has it; None: as drawn."""
+    """See `Scenario.constraint`. With None, it is chosen at random."""
     drift_ppm: int = 0
 
 
-CAST = Step(0, "bind_roles")
-OWNER, HEIR, VOTER = "@holder", "@successor", "@voter"
+BIND_ROLES = Step(0, "bind_roles")
+HOLDER, SUCCESSOR, VOTER = "@holder", "@successor", "@voter"
 
 INCIDENTS: dict[str, Incident] = {
-    # (j) The voter accuses, restarts, has forgotten, and would credit at once.
+    # The voter suspects the holder, restarts, and has forgotten the suspicion.
     "voter-restarts": Incident(
         (
-            CAST,
-            Step(5, "cut", OWNER, VOTER, 440),
-            Step(300, "cut", OWNER, HEIR, 2500),
+            BIND_ROLES,
+            Step(5, "cut", HOLDER, VOTER, 440),
+            Step(300, "cut", HOLDER, SUCCESSOR, 2500),
             Step(400, "kill_agent", VOTER, "", 20),
-            Step(400, "cut", VOTER, HEIR, 500),
+            Step(400, "cut", VOTER, SUCCESSOR, 500),
         ),
         inside=False,
     ),
-    # (k) The same, with a gap in which the old accusation should have gone stale.
+    # The same, but with enough delay for the old suspicion to stop counting.
     "voter-restarts-later": Incident(
         (
-            CAST,
-            Step(10, "cut", OWNER, VOTER, 480),
+            BIND_ROLES,
+            Step(10, "cut", HOLDER, VOTER, 480),
             Step(430, "kill_agent", VOTER),
-            Step(430, "cut", VOTER, HEIR, 6000),
-            Step(2600, "cut", OWNER, HEIR, 2500),
+            Step(430, "cut", VOTER, SUCCESSOR, 6000),
+            Step(2600, "cut", HOLDER, SUCCESSOR, 2500),
         ),
         inside=False,
     ),
-    # (l) Five nodes: who counts as an accuser when voters are dead or have left?
-    "heir-alone-with-the-dead": Incident(
+    # Five nodes, of which some have crashed or left and count as suspecting the holder.
+    "successor-isolated-with-dead-voters": Incident(
         (
-            CAST,
+            BIND_ROLES,
             Step(5, "stop_agent", "@voter", for_ms=9000),
             Step(900, "crash", "@voter2", "", 9000),
-            Step(1000, "zk_cut", HEIR, "", 6000),
-            Step(3500, "cut_both", HEIR, VOTER, 4000),
-            Step(3500, "cut_both", HEIR, "@voter3", 4000),
-            Step(3520, "cut_both", HEIR, OWNER, 4000),
-            Step(3800, "cut_both", OWNER, "@voter3", 3000),
+            Step(1000, "zk_cut", SUCCESSOR, "", 6000),
+            Step(3500, "cut_both", SUCCESSOR, VOTER, 4000),
+            Step(3500, "cut_both", SUCCESSOR, "@voter3", 4000),
+            Step(3520, "cut_both", SUCCESSOR, HOLDER, 4000),
+            Step(3800, "cut_both", HOLDER, "@voter3", 3000),
         ),
         nodes=5,
         inside=False,
     ),
-    "heir-cut-from-three": Incident(
+    "successor-cut-from-three": Incident(
         (
-            CAST,
-            Step(5, "zk_cut", HEIR, "", 6000),
-            Step(1500, "cut_both", HEIR, OWNER, 4000),
-            Step(1510, "cut_both", HEIR, VOTER, 4000),
-            Step(1520, "cut_both", HEIR, "@voter2", 4000),
-            Step(1900, "cut_both", OWNER, "@voter3", 3000),
-            Step(1910, "cut_both", OWNER, VOTER, 3000),
+            BIND_ROLES,
+            Step(5, "zk_cut", SUCCESSOR, "", 6000),
+            Step(1500, "cut_both", SUCCESSOR, HOLDER, 4000),
+            Step(1510, "cut_both", SUCCESSOR, VOTER, 4000),
+            Step(1520, "cut_both", SUCCESSOR, "@voter2", 4000),
+            Step(1900, "cut_both", HOLDER, "@voter3", 3000),
+            Step(1910, "cut_both", HOLDER, VOTER, 3000),
             Step(2600, "stop_agent", VOTER, "", 5000),
         ),
         nodes=5,
         inside=False,
     ),
-    # (i) The voter accuses, hears the owner again, and the heir does not learn of that in time.
-    "accuser-hears-again": Incident(
+    # The voter suspects the holder and reaches it again, but the successor does not learn that.
+    "suspected-holder-reachable-again": Incident(
         (
-            CAST,
-            Step(5, "cut", OWNER, VOTER, 380),
-            Step(150, "cut", OWNER, HEIR, 2500),
-            Step(395, "cut", VOTER, HEIR, 350),
+            BIND_ROLES,
+            Step(5, "cut", HOLDER, VOTER, 380),
+            Step(150, "cut", HOLDER, SUCCESSOR, 2500),
+            Step(395, "cut", VOTER, SUCCESSOR, 350),
         ),
         inside=False,
     ),
-    # (e, f) The heir is replaced and cannot read that it is; then the owner dies.
-    "heir-replaced-unawares": Incident(
+    # The successor is replaced while it cannot read the plan. Then the holder is isolated.
+    "successor-misses-its-replacement": Incident(
         (
-            CAST,
-            Step(5, "zk_cut", HEIR, "", 7000),
-            Step(60, "standby", HEIR),
-            Step(2500, "isolate", OWNER, "", 2500),
-            Step(7500, "resume", HEIR),
+            BIND_ROLES,
+            Step(5, "zk_cut", SUCCESSOR, "", 7000),
+            Step(60, "standby", SUCCESSOR),
+            Step(2500, "isolate", HOLDER, "", 2500),
+            Step(7500, "resume", SUCCESSOR),
         ),
         inside=False,
     ),
-    # (m) The agent stalls right after its seat said `member`; the switch must know by then.
-    "stall-after-member": Incident(
+    # The agent stalls just after it goes online. The deadman must have the shorter deadline.
+    "stall-after-going-online": Incident(
         (
-            CAST,
-            Step(5, "isolate", OWNER, "", 900),
-            Step(700, "stall_agent", OWNER, "", 3000, when="online"),
-            Step(700, "drop_outbound", OWNER, "", 3000, when="online"),
+            BIND_ROLES,
+            Step(5, "isolate", HOLDER, "", 900),
+            Step(700, "stall_agent", HOLDER, "", 3000, when="online"),
+            Step(700, "drop_outbound", HOLDER, "", 3000, when="online"),
         ),
         inside=False,
     ),
-    "stall-all-but-switch": Incident(
+    "agents-stall-after-going-online": Incident(
         (
-            CAST,
-            Step(5, "isolate", HEIR, "", 600),
-            Step(20, "isolate", OWNER, "", 900),
-            Step(500, "stall_agent", OWNER, "", 4000, when="online"),
-            Step(900, "stall_agent", HEIR, "", 2000, when="online"),
+            BIND_ROLES,
+            Step(5, "isolate", SUCCESSOR, "", 600),
+            Step(20, "isolate", HOLDER, "", 900),
+            Step(500, "stall_agent", HOLDER, "", 4000, when="online"),
+            Step(900, "stall_agent", SUCCESSOR, "", 2000, when="online"),
         ),
         inside=False,
     ),
-    # (n) Silence longer than the lease and shorter than detection.
-    "lapse-without-accusation": Incident(
+    # Interruptions that are longer than the lease but shorter than the failure timeout.
+    "expiry-without-suspicion": Incident(
         (
-            CAST,
-            Step(5, "isolate", OWNER, "", 330),
-            Step(900, "drop_inbound", OWNER, "", 310),
-            Step(1800, "drop_inbound", HEIR, "", 320),
-            Step(2600, "drop_outbound", OWNER, "", 340),
+            BIND_ROLES,
+            Step(5, "isolate", HOLDER, "", 330),
+            Step(900, "drop_inbound", HOLDER, "", 310),
+            Step(1800, "drop_inbound", SUCCESSOR, "", 320),
+            Step(2600, "drop_outbound", HOLDER, "", 340),
         )
     ),
-    # (o) Answers to a claim that come when the next claim is under way.
-    "late-answers-to-claims": Incident(
+    # The reply to one ZooKeeper lease write arrives while the next write is in flight.
+    "late-replies-to-zk-lease-writes": Incident(
         (
-            CAST,
+            BIND_ROLES,
             Step(0, "zk_slow", "", "", 6000, 1.6),
-            Step(20, "isolate", OWNER, "", 500),
-            Step(1400, "isolate", HEIR, "", 500),
-            Step(2300, "zk_replies_lost", OWNER, "", 900),
-            Step(2400, "isolate", OWNER, "", 600),
+            Step(20, "isolate", HOLDER, "", 500),
+            Step(1400, "isolate", SUCCESSOR, "", 500),
+            Step(2300, "zk_replies_lost", HOLDER, "", 900),
+            Step(2400, "isolate", HOLDER, "", 600),
         )
     ),
-    # (o) Two nodes on claims: the owner's renewals are answered late, and then not any more.
-    "claims-answered-late": Incident(
+    # Two nodes on ZooKeeper leases. The holder's renewals are first delayed and then lost.
+    "zk-lease-renewals-delayed": Incident(
         (
-            CAST,
-            Step(5, "cut_both", OWNER, HEIR, 7000),
+            BIND_ROLES,
+            Step(5, "cut_both", HOLDER, SUCCESSOR, 7000),
             Step(1800, "bind_roles"),
-            Step(1850, "zk_slow", OWNER, "", 1500, 0.9),
-            Step(3200, "zk_requests_lost", OWNER, "", 3500),
+            Step(1850, "zk_slow", HOLDER, "", 1500, 0.9),
+            Step(3200, "zk_requests_lost", HOLDER, "", 3500),
         ),
         nodes=2,
         nodes_max=2,
         inside=False,
     ),
-    # (d, p) All live on claims, then part of them are heard again, then one is cut off.
-    "everybody-on-claims": Incident(
+    # All nodes fall back to ZooKeeper leases, some reconnect, and then the holder is isolated.
+    "all-on-zk-leases": Incident(
         (
-            CAST,
-            Step(5, "partition", OWNER, "", 3500, 1),
-            Step(10, "cut_both", HEIR, VOTER, 1500),
-            Step(2400, "zk_cut", OWNER, "", 1500),
-            Step(3600, "isolate", OWNER, "", 1500, 1.0),
+            BIND_ROLES,
+            Step(5, "partition", HOLDER, "", 3500, 1),
+            Step(10, "cut_both", SUCCESSOR, VOTER, 1500),
+            Step(2400, "zk_cut", HOLDER, "", 1500),
+            Step(3600, "isolate", HOLDER, "", 1500, 1.0),
         ),
         inside=False,
     ),
-    # (q) A claim is renewed through a server that lost its majority and goes on reading.
-    "claim-behind-a-stale-server": Incident(
+    # A ZooKeeper lease is renewed through a server that has lost its quorum but serves reads.
+    "zk-lease-through-stale-server": Incident(
         (
-            CAST,
-            Step(5, "isolate", OWNER, "", 5000),
-            Step(1600, "zk_isolate", OWNER, "", 5000),
+            BIND_ROLES,
+            Step(5, "isolate", HOLDER, "", 5000),
+            Step(1600, "zk_isolate", HOLDER, "", 5000),
             Step(1700, "zk_isolate", "", "", 3000, 1),
         ),
         inside=False,
     ),
-    # (r) Slow stops during a handover.
+    # Services stop slowly during a handover.
     "switchover-with-slow-stop": Incident(
         (
-            CAST,
-            Step(5, "services_hang", OWNER, "", 2500, 0.5),
+            BIND_ROLES,
+            Step(5, "services_hang", HOLDER, "", 2500, 0.5),
             Step(100, "switchover"),
             Step(400, "switchover"),
         ),
@@ -203,233 +203,237 @@ INCIDENTS: dict[str, Incident] = {
     ),
     "switchover-and-crash": Incident(
         (
-            CAST,
+            BIND_ROLES,
             Step(5, "switchover"),
-            Step(20, "crash", OWNER, "", 3000),
+            Step(20, "crash", HOLDER, "", 3000),
             Step(4200, "bind_roles"),
             Step(4300, "switchover"),
-            Step(4310, "crash", HEIR, "", 2500),
+            Step(4310, "crash", SUCCESSOR, "", 2500),
         ),
         groups=("service", "address"),
     ),
-    # (s, i) An active node with a standing accusation, in several groups.
-    "scarred-owner-of-two": Incident(
+    # A voter has a stale suspicion of a node that holds several groups.
+    "stale-suspicion-with-two-groups": Incident(
         (
-            CAST,
-            Step(5, "switchover", OWNER, amount=1),
+            BIND_ROLES,
+            Step(5, "switchover", HOLDER, amount=1),
             Step(1200, "bind_roles"),
-            Step(1210, "cut", OWNER, VOTER, 420),
-            Step(5700, "cut", OWNER, HEIR, 450),
-            Step(6400, "cut", OWNER, VOTER, 1500),
+            Step(1210, "cut", HOLDER, VOTER, 420),
+            Step(5700, "cut", HOLDER, SUCCESSOR, 450),
+            Step(6400, "cut", HOLDER, VOTER, 1500),
         ),
         groups=("address", "service"),
     ),
-    # (t) A leader renews a round whose owner does not learn of it, and is accused in the new one.
-    "renewed-unawares": Incident(
+    # The holder misses its generation bump and is then suspected in the new generation.
+    "holder-misses-generation-bump": Incident(
         (
-            CAST,
-            Step(5, "cut", OWNER, VOTER, 430),
-            Step(300, "zk_replies_lost", OWNER, "", 9000, when="zk-lease"),
-            Step(1500, "cut", OWNER, VOTER, 430),
-            Step(2300, "cut", OWNER, HEIR, 6000),
+            BIND_ROLES,
+            Step(5, "cut", HOLDER, VOTER, 430),
+            Step(300, "zk_replies_lost", HOLDER, "", 9000, when="zk-lease"),
+            Step(1500, "cut", HOLDER, VOTER, 430),
+            Step(2300, "cut", HOLDER, SUCCESSOR, 6000),
         ),
         inside=False,
     ),
-    # (t) Accusations of an earlier round while the node claims its next.
-    "accused-while-claiming": Incident(
+    # Suspicions of an earlier generation arrive while the node acquires a new one.
+    "suspected-while-rejoining": Incident(
         (
-            CAST,
-            Step(5, "isolate", HEIR, "", 400),
+            BIND_ROLES,
+            Step(5, "isolate", SUCCESSOR, "", 400),
             Step(380, "zk_slow", "", "", 2500, 0.9),
-            Step(420, "cut", HEIR, VOTER, 900),
-            Step(900, "crash", OWNER, "", 2500),
+            Step(420, "cut", SUCCESSOR, VOTER, 900),
+            Step(900, "crash", HOLDER, "", 2500),
         )
     ),
-    # (u) Leftovers of a life in which both processes died.
+    # The agent and the deadman both die and leave VIPs behind.
     "leftovers": Incident(
         (
-            CAST,
-            Step(5, "deadman_crash", OWNER),
-            Step(6, "kill_agent", OWNER, "", 1200),
+            BIND_ROLES,
+            Step(5, "deadman_crash", HOLDER),
+            Step(6, "kill_agent", HOLDER, "", 1200),
             Step(2600, "kill_agent", "holder"),
             Step(2601, "stall_deadman", "holder", "", 600),
         )
     ),
-    # (v) Clocks at both ends of what slewing does.
-    "clocks-apart": Incident(
+    # Clocks run at the fastest and slowest rates that slewing can produce.
+    "maximum-clock-drift": Incident(
         (
-            CAST,
-            Step(0, "slew", OWNER, amount=-80_000),
-            Step(0, "slew", HEIR, amount=80_000),
+            BIND_ROLES,
+            Step(0, "slew", HOLDER, amount=-80_000),
+            Step(0, "slew", SUCCESSOR, amount=80_000),
             Step(0, "slew", VOTER, amount=80_000),
-            Step(50, "isolate", OWNER, "", 1500),
+            Step(50, "isolate", HOLDER, "", 1500),
             Step(3000, "bind_roles"),
-            Step(3000, "slew", OWNER, amount=-80_000),
-            Step(3000, "slew", HEIR, amount=80_000),
-            Step(3010, "drop_outbound", OWNER, "", 1500),
+            Step(3000, "slew", HOLDER, amount=-80_000),
+            Step(3000, "slew", SUCCESSOR, amount=80_000),
+            Step(3010, "drop_outbound", HOLDER, "", 1500),
         ),
         drift_ppm=80_000,
     ),
-    # (w) The hypervisor takes the owner away and gives it back.
-    "owner-paused": Incident(
+    # The hypervisor pauses the holder and resumes it later.
+    "holder-paused": Incident(
         (
-            CAST,
-            Step(5, "pause", OWNER, "", 1800),
-            Step(3500, "pause", HEIR, "", 700),
-            Step(3600, "crash", OWNER, "", 2000),
+            BIND_ROLES,
+            Step(5, "pause", HOLDER, "", 1800),
+            Step(3500, "pause", SUCCESSOR, "", 700),
+            Step(3600, "crash", HOLDER, "", 2000),
         )
     ),
-    # (aa) The heir has sent a claim, is not answered, and sees the owner die.
-    "heir-claims-as-owner-dies": Incident(
+    # The holder fails while the successor's request for a ZooKeeper lease is unanswered.
+    "successor-rejoins-as-holder-fails": Incident(
         (
-            CAST,
-            Step(5, "cut", HEIR, VOTER, 430),
-            Step(100, "zk_slow", HEIR, "", 1500, 0.3),
-            Step(850, "isolate", OWNER, "", 1800),
-            Step(900, "zk_cut", HEIR, "", 1500),
+            BIND_ROLES,
+            Step(5, "cut", SUCCESSOR, VOTER, 430),
+            Step(100, "zk_slow", SUCCESSOR, "", 1500, 0.3),
+            Step(850, "isolate", HOLDER, "", 1800),
+            Step(900, "zk_cut", SUCCESSOR, "", 1500),
         ),
         inside=False,
     ),
-    # (w, bb) The owner wakes as the voter is back, which has forgotten that it accused it.
-    "owner-wakes-to-the-forgetful": Incident(
+    # The holder resumes just as the voter returns from a restart without its suspicion.
+    "holder-resumes-as-voter-restarts": Incident(
         (
-            CAST,
+            BIND_ROLES,
             Step(5, "standby", VOTER),
-            Step(900, "pause", OWNER, "", 7000),
-            Step(950, "cut_both", OWNER, HEIR, 8000),
-            Step(950, "zk_cut", OWNER, "", 8000),
+            Step(900, "pause", HOLDER, "", 7000),
+            Step(950, "cut_both", HOLDER, SUCCESSOR, 8000),
+            Step(950, "zk_cut", HOLDER, "", 8000),
             Step(2100, "zk_cut", VOTER, "", 1500),
-            Step(2200, "cut_both", VOTER, HEIR, 6000),
+            Step(2200, "cut_both", VOTER, SUCCESSOR, 6000),
             Step(2205, "kill_agent", VOTER),
-            Step(2300, "wake", OWNER, when="zk-lease @voter"),
+            Step(2300, "wake", HOLDER, when="zk-lease @voter"),
             Step(9000, "resume", VOTER),
         ),
         nodes_max=3,
         inside=False,
     ),
-    # (x) A node that slept accuses everybody when it wakes.
-    "sleeper-accuses": Incident(
+    # A stalled node finds all its failure timeouts expired when it resumes.
+    "stalled-nodes-resume": Incident(
         (
-            CAST,
+            BIND_ROLES,
             Step(5, "stall", VOTER, "", 900),
-            Step(1500, "stall", HEIR, "", 900),
-            Step(3000, "stall_agent", OWNER, "", 500),
+            Step(1500, "stall", SUCCESSOR, "", 900),
+            Step(3000, "stall_agent", HOLDER, "", 500),
         )
     ),
-    # (y) The third voter restarts as the holder dies.
-    "voter-never-heard-owner": Incident(
-        (CAST, Step(5, "crash", VOTER, "", 800), Step(300, "crash", OWNER))
+    # The third voter restarts as the holder crashes.
+    "voter-restarts-as-holder-crashes": Incident(
+        (BIND_ROLES, Step(5, "crash", VOTER, "", 800), Step(300, "crash", HOLDER))
     ),
-    # (z) Two nodes over one cut link; a leader that hears nobody.
-    "deaf-leader": Incident(
+    # The leader receives no heartbeats. Later, a single link is cut.
+    "leader-drops-inbound": Incident(
         (
-            CAST,
+            BIND_ROLES,
             Step(5, "drop_inbound", "@leader", "", 4000),
-            Step(4500, "cut_both", "leader", HEIR, 3000),
+            Step(4500, "cut_both", "leader", SUCCESSOR, 3000),
         )
     ),
-    "lost-answer-to-member": Incident(
+    "lost-reply-to-online-write": Incident(
         (
-            CAST,
-            Step(5, "isolate", HEIR, "", 600),
-            Step(500, "zk_replies_lost", HEIR, "", 1500, when="zk-lease"),
+            BIND_ROLES,
+            Step(5, "isolate", SUCCESSOR, "", 600),
+            Step(500, "zk_replies_lost", SUCCESSOR, "", 1500, when="zk-lease"),
             Step(2500, "zk_replies_lost", "holder", "", 1500, when="online"),
         )
     ),
-    # Power, ZooKeeper's own leader with it, and nobody to write.
-    "owner-with-zookeeper-leader": Incident(
-        (CAST, Step(0, "zk_leaderless", "", "", 500), Step(0, "crash", OWNER, "", 4000)),
+    # The holder crashes together with the ZooKeeper leader, so no plan can be written.
+    "holder-crashes-with-zookeeper-leader": Incident(
+        (BIND_ROLES, Step(0, "zk_leaderless", "", "", 500), Step(0, "crash", HOLDER, "", 4000)),
         inside=True,
     ),
     "zookeeper-down-then-crash": Incident(
-        (CAST, Step(0, "zk_down", "", "", 6000), Step(1500, "crash", OWNER, "", 7000))
+        (BIND_ROLES, Step(0, "zk_down", "", "", 6000), Step(1500, "crash", HOLDER, "", 7000))
     ),
     "rolling-crashes": Incident(
         (
-            CAST,
-            Step(5, "crash", OWNER, "", 1500),
-            Step(600, "crash", HEIR, "", 1500),
+            BIND_ROLES,
+            Step(5, "crash", HOLDER, "", 1500),
+            Step(600, "crash", SUCCESSOR, "", 1500),
             Step(1800, "crash", VOTER, "", 900),
         )
     ),
     "ring-by-ring": Incident(
         (
-            CAST,
+            BIND_ROLES,
             Step(0, "ring_down", "", "", 900, 0),
             Step(700, "ring_down", "", "", 900, 1),
-            Step(2500, "isolate", OWNER, "", 700),
+            Step(2500, "isolate", HOLDER, "", 700),
         ),
         rings=2,
     ),
     "maintenance-and-restart": Incident(
         (
-            CAST,
+            BIND_ROLES,
             Step(5, "maintenance_on"),
-            Step(1800, "kill_agent", OWNER),
+            Step(1800, "kill_agent", HOLDER),
             Step(4000, "maintenance_off"),
-            Step(4400, "kill_agent", OWNER),
+            Step(4400, "kill_agent", HOLDER),
         )
     ),
-    "standby-of-the-owner": Incident(
+    "holder-goes-to-standby": Incident(
         (
-            CAST,
-            Step(5, "standby", OWNER),
-            Step(30, "stall_agent", OWNER, "", 250),
-            Step(3000, "resume", OWNER),
-            Step(3100, "standby", HEIR),
-            Step(5000, "resume", HEIR),
+            BIND_ROLES,
+            Step(5, "standby", HOLDER),
+            Step(30, "stall_agent", HOLDER, "", 250),
+            Step(3000, "resume", HOLDER),
+            Step(3100, "standby", SUCCESSOR),
+            Step(5000, "resume", SUCCESSOR),
         )
     ),
-    "carrier-of-the-owner": Incident(
-        (CAST, Step(5, "carrier_lost", OWNER, "", 1500), Step(900, "crash", HEIR, "", 2000))
-    ),
-    # (h) A voter that was declared dead, and cannot read so, hears the owner whom the heir lost.
-    "dead-voter-credits": Incident(
+    "holder-loses-carrier": Incident(
         (
-            CAST,
+            BIND_ROLES,
+            Step(5, "carrier_lost", HOLDER, "", 1500),
+            Step(900, "crash", SUCCESSOR, "", 2000),
+        )
+    ),
+    # A voter that does not know it was declared dead still reaches the holder.
+    "dead-voter-acks": Incident(
+        (
+            BIND_ROLES,
             Step(5, "drop_outbound", VOTER, "", 900),
             Step(6, "zk_cut", VOTER, "", 6500),
-            Step(1800, "zk_cut", OWNER, "", 3500),
-            Step(1850, "cut_both", OWNER, HEIR, 3000),
+            Step(1800, "zk_cut", HOLDER, "", 3500),
+            Step(1850, "cut_both", HOLDER, SUCCESSOR, 3000),
         ),
         nodes_max=3,
         inside=False,
     ),
-    # (n) Credits that come late, behind the word that the lease has run out.
-    "credits-come-late": Incident(
+    # Acks arrive after the lease has expired.
+    "late-acks": Incident(
         (
-            CAST,
-            Step(5, "reordered", OWNER, "", 3000, 0.8),
-            Step(900, "late", OWNER, "", 2500, 0.7),
-            Step(4500, "drop_inbound", OWNER, "", 250),
-            Step(4500, "late", OWNER, "", 1500, 0.9),
+            BIND_ROLES,
+            Step(5, "reordered", HOLDER, "", 3000, 0.8),
+            Step(900, "late", HOLDER, "", 2500, 0.7),
+            Step(4500, "drop_inbound", HOLDER, "", 250),
+            Step(4500, "late", HOLDER, "", 1500, 0.9),
         ),
         inside=False,
     ),
-    # (l) The leader has read that a voter left, not that it is back, and loses the owner.
+    # The leader knows that a voter left but not that it returned, and loses the holder.
     "leader-misses-a-return": Incident(
         (
-            CAST,
+            BIND_ROLES,
             Step(5, "switchover"),
             Step(1500, "bind_roles"),
             Step(1600, "stop_agent", VOTER, "", 1500),
-            Step(3130, "zk_replies_lost", HEIR, "", 1500),
-            Step(3700, "zk_cut", OWNER, "", 3000),
-            Step(4060, "cut_both", OWNER, HEIR, 2500),
-            Step(4060, "cut_both", OWNER, "@voter2", 2500),
+            Step(3130, "zk_replies_lost", SUCCESSOR, "", 1500),
+            Step(3700, "zk_cut", HOLDER, "", 3000),
+            Step(4060, "cut_both", HOLDER, SUCCESSOR, 2500),
+            Step(4060, "cut_both", HOLDER, "@voter2", 2500),
         ),
         nodes=5,
         inside=False,
     ),
-    # (z) The leader, which holds nothing, goes deaf; the heir restarts, and the owner dies.
-    "leader-deaf-for-long": Incident(
+    # A leader without groups receives no heartbeats. The successor restarts; the holder crashes.
+    "leader-drops-inbound-for-long": Incident(
         (
-            CAST,
+            BIND_ROLES,
             Step(5, "standby", "leader"),
             Step(1500, "bind_roles"),
             Step(1550, "drop_inbound", "@leader", "", 14000),
-            Step(1900, "kill_agent", HEIR, "", 300),
-            Step(2600, "crash", OWNER, "", 14000),
+            Step(1900, "kill_agent", SUCCESSOR, "", 300),
+            Step(2600, "crash", HOLDER, "", 14000),
             Step(9500, "bind_roles"),
         ),
         nodes=5,
@@ -437,66 +441,66 @@ INCIDENTS: dict[str, Incident] = {
     ),
     "leader-behind-one-cut-link": Incident(
         (
-            CAST,
+            BIND_ROLES,
             Step(5, "cut_both", "@leader", VOTER, 3500),
-            Step(4000, "cut_both", "@leader", HEIR, 3500),
+            Step(4000, "cut_both", "@leader", SUCCESSOR, 3500),
         )
     ),
-    # Operators change the ground while it shakes.
-    "reconfigured-as-owner-dies": Incident(
+    # Operators change the configuration during faults.
+    "reconfigured-as-holder-crashes": Incident(
         (
-            CAST,
-            Step(5, "configure", OWNER, amount=3),
-            Step(30, "crash", OWNER, "", 2500),
-            Step(2000, "configure", HEIR, "", 2500, 4),
-            Step(2100, "zk_cut", HEIR, "", 1500),
+            BIND_ROLES,
+            Step(5, "configure", HOLDER, amount=3),
+            Step(30, "crash", HOLDER, "", 2500),
+            Step(2000, "configure", SUCCESSOR, "", 2500, 4),
+            Step(2100, "zk_cut", SUCCESSOR, "", 1500),
         )
     ),
-    "group-goes-and-comes": Incident(
+    "group-removed-and-added": Incident(
         (
-            CAST,
+            BIND_ROLES,
             Step(5, "configure", amount=1, for_ms=900),
-            Step(20, "stall_agent", OWNER, "", 1500),
+            Step(20, "stall_agent", HOLDER, "", 1500),
             Step(3000, "configure", amount=1, for_ms=1500),
-            Step(3050, "disk_full", OWNER, "", 800),
-            Step(3600, "zk_cut", OWNER, "", 2500),
+            Step(3050, "disk_full", HOLDER, "", 800),
+            Step(3600, "zk_cut", HOLDER, "", 2500),
         ),
         groups=("service", "address"),
     ),
     "replica-is-renamed": Incident(
         (
-            CAST,
+            BIND_ROLES,
             Step(5, "configure", amount=6, for_ms=2500),
-            Step(30, "start_fails", HEIR, amount=0.3, for_ms=1500),
-            Step(40, "kill_agent", OWNER, "", 1500),
+            Step(30, "start_fails", SUCCESSOR, amount=0.3, for_ms=1500),
+            Step(40, "kill_agent", HOLDER, "", 1500),
         ),
         groups=("replicas", "service"),
     ),
-    "voters-change-as-owner-is-cut": Incident(
+    "voters-change-as-holder-is-isolated": Incident(
         (
-            CAST,
+            BIND_ROLES,
             Step(5, "voters", "@voter2", "", 3000),
-            Step(500, "cut_both", OWNER, HEIR, 2000),
-            Step(900, "isolate", OWNER, "", 1500),
-            Step(3100, "crash", OWNER, "", 1500),
+            Step(500, "cut_both", HOLDER, SUCCESSOR, 2000),
+            Step(900, "isolate", HOLDER, "", 1500),
+            Step(3100, "crash", HOLDER, "", 1500),
         ),
         nodes=4,
     ),
-    "times-change-unread": Incident(
+    "timing-change-not-read": Incident(
         (
-            CAST,
+            BIND_ROLES,
             Step(5, "times"),
-            Step(2000, "zk_cut", HEIR, "", 3000),
+            Step(2000, "zk_cut", SUCCESSOR, "", 3000),
             Step(2000, "zk_cut", VOTER, "", 3000),
             Step(2100, "times", amount=1),
-            Step(2900, "isolate", OWNER, "", 900),
+            Step(2900, "isolate", HOLDER, "", 900),
             Step(5500, "times", amount=2),
         ),
         nodes_max=3,
         inside=False,
     ),
-    "node-leaves-the-file": Incident(
-        (CAST, Step(5, "remove_node", VOTER, "", 6000), Step(3500, "crash", OWNER, "", 1500))
+    "node-removed": Incident(
+        (BIND_ROLES, Step(5, "remove_node", VOTER, "", 6000), Step(3500, "crash", HOLDER, "", 1500))
     ),
     "rolling-upgrade": Incident(
         (
@@ -510,86 +514,86 @@ INCIDENTS: dict[str, Incident] = {
     ),
     "disk-full-in-maintenance": Incident(
         (
-            CAST,
-            Step(5, "disk_full", OWNER, "", 1500),
+            BIND_ROLES,
+            Step(5, "disk_full", HOLDER, "", 1500),
             Step(40, "maintenance_on"),
-            Step(900, "restart_agent", OWNER),
+            Step(900, "restart_agent", HOLDER),
             Step(2600, "maintenance_on"),
-            Step(3500, "isolate", OWNER, "", 900),
+            Step(3500, "isolate", HOLDER, "", 900),
             Step(5500, "maintenance_off"),
-            Step(5510, "disk_full", OWNER, "", 600),
+            Step(5510, "disk_full", HOLDER, "", 600),
         )
     ),
     "isolated-in-maintenance": Incident(
         (
-            CAST,
+            BIND_ROLES,
             Step(5, "maintenance_on"),
-            Step(1500, "isolate", OWNER, "", 900),
-            Step(2900, "kill_agent", OWNER, "", 600),
+            Step(1500, "isolate", HOLDER, "", 900),
+            Step(2900, "kill_agent", HOLDER, "", 600),
             Step(4500, "maintenance_off"),
         )
     ),
-    # The claim of a new agent arms a switch that knows of no lease yet.
+    # A new agent arms its deadman at the moment when it acquires its first lease.
     "starts-as-maintenance-ends": Incident(
         (
-            CAST,
+            BIND_ROLES,
             Step(5, "maintenance_on"),
-            Step(1500, "kill_agent", OWNER, "", 1500),
+            Step(1500, "kill_agent", HOLDER, "", 1500),
             Step(2000, "maintenance_off"),
         )
     ),
     "drained-and-drained-again": Incident(
         (
-            CAST,
-            Step(5, "drain", HEIR, "", 3000),
-            Step(600, "crash", OWNER, "", 1500),
+            BIND_ROLES,
+            Step(5, "drain", SUCCESSOR, "", 3000),
+            Step(600, "crash", HOLDER, "", 1500),
             Step(4000, "bind_roles"),
-            Step(4010, "drain", OWNER, "", 2500),
-            Step(4300, "drain", HEIR, "", 900),
+            Step(4010, "drain", HOLDER, "", 2500),
+            Step(4300, "drain", SUCCESSOR, "", 900),
         )
     ),
-    # Fencing: who runs on behind a lapse, and devices that do not do what they say.
-    "owner-runs-on": Incident(
+    # Fencing: services that outlive the lease, and devices that report wrong results.
+    "holder-stalls-with-service": Incident(
         (
-            CAST,
-            Step(5, "stall_agent", OWNER, "", 2000),
+            BIND_ROLES,
+            Step(5, "stall_agent", HOLDER, "", 2000),
             Step(4500, "bind_roles"),
-            Step(4510, "stall_agent", OWNER, "", 1500),
+            Step(4510, "stall_agent", HOLDER, "", 1500),
         ),
         groups=("service",),
         inside=False,
     ),
-    "owner-runs-on-until-fenced": Incident(
+    "holder-stalls-until-fenced": Incident(
         (
-            CAST,
-            Step(5, "stall_agent", OWNER, "", 2500),
+            BIND_ROLES,
+            Step(5, "stall_agent", HOLDER, "", 2500),
             Step(6000, "bind_roles"),
-            Step(6010, "stall_agent", OWNER, "", 1500),
+            Step(6010, "stall_agent", HOLDER, "", 1500),
         ),
         groups=("fenced",),
         inside=False,
     ),
-    "heir-loses-the-owner": Incident(
+    "successor-cut-from-holder": Incident(
         (
-            CAST,
-            Step(5, "cut_both", OWNER, HEIR, 900),
-            Step(3500, "restart_agent", OWNER),
-            Step(3510, "fence_fails", OWNER, "", 900, 1.0),
+            BIND_ROLES,
+            Step(5, "cut_both", HOLDER, SUCCESSOR, 900),
+            Step(3500, "restart_agent", HOLDER),
+            Step(3510, "fence_fails", HOLDER, "", 900, 1.0),
         ),
         groups=("fenced",),
         inside=False,
     ),
-    "device-lies": Incident(
+    "device-reports-wrong-result": Incident(
         (
-            CAST,
-            Step(0, "fence_false_success", OWNER, "", 6000, 1.0),
-            Step(5, "isolate", OWNER, "", 1500),
-            Step(5000, "fence_false_failure", HEIR, "", 5000, 1.0),
+            BIND_ROLES,
+            Step(0, "fence_false_success", HOLDER, "", 6000, 1.0),
+            Step(5, "isolate", HOLDER, "", 1500),
+            Step(5000, "fence_false_failure", SUCCESSOR, "", 5000, 1.0),
             Step(5100, "crash", "holder", "", 4000),
         ),
         groups=("fenced", "service"),
     ),
-    # One node inherits, the other comes back: two groups on one node, with an heir each.
+    # Two groups end up on one node with different successors, which both need the same fence.
     "two-wait-for-one-fence": Incident(
         (Step(0, "crash", "n1", "", 2000), Step(8500, "crash", "n2", "", 3000)),
         nodes_max=3,
@@ -597,8 +601,8 @@ INCIDENTS: dict[str, Incident] = {
         constraint="",
         inside=False,
     ),
-    # Two that cannot stop what they have: each waits for what the other is to be cut off for.
-    "both-are-stuck": Incident(
+    # Two nodes fail to stop their groups, and each needs the other to be fenced.
+    "two-failed-stops": Incident(
         (
             Step(0, "demote_fails", "n1", "", 6000, 1.0),
             Step(0, "demote_fails", "n2", "", 6000, 1.0),
@@ -611,7 +615,11 @@ INCIDENTS: dict[str, Incident] = {
         inside=False,
     ),
     "device-hangs": Incident(
-        (CAST, Step(0, "fence_hangs", OWNER, "", 3000, 1.0), Step(5, "crash", OWNER, "", 2500)),
+        (
+            BIND_ROLES,
+            Step(0, "fence_hangs", HOLDER, "", 3000, 1.0),
+            Step(5, "crash", HOLDER, "", 2500),
+        ),
         groups=("fenced",),
     ),
     "back-before-it-is-fenced": Incident(
@@ -621,74 +629,78 @@ INCIDENTS: dict[str, Incident] = {
     ),
     "stop-fails-in-a-handover": Incident(
         (
-            CAST,
-            Step(0, "demote_fails", OWNER, "", 2500, 0.9),
+            BIND_ROLES,
+            Step(0, "demote_fails", HOLDER, "", 2500, 0.9),
             Step(5, "switchover"),
-            Step(3500, "demote_hangs", HEIR, "", 2500, 0.7),
-            Step(3600, "drain", HEIR, "", 3000),
+            Step(3500, "demote_hangs", SUCCESSOR, "", 2500, 0.7),
+            Step(3600, "drain", SUCCESSOR, "", 3000),
         ),
         groups=("service",),
     ),
     "replica-does-not-demote": Incident(
-        (CAST, Step(0, "demote_fails", OWNER, "", 2500, 1.0), Step(5, "isolate", OWNER, "", 2000)),
+        (
+            BIND_ROLES,
+            Step(0, "demote_fails", HOLDER, "", 2500, 1.0),
+            Step(5, "isolate", HOLDER, "", 2000),
+        ),
         groups=("replicas",),
     ),
     "replica-breaks": Incident(
         (
-            CAST,
+            BIND_ROLES,
             Step(0, "start_fails", VOTER, "", 9000, 1.0),
             Step(5, "service_dies", VOTER),
-            Step(5500, "restart_agent", HEIR),
+            Step(5500, "restart_agent", SUCCESSOR),
         ),
         nodes_max=3,
         groups=("replicas",),
     ),
-    "services-end": Incident(
-        (CAST, Step(5, "service_dies", OWNER, "", 0, 1.0), Step(3000, "switchover")),
+    "service-exits": Incident(
+        (BIND_ROLES, Step(5, "service_dies", HOLDER, "", 0, 1.0), Step(3000, "switchover")),
         groups=("units",),
     ),
-    "rests-through-a-lapse": Incident(
+    "expiry-with-replicas-and-clone": Incident(
         (
-            CAST,
-            Step(5, "isolate", HEIR, "", 1500),
-            Step(4000, "restart_agent", OWNER),
-            Step(4500, "service_dies", HEIR),
+            BIND_ROLES,
+            Step(5, "isolate", SUCCESSOR, "", 1500),
+            Step(4000, "restart_agent", HOLDER),
+            Step(4500, "service_dies", SUCCESSOR),
         ),
         groups=("replicas", "clone"),
     ),
-    # Who is heir of two groups that must be apart, and inherits both.
-    "one-heir-for-two-apart": Incident(
+    # One node is the successor of two anti-colocated groups whose holders both crash.
+    "one-successor-for-anti-colocated-groups": Incident(
         (Step(0, "crash", "n1", "", 4000), Step(20, "crash", "n2", "", 4000)),
         nodes=5,
         groups=("units", "service"),
         constraint="anti_colocate",
         inside=False,
     ),
-    "required-fails-over": Incident(
-        (CAST, Step(5, "crash", OWNER, "", 2500), Step(3000, "drain", HEIR, "", 2500)),
+    "prerequisite-fails-over": Incident(
+        (BIND_ROLES, Step(5, "crash", HOLDER, "", 2500), Step(3000, "drain", SUCCESSOR, "", 2500)),
         groups=("service", "units"),
         constraint="start_after",
     ),
-    # Swizzle: every link of one node goes, one after the other, and comes back in another order.
-    "swizzle": Incident(
+    # The links of one node fail one after another and recover in a different order.
+    "links-fail-in-turn": Incident(
         (
-            CAST,
-            Step(0, "cut_both", OWNER, VOTER, 2600),
-            Step(700, "cut_both", OWNER, HEIR, 900),
-            Step(1100, "cut_both", HEIR, VOTER, 2500),
-            Step(2000, "zk_cut", OWNER, "", 900),
+            BIND_ROLES,
+            Step(0, "cut_both", HOLDER, VOTER, 2600),
+            Step(700, "cut_both", HOLDER, SUCCESSOR, 900),
+            Step(1100, "cut_both", SUCCESSOR, VOTER, 2500),
+            Step(2000, "zk_cut", HOLDER, "", 900),
         )
     ),
 }
 
 
 def faults_of(incident: Incident, rng: random.Random, start: Instant) -> list[Fault]:
-    """Return one play of an incident: all times stretched alike, each shaken by some 40 ms."""
+    """Return the faults of one repetition, scaled by a random factor and with 40 ms of jitter."""
     stretch = 0.85 + 0.4 * rng.random()
     faults: list[Fault] = []
     for step in incident.steps:
-        shake = rng.uniform(-40, 40) if step.at_ms >= 40 else 0
-        at = start + int((step.at_ms * stretch + shake) * MILLISECOND)
+        jitter = rng.uniform(-40, 40) if step.at_ms >= 40 else 0
+        at = start + int((step.at_ms * stretch + jitter) * MILLISECOND)
         length = int(step.for_ms * stretch * rng.uniform(0.95, 1.1) * MILLISECOND)
         faults.append(
             Fault(

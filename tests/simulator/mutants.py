@@ -53,23 +53,23 @@ SAFETY: dict[str, Mistake] = {
     "e": Mistake(
         "the next heir is named while the healthy one before it has not said done",
         plans.next_heir_beside_a_leaving_one,
-        ("heir-replaced-unawares",),
+        ("successor-misses-its-replacement",),
     ),
     "f": Mistake(
         "rights that are leaving are forgotten",
         plans.leaving_rights_forgotten,
-        ("heir-replaced-unawares",),
+        ("successor-misses-its-replacement",),
     ),
     "g": Mistake("detection below the lease", mutants_lease.detection_below_lease),
     "h": Mistake(
         "credits from a node whose own lease has lapsed",
         mutants_lease.credits_after_lapse,
-        ("dead-voter-credits",),
+        ("dead-voter-acks",),
     ),
     "i": Mistake(
         "accusations withdrawn when the node is heard again",
         mutants_lease.accusations_withdrawn,
-        ("accuser-hears-again",),
+        ("suspected-holder-reachable-again",),
         seeds=200,
     ),
     "j": Mistake(
@@ -87,7 +87,7 @@ SAFETY: dict[str, Mistake] = {
     "l": Mistake(
         "dead and left voters count at once",
         mutants_lease.dead_voters_at_once,
-        ("heir-cut-from-three", "heir-alone-with-the-dead"),
+        ("successor-cut-from-three", "successor-isolated-with-dead-voters"),
         seeds=400,
     ),
     "l-seats": Mistake(
@@ -99,29 +99,29 @@ SAFETY: dict[str, Mistake] = {
     "m": Mistake(
         "the switch's deadline is never lowered",
         mutants_lease.switch_told_too_late,
-        ("stall-after-member", "stall-all-but-switch"),
+        ("stall-after-going-online", "agents-stall-after-going-online"),
     ),
     "n": Mistake(
         "a lapsed round is revived by new credits",
         mutants_lease.lapse_is_not_final,
-        ("credits-come-late",),
+        ("late-acks",),
     ),
     "o": Mistake(
         "a claim dated from its answer",
         mutants_lease.claim_dated_from_answer,
-        ("claims-answered-late", "late-answers-to-claims"),
+        ("zk-lease-renewals-delayed", "late-replies-to-zk-lease-writes"),
         seeds=200,
     ),
     "p": Mistake(
         "an heir named while the holder lives on a claim",
         mutants_lease.heir_beside_a_claim,
-        ("everybody-on-claims",),
+        ("all-on-zk-leases",),
         seeds=200,
     ),
     "q": Mistake(
         "a claim renewed by reading",
         mutants_lease.claim_renewed_by_reading,
-        ("claim-behind-a-stale-server",),
+        ("zk-lease-through-stale-server",),
         seeds=100,
     ),
     "r": Mistake(
@@ -132,31 +132,31 @@ SAFETY: dict[str, Mistake] = {
     "s": Mistake(
         "a round renewed for one group only",
         mutants_lease.renewed_for_one_group,
-        ("scarred-owner-of-two",),
+        ("stale-suspicion-with-two-groups",),
     ),
     "t": Mistake(
         "an accusation does not cover earlier rounds",
         mutants_lease.accuses_one_round_only,
-        ("renewed-unawares",),
+        ("holder-misses-generation-bump",),
         seeds=200,
     ),
     "u": Mistake(
         "a life begins before leftovers are gone", mutants_lease.leftovers_stay, ("leftovers",)
     ),
     "v": Mistake(
-        "no room for clocks that drift by 8 %", plans.no_room_for_drift, ("clocks-apart",)
+        "no room for clocks that drift by 8 %", plans.no_room_for_drift, ("maximum-clock-drift",)
     ),
-    "w": Mistake("a paused machine goes on when it wakes", plans.woken_goes_on, ("owner-paused",)),
+    "w": Mistake("a paused machine goes on when it wakes", plans.woken_goes_on, ("holder-paused",)),
     "aa": Mistake(
         "an heir that has claimed acts on its old round",
         mutants_lease.acts_on_its_old_round,
-        ("heir-claims-as-owner-dies",),
+        ("successor-rejoins-as-holder-fails",),
         seeds=200,
     ),
     "bb": Mistake(
         "a restarted voter credits whom it has just met",
         mutants_lease.credits_whom_it_just_met,
-        ("owner-wakes-to-the-forgetful",),
+        ("holder-resumes-as-voter-restarts",),
     ),
     "credit": Mistake(
         "a lease dated from the credit's arrival", mutants_lease.credits_from_their_arrival
@@ -170,12 +170,12 @@ SAFETY: dict[str, Mistake] = {
     "within": Mistake(
         "the next owner does not wait for stop_within",
         plans.stop_within_not_awaited,
-        ("owner-runs-on",),
+        ("holder-stalls-with-service",),
     ),
     "fence": Mistake(
         "the next owner does not wait for the fence",
         plans.fence_not_awaited,
-        ("owner-runs-on-until-fenced",),
+        ("holder-stalls-until-fenced",),
     ),
     "race": Mistake(
         "all who wait for a fence begin it",
@@ -193,7 +193,7 @@ SAFETY: dict[str, Mistake] = {
     "duel": Mistake(
         "of two that are to be cut off each cuts off the other",
         plans.fenced_in_a_duel,
-        ("both-are-stuck",),
+        ("two-failed-stops",),
         seeds=100,
         breaks=("mutual fencing",),
     ),
@@ -206,12 +206,12 @@ SAFETY: dict[str, Mistake] = {
     "fences": Mistake(
         "a node is fenced on one accusation",
         plans.fenced_on_own_accusation,
-        ("heir-loses-the-owner",),
+        ("successor-cut-from-holder",),
     ),
     "file": Mistake(
         "a group is forgotten with its file while it runs",
         plans.group_forgotten_with_its_file,
-        ("group-goes-and-comes",),
+        ("group-removed-and-added",),
         breaks=("two active", "lease", "false release", "leftover"),
     ),
     "renamed": Mistake(
@@ -223,10 +223,12 @@ SAFETY: dict[str, Mistake] = {
     "voters": Mistake(
         "voters change without the former ones",
         plans.voters_change_at_once,
-        ("voters-change-as-owner-is-cut",),
+        ("voters-change-as-holder-is-isolated",),
         seeds=200,
     ),
-    "times": Mistake("times change at once", plans.times_change_at_once, ("times-change-unread",)),
+    "times": Mistake(
+        "times change at once", plans.times_change_at_once, ("timing-change-not-read",)
+    ),
     "down": Mistake(
         "a replica is started on the way down",
         services.started_on_the_way_down,
@@ -237,13 +239,13 @@ COSTS: dict[str, Mistake] = {
     "x": Mistake(
         "a stalled node accuses everybody when it wakes",
         plans.lateness_not_forgiven,
-        ("sleeper-accuses",),
+        ("stalled-nodes-resume",),
         breaks=("premature suspicion",),
     ),
     "y": Mistake(
         "nobody accuses what it never heard",
         mutants_lease.never_heard_never_accused,
-        ("voter-never-heard-owner",),
+        ("voter-restarts-as-holder-crashes",),
         breaks=("downtime",),
     ),
     "z-lead": Mistake(
@@ -255,19 +257,19 @@ COSTS: dict[str, Mistake] = {
     "z-deaf": Mistake(
         "a leader that is deaf stays",
         plans.deaf_leader_stays,
-        ("leader-deaf-for-long",),
+        ("leader-drops-inbound-for-long",),
         breaks=("downtime",),
     ),
     "z-scars": Mistake(
         "scars are never healed",
         mutants_lease.scars_stay,
-        ("scarred-owner-of-two", "swizzle"),
+        ("stale-suspicion-with-two-groups", "links-fail-in-turn"),
         breaks=("downtime", "stale suspicion"),
     ),
     "z-member": Mistake(
         "a lost answer to `member` is not asked for again",
         plans.lost_answer_to_member,
-        ("lost-answer-to-member",),
+        ("lost-reply-to-online-write",),
         breaks=("downtime", "leftover"),
     ),
     "standby": Mistake(
@@ -303,19 +305,19 @@ COSTS: dict[str, Mistake] = {
     "order": Mistake(
         "services start in reverse",
         services.started_in_reverse,
-        ("services-end",),
+        ("service-exits",),
         breaks=("service order",),
     ),
     "reverse": Mistake(
         "services stop in the order of their start",
         services.stopped_in_order,
-        ("services-end",),
+        ("service-exits",),
         breaks=("service order",),
     ),
     "alone": Mistake(
         "what runs everywhere is mended out of order",
         services.mended_alone,
-        ("rests-through-a-lapse",),
+        ("expiry-with-replicas-and-clone",),
         breaks=("service order",),
     ),
     "replica": Mistake(
@@ -327,25 +329,25 @@ COSTS: dict[str, Mistake] = {
     "rests": Mistake(
         "a lapse stops what runs everywhere",
         services.lapse_stops_what_rests,
-        ("rests-through-a-lapse",),
+        ("expiry-with-replicas-and-clone",),
         breaks=("needless action",),
     ),
     "requires": Mistake(
         "a group starts before what it requires",
         services.required_not_awaited,
-        ("required-fails-over",),
+        ("prerequisite-fails-over",),
         breaks=("start_after",),
     ),
     "apart": Mistake(
         "an heir starts what must be apart from what it has",
         services.apart_not_looked_at,
-        ("one-heir-for-two-apart",),
+        ("one-successor-for-anti-colocated-groups",),
         breaks=("anti-colocation",),
     ),
     "probe": Mistake(
         "a new agent starts what runs already",
         services.nothing_is_probed,
-        ("rests-through-a-lapse",),
+        ("expiry-with-replicas-and-clone",),
         breaks=("needless action",),
     ),
 }

@@ -1,4 +1,4 @@
-"""Makes a failing scenario smaller: delta debugging over its faults (Zeller's ddmin)."""
+"""Reduces a failing scenario by delta debugging over its faults (Zeller's ddmin)."""
 
 from collections.abc import Callable
 
@@ -12,7 +12,7 @@ RUNS_MAX = 120
 
 
 def shrink(scenario: Scenario, fails: Fails) -> Scenario:
-    """Return a scenario that still fails, from which no fault can be left out (within limits)."""
+    """Return a smaller scenario for which `fails` is still true, using about RUNS_MAX runs."""
     faults = list(scenario.faults)
     runs, parts = 0, 2
     while len(faults) >= 1 and runs < RUNS_MAX:
@@ -49,7 +49,7 @@ def _with(scenario: Scenario, faults: list[Fault]) -> Scenario:
 
 
 def describe(scenario: Scenario) -> list[str]:
-    """Return the faults of a scenario, one a line."""
+    """Return one line of text for each fault of a scenario."""
     return [
         f"{fault.at / SECOND:8.3f} s  {fault.kind:16} {fault.target:8} {fault.peer:8}"
         f" {fault.duration / SECOND:6.2f} s  {fault.amount or ''} {fault.when}".rstrip()

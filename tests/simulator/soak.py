@@ -1,7 +1,7 @@
-"""A soak: seeds without end, for as long as there is time, going on where the last one ended.
+"""A resumable soak test that runs new seeds until it is stopped.
 
-What was done stands in a file with the digest of the code that did it: a mended engine begins a
-new count, for what another engine survived says nothing about it. Seeds are never run twice.
+A state file records the next seed, so no seed runs twice. Totals are kept separately for each
+version of the source code, because passing runs are no evidence for a different version.
 """
 
 import hashlib
@@ -16,67 +16,71 @@ from pathlib import Path
 import msgspec
 from msgspec import Struct, field
 
-import hamgr
-from tests.simulator.batch import Options, Progress, Say, Totals, found_line, verdicts
+from tests.simulator.batch import Options, Output, Progress, Totals, describe_failure, run_seeds
 from tests.simulator.coverage import table
+from tests.simulator.sources import DECISION_PACKAGES, source_files
 
 SAVE_EVERY_S = 20
-CODE = ("core/*.py", "leader/*.py", "simulation/*.py", "*.py")
-"""Files of the package by which a run goes, as patterns."""
+PACKAGES = (*DECISION_PACKAGES, "hamgr.simulation", "tests.simulator")
+"""The packages whose code determines the result of a seed."""
 
 
-class Part(Struct):
-    """What one version of the code did."""
+class VersionResults(Struct):
+    """The results for one version of the code and one set of options."""
 
     code: str
-    """Digest of the code."""
+    """The digest of the source code."""
     options: Options
     totals: Totals = field(default_factory=Totals)
-    found: list[str] = field(default_factory=list)
-    """What was broken, with the command that tells its story."""
+    failures: list[str] = field(default_factory=list)
+    """The violation and the reproduction command of each failed run."""
 
 
-class State(Struct):
-    """What stands in the file."""
+class SoakState(Struct):
+    """The content of the state file."""
 
     next_seed: int = 0
-    parts: list[Part] = field(default_factory=list)
+    parts: list[VersionResults] = field(default_factory=list)
 
-    def part(self, code: str, options: Options) -> Part:
-        """Return the part of this code and these options, begun if there is none."""
+    def part(self, code: str, options: Options) -> VersionResults:
+        """Return the results for this code digest and these options, creating them if needed."""
         for part in self.parts:
             if (part.code, part.options) == (code, options):
                 return part
-        self.parts.append(Part(code, options))
+        self.parts.append(VersionResults(code, options))
         return self.parts[-1]
 
 
-def soak(path: str, options: Options, *, hours: float, seeds: int, jobs: int, say: Say) -> int:
-    """Run seeds until time, number or patience (SIGINT, SIGTERM) is at its end; 1 if any broke.
+def soak(
+    path: str, options: Options, *, hours: float, seeds: int, jobs: int, output: Output
+) -> int:
+    """Run seeds until a limit is reached or SIGINT or SIGTERM arrives. Return 1 if any failed.
 
-    `hours`, `seeds`: 0 for no such limit. Raises OSError if the file cannot be written, and
-    msgspec.ValidationError or DecodeError if it is no soak's.
+    A value of 0 for `hours` or `seeds` means no limit. Raises OSError if the state file cannot be
+    written, and msgspec.DecodeError if its content is invalid.
     """
     file = Path(path)
-    state = msgspec.json.decode(file.read_bytes(), type=State) if file.exists() else State()
+    state = msgspec.json.decode(file.read_bytes(), type=SoakState) if file.exists() else SoakState()
     part = state.part(digest(), options)
-    say(f"soak: from seed {state.next_seed}; {part.totals.seeds} seeds of this code before; {file}")
+    output(
+        f"soak: from seed {state.next_seed}; {part.totals.seeds} passed or failed so far; {file}"
+    )
     began = saved = time.monotonic()
-    progress = Progress(seeds, say)
+    progress = Progress(seeds, output)
     chosen = (
         itertools.count(state.next_seed)
         if not seeds
         else range(state.next_seed, state.next_seed + seeds)
     )
     session = Totals()
-    with suppress(KeyboardInterrupt), _terminated_is_interrupted():
-        for verdict in verdicts(chosen, options, jobs):
+    with suppress(KeyboardInterrupt), _SigtermAsInterrupt():
+        for result in run_seeds(chosen, options, jobs):
             for totals in (part.totals, session):
-                totals.add(verdict)
-            state.next_seed = verdict.seed + 1
-            if verdict.violations:
-                part.found.append(found_line(verdict, options))
-                say(part.found[-1])
+                totals.add(result)
+            state.next_seed = result.seed + 1
+            if result.violations:
+                part.failures.append(describe_failure(result, options))
+                output(part.failures[-1])
             progress.step(session)
             if time.monotonic() - saved > SAVE_EVERY_S:
                 saved = time.monotonic()
@@ -85,25 +89,23 @@ def soak(path: str, options: Options, *, hours: float, seeds: int, jobs: int, sa
                 break
     _save(file, state)
     for line in table(Counter(part.totals.counts), part.totals.seeds):
-        say(line)
-    say("")
-    say(f"this time  {session.summary(progress.took_s)}")
-    say(f"this code  {part.totals.summary()}")
-    return 1 if part.totals.broken else 0
+        output(line)
+    output("")
+    output(f"this session  {session.summary(progress.took_s)}")
+    output(f"this version  {part.totals.summary()}")
+    return 1 if part.totals.failed else 0
 
 
 def digest() -> str:
-    """Return a digest of the code by which runs go."""
-    found = hashlib.sha256()
-    root = Path(hamgr.__path__[0])
-    for pattern in CODE:
-        for path in sorted(root.glob(pattern)):
-            found.update(path.relative_to(root).as_posix().encode() + b"\0" + path.read_bytes())
-    return found.hexdigest()[:16]
+    """Return a digest of the source code that determines the results."""
+    checksum = hashlib.sha256()
+    for module, path in source_files(*PACKAGES).items():
+        checksum.update(module.encode() + b"\0" + path.read_bytes())
+    return checksum.hexdigest()[:16]
 
 
-class _terminated_is_interrupted:
-    """SIGTERM ends a soak as an interrupt does: with what was done kept."""
+class _SigtermAsInterrupt:
+    """A context in which SIGTERM raises KeyboardInterrupt, so that progress is saved."""
 
     def __enter__(self) -> None:
         self._former = signal.signal(signal.SIGTERM, signal.default_int_handler)
@@ -112,7 +114,7 @@ class _terminated_is_interrupted:
         signal.signal(signal.SIGTERM, self._former)
 
 
-def _save(file: Path, state: State) -> None:
+def _save(file: Path, state: SoakState) -> None:
     file.parent.mkdir(parents=True, exist_ok=True)
     draft = file.with_suffix(".new")
     draft.write_bytes(msgspec.json.format(msgspec.json.encode(state)))

@@ -1,39 +1,35 @@
-"""The story of one run, for people: a lane for each node, and beside them what happened.
+"""Formats the timeline of a run, with one column per node followed by the event.
 
-    ms         n1           n2           what happened
-      7012.3   C##### -3 .  M###.. 13 a  n1   WROTE members/n1=1.2 claimed
+        ms  n1           n2               event
+    7012.3  C##### -3 .  M###.. 13 a  n1   WROTE members/n1=1.2 zk-lease
 
-A lane shows the lease by the plain twin's count, in fifths of `lease` (a claim: of its good time),
-whom the node hears, and for which groups it is active.
+A node's column shows its remaining lease, its reachable peers and its active groups. See
+`InvariantChecker.lane`.
 """
-
-import re
 
 from hamgr.engine.inspect import snapshot
 from hamgr.model.types import MILLISECOND, SECOND, Instant, NodeName
 from hamgr.simulation.scenario import Scenario, cluster_spec
 from hamgr.simulation.world import TimelineEntry, World
 
-STORY_LINES = 60
-QUIET = re.compile(r"is heard|history/|accuses |^plan \d+:")
-"""Lines that a short story leaves out; a plan's reasons stand where it was written."""
+DEFAULT_LINES = 60
 
 
 def command(scenario: Scenario) -> str:
-    """Return the command that runs a generated scenario again, with its story."""
-    return f"python -m hamgr.simulation --seed {scenario.seed} --trace"
+    """Return the command that reproduces a generated scenario and prints its timeline."""
+    return f"python -m tests.simulator --seed {scenario.seed} --trace"
 
 
-def story(world: World, lines: int = STORY_LINES, full: bool = False) -> list[str]:
-    """Return the last lines of a recorded run, up to its violation."""
+def format_timeline(world: World, lines: int = DEFAULT_LINES, full: bool = False) -> list[str]:
+    """Return the last entries of a recorded run as text. `full` includes routine messages."""
     assert world.timeline is not None, "the run was not recorded"
-    chosen = [line for line in world.timeline if full or not QUIET.search(line.text)]
+    chosen = [line for line in world.timeline if full or not line.routine]
     return [*_heading(world), *(_render(line) for line in chosen[-lines:]), *_ending(world)]
 
 
 def _heading(world: World) -> list[str]:
     scenario = world.scenario
-    where = "on the nodes" if scenario.ensemble_inside else "on machines of its own"
+    where = "on the nodes" if scenario.ensemble_inside else "on dedicated machines"
     names = ", ".join(
         f"{group.name} ({kind})"
         for group, kind in zip(cluster_spec(scenario).groups, scenario.groups, strict=True)
@@ -48,10 +44,11 @@ def _heading(world: World) -> list[str]:
         f"{scenario.name}: {scenario.nodes} nodes ({scenario.witnesses} witnesses), "
         f"{scenario.rings} rings, ZooKeeper {where}, clocks within {scenario.drift_ppm} ppm; "
         f"{names}",
-        f"again: {command(scenario)}",
-        f"lanes: lease (M member, C on a claim, - lapsed), hears ({numbers}), active ({letters})",
+        f"reproduce with: {command(scenario)}",
+        f"columns: lease (M acks, C ZooKeeper, - expired), reachable ({numbers}), "
+        f"active ({letters})",
         "",
-        f"{'ms':>10}  {lanes}      what happened",
+        f"{'ms':>10}  {lanes}      event",
     ]
 
 
@@ -64,12 +61,12 @@ def _ending(world: World) -> list[str]:
         f"{sender}→{receiver}" + (f" ring {ring}" if world.scenario.rings > 1 else "")
         for ring, sender, receiver in world.network.cuts()
     ]
-    lines = ["", f"cut off at the end: {', '.join(cuts) or 'nobody'}"]
+    lines = ["", f"links cut at the end: {', '.join(cuts) or 'none'}"]
     for host in world.hosts.values():
         lines.append(f"{host.name}: {_state(world, host.name)}")
     lines += [
-        f"VIOLATION at {_seconds(one.at)}: {one.kind}: {one.text}"
-        for one in world.checker.violations
+        f"VIOLATION at {_seconds(violation.at)}: {violation.kind}: {violation.text}"
+        for violation in world.checker.violations
     ]
     return lines
 
@@ -78,22 +75,22 @@ def _state(world: World, name: NodeName) -> str:
     host = world.hosts[name]
     if not host.powered:
         return "off"
-    words = ["paused"] if host.paused else []
+    parts = ["paused"] if host.paused else []
     active = [group for group in world.group_names() if host.active(group)]
-    words.append(f"active for {', '.join(active)}" if active else "inactive")
+    parts.append(f"active for {', '.join(active)}" if active else "inactive")
     if host.agent is None:
-        words.append("no agent")
+        parts.append("no agent")
     elif host.agent.engine is not None:
-        seen = snapshot(host.agent.engine, host.clock.now())
-        words.append(
-            f"{seen.incarnation}.{seen.generation} {seen.lease}, "
-            f"{seen.lease_left / MILLISECOND:.0f} ms left"
+        state = snapshot(host.agent.engine, host.clock.now())
+        parts.append(
+            f"{state.incarnation}.{state.generation} {state.lease}, "
+            f"{state.lease_left / MILLISECOND:.0f} ms left"
         )
         if host.agent.frozen:
-            words.append("frozen")
+            parts.append("frozen")
     if host.deadman is None or not host.deadman.is_running:
-        words.append("no switch")
-    return ", ".join(words)
+        parts.append("no deadman")
+    return ", ".join(parts)
 
 
 def _seconds(at: Instant) -> str:

@@ -41,6 +41,6 @@ def test_who_is_foretold_to_take_over_takes_over() -> None:
         lab.wait_status(
             lambda seen: successor(seen) == fate["successor"], "do not name the heir foretold"
         )
-        assert abs(scene.finish().outage().ms - fate["dark_ms"]) < MODEL_MS
+        assert abs(scene.finish().outage().ms - fate["downtime_ms"]) < MODEL_MS
         again = lab.hamgr(fate["after"], "simulate", "--zookeeper-down", "--json")
         assert again.returncode == 0, again.stdout + again.stderr

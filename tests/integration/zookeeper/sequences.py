@@ -1,4 +1,4 @@
-"""Random stories of clients of ZooKeeper: what they ask, and what becomes of their sessions."""
+"""Generates random sequences of ZooKeeper transactions, reads and session changes."""
 
 import random
 from collections.abc import Mapping
@@ -33,77 +33,86 @@ PATHS = (
     "history/1",
 )
 Versions = Mapping[str, int]
-"""Of every record that is there."""
+"""The version of every existing record, by path."""
 
 
-class Ask(NamedTuple):
-    """Transactions of several clients, sent before any of them is answered."""
+class Transactions(NamedTuple):
+    """Concurrent transactions from one or more clients."""
 
     writes: tuple[tuple[str, tuple[Op, ...]], ...]
     cut: str = ""
-    """A client whose connection breaks just after it has sent them."""
+    """A client whose connection breaks just after the transactions were sent."""
 
-    def words(self) -> str:
-        """Return the step in words."""
+    def describe(self) -> str:
+        """Return a description of the step."""
         sent = "; ".join(
-            f"{who} "
+            f"{client_name} "
             + ", ".join(
                 f"{op.kind} {op.path or 'root'}" + (f" at {op.version}" if op.version >= 0 else "")
                 for op in ops
             )
-            for who, ops in self.writes
+            for client_name, ops in self.writes
         )
         return sent + (f"; {self.cut} is cut" if self.cut else "")
 
 
-class Look(NamedTuple):
-    """A client reads again, all for no path."""
+class Reread(NamedTuple):
+    """A client reads the given records again, or all records if `paths` is empty."""
 
-    who: str
+    client_name: str
     paths: tuple[str, ...]
 
-    def words(self) -> str:
-        """Return the step in words."""
-        return f"{self.who} reads {', '.join(path or 'root' for path in self.paths) or 'all'}"
+    def describe(self) -> str:
+        """Return a description of the step."""
+        return (
+            f"{self.client_name} reads {', '.join(path or 'root' for path in self.paths) or 'all'}"
+        )
 
 
-class Become(NamedTuple):
-    """Something happens to a client's session."""
+class SessionChange(NamedTuple):
+    """A change to a client's session."""
 
-    who: str
+    client_name: str
     what: str
-    """moved: its connection breaks, another one goes on with the session; replaced: the client
-    begins another session; expired: the servers end it; left: it ends, and the client comes again
-    later (`come`); without server: that dies, and comes back when all go on with the others."""
+    """One of the following.
 
-    def words(self) -> str:
-        """Return the step in words."""
-        return f"{self.who}: {self.what}"
+    `moved`: the connection breaks and the session resumes. `replaced`: the client opens a new
+    session. `expired`: the servers end the session. `left`: the client closes. `rejoined`: a client
+    that had left starts again. `without server`: the client's server crashes and restarts later.
+    """
+
+    def describe(self) -> str:
+        """Return a description of the step."""
+        return f"{self.client_name}: {self.what}"
 
 
-Step = Ask | Look | Become
+Step = Transactions | Reread | SessionChange
 
 
 def next_step(
     rng: random.Random, versions: Versions, away: list[str], outages: bool = False
 ) -> Step:
-    """Draw a step, for a tree of these versions while some clients are away."""
+    """Return a random step, given the current versions and the clients that have left."""
     here = [name for name in NAMES if name not in away]
     kind = rng.random()
     if away and kind < 0.3:
-        return Become(away[0], "come")
+        return SessionChange(away[0], "rejoined")
     if kind < 0.45:
-        return Ask(((rng.choice(here), _transaction(rng, versions)),))
+        return Transactions(((rng.choice(here), _transaction(rng, versions)),))
     if kind < 0.75:
         senders = [rng.choice(here) for _ in range(rng.randint(2, 5))]
-        return Ask(tuple((who, _transaction(rng, versions)) for who in senders))
+        return Transactions(
+            tuple((client_name, _transaction(rng, versions)) for client_name in senders)
+        )
     if kind < 0.83:
         paths = tuple(rng.sample(sorted(set(PATHS)), rng.randint(0, 3)))
-        return Look(rng.choice(here), paths)
+        return Reread(rng.choice(here), paths)
     if kind < 0.88:
-        who = rng.choice(here)
+        client_name = rng.choice(here)
         count = rng.randint(1, 4)
-        return Ask(tuple((who, _transaction(rng, versions)) for _ in range(count)), cut=who)
+        return Transactions(
+            tuple((client_name, _transaction(rng, versions)) for _ in range(count)), cut=client_name
+        )
     what = rng.choice(
         (
             "moved",
@@ -115,8 +124,9 @@ def next_step(
         )
     )
     if what == "left":
-        return Become(here[-1], what if len(here) > 1 else "moved")  # somebody stays, and sees it
-    return Become(rng.choice(here), what)
+        # at least one client must remain
+        return SessionChange(here[-1], what if len(here) > 1 else "moved")
+    return SessionChange(rng.choice(here), what)
 
 
 def _transaction(rng: random.Random, versions: Versions) -> tuple[Op, ...]:
@@ -134,7 +144,7 @@ def _op(rng: random.Random, versions: Versions) -> Op:
 
 
 def record_for(path: str, rng: random.Random) -> Record:
-    """Return some record of the kind that lies at a path; of few, so that two may be the same."""
+    """Return a random record for a path. There are few variants, so equal records occur."""
     number = rng.randint(1, 4)
     if path == ROOT:
         return Root(cluster_id=f"c{number}")

@@ -1,7 +1,7 @@
-"""What `hamgr simulate` says of saved states, word for word, and how it takes and keeps them.
+"""Tests of `hamgr simulate`: its output for saved states, and reading and saving a state.
 
-The answers are in foretold/. Run with HAMGR_REWRITE=1 to write down what is said now; the change is
-reviewed as a diff.
+The expected output is in predictions/. Run with HAMGR_REWRITE=1 to regenerate it, and review the
+diff.
 """
 
 import json
@@ -15,7 +15,7 @@ from click.testing import CliRunner, Result
 from msgspec.structs import replace
 
 from hamgr.cli.main import main
-from hamgr.client import initial_state as taking
+from hamgr.client import initial_state as initial_state
 from hamgr.model.heartbeat import GroupReport
 from hamgr.model.records import FenceRecord, Grant, GroupPlan, MemberRecord, Plan, Voters
 from hamgr.model.spec import ClusterSpec, GroupSpec, NodeSpec, ServiceSpec
@@ -25,10 +25,10 @@ from hamgr.simulation.prediction import InjectedEvent, predict
 from hamgr.status.initial_state import ActionDuration, IneligibleNode, InitialState
 from tests.unit.status import cluster
 
-FORETOLD = Path(__file__).parent / "foretold"
+PREDICTIONS = Path(__file__).parent / "predictions"
 
 
-def right(node: str, epoch: int) -> Grant:
+def grant(node: str, epoch: int) -> Grant:
     return Grant(node=node, incarnation=6, generation=2, epoch=epoch)
 
 
@@ -42,7 +42,7 @@ def members(names: tuple[str, ...], **states: MemberState) -> dict[str, MemberRe
 
 
 def healthy_state(nodes: int = 3, **changes: Any) -> InitialState:
-    """Return a healthy cluster: a database on n1, an address on n2, ZooKeeper on the nodes."""
+    """Return a healthy cluster with a database on n1, a VIP on n2, and ZooKeeper on the nodes."""
     names = tuple(f"n{number}" for number in range(1, nodes + 1))
     spec = ClusterSpec(
         name="crm",
@@ -58,17 +58,17 @@ def healthy_state(nodes: int = 3, **changes: Any) -> InitialState:
         voters=Voters(number=1, names=names),
         times=Timing(),
         groups={
-            "crm": GroupPlan(holder=right("n1", 7), successor=right("n2", 8), max_epoch=8),
+            "crm": GroupPlan(holder=grant("n1", 7), successor=grant("n2", 8), max_epoch=8),
             "web": GroupPlan(
-                holder=right("n2", 3),
-                successor=right(names[-1] if nodes > 2 else "n1", 4),
+                holder=grant("n2", 3),
+                successor=grant(names[-1] if nodes > 2 else "n1", 4),
                 max_epoch=4,
             ),
         },
     )
     return replace(
         InitialState(
-            schema=1,
+            schema=2,
             cluster="crm",
             source="the agent on n2",
             at="2026-11-24T03:12:00+0100",
@@ -87,13 +87,13 @@ def healthy_state(nodes: int = 3, **changes: Any) -> InitialState:
 
 
 def planned(state: InitialState, **group: Any) -> InitialState:
-    """Return the same with another plan for crm."""
+    """Return a copy of the state with changes to the plan of the group `crm`."""
     changed = replace(state.plan.groups["crm"], **group)
     groups = {**state.plan.groups, "crm": changed}
     return replace(state, plan=replace(state.plan, groups=groups))
 
 
-ONE_DOWN = planned(healthy_state(), successor=right("n3", 8))
+ONE_DOWN = planned(healthy_state(), successor=grant("n3", 8))
 ONE_DOWN = replace(
     ONE_DOWN,
     up=("n1", "n3"),
@@ -104,7 +104,7 @@ ONE_DOWN = replace(
         ONE_DOWN.plan,
         groups={
             **ONE_DOWN.plan.groups,
-            "web": GroupPlan(holder=right("n3", 5), successor=right("n1", 6), max_epoch=6),
+            "web": GroupPlan(holder=grant("n3", 5), successor=grant("n1", 6), max_epoch=6),
         },
     ),
 )
@@ -132,7 +132,7 @@ DRAINED = replace(
     plan=replace(
         DRAINED.plan,
         standby=("n1", "n2"),
-        groups={**DRAINED.plan.groups, "web": GroupPlan(holder=right("n3", 5), max_epoch=5)},
+        groups={**DRAINED.plan.groups, "web": GroupPlan(holder=grant("n3", 5), max_epoch=5)},
     ),
     active={"crm": ("n1",), "web": ("n3",)},
     spec=replace(SPEC, groups=(replace(SPEC.groups[0], nodes=("n1", "n2")), SPEC.groups[1])),
@@ -144,28 +144,28 @@ FENCED = replace(
     ),
 )
 CASES: dict[str, tuple[InitialState, str, int]] = {
-    "owner_crashes": (healthy_state(), "--crash n1", 1),
-    "owner_crashes_beside_one_on_every_node": (BALANCED, "--crash n1", 1),
-    "as_it_is_with_one_that_stays_in_standby": (DRAINED, "", 0),
-    "standby_crashes": (healthy_state(), "--crash n3", 0),
-    "owner_crashes_beside_one_that_was_fenced": (FENCED, "--crash n1", 1),
-    "owner_is_isolated": (healthy_state(), "--isolate n1", 1),
+    "holder_crashes": (healthy_state(), "--crash n1", 1),
+    "holder_crashes_with_clone": (BALANCED, "--crash n1", 1),
+    "no_events_with_holder_in_standby": (DRAINED, "", 0),
+    "idle_node_crashes": (healthy_state(), "--crash n3", 0),
+    "holder_crashes_after_earlier_fence": (FENCED, "--crash n1", 1),
+    "holder_is_isolated": (healthy_state(), "--isolate n1", 1),
     "zookeeper_down_then_crash": (healthy_state(), "--zookeeper-down --then --crash n1", 1),
     "two_crash_one_after_the_other": (healthy_state(), "--crash n1 --then --crash n2", 2),
     "two_crash_at_once": (healthy_state(), "--crash n1 --crash n2", 2),
-    "owner_to_standby": (healthy_state(), "--standby n1", 1),
+    "holder_to_standby": (healthy_state(), "--standby n1", 1),
     "standby_without_zookeeper": (healthy_state(), "--zookeeper-down --standby n1", 0),
-    "owner_is_stopped": (healthy_state(), "--stop n1", 1),
-    "of_two_nodes_the_owner_crashes": (healthy_state(2), "--crash n1", 1),
-    "of_two_nodes_and_zookeeper_down": (healthy_state(2), "--zookeeper-down --crash n1", 2),
+    "holder_is_stopped": (healthy_state(), "--stop n1", 1),
+    "two_nodes_holder_crashes": (healthy_state(2), "--crash n1", 1),
+    "two_nodes_zookeeper_down": (healthy_state(2), "--zookeeper-down --crash n1", 2),
     "in_maintenance": (
         planned(healthy_state(), maintenance=Maintenance.ON, successor=None),
         "--crash n1",
         2,
     ),
-    "heir_unfit": (
+    "successor_ineligible": (
         replace(
-            planned(healthy_state(), successor=right("n3", 8)),
+            planned(healthy_state(), successor=grant("n3", 8)),
             ineligible=(
                 IneligibleNode(group="crm", node="n2", failed=True, reason="a service failed here"),
             ),
@@ -175,7 +175,7 @@ CASES: dict[str, tuple[InitialState, str, int]] = {
     ),
     "one_is_down_already": (ONE_DOWN, "--crash n3", 2),
     "without_zookeeper_already": (replace(healthy_state(), zookeeper=False), "--crash n2", 1),
-    "nothing_happens": (healthy_state(), "", 0),
+    "no_events": (healthy_state(), "", 0),
     "cannot_be_reproduced": (
         replace(healthy_state(), active={"crm": ("n3",), "web": ("n2",)}),
         "",
@@ -184,46 +184,46 @@ CASES: dict[str, tuple[InitialState, str, int]] = {
 }
 
 
-def simulate(*words: str) -> Result:
-    return CliRunner().invoke(main, ["simulate", *words])
+def simulate(*arguments: str) -> Result:
+    return CliRunner().invoke(main, ["simulate", *arguments])
 
 
 @pytest.fixture
 def saved(tmp_path: Path) -> Path:
     file = tmp_path / "state.json"
-    taking.save(healthy_state(), file)
+    initial_state.save(healthy_state(), file)
     return file
 
 
 @pytest.mark.parametrize("name", CASES)
-def test_a_saved_state_has_one_answer(name: str, tmp_path: Path) -> None:
-    state, words, status = CASES[name]
-    file, expected = tmp_path / "state.json", FORETOLD / f"{name}.txt"
-    taking.save(state, file)
-    said = simulate("--from", str(file), *words.split())
-    text = f"$ hamgr simulate {words}".rstrip() + f"\n{said.output}"
+def test_output_matches_expected_file(name: str, tmp_path: Path) -> None:
+    state, arguments, status = CASES[name]
+    file, expected = tmp_path / "state.json", PREDICTIONS / f"{name}.txt"
+    initial_state.save(state, file)
+    run = simulate("--from", str(file), *arguments.split())
+    text = f"$ hamgr simulate {arguments}".rstrip() + f"\n{run.output}"
     if os.environ.get("HAMGR_REWRITE"):
         expected.parent.mkdir(exist_ok=True)
         expected.write_text(text)
     assert text == expected.read_text()
-    assert said.exit_code == status
+    assert run.exit_code == status
 
 
-def test_no_answer_is_left_over() -> None:
-    assert {path.stem for path in FORETOLD.iterdir()} == {*CASES}
+def test_every_expected_file_has_a_case() -> None:
+    assert {path.stem for path in PREDICTIONS.iterdir()} == {*CASES}
 
 
-def test_the_json_has_all_that_the_text_says(saved: Path) -> None:
-    said = simulate("--from", str(saved), "--crash", "n1", "--json")
-    told = json.loads(said.output)
-    assert said.exit_code == 1
-    assert (told["schema"], told["verdict"], told["differences"]) == (1, "moves", [])
-    assert told["rounds"][0]["happenings"] == [{"kind": "crash", "node": "n1"}]
-    crm, web = told["groups"]
+def test_json_output_contains_results_and_steps(saved: Path) -> None:
+    run = simulate("--from", str(saved), "--crash", "n1", "--json")
+    output = json.loads(run.output)
+    assert run.exit_code == 1
+    assert (output["schema"], output["result"], output["differences"]) == (2, "moves", [])
+    assert output["stages"][0]["events"] == [{"kind": "crash", "node": "n1"}]
+    crm, web = output["groups"]
     assert (crm["before"], crm["after"], crm["successor"]) == ("n1", "n2", "n3")
-    assert 2400 < crm["dark_ms"] < 3000
-    assert web["dark_ms"] == 0
-    steps = [(step["kind"], step["nodes"]) for step in told["rounds"][0]["steps"]]
+    assert 2400 < crm["downtime_ms"] < 3000
+    assert web["downtime_ms"] == 0
+    steps = [(step["kind"], step["nodes"]) for step in output["stages"][0]["steps"]]
     assert ("accused", ["n2", "n3"]) in steps
 
 
@@ -236,44 +236,44 @@ def test_the_json_has_all_that_the_text_says(saved: Path) -> None:
         (
             '"node": "n1"',
             '"node": "n9"',
-            "`plan.groups.crm` names n9, which is not among `spec.nodes`",
+            "`plan.groups.crm` names n9, which is not in `spec.nodes`",
         ),
         (
             '"lease": 280000000',
             '"lease": 380000000',
             "`plan.times.detection`: detection (350ms) must",
         ),
-        ('"schema": 1', '"schema": 7', "schema is 7, and this hamgr reads 1"),
+        ('"schema": 2', '"schema": 7', "has schema 7, but this version of hamgr reads schema 2"),
         ("{", "[", "Expected `object`, got `array`"),
     ],
 )
-def test_a_file_that_cannot_be_used_is_told_by_its_key(
+def test_invalid_state_file_error_names_the_key(
     saved: Path, old: str, new: str, reason: str
 ) -> None:
     saved.write_text(saved.read_text().replace(old, new))
-    said = simulate("--from", str(saved), "--crash", "n1")
-    assert said.exit_code == 3
-    assert reason in said.stderr
-    assert str(saved) in said.stderr
-    assert "save" in said.stderr
+    run = simulate("--from", str(saved), "--crash", "n1")
+    assert run.exit_code == 3
+    assert reason in run.stderr
+    assert str(saved) in run.stderr
+    assert "save" in run.stderr
 
 
 @pytest.mark.parametrize(
     "words",
     ["--crash n9", "--then --crash n1", "--crash n1 --then", "--crash n1 --then --then --crash n2"],
 )
-def test_a_command_line_that_means_nothing_is_refused(saved: Path, words: str) -> None:
-    assert simulate("--from", str(saved), *words.split()).exit_code == 64
+def test_invalid_command_line_is_a_usage_error(saved: Path, arguments: str) -> None:
+    assert simulate("--from", str(saved), *arguments.split()).exit_code == 64
 
 
-def test_nobody_to_ask(tmp_path: Path) -> None:
-    said = simulate("--run-dir", str(tmp_path), "--config", str(tmp_path / "none.toml"))
-    assert said.exit_code == 3
-    assert "no agent runs here" in said.stderr
-    assert "ZooKeeper cannot be asked" in said.stderr
+def test_exit_status_is_3_without_agent_and_configuration(tmp_path: Path) -> None:
+    run = simulate("--run-dir", str(tmp_path), "--config", str(tmp_path / "none.toml"))
+    assert run.exit_code == 3
+    assert "no agent runs here" in run.stderr
+    assert "cannot query ZooKeeper" in run.stderr
 
 
-def test_what_the_agent_says_becomes_the_state(
+def test_initial_state_is_built_from_agent_status(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     peer = cluster.peer("n1", reports=(GroupReport("crm", 7, 0, False, True),))
@@ -291,22 +291,22 @@ def test_what_the_agent_says_becomes_the_state(
         nodes = ["n1", "n2"]
         vips = ["10.0.0.100/24"]
     """
-    monkeypatch.setattr(taking.client, "status", lambda run_dir: status)
+    monkeypatch.setattr(initial_state.client, "status", lambda run_dir: status)
     monkeypatch.setattr(
-        taking, "first", lambda run_dir, request: {"own": {"revision": 1, "document": text}}
+        initial_state, "first", lambda run_dir, request: {"own": {"revision": 1, "document": text}}
     )
-    state = taking.read_live(tmp_path, tmp_path)
+    state = initial_state.read_live(tmp_path, tmp_path)
     assert state.up == ("n1", "n2")
     assert state.active == {"crm": ("n1",)}
     assert state.leader == "n1"
     assert state.servers == ("n1", "n2", "")
     assert [(one.node, one.failed) for one in state.ineligible] == [("n1", False)]
     file = tmp_path / "state.json"
-    taking.save(state, file)
-    assert taking.load_saved(file) == state
+    initial_state.save(state, file)
+    assert initial_state.load_saved(file) == state
 
 
-def test_the_answer_is_the_same_each_time() -> None:
+def test_prediction_is_deterministic() -> None:
     stages = [[InjectedEvent(kind="isolate", node="n2")], [InjectedEvent(kind="crash", node="n1")]]
     assert msgspec.json.encode(predict(healthy_state(), stages)) == msgspec.json.encode(
         predict(healthy_state(), stages)
@@ -314,7 +314,7 @@ def test_the_answer_is_the_same_each_time() -> None:
 
 
 @pytest.mark.parametrize("nodes", [2, 3, 5, 7, 9])
-def test_clusters_of_all_sizes_come_to_their_state(nodes: int) -> None:
+def test_initial_state_is_reproduced_for_each_cluster_size(nodes: int) -> None:
     state = healthy_state(nodes)
     voters = tuple(node.name for node in state.spec.nodes)[:7]
     spec = replace(

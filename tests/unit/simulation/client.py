@@ -1,4 +1,4 @@
-"""A client of the modelled ZooKeeper, for tests: what it was told, which ways are open to it."""
+"""A test client for the ZooKeeper model that records events and can be disconnected."""
 
 import random
 
@@ -11,7 +11,7 @@ from hamgr.simulation.zookeeper import Ensemble, Server
 
 
 class Client:
-    """A session of a node; one world differs from another by the seed."""
+    """A node's simulated session. Different seeds give different delays and servers."""
 
     def __init__(
         self,
@@ -23,10 +23,10 @@ class Client:
         seed: str = "session",
         timeout: Duration = SESSION_TIMEOUT,
     ) -> None:
-        self.told: list[Event] = []
+        self.events: list[Event] = []
         self.to_server = self.to_client = True
         self.cut_from: list[Server] = []
-        """Servers that it cannot reach."""
+        """The servers that this client cannot reach."""
         self._numbers = 0
         self.session = SimulatedSession(
             scheduler,
@@ -35,7 +35,7 @@ class Client:
             name,
             nodes,
             self._is_open,
-            self.told.append,
+            self.events.append,
             lambda action, *args: action(*args),
             timeout,
         )
@@ -46,7 +46,7 @@ class Client:
         return is_open and server.up and server not in self.cut_from
 
     def cut(self, is_cut: bool = True) -> None:
-        """Let nothing through, or everything again."""
+        """Block or restore the client's traffic in both directions."""
         self.to_server = self.to_client = not is_cut
 
     def write(self, *ops: Op) -> int:
@@ -56,12 +56,14 @@ class Client:
 
     def answers(self) -> list[tuple[int, Outcome]]:
         return [
-            (event.write, event.outcome) for event in self.told if isinstance(event, WriteAnswered)
+            (event.write, event.outcome)
+            for event in self.events
+            if isinstance(event, WriteAnswered)
         ]
 
     def reads(self, path: str) -> list[int]:
         return [
             event.version
-            for event in self.told
+            for event in self.events
             if isinstance(event, RecordRead) and event.path == path
         ]

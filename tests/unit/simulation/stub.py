@@ -1,4 +1,4 @@
-"""A scripted engine: it does what it is told, so that a test sees the world below engines alone."""
+"""A stub engine, for testing the simulated hosts without the real engine."""
 
 from typing import Any
 
@@ -10,13 +10,13 @@ from hamgr.simulation.world import World
 
 
 class StubEngine:
-    """Keeps what it was handed, and returns the effects that were put in its queue."""
+    """Records the events that it receives and returns the effects that the test has queued."""
 
     def __init__(self, spec: Any, node: str, incarnation: int, now: Instant, **kept: Any) -> None:
         self.spec, self.node, self.incarnation, self.kept = spec, node, incarnation, kept
         self.events: list[tuple[Instant, Event]] = []
         self.queue: list[Effect] = []
-        self.wanted: Instant = NEVER
+        self.next_deadline: Instant = NEVER
 
     def handle(self, event: Event, now: Instant) -> list[Effect]:
         self.events.append((now, event))
@@ -24,14 +24,14 @@ class StubEngine:
         return effects
 
     def deadline(self) -> Instant:
-        return self.wanted
+        return self.next_deadline
 
-    def of(self, kind: type) -> list[Any]:
+    def received(self, kind: type) -> list[Any]:
         return [event for _, event in self.events if isinstance(event, kind)]
 
 
 def world_of_stubs(**scenario: Any) -> World:
-    """Return a world whose agents run stubs, one second after their start; leases go unchecked."""
+    """Return a world with stub engines and no invariant checks, one second after its start."""
     world = World(Scenario(seed=1, **scenario), make_engine=StubEngine)
     world.checker.on_start = lambda *_: None  # type: ignore[method-assign]
     world.checker.on_group_change = lambda *_: None  # type: ignore[method-assign]
@@ -42,8 +42,8 @@ def world_of_stubs(**scenario: Any) -> World:
     return world
 
 
-def tell(world: World, node: str, *effects: Effect) -> None:
-    """Let the engine of a node return these effects, now."""
+def emit(world: World, node: str, *effects: Effect) -> None:
+    """Make a node's stub engine emit these effects now."""
     from hamgr.model.events import Tick
 
     agent = world.hosts[node].agent
@@ -53,9 +53,9 @@ def tell(world: World, node: str, *effects: Effect) -> None:
 
 
 def make_active(world: World, node: str, lease: int = SECOND) -> None:
-    """Put the first group's address on a node, guarded by its switch until the lease ends."""
+    """Add the VIPs of g1 on a node and arm its deadman with a lease of the given length."""
     until = world.hosts[node].clock.now() + lease
-    tell(
+    emit(
         world,
         node,
         SetDeadline(deadline=until, serial=1, confirm=True),
@@ -67,5 +67,5 @@ def make_active(world: World, node: str, lease: int = SECOND) -> None:
 
 
 def promote(run: int = 1) -> RunService:
-    """Return the effect that promotes the first group's service."""
+    """Return the effect that promotes the service of g1."""
     return RunService(run=run, group="g1", service="db", action="promote", epoch=1, timeout=SECOND)

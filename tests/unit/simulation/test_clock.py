@@ -1,4 +1,4 @@
-"""Virtual time: order, drift, stopping, timers."""
+"""Tests of the scheduler, drifting clocks and timers."""
 
 import pytest
 
@@ -17,7 +17,7 @@ def test_actions_run_in_order_of_time_then_insertion() -> None:
     assert seen == ["first", "second", "late"]
 
 
-def test_time_that_stands_still_is_a_livelock() -> None:
+def test_endless_actions_at_one_instant_raise_livelock() -> None:
     scheduler = Scheduler()
 
     def again() -> None:
@@ -29,7 +29,7 @@ def test_time_that_stands_still_is_a_livelock() -> None:
 
 
 @pytest.mark.parametrize("ppm", [-80_000, -1, 0, 1, 80_000])
-def test_a_timer_fires_when_the_own_clock_shows_the_instant(ppm: int) -> None:
+def test_timer_follows_its_drifting_clock(ppm: int) -> None:
     scheduler = Scheduler()
     clock = Clock(scheduler, 7 * SECOND, ppm)
     fired: list[int] = []
@@ -41,7 +41,7 @@ def test_a_timer_fires_when_the_own_clock_shows_the_instant(ppm: int) -> None:
     assert abs(scheduler.now - 3 * SECOND) == 0
 
 
-def test_a_timer_that_is_moved_ahead_fires_once_at_its_last_instant() -> None:
+def test_timer_fires_once_at_the_last_time_set() -> None:
     scheduler = Scheduler()
     clock = Clock(scheduler, 0)
     fired: list[int] = []
@@ -52,7 +52,7 @@ def test_a_timer_that_is_moved_ahead_fires_once_at_its_last_instant() -> None:
     assert fired == [250 * MILLISECOND]
 
 
-def test_a_stopped_clock_holds_its_timers_and_goes_on_from_where_it_stood() -> None:
+def test_stopped_clock_delays_its_timers() -> None:
     scheduler = Scheduler()
     clock = Clock(scheduler, 0)
     fired: list[int] = []
@@ -66,7 +66,7 @@ def test_a_stopped_clock_holds_its_timers_and_goes_on_from_where_it_stood() -> N
     assert fired == [5_600 * MILLISECOND]
 
 
-def test_a_clock_that_is_slewed_while_a_timer_waits_fires_by_its_new_rate() -> None:
+def test_pending_timer_follows_a_changed_clock_rate() -> None:
     scheduler = Scheduler()
     clock = Clock(scheduler, 0)
     fired: list[int] = []
@@ -77,7 +77,7 @@ def test_a_clock_that_is_slewed_while_a_timer_waits_fires_by_its_new_rate() -> N
     assert fired == [900 * MILLISECOND]
 
 
-def test_a_booted_machine_has_forgotten_its_timers() -> None:
+def test_clock_restart_cancels_timers() -> None:
     scheduler = Scheduler()
     clock = Clock(scheduler, 50 * SECOND)
     fired: list[int] = []

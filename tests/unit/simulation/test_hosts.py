@@ -1,4 +1,4 @@
-"""What outlives what: an address its process, a switch its agent, a disk its machine."""
+"""Tests of the simulated host: which state survives the agent, the deadman and a power loss."""
 
 from msgspec.structs import replace
 
@@ -23,7 +23,7 @@ from hamgr.model.heartbeat import Heartbeat
 from hamgr.model.types import MILLISECOND, SECOND, Role
 from hamgr.simulation.deadman import LATENESS_MAX
 from hamgr.simulation.kernel import REAPER_LATENESS, VALID_LFT
-from tests.unit.simulation.stub import make_active, promote, tell, world_of_stubs
+from tests.unit.simulation.stub import emit, make_active, promote, world_of_stubs
 
 HEARTBEAT = Heartbeat(
     cluster="",
@@ -43,7 +43,7 @@ HEARTBEAT = Heartbeat(
 )
 
 
-def test_an_address_outlives_its_agent_until_the_switch_acts_at_the_deadline() -> None:
+def test_vip_outlives_agent_until_deadman_fires() -> None:
     world = world_of_stubs()
     make_active(world, "n1", lease=SECOND)
     host = world.hosts["n1"]
@@ -54,7 +54,7 @@ def test_an_address_outlives_its_agent_until_the_switch_acts_at_the_deadline() -
     assert not host.kernel.has("g1")
 
 
-def test_without_agent_and_switch_the_kernel_lets_the_address_expire() -> None:
+def test_vip_expires_when_agent_and_deadman_are_frozen() -> None:
     world = world_of_stubs()
     make_active(world, "n1", lease=100 * SECOND)
     host = world.hosts["n1"]
@@ -65,14 +65,14 @@ def test_without_agent_and_switch_the_kernel_lets_the_address_expire() -> None:
     assert not host.kernel.has("g1")
 
 
-def test_an_address_that_is_renewed_stays() -> None:
+def test_renewed_vip_does_not_expire() -> None:
     world = world_of_stubs()
     make_active(world, "n1", lease=100 * SECOND)
     world.scheduler.run_until(world.now + 20 * SECOND)
     assert world.hosts["n1"].kernel.has("g1")
 
 
-def test_a_new_agent_ends_the_former_switch_and_cleans_up_before_its_engine_begins() -> None:
+def test_new_agent_ends_old_deadman_and_cleans_up_before_starting_engine() -> None:
     world = world_of_stubs()
     make_active(world, "n1", lease=100 * SECOND)
     host = world.hosts["n1"]
@@ -87,11 +87,11 @@ def test_a_new_agent_ends_the_former_switch_and_cleans_up_before_its_engine_begi
     assert host.agent.engine.incarnation == 2
 
 
-def test_maintenance_is_kept_on_disk_and_survives_the_agent() -> None:
+def test_maintenance_state_survives_agent_restart() -> None:
     world = world_of_stubs()
     make_active(world, "n1", lease=100 * SECOND)
     host = world.hosts["n1"]
-    tell(
+    emit(
         world,
         "n1",
         SaveMaintenance(group="g1", epoch=1, on=True),
@@ -108,15 +108,15 @@ def test_maintenance_is_kept_on_disk_and_survives_the_agent() -> None:
     assert (kept["in_place"], kept["known_cluster"], kept["known_revision"]) == ({"g1": 1}, "c", 7)
 
 
-def test_a_frozen_agent_wakes_late_says_so_and_ticks_before_it_reads_its_mail() -> None:
+def test_thawed_agent_reports_delay_and_ticks_before_queued_input() -> None:
     world = world_of_stubs()
     host = world.hosts["n1"]
     agent = host.agent
     assert agent is not None
-    agent.engine.wanted = host.clock.now() + 10 * MILLISECOND
+    agent.engine.next_deadline = host.clock.now() + 10 * MILLISECOND
     agent.post(Tick())
     agent.engine.events.clear()
-    agent.engine.wanted = 2**62
+    agent.engine.next_deadline = 2**62
     host.stall(switch=False)
     world.scheduler.after(20 * MILLISECOND, host.receive, world.wire.encode(HEARTBEAT, "n1"), 0)
     world.scheduler.run_until(world.now + 500 * MILLISECOND)
@@ -124,11 +124,11 @@ def test_a_frozen_agent_wakes_late_says_so_and_ticks_before_it_reads_its_mail() 
     host.thaw()
     kinds = [type(event) for _, event in agent.engine.events]
     assert kinds == [LoopDelayed, Tick, HeartbeatReceived]
-    late = agent.engine.of(LoopDelayed)[0]
+    late = agent.engine.received(LoopDelayed)[0]
     assert late.lateness == 490 * MILLISECOND
 
 
-def test_a_paused_machine_does_not_know_that_it_slept() -> None:
+def test_paused_host_does_not_notice_the_pause() -> None:
     world = world_of_stubs()
     host = world.hosts["n1"]
     make_active(world, "n1", lease=SECOND)
@@ -136,20 +136,20 @@ def test_a_paused_machine_does_not_know_that_it_slept() -> None:
     host.pause()
     world.scheduler.run_until(world.now + 60 * SECOND)
     assert host.clock.now() == before
-    assert host.kernel.has("g1"), "its kernel slept as well"
+    assert host.kernel.has("g1"), "the kernel was paused too"
     host.wake()
     assert host.agent is not None
-    assert host.agent.engine.of(LoopDelayed) == []
+    assert host.agent.engine.received(LoopDelayed) == []
     world.scheduler.run_until(world.now + 900 * MILLISECOND)
     assert host.kernel.has("g1")
     host.kill_agent()
     world.scheduler.run_until(world.now + 100 * MILLISECOND + LATENESS_MAX)
-    assert not host.kernel.has("g1"), "the switch goes by the clock that stood still"
+    assert not host.kernel.has("g1"), "the deadman uses the clock that was stopped"
 
 
-def test_the_power_takes_everything_but_the_disk() -> None:
+def test_only_the_disk_survives_a_power_loss() -> None:
     world = world_of_stubs(groups=("service",))
-    tell(world, "n1", promote())
+    emit(world, "n1", promote())
     host = world.hosts["n1"]
     assert host.active("g1")
     host.crash()
@@ -159,10 +159,10 @@ def test_the_power_takes_everything_but_the_disk() -> None:
     world.scheduler.run_until(world.now + SECOND)
     assert host.agent is not None
     assert host.agent.engine.incarnation == 2
-    assert host.clock.now() < 5 * SECOND, "CLOCK_MONOTONIC begins anew"
+    assert host.clock.now() < 5 * SECOND, "CLOCK_MONOTONIC restarts at boot"
 
 
-def test_a_replaced_machine_has_forgotten_its_incarnation() -> None:
+def test_incarnation_restarts_at_one_on_a_new_disk() -> None:
     from hamgr.simulation.disk import Disk
 
     world = world_of_stubs()
@@ -173,15 +173,15 @@ def test_a_replaced_machine_has_forgotten_its_incarnation() -> None:
     world.scheduler.run_until(world.now + SECOND)
     assert host.agent is not None
     assert host.agent.engine.incarnation == 1
-    tell(world, "n1", BeginNewIncarnation(incarnation_above=9, reason="the seat is further"))
+    emit(world, "n1", BeginNewIncarnation(incarnation_above=9, reason="the seat is further"))
     world.scheduler.run_until(world.now + SECOND)
     assert host.agent.engine.incarnation == 10
 
 
-def test_a_service_goes_on_without_its_agent_until_the_switch_kills_it() -> None:
+def test_service_outlives_agent_until_deadman_kills_it() -> None:
     world = world_of_stubs(groups=("service",))
     make_active(world, "n1", lease=SECOND)
-    tell(world, "n1", promote())
+    emit(world, "n1", promote())
     host = world.hosts["n1"]
     world.scheduler.run_until(world.now + 500 * MILLISECOND)
     assert host.serving("g1")
@@ -192,15 +192,15 @@ def test_a_service_goes_on_without_its_agent_until_the_switch_kills_it() -> None
     assert not host.active("g1")
 
 
-def test_a_withdrawal_ends_a_claim_that_is_under_way_and_both_are_answered() -> None:
+def test_vip_removal_fails_a_pending_add() -> None:
     world = world_of_stubs()
     make_active(world, "n1")
     host = world.hosts["n1"]
     from hamgr.model.effects import AddAddresses
 
-    tell(world, "n1", RemoveAddresses(group="g1", epoch=1))
+    emit(world, "n1", RemoveAddresses(group="g1", epoch=1))
     world.scheduler.run_until(world.now + 10 * MILLISECOND)
-    tell(
+    emit(
         world,
         "n1",
         AddAddresses(group="g1", epoch=2, probe="before"),
@@ -210,11 +210,17 @@ def test_a_withdrawal_ends_a_claim_that_is_under_way_and_both_are_answered() -> 
     world.scheduler.run_until(world.now + 100 * MILLISECOND)
     assert host.agent is not None
     engine = host.agent.engine
-    assert [(one.epoch, one.ok) for one in engine.of(AddressesAdded)] == [(1, True), (2, False)]
-    assert [(one.epoch, one.ok) for one in engine.of(AddressesRemoved)] == [(1, True), (2, True)]
+    assert [(event.epoch, event.ok) for event in engine.received(AddressesAdded)] == [
+        (1, True),
+        (2, False),
+    ]
+    assert [(event.epoch, event.ok) for event in engine.received(AddressesRemoved)] == [
+        (1, True),
+        (2, True),
+    ]
 
 
-def test_a_switch_that_crashed_is_replaced_and_takes_the_deadline_over() -> None:
+def test_replacement_deadman_inherits_the_deadline() -> None:
     world = world_of_stubs()
     make_active(world, "n1", lease=SECOND)
     host = world.hosts["n1"]
@@ -228,16 +234,16 @@ def test_a_switch_that_crashed_is_replaced_and_takes_the_deadline_over() -> None
     assert not host.kernel.has("g1")
 
 
-def test_the_switch_confirms_what_it_holds() -> None:
+def test_deadman_confirms_the_deadline() -> None:
     world = world_of_stubs()
     make_active(world, "n1")
     agent = world.hosts["n1"].agent
     assert agent is not None
-    assert agent.engine.of(DeadlineSet) == [DeadlineSet(serial=1)]
+    assert agent.engine.received(DeadlineSet) == [DeadlineSet(serial=1)]
 
 
-def test_no_deadline_overtakes_another_on_its_way_to_the_switch() -> None:
-    """Else a switch may go by the lease that was, and cut its owner off (seed 3338)."""
+def test_deadlines_reach_the_deadman_in_order() -> None:
+    """An older deadline that arrived last would make the deadman fire during a valid lease."""
     world = world_of_stubs()
     host = world.hosts["n1"]
     assert host.deadman is not None
@@ -248,47 +254,47 @@ def test_no_deadline_overtakes_another_on_its_way_to_the_switch() -> None:
     assert host.deadman.deadline == deadlines[-1]
 
 
-def test_a_monitor_finds_that_a_service_was_killed() -> None:
+def test_monitor_detects_a_killed_service() -> None:
     world = world_of_stubs(groups=("service",))
     host = world.hosts["n1"]
     assert host.agent is not None
     for run, (action, ok) in enumerate((("promote", True), ("monitor", True), ("monitor", False))):
         if not ok:
             host.services.kill("g1")
-        tell(world, "n1", replace(promote(run), action=action))
+        emit(world, "n1", replace(promote(run), action=action))
         world.scheduler.run_until(world.now + SECOND)
-        assert host.agent.engine.of(ServiceAnswered)[-1].ok == ok
+        assert host.agent.engine.received(ServiceAnswered)[-1].ok == ok
 
 
-def test_answers_for_a_former_life_are_not_given_to_the_next() -> None:
+def test_new_incarnation_receives_no_replies_for_the_previous_one() -> None:
     world = world_of_stubs(groups=("service",))
-    tell(world, "n1", promote(run=1))
-    tell(world, "n1", BeginNewIncarnation(incarnation_above=1, reason="test"))
+    emit(world, "n1", promote(run=1))
+    emit(world, "n1", BeginNewIncarnation(incarnation_above=1, reason="test"))
     world.scheduler.run_until(world.now + 5 * SECOND)
     agent = world.hosts["n1"].agent
     assert agent is not None
     assert agent.engine.incarnation == 2
-    assert agent.engine.of(ServiceAnswered) == []
-    assert agent.engine.of(WriteAnswered) == []
+    assert agent.engine.received(ServiceAnswered) == []
+    assert agent.engine.received(WriteAnswered) == []
 
 
-def test_a_full_disk_keeps_nothing_and_is_tried_again() -> None:
+def test_write_to_full_disk_is_retried() -> None:
     world = world_of_stubs()
     make_active(world, "n1", lease=100 * SECOND)
     host = world.hosts["n1"]
     host.disk.full = True
-    tell(world, "n1", SaveMaintenance(group="g1", epoch=1, on=True))
+    emit(world, "n1", SaveMaintenance(group="g1", epoch=1, on=True))
     world.scheduler.run_until(world.now + SECOND)
     assert host.agent is not None
     assert host.disk.maintenance == {}
-    assert not host.agent.engine.of(MaintenanceSaved)
+    assert not host.agent.engine.received(MaintenanceSaved)
     host.disk.full = False
     world.scheduler.run_until(world.now + 2 * SECOND)
     assert host.disk.maintenance == {"g1": 1}
-    assert len(host.agent.engine.of(MaintenanceSaved)) == 1
+    assert len(host.agent.engine.received(MaintenanceSaved)) == 1
 
 
-def test_no_life_begins_on_a_full_disk() -> None:
+def test_engine_does_not_start_while_disk_is_full() -> None:
     world = world_of_stubs()
     host = world.hosts["n1"]
     host.disk.full = True
@@ -301,7 +307,7 @@ def test_no_life_begins_on_a_full_disk() -> None:
     assert host.agent.engine.incarnation == 2
 
 
-def test_a_paused_clock_stands_still_or_leaps() -> None:
+def test_clock_stops_or_jumps_across_a_pause() -> None:
     for jump, shows in ((False, 0), (True, SECOND)):
         world = world_of_stubs()
         host = world.hosts["n1"]

@@ -1,14 +1,14 @@
-"""Operators, devices and versions in the simulated world: what they do reaches the engines."""
+"""Tests that simulated operator actions, fence devices and upgrades take effect."""
 
 from hamgr.model.types import SECOND
 from hamgr.simulation.scenario import Fault, Scenario
 from hamgr.simulation.world import World
 
 
-def played(
+def run_until(
     until: int, *faults: Fault, groups: tuple[str, ...] = ("address",), nodes: int = 3
 ) -> World:
-    """Return a cluster in the middle of its faults, after so many seconds."""
+    """Return a cluster that has run with these faults for `until` seconds."""
     world = World(
         Scenario(
             seed=3,
@@ -27,12 +27,12 @@ def played(
     return world
 
 
-def told(world: World, words: str) -> list[str]:
-    return [line.node for line in world.timeline or () if words in line.text]
+def nodes_with_entry(world: World, text: str) -> list[str]:
+    return [line.node for line in world.timeline or () if text in line.text]
 
 
-def test_a_group_that_operators_add_runs_and_one_that_they_take_out_stops() -> None:
-    world = played(
+def test_added_group_starts_and_removed_group_stops() -> None:
+    world = run_until(
         12,
         Fault(at=5 * SECOND, kind="configure", amount=0),
         Fault(at=8 * SECOND, kind="configure", amount=1),
@@ -42,26 +42,26 @@ def test_a_group_that_operators_add_runs_and_one_that_they_take_out_stops() -> N
     assert not any(host.active("g1") for host in world.hosts.values())
 
 
-def test_every_agent_goes_by_what_was_applied_and_keeps_it() -> None:
-    world = played(7, Fault(at=5 * SECOND, kind="configure", amount=2))
-    assert sorted(told(world, "GOES BY configuration #1")) == ["n1", "n2", "n3"]
+def test_every_agent_applies_and_stores_the_new_configuration() -> None:
+    world = run_until(7, Fault(at=5 * SECOND, kind="configure", amount=2))
+    assert sorted(nodes_with_entry(world, "APPLIED configuration #1")) == ["n1", "n2", "n3"]
     for host in world.hosts.values():
         assert host.disk.document is not None and host.disk.document.revision == 1
 
 
-def test_a_node_whose_disk_is_full_goes_by_the_old_document_until_there_is_room() -> None:
-    world = played(
+def test_node_with_full_disk_applies_configuration_later() -> None:
+    world = run_until(
         17,
         Fault(at=4 * SECOND, kind="disk_full", target="n3", duration=3 * SECOND),
         Fault(at=5 * SECOND, kind="configure", amount=2),
     )
-    at = {line.node: line.at for line in world.timeline or () if "GOES BY" in line.text}
+    at = {line.node: line.at for line in world.timeline or () if "APPLIED" in line.text}
     assert at["n1"] < 6 * SECOND
     assert at["n3"] > 14 * SECOND
 
 
-def test_operators_change_voters_and_times() -> None:
-    world = played(
+def test_operator_changes_voters_and_timing() -> None:
+    world = run_until(
         12,
         Fault(at=5 * SECOND, kind="voters", target="n4"),
         Fault(at=6 * SECOND, kind="times", amount=0),
@@ -73,8 +73,8 @@ def test_operators_change_voters_and_times() -> None:
     assert plan.times.interval == 60_000_000
 
 
-def test_versions_run_together_and_keep_what_they_do_not_know() -> None:
-    world = played(
+def test_mixed_versions_preserve_unknown_fields() -> None:
+    world = run_until(
         14,
         Fault(at=5 * SECOND, kind="upgrade", target="n1"),
         Fault(at=7 * SECOND, kind="switchover"),
@@ -87,12 +87,12 @@ def test_versions_run_together_and_keep_what_they_do_not_know() -> None:
     assert world.hosts["n2"].agent.version == 1
 
 
-def test_a_device_that_lies_cuts_its_machine_off_later() -> None:
-    world = played(
+def test_device_with_false_success_powers_off_later() -> None:
+    world = run_until(
         11,
         Fault(at=4 * SECOND, kind="fence_fails", target="n1", amount=1e-9),
         Fault(at=4 * SECOND, kind="fence_false_success", target="n1", amount=1.0),
         Fault(at=5 * SECOND, kind="stall", target="n1", duration=5 * SECOND),
         groups=("fenced",),
     )
-    assert told(world, "FENCED") == ["n1"]
+    assert nodes_with_entry(world, "FENCED") == ["n1"]

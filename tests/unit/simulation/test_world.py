@@ -1,4 +1,4 @@
-"""Whole clusters: the same scenario runs the same way, and nothing breaks that must hold."""
+"""Tests of whole simulated clusters: determinism, failover, and the invariants."""
 
 import hashlib
 import json
@@ -15,28 +15,28 @@ from hamgr.simulation.scenario import Fault, Scenario
 from hamgr.simulation.world import World
 from tests.simulator.generators import scenario_for
 from tests.simulator.incidents import INCIDENTS
-from tests.simulator.trace import story
+from tests.simulator.trace import format_timeline
 
 REGRESSIONS = sorted((Path(__file__).parent / "regressions").glob("*.json"))
-"""Scenarios that broke an invariant once, made small; the file name says what was wrong."""
+"""Reduced scenarios that once failed. `-check-` in a name marks a bug in an invariant check."""
 SEEDS = 4
 SHORT = 8 * SECOND
 CHILD = """
 import sys
-from tests.simulation.test_world import fingerprint
+from tests.unit.simulation.test_world import fingerprint
 sys.stdout.write(fingerprint(3) + fingerprint(7))
 """
 
 
 def fingerprint(seed: int) -> str:
-    """Return a digest of all that happened in the run of a seed."""
+    """Return a digest of the timeline and the result of a seed."""
     world = World(scenario_for(seed, fault_period=SHORT), record=True)
-    verdict = world.run()
-    told = repr([(line.at, line.node, line.text) for line in world.timeline or ()])
-    return hashlib.sha256((told + repr(verdict)).encode()).hexdigest()
+    result = world.run()
+    text = repr([(line.at, line.node, line.text) for line in world.timeline or ()])
+    return hashlib.sha256((text + repr(result)).encode()).hexdigest()
 
 
-def test_a_run_does_not_depend_on_the_hash_seed() -> None:
+def test_run_does_not_depend_on_python_hash_seed() -> None:
     found = set()
     for hash_seed in ("0", "1", "4711"):
         environment = {
@@ -57,27 +57,27 @@ def test_a_run_does_not_depend_on_the_hash_seed() -> None:
     assert len(found.pop()) == 128
 
 
-def test_recording_the_story_changes_nothing() -> None:
+def test_recording_the_timeline_does_not_change_the_result() -> None:
     scenario = scenario_for(5, fault_period=SHORT)
     recorded, plain = World(scenario, record=True), World(scenario)
     assert recorded.run() == plain.run()
 
 
-def test_another_seed_is_another_story() -> None:
+def test_different_seeds_give_different_runs() -> None:
     assert fingerprint(3) != fingerprint(4)
 
 
-def test_a_calm_cluster_is_served_and_writes_nothing() -> None:
+def test_cluster_without_faults_serves_its_group_and_stops_writing() -> None:
     world = World(Scenario(seed=1, fault_period=5 * SECOND), record=True)
-    verdict = world.run()
-    assert verdict.violations == ()
-    assert (verdict.activations, verdict.downtime) == (1, 0)
+    result = world.run()
+    assert result.violations == ()
+    assert (result.activations, result.downtime) == (1, 0)
     late = [line for line in world.timeline or () if line.at > 5 * SECOND and "WROTE" in line.text]
     assert late == []
 
 
 @pytest.mark.parametrize("inside", [True, False])
-def test_the_heir_takes_over_from_a_dead_owner_within_detection_and_a_little(inside: bool) -> None:
+def test_successor_takes_over_within_failure_timeout_plus_one_interval(inside: bool) -> None:
     scenario = Scenario(
         seed=2,
         fault_period=5 * SECOND,
@@ -93,7 +93,7 @@ def test_the_heir_takes_over_from_a_dead_owner_within_detection_and_a_little(ins
     assert active - died < timing.failure_timeout + timing.interval
 
 
-def test_the_heir_takes_over_while_zookeeper_is_down() -> None:
+def test_successor_takes_over_while_zookeeper_is_down() -> None:
     scenario = Scenario(
         seed=2,
         fault_period=9 * SECOND,
@@ -104,32 +104,32 @@ def test_the_heir_takes_over_while_zookeeper_is_down() -> None:
         ),
     )
     world = World(scenario, record=True)
-    verdict = world.run()
-    assert verdict.violations == ()
+    result = world.run()
+    assert result.violations == ()
     down = [line for line in world.timeline or () if 5 * SECOND <= line.at < 13 * SECOND]
     assert not any("WROTE" in line.text for line in down)
     assert any(line.text == "ACTIVE g1" for line in down)
 
 
 @pytest.mark.parametrize("seed", range(SEEDS))
-def test_no_seed_breaks_an_invariant(seed: int) -> None:
+def test_sample_seed_violates_no_invariant(seed: int) -> None:
     world = World(scenario_for(seed, fault_period=SHORT), record=True)
-    assert world.run().violations == (), "\n".join(story(world))
+    assert world.run().violations == (), "\n".join(format_timeline(world))
 
 
 @pytest.mark.parametrize("name", sorted(INCIDENTS))
-def test_no_incident_breaks_an_invariant(name: str) -> None:
+def test_incident_violates_no_invariant(name: str) -> None:
     world = World(scenario_for(1, fault_period=SHORT, incident=name), record=True)
-    assert world.run().violations == (), "\n".join(story(world))
+    assert world.run().violations == (), "\n".join(format_timeline(world))
 
 
 @pytest.mark.parametrize("path", REGRESSIONS, ids=lambda path: path.stem)
-def test_what_broke_once_stays_mended(path: Path) -> None:
+def test_regression_scenario_violates_no_invariant(path: Path) -> None:
     world = World(msgspec.json.decode(path.read_bytes(), type=Scenario), record=True)
-    assert world.run().violations == (), "\n".join(story(world))
+    assert world.run().violations == (), "\n".join(format_timeline(world))
 
 
-def test_a_scenario_survives_json() -> None:
+def test_scenario_round_trips_through_json() -> None:
     scenario = scenario_for(8)
     text = msgspec.json.encode(scenario)
     assert json.loads(text)["seed"] == 8

@@ -1,4 +1,4 @@
-"""The model of ZooKeeper keeps what the real one promises, and no more."""
+"""Tests that the ZooKeeper model gives the guarantees of ZooKeeper, and no stronger ones."""
 
 import random
 
@@ -31,7 +31,7 @@ def ensemble(scheduler: Scheduler) -> Ensemble:
 def client(scheduler: Scheduler, ensemble: Ensemble) -> Client:
     client = Client(scheduler, ensemble)
     scheduler.run_until(SECOND)
-    assert client.told[0] == Connected
+    assert client.events[0] == Connected
     return client
 
 
@@ -43,15 +43,15 @@ def change(version: int, term: int) -> Op:
     return Op(kind="set", path="leader", version=version, record=Leader(term=term, node="n1"))
 
 
-def test_a_connection_is_followed_by_reads_of_everything_missing_records_too(
+def test_client_reads_all_records_after_connecting_even_if_missing(
     client: Client,
 ) -> None:
-    read = [event.path for event in client.told[1:] if isinstance(event, RecordRead)]
+    read = [event.path for event in client.events[1:] if isinstance(event, RecordRead)]
     assert read == ["", "leader", "plan", "config", "members/n1", "members/n2", "members/n3"]
     assert client.reads("plan") == [-1]
 
 
-def test_compare_and_set_lets_one_of_two_through(
+def test_only_one_of_two_concurrent_compare_and_sets_succeeds(
     scheduler: Scheduler, ensemble: Ensemble, client: Client
 ) -> None:
     other = Client(scheduler, ensemble, "n2")
@@ -65,9 +65,7 @@ def test_compare_and_set_lets_one_of_two_through(
     assert ensemble.tree["leader"].version == 1
 
 
-def test_a_transaction_is_carried_out_whole_or_not_at_all(
-    scheduler: Scheduler, ensemble: Ensemble, client: Client
-) -> None:
+def test_transaction_is_atomic(scheduler: Scheduler, ensemble: Ensemble, client: Client) -> None:
     seat = MemberRecord(incarnation=1, generation=1, state=MemberState.ZK_LEASE, by="n1")
     client.write(
         Op(kind="create", path=member_path("n1"), record=seat),
@@ -86,7 +84,7 @@ def test_a_transaction_is_carried_out_whole_or_not_at_all(
     assert set(ensemble.tree) == {"", "leader", "members/n1", "sessions/n1"}
 
 
-def test_answers_come_in_the_order_of_the_requests(scheduler: Scheduler, client: Client) -> None:
+def test_replies_arrive_in_request_order(scheduler: Scheduler, client: Client) -> None:
     client.session.slowness = 200_000_000
     client.write(create())
     for version in range(30):
@@ -95,7 +93,7 @@ def test_answers_come_in_the_order_of_the_requests(scheduler: Scheduler, client:
     assert [number for number, _ in client.answers()] == list(range(1, 32))
 
 
-def test_an_answer_is_lost_after_the_write_took_effect(
+def test_reply_can_be_lost_after_the_write_is_committed(
     scheduler: Scheduler, ensemble: Ensemble, client: Client
 ) -> None:
     client.to_client = False
@@ -105,11 +103,11 @@ def test_an_answer_is_lost_after_the_write_took_effect(
     assert ensemble.tree["leader"].version == 0
     client.to_client = True
     scheduler.run_until(10 * SECOND)
-    assert client.answers() == [(1, Outcome.UNKNOWN)], "a late answer is not a second one"
-    assert client.reads("leader")[-1] == 0, "but it is read again"
+    assert client.answers() == [(1, Outcome.UNKNOWN)], "a late reply must be ignored"
+    assert client.reads("leader")[-1] == 0, "the record must be read again"
 
 
-def test_a_request_that_is_held_up_may_be_carried_out_after_its_deadline(
+def test_delayed_write_can_be_committed_after_its_deadline(
     scheduler: Scheduler, ensemble: Ensemble, client: Client
 ) -> None:
     client.to_server = False
@@ -122,22 +120,22 @@ def test_a_request_that_is_held_up_may_be_carried_out_after_its_deadline(
     assert "leader" in ensemble.tree
 
 
-def test_a_client_that_hears_nothing_is_disconnected_and_refuses(
+def test_unreachable_client_disconnects_and_refuses_writes(
     scheduler: Scheduler, client: Client
 ) -> None:
     client.to_client = client.to_server = False
     scheduler.run_until(5 * SECOND)
-    assert client.told[-1] == Disconnected
+    assert client.events[-1] == Disconnected
     number = client.write(create())
     scheduler.run_until(5 * SECOND + 1)
     assert client.answers()[-1] == (number, Outcome.REFUSED)
     client.to_client = client.to_server = True
     scheduler.run_until(7 * SECOND)
-    assert client.told.count(Connected) == 2
-    assert client.reads("plan") == [-1, -1], "all is read again over a new connection"
+    assert client.events.count(Connected) == 2
+    assert client.reads("plan") == [-1, -1], "a reconnect rereads all records"
 
 
-def test_a_watch_tells_of_others_writes_and_may_skip_versions_but_never_goes_back(
+def test_watch_reports_versions_in_increasing_order(
     scheduler: Scheduler, ensemble: Ensemble, client: Client
 ) -> None:
     other = Client(scheduler, ensemble, "n2")
@@ -152,11 +150,11 @@ def test_a_watch_tells_of_others_writes_and_may_skip_versions_but_never_goes_bac
     assert seen == sorted(seen)
 
 
-def test_requests_of_operators_are_found_and_their_end_too(
+def test_creation_and_deletion_of_a_request_are_reported(
     scheduler: Scheduler, ensemble: Ensemble, client: Client
 ) -> None:
-    ask = Op(kind="create", path="requests/r1", record=Request(id="r1", kind="switchover"))
-    ensemble.transact(ensemble.servers[0], "operator", (ask,))
+    request = Op(kind="create", path="requests/r1", record=Request(id="r1", kind="switchover"))
+    ensemble.transact(ensemble.servers[0], "operator", (request,))
     scheduler.run_until(2 * SECOND)
     ensemble.transact(
         ensemble.servers[0], "operator", (Op(kind="delete", path="requests/r1", version=0),)
@@ -165,30 +163,30 @@ def test_requests_of_operators_are_found_and_their_end_too(
     assert client.reads("requests/r1") == [0, -1]
 
 
-def test_a_server_without_its_majority_answers_reads_from_the_past_and_writes_nothing(
+def test_server_without_quorum_keeps_a_stale_view_until_it_rejoins(
     scheduler: Scheduler, ensemble: Ensemble, client: Client
 ) -> None:
     client.write(create())
     scheduler.run_until(2 * SECOND)
-    mine = next(server for server in ensemble.servers if server.connections)
-    mine.isolated = 1
+    own_server = next(server for server in ensemble.servers if server.connections)
+    own_server.isolated = 1
     ensemble.update_quorum()
-    others = next(server for server in ensemble.servers if server is not mine)
+    others = next(server for server in ensemble.servers if server is not own_server)
     scheduler.run_until(scheduler.now + ELECTION_MIN + ELECTION_SPREAD)
-    assert ensemble.leader is not mine
+    assert ensemble.leader is not own_server
     seat = MemberRecord(incarnation=1, generation=1, state=MemberState.ZK_LEASE, by="n2")
     ensemble.transact(others, "n2", (Op(kind="create", path="members/n2", record=seat),))
-    assert mine.view.get("members/n2") is None
-    mine.isolated = 0
+    assert own_server.view.get("members/n2") is None
+    own_server.isolated = 0
     ensemble.update_quorum()
-    assert mine.view["members/n2"].version == 0
+    assert own_server.view["members/n2"].version == 0
 
 
-def test_writes_through_a_stale_server_stay_unknown(
+def test_write_through_server_without_quorum_has_unknown_outcome(
     scheduler: Scheduler, ensemble: Ensemble, client: Client
 ) -> None:
-    mine = next(server for server in ensemble.servers if server.connections)
-    mine.isolated = 1
+    own_server = next(server for server in ensemble.servers if server.connections)
+    own_server.isolated = 1
     ensemble.update_quorum()
     number = client.write(create())
     scheduler.run_until(scheduler.now + CALL_DEADLINE + 1)
@@ -196,18 +194,18 @@ def test_writes_through_a_stale_server_stay_unknown(
     assert "leader" not in ensemble.tree
 
 
-def test_an_election_takes_seconds_in_which_nobody_is_let_in(
+def test_no_server_accepts_clients_during_an_election(
     scheduler: Scheduler, ensemble: Ensemble, client: Client
 ) -> None:
     ensemble.lose_leader()
     assert not any(ensemble.serves(server) for server in ensemble.servers)
     scheduler.run_until(scheduler.now + ELECTION_MIN - 1)
     assert not any(ensemble.serves(server) for server in ensemble.servers)
-    assert client.told[-1] == Disconnected
+    assert client.events[-1] == Disconnected
     scheduler.run_until(scheduler.now + ELECTION_SPREAD + 2 * SECOND)
-    assert client.told.count(Connected) == 2
+    assert client.events.count(Connected) == 2
 
 
-def test_a_write_without_a_version_is_refused_as_a_bug(ensemble: Ensemble) -> None:
+def test_unconditional_write_raises_assertion_error(ensemble: Ensemble) -> None:
     with pytest.raises(AssertionError, match="without a version"):
         ensemble.transact(ensemble.servers[0], "n1", (change(-1, 2),))

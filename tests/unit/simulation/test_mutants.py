@@ -11,7 +11,7 @@ from hamgr.simulation.world import World
 from tests.simulator.generators import scenario_for
 from tests.simulator.mutants import MISTAKES, hunt
 from tests.simulator.shrink import shrink
-from tests.simulator.trace import story
+from tests.simulator.trace import format_timeline
 
 CHEAP = (
     "b",
@@ -96,7 +96,7 @@ def test_a_violation_is_told_with_the_command_that_repeats_it_and_shrinks_to_its
     assert small.faults == (crash,)
     world = World(small, make_engine=DeafEngine, record=True)
     world.run()
-    told = "\n".join(story(world))
+    told = "\n".join(format_timeline(world))
     assert "VIOLATION" in told
     assert "python -m hamgr.simulation --seed 1 --trace" in told
     assert "FAULT crash" in told

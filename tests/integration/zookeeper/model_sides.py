@@ -1,4 +1,4 @@
-"""The two sides that are told the same stories: the model of ZooKeeper, and real servers."""
+"""Executes the steps of a random sequence on the ZooKeeper model and on real servers."""
 
 import asyncio
 import contextlib
@@ -20,19 +20,19 @@ from hamgr.model.types import SECOND
 from hamgr.simulation.clock import Scheduler
 from hamgr.simulation.session import ConnectionState
 from hamgr.simulation.zookeeper import Ensemble
-from tests.integration.zookeeper.sequences import NAMES, Ask, Look
+from tests.integration.zookeeper.sequences import NAMES, Reread, Transactions
 from tests.support.coordinator import TIMEOUT_S, Node
 from tests.support.zookeeper import Server as RealServer
 from tests.unit.simulation.client import Client
 
 FOLLOWED = ("n1", "n2")
 ROUNDS = 4
-"""Of sync, until all is told: an event, a list, a read, and one to be sure."""
+"""Sync rounds needed to settle: for the watch event, the listing, the read, and one spare."""
 QUIET = 3 * SECOND
 
 
-class Model:
-    """The modelled side."""
+class ModelSide:
+    """The ZooKeeper model and its clients."""
 
     def __init__(self, seed: str, make: Callable[..., Ensemble] = Ensemble) -> None:
         self._seed = seed
@@ -41,15 +41,15 @@ class Model:
             self.scheduler, random.Random(f"{seed}/servers"), ("", "", ""), lambda one, other: True
         )
         self.clients = {name: self._client(name, seed) for name in NAMES}
-        self.rest()
+        self.settle()
 
     def _client(self, name: str, seed: str) -> Client:
         return Client(
             self.scheduler, self.ensemble, name, nodes=FOLLOWED, seed=seed, timeout=10 * SECOND
         )
 
-    def rest(self) -> None:
-        """Let time pass until everybody is connected and everything is told."""
+    def settle(self) -> None:
+        """Advance time until all clients are connected and have received all events."""
         self.scheduler.run_until(self.scheduler.now + QUIET)
         while any(
             client.session.states[-1] is not ConnectionState.CONNECTED
@@ -57,45 +57,47 @@ class Model:
         ):
             self.scheduler.run_until(self.scheduler.now + QUIET)
 
-    def write(self, who: str, ops: tuple[Op, ...]) -> WriteAnswered:
-        """Write, and return the answer."""
-        client = self.clients[who]
+    def write(self, client_name: str, ops: tuple[Op, ...]) -> WriteAnswered:
+        """Send a transaction and return its result."""
+        client = self.clients[client_name]
         number = client.write(*ops)
-        self.rest()
-        return _answer(client.told, number)
+        self.settle()
+        return _answer(client.events, number)
 
-    def become(self, who: str, what: str) -> None:
-        """Let something happen to a session."""
-        if what == "come":
-            self.clients[who] = self._client(who, f"{self._seed}/{self.scheduler.now}")
-            self.rest()
+    def change_session(self, client_name: str, what: str) -> None:
+        """Apply a `SessionChange` to a client."""
+        if what == "rejoined":
+            self.clients[client_name] = self._client(
+                client_name, f"{self._seed}/{self.scheduler.now}"
+            )
+            self.settle()
             return
-        session = self.clients[who].session
+        session = self.clients[client_name].session
         connection = session._connection
         if what == "left":
-            self.clients.pop(who).session.close()
+            self.clients.pop(client_name).session.close()
         elif what == "without server":
             assert connection is not None
             self.ensemble.set_up(connection.server, False)
-            self.rest()
+            self.settle()
             self.ensemble.set_up(connection.server, True)
         elif what == "expired":
             self.ensemble.end_session(session.number)
         else:
-            assert connection is not None, "only who is connected can lose that"
+            assert connection is not None, "the client must be connected"
             lose = session._disconnect if what == "moved" else session._stalled
             lose(connection)
-        self.rest()
+        self.settle()
 
     def sessions(self) -> list[str]:
-        """Return who has a session."""
+        """Return the names of the clients that have a session."""
         return sorted(
             path.rpartition("/")[2] for path in self.ensemble.tree if path.startswith(SESSIONS)
         )
 
 
-class Real:
-    """The side of the real servers."""
+class RealSide:
+    """Real ZooKeeper servers and their clients."""
 
     def __init__(self, servers: Sequence[RealServer]) -> None:
         self._servers = servers
@@ -106,19 +108,19 @@ class Real:
 
     async def start(self) -> None:
         for name in NAMES:
-            await self._come(name)
-        await self.rest()
+            await self._start_client(name)
+        await self.settle()
 
     async def close(self) -> None:
         await asyncio.gather(*(node.zk.close(2) for node in self.clients.values()))
 
-    async def _come(self, name: str) -> None:
+    async def _start_client(self, name: str) -> None:
         self.clients[name] = node = Node(self._cluster, self._hosts, name)
         await node.zk.start()
         await node.change(up=True)
 
-    async def rest(self) -> None:
-        """Wait until everything is told: what a server knows is told before it answers a sync."""
+    async def settle(self) -> None:
+        """Wait for all pending events. A server sends them before it replies to a sync."""
         for node in self.clients.values():
             await node.zk._announcing.done()
         for _ in range(ROUNDS):
@@ -130,46 +132,50 @@ class Real:
             )
 
     async def _recover(self) -> None:
-        """Wait until everybody is connected again, and everything is told."""
+        """Wait until all clients have reconnected and have received all events."""
         async with asyncio.timeout(TIMEOUT_S):
             while True:
                 try:
-                    await self.rest()
+                    await self.settle()
                     return
                 except (NotSent, NotAnswered):
                     await asyncio.sleep(0.1)
-                except asyncio.CancelledError:  # of an announcement, when a connection ended
+                # the disconnect cancelled the write of the session znode
+                except asyncio.CancelledError:
                     if asyncio.current_task().cancelling():  # type: ignore[union-attr]
                         raise
 
-    async def ask(self, step: Ask) -> list[WriteAnswered]:
-        """Send all at once, and return the answers."""
+    async def transact(self, step: Transactions) -> list[WriteAnswered]:
+        """Send the transactions concurrently and return their results."""
         mark = {name: len(node.told) for name, node in self.clients.items()}
-        sent = [(who, self.clients[who].send(*ops)) for who, ops in step.writes]
+        sent = [
+            (client_name, self.clients[client_name].send(*ops)) for client_name, ops in step.writes
+        ]
         if step.cut:
             await self._cut(step.cut, mark[step.cut])
-        answers = [await self.clients[who].answer(number) for who, number in sent]
+        answers = [await self.clients[client_name].answer(number) for client_name, number in sent]
         if step.cut:
-            await asyncio.sleep(1.5 * READ_AGAIN_S)  # what was not answered is read again
-        await self.rest()
+            # wait for the adapter to repeat unanswered reads
+            await asyncio.sleep(1.5 * READ_AGAIN_S)
+        await self.settle()
         return answers
 
-    async def look(self, step: Look) -> None:
-        """Read again."""
-        self.clients[step.who].zk.read(step.paths)
-        await self.rest()
+    async def read(self, step: Reread) -> None:
+        """Make a client read records again."""
+        self.clients[step.client_name].zk.read(step.paths)
+        await self.settle()
 
-    async def become(self, who: str, what: str) -> None:
-        """Let something happen to a session."""
-        if what == "come":
-            await self._come(who)
-            await self.rest()
+    async def change_session(self, client_name: str, what: str) -> None:
+        """Apply a `SessionChange` to a client."""
+        if what == "rejoined":
+            await self._start_client(client_name)
+            await self.settle()
             return
-        node = self.clients[who]
+        node = self.clients[client_name]
         if what == "left":
-            del self.clients[who]
+            del self.clients[client_name]
             await node.zk.close(5)
-            await self.rest()
+            await self.settle()
             return
         mark, session = len(node.told), node.zk._current()
         self.states = []
@@ -178,9 +184,9 @@ class Real:
             node.zk._replace()
             await node.change(up=True, since=await node.change(up=False, since=mark))
         elif what == "moved":
-            await self._cut(who, mark)
+            await self._cut(client_name, mark)
         elif what == "without server":
-            server = self.server_of(who)
+            server = self.server_of(client_name)
             server.kill()
             await node.change(up=True, since=await node.change(up=False, since=mark))
             await self._recover()
@@ -188,37 +194,39 @@ class Real:
             await asyncio.to_thread(server.wait)
         else:
             known_as = session._client.client_id
-            with kept_away(session):
+            with disconnected(session):
                 await node.change(up=False, since=mark)
                 await asyncio.to_thread(_end, self._hosts, known_as)
             await node.change(up=True, since=mark)
-        await self.rest()
+        await self.settle()
 
     async def sessions(self) -> list[str]:
-        """Return who has a session."""
+        """Return the names of the clients that have a session."""
         return await next(iter(self.clients.values())).zk.tree.names(SESSIONS)
 
-    def server_of(self, who: str) -> RealServer:
+    def server_of(self, client_name: str) -> RealServer:
         """Return the server that a client is connected to."""
-        address, _ = self.clients[who].zk._current()._client._connection._socket.getpeername()
+        address, _ = (
+            self.clients[client_name].zk._current()._client._connection._socket.getpeername()
+        )
         return next(server for server in self._servers if server.address == address)
 
-    async def _cut(self, who: str, mark: int) -> None:
-        node = self.clients[who]
+    async def _cut(self, client_name: str, mark: int) -> None:
+        node = self.clients[client_name]
         node.zk._current()._handler.cut()
         await node.change(up=True, since=await node.change(up=False, since=mark))
 
 
 @contextlib.contextmanager
-def kept_away(session: RealSession) -> Iterator[None]:
-    """Break a client's connection, and let it find no server meanwhile."""
+def disconnected(session: RealSession) -> Iterator[None]:
+    """Break a client's connection and keep it from reconnecting within the context."""
     with patch.object(session._handler, "create_connection", side_effect=ConnectionRefusedError):
         session._handler.cut()
         yield
 
 
 def _end(hosts: list[str], client_id: Any) -> None:
-    """End a session in its client's place, as its expiry would."""
+    """Close a session from another client, which looks like expiry to its owner."""
     double = KazooClient(hosts=",".join(hosts), client_id=client_id)
     double.start()
     double.stop()

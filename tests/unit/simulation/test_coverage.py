@@ -8,7 +8,7 @@ from hamgr.engine.leader import planner
 from hamgr.model.types import SECOND
 from hamgr.simulation.scenario import Fault, Scenario
 from hamgr.simulation.world import World
-from tests.simulator.coverage import RULES, count_rules, numbers, places, table
+from tests.simulator.coverage import RULES, cited_rules, count_rules, rule_functions, table
 
 CRASH = Scenario(
     seed=2, fault_period=5 * SECOND, faults=(Fault(at=5 * SECOND, kind="crash", target="holder"),)
@@ -16,7 +16,7 @@ CRASH = Scenario(
 
 
 def test_rules_are_read_as_people_quote_them() -> None:
-    assert numbers("kept by rule 7; rules 10 to 12 and 19, Rules 1, 2 and 3") == {
+    assert cited_rules("kept by rule 7; rules 10 to 12 and 19, Rules 1, 2 and 3") == {
         1,
         2,
         3,
@@ -26,13 +26,13 @@ def test_rules_are_read_as_people_quote_them() -> None:
         12,
         19,
     }
-    assert numbers("overrules 5, a rule of 6") == set()
+    assert cited_rules("overrules 5, a rule of 6") == set()
 
 
 def test_every_rule_is_kept_by_some_function_of_the_core() -> None:
     # Rule 1 is what a heartbeat carries: fields, and nothing that could be called.
-    assert [rule for rule, kept in places().items() if not kept] == [1]
-    assert list(places()) == list(RULES)
+    assert [rule for rule, kept in rule_functions().items() if not kept] == [1]
+    assert list(rule_functions()) == list(RULES)
 
 
 def test_a_crash_reaches_detection_and_leaves_no_counting_behind() -> None:
@@ -40,12 +40,12 @@ def test_a_crash_reaches_detection_and_leaves_no_counting_behind() -> None:
     reached: Counter[str] = Counter()
     with ExitStack() as stack:
         count_rules(stack, reached)
-        verdict = World(CRASH).run()
+        result = World(CRASH).run()
     assert (view.ClusterView.evicted_by, planner.plan_group) == before
     assert reached["rule knowledge.blocked"] > 0
     assert reached["rule planner.plan_group"] > 0
-    assert verdict.counts["fault crash"] == 1
-    assert verdict.counts["reason ACCUSED"] == 2
+    assert result.counts["fault crash"] == 1
+    assert result.counts["reason ACCUSED"] == 2
 
 
 def test_what_is_called_by_way_of_a_table_counts_too() -> None:

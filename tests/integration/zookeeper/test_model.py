@@ -1,4 +1,4 @@
-"""The model of ZooKeeper does what real servers do, and where it would not, that is found."""
+"""Compares the simulator's ZooKeeper model with real servers."""
 
 import asyncio
 import random
@@ -17,15 +17,13 @@ from hamgr.model.types import MILLISECOND, SECOND, NodeName, Outcome
 from hamgr.simulation.clock import Scheduler
 from hamgr.simulation.session import ConnectionState
 from hamgr.simulation.zookeeper import Commit, Ensemble, Server
-from tests.integration.zookeeper.alike import Different, Story, run_all
-from tests.integration.zookeeper.sides import changes, kept_away
+from tests.integration.zookeeper.model_comparison import Comparison, ModelMismatch, run_all
+from tests.integration.zookeeper.model_sides import changes, disconnected
 from tests.support.coordinator import DONE, Node, announced, create, lead, nodes
 from tests.support.netns import Segment
 from tests.support.zookeeper import Server as RealServer
 from tests.support.zookeeper import ensemble as real_ensemble
 from tests.unit.simulation.client import Client
-
-pytestmark = pytest.mark.real
 
 SEEDS = range(6)
 
@@ -36,30 +34,31 @@ def servers() -> Iterator[list[RealServer]]:
         yield three
 
 
-def test_random_stories_come_out_alike(servers: list[RealServer]) -> None:
+@pytest.mark.sample
+def test_model_matches_servers_on_random_sequences(servers: list[RealServer]) -> None:
     results, found = asyncio.run(run_all(SEEDS, servers))
     assert not found, "\n\n".join(map(str, found))
     assert sum(result.answers for result in results) > 100
-    assert sum(result.unknown for result in results) > 0, "no connection broke amid a write"
+    assert sum(result.unknown for result in results) > 0, "no connection broke during a write"
 
 
 @pytest.mark.slow
 @pytest.mark.timeout(1800)
-def test_many_random_stories_come_out_alike(servers: list[RealServer]) -> None:
+def test_model_matches_servers_on_many_random_sequences(servers: list[RealServer]) -> None:
     _, found = asyncio.run(run_all(range(100, 400), servers))
     assert not found, "\n\n".join(map(str, found))
 
 
 @pytest.mark.slow
 @pytest.mark.timeout(1800)
-def test_random_stories_in_which_servers_die_come_out_alike() -> None:
+def test_model_matches_servers_when_servers_crash() -> None:
     with real_ensemble(3) as servers:
         _, found = asyncio.run(run_all(range(20), servers, outages=True))
     assert not found, "\n\n".join(map(str, found))
 
 
-class NoFolder(Ensemble):
-    """Takes the root for a record like all others, which is not there before it is made."""
+class MissingRoot(Ensemble):
+    """A faulty model in which the root znode does not exist until it is created."""
 
     def __init__(self, *args, **options) -> None:  # type: ignore[no-untyped-def]
         super().__init__(*args, **options)
@@ -67,8 +66,8 @@ class NoFolder(Ensemble):
             del tree[ROOT]
 
 
-class Torn(Ensemble):
-    """Carries out what comes before the operation that fails."""
+class NonAtomic(Ensemble):
+    """A faulty model that commits the operations before a failing one."""
 
     def transact(
         self, server: Server, by: NodeName, ops: tuple[Op, ...]
@@ -80,8 +79,8 @@ class Torn(Ensemble):
         return outcome, versions
 
 
-class Unchecked(Ensemble):
-    """Forgets to look at the version that a check names."""
+class IgnoresChecks(Ensemble):
+    """A faulty model that ignores check operations."""
 
     def transact(
         self, server: Server, by: NodeName, ops: tuple[Op, ...]
@@ -95,15 +94,15 @@ class Unchecked(Ensemble):
         )
 
 
-class Lingering(Ensemble):
-    """Keeps what belongs to a session that has ended."""
+class KeepsEphemerals(Ensemble):
+    """A faulty model that keeps the ephemeral znodes of ended sessions."""
 
     def _commit(self, server: Server, commit: Commit) -> None:
         super()._commit(server, commit._replace(changed=()) if commit.ended else commit)
 
 
-class Forgetful(Ensemble):
-    """Tells nobody of what was deleted."""
+class MissesDeletions(Ensemble):
+    """A faulty model that fires no watches for deletions."""
 
     def _catch_up(self, server: Server, upto: int) -> None:
         followers = server.connections
@@ -116,24 +115,30 @@ class Forgetful(Ensemble):
 
 
 @pytest.mark.parametrize(
-    "planted, first",
-    [(NoFolder, 1000), (Torn, 1000), (Unchecked, 1000), (Forgetful, 1000), (Lingering, 1008)],
+    "faulty, first",
+    [
+        (MissingRoot, 1000),
+        (NonAtomic, 1000),
+        (IgnoresChecks, 1000),
+        (MissesDeletions, 1000),
+        (KeepsEphemerals, 1008),
+    ],
 )
-def test_a_planted_difference_is_found(
-    servers: list[RealServer], planted: Callable[..., Ensemble], first: int
+def test_comparison_detects_a_faulty_model(
+    servers: list[RealServer], faulty: Callable[..., Ensemble], first: int
 ) -> None:
-    """`first`: the seed that finds it soon."""
+    """`first` is a seed that detects the fault quickly."""
 
-    async def hunt() -> None:
+    async def run_sequences() -> None:
         for seed in range(first, first + 10):
-            await Story(seed, servers, make=planted).run()
+            await Comparison(seed, servers, make=faulty).run()
 
-    with pytest.raises(Different, match="modelled|no order explains"):
-        asyncio.run(hunt())
+    with pytest.raises(ModelMismatch, match="modelled|no order explains"):
+        asyncio.run(run_sequences())
 
 
-class Alone:
-    """A world of the model with one client in it, that is connected."""
+class SingleClientModel:
+    """A model ensemble with one connected client."""
 
     def __init__(self, seed: int, timeout: int) -> None:
         self.scheduler = Scheduler()
@@ -144,7 +149,7 @@ class Alone:
         self.scheduler.run_until(2 * SECOND + random.Random(seed).randrange(SECOND))
 
     def until(self, seen: Callable[[], bool]) -> int:
-        """Let time pass until something is so; return how long it took."""
+        """Advance time until the condition holds. Return the elapsed time."""
         start = self.scheduler.now
         while not seen():
             assert self.scheduler.now < start + 60 * SECOND
@@ -152,78 +157,78 @@ class Alone:
         return self.scheduler.now - start
 
 
-def outlived_in_model(seed: int, timeout: int) -> tuple[float, list[str]]:
-    """Return for how many seconds a session outlives its connection, and the states in all."""
-    alone = Alone(seed, timeout)
-    states = alone.client.session.states
+def expiry_in_model(seed: int, timeout: int) -> tuple[float, list[str]]:
+    """Return the seconds from disconnect to expiry in the model, and the client's states."""
+    model = SingleClientModel(seed, timeout)
+    states = model.client.session.states
     begin = len(states)
-    alone.client.cut()
-    for server in alone.ensemble.servers:
+    model.client.cut()
+    for server in model.ensemble.servers:
         server.drop_connections()
-    took = alone.until(lambda: "sessions/n1" not in alone.ensemble.tree)
-    alone.client.cut(False)
-    alone.until(lambda: states[-1] is ConnectionState.CONNECTED)
+    took = model.until(lambda: "sessions/n1" not in model.ensemble.tree)
+    model.client.cut(False)
+    model.until(lambda: states[-1] is ConnectionState.CONNECTED)
     return took / SECOND, [state.name for state in states[begin:]]
 
 
-async def outlived(node: Node, other: Node) -> tuple[float, list[str]]:
-    """Return the same of a real one, as another client sees it."""
+async def expiry(node: Node, other: Node) -> tuple[float, list[str]]:
+    """Return the seconds from disconnect to expiry on real servers, and the client's states."""
     session = node.zk._current()
     states: list[str] = []
     session._client.add_listener(states.append)
     mark, start = len(node.told), time.monotonic()
-    with kept_away(session):
+    with disconnected(session):
         await announced(other, ["n2"])
         took = time.monotonic() - start
     await node.change(up=True, since=await node.change(up=False, since=mark))
     return took, list(states)
 
 
-def test_a_session_expires_when_the_model_says_and_its_client_learns_it_then(
+def test_session_expiry_time_and_client_states_match_the_model(
     servers: list[RealServer],
 ) -> None:
-    """Not before the client is back: all the while kazoo says SUSPENDED."""
+    """kazoo stays SUSPENDED and reports the expiry only after it has reconnected."""
     timeout_s = 3
 
     async def real() -> tuple[float, list[str]]:
         async with nodes(servers, "n1", "n2", session_timeout_s=timeout_s) as (n1, n2):
             await announced(n2, ["n1", "n2"])
-            return await outlived(n1, n2)
+            return await expiry(n1, n2)
 
-    modelled = [outlived_in_model(seed, timeout_s * SECOND) for seed in range(40)]
+    modelled = [expiry_in_model(seed, timeout_s * SECOND) for seed in range(40)]
     times = [took for took, _ in modelled]
     took, states = asyncio.run(real())
     assert all(one == states for _, one in modelled), states
     assert states == ["SUSPENDED", "LOST", "CONNECTED"]
-    # Below: kazoo pings up to 0.4 s earlier than every third; above: a busy machine.
+    # kazoo pings up to 0.4 s early, and a busy machine can be late.
     assert min(times) - 0.4 < took < max(times) + 1, (min(times), took, max(times))
 
 
-def cut_off_in_model() -> tuple[list[int], list[Outcome], Outcome]:
-    """Return what a client reads, and is answered, of a server without its majority; then after."""
-    alone = Alone(0, 10 * SECOND)
-    client, ensemble = alone.client, alone.ensemble
+def quorum_loss_in_model() -> tuple[list[int], list[Outcome], Outcome]:
+    """Return the model's reads and write results without a quorum, and the final outcome."""
+    model = SingleClientModel(0, 10 * SECOND)
+    client, ensemble = model.client, model.ensemble
     client.write(create("leader", Leader(term=1)))
-    alone.until(lambda: bool(answers(client.told)))
-    mine = next(server for server in ensemble.servers if server.connections)
-    if mine is ensemble.leader:  # it would be gone for an election
-        ensemble.leader = next(server for server in ensemble.servers if server is not mine)
-    mine.isolated += 1
+    model.until(lambda: bool(answers(client.events)))
+    own_server = next(server for server in ensemble.servers if server.connections)
+    if own_server is ensemble.leader:  # avoid an election
+        ensemble.leader = next(server for server in ensemble.servers if server is not own_server)
+    own_server.isolated += 1
     ensemble.update_quorum()
-    mark = len(client.told)
+    mark = len(client.events)
     client.session.read(("leader",))
     client.write(lead(2, 0))
     client.session.read(("leader",))
-    alone.scheduler.run_until(alone.scheduler.now + 300 * MILLISECOND)
-    meanwhile = client.told[mark:]
-    mine.isolated -= 1
+    model.scheduler.run_until(model.scheduler.now + 300 * MILLISECOND)
+    meanwhile = client.events[mark:]
+    own_server.isolated -= 1
     ensemble.update_quorum()
-    alone.until(lambda: len(answers(client.told)) == 2)
-    return reads(meanwhile), answers(meanwhile), answers(client.told)[-1]
+    model.until(lambda: len(answers(client.events)) == 2)
+    return reads(meanwhile), answers(meanwhile), answers(client.events)[-1]
 
 
-async def cut_off(servers: list[RealServer]) -> tuple[list[int], list[Outcome], Outcome]:
-    """Return the same of a real one, while both others stand still."""
+async def quorum_loss(servers: list[RealServer]) -> tuple[list[int], list[Outcome], Outcome]:
+    """Do the same as `quorum_loss_in_model` by suspending the other two real servers."""
     following = next(server for server in servers if server.mode() == "follower")
     others = [server for server in servers if server is not following]
     async with nodes([following]) as (n1,):
@@ -244,54 +249,54 @@ async def cut_off(servers: list[RealServer]) -> tuple[list[int], list[Outcome], 
         return reads(meanwhile), answers(meanwhile), (await n1.answer(write)).outcome
 
 
-def test_a_server_without_its_majority_reads_on_until_a_write_holds_it_up(
+def test_server_without_quorum_serves_reads_until_a_write_blocks_them(
     servers: list[RealServer],
 ) -> None:
-    """What was asked behind the write waits with it, and is done if the majority is soon back."""
-    assert asyncio.run(cut_off(servers)) == cut_off_in_model() == ([0], [], DONE)
+    """Requests behind the write wait for it, and complete if the quorum returns soon."""
+    assert asyncio.run(quorum_loss(servers)) == quorum_loss_in_model() == ([0], [], DONE)
 
 
-class Seen(NamedTuple):
-    """What a client of a server saw that was cut off while the others wrote."""
+class Observations(NamedTuple):
+    """The observations of a client whose server is partitioned while the others write."""
 
     meanwhile: list[int]
-    """Versions that it read, when it asked after the others had written."""
+    """The versions that it read after the other servers had committed a write."""
     abandoned: list[bool]
-    """Connected or not, until the server had given its clients up."""
+    """The changes of its connection state during the partition."""
     then: list[int]
-    """Versions, when all was well again."""
+    """The versions that it read after the partition."""
 
 
-def cut_from_the_writers_in_model(long: bool) -> Seen:
-    """Return it of the model; `long`: the cut lasts until the server gives up."""
-    alone = Alone(0, 10 * SECOND)
-    client, ensemble = alone.client, alone.ensemble
+def partition_in_model(long: bool) -> Observations:
+    """Partition a model server. With `long`, wait until it drops its clients."""
+    model = SingleClientModel(0, 10 * SECOND)
+    client, ensemble = model.client, model.ensemble
     client.write(create("leader", Leader(term=1)))
-    alone.until(lambda: bool(answers(client.told)))
-    mine = next(server for server in ensemble.servers if server.connections)
-    ensemble.leader = next(server for server in ensemble.servers if server is not mine)
-    client.cut_from = [server for server in ensemble.servers if server is not mine]
-    mine.isolated += 1
+    model.until(lambda: bool(answers(client.events)))
+    own_server = next(server for server in ensemble.servers if server.connections)
+    ensemble.leader = next(server for server in ensemble.servers if server is not own_server)
+    client.cut_from = [server for server in ensemble.servers if server is not own_server]
+    own_server.isolated += 1
     ensemble.update_quorum()
     assert ensemble.transact(ensemble.leader, "n2", (lead(2, 0),))[0] is DONE
-    mark = len(client.told)
+    mark = len(client.events)
     client.session.read(("leader",))
-    alone.until(lambda: bool(reads(client.told[mark:])))
-    meanwhile = client.told[mark:]
+    model.until(lambda: bool(reads(client.events[mark:])))
+    meanwhile = client.events[mark:]
     if long:
-        alone.until(lambda: changes(client.told[mark:]) == [False])
-    given_up = changes(client.told[mark:])
-    mark = len(client.told)
-    mine.isolated -= 1
+        model.until(lambda: changes(client.events[mark:]) == [False])
+    connection_changes = changes(client.events[mark:])
+    mark = len(client.events)
+    own_server.isolated -= 1
     ensemble.update_quorum()
-    alone.until(lambda: 1 in reads(client.told[mark:]))
-    return Seen(reads(meanwhile), given_up, list(dict.fromkeys(reads(client.told[mark:]))))
+    model.until(lambda: 1 in reads(client.events[mark:]))
+    return Observations(
+        reads(meanwhile), connection_changes, list(dict.fromkeys(reads(client.events[mark:])))
+    )
 
 
-async def cut_from_the_writers(
-    servers: list[RealServer], namespaces: list[str], long: bool
-) -> Seen:
-    """Return it of a real one: nftables drop what goes between it and the others."""
+async def partition(servers: list[RealServer], namespaces: list[str], long: bool) -> Observations:
+    """Partition a real server from the others with nftables."""
     following = next(server for server in servers if server.mode() == "follower")
     inside = namespaces[servers.index(following)]
     others = [server for server in servers if server is not following]
@@ -321,11 +326,13 @@ async def cut_from_the_writers(
         meanwhile = n1.told[mark:]
         if long:
             await n1.change(up=False, since=mark)
-        given_up = changes(n1.told[mark:])
+        connection_changes = changes(n1.told[mark:])
         mark = len(n1.told)
         nft(inside, "delete table ip cut")
         await n1.read("leader", version=1, since=mark)
-        return Seen(reads(meanwhile), given_up, list(dict.fromkeys(reads(n1.told[mark:]))))
+        return Observations(
+            reads(meanwhile), connection_changes, list(dict.fromkeys(reads(n1.told[mark:])))
+        )
 
 
 def nft(namespace: str, *commands: str) -> None:
@@ -333,23 +340,21 @@ def nft(namespace: str, *commands: str) -> None:
 
 
 @pytest.mark.parametrize("long", [False, True])
-def test_a_server_that_is_cut_from_those_who_write_shows_what_was_until_it_gives_up(
+def test_partitioned_server_serves_stale_reads_until_it_drops_clients(
     long: bool,
 ) -> None:
-    """Its client reads the old record, hears nothing of the new one, and sees it after the cut."""
+    """The client reads the old record and sees the new one only after the partition ends."""
 
-    def real(places: list[tuple[str, str]]) -> Seen:
+    def real(places: list[tuple[str, str]]) -> Observations:
         with real_ensemble(3, machines=places) as servers:
-            return asyncio.run(
-                cut_from_the_writers(servers, [namespace for _, namespace in places], long)
-            )
+            return asyncio.run(partition(servers, [namespace for _, namespace in places], long))
 
     names = ("z1", "z2", "z3")
     with Segment(*names, "client") as lan:
         places = [(lan.address(name), lan.namespace(name)) for name in names]
         seen = lan.call("client", real, places)
-    assert seen == cut_from_the_writers_in_model(long)
-    assert seen == Seen([0], [False] if long else [], [1])
+    assert seen == partition_in_model(long)
+    assert seen == Observations([0], [False] if long else [], [1])
 
 
 def answers(told: list[Event]) -> list[Outcome]:
