@@ -1,1 +1,1 @@
-"""The decision engine: pure functions of events and given time, and nothing else."""
+"""Data types shared by all layers: records, heartbeats, events, effects and specs. No I/O."""

@@ -1,29 +1,25 @@
-"""Heartbeats on the wire: a versioned binary datagram, authenticated with the cluster's key.
+"""Encoding of heartbeat datagrams and ZooKeeper records.
 
-    magic 4 | format 1 | cluster 4 | key 4 | other key 4 | MAC 16 | body: a msgpack array,
-                                                                    at most 1,171 bytes
+A heartbeat datagram has these fields (sizes in bytes):
 
-The MAC (BLAKE2b in its keyed mode, RFC 7693 section 2.9) covers everything else, and the name of
-the receiver, which is not sent: the echo in a heartbeat is a credit to one node, and must be none
-to another to whom somebody on the wire has readdressed it. Its key is derived from the key file's
-and the cluster's name, so that two clusters with one key file do not mix. `key` and `cluster` are
-short hashes that say *which* key and cluster were meant: they spare a MAC that cannot match, and
-tell a wrong key file from a flood. `other key` is the one that the sender accepts as well, zeros if
-there is none: while a key is replaced, everybody must have the new one before anybody signs with
-it, and that has to be seen from outside.
+    magic 4 | format 1 | cluster 4 | key 4 | other key 4 | MAC 16 | msgpack body, up to 1,171
 
-What is not ours is told by its first bytes and its size, before anything is computed. The body is
-decoded only after the MAC is right, and decoding checks every number for its range, so that an
-authentic heartbeat of a broken node can be wrong, but not malformed. Replays are for the engine:
-by (incarnation, sequence), never by time. A later version appends fields to Heartbeat; an older one
-skips them. A tuple inside (Echo, GroupWord, …) cannot grow: that needs a new format number.
+The MAC is keyed BLAKE2b (RFC 7693, section 2.9). It covers the datagram and the receiver's name,
+so that an attacker cannot redirect an ack to another node (rule 3.1). The MAC key is derived from
+the key file and the cluster name, so two clusters can share a key file.
 
-The records as they lie in ZooKeeper: JSON, whose unknown fields are kept.
+`cluster` and `key` are short hashes. They let the receiver drop foreign datagrams cheaply and
+report a wrong key file. `other key` is the second key that the sender accepts, or zeros. It shows
+the progress of a key rotation.
 
-So that nodes of several versions can run together: what a newer one wrote is not lost when an older
-one writes the record again. A newer version that means something else by a field that an older one
-knows gives the record a higher format number, and then the older one refuses it: it believes what
-it read before, and can write nothing over it, since writes rest on the version that was read.
+The body is decoded only after the MAC is verified, and every number is range-checked. The engine
+rejects replays by incarnation and sequence number. Newer versions may append fields to `Heartbeat`
+and `GroupReport`, which older versions skip. Changing a tuple such as `Echo` needs a new format.
+
+Records are JSON objects. Unknown fields are preserved when a record is rewritten, so that different
+versions can run in one cluster. A version that changes the meaning of a field raises the record
+format. A node that refuses a record keeps its previous copy, and cannot overwrite the record
+because its compare-and-set uses the previous version.
 """
 
 import hmac
@@ -61,160 +57,166 @@ from hamgr.model.types import NEVER, LeaseState, NodeName
 MAGIC = b"hamg"
 WIRE_FORMAT = 2
 DATAGRAM_MAX = 1204
-"""Bytes. With the headers of UDP and IPv6 (48) it fits every path MTU that IPv6 allows (1,280, RFC
-8200 section 5), so a heartbeat is never fragmented."""
+"""The maximum datagram size in bytes. With 48 bytes of UDP and IPv6 headers, it fits the minimum
+IPv6 MTU of 1,280 (RFC 8200, section 5), so IP never fragments a heartbeat.
+"""
 FRAGMENTS_MAX = 100
 KEY_MIN = 32
-"""Bytes of a key, at least."""
+"""The minimum key length in bytes."""
 
 _HEADER = struct.Struct("!4sB4s4s4s")
 KEYS = slice(9, 17)
-"""Where a datagram says which key signed it, and which other one its sender accepts."""
+"""The position of the two key IDs in a datagram: the signing key, then the other key."""
 _NO_KEY = bytes(4)
 _MAC_SIZE = 16
 _BODY_AT = _HEADER.size + _MAC_SIZE
 assert _BODY_AT + BODY_MAX == DATAGRAM_MAX
-_SEATS = frozenset(("", *(standing.value for standing in LeaseState)))
+_LEASE_STATES = frozenset(("", *(state.value for state in LeaseState)))
 
 
 class DropReason(str, Enum):
-    """Why a datagram was not taken for a heartbeat."""
+    """The reason for which a received datagram was dropped."""
 
     FOREIGN = "foreign"
-    """Not one of hamgr's: magic or size."""
+    """The magic number or the size is wrong, so hamgr did not send the datagram."""
     FORMAT = "format"
-    """Another format number: a version with which this one cannot talk."""
+    """The sender runs a version of hamgr with another wire format."""
     CLUSTER = "cluster"
-    """Meant for a cluster of another name."""
+    """The sender belongs to a cluster with another name."""
     KEY = "key"
-    """Signed with a key that is not in this node's key file."""
+    """The datagram is signed with a key that is not in this node's key file."""
     MAC = "mac"
-    """Damaged, forged, or meant for another node."""
+    """The MAC is wrong. The datagram is corrupted, forged, or addressed to another node."""
     MALFORMED = "malformed"
-    """Authentic, but no heartbeat: its sender is broken, or not compatible."""
+    """The MAC is correct but the body is invalid. The sender is faulty or incompatible."""
 
 
 class HeartbeatCodec:
-    """Turns heartbeats into datagrams and back, for one cluster and its keys."""
+    """Encodes, signs, verifies and decodes the heartbeats of one cluster."""
 
     def __init__(self, cluster: str, keys: Sequence[bytes]) -> None:
-        """Sign with the first key, accept all of them; at most two.
+        """Sign with the first of `keys` and accept any of them.
 
-        To change keys without losing a heartbeat, put the new one second on every node, then
-        first on every node, then take the old one out. Raises ValueError if there is no key, or
-        more than two, or one is shorter than 32 bytes.
+        To rotate keys without losing heartbeats, add the new key in second place on every node,
+        then move it to first place on every node, and then remove the old key. Raises ValueError
+        unless there are one or two keys of at least `KEY_MIN` bytes.
         """
         if not 1 <= len(keys) <= 2:
-            raise ValueError(f"heartbeats need one key, or two, not {len(keys)}")
+            raise ValueError(f"expected one or two cluster keys, got {len(keys)}")
         if any(len(key) < KEY_MIN for key in keys):
-            raise ValueError(f"a key must have at least {KEY_MIN} bytes")
+            raise ValueError(f"a cluster key must have at least {KEY_MIN} bytes")
         self._cluster = _short_hash(cluster.encode(), b"hamgr-cluster")
         self._macs = {_key_id(key): _mac_state(cluster, key) for key in keys}
         ids = [*map(_key_id, keys), _NO_KEY]
-        self._head = _HEADER.pack(MAGIC, WIRE_FORMAT, self._cluster, ids[0], ids[1])
-        self._signs = ids[0]
+        self._header = _HEADER.pack(MAGIC, WIRE_FORMAT, self._cluster, ids[0], ids[1])
+        self._signing_key = ids[0]
         self._encoder = msgspec.msgpack.Encoder()
         self._decoder = msgspec.msgpack.Decoder(Heartbeat)
 
     @property
     def keys(self) -> tuple[str, ...]:
-        """The fingerprints of the keys, the one that signs first."""
-        return fingerprints(self._head[KEYS])
+        """The fingerprints of the keys, starting with the signing key."""
+        return fingerprints(self._header[KEYS])
 
     def encode(self, heartbeat: Heartbeat, to: NodeName) -> bytes:
-        """Return the datagram, signed for its receiver.
+        """Return the signed datagram for receiver `to`.
 
-        `parts` sees to it that it fits: never truncated here.
+        The heartbeat must fit into `BODY_MAX` bytes. `Fragmenter` ensures this.
         """
         body = self._encoder.encode(heartbeat)
-        assert len(body) <= BODY_MAX, f"a heartbeat of {len(body)} bytes"
-        return self._head + self._mac(self._signs, self._head, to, body) + body
+        assert len(body) <= BODY_MAX, f"heartbeat of {len(body)} bytes exceeds {BODY_MAX}"
+        return self._header + self._mac(self._signing_key, self._header, to, body) + body
 
     def decode(self, datagram: bytes, to: NodeName) -> Heartbeat | DropReason:
-        """Return the heartbeat to this node, or why there is none.
+        """Return the heartbeat addressed to node `to`, or the reason to drop the datagram.
 
-        Never raises, whatever the bytes are.
+        This method raises no exception for any input.
         """
         if not (_BODY_AT < len(datagram) <= DATAGRAM_MAX and datagram.startswith(MAGIC)):
             return DropReason.FOREIGN
-        _, form, cluster, key, _ = _HEADER.unpack_from(datagram)
-        if form != WIRE_FORMAT:
+        _, wire_format, cluster, key, _ = _HEADER.unpack_from(datagram)
+        if wire_format != WIRE_FORMAT:
             return DropReason.FORMAT
         if cluster != self._cluster:
             return DropReason.CLUSTER
         if key not in self._macs:
             return DropReason.KEY
-        head, body = datagram[: _HEADER.size], datagram[_BODY_AT:]
+        header, body = datagram[: _HEADER.size], datagram[_BODY_AT:]
         if not hmac.compare_digest(
-            self._mac(key, head, to, body), datagram[_HEADER.size : _BODY_AT]
+            self._mac(key, header, to, body), datagram[_HEADER.size : _BODY_AT]
         ):
             return DropReason.MAC
         try:
             heartbeat = self._decoder.decode(body)
         except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError):
             return DropReason.MALFORMED
-        return heartbeat if _is_sound(heartbeat) else DropReason.MALFORMED
+        return heartbeat if _is_valid(heartbeat) else DropReason.MALFORMED
 
-    def _mac(self, key: bytes, head: bytes, to: NodeName, body: bytes) -> bytes:
+    def _mac(self, key: bytes, header: bytes, to: NodeName, body: bytes) -> bytes:
         mac = self._macs[key].copy()
-        mac.update(head)
-        mac.update(to.encode() + b"\0")  # no name has a zero byte: nothing can move between the two
+        mac.update(header)
+        mac.update(to.encode() + b"\0")  # Names contain no NUL, so the boundary is unambiguous.
         mac.update(body)
         return mac.digest()
 
 
 def fingerprint(key: bytes) -> str:
-    """Return what people are shown of a key: 8 hex digits, which every datagram carries anyway."""
+    """Return the key's public ID as 8 hex digits. Every datagram carries this ID."""
     return _key_id(key).hex()
 
 
 def fingerprints(ids: bytes) -> tuple[str, ...]:
-    """Return what the KEYS of an authentic datagram say: the key that signs it comes first."""
-    return tuple(one.hex() for one in (ids[:4], ids[4:]) if one != _NO_KEY)
+    """Return the one or two fingerprints in `datagram[KEYS]`, starting with the signing key."""
+    return tuple(key_id.hex() for key_id in (ids[:4], ids[4:]) if key_id != _NO_KEY)
 
 
 def _key_id(key: bytes) -> bytes:
     return _short_hash(key, b"hamgr-key")
 
 
-def _short_hash(data: bytes, use: bytes) -> bytes:
-    return blake2b(data, digest_size=4, person=use).digest()
+def _short_hash(data: bytes, purpose: bytes) -> bytes:
+    return blake2b(data, digest_size=4, person=purpose).digest()
 
 
 def _mac_state(cluster: str, key: bytes) -> blake2b:
-    """Return a hash that is keyed already: copying it is cheaper than keying it each time."""
+    """Return a keyed hash object. Copying it for each datagram is cheaper than rekeying."""
     root = blake2b(key, digest_size=32, person=b"hamgr-root").digest()
     derived = blake2b(cluster.encode(), key=root, digest_size=32, person=b"hamgr-heartbeat")
     return blake2b(key=derived.digest(), digest_size=_MAC_SIZE)
 
 
-def _is_sound(heartbeat: Heartbeat) -> bool:
-    """Look at what the types of its fields do not say."""
+def _is_valid(heartbeat: Heartbeat) -> bool:
+    """Check the constraints that the field types cannot express."""
     for report in heartbeat.groups:
         if report.reason is not None and size(report.reason) > REASON_MAX:
             return False
     return (
-        heartbeat.lease_state in _SEATS
+        heartbeat.lease_state in _LEASE_STATES
         and heartbeat.fragment < heartbeat.fragment_count <= FRAGMENTS_MAX
     )
 
 
-_TOO_DEEP = "its fields lie in each other too deep for a record of hamgr's"
+_TOO_DEEP = "the record is nested too deeply"
 _FIXED: dict[str, type[Record]] = {ROOT: Root, LEADER: Leader, PLAN: Plan, CONFIG: ConfigRecord}
 _LISTED: dict[str, type[Record]] = {MEMBERS: MemberRecord, REQUESTS: Request, HISTORY: History}
 
 
 DEPTH_MAX = 32
-"""How deep the fields of other versions may lie in each other. What could be read only just, as
-deep as the parser goes, could not be written again."""
+"""The maximum nesting depth of a record, including unknown fields. Without a limit, a record near
+the parser's recursion limit could be read but not written back.
+"""
 
 
 class NewerFormatError(msgspec.ValidationError):
-    """A record was written by a version of hamgr that this one does not understand."""
+    """A record has a higher format number than this version of hamgr supports."""
+
+
+class OlderFormatError(msgspec.ValidationError):
+    """A record has a format number that this version of hamgr no longer supports."""
 
 
 def record_type(path: str) -> type[Record] | None:
-    """Return the type of the record that lives at a path, or None for other nodes of the tree."""
+    """Return the record type stored at a path, or None if the path holds no such record."""
     if path in _FIXED:
         return _FIXED[path]
     folder, slash, name = path.partition("/")
@@ -222,7 +224,7 @@ def record_type(path: str) -> type[Record] | None:
 
 
 def encode(record: Record) -> bytes:
-    """Return the record as JSON, with the fields of other versions that it was read with."""
+    """Return a record as JSON, including the unknown fields with which it was read."""
     raw = msgspec.to_builtins(record)
     if isinstance(record, Plan):
         raw["groups"] = {name: _with_extra(group) for name, group in raw["groups"].items()}
@@ -230,21 +232,17 @@ def encode(record: Record) -> bytes:
 
 
 def decode(path: str, data: bytes) -> Record:
-    """Return the record that a path holds.
+    """Decode the record stored at a path.
 
-    Raises msgspec.ValidationError or msgspec.DecodeError when the data is not such a record
-    (NewerFormatError with the remedy), and LookupError when no record lives at that path.
+    Raises msgspec.ValidationError or msgspec.DecodeError if the data is not a valid record. The
+    subclasses NewerFormatError and OlderFormatError report an unsupported format. Raises
+    LookupError if the path holds no record type.
     """
     kind = record_type(path)
     if kind is None:
-        raise LookupError(f"no record lives at {path!r}")
+        raise LookupError(f"{path!r} is not the path of a record")
     raw = parse_json(data)
-    form = raw.get("format", FORMAT)
-    if isinstance(form, int) and form > FORMAT:
-        raise NewerFormatError(
-            f"a newer version of hamgr wrote it, in format {form}, and this one "
-            f"understands formats up to {FORMAT}: upgrade hamgr on this node"
-        )
+    _check_format(raw.get("format", FORMAT))
     if kind is Plan and isinstance(raw.get("groups"), dict):
         raw["groups"] = {
             name: _split_extra(GroupPlan, group)
@@ -254,19 +252,38 @@ def decode(path: str, data: bytes) -> Record:
     return msgspec.convert(_split_extra(kind, raw), type=kind)
 
 
+def _check_format(number: object) -> None:
+    if not isinstance(number, int):
+        return  # The conversion to a record reports the wrong type.
+    if number > FORMAT:
+        raise NewerFormatError(
+            f"the record has format {number}, but this version of hamgr supports only format "
+            f"{FORMAT}; upgrade hamgr on this node"
+        )
+    if number < FORMAT:
+        raise OlderFormatError(
+            f"the record has format {number}, but this version of hamgr supports only format "
+            f"{FORMAT}; stop all agents, delete the cluster's data in ZooKeeper and the agents' "
+            "state directories, then start the agents again"
+        )
+
+
 def parse_json(data: bytes) -> dict[str, Any]:
-    """Return what JSON says. Raises msgspec.MsgspecError for whatever else it is."""
+    """Parse a JSON object. Raises msgspec.MsgspecError if it is invalid or exceeds the limits.
+
+    Integers must be in the range 0 to 2^62 - 1, and nesting must not exceed `DEPTH_MAX`.
+    """
     try:
         raw = msgspec.json.decode(data, type=dict[str, Any])
     except RecursionError:
         raise msgspec.DecodeError(_TOO_DEEP) from None
     except UnicodeDecodeError as error:
-        raise msgspec.DecodeError(f"its text is not UTF-8: {error.reason}") from None
+        raise msgspec.DecodeError(f"the record is not valid UTF-8: {error.reason}") from None
     level: list[Any] = [raw]
     for _ in range(DEPTH_MAX):
         for value in level:
             if isinstance(value, int) and not 0 <= value < NEVER:
-                raise msgspec.ValidationError(f"{value} is no number of hamgr's")
+                raise msgspec.ValidationError(f"integer {value} is out of range (0 to 2^62 - 1)")
         level = [
             inner
             for value in level

@@ -1,4 +1,4 @@
-"""Everything that a node can want done, in the imperative; done in the order given."""
+"""Effects: the actions that the engine asks the agent to perform, in the order returned."""
 
 from msgspec import Struct
 
@@ -9,46 +9,46 @@ from hamgr.model.types import DeviceName, Duration, Epoch, GroupName, Instant, N
 
 
 class SendHeartbeat(Struct, frozen=True, kw_only=True):
-    """Send over every ring that leads to the node, or over one ring only (answers)."""
+    """Send a heartbeat to a peer on every ring. A reply uses one ring only."""
 
     to: NodeName
     heartbeat: Heartbeat
 
 
 class Op(Struct, frozen=True, kw_only=True):
-    """One operation of a transaction."""
+    """An operation in a ZooKeeper transaction."""
 
     kind: str
     """check, set, create or delete."""
     path: str
     version: int = -1
-    """check, set, delete: the version that must be there. create ignores it."""
+    """The version that the record must have. A `create` operation ignores it."""
     record: Record | None = None
 
 
 class Write(Struct, frozen=True, kw_only=True):
-    """One transaction in ZooKeeper: all operations or none. Answered by WriteAnswered."""
+    """Run an atomic ZooKeeper transaction. The result arrives as `WriteAnswered`."""
 
     write: int
     ops: tuple[Op, ...]
 
 
 class Read(Struct, frozen=True, kw_only=True):
-    """Read these records again, though no watch has fired. Answered by RecordRead."""
+    """Read records again without waiting for a watch. Each result arrives as `RecordRead`."""
 
     paths: tuple[str, ...]
-    """Empty: all there are."""
+    """The paths to read. An empty tuple means all records."""
 
 
 class SaveClusterState(Struct, frozen=True, kw_only=True):
-    """Keep on this node's disk what a restart must know: cluster id and plan revision (rule 25)."""
+    """Store the cluster ID and plan revision on disk for the next agent start (rule 25.1)."""
 
     cluster_id: str
     revision: int
 
 
 class SaveMaintenance(Struct, frozen=True, kw_only=True):
-    """Keep on disk that a group is in maintenance here, or no more. Answered by MaintenanceKept."""
+    """Store a group's maintenance state on disk. `MaintenanceSaved` confirms the write."""
 
     group: GroupName
     epoch: Epoch
@@ -56,7 +56,7 @@ class SaveMaintenance(Struct, frozen=True, kw_only=True):
 
 
 class SetDeadline(Struct, frozen=True, kw_only=True):
-    """Hand the lease deadline to the dead-man's switch. Answered by DeadlineSet if `confirm`."""
+    """Pass the lease deadline to the deadman. If `confirm` is set, `DeadlineSet` confirms it."""
 
     deadline: Instant
     serial: int
@@ -64,110 +64,113 @@ class SetDeadline(Struct, frozen=True, kw_only=True):
 
 
 class ArmDeadman(Struct, frozen=True, kw_only=True):
-    """From now on the switch withdraws this group's addresses when the deadline passes."""
+    """Make the deadman remove the group's VIPs when the lease deadline passes."""
 
     group: GroupName
 
 
 class DisarmDeadman(Struct, frozen=True, kw_only=True):
-    """The switch leaves this group alone: it is withdrawn, or in maintenance."""
+    """Make the deadman ignore a group, because it has stopped or is in maintenance."""
 
     group: GroupName
 
 
 class AddAddresses(Struct, frozen=True, kw_only=True):
-    """Put the group's addresses on this node and announce them. Answered by AddressesClaimed."""
+    """Add the group's VIPs and announce them. The result arrives as `AddressesAdded`."""
 
     group: GroupName
     epoch: Epoch
     probe: str = "before"
-    """Conflict probe (RFC 5227, DAD): before, beside or none."""
+    """When to probe for an address conflict."""
 
 
 class RemoveAddresses(Struct, frozen=True, kw_only=True):
-    """Take the group's addresses off this node, cut local TCP sockets on them, verify; done also if
-    they were never there. Answered by AddressesWithdrawn."""
+    """Remove the group's VIPs, close local TCP connections on them, and verify the removal.
+
+    A VIP that is already absent counts as removed. The result arrives as `AddressesRemoved`.
+    """
 
     group: GroupName
     epoch: Epoch
 
 
 class PinAddresses(Struct, frozen=True, kw_only=True):
-    """Maintenance begins: unlimited lifetime, no renewal (rule 22)."""
+    """Give the group's VIPs an unlimited lifetime when maintenance begins (rule 22.2)."""
 
     group: GroupName
 
 
 class UnpinAddresses(Struct, frozen=True, kw_only=True):
-    """Maintenance ends: the addresses that are there get lifetimes and renewal again. Answered by
-    AddressesClaimed: not ok if one is not there."""
+    """Limit and renew the lifetime of the group's VIPs again when maintenance ends.
+
+    The result arrives as `AddressesAdded`, which reports failure if a VIP is missing.
+    """
 
     group: GroupName
     epoch: Epoch
 
 
 class RunService(Struct, frozen=True, kw_only=True):
-    """Run one action of a service, never in the agent's loop. Answered by ServiceAnswered."""
+    """Run a service action outside the event loop. The result arrives as `ServiceAnswered`."""
 
     run: int
     group: GroupName
     service: ServiceName
     action: str
-    """probe, start, promote, demote, stop or monitor. probe: find out what runs, change nothing."""
     epoch: Epoch
-    """0 where the group is not active here."""
+    """The epoch in use, or 0 if the group is not active on this node."""
     timeout: Duration
     active: bool = True
-    """monitor: whether the service shall be active, or a replica in standby."""
+    """For `monitor`: true if the service should be fully up, false if it should be a replica."""
     origin: NodeName = ""
     target: NodeName = ""
-    """From which node the group comes, and to which it goes, if known."""
+    """The node from which the group moves and the node to which it moves, if known."""
     reason: str = ""
     planned: bool = False
 
 
 class CancelService(Struct, frozen=True, kw_only=True):
-    """Kill a run that is still going on; its ServiceAnswered comes all the same, not ok."""
+    """Kill a running service action. It still ends with a failed `ServiceAnswered`."""
 
     run: int
 
 
 class NotifyReplicas(Struct, frozen=True, kw_only=True):
-    """What rests here learns what has become of another node's replicas (OCF's notifications)."""
+    """Notify local replicas of a promotion or demotion on another node (OCF `notify`)."""
 
     group: GroupName
     node: NodeName
     action: str
-    """promote or demote: what has been done there."""
+    """The action that has completed on `node`: promote or demote."""
     epoch: Epoch
 
 
 class RunDevice(Struct, frozen=True, kw_only=True):
-    """Have a fence device do something to a node, or say something of it. Answered by
-    DeviceAnswered."""
+    """Run a fence device action on a node. The result arrives as `DeviceAnswered`."""
 
     run: int
     device: DeviceName
     node: NodeName
     action: str
-    """off, on, status or monitor, in the words of the fence agents' API."""
     timeout: Duration
     delay: Duration = 0
     delay_max: Duration = 0
-    """Wait so long first, and up to so much longer at random; neither is part of the timeout."""
+    """The action starts after `delay` plus a random time up to `delay_max`. The timeout excludes
+    both.
+    """
 
 
 class CancelDevice(Struct, frozen=True, kw_only=True):
-    """Call a RunDevice off that has not begun, for its delay or for what its device does before.
+    """Cancel a `RunDevice` that is still delayed or queued behind another action.
 
-    It is answered as called off; what has begun goes on, and is answered as ever.
+    Its `DeviceAnswered` then has `cancelled` set. An action that has started runs to completion.
     """
 
     run: int
 
 
 class Log(Struct, frozen=True, kw_only=True):
-    """One line for people: what changed, and why."""
+    """Log a state change and its reason for the operator."""
 
     reason: Reason
     group: GroupName = ""
@@ -175,7 +178,7 @@ class Log(Struct, frozen=True, kw_only=True):
 
 
 class BeginNewIncarnation(Struct, frozen=True, kw_only=True):
-    """This incarnation is over, everything exclusive has stopped: clean up, start a new engine."""
+    """Clean up and start a new engine. This incarnation has ended and has no active groups."""
 
     incarnation_above: int
     """The next incarnation must be greater than this."""
@@ -183,7 +186,7 @@ class BeginNewIncarnation(Struct, frozen=True, kw_only=True):
 
 
 class Exit(Struct, frozen=True, kw_only=True):
-    """The orderly stop is complete."""
+    """Exit the agent. The clean shutdown is complete."""
 
 
 Effect = (

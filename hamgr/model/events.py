@@ -1,4 +1,4 @@
-"""Everything that can happen to a node, in the past tense; what failed comes back as well."""
+"""Events: the inputs of the engine, including the results of its effects."""
 
 from msgspec import Struct
 
@@ -9,30 +9,30 @@ from hamgr.model.types import Duration, Epoch, GroupName, ObservedState, Outcome
 
 
 class Tick(Struct, frozen=True, kw_only=True):
-    """The deadline that the engine asked for has come."""
+    """The time returned by `Engine.deadline` has been reached."""
 
 
 class LoopDelayed(Struct, frozen=True, kw_only=True):
-    """The node's own loop ran later than it should have (rule 8)."""
+    """The agent's event loop ran `lateness` later than scheduled (rule 8.4)."""
 
     lateness: Duration
 
 
 class HeartbeatReceived(Struct, frozen=True, kw_only=True):
-    """An authentic heartbeat arrived on a ring (counted from 0)."""
+    """An authenticated heartbeat arrived. Rings are numbered from 0."""
 
     heartbeat: Heartbeat
     ring: int = 0
 
 
 class ZooKeeperChanged(Struct, frozen=True, kw_only=True):
-    """The connection to ZooKeeper came up or went down. A fact about calls, not about leases."""
+    """The ZooKeeper connection came up or went down. This alone does not affect any lease."""
 
     connected: bool
 
 
 class RecordRead(Struct, frozen=True, kw_only=True):
-    """A record was read, at first, or since it changed. None, version -1: it does not exist."""
+    """A record was read. If it does not exist, `record` is None and `version` is -1."""
 
     path: str
     record: Record | None
@@ -40,22 +40,25 @@ class RecordRead(Struct, frozen=True, kw_only=True):
 
 
 class WriteAnswered(Struct, frozen=True, kw_only=True):
-    """A Write effect has an outcome."""
+    """A `Write` has finished."""
 
     write: int
     outcome: Outcome
     versions: tuple[int, ...] = ()
-    """If done: the version after each operation, in their order (-1 for deletes and checks)."""
+    """On success, the version after each operation, in order. Deletes and checks give -1."""
 
 
 class DeadlineSet(Struct, frozen=True, kw_only=True):
-    """The dead-man's switch holds the deadline of this serial number."""
+    """The deadman has confirmed the `SetDeadline` with this serial."""
 
     serial: int
 
 
 class AddressesAdded(Struct, frozen=True, kw_only=True):
-    """A ClaimAddresses effect ended. Not ok: none of the group's addresses is left on this node."""
+    """An `AddAddresses` or `UnpinAddresses` has finished.
+
+    After a failed `AddAddresses`, none of the group's VIPs is left on this node.
+    """
 
     group: GroupName
     epoch: Epoch
@@ -64,7 +67,7 @@ class AddressesAdded(Struct, frozen=True, kw_only=True):
 
 
 class AddressesRemoved(Struct, frozen=True, kw_only=True):
-    """A WithdrawAddresses effect ended. Ok only if verified: none of the addresses is there."""
+    """A `RemoveAddresses` has finished. `ok` means that all VIPs are verified to be absent."""
 
     group: GroupName
     epoch: Epoch
@@ -73,7 +76,7 @@ class AddressesRemoved(Struct, frozen=True, kw_only=True):
 
 
 class AddressesDisturbed(Struct, frozen=True, kw_only=True):
-    """An address of ours was `removed`, and is back; or a `rival` answers for it."""
+    """Another program removed a VIP, which was added again, or another host answers for a VIP."""
 
     group: GroupName
     what: str
@@ -81,7 +84,7 @@ class AddressesDisturbed(Struct, frozen=True, kw_only=True):
 
 
 class ConditionChanged(Struct, frozen=True, kw_only=True):
-    """This node's own condition for a group (carrier of its interface) changed (rule 12)."""
+    """A local condition of a group, such as carrier on a VIP's interface, changed (rule 12.4)."""
 
     group: GroupName
     ok: bool
@@ -89,7 +92,7 @@ class ConditionChanged(Struct, frozen=True, kw_only=True):
 
 
 class ServiceAnswered(Struct, frozen=True, kw_only=True):
-    """A RunService effect ended."""
+    """A `RunService` has finished."""
 
     run: int
     group: GroupName
@@ -97,13 +100,13 @@ class ServiceAnswered(Struct, frozen=True, kw_only=True):
     action: str
     ok: bool
     reason: str = ""
-    """In words: "exit status 3", "no answer in 5 s"."""
+    """The cause of a failure as text, for example "exit status 3"."""
     found: ObservedState = ObservedState.UNKNOWN
-    """probe and monitor: the state in which the service is."""
+    """For `probe` and `monitor`: the state in which the driver found the service."""
 
 
 class ServiceChanged(Struct, frozen=True, kw_only=True):
-    """A driver noticed by itself, without a monitor, in which state a service is."""
+    """A driver noticed a change of a service's state between two monitors."""
 
     group: GroupName
     service: ServiceName
@@ -112,52 +115,52 @@ class ServiceChanged(Struct, frozen=True, kw_only=True):
 
 
 class ServiceScored(Struct, frozen=True, kw_only=True):
-    """A service says how well this node would do as its active one."""
+    """A service reported this node's promotion score."""
 
     group: GroupName
     service: ServiceName
     score: int
-    """Higher is better; less than 0: not at all, and why, where the number does not say it."""
+    """Higher is better. A negative score forbids promotion, and `reason` may explain why."""
     reason: str = ""
 
 
 class AttributeChanged(Struct, frozen=True, kw_only=True):
-    """An attribute of this node has another value (None: it has none any more)."""
+    """An attribute of this node changed. A value of None means that it was deleted."""
 
     name: str
     value: str | None
 
 
 class MaintenanceSaved(Struct, frozen=True, kw_only=True):
-    """A KeepMaintenance effect is on disk."""
+    """A `SaveMaintenance` has been written to disk."""
 
     group: GroupName
     on: bool
 
 
 class ConfigurationApplied(Struct, frozen=True, kw_only=True):
-    """This node goes by another document from now on; the adapters know all that is new in it."""
+    """The node switches to this configuration. The adapters are already prepared for it."""
 
     spec: ClusterSpec
     digest: str = ""
     refused: str = ""
-    """The digest of what is applied instead, and cannot be used on this node."""
+    """The digest of the cluster's applied configuration, if this node cannot use it."""
 
 
 class DeviceAnswered(Struct, frozen=True, kw_only=True):
-    """A RunDevice effect ended. Not ok: the device failed, or gave no answer in time."""
+    """A `RunDevice` has finished. `ok` is false if the device failed or timed out."""
 
     run: int
     ok: bool
     power: Power = Power.UNKNOWN
-    """What it says of the node's power, where it was asked (status)."""
+    """For `status`: the node's power state according to the device."""
     reason: str = ""
     cancelled: bool = False
-    """The device was never asked (CancelDevice)."""
+    """`CancelDevice` took effect, and the action never ran."""
 
 
 class StopRequested(Struct, frozen=True, kw_only=True):
-    """The agent was told to stop: hand over, say done, leave."""
+    """The agent was asked to stop. The engine begins a clean shutdown (rule 21.5)."""
 
     reason: str = ""
 

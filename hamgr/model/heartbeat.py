@@ -1,16 +1,12 @@
-"""What one node tells another in one datagram (rule 1).
+"""The heartbeat message (rule 1), and its fragmentation into datagrams.
 
-A heartbeat that is too long for one datagram goes out in parts.
+Every fragment is a valid heartbeat with the urgent fields: sequence number, echo, suspicions and
+ackers. Only group reports, epochs and relays are divided among the fragments, which may arrive in
+any order.
 
-Every part carries all that must never wait: sequence number, echo, accusations, credits, scars.
-Only the words on groups are dealt out to the parts, which may arrive in any order. What the parts
-of one *wording* say belongs together: a voter credits nobody of whose present wording it has not
-heard every part (rule 2 asks for the epochs of all groups), and a part that was lost comes again
-with the next interval, under the same number while nothing has changed.
-
-How much room a heartbeat takes in a datagram.
-
-Splits a heartbeat that is too long for one datagram (see `hamgr.model.heartbeat`).
+Fragments of the same content share a `payload_id`. The ID stays the same while the content is
+unchanged, so the next heartbeat replaces a lost fragment. A voter acks a peer only when it has all
+fragments of the peer's current payload (rule 2.4).
 """
 
 from collections.abc import Iterable
@@ -22,56 +18,63 @@ from msgspec import Meta, Struct
 from msgspec.structs import replace
 
 from hamgr.model.reasons import Reason
-from hamgr.model.types import NEVER, NO_LEASE_ID, Epoch, GroupName, LeaseId, NodeName
+from hamgr.model.types import NEVER, NO_LEASE_ID, Epoch, GroupName, LeaseId, LeaseState, NodeName
 
 Number = Annotated[int, Meta(ge=0, lt=NEVER)]
-"""Whatever counts or measures: decoding looks at its range."""
+"""A non-negative integer. The decoder checks its range."""
 Score = Annotated[int, Meta(gt=-NEVER, lt=NEVER)]
 REASON_MAX = 80
 """The maximum encoded size of the reason in a group report, in bytes."""
 
 
 class Echo(NamedTuple):
-    """The newest heartbeat heard from the receiver: the credit, if it is credited."""
+    """Identifies the newest regular heartbeat that the sender has received from the receiver.
+
+    If `acked` is true, the echo is an ack and extends the receiver's lease.
+    """
 
     incarnation: Number
     generation: Number
     sent: Number
-    """On the receiver's own clock, in nanoseconds: the send time that its heartbeat carried."""
+    """The `sent` field of that heartbeat, in nanoseconds on the receiver's clock."""
     acked: bool
 
 
 class GroupReport(Struct, frozen=True, array_like=True, gc=False):
-    """What the sender says of one group in which it has a right, or had one in this incarnation."""
+    """The sender's state for one group.
+
+    To stay compatible with older versions, add new fields at the end and give them a default.
+    """
 
     group: GroupName
     epoch: Number
-    """The epoch under which it is active; 0 when it is not."""
+    """The epoch under which the group is active on the sender, or 0."""
     released: Number
-    """Not active under any epoch up to this one, and never will be again in this incarnation."""
+    """This incarnation is not active under any epoch up to this one, and never will be again."""
     eligible: bool
-    """Its own conditions for the group hold (carrier, services)."""
+    """The sender's local conditions for the group hold, such as carrier and healthy services."""
     armed: bool
-    """The dead-man's switch guards the group (false in maintenance)."""
+    """The deadman is armed for the group. This is false in maintenance."""
     up: bool = True
-    """All of it is started: services and addresses."""
+    """All services and VIPs of the group are up."""
     failed: bool = False
-    """Not fit for one reason alone: a service failed there beyond its limit, lately."""
+    """The sender is ineligible only because a service recently exceeded its failure limit."""
     score: Score = 0
-    """How well the node would do as the active one, by the word of its services."""
+    """The promotion score that the group's services report. Higher is better."""
     reason: Reason | None = None
-    """Why it is not fit, or what does not go on there, in words; cut off at WHY_MAX bytes."""
+    """Why the sender is ineligible or the group is not progressing. At most `REASON_MAX` bytes."""
     waits: bool = False
-    """It has the right to start it, now or as heir, and another group keeps it from that. In
-    maintenance: it has yet to find that nothing of it runs there."""
+    """Another group prevents the sender, as holder or successor, from starting this group. In
+    maintenance, the sender has not finished probing the group's services.
+    """
     stop_failed: bool = False
-    """The node cannot get rid of it: a stop has failed, or it asks to be fenced."""
+    """A stop has failed, or `on_failure = "fence"` applies (rule 13.4)."""
     replica_starting: bool = False
-    """Not fit yet for one reason alone: a replica has still to be started there."""
+    """The sender is ineligible only because a replica has not started yet."""
 
 
 class Relay(NamedTuple):
-    """Another node's `done`, passed on by a voter that heard it (rule 12)."""
+    """Another node's release of a grant, forwarded by a voter (rule 12.1)."""
 
     node: NodeName
     incarnation: Number
@@ -80,7 +83,7 @@ class Relay(NamedTuple):
 
 
 class Suspicion(NamedTuple):
-    """The sender's promise never again to credit this node up to and including this round."""
+    """The sender's promise never again to ack a node up to this lease ID (rule 8.3)."""
 
     node: NodeName
     incarnation: Number
@@ -88,107 +91,113 @@ class Suspicion(NamedTuple):
 
     @property
     def lease_id(self) -> LeaseId:
-        """The life that is accused, with all earlier ones."""
+        """The highest suspected lease ID."""
         return LeaseId(self.incarnation, self.generation)
 
 
 FENCES_MAX = 2
-"""Nodes of whose fencing a heartbeat speaks at most: until the plan has it."""
+"""The maximum number of fence reports in one heartbeat."""
 
 
 class FenceReport(NamedTuple):
-    """That the sender cuts a node off by its fence devices, or has done so (rule 13)."""
+    """The sender is fencing a node or has fenced it (rule 13)."""
 
     node: NodeName
     incarnation: Number
     generation: Number
     confirmed: bool
     in_progress: bool = False
-    """The sender is about to cut it off, or to switch it on again after that."""
+    """The sender is about to power the node off, or to power it on again after the fence."""
 
     @property
     def lease_id(self) -> LeaseId:
-        """The life that is over, with all earlier ones."""
+        """The highest lease ID of the target that the fence covers."""
         return LeaseId(self.incarnation, self.generation)
 
 
 class AttributeUpdate(NamedTuple):
-    """An attribute `of` a node (empty: the receiver) that ZooKeeper does not carry to it now."""
+    """A change of a node attribute that cannot reach the receiver through ZooKeeper (rule 1.5)."""
 
     time: Number
     by: str
-    """Who set it at that time; empty: the sender."""
+    """The node that set the attribute at `time`. Empty means the sender."""
     of: str
+    """The node to which the attribute belongs. Empty means the receiver."""
     name: str
     value: str | None
     forever: bool
 
 
 class Heartbeat(Struct, frozen=True, kw_only=True, array_like=True, dict=True):
-    """One heartbeat to one receiver. New fields go to the end, with a default."""
+    """A heartbeat for one receiver.
+
+    To stay compatible with older versions, add new fields at the end and give them a default.
+    """
 
     cluster: str
-    """The cluster id, empty before it is known."""
+    """The cluster ID, or empty if the sender does not know it yet."""
     sender: Annotated[NodeName, Meta(min_length=1)]
     incarnation: Number
     generation: Number
     sequence: Number
-    """Counted for each receiver."""
+    """Increases by 1 with each heartbeat to this receiver."""
     sent: Number
-    """On the sender's monotonic clock, in nanoseconds."""
+    """The send time in nanoseconds on the sender's monotonic clock."""
     is_reply: bool
-    """Sent at once for a heartbeat of a holder or heir; never answered."""
+    """The heartbeat is an immediate reply (rule 1.6). Replies are never replied to."""
     lease_state: str
-    """The seat state, empty before it is known."""
+    """The value of the sender's `LeaseState`, or empty if it is unknown."""
     expired: bool
     lease: Number
-    """The lease length in use, in nanoseconds."""
+    """The sender's lease length in nanoseconds."""
     revision: Number
+    """The revision of the plan that the sender has read."""
     voters: Number
-    """Of the plan, and of the voter set, that were read."""
+    """The number of the voter set that the sender has read."""
     lateness: Number
-    """The worst lateness of the sender's own loop in the last second."""
+    """The most recent delay of the sender's event loop, in nanoseconds."""
     echo: Echo | None
     groups: tuple[GroupReport, ...] = ()
     suspicions: tuple[Suspicion, ...] = ()
     relays: tuple[Relay, ...] = ()
     ackers: tuple[NodeName, ...] = ()
-    """Voters whose credits the sender holds and which have not run out."""
+    """The voters from which the sender has unexpired acks."""
     epochs: tuple[tuple[GroupName, Number], ...] = ()
-    """The greatest epoch heard in use, for voters (rule 2)."""
+    """The highest epoch known to be in use for each group. Sent between voters (rule 1.2)."""
     config: str = ""
-    """Digest of the configuration in use."""
+    """The digest of the sender's configuration."""
     version: str = ""
     stale_suspicions: tuple[NodeName, ...] = ()
-    """Voters that accuse the sender's present life and yet hear it (rule 19)."""
+    """The voters that suspect the sender although they receive its heartbeats (rule 19.1)."""
     fragment: Number = 0
-    """Number of this part, from 0, where what is said does not fit into one datagram."""
+    """The index of this fragment, starting at 0."""
     fragment_count: Number = 1
     zk_usable: bool = True
-    """The sender reads ZooKeeper, and trusts what it reads (rule 15: else it cannot lead)."""
+    """ZooKeeper is usable on the sender. A node without it cannot be leader (rule 15.5)."""
     payload_id: Number = 0
-    """Number of what the parts say together on groups: another one whenever that changes."""
+    """Identifies the content that the fragments share. It changes when that content changes."""
     misses: bool = False
-    """The sender has lately missed heartbeats of the receiver."""
+    """The sender has recently missed heartbeats from the receiver (rule 1.8)."""
     shutting_down: bool = False
-    """It stops in order, and credits for as long as somebody needs it (rule 21)."""
+    """The sender is shutting down, and acks only while a peer depends on it (rule 21.6)."""
     fences: tuple[FenceReport, ...] = ()
     attribute_updates: tuple[AttributeUpdate, ...] = ()
     boot: str = ""
-    """Names this boot of the sender's machine."""
+    """Identifies the current boot of the sender's machine."""
     time: Number = 0
-    """By the clock that all nodes share, in nanoseconds: attributes are dated by it."""
+    """The sender's value of the cluster-wide clock that orders attribute updates, in nanoseconds.
+    """
     has_orphans: bool = False
-    """Something is still to be stopped there that its configuration has no more."""
+    """Services that were removed from the sender's configuration have not stopped yet."""
 
     @property
     def lease_id(self) -> LeaseId:
-        """The incarnation and round that the sender speaks for."""
+        """The sender's incarnation and generation."""
         return LeaseId(self.incarnation, self.generation) if self.incarnation else NO_LEASE_ID
 
     @cached_property
     def decision_fields(self) -> tuple[object, ...]:
-        """What of it a decision may rest on, beside its time and its echo."""
+        """The fields whose change makes the receiver evaluate its state again."""
         return (
             self.incarnation,
             self.generation,
@@ -208,87 +217,89 @@ class Heartbeat(Struct, frozen=True, kw_only=True, array_like=True, dict=True):
         )
 
     def report(self, group: GroupName) -> GroupReport | None:
-        """Return the sender's word on one group, if it says any."""
-        return self._words.get(group)
+        """Return the sender's report on a group, or None if it sent none."""
+        return self._reports.get(group)
 
     @cached_property
-    def _words(self) -> dict[GroupName, GroupReport]:
-        return {word.group: word for word in self.groups}
+    def _reports(self) -> dict[GroupName, GroupReport]:
+        return {report.group: report for report in self.groups}
 
 
 VOTERS_MAX = 7
-"""Beyond seven, every voter more costs heartbeats and makes nothing safer (as in ZooKeeper)."""
+"""The maximum number of voters. More would add heartbeat traffic for little extra tolerance."""
 
 
 class Reassembler:
-    """Puts together what one peer says in parts."""
+    """Joins the heartbeat fragments of one peer."""
 
-    __slots__ = ("_before", "_key", "_pieces", "is_complete")
+    __slots__ = ("_fragments", "_key", "_last_complete", "is_complete")
 
     def __init__(self) -> None:
         self._key = (0, 0, 0)
-        self._pieces: dict[int, tuple[GroupReport, ...]] = {}
-        """The words of this wording's parts."""
-        self._before: tuple[GroupReport, ...] = ()
-        """What it said last that was heard as a whole."""
+        self._fragments: dict[int, tuple[GroupReport, ...]] = {}
+        """The group reports of the current payload, by fragment index."""
+        self._last_complete: tuple[GroupReport, ...] = ()
+        """The group reports of the last payload that arrived completely."""
         self.is_complete = False
-        """All parts of its present wording were heard."""
+        """All fragments of the current payload have arrived."""
 
-    def is_missing(self, part: Heartbeat) -> bool:
-        """Tell whether this part of its wording was not heard yet."""
-        return part.fragment_count > 1 and not (
-            self._key == _key(part) and part.fragment in self._pieces
+    def is_missing(self, fragment: Heartbeat) -> bool:
+        """Return whether this is a fragment that has not been received before."""
+        return fragment.fragment_count > 1 and not (
+            self._key == _key(fragment) and fragment.fragment in self._fragments
         )
 
-    def add_fragment(self, part: Heartbeat) -> Heartbeat:
-        """Return a heartbeat with all words of its wording; where one is missing, the one before.
+    def add_fragment(self, fragment: Heartbeat) -> Heartbeat:
+        """Add a fragment of the peer's newest heartbeat, and return the joined heartbeat.
 
-        The part belongs to the newest heartbeat heard (rule 3).
+        While fragments are missing, their groups keep the reports of the last complete payload.
         """
-        if part.incarnation != self._key[0]:
-            self._before = ()
-        if self._key != _key(part):
-            self._key, self._pieces = _key(part), {}
-        if part.fragment_count == 1:
-            self._before, self.is_complete = part.groups, True
-            return part
-        self._pieces[part.fragment] = part.groups
-        self.is_complete = len(self._pieces) == part.fragment_count
-        words = tuple(word for words in self._pieces.values() for word in words)
+        if fragment.incarnation != self._key[0]:
+            self._last_complete = ()
+        if self._key != _key(fragment):
+            self._key, self._fragments = _key(fragment), {}
+        if fragment.fragment_count == 1:
+            self._last_complete, self.is_complete = fragment.groups, True
+            return fragment
+        self._fragments[fragment.fragment] = fragment.groups
+        self.is_complete = len(self._fragments) == fragment.fragment_count
+        reports = tuple(report for reports in self._fragments.values() for report in reports)
         if self.is_complete:
-            self._before = words
-        latest = {word.group: word for word in (*self._before, *words)}
-        return replace(part, groups=tuple(latest.values()))
+            self._last_complete = reports
+        latest = {report.group: report for report in (*self._last_complete, *reports)}
+        return replace(fragment, groups=tuple(latest.values()))
 
 
-def _key(part: Heartbeat) -> tuple[int, int, int]:
-    return part.incarnation, part.payload_id, part.fragment_count
+def _key(fragment: Heartbeat) -> tuple[int, int, int]:
+    return fragment.incarnation, fragment.payload_id, fragment.fragment_count
 
 
 BODY_MAX = 1171
-"""Bytes of an encoded heartbeat: 1,204 (see `wire`) less the head and the MAC."""
+"""The maximum size of an encoded heartbeat: `codec.DATAGRAM_MAX` less the header and MAC."""
 ROOM_MIN = 256
-"""Bytes that must be left for words and a note; the longest word on a group takes 148."""
+"""Bytes that the fixed fields must leave for the largest group report and an attribute update."""
 ATTRIBUTE_BYTES = 97
-"""Are left free in every heartbeat: what a promotion score of another node takes at most."""
+"""Bytes reserved in every heartbeat for an attribute update with a promotion score."""
 
 _LARGEST = 2**63 - 1
 _NUMBER = 2**31
-"""No incarnation, round or revision gets so far."""
+"""An upper bound for incarnations, generations and revisions."""
 _ENCODER = msgspec.msgpack.Encoder()
 RECIPIENT_BYTES = len(_ENCODER.encode(Echo(_NUMBER, _NUMBER, _LARGEST, True))) + 4 * 5 + 3 * 4 + 8
-"""At most: echo, sequence, time, the three numbers of a part, and how long three lists are."""
+"""The maximum size of the fields that are filled in after fragmentation: echo, sequence number,
+send time, three fragment fields and three list lengths.
+"""
 
 
 def fixed_bytes(nodes: Iterable[NodeName]) -> int:
-    """Return how long a heartbeat of such a cluster can be before it says a word on groups.
+    """Return the worst-case size of a heartbeat without group reports, for these node names.
 
-    At worst the seven longest names vote. A node that is accused is not heard, and so neither
-    credits nor accuses the sender (rule 19).
+    In the worst case, the seven longest names are voters. A suspected node is unreachable, so it
+    appears neither among the ackers nor among the stale suspicions.
     """
     names = sorted(nodes, key=len, reverse=True)
-    voting = tuple(names[:VOTERS_MAX])
-    accused = tuple(Suspicion(name, _NUMBER, _NUMBER) for name in names[VOTERS_MAX:])
+    voters = tuple(names[:VOTERS_MAX])
+    suspicions = tuple(Suspicion(name, _NUMBER, _NUMBER) for name in names[VOTERS_MAX:])
     worst = Heartbeat(
         cluster="c" * 32,
         sender=names[0],
@@ -297,18 +308,18 @@ def fixed_bytes(nodes: Iterable[NodeName]) -> int:
         sequence=0,
         sent=_LARGEST,
         is_reply=True,
-        lease_state="settling",
+        lease_state=max((state.value for state in LeaseState), key=len),
         expired=True,
         lease=_LARGEST,
         revision=_NUMBER,
         voters=_NUMBER,
         lateness=_LARGEST,
         echo=None,
-        suspicions=accused,
-        ackers=voting,
+        suspicions=suspicions,
+        ackers=voters,
         config="d" * 16,
         version="v" * 16,
-        stale_suspicions=voting,
+        stale_suspicions=voters,
         boot="b" * 8,
         time=_LARGEST,
         fences=tuple(
@@ -318,64 +329,71 @@ def fixed_bytes(nodes: Iterable[NodeName]) -> int:
     return size(worst) + RECIPIENT_BYTES
 
 
-def size(said: object) -> int:
-    """Return how many bytes this takes in a datagram."""
-    return len(_ENCODER.encode(said))
+def size(value: object) -> int:
+    """Return the encoded size of a heartbeat or a part of it, in bytes."""
+    return len(_ENCODER.encode(value))
 
 
-Said = GroupReport | Relay | tuple[GroupName, Epoch]
+Entry = GroupReport | Relay | tuple[GroupName, Epoch]
+"""An item that can be placed in any fragment."""
 
 
 class Fragmenter:
-    """Splits what one node says, and numbers its wordings: evenly, or oddly."""
+    """Splits this node's heartbeats into fragments that each fit into a datagram."""
 
     def __init__(self, nodes: Iterable[NodeName], odd_ids: bool = False) -> None:
-        self._wording = int(odd_ids)
-        self._shares: list[list[Said]] = []
-        """Dealt once a wording: parts of two deals would leave gaps."""
+        """Use even or odd payload IDs, so that two fragmenters of a node never share an ID."""
+        self._payload_id = int(odd_ids)
+        self._chunks: list[list[Entry]] = []
+        """Computed once per payload, because a receiver combines fragments of several sends."""
         self.configure(nodes)
 
     def configure(self, nodes: Iterable[NodeName]) -> None:
-        """Make room for these names. What is said is dealt anew, under a number of its own."""
-        self._room = BODY_MAX - fixed_bytes(nodes) - ATTRIBUTE_BYTES
-        self._said: tuple[object, ...] = ()
+        """Reserve space for these node names. The next split uses a new payload ID."""
+        self._capacity = BODY_MAX - fixed_bytes(nodes) - ATTRIBUTE_BYTES
+        self._payload: tuple[object, ...] = ()
 
     def split(self, body: Heartbeat) -> list[Heartbeat]:
-        """Return the parts of a heartbeat that has yet to be addressed: mostly one, itself."""
+        """Return the fragments of a heartbeat, or `[body]` if it fits into one datagram.
+
+        The caller fills in the fields that differ per receiver afterwards.
+        """
         if size(body) + RECIPIENT_BYTES + ATTRIBUTE_BYTES <= BODY_MAX:
             return [body]
-        said = (body.groups, body.epochs, body.relays)
-        if said != self._said:
-            self._said = said
-            self._wording += 2
-            self._shares = list(_deal((*body.groups, *body.epochs, *body.relays), self._room))
+        payload = (body.groups, body.epochs, body.relays)
+        if payload != self._payload:
+            self._payload = payload
+            self._payload_id += 2
+            self._chunks = list(_chunks((*body.groups, *body.epochs, *body.relays), self._capacity))
         return [
-            _part(body, share, number, len(self._shares), self._wording)
-            for number, share in enumerate(self._shares)
+            _fragment(body, chunk, index, len(self._chunks), self._payload_id)
+            for index, chunk in enumerate(self._chunks)
         ]
 
 
-def _deal(said: Iterable[Said], limit: int) -> Iterable[list[Said]]:
-    """Yield shares that fit into that many bytes, in order; the last may be empty."""
-    share: list[Said] = []
-    left = limit
-    for one in said:
-        needed = size(one)
-        if needed > left and share:
-            yield share
-            share, left = [], limit
-        share.append(one)
-        left -= needed
-    yield share
+def _chunks(entries: Iterable[Entry], capacity: int) -> Iterable[list[Entry]]:
+    """Yield consecutive lists of entries of up to `capacity` bytes. At least one is yielded."""
+    chunk: list[Entry] = []
+    remaining = capacity
+    for entry in entries:
+        needed = size(entry)
+        if needed > remaining and chunk:
+            yield chunk
+            chunk, remaining = [], capacity
+        chunk.append(entry)
+        remaining -= needed
+    yield chunk
 
 
-def _part(frame: Heartbeat, share: list[Said], number: int, of: int, wording: int) -> Heartbeat:
+def _fragment(
+    body: Heartbeat, chunk: list[Entry], index: int, count: int, payload_id: int
+) -> Heartbeat:
     return replace(
-        frame,
-        fragment=number,
-        fragment_count=of,
-        payload_id=wording,
-        groups=tuple(one for one in share if isinstance(one, GroupReport)),
-        relays=tuple(one for one in share if isinstance(one, Relay)),
-        epochs=tuple(one for one in share if not isinstance(one, GroupReport | Relay)),
+        body,
+        fragment=index,
+        fragment_count=count,
+        payload_id=payload_id,
+        groups=tuple(entry for entry in chunk if isinstance(entry, GroupReport)),
+        relays=tuple(entry for entry in chunk if isinstance(entry, Relay)),
+        epochs=tuple(entry for entry in chunk if not isinstance(entry, GroupReport | Relay)),
     )

@@ -1,9 +1,8 @@
-"""The records in ZooKeeper: typed here, JSON there (`hamgr.model.codec`).
+"""The records stored in ZooKeeper. `hamgr.model.codec` encodes them as JSON.
 
-A path is relative to the cluster's root: "" is the root itself, then "leader", "plan",
-"members/<node>", "config", "requests/<id>", "history/<plan revision>".
-
-What whoever puts an operator's request into ZooKeeper adds to it: an agent, or the CLI alone.
+Paths are relative to the cluster's root: "" (the root record), "leader", "plan", "config",
+"members/<node>", "requests/<id>" and "history/<plan revision>". Field names are the JSON keys, so
+renaming a field requires a new `FORMAT`.
 """
 
 from functools import cached_property
@@ -26,26 +25,26 @@ REQUESTS = "requests"
 HISTORY = "history"
 
 EPOCHS_SKIPPED = 1 << 20
-"""By a rebuild: more than any cluster can have given after the copy was made."""
+"""A rebuild raises all epochs by this much, to exceed any granted after its copy of the plan."""
 
 
 class BaseRecord(Struct, frozen=True, kw_only=True, dict=True):
-    """What every record has: the fields of other versions are kept in `extra`."""
+    """The fields common to all records. `extra` preserves fields that this version does not know."""
 
     format: int = FORMAT
     extra: dict[str, Any] = field(default_factory=dict)
 
 
 class Root(BaseRecord, frozen=True, kw_only=True):
-    """Which cluster this is: a random id, so that lost or restored data is noticed (rule 25)."""
+    """Identifies the cluster by a random ID, which reveals lost or replaced data (rule 25.1)."""
 
     cluster_id: str
     follows: tuple[str, ...] = ()
-    """Ids that an operator's rebuild replaced."""
+    """The earlier cluster IDs that `hamgr rebuild` has replaced."""
 
 
 class Leader(BaseRecord, frozen=True, kw_only=True):
-    """Who plans. `node` is empty when the record is vacant."""
+    """Names the leader, the node that writes the plan. `node` is empty if there is no leader."""
 
     term: int
     node: NodeName = ""
@@ -53,23 +52,23 @@ class Leader(BaseRecord, frozen=True, kw_only=True):
 
 
 class MemberRecord(BaseRecord, frozen=True, kw_only=True):
-    """A node's persistent record, changed only by compare-and-set on its version."""
+    """A node's persistent membership state. Every write is a compare-and-set."""
 
     incarnation: int
     generation: int
     state: MemberState
     by: NodeName
-    """Who wrote it: the node itself, or the leader that declared it dead or renewed its round."""
+    """The writer: the node itself, or a leader that marked it dead or bumped its generation."""
     reason: str = ""
 
     @cached_property
     def lease_id(self) -> LeaseId:
-        """The incarnation and round that this seat stands for."""
+        """The recorded incarnation and generation."""
         return LeaseId(self.incarnation, self.generation)
 
 
 class Grant(Struct, frozen=True, kw_only=True, dict=True):
-    """Leave to be active for a group, given to one node in one round under one epoch."""
+    """Permission for one lease ID of a node to run a group under one epoch."""
 
     node: NodeName
     incarnation: int
@@ -78,77 +77,81 @@ class Grant(Struct, frozen=True, kw_only=True, dict=True):
 
     @cached_property
     def lease_id(self) -> LeaseId:
-        """The incarnation and round that this right names."""
+        """The lease ID for which the grant is valid."""
         return LeaseId(self.incarnation, self.generation)
 
 
 class GroupPlan(Struct, frozen=True, kw_only=True, dict=True):
-    """What the plan says of one group."""
+    """The plan's entry for one group."""
 
     holder: Grant | None = None
     successor: Grant | None = None
+    """The grant issued in advance to the node that takes over from the holder."""
     revoked: tuple[Grant, ...] = ()
+    """Grants that the leader has withdrawn but that may still be in use."""
     handover: bool = False
-    """The holder is told to release, and the heir to take over on its word (rule 12)."""
+    """The holder must stop the group and release its grant to the successor (rule 12.1)."""
     maintenance: Maintenance = Maintenance.OFF
     max_epoch: Epoch = 0
-    """The greatest epoch ever given."""
+    """The highest epoch ever granted."""
     unclean: tuple[Grant, ...] = ()
-    """Rights that went out without their owner's word, where that matters (rules 13, 14): whoever
-    becomes active next waits for `stop_within`, or fences their nodes."""
+    """Grants that ended without a confirmed stop. The next node to start the group must first fence
+    their nodes or wait for `stop_within` (rules 13.3, 14.5).
+    """
     stop_failed: tuple[Epoch, ...] = ()
-    """Rights whose nodes cannot get rid of the group: they are waited for until they are fenced, or
-    somebody vouches for them (rule 13)."""
+    """The epochs whose nodes failed to stop the group. They stay until the stop succeeds or the
+    node is fenced or manually confirmed down (rules 13.4 to 13.6).
+    """
     reason: str = ""
     extra: dict[str, Any] = field(default_factory=dict)
 
     @cached_property
     def grants(self) -> tuple[Grant, ...]:
-        """Return every right that stands, the holder's first."""
+        """The holder's, the successor's and the revoked grants, in that order."""
         first = [grant for grant in (self.holder, self.successor) if grant is not None]
         return (*first, *self.revoked)
 
 
 UNPLANNED = GroupPlan()
-"""What a plan that does not name a group says of it."""
+"""The entry to assume for a group that the plan does not contain."""
 
 
 class Voters(Struct, frozen=True, kw_only=True, dict=True):
-    """The numbered set of voters; around a change also the next and the former one (rule 23)."""
+    """The numbered voter set, with the pending or outgoing set during a change (rule 23)."""
 
     number: int
     names: tuple[NodeName, ...]
     outgoing: tuple[NodeName, ...] = ()
-    """These count beside the present ones when it is asked whether a round is blocked."""
+    """The previous voters. Eviction needs enough suspicions among them too (rule 23.5)."""
     pending: tuple[NodeName, ...] = ()
-    """These credit already, and do not count yet."""
+    """The next voters. They already ack and suspect, but are not counted yet (rule 23.1)."""
 
     @cached_property
     def voting(self) -> tuple[NodeName, ...]:
-        """Return all who credit and accuse."""
+        """All nodes that ack and suspect. A name may occur more than once."""
         return (*self.names, *self.outgoing, *self.pending)
 
 
 class FenceRecord(Struct, frozen=True, kw_only=True):
-    """That a fence device has cut a node off (rule 13)."""
+    """The plan's entry for the last confirmed fence of a node (rule 13.19)."""
 
     incarnation: int
     generation: int
     count: int = 0
-    """How often it was, of late and unless an operator wanted it: the leader forgets each after an
-    hour."""
+    """The number of recent automatic fences. The leader stops counting each after an hour."""
     by: NodeName = ""
-    """Who is still to switch it on again, if anybody is; and in which life."""
+    """The node that must still power the target on, or empty. `by_incarnation` is its incarnation.
+    """
     by_incarnation: int = 0
 
     @property
     def lease_id(self) -> LeaseId:
-        """The life that this has ended, with all earlier ones."""
+        """The highest lease ID that the fence covers."""
         return LeaseId(self.incarnation, self.generation)
 
 
 class Plan(BaseRecord, frozen=True, kw_only=True):
-    """Who holds and who inherits every group; written by the leader only."""
+    """The grants of all groups, and the cluster-wide settings. Only the leader writes the plan."""
 
     revision: int
     by: NodeName
@@ -156,16 +159,16 @@ class Plan(BaseRecord, frozen=True, kw_only=True):
     times: Timing
     groups: dict[GroupName, GroupPlan] = field(default_factory=dict)
     standby: tuple[NodeName, ...] = ()
-    """Nodes that an operator drained: they run no group."""
+    """The nodes that an operator has put in standby. They run no groups."""
     fences: dict[NodeName, FenceRecord] = {}
-    """The last life of each node that fencing ended, as the plan has taken note of it."""
+    """The last confirmed fence of each node."""
     generation_bump: NodeName = ""
-    """A node that may claim in its present round, to be given a new one (rule 19)."""
+    """The node that may acquire a ZooKeeper lease for a generation bump, or empty (rule 19.4)."""
     reason: str = ""
 
 
 class ConfigRecord(BaseRecord, frozen=True, kw_only=True):
-    """The configuration document as applied, in TOML; its seal is made with the cluster's key."""
+    """The applied configuration as TOML text, signed with the cluster key."""
 
     revision: int
     document: str
@@ -175,33 +178,32 @@ class ConfigRecord(BaseRecord, frozen=True, kw_only=True):
 
 
 class Request(BaseRecord, frozen=True, kw_only=True):
-    """What an operator asked for; the leader answers by writing `state` (open, done or refused) and
-    `why`."""
+    """An operator's request. The leader responds by setting `state` and `reason`."""
 
     id: str
     kind: str
-    """switchover, standby, resume, maintenance-on, maintenance-off, clear, voters, times, fence,
-    down."""
     group: GroupName = ""
     node: NodeName = ""
-    """Empty: every group (maintenance); its heir (switchover)."""
+    """The target of the request. An empty `group` means all groups (maintenance). An empty `node`
+    means the successor (switchover).
+    """
     incarnation: int = 0
-    """fence, down: which life of the node is meant (`about`), and no later one."""
+    """For `fence` and `down`: the highest incarnation of the node to which the request applies."""
     generation: int = 0
-    """The round that it had, by the leader's word: fence; down, done."""
+    """For `fence` and completed `down` requests: the node's generation, set by the leader."""
     voters: tuple[NodeName, ...] = ()
     times: Timing | None = None
     confirmed: bool = False
-    """An operator's word that the owner is certainly down (maintenance-off)."""
+    """For `maintenance-off`: the operator confirms that the holder is down."""
     by: str = ""
     state: str = "open"
     remaining_groups: tuple[GroupName, ...] = ()
-    """standby, done: what still runs on the node."""
+    """For a completed `standby` request: the groups that still run on the node."""
     reason: str = ""
 
 
 class History(BaseRecord, frozen=True, kw_only=True):
-    """One change of the plan, for people. Its time is the creation time of its node."""
+    """Describes one change of the plan for the operator. The znode's creation time dates it."""
 
     revision: int
     by: NodeName
@@ -212,12 +214,16 @@ Record = Root | Leader | MemberRecord | Plan | ConfigRecord | Request | History
 
 
 def member_path(node: NodeName) -> str:
-    """Return the path of a node's seat."""
+    """Return the path of a node's member record."""
     return f"{MEMBERS}/{node}"
 
 
-def bind_to_incarnation(request: Request, seat: Record | None) -> Request:
-    """Name the life of a node that an operator means, as he says it: an old word ends no later."""
-    if request.kind in ("fence", "down") and isinstance(seat, MemberRecord):
-        return replace(request, incarnation=seat.incarnation)
+def bind_to_incarnation(request: Request, member: Record | None) -> Request:
+    """Bind a `fence` or `down` request to the incarnation in the node's member record.
+
+    The request then cannot affect the node after a restart (rule 13.24). Other requests are
+    returned unchanged.
+    """
+    if request.kind in ("fence", "down") and isinstance(member, MemberRecord):
+        return replace(request, incarnation=member.incarnation)
     return request

@@ -1,4 +1,4 @@
-"""What the engine needs of the configuration: nodes, groups, services, in the core's own units."""
+"""The parts of the configuration that the engine needs. Durations are in nanoseconds."""
 
 from functools import cached_property
 
@@ -17,43 +17,44 @@ from hamgr.model.types import (
 
 
 class NodeSpec(Struct, frozen=True, kw_only=True):
-    """One node of the cluster. A witness votes and may lead, but runs no group."""
+    """A cluster node. A witness votes and may be leader, but runs no groups."""
 
     name: NodeName
     voter: bool = True
     witness: bool = False
     standby_after_fencing: bool = False
-    """Once it was fenced it runs nothing before an operator has seen to it."""
+    """After a fence, the node stays in standby until an operator resumes it."""
     attributes: dict[str, str] = {}
-    """What the file says of it; what is set while it runs takes its place."""
+    """The configured node attributes. Values set at run time override them."""
 
 
 class ServiceSpec(Struct, frozen=True, kw_only=True):
-    """One service of a group. The engine knows services, the shell knows drivers."""
+    """A service of a group, described independently of its driver."""
 
     name: ServiceName
     actions: tuple[str, ...] = ("promote", "demote")
-    """Of start, promote, demote and stop, those that its driver has; the others are done at once.
-    Every one that brings up has the one that takes down."""
+    """The actions among start, promote, demote and stop that the driver implements. The others
+    succeed immediately. `start` requires `stop`, and `promote` requires `demote`.
+    """
     promotable: bool = False
-    """Replicas are started on every node of the group, and promoted on the active one."""
+    """The service runs as a replica on all the group's nodes, and is promoted on the active one."""
     has_status: bool = False
-    """Its driver can tell whether it is stopped."""
+    """The driver can report whether the service is stopped."""
     start_timeout: Duration = 30 * SECOND
     stop_timeout: Duration = 30 * SECOND
     promote_timeout: Duration = 30 * SECOND
     demote_timeout: Duration = 30 * SECOND
     monitor_interval: Duration = 0
-    """0: the service is not monitored."""
+    """The time between monitors. 0 disables monitoring."""
     monitor_timeout: Duration = 5 * SECOND
     max_restarts: int = 3
-    """Failures within `window` that are mended on the spot."""
+    """The number of failures within `restart_window` that are recovered by a local restart."""
     restart_window: Duration = 60 * SECOND
     on_failure: OnFailure = OnFailure.MOVE
-    """What the next one does; to move, the holder releases the group (rule 12)."""
+    """The response to a failure beyond `max_restarts`."""
 
     def timeout(self, action: str) -> Duration:
-        """Return how long an action may take."""
+        """Return the timeout of an action. A probe uses `monitor_timeout`."""
         return {
             "start": self.start_timeout,
             "stop": self.stop_timeout,
@@ -65,110 +66,114 @@ class ServiceSpec(Struct, frozen=True, kw_only=True):
 
 
 class DeviceSpec(Struct, frozen=True, kw_only=True):
-    """A fence device: it cuts the power of nodes, or what they need to do harm."""
+    """A fence device, which powers nodes off or isolates them from shared resources."""
 
     name: DeviceName
     nodes: tuple[NodeName, ...]
-    """Whom it can cut off."""
+    """The nodes that the device can fence."""
     level: int = 1
-    """From 1. All devices of a level must succeed, else the next level is tried."""
+    """Levels are tried in order from 1, until all devices of one level succeed (rule 13.11)."""
     timeout: Duration = 60 * SECOND
-    """For each action."""
+    """The timeout of each action."""
     retries: int = 1
-    """How often an action that failed is tried again before the device counts as failed."""
+    """How often a failed action is repeated before the device counts as failed."""
     delay: Duration = 0
-    """Before it is asked to cut off: the other side of a race goes first."""
+    """The wait before fencing, which lets the other node win a fence race."""
     delay_max: Duration = 0
-    """The most that chance adds to the delay."""
+    """The upper limit of a random wait that is added to `delay`."""
     has_status: bool = True
-    """It has the action status, by which `off` is verified."""
+    """The device implements `status`, which is used to verify `off`."""
     reboot: bool = True
-    """Whom it has cut off it switches on again."""
+    """The device powers a node on again after fencing it."""
 
 
 MANDATORY = 1_000_000
-"""A score of this size is no wish but a rule, as Pacemaker's INFINITY, which is the same number."""
+"""The score that makes a constraint mandatory. It equals Pacemaker's INFINITY."""
 FORBIDDEN = -MANDATORY
-"""As a preference: never on this node."""
+"""The `prefer` score that bans a group from a node."""
 
 
 class Constraint(Struct, frozen=True):
-    """What a group wants of its distance to another group."""
+    """A colocation or anti-colocation with another group."""
 
     group: GroupName
     score: int = MANDATORY
-    """Above 0. What it is worth; MANDATORY: the group rather runs nowhere."""
+    """The positive weight of the constraint. At MANDATORY, the group stops rather than violate it.
+    """
 
     @property
     def mandatory(self) -> bool:
-        """Tell whether it is a rule."""
+        """Whether the constraint must never be violated."""
         return self.score >= MANDATORY
 
 
 class GroupSpec(Struct, frozen=True, kw_only=True):
-    """What moves together: services in order, then the addresses."""
+    """Services and VIPs that move together. The services start in order, before the VIPs."""
 
     name: GroupName
     nodes: tuple[NodeName, ...]
-    """In order of preference."""
+    """The nodes that may run the group, in order of preference."""
     services: tuple[ServiceSpec, ...] = ()
     clone: bool = False
-    """It runs on all of its nodes, without a right; it has no addresses."""
+    """The group runs on all its nodes, without grants and without VIPs."""
     has_addresses: bool = True
     stop_within: Duration = 0
-    """Time after a lapse by which everything of the group is certainly down (rule 14)."""
+    """The time after lease expiry by which the group is certainly down (rule 14.1)."""
     fencing_required: bool = False
-    """Rule 13: a fence device must confirm before another node takes over."""
+    """A holder that has not released its grant must be fenced before a takeover (rule 13.1)."""
     node_attributes: dict[str, str] = {}
-    """What a node's attributes must be, such as {"pingd": ">= 100"}: see speech.attributes."""
+    """Rules that a node's attributes must satisfy, for example {"pingd": ">= 100"}."""
     prefer: dict[NodeName, int] = {}
-    """Scores of nodes; 0 for those that are not named. FORBIDDEN and less: never there."""
+    """The score of each node, by default 0. FORBIDDEN or less bans the group from the node."""
     stickiness: int = 0
-    """The score of being there already."""
+    """The score added to the node on which the group currently runs."""
     failback: Duration | None = None
-    """How long a better node must have been fit before a healthy group moves there; None: it never
-    moves for a better score."""
+    """How long a better node must be eligible before a healthy group moves there. None disables
+    such moves.
+    """
     priority: int = 0
-    """Who is placed first, where there is no room for all: the higher."""
+    """Groups with a higher priority are placed first when constraints conflict."""
     colocate_with: tuple[Constraint, ...] = ()
-    """`with`: on the node where these groups are."""
+    """The groups on whose node this group runs."""
     anti_colocate_with: tuple[Constraint, ...] = ()
-    """Never on the same node as these groups."""
+    """The groups with which this group does not share a node."""
     start_after: tuple[GroupName, ...] = ()
-    """Is not started before these are active somewhere."""
+    """The groups that must be up on some node before this group starts."""
 
 
 class ClusterSpec(Struct, frozen=True, kw_only=True, dict=True):
-    """The whole configuration, as far as decisions depend on it."""
+    """The cluster configuration, as far as the engine's decisions depend on it."""
 
     name: str
     nodes: tuple[NodeSpec, ...]
     groups: tuple[GroupSpec, ...] = ()
     devices: tuple[DeviceSpec, ...] = ()
     priority_delay: Duration = 0
-    """Of two voters, the one with the more important groups is cut off so much later."""
+    """With two voters, the advantage in time for the node with higher-priority groups (rule 5.4).
+    """
     fences_per_hour: int = 3
-    """A node that was fenced so often within an hour is left alone: against fencing loops."""
+    """The hourly limit of automatic fences per node, which prevents fencing loops (rule 13.23)."""
     timing: Timing = Timing()
     servers: tuple[NodeName, ...] = ()
-    """The node that each server of ZooKeeper is on; empty for a machine of its own."""
+    """For each ZooKeeper server, the node that hosts it, or "" for a machine outside the cluster.
+    """
 
     @property
     def voters(self) -> tuple[NodeName, ...]:
-        """The nodes that vote from the start, in the order of the file."""
+        """The initial voters, in configuration order."""
         return tuple(node.name for node in self.nodes if node.voter)
 
     @property
     def is_sparse(self) -> bool:
-        """Tell whether nodes without a vote do not all hear each other."""
+        """Whether the cluster is too large for heartbeats between all non-voters (rule 1.3)."""
         return len(self.nodes) > 7
 
     def group(self, name: GroupName) -> GroupSpec | None:
-        """Return the group of that name, if the configuration has one."""
+        """Return the group with this name, or None."""
         return self._groups.get(name)
 
     def node(self, name: NodeName) -> NodeSpec | None:
-        """Return the node of that name, if the configuration has one."""
+        """Return the node with this name, or None."""
         return self._nodes.get(name)
 
     @cached_property
@@ -180,19 +185,22 @@ class ClusterSpec(Struct, frozen=True, kw_only=True, dict=True):
         return {node.name: node for node in self.nodes}
 
     def colocation_targets(self, group: GroupSpec) -> list[GroupSpec]:
-        """Return the groups that one must be with."""
+        """Return the groups with which a group has a mandatory colocation."""
         return [
-            self._groups[tie.group]
-            for tie in group.colocate_with
-            if tie.mandatory and tie.group in self._groups
+            self._groups[constraint.group]
+            for constraint in group.colocate_with
+            if constraint.mandatory and constraint.group in self._groups
         ]
 
     def is_dependent(self, group: GroupSpec) -> bool:
-        """Tell whether a group must be with one that is on one node: it never moves alone."""
+        """Return whether a group must run with a non-clone group, and so never moves alone."""
         return any([not target.clone for target in self.colocation_targets(group)])
 
     def has_mandatory_constraint(self, name: GroupName) -> bool:
-        """Tell whether a group must be with another, or another with it, or apart from one."""
+        """Return whether a mandatory constraint links a group to another, in either direction.
+
+        A group's own colocation with a clone does not count.
+        """
         return (
             name in self.anti_colocated
             or name in self.dependents
@@ -201,27 +209,29 @@ class ClusterSpec(Struct, frozen=True, kw_only=True, dict=True):
 
     @cached_property
     def dependents(self) -> dict[GroupName, list[GroupName]]:
-        """Who must be with each group: they move together."""
-        found: dict[GroupName, list[GroupName]] = {}
+        """For each group, the groups that have a mandatory colocation with it."""
+        dependents: dict[GroupName, list[GroupName]] = {}
         for group in self.groups:
             for target in self.colocation_targets(group):
-                found.setdefault(target.name, []).append(group.name)
-        return found
+                dependents.setdefault(target.name, []).append(group.name)
+        return dependents
 
     def colocated(self, group: GroupSpec) -> list[GroupName]:
-        """Return the groups on one node that must be with a group, or that it must be with."""
+        """Return the non-clone groups linked to a group by a mandatory colocation, either way."""
         names = (
-            *[one.name for one in self.colocation_targets(group)],
+            *[target.name for target in self.colocation_targets(group)],
             *self.dependents.get(group.name, ()),
         )
         return [name for name in names if not self._groups[name].clone]
 
     @cached_property
     def anti_colocated(self) -> dict[GroupName, tuple[GroupName, ...]]:
-        """Who must be apart from each group, whichever of both says so."""
-        found: dict[GroupName, dict[GroupName, None]] = {}
+        """For each group, the groups linked to it by a mandatory anti-colocation, either way."""
+        linked: dict[GroupName, dict[GroupName, None]] = {}
         for group in self.groups:
-            for foe in (tie.group for tie in group.anti_colocate_with if tie.mandatory):
-                found.setdefault(group.name, {})[foe] = None
-                found.setdefault(foe, {})[group.name] = None
-        return {name: tuple(foes) for name, foes in found.items()}
+            for other in (
+                constraint.group for constraint in group.anti_colocate_with if constraint.mandatory
+            ):
+                linked.setdefault(group.name, {})[other] = None
+                linked.setdefault(other, {})[group.name] = None
+        return {name: tuple(others) for name, others in linked.items()}

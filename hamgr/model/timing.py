@@ -1,7 +1,4 @@
-"""All durations of the protocol, and the inequalities between them that safety rests on.
-
-The times of the protocol that follow from others where a file does not give them.
-"""
+"""The protocol's durations, their defaults, and the constraints on which safety depends."""
 
 import msgspec
 
@@ -9,43 +6,44 @@ from hamgr.model.types import MILLISECOND, SECOND, Duration
 
 
 class Timing(msgspec.Struct, frozen=True, kw_only=True):
-    """The four times of the protocol, in nanoseconds (PROTOCOL: Words, Times)."""
+    """The protocol's durations in nanoseconds. See "Timing" in docs/reference/protocol.md."""
 
     interval: Duration = 100 * MILLISECOND
-    """Between two heartbeats to the same peer."""
+    """The time between two regular heartbeats to a peer."""
     lease: Duration = 280 * MILLISECOND
-    """How old the credits may be on which a node runs anything exclusive."""
+    """How long an ack is valid, counted from when the acknowledged heartbeat was sent."""
     failure_timeout: Duration = 350 * MILLISECOND
-    """Silence after which a voter accuses. 3.5 intervals: never near a multiple of the interval,
-    or ordinary loss would accuse on jitter."""
+    """The time without heartbeats after which a voter suspects a peer. It should not be close to a
+    multiple of `interval`, because jitter would then turn a tolerable loss into a suspicion.
+    """
     lease_ttl: Duration = 2 * SECOND
-    """How long a claim in ZooKeeper may stand unrenewed before it is taken for abandoned."""
+    """How long a ZooKeeper lease lasts without renewal."""
 
     @property
     def zk_lease_validity(self) -> Duration:
-        """Its owner trusts a claim this long after sending its last answered renewal (rule 6)."""
+        """How long a node relies on its ZooKeeper lease after sending a renewal (rule 6.2)."""
         return self.lease_ttl * 9 // 10
 
     @property
     def stable_margin(self) -> Duration:
-        """Lease that must be left through ten intervals before a claim is given up (rule 7)."""
+        """The ack time that must remain before a node drops its ZooKeeper lease (rule 7.1)."""
         return self.lease * 3 // 10
 
 
 def min_failure_timeout(lease: Duration) -> Duration:
-    """Return the shortest detection that is safe against a lease of this length (rule 24)."""
+    """Return the shortest `failure_timeout` that is safe for a lease length (rule 24.2)."""
     return lease * 12 // 10 + 10 * MILLISECOND
 
 
 def timing_violations(timing: Timing) -> list[tuple[str, str]]:
-    """Return each broken inequality as (name of the time, what it must be)."""
-    lease, failure_timeout, claim = (
+    """Return (setting name, message) for each timing constraint that is violated."""
+    lease, failure_timeout, lease_ttl = (
         _ms(timing.lease),
         _ms(timing.failure_timeout),
         _ms(timing.lease_ttl),
     )
-    shortest, five = min_failure_timeout(timing.lease), 5 * timing.failure_timeout
-    inequalities = (
+    shortest, shortest_ttl = min_failure_timeout(timing.lease), 5 * timing.failure_timeout
+    constraints = (
         ("interval", timing.interval >= 5 * MILLISECOND, "interval must be at least 5ms"),
         (
             "lease",
@@ -55,15 +53,16 @@ def timing_violations(timing: Timing) -> list[tuple[str, str]]:
         (
             "failure_timeout",
             timing.failure_timeout >= shortest,
-            f"failure_timeout ({failure_timeout}) must be at least 1.2 x lease + 10ms ({_ms(shortest)})",
+            f"failure_timeout ({failure_timeout}) must be at least 1.2 x lease + 10ms "
+            f"({_ms(shortest)})",
         ),
         (
             "lease_ttl",
-            timing.lease_ttl >= five,
-            f"lease_ttl ({claim}) must be at least five times failure_timeout ({_ms(five)})",
+            timing.lease_ttl >= shortest_ttl,
+            f"lease_ttl ({lease_ttl}) must be at least five times failure_timeout ({_ms(shortest_ttl)})",
         ),
     )
-    return [(name, what) for name, holds, what in inequalities if not holds]
+    return [(name, message) for name, holds, message in constraints if not holds]
 
 
 def _ms(duration: Duration) -> str:
@@ -71,17 +70,17 @@ def _ms(duration: Duration) -> str:
 
 
 def timing_for_interval(interval: Duration) -> Timing:
-    """Return the times that follow from a heartbeat interval: lease 2.8, detection 3.5 of it.
+    """Return the default timing for a heartbeat interval.
 
-    What a take-over takes beside detection, and the 10 ms of room for the dead-man's switch, are
-    more of a shorter interval. Below 100 ms detection makes up for the one, down to 3.25 intervals
-    (at 20 ms), and the lease for the other, down to 2.25: it outlasts one lost heartbeat and some
-    lateness. Below 20 ms, detection grows.
+    From 100 ms upwards, `lease` is 2.8 intervals and `failure_timeout` is 3.5. At shorter
+    intervals, the fixed cost of a takeover and the 10 ms deadman margin weigh more, so the factors
+    fall to 2.25 and 3.25 at 20 ms. Such a lease still survives one lost heartbeat. Below 20 ms,
+    `min_failure_timeout` determines `failure_timeout`.
     """
-    spared = max(0, Timing().interval - interval) // 16
-    failure_timeout = interval * 35 // 10 - spared // MILLISECOND * MILLISECOND
-    within = max_lease(failure_timeout) // MILLISECOND * MILLISECOND
-    lease = max(interval * 225 // 100, min(interval * 28 // 10, within))
+    reduction = max(0, Timing().interval - interval) // 16
+    failure_timeout = interval * 35 // 10 - reduction // MILLISECOND * MILLISECOND
+    longest_lease = max_lease(failure_timeout) // MILLISECOND * MILLISECOND
+    lease = max(interval * 225 // 100, min(interval * 28 // 10, longest_lease))
     return Timing(
         interval=interval,
         lease=lease,
@@ -90,15 +89,15 @@ def timing_for_interval(interval: Duration) -> Timing:
 
 
 def max_lease(failure_timeout: Duration) -> Duration:
-    """Return the longest lease that is safe with a detection of this length (rule 24)."""
+    """Return the longest lease that is safe for a `failure_timeout` (rule 24.2)."""
     return (failure_timeout - 10 * MILLISECOND) * 10 // 12
 
 
 def watchdog_reset_time(timeout: Duration) -> Duration:
-    """Return how long after its last feeding a watchdog of this timeout has certainly reset.
+    """Return the time after the last keepalive by which a watchdog has certainly reset the machine.
 
-    Two timeouts, since the kernel starts it over once when a process dies that has the device open
-    (watchdog_release in drivers/watchdog/watchdog_dev.c); a tenth for clocks that run at different
-    rates (8 % in the protocol), and a second for drivers that count in coarse steps.
+    The kernel restarts the timeout once if the process that has the device open dies
+    (`watchdog_release` in drivers/watchdog/watchdog_dev.c), so the result allows for two timeouts.
+    It adds 10% for clock drift and one second for drivers with a coarse resolution.
     """
     return timeout * 22 // 10 + SECOND

@@ -1,7 +1,4 @@
-"""The vocabulary that every other module of the core uses: names, instants, lives.
-
-Where a group is on its way up or down, on what occasion, and how long it pauses there.
-"""
+"""Basic types shared by all packages: names, time units, lease IDs and state enums."""
 
 from enum import Enum, IntEnum, StrEnum
 from typing import NamedTuple
@@ -15,9 +12,9 @@ GroupName = str
 ServiceName = str
 DeviceName = str
 Epoch = int
-"""Names one right, once, ever; grows with every right that a group is given. 0 is none."""
+"""The fencing token of a grant. Each new grant for a group has a higher epoch. 0 means none."""
 Instant = int
-"""Nanoseconds on one node's CLOCK_MONOTONIC. Never compared across nodes."""
+"""Nanoseconds on a node's CLOCK_MONOTONIC. Instants of different nodes are not comparable."""
 Duration = int
 """Nanoseconds."""
 
@@ -25,11 +22,11 @@ MICROSECOND: Duration = 1_000
 MILLISECOND: Duration = 1_000_000
 SECOND: Duration = 1_000_000_000
 NEVER: Instant = 2**62
-"""Later than every instant that a node can reach."""
+"""A time later than any real instant."""
 
 
 class LeaseId(NamedTuple):
-    """One incarnation of a node in one round: what credits, accusations and rights belong to."""
+    """An incarnation and generation of a node. Acks, suspicions and grants are bound to one."""
 
     incarnation: int
     generation: int
@@ -39,43 +36,52 @@ NO_LEASE_ID = LeaseId(0, 0)
 
 
 class MemberState(str, Enum):
-    """What a node's seat in ZooKeeper says of it (PROTOCOL: Words)."""
+    """The state in a node's member record. See the diagram in docs/reference/protocol.md."""
 
     ZK_LEASE = "zk-lease"
+    """The node holds a lease that it renews by writing this record."""
     ONLINE = "online"
+    """The node's lease depends on acks from a majority of voters."""
     DEAD = "dead"
+    """The leader has ended this incarnation after its eviction."""
     LEFT = "left"
+    """The agent has shut down cleanly."""
 
 
 class LeaseState(str, Enum):
-    """How this node stands, by its own count."""
+    """A node's local lease state. See the diagram in docs/reference/protocol.md."""
 
     JOINING = "joining"
+    """The node has no lease and no active groups, and is acquiring a ZooKeeper lease."""
     ZK_LEASE = "zk-lease"
+    """The node renews its lease by writing its member record."""
     SETTLING = "settling"
-    """The claim is given up here, and the seat not yet known to say `member`."""
+    """The node has dropped its ZooKeeper lease, but `online` is not confirmed yet."""
     ONLINE = "online"
+    """The lease depends on acks alone."""
     EXPIRED = "expired"
+    """The lease has ended, and the node is stopping its groups."""
     LEFT = "left"
+    """The node has given up its lease for a clean shutdown."""
 
 
 LEASED_STATES = (LeaseState.ZK_LEASE, LeaseState.SETTLING, LeaseState.ONLINE)
 
 
 class Outcome(str, Enum):
-    """What became of a request to ZooKeeper."""
+    """The result of a ZooKeeper write."""
 
     DONE = "done"
     CONFLICT = "conflict"
-    """A version did not match, or a record existed or was missing: certainly not written."""
+    """Nothing was written, because a version differed or a record existed or was missing."""
     UNKNOWN = "unknown"
-    """The answer was lost or late: it may have been written, or be written yet."""
+    """The response was lost or late. The write may have succeeded, or may still succeed."""
     REFUSED = "refused"
-    """Never sent, since no connection was there: certainly not written."""
+    """Nothing was written, because there was no connection."""
 
 
 class Maintenance(str, Enum):
-    """How far a group is into maintenance (rule 22)."""
+    """The maintenance state of a group (rule 22)."""
 
     OFF = "off"
     ENTERING = "entering"
@@ -84,11 +90,11 @@ class Maintenance(str, Enum):
 
 
 class Role(IntEnum):
-    """How much of a service runs on a node; each one contains those before it."""
+    """How far a service is up on a node. Each role includes the lower ones."""
 
     STOPPED = 0
     STARTED = 1
-    """Where there is something to promote: a replica in standby."""
+    """The service runs. A promotable service runs as a replica."""
     PROMOTED = 2
 
 
@@ -157,18 +163,18 @@ class RequestState(StrEnum):
 
 
 class OnFailure(str, Enum):
-    """What a service that failed more often than its limit allows does to its group."""
+    """The response when a service fails more than `max_restarts` times in `restart_window`."""
 
     MOVE = "move"
     BLOCK = "block"
-    """Nothing more is done to it, until an operator clears it."""
+    """Leave the service as it is until an operator runs `hamgr clear`."""
     IGNORE = "ignore"
     FENCE = "fence"
-    """Its node is not to be trusted, and is cut off; the group starts elsewhere then."""
+    """Fence the node, and then start the group on another node."""
 
 
 class Power(str, Enum):
-    """What a fence device says of a node's power."""
+    """A node's power state according to a fence device."""
 
     UNKNOWN = "unknown"
     ON = "on"
@@ -176,30 +182,30 @@ class Power(str, Enum):
 
 
 class ObservedState(str, Enum):
-    """In which state a service was found."""
+    """The state of a service as reported by its driver."""
 
     UNKNOWN = "unknown"
-    """It cannot be told, or was not asked: whoever needs it stopped has to stop it."""
+    """The driver did not or could not determine the state. The service may be running."""
     STOPPED = "stopped"
     STARTED = "started"
-    """It runs; one that has replicas is in standby."""
+    """The service runs. A promotable service runs as a replica."""
     PROMOTED = "promoted"
     FAILED = "failed"
-    """It runs, or is in between, and does not work."""
+    """The service is running or in a transition, and does not work."""
     ABSENT = "absent"
-    """What it needs is not here: to try its start or promotion again is no use."""
+    """The service is not installed on this node, so retrying its start is pointless."""
 
 
 STOP_RETRY: Duration = 2 * SECOND
-"""Between two attempts at a stop that failed."""
+"""The delay before a failed stop is retried."""
 RESTART_PAUSE: Duration = 5 * SECOND
-"""Before each further restart of a service that failed beyond its limit and has nowhere to go."""
+"""The delay between restarts of a service that exceeded its failure limit but cannot move."""
 ADDRESS_RETRY: Duration = 1 * SECOND
-"""Between two attempts at an address for which another machine answers."""
+"""The delay before adding a VIP is retried after an address conflict."""
 
 
 class Phase(str, Enum):
-    """Where a group is on its way up or down."""
+    """The run state of a group on a node."""
 
     INACTIVE = "inactive"
     STARTING = "starting"
@@ -208,7 +214,7 @@ class Phase(str, Enum):
 
 
 class Cause(Struct, frozen=True):
-    """Why a group starts or stops: facts for the hooks' environment and for people."""
+    """Why a group starts or stops. It is logged and passed to hooks in their environment."""
 
     reason: Reason | None
     planned: bool = False

@@ -82,7 +82,7 @@ class Receiver:
             assert node in NODES and group in GROUPS
         for peer in known.detector.peers.values():
             hearing = peer.reassembler
-            assert all(number < hearing._key[2] <= FRAGMENTS_MAX for number in hearing._pieces)
+            assert all(number < hearing._key[2] <= FRAGMENTS_MAX for number in hearing._fragments)
             assert peer.suspected <= peer.known
 
 

@@ -82,7 +82,7 @@ _ENCODE = msgspec.msgpack.Encoder().encode
 
 def signed(body: bytes, to: str) -> bytes:
     """Any body, as a peer with the key would send it."""
-    return WIRE._head + WIRE._mac(WIRE._signs, WIRE._head, to, body) + body
+    return WIRE._header + WIRE._mac(WIRE._signing_key, WIRE._header, to, body) + body
 
 
 def saying(body: bytes) -> bytes:

@@ -124,7 +124,11 @@ def lost_answer_to_member(stack: ExitStack) -> None:
 
     def act_once(self: Any, now: Instant, **how: Any) -> list[Effect]:
         asked = getattr(self, "_asked_member", None)
-        if self.state is LeaseState.SETTLING and asked == self.generation and not self.renewed_to():
+        if (
+            self.state is LeaseState.SETTLING
+            and asked == self.generation
+            and not self.bumped_generation()
+        ):
             return []
         effects = act(self, now, **how)
         if self.pending is not None and self.pending.kind == "online":
