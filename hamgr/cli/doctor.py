@@ -45,13 +45,13 @@ def doctor(everything: bool, as_json: bool, config: Path, run_dir: Path) -> None
     Exit status: 0 nothing but notes; 1 warnings; 2 faults; 3 no fault was found, but not
     everything could be checked.
     """
-    from hamgr.doctor.collect.gather import around
+    from hamgr.doctor.collect.gather import collect_facts
     from hamgr.doctor.registry import examine
 
     agent = _ask(run_dir)
     if not isinstance(agent, Missing):
         config = Path(agent.process.config)
-    facts = around(config, agent)
+    facts = collect_facts(config, agent)
     findings = examine(facts)
     click.echo(_json(facts, findings) if as_json else text(facts, findings, everything))
     sys.exit(EXIT[_verdict(findings)])

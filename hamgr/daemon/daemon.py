@@ -11,7 +11,7 @@ from pathlib import Path
 
 import hamgr
 from hamgr.adapters.deadman import Promise, SwitchProcess
-from hamgr.adapters.fence import Devices, ProofRecords
+from hamgr.adapters.fence import Devices, FenceTestRecords
 from hamgr.adapters.net.addresses import Addresses
 from hamgr.adapters.net.interfaces import look
 from hamgr.adapters.net.vip import Vip
@@ -164,7 +164,7 @@ class _Parts:
         )
         self._transport.add = notes.add
         self._addresses = _addresses(self._wide, post, self._interfaces_changed)
-        self._tested = ProofRecords(fence_device_digests(document))
+        self._tested = FenceTestRecords(fence_device_digests(document))
         self._coordinator = ZooKeeper(
             place.node,
             tuple(document.node),

@@ -1,6 +1,6 @@
-"""`hamgr doctor`: what is wrong, or will be, around this node; every finding with its remedy.
+"""The checks of `hamgr doctor`, which finds problems in a node's environment.
 
-Facts are gathered first (`look`), then checks make findings of them: a check is a pure function
-whose parameters name the facts that it needs (`facts.Facts`), and `registry.CHECKS` lists them. To
-add one: write it, list it, test it with a good and a bad case.
+`collect` gathers facts about the machine. A check is a pure function that turns facts into
+findings, and its parameters name the fields of `facts.Facts` that it needs. To add a check, write
+it, list it in `registry.CHECKS`, and test it with a good and a bad case.
 """

@@ -1,150 +1,160 @@
-"""Checks of what the cluster is by its files and its plan: configuration, keys, voters."""
+"""Checks of the configuration, the cluster key and the voters."""
 
 from collections.abc import Iterator
 
 from hamgr.control import AgentStatus
-from hamgr.doctor.facts import ConfigFile, Here, KeyFile
+from hamgr.doctor.facts import ConfigFile, KeyFile, LocalNode
 from hamgr.doctor.finding import Finding, fault, note, ok, warning
-from hamgr.doctor.heartbeats import heard
+from hamgr.doctor.heartbeats import reachable_peers
 
-LATELY = "dropped_last_minute"
-"""The agent's counters of what it dropped, by reason and node."""
+DROPPED = "dropped_last_minute"
+"""Name of the agent's counters of dropped heartbeats, which are keyed by reason and node."""
 
 
 def configuration(config: ConfigFile) -> Iterator[Finding]:
-    """The file can be used."""
+    """Check that the configuration file is valid."""
     for text in config.faults:
         yield fault(
             config.path,
             text,
-            "the text says what to write; `hamgr config check` repeats "
-            "it, and an agent does not start with this file",
+            "correct the file, starting from the sample etc/hamgr.toml if there is none, and "
+            "verify it with `hamgr config check`",
         )
     for text in config.warnings:
-        yield warning(config.path, text, "the text says what to write")
+        yield warning(config.path, text, "edit the file, then run `hamgr config apply`")
     if not config.faults:
-        yield ok(config.path, "can be used")
+        yield ok(config.path, "is valid")
 
 
-def configuration_in_use(here: Here, agent: AgentStatus) -> Iterator[Finding]:
-    """The agent goes by what is in the file: everything else here is checked by the file."""
+def configuration_in_use(here: LocalNode, agent: AgentStatus) -> Iterator[Finding]:
+    """Check that the agent uses the configuration in the file, on which other checks rely."""
     if refused := agent.process.config_refused:
         yield fault(
             agent.node,
-            "the agent cannot use the configuration that is applied, and goes "
-            f"on with the one before: {refused}",
-            "mend what it names, here or in the file, then `hamgr config apply`",
+            "the agent rejected the applied configuration and still uses the previous one: "
+            f"{refused}",
+            "correct the problem on this node or in the file, then run `hamgr config apply`",
         )
     if here.digest == agent.process.config_digest:
-        yield ok(agent.node, "the agent goes by the file")
+        yield ok(agent.node, "the agent uses the configuration in the file")
     else:
         yield warning(
             agent.node,
-            "the agent goes by another configuration than the file, by which the rest was checked",
-            "`hamgr config diff` shows the difference; "
-            "`hamgr config apply` takes the file over, or put back the one in use",
+            "the agent's configuration differs from the file, which the other checks used",
+            "run `hamgr config diff`; then apply the file with `hamgr config apply`, "
+            "or restore the file that is in use",
         )
 
 
-def agent_answers(agent: AgentStatus) -> Iterator[Finding]:
-    """There is an agent, it has got to the end of its start, and runs what the file says."""
+def agent_running(agent: AgentStatus) -> Iterator[Finding]:
+    """Check that the agent has finished starting and that its peers use the same configuration."""
     if agent.snapshot is None:
         reason = agent.process.reason or f"it is {agent.process.phase}"
         yield fault(
             agent.node,
-            f"the agent has no engine yet: {reason}",
-            "the reason says what it waits for; it tries again each second",
+            f"the agent has not finished starting: {reason}",
+            "remove that cause; the agent retries every second",
         )
         return
-    yield ok(agent.node, f"the agent runs (process {agent.process.pid})")
+    yield ok(agent.node, f"the agent is running (process {agent.process.pid})")
     for peer in agent.snapshot.peers:
-        if peer.node in heard(agent) and peer.config not in ("", agent.process.config_digest):
+        if peer.node in reachable_peers(agent) and peer.config not in (
+            "",
+            agent.process.config_digest,
+        ):
             yield fault(
                 peer.node,
-                "runs with another configuration than this node",
+                "uses a different configuration from this node",
                 "put the same file on every node",
             )
 
 
 def key_file(key: KeyFile) -> Iterator[Finding]:
-    """The key file is private and can be read: else the next start fails."""
+    """Check that the key file is readable and private. The agent cannot start otherwise."""
     if key.fault:
         yield fault(
-            key.path, f"cannot be used: {key.fault}", "mend it, then `systemctl reload hamgr`"
+            key.path,
+            f"cannot be used: {key.fault}",
+            "correct it, then run `systemctl reload hamgr`",
         )
     elif len(key.keys) > 1:
         yield note(
             key.path,
-            f"has two keys: {key.keys[0]} signs, {key.keys[1]} is accepted too",
-            "finish the replacement: `hamgr key use`, then `hamgr key drop`",
+            f"has two keys: {key.keys[0]} signs, and {key.keys[1]} is also accepted",
+            "finish the key rotation with `hamgr key use` and `hamgr key drop`",
         )
     else:
-        yield ok(key.path, f"has key {key.keys[0]}, for its owner alone")
+        yield ok(key.path, f"has key {key.keys[0]}, and only its owner can access it")
 
 
 def key_in_use(key: KeyFile, agent: AgentStatus) -> Iterator[Finding]:
-    """The agent uses what is on disk: else it will use something else after a restart."""
+    """Check that the agent uses the keys on disk, which it would load at its next start."""
     used = agent.keys.get(agent.node, ())
     if key.fault or key.keys == used:
         return
     yield warning(
         key.path,
-        f"has {_listed(key.keys)}, and the agent uses {_listed(used)}",
-        "`systemctl reload hamgr`; or put back the file that is in use",
+        f"has {_listed(key.keys)}, but the agent uses {_listed(used)}",
+        "run `systemctl reload hamgr`, or restore the key file that is in use",
     )
 
 
-def key_everywhere(agent: AgentStatus) -> Iterator[Finding]:
-    """Every node can hear every other: each has the key with which the others sign."""
-    drops = agent.counters.get(LATELY, {})
+def key_on_all_nodes(agent: AgentStatus) -> Iterator[Finding]:
+    """Check that every node has the keys with which the other nodes sign their heartbeats."""
+    drops = agent.counters.get(DROPPED, {})
     for node in (spec.name for spec in agent.spec.nodes):
         if count := drops.get(f"key.{node}"):
             yield fault(
                 node,
                 f"{count} of its heartbeats in the last minute were signed with a "
                 "key that this node does not have",
-                "compare `hamgr key show` on both; copy the right key file, "
+                "compare `hamgr key show` on both nodes, copy the correct key file, and run "
                 "`systemctl reload hamgr`",
             )
-    keys = {node: agent.keys[node] for node in (agent.node, *heard(agent)) if agent.keys.get(node)}
-    for node, those in keys.items():
-        strangers = sorted({others[0] for others in keys.values()} - {*those})
-        for key in strangers:
+    keys = {
+        node: agent.keys[node]
+        for node in (agent.node, *reachable_peers(agent))
+        if agent.keys.get(node)
+    }
+    for node, node_keys in keys.items():
+        missing = sorted({others[0] for others in keys.values()} - {*node_keys})
+        for key in missing:
             signers = ", ".join(other for other, used in keys.items() if used[0] == key)
             yield fault(
-                node, f"lacks key {key}, which signs on {signers}", f"`hamgr key add` on {node}"
+                node,
+                f"lacks key {key}, the signing key of {signers}",
+                f"run `hamgr key add` on {node}",
             )
     if len({*keys.values()}) == 1:
         yield ok(", ".join(keys), f"use {_listed(keys[agent.node])}")
     elif keys:
         yield note(
             "every node",
-            "; ".join(f"{node} uses {_listed(those)}" for node, those in keys.items()),
-            "a replacement that is under way: finish it with `hamgr key use` and `hamgr key drop`",
+            "; ".join(f"{node} uses {_listed(node_keys)}" for node, node_keys in keys.items()),
+            "finish the key rotation with `hamgr key use` and `hamgr key drop`",
         )
 
 
 def voters(agent: AgentStatus) -> Iterator[Finding]:
-    """A majority is left when a voter dies, so that the others need not ask ZooKeeper (rule 20)."""
+    """Check that a majority remains after one voter fails (rule 20)."""
     plan = agent.snapshot.plan if agent.snapshot else None
     names = plan.voters.names if plan else agent.spec.voters
-    told = f"{len(names)} voters: {', '.join(names)}"
+    summary = f"{len(names)} voters: {', '.join(names)}"
     if len(names) == 2:
         yield warning(
             "cluster",
-            f"{told}: the survivor of a failure is no majority, and takes over through "
-            "ZooKeeper alone, which takes longer (rule 20)",
-            "add a third voter as a witness, for instance the machine of the third ZooKeeper "
-            "server",
+            f"{summary}; after a failure, the survivor has no majority and must fail over "
+            "through ZooKeeper, which is slower",
+            "add a third voter as a witness, such as the host of the third ZooKeeper server",
         )
     elif len(names) % 2 == 0:
         yield note(
             "cluster",
-            f"{told}: they survive no more losses than {len(names) - 1} would",
+            f"{summary}; they tolerate no more failures than {len(names) - 1} voters",
             "use an odd number",
         )
     else:
-        yield ok("cluster", told)
+        yield ok("cluster", summary)
 
 
 def _listed(keys: tuple[str, ...]) -> str:

@@ -1,4 +1,4 @@
-"""What checks are made of: everything that was looked at, or why it could not be."""
+"""The input of the checks: each collected fact, or the reason why it is unavailable."""
 
 from msgspec import Struct, field
 
@@ -8,28 +8,28 @@ from hamgr.model.types import GroupName, NodeName, ServiceName
 
 
 class Missing(Struct, frozen=True):
-    """A fact that could not be had: checks that need it say so."""
+    """A fact that could not be collected. Checks that need it report the reason."""
 
     reason: str
     matters: bool = True
-    """False: what it would have told is only good to know."""
+    """False if the fact is only informational."""
 
 
 class ConfigFile(Struct, frozen=True, kw_only=True):
-    """The configuration file, as the check of the file sees it."""
+    """The errors and warnings of the configuration file."""
 
     path: str
     faults: tuple[str, ...] = ()
     warnings: tuple[str, ...] = ()
 
 
-class Here(Struct, frozen=True, kw_only=True):
-    """This node, and the document that says what it should be."""
+class LocalNode(Struct, frozen=True, kw_only=True):
+    """The name of this node, and the configuration read from its file."""
 
     node: NodeName
     document: Config
     digest: str
-    """Of the document."""
+    """Digest of the configuration."""
 
 
 class KeyFile(Struct, frozen=True, kw_only=True):
@@ -37,9 +37,9 @@ class KeyFile(Struct, frozen=True, kw_only=True):
 
     path: str
     keys: tuple[str, ...] = ()
-    """Fingerprints, the one that signs first."""
+    """Key fingerprints, with the signing key first."""
     fault: str = ""
-    """Why it cannot be used, with the remedy."""
+    """The reason why the file is unusable, with a remedy. Empty if it is usable."""
 
 
 class Link(Struct, frozen=True, kw_only=True):
@@ -49,29 +49,30 @@ class Link(Struct, frozen=True, kw_only=True):
     mtu: int
     """Bytes."""
     fault: str = ""
-    """Down, without carrier; empty: well."""
+    """The reason why the interface is unusable (down, no carrier). Empty if it is usable."""
     addresses: tuple[str, ...] = ()
-    """With their prefix lengths; VIPs included."""
+    """All addresses with their prefix lengths, including VIPs."""
     settings: dict[str, int] = field(default_factory=dict)
-    """net.ipv4.conf.NAME.*, where the kernel takes the greater of `all` and the interface: so here;
-    and disable_ipv6."""
+    """The effective net.ipv4.conf settings (the greater of `all` and the interface's own value),
+    and disable_ipv6.
+    """
 
 
-class VipPlace(Struct, frozen=True, kw_only=True):
-    """Where a VIP of this node's groups is, or would go."""
+class VipInterface(Struct, frozen=True, kw_only=True):
+    """The interface on which a VIP is, or would be added, on this node."""
 
     address: str
     interface: str
-    """Empty: no interface fits."""
+    """Empty if no interface is suitable."""
 
 
 class Network(Struct, frozen=True, kw_only=True):
-    """This node's interfaces, and what the kernel would do with them."""
+    """This node's interfaces, routes and network settings."""
 
     links: tuple[Link, ...]
-    vips: tuple[VipPlace, ...] = ()
+    vips: tuple[VipInterface, ...] = ()
     sources: dict[str, str] = field(default_factory=dict)
-    """From which own address the kernel would talk to each address of a peer; empty: no route."""
+    """The local source address for each peer address. Empty if there is no route."""
     settings: dict[str, int] = field(default_factory=dict)
     """ipv4.ip_nonlocal_bind, ipv6.ip_nonlocal_bind."""
 
@@ -89,31 +90,31 @@ class Network(Struct, frozen=True, kw_only=True):
 
 
 class Server(Struct, frozen=True, kw_only=True):
-    """One ZooKeeper server, as it answers four-letter words (ZooKeeper Administrator's Guide)."""
+    """One ZooKeeper server's answers to four-letter commands (ZooKeeper Administrator's Guide)."""
 
     name: str
     """host:port."""
     fault: str = ""
-    """Why it cannot be reached; empty: a connection was made."""
+    """The reason why the connection failed. Empty if it succeeded."""
     refusal: str = ""
-    """What keeps it and this node from speaking by TLS, and whose file that is."""
+    """The reason why TLS failed, naming the certificate at fault. Empty otherwise."""
     answer_ms: float = 0.0
     """How long `srvr` took, connecting included."""
     answers: dict[str, dict[str, str]] = field(default_factory=dict)
-    """By word (srvr, mntr, conf): its lines. A word that is missing got no answer."""
+    """The parsed answer to each command (srvr, mntr, conf). Unanswered commands are absent."""
     forbidden: tuple[str, ...] = ()
-    """Words that are not in its whitelist."""
+    """Commands that are not in the server's 4lw.commands.whitelist."""
     serves: bool = True
-    """False: it says itself that it serves nobody, since it is in no majority."""
+    """False if the server reports that it is not serving requests, for lack of a quorum."""
 
-    def tells(self, word: str, key: str) -> str:
-        """Return one value, or an empty string."""
-        return self.answers.get(word, {}).get(key, "")
+    def value(self, command: str, key: str) -> str:
+        """Return one value of the answer to a command, or "" if it is absent."""
+        return self.answers.get(command, {}).get(key, "")
 
-    def number(self, word: str, key: str) -> float | None:
-        """Return one value as a number, None if it is not told."""
+    def number(self, command: str, key: str) -> float | None:
+        """Return one value as a number, or None if it is absent or not numeric."""
         try:
-            return float(self.tells(word, key))
+            return float(self.value(command, key))
         except ValueError:
             return None
 
@@ -125,12 +126,12 @@ class Ensemble(Struct, frozen=True, kw_only=True):
 
 
 class Clock(Struct, frozen=True, kw_only=True):
-    """What adjtimex(2) says of this kernel's clock."""
+    """The state of the system clock, from adjtimex(2)."""
 
     slew: float
-    """By how much faster (or slower, negative) CLOCK_MONOTONIC is made to run: 0.08 is 8 %."""
+    """The rate adjustment of CLOCK_MONOTONIC: 0.08 means 8% fast, and -0.08 means 8% slow."""
     synchronised: bool
-    """Whether somebody disciplines the wall clock."""
+    """True if a time daemon synchronizes the wall clock."""
 
 
 class WallClocks(Struct, frozen=True, kw_only=True):
@@ -140,7 +141,7 @@ class WallClocks(Struct, frozen=True, kw_only=True):
 
 
 class Managers(Struct, frozen=True, kw_only=True):
-    """Who else changes interfaces and addresses here."""
+    """Other programs that manage interfaces and addresses on this node."""
 
     processes: dict[str, int] = field(default_factory=dict)
     """Known programs that run in this network namespace, with a process id."""
@@ -151,7 +152,7 @@ class Managers(Struct, frozen=True, kw_only=True):
 
 
 class Units(Struct, frozen=True, kw_only=True):
-    """hamgr's units, by what `systemctl is-enabled` says of each."""
+    """The output of `systemctl is-enabled` for each of hamgr's own units."""
 
     enabled: dict[str, str]
 
@@ -220,27 +221,27 @@ class ResourceAgents(Struct, frozen=True, kw_only=True):
 
 
 class FenceDevice(Struct, frozen=True, kw_only=True):
-    """One fence device, and what it answered to this node when it was asked to switch nothing."""
+    """One fence device, and its answers to `monitor` and `status` from this node."""
 
     name: str
     agent: str = ""
-    """Empty: a command of one's own."""
+    """Name of the fence agent. Empty for a custom command."""
     misfits: tuple[Misfit, ...] = ()
-    """Between the device's table and what its agent says of itself."""
+    """Conflicts between the device's settings and its agent's metadata."""
     secrets: tuple[str, ...] = ()
-    """Which cannot be used here, and why, with the remedy."""
+    """One message for each secret that is unusable on this node."""
     unseen: tuple[str, ...] = ()
-    """Which only the agent can read, and why."""
+    """One message for each secret that only the agent can read."""
     own: bool = False
-    """It cuts off this node alone, so this node never asks it."""
+    """True if the device fences only this node, which therefore never uses it."""
     asked: bool = True
-    """False: it is this node's own, or without agent or secrets there is nobody to ask."""
+    """False if the device was not queried: it is `own`, or its agent or a secret is missing."""
     refusal: str = ""
-    """What is wrong with it by its own word (monitor), or with the way to it; empty: nothing."""
+    """The error of the `monitor` action. Empty if the action succeeded."""
     powers: dict[NodeName, str] = field(default_factory=dict)
-    """What it says of its nodes: on, off."""
-    silences: dict[NodeName, str] = field(default_factory=dict)
-    """Of which nodes it says nothing, and why."""
+    """The power state of each node, "on" or "off"."""
+    status_errors: dict[NodeName, str] = field(default_factory=dict)
+    """The error of the `status` action, for each node whose state is unknown."""
 
 
 class FenceDevices(Struct, frozen=True, kw_only=True):
@@ -249,15 +250,15 @@ class FenceDevices(Struct, frozen=True, kw_only=True):
     devices: tuple[FenceDevice, ...] = ()
 
 
-class AgentHome(Struct, frozen=True, kw_only=True):
-    """Where the agent's process lives."""
+class AgentUnit(Struct, frozen=True, kw_only=True):
+    """The systemd unit in which the agent runs."""
 
     unit: str
-    """The systemd unit of its control group; empty: none."""
+    """Name of the unit. Empty if the agent does not run under systemd."""
 
 
 class Disk(Struct, frozen=True, kw_only=True):
-    """The disk under the state directory."""
+    """The file system that holds the state directory."""
 
     path: str
     free: int
@@ -266,35 +267,35 @@ class Disk(Struct, frozen=True, kw_only=True):
 
 
 class WatchdogDevice(Struct, frozen=True, kw_only=True):
-    """The watchdog device of the configuration, as the kernel has it (sysfs-class-watchdog)."""
+    """The state of the configured watchdog device (sysfs-class-watchdog)."""
 
     device: str
-    """Its path; empty: none is configured."""
+    """Path of the device. Empty if none is configured."""
     timeout_s: int = 0
-    """As configured."""
-    there: bool = True
+    """The configured timeout in seconds."""
+    exists: bool = True
     identity: str = ""
     shortest_s: int = 0
     longest_s: int = 0
-    """Between these its driver grants a timeout; 0: it does not say."""
+    """The range of timeouts that the driver accepts, in seconds. 0 means unknown."""
     nowayout: bool = False
-    """Once open, it cannot be stopped."""
-    counts: bool = False
-    """Without feeding it will reset the machine."""
+    """True if the device cannot be stopped once it has been opened."""
+    is_running: bool = False
+    """True if the timer is running and will reset the machine unless it is fed."""
     holder: str = ""
-    """The process that has it open; empty: none."""
+    """Name of the process that has the device open. Empty if there is none."""
     holder_pid: int = 0
     ours: bool = False
-    """That is the agent."""
-    trouble: str = ""
-    """Why the agent does not hold it, although it should."""
+    """True if that process is the agent."""
+    open_error: str = ""
+    """The reason why the agent could not open the device. Empty otherwise."""
 
 
 class Facts(Struct, frozen=True, kw_only=True):
-    """All that is known; a check's parameters are names of these fields."""
+    """All collected facts. The parameter names of a check select fields of this struct."""
 
     config: ConfigFile
-    here: Here | Missing
+    here: LocalNode | Missing
     agent: AgentStatus | Missing
     key: KeyFile | Missing
     network: Network | Missing
@@ -307,6 +308,6 @@ class Facts(Struct, frozen=True, kw_only=True):
     hook_commands: HookCommands | Missing
     resource_agents: ResourceAgents | Missing
     fence_devices: FenceDevices | Missing
-    home: AgentHome | Missing
+    home: AgentUnit | Missing
     disk: Disk | Missing
     watchdog: WatchdogDevice | Missing

@@ -1,90 +1,94 @@
-"""Checks of the fence devices: whether they could cut a node off, and the right one."""
+"""Checks that the fence devices work and are connected to the right nodes."""
 
 from collections.abc import Iterator
 
 from hamgr.control import AgentStatus
 from hamgr.doctor.facts import FenceDevices
 from hamgr.doctor.finding import Finding, fault, ok, unknown, warning
-from hamgr.doctor.heartbeats import heard
+from hamgr.doctor.heartbeats import reachable_peers
 
 
-def fence_devices_fit(fence_devices: FenceDevices) -> Iterator[Finding]:
-    """What asks each device is installed, and has all that it needs."""
-    for one in fence_devices.devices:
-        for misfit in one.misfits:
-            tell = fault if misfit.severe else warning
-            yield tell(
-                one.name,
-                f"{misfit.key}: {misfit.text}",
-                "install its package here (Debian: fence-agents), or name another agent"
-                if misfit.key == "agent"
-                else f"change {misfit.key} of [fence.{one.name}], and `hamgr config apply` that",
+def fence_device_settings(fence_devices: FenceDevices) -> Iterator[Finding]:
+    """Check that each device's fence agent is installed and has valid options and secrets."""
+    for device in fence_devices.devices:
+        for mismatch in device.misfits:
+            report = fault if mismatch.severe else warning
+            yield report(
+                device.name,
+                f"{mismatch.key}: {mismatch.text}",
+                "install its package on this node (Debian: fence-agents), or use another agent"
+                if mismatch.key == "agent"
+                else f"change {mismatch.key} in [fence.{device.name}], then run `hamgr config apply`",
             )
-        for text in one.secrets:
+        for text in device.secrets:
             yield fault(
-                one.name,
+                device.name,
                 text,
-                "mend it, then `systemctl reload hamgr`; a credential of "
-                "systemd is read anew by a restart alone",
+                "correct the file, then run `systemctl reload hamgr`; for a systemd credential, "
+                "restart the agent instead",
             )
-        for text in one.unseen:
+        for text in device.unseen:
             yield unknown(
-                one.name,
+                device.name,
                 text,
-                "only the agent can ask this device: `hamgr fence NODE --test` has it do so",
+                "only the agent can query this device; run `hamgr fence NODE --test`",
             )
-        if not (one.misfits or one.secrets or one.unseen):
+        if not (device.misfits or device.secrets or device.unseen):
             yield ok(
-                one.name,
-                f"fits what {one.agent} says of itself" if one.agent else "has what it needs",
+                device.name,
+                f"the settings match the metadata of {device.agent}"
+                if device.agent
+                else "is configured",
             )
 
 
-def fence_devices_answer(fence_devices: FenceDevices) -> Iterator[Finding]:
-    """Each device answers this node, and tells of each of its nodes whether it is on."""
-    for one in fence_devices.devices:
-        if one.own:
-            yield ok(one.name, "cuts off this node alone: the others ask it, never this one")
-        elif not one.asked:
-            yield unknown(one.name, "was not asked: this node could not ask it", "see above")
-        elif one.refusal:
-            yield fault(one.name, f"does not answer this node: {one.refusal}", _way(one.agent))
+def fence_device_status(fence_devices: FenceDevices) -> Iterator[Finding]:
+    """Check that each device answers this node and reports the power state of its nodes."""
+    for device in fence_devices.devices:
+        if device.own:
+            yield ok(device.name, "fences only this node, so only the other nodes use it")
+        elif not device.asked:
+            yield unknown(device.name, "could not be queried", "resolve the findings above")
+        elif device.refusal:
+            yield fault(
+                device.name,
+                f"does not answer this node: {device.refusal}",
+                _connection_remedy(device.agent),
+            )
         else:
-            for node, reason in one.silences.items():
+            for node, reason in device.status_errors.items():
                 yield fault(
-                    one.name,
-                    f"does not tell whether {node} is on: {reason}",
-                    f"see whether the device knows it by the name in nodes of [fence."
-                    f"{one.name}]; {_way(one.agent)}",
+                    device.name,
+                    f"does not report the power state of {node}: {reason}",
+                    f"verify the node's plug in [fence.{device.name}]; {_connection_remedy(device.agent)}",
                 )
-            for node, power in one.powers.items():
-                yield ok(one.name, f"answers: {node} is {power}")
-            if not (one.powers or one.silences):
-                yield ok(one.name, "answers; it cannot tell who is on (status = false)")
+            for node, power in device.powers.items():
+                yield ok(device.name, f"answers: {node} is {power}")
+            if not (device.powers or device.status_errors):
+                yield ok(device.name, "answers, but cannot report power states (status = false)")
 
 
-def fence_devices_are_wired(agent: AgentStatus, fence_devices: FenceDevices) -> Iterator[Finding]:
-    """No device says that a node is off which certainly runs."""
+def fence_device_wiring(agent: AgentStatus, fence_devices: FenceDevices) -> Iterator[Finding]:
+    """Check that no device reports a running node as powered off."""
     alive = {
-        agent.node: "which is this node",
-        **dict.fromkeys(heard(agent), "and its heartbeats are heard"),
+        agent.node: "but that is this node",
+        **dict.fromkeys(reachable_peers(agent), "but its heartbeats are arriving"),
     }
-    for one in fence_devices.devices:
-        for node, power in one.powers.items():
+    for device in fence_devices.devices:
+        for node, power in device.powers.items():
             if power == "off" and node in alive:
                 yield fault(
-                    one.name,
-                    f"says that {node} is off, {alive[node]}: it is wired to "
-                    "another machine, and would cut that off",
-                    f"find out whose board or outlet it is (look at its page, or at the "
-                    f"cable), and correct [fence.{one.name}]; until then groups with "
-                    'fencing = "required" are not safe',
+                    device.name,
+                    f"reports that {node} is off, {alive[node]}; the device controls "
+                    "another machine and would fence that one",
+                    f"find the correct controller or outlet and correct [fence.{device.name}]; until "
+                    'then, groups with fencing = "required" are not safe',
                 )
 
 
-def _way(agent: str) -> str:
-    by_hand = f"`{agent} --help` says how to ask it by hand" if agent else "run the command by hand"
+def _connection_remedy(agent: str) -> str:
+    manual_test = f"see `{agent} --help` to test it" if agent else "run the command to test it"
     return (
-        "try its address from here (ping), its user and password at its own page, and whether "
-        f"it allows remote access; {by_hand}"
+        "check that the device is reachable from this node, that its user and password are "
+        f"correct, and that it allows remote access; {manual_test}"
     )

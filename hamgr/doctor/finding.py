@@ -1,4 +1,4 @@
-"""What a check says: how bad, where, what, and what to do about it."""
+"""The result of a check: severity, location, description and remedy."""
 
 from enum import StrEnum
 
@@ -6,17 +6,17 @@ from msgspec import Struct
 
 
 class Severity(StrEnum):
-    """How bad it is, from harmless to worst."""
+    """The severity of a finding, in ascending order."""
 
     OK = "ok"
     NOTE = "note"
-    """Good to know; nothing has to be done."""
+    """Informational. No action is needed."""
     WARNING = "warning"
-    """It works, and something makes it slower or less safe than it could be."""
+    """The cluster works, but is slower or less safe than it could be."""
     UNKNOWN = "unknown"
-    """It could not be checked, so there may be a fault."""
+    """The check could not be run, so a problem is possible."""
     FAULT = "fault"
-    """It does not do what it is there for, or will not when it is needed."""
+    """Something does not work, or will not work when it is needed."""
 
 
 class Finding(Struct, frozen=True, kw_only=True):
@@ -24,35 +24,35 @@ class Finding(Struct, frozen=True, kw_only=True):
 
     severity: Severity
     check: str = ""
-    """The name of the check; the registry fills it in."""
+    """Name of the check. `registry.examine` sets it."""
     where: str
-    """A node, a ring, a server, an interface, a file."""
+    """The affected node, ring, server, interface or file."""
     what: str
-    """What was found, in one sentence."""
+    """A one-sentence description."""
     remedy: str = ""
-    """What to do; empty for what is ok."""
+    """The action to take. Empty if none is needed."""
 
 
 def ok(where: str, what: str) -> Finding:
-    """Return that something is as it should be."""
+    """Return a finding for a check that passed."""
     return Finding(severity=Severity.OK, where=where, what=what)
 
 
 def note(where: str, what: str, remedy: str = "") -> Finding:
-    """Return what is good to know."""
+    """Return an informational finding."""
     return Finding(severity=Severity.NOTE, where=where, what=what, remedy=remedy)
 
 
 def warning(where: str, what: str, remedy: str) -> Finding:
-    """Return what should be mended."""
+    """Return a finding for a problem that should be corrected."""
     return Finding(severity=Severity.WARNING, where=where, what=what, remedy=remedy)
 
 
 def fault(where: str, what: str, remedy: str) -> Finding:
-    """Return what must be mended."""
+    """Return a finding for a problem that must be corrected."""
     return Finding(severity=Severity.FAULT, where=where, what=what, remedy=remedy)
 
 
 def unknown(where: str, what: str, remedy: str = "") -> Finding:
-    """Return what could not be checked."""
+    """Return a finding for a check that could not be run."""
     return Finding(severity=Severity.UNKNOWN, where=where, what=what, remedy=remedy)

@@ -1,4 +1,4 @@
-"""Checks of what the agent hears, and on which ring."""
+"""Checks of the heartbeats that the agent receives on each ring."""
 
 from collections.abc import Iterator
 
@@ -9,76 +9,77 @@ from hamgr.model.types import SECOND, Duration, NodeName
 
 RINGS = "rings_last_minute"
 LOSS_NOTE, LOSS_WARNING, LOSS_FAULT = 0.001, 0.01, 0.05
-"""Shares of heartbeats. A node is accused when three in a row are missing on all its rings: on a
-single ring, with an interval of 100 ms, by chance about once in a day at 1 %, in a quarter of an
-hour at 5 % (1 / loss³ intervals; hamgr sends more of them while it sees loss)."""
-ENOUGH = 50
-"""Heartbeats of which a share says something."""
-EVERYBODY_HEARS_EVERYBODY = 7
-"""In a larger cluster nodes without a vote exchange heartbeats with the voters alone."""
+"""Thresholds for the fraction of lost heartbeats. A node is suspected after three consecutive
+losses on all rings. With one ring and a 100 ms interval, that happens by chance about once a day at
+1% loss, and every 15 minutes at 5%.
+"""
+SAMPLE_MIN = 50
+"""The minimum number of heartbeats for a meaningful loss rate."""
+FULL_MESH_MAX = 7
+"""In a larger cluster, non-voters exchange heartbeats only with voters."""
 
 
-def heard(agent: AgentStatus) -> tuple[NodeName, ...]:
-    """Return the other nodes that are heard just now."""
+def reachable_peers(agent: AgentStatus) -> tuple[NodeName, ...]:
+    """Return the other nodes that are currently reachable."""
     peers = agent.snapshot.peers if agent.snapshot else ()
     return tuple(peer.node for peer in peers if _fresh(agent, peer.last_seen_ago))
 
 
 def rings(agent: AgentStatus) -> Iterator[Finding]:
-    """Every other node is heard, and on every ring."""
+    """Check that heartbeats arrive from every other node on every ring."""
     count = len(agent.rings.get(agent.node, ()))
     for node in (spec.name for spec in agent.spec.nodes if spec.name != agent.node):
-        if node not in heard(agent):
-            yield _unheard(agent, node)
+        if node not in reachable_peers(agent):
+            yield _unreachable(agent, node)
             continue
-        silent = _silent(agent, node)
-        for ring, ago in silent.items():
+        failed = _failed_rings(agent, node)
+        for ring, ago in failed.items():
             yield fault(
                 f"{node}, ring {ring + 1}",
-                f"{_since(ago)} on this ring, and heard on another one",
-                f"look at the interfaces, cables and switch between "
-                f"{agent.rings[agent.node][ring]} and {agent.rings[node][ring]}, and at "
-                "firewalls: UDP, both ways, on the heartbeats' port",
+                f"{_since(ago)} on this ring, although another ring works",
+                f"check the interfaces, cables and switch between "
+                f"{agent.rings[agent.node][ring]} and {agent.rings[node][ring]}, and that "
+                "firewalls allow the UDP heartbeat port in both directions",
             )
-        if not silent:
-            yield ok(node, f"heard on {'every ring' if count > 1 else 'the ring'}")
+        if not failed:
+            yield ok(node, f"reachable on {'every ring' if count > 1 else 'the ring'}")
     if count == 1:
         yield note(
             "cluster",
-            "there is one ring: a switch or cable that fails cuts nodes off",
-            "give every node a second address, on a network and a switch of its own",
+            "there is only one ring, so one failed switch or cable can isolate a node",
+            "give every node a second address, on a separate network and switch",
         )
 
 
 def loss(agent: AgentStatus) -> Iterator[Finding]:
-    """Heartbeats arrive, on each ring, as many as were sent."""
+    """Check the heartbeat loss rate of the last minute on each ring."""
     counted = agent.counters.get(RINGS, {})
-    for node in heard(agent):
+    for node in reachable_peers(agent):
         for ring in range(len(agent.rings.get(agent.node, ()))):
-            if ring in _silent(agent, node):
-                continue  # that is told by `rings`
+            if ring in _failed_rings(agent, node):
+                continue  # `rings` reports this case.
             lost = counted.get(f"lost.{node}.{ring}", 0)
             sent = lost + counted.get(f"heard.{node}.{ring}", 0)
-            if sent >= ENOUGH:
+            if sent >= SAMPLE_MIN:
                 yield _lost(f"{node}, ring {ring + 1}", lost, sent)
 
 
 def _lost(where: str, lost: int, sent: int) -> Finding:
     share = lost / sent
-    told = f"{lost} of {sent} heartbeats from there were lost in the last minute ({share:.1%})"
+    summary = f"{lost} of its {sent} heartbeats were lost in the last minute ({share:.1%})"
     remedy = (
         "look for errors, drops and a full queue on both interfaces (`ip -s link`) and at "
         "the switch, for a duplex mismatch, and for a firewall that limits rates"
     )
     if share >= LOSS_FAULT:
-        return fault(where, told, remedy)
+        return fault(where, summary, remedy)
     if share >= LOSS_WARNING:
-        return warning(where, told, remedy)
-    return note(where, told, remedy) if share >= LOSS_NOTE else ok(where, told)
+        return warning(where, summary, remedy)
+    return note(where, summary, remedy) if share >= LOSS_NOTE else ok(where, summary)
 
 
-def _silent(agent: AgentStatus, node: NodeName) -> dict[int, Duration | None]:
-    """Return the rings, from 0, on which a node is not heard just now, and since when."""
+def _failed_rings(agent: AgentStatus, node: NodeName) -> dict[int, Duration | None]:
+    """Return the rings (from 0) on which a node is unreachable, with its last heartbeat's age."""
     count = len(agent.rings.get(agent.node, ()))
     ago = _peer(agent, node).rings_ago + (None,) * count
     return {ring: ago[ring] for ring in range(count) if not _fresh(agent, ago[ring])}
@@ -89,19 +90,17 @@ def _peer(agent: AgentStatus, node: NodeName) -> PeerView:
     return next((peer for peer in peers if peer.node == node), PeerView(node=node))
 
 
-def _unheard(agent: AgentStatus, node: NodeName) -> Finding:
+def _unreachable(agent: AgentStatus, node: NodeName) -> Finding:
     plan = agent.snapshot.plan if agent.snapshot else None
     voting = plan.voters.voting if plan else agent.spec.voters
-    strangers = len(agent.spec.nodes) > EVERYBODY_HEARS_EVERYBODY and not (
-        {node, agent.node} & {*voting}
-    )
-    if strangers:
-        return note(node, "not heard: neither it nor this node votes, so they need not talk")
+    both_non_voters = len(agent.spec.nodes) > FULL_MESH_MAX and not ({node, agent.node} & {*voting})
+    if both_non_voters:
+        return note(node, "sends no heartbeats to this node, which is normal between non-voters")
     return fault(
         node,
         f"{_since(_peer(agent, node).last_seen_ago)} on any ring",
-        f"see whether its agent runs: `hamgr status` there; whether UDP reaches "
-        f"{', '.join(agent.rings.get(node, ()))}; and `dropped` in `hamgr status` here",
+        f"run `hamgr status` on {node} to see whether its agent is running, and here to see "
+        f"dropped heartbeats; check that UDP reaches {', '.join(agent.rings.get(node, ()))}",
     )
 
 
@@ -110,4 +109,4 @@ def _fresh(agent: AgentStatus, ago: Duration | None) -> bool:
 
 
 def _since(ago: Duration | None) -> str:
-    return "never heard" if ago is None else f"not heard for {ago / SECOND:.1f} s"
+    return "no heartbeat ever arrived" if ago is None else f"no heartbeat for {ago / SECOND:.1f} s"

@@ -1,72 +1,79 @@
-"""Checks of the machine: its clock, who else manages it, what the agent was allowed, its units."""
+"""Checks of the clock, other address managers, the agent's privileges, its units and its disk."""
 
 from collections.abc import Iterator
 
 from hamgr.control import AgentStatus
-from hamgr.doctor.facts import AgentHome, Clock, Disk, Here, Managers, Network, Units, WallClocks
+from hamgr.doctor.facts import (
+    AgentUnit,
+    Clock,
+    Disk,
+    LocalNode,
+    Managers,
+    Network,
+    Units,
+    WallClocks,
+)
 from hamgr.doctor.finding import Finding, fault, note, ok, warning
 
 SLEW_MAX = 0.08
-"""What detection allows for between two clocks' rates (docs/protocol.md, times)."""
+"""The largest clock rate error that the timing rules allow for (see the protocol page)."""
 SLEW_NOTE = 0.001
-"""NTP itself stays within 500 ppm (RFC 5905); chrony slews by up to 8.3 % (maxslewrate)."""
-APART_S = 1.0
+"""NTP stays within 500 ppm (RFC 5905), but chrony can slew by up to 8.3% (maxslewrate)."""
+OFFSET_NOTE_S = 1.0
 SPACE = 32 << 20
-"""Bytes: the flight recorder's 16 MiB, twice."""
+"""Recommended free space in bytes: twice the flight recorder's 16 MiB."""
 SPACE_MIN = 1 << 20
 UNIT = "hamgr.service"
 
 
 def clock_rate(clock: Clock) -> Iterator[Finding]:
-    """CLOCK_MONOTONIC, on which leases rest, runs at about its proper rate.
+    """Check that CLOCK_MONOTONIC, which times the leases, runs at nearly its nominal rate.
 
-    Setting the wall clock does not touch it, but slewing does (clock_gettime(2), adjtimex(2)).
+    Slewing the wall clock changes that rate. Stepping it does not (clock_gettime(2), adjtimex(2)).
     """
     percent = f"{abs(clock.slew) * 100:.2f} % {'fast' if clock.slew > 0 else 'slow'}"
     if abs(clock.slew) > SLEW_MAX:
         yield fault(
             "clock",
-            f"it is made to run {percent}, and leases allow for {SLEW_MAX:.0%}",
-            "limit the slewing (chrony: maxslewrate 1000), and step the clock instead: a "
-            "step does no harm",
+            f"is being slewed {percent}, but leases tolerate only {SLEW_MAX:.0%}",
+            "limit the slew rate (chrony: maxslewrate 1000) and step the clock instead, "
+            "which does not affect hamgr",
         )
     elif abs(clock.slew) > SLEW_NOTE:
-        yield note(
-            "clock", f"it is made to run {percent} just now; leases allow for {SLEW_MAX:.0%}"
-        )
+        yield note("clock", f"is being slewed {percent}; leases tolerate up to {SLEW_MAX:.0%}")
     else:
-        yield ok("clock", "runs at its proper rate")
+        yield ok("clock", "runs at its nominal rate")
     if not clock.synchronised:
         yield note(
             "clock",
-            "the wall clock is not synchronised: no lease rests on it, but times "
-            "in logs of several nodes will not match",
+            "the wall clock is not synchronized; failover does not depend on it, but the "
+            "timestamps in the nodes' logs will not match",
             "run an NTP client (chrony, systemd-timesyncd)",
         )
 
 
 def wall_clock(wall_clocks: WallClocks) -> Iterator[Finding]:
-    """Times in the logs of several nodes can be compared. Nothing else rests on them."""
+    """Check that the nodes' wall clocks agree, so that their logs can be compared."""
     for node, ahead in wall_clocks.ahead.items():
-        if abs(ahead) > APART_S:
+        if abs(ahead) > OFFSET_NOTE_S:
             yield note(
                 node,
                 f"its wall clock is {abs(ahead):.1f} s "
-                f"{'ahead of' if ahead > 0 else 'behind'} this node's; no lease rests on it",
-                "run an NTP client on both",
+                f"{'ahead of' if ahead > 0 else 'behind'} this node's; this affects only logs",
+                "run an NTP client on both nodes",
             )
         else:
             yield ok(node, f"its wall clock agrees within {abs(ahead):.2f} s")
 
 
-def managed_elsewhere(here: Here, network: Network, managers: Managers) -> Iterator[Finding]:
-    """Nobody else removes VIPs or hands them out."""
+def managed_elsewhere(here: LocalNode, network: Network, managers: Managers) -> Iterator[Finding]:
+    """Check that no other program adds or removes addresses on the interfaces that hamgr uses."""
     for name, pid in managers.processes.items():
         yield warning(
             name,
-            f"runs here (process {pid}), and may give addresses to this node or take them away",
-            "see that it has no VIP of hamgr's; if it does nothing "
-            "else, stop it and disable its unit",
+            f"is running (process {pid}) and may add or remove addresses on this node",
+            "make sure that it manages none of hamgr's VIPs; if it is not needed, stop it and "
+            "disable its unit",
         )
     own = (network.link_of(str(address)) for address in here.document.node[here.node].addresses)
     ours = sorted(
@@ -79,7 +86,7 @@ def managed_elsewhere(here: Here, network: Network, managers: Managers) -> Itera
         if interface in managers.networkmanager:
             yield _networkmanager(interface)
     if not managers.processes and not {*ours} & {*managers.networkd, *managers.networkmanager}:
-        yield ok(", ".join(ours) or "here", "nobody else who is known manages addresses there")
+        yield ok(", ".join(ours) or "here", "no other known program manages addresses there")
 
 
 def _networkd(interface: str, kept: str) -> Finding:
@@ -89,10 +96,10 @@ def _networkd(interface: str, kept: str) -> Finding:
         )
     return warning(
         interface,
-        "systemd-networkd manages it, and removes addresses that it did not add when it "
-        "restarts (systemd issue 12050); hamgr adds a VIP again at once, and a client may notice",
-        f"KeepConfiguration=static in the [Network] section of {interface}'s file "
-        "(systemd.network(5)); for routes and rules ManageForeignRoutes=no and "
+        "is managed by systemd-networkd, which removes foreign addresses when it restarts "
+        "(systemd issue 12050); hamgr restores a VIP immediately, but clients may notice",
+        f"set KeepConfiguration=static in the [Network] section for {interface} "
+        "(systemd.network(5)); for routes and rules, set ManageForeignRoutes=no and "
         "ManageForeignRoutingPolicyRules=no (networkd.conf(5))",
     )
 
@@ -100,96 +107,95 @@ def _networkd(interface: str, kept: str) -> Finding:
 def _networkmanager(interface: str) -> Finding:
     return warning(
         interface,
-        "NetworkManager manages it, and removes addresses that it did not add when the "
-        "connection is brought up anew; hamgr adds a VIP again at once, and a client may notice",
-        f"unmanaged-devices=interface-name:{interface} in the [keyfile] section of "
-        "NetworkManager.conf(5), and its addresses elsewhere; or do not touch the connection "
-        "while this node is active",
+        "is managed by NetworkManager, which removes foreign addresses when it reactivates the "
+        "connection; hamgr restores a VIP immediately, but clients may notice",
+        f"set unmanaged-devices=interface-name:{interface} in the [keyfile] section of "
+        "NetworkManager.conf(5) and configure the interface another way, or do not reactivate "
+        "the connection while this node holds a group",
     )
 
 
 def real_time(agent: AgentStatus) -> Iterator[Finding]:
-    """The agent runs when it must: real-time priority, and no page of it on a disk."""
-    me = agent.process
-    if me.realtime.startswith("ordinary"):
+    """Check that the agent has real-time priority and locked memory."""
+    process = agent.process
+    if process.realtime.startswith("ordinary"):
         yield warning(
             "agent",
-            f"has no real-time priority: {me.realtime}; on a busy machine it may lose its lease",
-            "LimitRTPRIO=41 in the unit, as systemd/hamgr.service "
-            "has it; in a container, CAP_SYS_NICE",
+            f"has no real-time priority: {process.realtime}; on a busy machine it may lose its lease",
+            "set LimitRTPRIO=41 in the unit, as in systemd/hamgr.service; in a container, "
+            "grant CAP_SYS_NICE",
         )
     else:
-        yield ok("agent", me.realtime)
-    if me.memory_locked:
+        yield ok("agent", process.realtime)
+    if process.memory_locked:
         yield ok("agent", "memory locked")
     else:
         yield warning(
             "agent",
-            "its memory is not locked: a page that comes back from a disk may cost it its lease",
-            "LimitMEMLOCK=infinity in the unit; in a container, CAP_IPC_LOCK",
+            "its memory is not locked, so paging could delay it until its lease expires",
+            "set LimitMEMLOCK=infinity in the unit; in a container, grant CAP_IPC_LOCK",
         )
 
 
-def switch(agent: AgentStatus, home: AgentHome) -> Iterator[Finding]:
-    """The switch lives, and outlives whatever ends the agent."""
-    me = agent.process
-    if not me.deadman_alive:
+def deadman(agent: AgentStatus, home: AgentUnit) -> Iterator[Finding]:
+    """Check that the deadman is running and would survive the agent's termination."""
+    process = agent.process
+    if not process.deadman_alive:
         yield fault(
-            "switch",
-            "no dead-man's switch runs: an agent that is frozen or killed leaves "
-            "its VIPs here until their lifetime ends",
-            "the journal of hamgr and hamgr-deadman says why it does not start",
+            "deadman",
+            "is not running, so if the agent freezes or is killed, its VIPs stay on this node "
+            "until their lifetime ends",
+            "look for the cause in the journal of hamgr and hamgr-deadman",
         )
-    elif me.deadman_shares_cgroup:
+    elif process.deadman_shares_cgroup:
         yield warning(
-            "switch",
-            f"runs in the control group of {home.unit}, and is killed with it",
-            "enable hamgr-deadman.socket, then restart the agent (in maintenance, if "
-            "nothing may move)",
+            "deadman",
+            f"runs in the control group of {home.unit} and would be killed with the agent",
+            "enable hamgr-deadman.socket, then restart the agent (use maintenance mode to "
+            "avoid a failover)",
         )
     else:
-        yield ok("switch", f"runs, {'in its own unit' if home.unit else 'as a child of the agent'}")
+        yield ok("deadman", f"runs {'in its own unit' if home.unit else 'as a child of the agent'}")
 
 
 def units_enabled(units: Units) -> Iterator[Finding]:
-    """The agent comes back after a reboot."""
+    """Check that hamgr's units start at boot."""
     for unit, state in units.enabled.items():
         if state in ("enabled", "static", "alias", "indirect"):
             yield ok(unit, state)
             continue
         known, remedy = state not in ("", "not-found"), f"`systemctl enable {unit}`"
         if not known:
-            remedy = f"install it (docs/systemd.md), then {remedy}"
+            remedy = f"install it (docs/reference/systemd-units.md), then {remedy}"
         elif state.startswith("masked"):
             remedy = f"`systemctl unmask {unit}`, then {remedy}"
         yield warning(
             unit,
-            f"is {state if known else 'not known to systemd'}: after a reboot it does not start",
+            f"is {state if known else 'not known to systemd'}, so it will not start at boot",
             remedy,
         )
 
 
 def state_directory(disk: Disk) -> Iterator[Finding]:
-    """The state directory takes what must be kept: an agent cannot start without a new incarnation
-    on disk, nor go into maintenance."""
+    """Check that the state directory is writable. Starting and maintenance mode both need it."""
     if disk.read_only:
         yield fault(
             disk.path,
-            "its disk is read-only: the next start of the agent fails",
-            "mend and remount it",
+            "is on a read-only file system, so the agent will fail to start",
+            "repair the file system and remount it read-write",
         )
     elif disk.free < SPACE_MIN:
         yield fault(
             disk.path,
-            f"{disk.free >> 10} KiB are free: the next start of the agent "
-            "fails, and so does maintenance",
-            "free its disk",
+            f"has only {disk.free >> 10} KiB free, so starting the agent or entering "
+            "maintenance mode will fail",
+            "free some disk space",
         )
     elif disk.free < SPACE:
         yield warning(
             disk.path,
-            f"{disk.free >> 20} MiB are free: the flight recorder alone may take 16",
-            "free its disk",
+            f"has only {disk.free >> 20} MiB free, and the flight recorder can use 16 MiB",
+            "free some disk space",
         )
     else:
         yield ok(disk.path, f"{disk.free >> 20} MiB are free")

@@ -1,51 +1,49 @@
-"""Checks of interfaces, routes, and kernel settings: what they do to heartbeats and to VIPs.
+"""Checks of the interfaces, routes and kernel settings that affect heartbeats and VIPs.
 
-The settings are explained in the kernel's Documentation/networking/ip-sysctl.rst ("ip-sysctl"
-below). Most do harm only where two interfaces share a network: ARP belongs to the machine there,
-not to the interface, and a VIP that answers with two MACs, or is asked for in another's name,
-moves badly. The kernel uses the greater of conf/all and conf/NAME; so does `Link.settings`.
+The kernel's Documentation/networking/ip-sysctl.rst ("ip-sysctl" in messages) describes the
+settings. Most matter only if two interfaces share a subnet. Linux then answers ARP requests on
+both, and clients can learn the wrong MAC address for a VIP.
 """
 
 from collections.abc import Iterator
 from ipaddress import ip_interface
 
-from hamgr.doctor.facts import Here, Link, Network
+from hamgr.doctor.facts import Link, LocalNode, Network
 from hamgr.doctor.finding import Finding, fault, note, ok, warning
 
 MTU_MIN = 1280
-"""Bytes: what every IPv6 link carries (RFC 8200 section 5); a heartbeat has 1,204, and 48 of
-headers."""
-BEYOND = "192.0.2.1"
-"""An address of no network (TEST-NET-1, RFC 5737): whoever is asked for it takes the default."""
+"""The minimum IPv6 MTU in bytes (RFC 8200, section 5). A heartbeat needs up to 1,252."""
+UNROUTED_ADDRESS = "192.0.2.1"
+"""An unrouted address (TEST-NET-1, RFC 5737), used to look up the default route."""
 ARP_NEVER = 8
 STRICT = 1
 
 
-def ring_links(here: Here, network: Network) -> Iterator[Finding]:
-    """This node's ring addresses are on interfaces that work, and that carry a whole heartbeat."""
+def ring_links(here: LocalNode, network: Network) -> Iterator[Finding]:
+    """Check that each ring address is on a working interface with a sufficient MTU."""
     for ring, address in enumerate(_own(here), 1):
         where, link = f"ring {ring}, {address}", network.link_of(address)
         if link is None:
             yield fault(
                 where,
                 "no interface of this node has this address",
-                "configure it, or mend the addresses in [node." + here.node + "]",
+                f"add the address to an interface, or correct it in [node.{here.node}]",
             )
         elif link.fault:
-            yield fault(where, link.fault, f"look at the cable and the switch port of {link.name}")
+            yield fault(where, link.fault, f"check the cable and the switch port of {link.name}")
         elif link.mtu < MTU_MIN:
             yield fault(
                 where,
-                f"{link.name} has an MTU of {link.mtu}: a heartbeat of full size "
-                "is sent in fragments, or not at all",
-                f"`ip link set {link.name} mtu 1500`, and so in its configuration",
+                f"{link.name} has an MTU of {link.mtu}, so large heartbeats are fragmented "
+                "or dropped",
+                f"run `ip link set {link.name} mtu 1500` and make the setting permanent",
             )
         else:
             yield ok(where, f"on {link.name}, MTU {link.mtu}")
 
 
-def ring_routes(here: Here, network: Network) -> Iterator[Finding]:
-    """Heartbeats leave by the interface of their ring, and need no router."""
+def ring_routes(here: LocalNode, network: Network) -> Iterator[Finding]:
+    """Check that heartbeats leave by the interface of their ring and pass no router."""
     for ring, address in enumerate(_own(here)):
         link = network.link_of(address)
         for node, peer in _peers(here, ring):
@@ -56,36 +54,37 @@ def ring_routes(here: Here, network: Network) -> Iterator[Finding]:
                 yield fault(
                     where,
                     f"this node has no route to {peer}",
-                    "mend addresses and prefix lengths on this ring",
+                    "correct the addresses and prefix lengths on this ring",
                 )
             elif link is not None and out is not None and out.name != link.name:
-                yield _astray(where, peer, link, out)
+                yield _wrong_interface(where, peer, link, out)
             elif link is not None and not _direct(link, address, peer):
                 yield warning(
                     where,
-                    f"{peer} is in another subnet than {address}: a router is on "
-                    "the way, and one more thing that fails",
-                    "give all nodes addresses of one subnet on each ring",
+                    f"{peer} is not in the subnet of {address}, so heartbeats depend on a router",
+                    "put all addresses of a ring in the same subnet",
                 )
 
 
-def vip_links(here: Here, network: Network) -> Iterator[Finding]:
-    """Each VIP that this node may have finds an interface, and a working one."""
+def vip_links(here: LocalNode, network: Network) -> Iterator[Finding]:
+    """Check that this node has a working interface for each VIP that it may hold."""
     for vip in _vips(here):
-        place = next((one for one in network.vips if one.address == vip), None)
-        link = next((one for one in network.links if place and one.name == place.interface), None)
+        place = next((item for item in network.vips if item.address == vip), None)
+        link = next(
+            (item for item in network.links if place and item.name == place.interface), None
+        )
         if link is None:
             yield fault(
                 vip,
-                "no interface of this node has an address in its subnet, so it cannot be here",
-                "give one an address there, or name the interface: "
+                "no interface has an address in its subnet, so this node cannot hold it",
+                "add an address in that subnet, or name the interface: "
                 f'{{ address = "{vip}", interface = "NAME" }}',
             )
         elif link.fault:
             yield fault(
                 vip,
-                f"{link.fault}, and this address belongs there",
-                f"look at the cable and the switch port of {link.name}",
+                f"its interface is unusable: {link.fault}",
+                f"check the cable and the switch port of {link.name}",
             )
         elif ":" in vip and link.settings.get("disable_ipv6"):
             yield fault(
@@ -97,8 +96,8 @@ def vip_links(here: Here, network: Network) -> Iterator[Finding]:
             yield ok(vip, f"belongs on {link.name}")
 
 
-def arp(here: Here, network: Network) -> Iterator[Finding]:
-    """ARP for a VIP is answered, by the interface that has it alone, and asked in its own name."""
+def arp(here: LocalNode, network: Network) -> Iterator[Finding]:
+    """Check that only the interface that has a VIP uses it in ARP replies and requests."""
     for link in _vip_links(here, network):
         ignore = link.settings.get("arp_ignore", 0)
         others = _sharing(link, network)
@@ -106,41 +105,39 @@ def arp(here: Here, network: Network) -> Iterator[Finding]:
         if ignore >= ARP_NEVER:
             yield fault(
                 link.name,
-                f"arp_ignore is {ignore}: this node answers no ARP, so nobody "
-                "finds a VIP here (ip-sysctl: arp_ignore)",
-                f"`sysctl {_setting('ipv4', link, 'arp_ignore')}=1`, and see conf.all",
+                f"arp_ignore is {ignore}, so this node answers no ARP request and clients "
+                "cannot reach a VIP on it (ip-sysctl: arp_ignore)",
+                f"run `sysctl {_setting('ipv4', link, 'arp_ignore')}=1`, and check conf.all too",
             )
             continue
         if others and not ignore and not link.settings.get("arp_filter"):
             yield warning(
                 link.name,
-                f"shares a network with {names}, and arp_ignore is 0: each of them "
-                "answers for a VIP with its own MAC, whichever interface has it, and clients keep "
-                "the answer that comes last (ip-sysctl: arp_ignore)",
-                "`sysctl net.ipv4.conf.all.arp_ignore=1`; or put them on networks of their own",
+                f"shares a subnet with {names} and arp_ignore is 0, so each interface answers "
+                "ARP for a VIP and clients may learn the wrong MAC (ip-sysctl: arp_ignore)",
+                "run `sysctl net.ipv4.conf.all.arp_ignore=1`, or use separate subnets",
             )
         if others and link.settings.get("arp_announce", 0) < 2:
             yield warning(
                 link.name,
-                f"shares a network with {names}, and arp_announce is below 2: with a "
-                "VIP as their sender, the ARP requests of the other interfaces lead clients to "
-                "these (ip-sysctl: arp_announce)",
+                f"shares a subnet with {names} and arp_announce is below 2, so ARP requests "
+                "from another interface can use a VIP as their source and misdirect clients "
+                "(ip-sysctl: arp_announce)",
                 "`sysctl net.ipv4.conf.all.arp_announce=2`",
             )
         if not others:
             yield ok(
                 link.name,
-                "is alone in its networks, so arp_ignore, arp_announce and "
-                "arp_filter may be as they are; arp_notify too, since hamgr announces itself",
+                "shares no subnet with another interface, so the ARP settings need no change",
             )
 
 
-def reverse_path(here: Here, network: Network) -> Iterator[Finding]:
-    """Strict filtering of sources (RFC 3704) does not drop who is expected (ip-sysctl: rp_filter).
+def reverse_path(here: LocalNode, network: Network) -> Iterator[Finding]:
+    """Check that strict reverse path filtering (RFC 3704) does not drop clients of a VIP.
 
-    It drops what arrives on an interface by which the kernel would not answer.
+    The filter drops a packet that arrives on another interface than the reply would use.
     """
-    out = network.link_of(network.sources.get(BEYOND, ""))
+    out = network.link_of(network.sources.get(UNROUTED_ADDRESS, ""))
     for link in _vip_links(here, network):
         if link.settings.get("rp_filter") != STRICT:
             yield ok(link.name, "does not filter sources strictly")
@@ -148,26 +145,24 @@ def reverse_path(here: Here, network: Network) -> Iterator[Finding]:
         if others := _sharing(link, network):
             yield warning(
                 link.name,
-                "shares a network with "
-                f"{', '.join(other.name for other in others)}, and rp_filter is 1: of what arrives "
-                "on both, one half is dropped (ip-sysctl: rp_filter)",
-                "`sysctl net.ipv4.conf.all.rp_filter=2` (loose, the greater value counts); or put "
-                "them on networks of their own",
+                f"shares a subnet with {', '.join(other.name for other in others)} and rp_filter "
+                "is 1, so packets on one of the interfaces are dropped (ip-sysctl: rp_filter)",
+                "run `sysctl net.ipv4.conf.all.rp_filter=2`, or use separate subnets",
             )
         elif out is not None and out.name != link.name:
             yield note(
                 link.name,
-                f"rp_filter is 1 and the default route leaves by {out.name}: "
-                "clients of a VIP here that come through a router are dropped",
-                "harmless if all clients are in the VIP's subnet; else "
+                f"rp_filter is 1 and the default route uses {out.name}, so packets from "
+                "clients behind a router are dropped",
+                "no action is needed if all clients are in the VIP's subnet; otherwise run "
                 f"`sysctl {_setting('ipv4', link, 'rp_filter')}=2`",
             )
         else:
-            yield ok(link.name, "filters sources strictly, and answers by itself")
+            yield ok(link.name, "filters sources strictly, but replies use the same interface")
 
 
-def nonlocal_bind(here: Here, network: Network) -> Iterator[Finding]:
-    """A service that binds to its VIP can start before the VIP is there (services come first)."""
+def nonlocal_bind(here: LocalNode, network: Network) -> Iterator[Finding]:
+    """Check that a service can bind to a VIP, although services start before VIPs are added."""
     for name, group in here.document.group.items():
         families = {"ipv6" if ":" in str(vip.address) else "ipv4" for vip in group.vips}
         off = [
@@ -178,38 +173,37 @@ def nonlocal_bind(here: Here, network: Network) -> Iterator[Finding]:
         if group.service and off and here.node in group.nodes:
             yield note(
                 name,
-                f"ip_nonlocal_bind is 0 ({', '.join(off)}): a service that binds to "
-                "its VIP by name cannot start, as it is started before the VIP is added "
-                "(ip-sysctl: ip_nonlocal_bind)",
-                "install systemd/hamgr.sysctl.conf; or let it listen on all addresses",
+                f"ip_nonlocal_bind is 0 ({', '.join(off)}), so a service that binds to the VIP "
+                "cannot start before the VIP is added (ip-sysctl: ip_nonlocal_bind)",
+                "install systemd/hamgr.sysctl.conf, or make the service listen on all addresses",
             )
 
 
-def _astray(where: str, peer: str, link: Link, out: Link) -> Finding:
+def _wrong_interface(where: str, peer: str, link: Link, out: Link) -> Finding:
     text = (
-        f"what goes to {peer} leaves by {out.name}, not by {link.name}: the rings are not "
+        f"packets to {peer} leave by {out.name} instead of {link.name}, so the rings are not "
         "independent"
     )
     if link.settings.get("rp_filter") == STRICT:
         return fault(
             where,
-            f"{text}, and what comes from there is dropped on {link.name}, whose "
-            "rp_filter is 1 (ip-sysctl: rp_filter)",
-            "give each ring a subnet of its own",
+            f"{text}; rp_filter is 1 on {link.name}, so packets from that address are dropped "
+            "(ip-sysctl: rp_filter)",
+            "use a separate subnet for each ring",
         )
-    return warning(where, text, "give each ring a subnet of its own")
+    return warning(where, text, "use a separate subnet for each ring")
 
 
 def _setting(family: str, link: Link, name: str) -> str:
-    """Return how sysctl(8) calls a setting: a dot in an interface's name is a slash there."""
+    """Return the sysctl(8) name of a setting. A dot in the interface name becomes a slash."""
     return f"net.{family}.conf.{link.name.replace('.', '/')}.{name}"
 
 
-def _own(here: Here) -> list[str]:
+def _own(here: LocalNode) -> list[str]:
     return [str(address) for address in here.document.node[here.node].addresses]
 
 
-def _peers(here: Here, ring: int) -> list[tuple[str, str]]:
+def _peers(here: LocalNode, ring: int) -> list[tuple[str, str]]:
     return [
         (name, str(node.addresses[ring]))
         for name, node in here.document.node.items()
@@ -217,7 +211,7 @@ def _peers(here: Here, ring: int) -> list[tuple[str, str]]:
     ]
 
 
-def _vips(here: Here) -> list[str]:
+def _vips(here: LocalNode) -> list[str]:
     return [
         str(vip.address)
         for group in here.document.group.values()
@@ -227,31 +221,31 @@ def _vips(here: Here) -> list[str]:
 
 
 def _direct(link: Link, address: str, peer: str) -> bool:
-    prefixes = [ip_interface(one) for one in link.addresses if one.partition("/")[0] == address]
+    prefixes = [ip_interface(item) for item in link.addresses if item.partition("/")[0] == address]
     return any(ip_interface(peer).ip in prefix.network for prefix in prefixes)
 
 
-def _vip_links(here: Here, network: Network) -> list[Link]:
-    """Return the interfaces of IPv4 VIPs: IPv6 has neighbour discovery, which is per interface."""
-    mine = {vip for vip in _vips(here) if ":" not in vip}
-    names = dict.fromkeys(place.interface for place in network.vips if place.address in mine)
+def _vip_links(here: LocalNode, network: Network) -> list[Link]:
+    """Return the interfaces that carry IPv4 VIPs. IPv6 is not affected by the ARP settings."""
+    local = {vip for vip in _vips(here) if ":" not in vip}
+    names = dict.fromkeys(place.interface for place in network.vips if place.address in local)
     return [link for name in names for link in network.links if link.name == name]
 
 
 def _sharing(link: Link, network: Network) -> list[Link]:
-    """Return the other interfaces with an IPv4 address in one of this one's subnets."""
-    mine = _subnets(link)
+    """Return the other working interfaces that share an IPv4 subnet with `link`."""
+    local = _subnets(link)
     return [
         other
         for other in network.links
-        if other.name != link.name and not other.fault and mine & _subnets(other)
+        if other.name != link.name and not other.fault and local & _subnets(other)
     ]
 
 
 def _subnets(link: Link) -> set[str]:
-    """Return the subnets of an interface; a host's own /32, such as a VIP's, is none."""
+    """Return the IPv4 subnets of an interface, ignoring /32 addresses."""
     return {
-        str(ip_interface(one).network)
-        for one in link.addresses
-        if ":" not in one and not one.endswith("/32")
+        str(ip_interface(item).network)
+        for item in link.addresses
+        if ":" not in item and not item.endswith("/32")
     }

@@ -1,4 +1,4 @@
-"""All checks, in the order in which people read them, and how they are run."""
+"""The list of checks in display order, and the functions that run them."""
 
 import inspect
 from collections.abc import Callable, Iterator
@@ -19,15 +19,15 @@ from hamgr.doctor.facts import Facts, Missing
 from hamgr.doctor.finding import Finding, Severity, note, unknown
 
 Check = Callable[..., Iterator[Finding]]
-"""A pure function whose parameters are names of facts, and whose name is shown to people."""
+"""A pure function whose parameters name fields of Facts. Its name appears in the output."""
 
 CHECKS: tuple[Check, ...] = (
     cluster.configuration,
     cluster.configuration_in_use,
-    cluster.agent_answers,
+    cluster.agent_running,
     cluster.key_file,
     cluster.key_in_use,
-    cluster.key_everywhere,
+    cluster.key_on_all_nodes,
     cluster.voters,
     heartbeats.rings,
     heartbeats.loss,
@@ -48,14 +48,14 @@ CHECKS: tuple[Check, ...] = (
     machine.wall_clock,
     machine.managed_elsewhere,
     machine.real_time,
-    machine.switch,
+    machine.deadman,
     machine.units_enabled,
     services.started_by_hamgr_alone,
     services.has_its_commands,
     services.fits_its_agent,
-    fencing.fence_devices_fit,
-    fencing.fence_devices_answer,
-    fencing.fence_devices_are_wired,
+    fencing.fence_device_settings,
+    fencing.fence_device_status,
+    fencing.fence_device_wiring,
     machine.state_directory,
     watchdog.watchdog,
 )
@@ -69,18 +69,18 @@ def examine(facts: Facts, checks: tuple[Check, ...] = CHECKS) -> list[Finding]:
 
 
 def name_of(check: Check) -> str:
-    """Return what a check is called by people."""
+    """Return the name of a check as it appears in the output."""
     return check.__name__.replace("_", " ")
 
 
 def verdict(findings: list[Finding]) -> Severity:
-    """Return the worst severity; OK if there is no finding."""
+    """Return the highest severity among the findings, or OK if there are none."""
     order = list(Severity)
     return max((finding.severity for finding in findings), key=order.index, default=Severity.OK)
 
 
 def _run(check: Check, facts: Facts) -> Iterator[Finding]:
-    """Run a check, or say why it cannot be run."""
+    """Run a check, or yield one finding that names the missing fact."""
     needed = [getattr(facts, name) for name in inspect.signature(check).parameters]
     missing = [fact for fact in needed if isinstance(fact, Missing)]
     if not missing:

@@ -1,4 +1,4 @@
-"""The check of the watchdog device: it can be had, closed again, and covers what it should."""
+"""The check of the watchdog device."""
 
 from collections.abc import Iterator
 
@@ -10,34 +10,33 @@ SOFTDOG = "Software Watchdog"
 
 
 def watchdog(watchdog: WatchdogDevice) -> Iterator[Finding]:
-    """The watchdog device of [watchdog] is there, free for the agent, and takes the timeout."""
+    """Check that the configured watchdog exists, is not used elsewhere, and accepts the timeout."""
     device = watchdog.device
     if not device:
         yield note(
             "watchdog",
-            "none is configured: a machine that hangs keeps its services until somebody resets it",
-            "[watchdog], see docs/watchdog.md",
+            "none is configured, so a hung machine keeps its services until it is reset",
+            "add a [watchdog] table; see docs/how-to/watchdog.md",
         )
         return
-    if not watchdog.there:
+    if not watchdog.exists:
         yield fault(
             device,
-            "is not there",
-            "load the driver of this machine's watchdog, or "
-            "softdog (docs/watchdog.md), now and at boot (/etc/modules-load.d)",
+            "does not exist",
+            "load the driver for this machine's watchdog, or softdog, now and at boot "
+            "(/etc/modules-load.d); see docs/how-to/watchdog.md",
         )
         return
     found = [*_driver(watchdog), *_holder(watchdog)]
     if not found:
-        held = "held by the agent" if watchdog.ours else "closed, since nothing is active here"
+        held = "held by the agent" if watchdog.ours else "closed because no group is active here"
         yield ok(device, f"{watchdog.identity}, {watchdog.timeout_s} s, {held}")
     yield from found
     if watchdog.identity == SOFTDOG:
         yield note(
             device,
-            "is the kernel's own timer: it resets a machine whose processes hang, "
-            "not one whose kernel does",
-            "the hardware's watchdog, if there is one",
+            "is a software watchdog, which cannot reset a machine whose kernel hangs",
+            "use a hardware watchdog if the machine has one",
         )
 
 
@@ -45,20 +44,20 @@ def _driver(watchdog: WatchdogDevice) -> Iterator[Finding]:
     if watchdog.nowayout:
         yield fault(
             watchdog.device,
-            "its driver was loaded with nowayout, so it cannot be closed, "
-            "and the agent does not open it",
-            f"load it with nowayout=0 (is: {watchdog.identity})",
+            "its driver was loaded with nowayout, so it could never be stopped and the agent "
+            "does not use it",
+            f"load the driver ({watchdog.identity}) with nowayout=0",
         )
     if watchdog.timeout_s < watchdog.shortest_s:
         yield fault(
             watchdog.device,
-            f"takes no timeout below {watchdog.shortest_s} s, and is to have {watchdog.timeout_s}",
+            f"needs a timeout of at least {watchdog.shortest_s} s, not {watchdog.timeout_s} s",
             "raise timeout in [watchdog]",
         )
     if 0 < watchdog.longest_s < watchdog.timeout_s:
         yield fault(
             watchdog.device,
-            f"takes no timeout above {watchdog.longest_s} s, and is to have {watchdog.timeout_s}",
+            f"needs a timeout of at most {watchdog.longest_s} s, not {watchdog.timeout_s} s",
             "lower timeout in [watchdog]",
         )
 
@@ -67,26 +66,26 @@ def _holder(watchdog: WatchdogDevice) -> Iterator[Finding]:
     if watchdog.holder_pid == 1:
         yield fault(
             watchdog.device,
-            "is held by systemd, which feeds it whatever becomes of hamgr",
-            "RuntimeWatchdogSec=off in /etc/systemd/system.conf, or WatchdogDevice= there "
-            "for another device",
+            "is held by systemd, which keeps feeding it even if hamgr fails",
+            "set RuntimeWatchdogSec=off in /etc/systemd/system.conf, or point WatchdogDevice= "
+            "at another device",
         )
     elif watchdog.holder and not watchdog.ours:
         yield fault(
             watchdog.device,
             f"is held by {watchdog.holder} (process {watchdog.holder_pid})",
-            "stop that and disable its unit: one process alone can have it",
+            "stop that process and disable its unit; only one process can use the device",
         )
-    elif watchdog.trouble:
+    elif watchdog.open_error:
         yield fault(
             watchdog.device,
-            f"{watchdog.trouble}; the agent tries again each second",
-            "the journal of hamgr, and of the kernel, says more",
+            f"{watchdog.open_error}; the agent retries every second",
+            "look for details in the journal of hamgr and in the kernel log",
         )
-    elif watchdog.counts and not watchdog.holder:
+    elif watchdog.is_running and not watchdog.holder:
         yield warning(
             watchdog.device,
-            "counts, and nobody feeds it: this machine is about to be reset",
-            "`hamgr agent --cleanup`, or start the agent: both close it when "
-            "nothing is left running",
+            "is running but no process feeds it, so this machine will be reset soon",
+            "run `hamgr agent --cleanup` or start the agent; either stops the watchdog once all "
+            "services have stopped",
         )

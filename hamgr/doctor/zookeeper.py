@@ -1,121 +1,121 @@
-"""Checks of the ZooKeeper ensemble, by what its servers answer to four-letter words.
+"""Checks of the ZooKeeper ensemble, based on its answers to four-letter commands.
 
-Failover does not wait for ZooKeeper, but every change of the plan does: naming the next heir, a
-switchover, a node that comes back. A server answers only the words in its 4lw.commands.whitelist
-(ZooKeeper Administrator's Guide), which is `srvr` alone unless it says otherwise.
+A failover does not wait for ZooKeeper, but every plan change does, such as a switchover or the
+choice of a new successor. A server answers only the commands in its 4lw.commands.whitelist, which
+by default is just `srvr` (ZooKeeper Administrator's Guide).
 """
 
 from collections.abc import Iterator
 
 from hamgr.control import AgentStatus
-from hamgr.doctor.facts import Ensemble, Here, Server
+from hamgr.doctor.facts import Ensemble, LocalNode, Server
 from hamgr.doctor.finding import Finding, fault, note, ok, warning
-from hamgr.doctor.heartbeats import heard
+from hamgr.doctor.heartbeats import reachable_peers
 from hamgr.model.types import MILLISECOND, SECOND
 
 SLOW_MS = 100.0
-"""A connection and one answer; a network and a server that are well take some milliseconds."""
+"""Limit for connecting and receiving one answer. A healthy server needs a few milliseconds."""
 AVERAGE_MS = 50.0
-"""Of all requests. A change of the plan takes two or three writes, one after the other."""
+"""Limit for the average request latency. A plan change needs two or three sequential writes."""
 FSYNC_MS = 20.0
-"""On average. A disk of its own takes 1 to 10 ms; one that is shared with a database, seconds."""
+"""Limit for the average fsync time. A dedicated disk needs 1 to 10 ms."""
 FSYNC_MAX_MS = 1000.0
 """ZooKeeper's own limit for a warning in its log (fsync.warningthresholdms)."""
 
 
-def ensemble_size(here: Here) -> Iterator[Finding]:
-    """The loss of a server leaves a majority: three servers or more, an odd number."""
+def ensemble_size(here: LocalNode) -> Iterator[Finding]:
+    """Check that the ensemble has an odd number of servers, at least three."""
     count = len(here.document.cluster.zookeeper)
-    remedy = "use three servers, on three machines; the third can be a witness's"
+    remedy = "use three servers on three machines; the third can run on a witness node"
     if count == 1:
-        yield warning("ensemble", "one server: without it nothing can be planned", remedy)
+        yield warning("ensemble", "has one server; the plan cannot change while it is down", remedy)
     elif count % 2 == 0:
         yield warning(
-            "ensemble", f"{count} servers survive no more losses than {count - 1}", remedy
+            "ensemble", f"{count} servers tolerate no more failures than {count - 1}", remedy
         )
     else:
         yield ok("ensemble", f"{count} servers")
 
 
 def servers(ensemble: Ensemble) -> Iterator[Finding]:
-    """Every server is there, and says how it is."""
+    """Check that every server is reachable and is serving requests."""
     for server in ensemble.servers:
         if server.fault:
             yield fault(
                 server.name,
                 f"cannot be reached from here: {server.fault}",
-                "see whether the server runs and whether a firewall lets this node in (TCP)",
+                "check that the server is running and that firewalls allow TCP from this node",
             )
         elif server.refusal:
             yield fault(
                 server.name,
                 server.refusal,
-                "mend the file that it names, here or there; "
-                "docs/zookeeper.md has what both sides need",
+                "correct the certificate on this node or on the server; "
+                "see docs/how-to/secure-zookeeper.md",
             )
         elif not server.serves:
             yield fault(
                 server.name,
-                "takes connections and serves nobody: it is in no majority",
-                "start the servers that are missing, and see whether they reach each other "
-                "on the ports in their server.N lines (usually 2888 and 3888); an election "
-                "takes a moment: run this again",
+                "accepts connections but serves no requests, because it is not in a quorum",
+                "start the missing servers, and check that they reach each other on the ports "
+                "in their server.N lines (usually 2888 and 3888); if an election is in "
+                "progress, run this command again",
             )
         elif "srvr" in server.answers:
-            yield ok(server.name, f"answers, {_mode(server) or 'and tells no mode'}")
+            yield ok(server.name, f"answers, {_mode(server) or 'but reports no mode'}")
         elif "srvr" in server.forbidden:
             yield note(
                 server.name,
-                "takes connections, and does not answer `srvr`: whether it serves is not checked",
+                "accepts connections but does not allow `srvr`, so its state was not checked",
                 "add srvr to its 4lw.commands.whitelist",
             )
         else:
             yield fault(
                 server.name,
-                "takes connections and answers nothing: it hangs, or wants TLS",
-                "look at its log, and at ca_file in [zookeeper]",
+                "accepts connections but does not answer; it may be hung, or require TLS",
+                "check its log, and ca_file in [zookeeper]",
             )
-        if silent := [word for word in ("mntr", "conf") if word in server.forbidden]:
+        if forbidden := [command for command in ("mntr", "conf") if command in server.forbidden]:
             yield note(
                 server.name,
-                f"does not answer {' and '.join(silent)}: disk times and limits are not checked",
-                f"add {','.join(silent)} to its 4lw.commands.whitelist",
+                f"does not allow {' and '.join(forbidden)}, so some checks were skipped",
+                f"add {','.join(forbidden)} to its 4lw.commands.whitelist",
             )
 
 
 def leader(ensemble: Ensemble) -> Iterator[Finding]:
-    """The servers are one ensemble, with one leader."""
+    """Check that the servers form one ensemble with exactly one leader."""
     modes = {server.name: _mode(server) for server in ensemble.servers if _mode(server)}
     leaders = [name for name, mode in modes.items() if mode == "leader"]
     if len(ensemble.servers) > 1:
         for name in (name for name, mode in modes.items() if mode == "standalone"):
             yield fault(
                 name,
-                "runs alone, although the configuration names several servers: its "
-                "data is not theirs",
+                "runs standalone although several servers are configured, so it does not "
+                "share their data",
                 "give every server the same server.N lines",
             )
     if len(leaders) > 1:
         yield fault(
             ", ".join(leaders),
-            "both lead: these are two ensembles, with two plans",
-            "give every server the same server.N lines; see which data is the right one "
-            "before you join them",
+            "more than one server is a leader, so there are separate ensembles and plans",
+            "decide which ensemble has the correct data, then give every server the same "
+            "server.N lines",
         )
     elif leaders:
-        yield ok(leaders[0], "leads")
+        yield ok(leaders[0], "is the leader of the ensemble")
     elif "standalone" not in modes.values() and (
         modes or not all(server.serves for server in ensemble.servers)
     ):
         yield fault(
             "ensemble",
-            "no server that answers leads",
-            "start the servers that are missing: a majority is needed",
+            "none of the servers that answer is the leader",
+            "start the missing servers; the ensemble needs a majority",
         )
 
 
 def latency(ensemble: Ensemble) -> Iterator[Finding]:
-    """Servers answer quickly, at this moment and on average since they started."""
+    """Check the current and the average response time of each server."""
     for server in ensemble.servers:
         if "srvr" not in server.answers:
             continue
@@ -124,13 +124,13 @@ def latency(ensemble: Ensemble) -> Iterator[Finding]:
             yield warning(
                 server.name,
                 f"took {server.answer_ms:.0f} ms to connect and answer",
-                "look at the network on the way, and at the load of that machine",
+                "check the network path and the load on that machine",
             )
         elif average is not None and average > AVERAGE_MS:
             yield warning(
                 server.name,
                 f"requests take {average:.0f} ms on average",
-                "look at its disk and load; `srst` begins the average anew",
+                "check its disk and load; the `srst` command resets the average",
             )
         else:
             yield ok(
@@ -141,7 +141,7 @@ def latency(ensemble: Ensemble) -> Iterator[Finding]:
 
 
 def fsync(ensemble: Ensemble) -> Iterator[Finding]:
-    """The transaction log gets to the disk, and soon: every write waits for it."""
+    """Check that each server syncs its transaction log, and does so quickly."""
     remedy = (
         "put dataLogDir on a disk of its own, away from databases and logs (ZooKeeper "
         'Administrator\'s Guide: "A dedicated transaction log device is key")'
@@ -156,8 +156,8 @@ def fsync(ensemble: Ensemble) -> Iterator[Finding]:
         if exceeded or worst > FSYNC_MAX_MS:
             yield warning(
                 server.name,
-                f"its disk took {worst:.0f} ms at worst for an fsync"
-                + (f", {exceeded:.0f} times more than its limit" if exceeded else ""),
+                f"its slowest fsync took {worst:.0f} ms"
+                + (f", and {exceeded:.0f} exceeded its warning threshold" if exceeded else ""),
                 remedy,
             )
         elif average > FSYNC_MS:
@@ -165,66 +165,64 @@ def fsync(ensemble: Ensemble) -> Iterator[Finding]:
         elif not count and server.number("mntr", "zk_cnt_sync_process_time"):
             yield warning(
                 server.name,
-                "it writes, and never calls fsync (forceSync=no): after a "
-                "power cut it may have forgotten what it acknowledged, and the plan "
-                "goes back",
+                "never calls fsync (forceSync=no), so a power failure can lose acknowledged "
+                "writes and revert the plan",
                 "remove forceSync=no from its configuration",
             )
         elif count:
             yield ok(server.name, f"fsync: {average:.1f} ms on average, {worst:.0f} at worst")
 
 
-def session(here: Here, ensemble: Ensemble) -> Iterator[Finding]:
-    """The session that is asked for is granted: 2 to 20 ticks, unless the server says otherwise."""
-    asked = here.document.zookeeper.session_timeout / MILLISECOND
+def session(here: LocalNode, ensemble: Ensemble) -> Iterator[Finding]:
+    """Check that each server would grant the configured session timeout."""
+    requested = here.document.zookeeper.session_timeout / MILLISECOND
     for server in ensemble.servers:
         least, most = (server.number("conf", f"{end}SessionTimeout") for end in ("min", "max"))
-        if least is not None and most is not None and not least <= asked <= most:
+        if least is not None and most is not None and not least <= requested <= most:
             yield note(
                 server.name,
-                f"grants sessions of {least:g} to {most:g} ms, and {asked:g} are asked for",
-                "set tickTime (a session has 2 to 20 of them), or session in [zookeeper]",
+                f"grants session timeouts of {least:g} to {most:g} ms, but {requested:g} is requested",
+                "change tickTime (a session lasts 2 to 20 ticks), or session_timeout in [zookeeper]",
             )
 
 
 def connected(agent: AgentStatus) -> Iterator[Finding]:
-    """The agent itself reaches ZooKeeper, and believes what it reads there (rule 25)."""
+    """Check that the agent is connected to ZooKeeper and has the current plan (rule 25)."""
     if agent.snapshot is None:
         return
     known = agent.snapshot.plan.revision if agent.snapshot.plan else 0
     newer = {
         peer.node: peer.revision
         for peer in agent.snapshot.peers
-        if peer.node in heard(agent) and peer.revision > known
+        if peer.node in reachable_peers(agent) and peer.revision > known
     }
     if agent.snapshot.zookeeper and newer:
         yield fault(
             agent.node,
-            f"the agent knows plan {known}, and "
-            + ", ".join(f"{node} knows plan {number}" for node, number in newer.items()),
-            "run this again: a new plan takes a moment to arrive; if it stays so, the "
-            "journal says why the plan cannot be read here (a newer version of hamgr wrote "
-            "it?)",
+            f"the agent has plan {known}, but "
+            + ", ".join(f"{node} has plan {number}" for node, number in newer.items()),
+            "run this command again, because a new plan takes a moment to arrive; if the "
+            "difference remains, the journal shows why this node cannot read the plan",
         )
     elif agent.snapshot.zookeeper:
-        yield ok(agent.node, "the agent reads and believes it")
+        yield ok(agent.node, "the agent is connected and has the current plan")
     elif agent.process.started_ago_s > agent.spec.timing.lease_ttl / SECOND:
-        reason = agent.zookeeper_error or agent.snapshot.zookeeper_reason or "it says no more"
+        reason = agent.zookeeper_error or agent.snapshot.zookeeper_reason or "reason unknown"
         yield fault(
             agent.node,
-            f"the agent is without ZooKeeper: {reason}",
-            "nothing stops for that, and a fit heir can take over once; see the servers "
-            "above, and the journal",
+            f"the agent cannot use ZooKeeper: {reason}",
+            "check the servers and the journal; groups keep running meanwhile, and each can "
+            "fail over once to its successor",
         )
 
 
 def _mode(server: Server) -> str:
-    return server.tells("srvr", "Mode")
+    return server.value("srvr", "Mode")
 
 
 def _average(server: Server) -> float | None:
     """Return the average latency of "Latency min/avg/max: 0/13.15/68", in ms."""
-    parts = server.tells("srvr", "Latency min/avg/max").split("/")
+    parts = server.value("srvr", "Latency min/avg/max").split("/")
     try:
         return float(parts[1])
     except (IndexError, ValueError):

@@ -1,10 +1,10 @@
-"""Fence devices: Debian's fence agents, unchanged, or commands of one's own."""
+"""Fence devices, operated through unmodified ClusterLabs fence agents or custom commands."""
 
 from hamgr.adapters.fence.catalogue import AgentUnknownError, Catalogue
-from hamgr.adapters.fence.checks import Misfit, check
+from hamgr.adapters.fence.checks import OptionMismatch, check
 from hamgr.adapters.fence.device import AGENTS, Device
 from hamgr.adapters.fence.devices import Devices
-from hamgr.adapters.fence.last_tests import ProofRecords
+from hamgr.adapters.fence.last_tests import FenceTestRecords
 
 __all__ = [
     "AGENTS",
@@ -12,7 +12,7 @@ __all__ = [
     "Catalogue",
     "Device",
     "Devices",
-    "Misfit",
-    "ProofRecords",
+    "OptionMismatch",
+    "FenceTestRecords",
     "check",
 ]

@@ -1,5 +1,7 @@
-"""Asks the fence agents that are installed for their metadata, and for the plugs of their device.
-Blocks: never in the loop."""
+"""Queries to the installed fence agents: their metadata and the plugs of a device.
+
+These calls block, so they must not run in the agent's event loop.
+"""
 
 import subprocess
 from difflib import get_close_matches
@@ -10,16 +12,16 @@ from hamgr.adapters.fence.metadata import Metadata, MetadataError, parse
 from hamgr.adapters.fence.output import NOT_INSTALLED, masked
 
 WITHIN_S = 20.0
-"""Starting Python takes most of them 0.2 s, on a machine that does nothing else."""
+"""Time limit for one query. Most fence agents answer in 0.2 s on an idle machine."""
 _PATH = "/usr/sbin:/usr/bin:/sbin:/bin"
 
 
 class AgentUnknownError(Exception):
-    """An agent is not installed, or does not say what it is; says why, and the remedy."""
+    """A fence agent is not installed or returns no metadata. The message gives the remedy."""
 
 
 class Catalogue:
-    """The agents in one folder."""
+    """The fence agents that are installed in one directory."""
 
     def __init__(self, folder: Path = AGENTS, within_s: float = WITHIN_S) -> None:
         self._folder, self._within_s = folder, within_s
@@ -31,12 +33,12 @@ class Catalogue:
     def metadata(self, name: str) -> Metadata:
         """Return an agent's metadata. Raises AgentUnknownError."""
         try:
-            return parse(self._ask(self._folder / name))
+            return parse(self._run(self._folder / name))
         except OSError as error:
             close = get_close_matches(name, self.names(), 1, 0.8)
             remedy = f"did you mean {close[0]}?" if close else NOT_INSTALLED
             raise AgentUnknownError(
-                f"{name} is not installed here: {error.strerror}; {remedy}"
+                f"{name} is not installed on this node: {error.strerror}; {remedy}"
             ) from error
         except (MetadataError, subprocess.TimeoutExpired) as error:
             reason = (
@@ -44,17 +46,20 @@ class Catalogue:
                 if isinstance(error, subprocess.TimeoutExpired)
                 else error
             )
-            raise AgentUnknownError(f"{name} does not say what it takes: {reason}") from error
+            raise AgentUnknownError(f"cannot read the metadata of {name}: {reason}") from error
 
     def plugs(self, device: Device) -> dict[str, str]:
-        """Return the plugs that a device knows (its agent's action `list`), each with its other
-        name; nothing if it does not tell. Raises OSError if a secret cannot be read."""
+        """Return a device's plugs and their aliases, from the fence agent's `list` action.
+
+        Returns an empty mapping if the device does not answer. Raises OSError if a secret cannot be
+        read.
+        """
         secrets = {key: read() for key, read in device.secrets.items()}
-        told = {"action": "list", **device.options, **secrets}
+        stdin = {"action": "list", **device.options, **secrets}
         try:
-            answer = self._ask(
+            answer = self._run(
                 self._folder / device.agent,
-                "".join(f"{key}={value}\n" for key, value in told.items()),
+                "".join(f"{key}={value}\n" for key, value in stdin.items()),
             )
         except (OSError, subprocess.TimeoutExpired):
             return {}
@@ -64,15 +69,15 @@ class Catalogue:
         )
         return {line[0]: line[1] for line in lines if len(line) > 1}
 
-    def _ask(self, path: Path, told: str = "action=metadata\n") -> str:
-        """What matters is what it prints: some exit with a failure all the same."""
-        done = subprocess.run(
+    def _run(self, path: Path, stdin: str = "action=metadata\n") -> str:
+        """Run a fence agent and return its output. Some agents print it but exit with an error."""
+        result = subprocess.run(
             [path],
             check=False,
-            input=told.encode(),
+            input=stdin.encode(),
             capture_output=True,
             timeout=self._within_s,
             cwd="/",
             env={"PATH": _PATH, "LC_ALL": "C"},
         )
-        return done.stdout.decode(errors="replace")
+        return result.stdout.decode(errors="replace")

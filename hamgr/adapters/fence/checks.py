@@ -1,4 +1,4 @@
-"""Checks how a fence device is configured against the metadata of its agent. Pure."""
+"""Validation of a fence device's settings against the metadata of its fence agent."""
 
 from collections.abc import Iterator
 from difflib import get_close_matches
@@ -7,34 +7,34 @@ from typing import NamedTuple
 from hamgr.adapters.fence.device import Device
 from hamgr.adapters.fence.metadata import Metadata
 
-_OURS = ("action", "nodename", "plug", "port")
-"""What hamgr says itself; a device with one plug is told none, whatever its agent requires."""
+_SET_BY_HAMGR = ("action", "nodename", "plug", "port")
+"""Options that hamgr sets itself, so the configuration need not provide them."""
 _COMMON = ("delay",)
-"""Read by the library of the agents, and in no use here: see the key delay."""
+"""Options that every fence agent accepts, but that should be set as keys of the device."""
 
 
-class Misfit(NamedTuple):
-    """What does not fit, and the remedy."""
+class OptionMismatch(NamedTuple):
+    """A setting that conflicts with the fence agent's metadata."""
 
     key: str
-    """Of the device's table: "options.ip"."""
+    """The key within the device's table, such as "options.ip"."""
     text: str
     severe: bool = True
-    """The device cannot work like this."""
+    """True if the device cannot work with this setting. False for a warning."""
 
 
-def check(device: Device, metadata: Metadata) -> tuple[Misfit, ...]:
-    """Return everything that does not fit."""
+def check(device: Device, metadata: Metadata) -> tuple[OptionMismatch, ...]:
+    """Return all conflicts between the device's settings and the agent's metadata."""
     return (
         *_unknown(device, metadata),
         *_missing(device, metadata),
-        *_chosen(device, metadata),
+        *_invalid_choices(device, metadata),
         *_plugs(device, metadata),
-        *_odd(device, metadata),
+        *_unsuitable(device, metadata),
     )
 
 
-def _unknown(device: Device, metadata: Metadata) -> Iterator[Misfit]:
+def _unknown(device: Device, metadata: Metadata) -> Iterator[OptionMismatch]:
     known = [option.name for option in metadata.options]
     for table, names in (("options", device.options), ("secrets", device.secrets)):
         for name in names:
@@ -43,70 +43,73 @@ def _unknown(device: Device, metadata: Metadata) -> Iterator[Misfit]:
                 remedy = (
                     f"did you mean {close[0]}?"
                     if close
-                    else (f"`{device.agent} --help` says what it takes")
+                    else f"`{device.agent} --help` lists the valid options"
                 )
-                yield Misfit(f"{table}.{name}", f"{device.agent} has no such option: {remedy}")
+                yield OptionMismatch(
+                    f"{table}.{name}", f"{device.agent} has no such option: {remedy}"
+                )
 
 
-def _missing(device: Device, metadata: Metadata) -> Iterator[Misfit]:
-    """An option counts as given under its older name too."""
+def _missing(device: Device, metadata: Metadata) -> Iterator[OptionMismatch]:
+    """Yield the required options that are set under neither their current nor their old name."""
     given = {*device.options, *device.secrets}
     for option in metadata.options:
         if (
             option.required
             and not option.deprecated
             and not option.default
-            and option.name not in _OURS
+            and option.name not in _SET_BY_HAMGR
             and not given & {option.name, option.obsoletes}
         ):
             about = f" ({option.about})" if option.about else ""
-            yield Misfit(
+            yield OptionMismatch(
                 f"options.{option.name}", f"{device.agent} needs this option{about}: add it"
             )
 
 
-def _chosen(device: Device, metadata: Metadata) -> Iterator[Misfit]:
+def _invalid_choices(device: Device, metadata: Metadata) -> Iterator[OptionMismatch]:
     for name, value in device.options.items():
         option = metadata.option(name)
         if option is not None and option.choices and value not in option.choices:
-            yield Misfit(f"options.{name}", f"{value!r} is not one of {', '.join(option.choices)}")
+            yield OptionMismatch(
+                f"options.{name}", f"{value!r} is not one of {', '.join(option.choices)}"
+            )
 
 
-def _plugs(device: Device, metadata: Metadata) -> Iterator[Misfit]:
+def _plugs(device: Device, metadata: Metadata) -> Iterator[OptionMismatch]:
     option = metadata.option("plug") or metadata.option("port")
-    bare = [node for node, plug in device.plugs.items() if not plug]
+    without_plug = [node for node, plug in device.plugs.items() if not plug]
     if option is None and any(device.plugs.values()):
-        yield Misfit(
+        yield OptionMismatch(
             "nodes",
-            f"{device.agent} knows no plugs: write nodes as a list, with the "
-            "one node that this device can cut off",
+            f"{device.agent} does not support plugs; write nodes as a list with the "
+            "one node that this device fences",
         )
-    if option is not None and option.required and bare:
-        yield Misfit(
+    if option is not None and option.required and without_plug:
+        yield OptionMismatch(
             "nodes",
-            f"{device.agent} has to be told the plug of {', '.join(bare)}: write "
-            f'nodes = {{ {bare[0]} = "3" }}, as the device calls it',
+            f"{device.agent} needs the plug of {', '.join(without_plug)}; write "
+            f'nodes = {{ {without_plug[0]} = "3" }}, using the device\'s name for the plug',
         )
 
 
-def _odd(device: Device, metadata: Metadata) -> Iterator[Misfit]:
+def _unsuitable(device: Device, metadata: Metadata) -> Iterator[OptionMismatch]:
     for name in _COMMON:
         if name in device.options:
-            yield Misfit(
+            yield OptionMismatch(
                 f"options.{name}",
-                "would count in the timeout of each action; write it as a key of the table instead",
+                "would count towards the timeout of each action; use the device's delay key",
                 severe=False,
             )
     if metadata.unfences:
-        yield Misfit(
+        yield OptionMismatch(
             "agent",
-            f"{device.agent} keeps a node from storage or a network and leaves "
-            "it running, while hamgr takes it for stopped then, addresses and all: use a "
-            "device that switches its power",
+            f"{device.agent} only revokes storage or network access, so the fenced node would "
+            "keep its VIPs and services; use a device that switches its power",
         )
     missing = [action for action in ("off", "on") if action not in metadata.actions]
     if missing:
-        yield Misfit(
+        yield OptionMismatch(
             "agent",
             f"{device.agent} has no action {' and '.join(missing)}",
             severe="off" in missing,

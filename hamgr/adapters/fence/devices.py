@@ -1,9 +1,8 @@
-"""Has fence devices act. Implements the port FenceDevices.
+"""Execution of fence actions. Implements the FenceDevices port.
 
-The programs are run by a small process beside the agent (see `services.runs`), each in a process
-group of its own; nothing that one leaves behind outlives it: what switches a node off must not do
-so once more after somebody has switched it on. A device is asked one thing at a time, in the order
-in which it was asked; several devices are asked at once.
+The command runner process starts each program in its own process group and kills the whole group
+afterwards. A leftover process could otherwise power a node off again after it has been restarted.
+Each device executes one action at a time, in request order. Different devices work concurrently.
 """
 
 import asyncio
@@ -15,7 +14,7 @@ from functools import partial
 from typing import NamedTuple
 
 from hamgr.adapters.fence.device import Device
-from hamgr.adapters.fence.output import words
+from hamgr.adapters.fence.output import summarize
 from hamgr.adapters.fence.secrets import Secrets
 from hamgr.adapters.process.client import CommandResult, CommandRunner
 from hamgr.model.effects import RunDevice
@@ -26,57 +25,58 @@ from hamgr.ports import Post
 log = logging.getLogger(__name__)
 
 OFF = 2
-"""Exit status of a status: the node is off."""
-GIVEN_UP = "given up before it was begun"
-CALLED_OFF = "called off before it was begun"
+"""The exit status of the `status` action if the node is powered off."""
+ABORTED = "aborted before it started"
+CANCELLED = "cancelled before it started"
 
 
-class Order(NamedTuple):
-    """What a device is to do, with how it was set up when that was asked."""
+class _Request(NamedTuple):
+    """A requested action, with the device settings at the time of the request."""
 
     effect: RunDevice
     device: Device
 
 
 class Devices:
-    """Every fence device of a document."""
+    """Runs the actions of all configured fence devices."""
 
     def __init__(self, devices: Iterable[Device], post: Post) -> None:
-        """Read nothing yet, start nothing yet."""
+        """Store the settings. `start` reads the secrets and starts the command runner."""
         self._devices = {device.name: device for device in devices}
         self._post = post
         self._runs = CommandRunner()
         self._secrets = Secrets()
         self._delayed: dict[int, tuple[RunDevice, asyncio.TimerHandle]] = {}
-        self._waiting: dict[DeviceName, deque[Order]] = {}
-        """By device that is doing something: what comes after that."""
-        self._numbers: dict[int, int] = {}
-        """By run of a RunDevice: the number of its program."""
-        self._times_given_up = 0
+        self._waiting: dict[DeviceName, deque[_Request]] = {}
+        """The queue of actions for each device that is currently busy."""
+        self._command_ids: dict[int, int] = {}
+        """The command runner's id for each running action, by RunDevice.run."""
+        self._abort_count = 0
 
     def configure(self, devices: Iterable[Device]) -> None:
-        """Use these from the next action on; what was asked already goes on as it was.
+        """Use these settings for future actions. Actions already requested are unaffected.
 
-        Start anew: there may be secrets to read, and no device was there before.
+        Call `start` again afterwards, to read new secrets and to start the runner if necessary.
         """
         self._devices = {device.name: device for device in devices}
 
     async def start(self) -> None:
-        """Start the runner, if there is any device, and read the secrets. Raises OSError.
+        """Start the command runner and read the secrets, if any device is configured.
 
-        A secret that cannot be read stops nobody: it is said, and tried again when it is needed.
+        Raises OSError if the runner cannot start. An unreadable secret is only logged, and is read
+        again when it is needed.
         """
         if self._devices:
             self._runs.open()
-            for fault in await asyncio.to_thread(self.read_secrets):
-                log.error("%s", fault)
+            for error in await asyncio.to_thread(self.read_secrets):
+                log.error("%s", error)
 
     def read_secrets(self) -> tuple[str, ...]:
-        """Read them as they are on disk now, and return what is wrong with them. It may block."""
+        """Read all secrets again and return one message per failure. This call can block."""
         return self._secrets.read(tuple(self._devices.values()))
 
     def run(self, effect: RunDevice) -> None:
-        """Have a device act, after the effect's delay; exactly one DeviceAnswered follows."""
+        """Run an action after its delay. Exactly one DeviceAnswered event is posted for it."""
         loop = asyncio.get_running_loop()
         device = self._devices.get(effect.device)
         if device is None or effect.node not in device.plugs:
@@ -89,59 +89,59 @@ class Devices:
             return
         delay = effect.delay + random.randint(0, effect.delay_max)
         if not delay:
-            self._queue(Order(effect, device))
+            self._queue(_Request(effect, device))
             return
-        timer = loop.call_later(delay / SECOND, self._delay_over, Order(effect, device))
+        timer = loop.call_later(delay / SECOND, self._delay_elapsed, _Request(effect, device))
         self._delayed[effect.run] = effect, timer
 
     def cancel(self, run: int) -> None:
-        """Call off what waits for its delay, or for its device; whatever has begun goes on."""
+        """Cancel an action that is delayed or queued. An action that has started continues."""
         _, timer = self._delayed.pop(run, (None, None))
-        waits = [
-            (queue, order)
+        queued = [
+            (queue, request)
             for queue in self._waiting.values()
-            for order in queue
-            if order.effect.run == run
+            for request in queue
+            if request.effect.run == run
         ]
         if timer is not None:
             timer.cancel()
-        for queue, order in waits:
-            queue.remove(order)
-        if timer is not None or waits:
-            answer = DeviceAnswered(run=run, ok=False, reason=CALLED_OFF, cancelled=True)
+        for queue, request in queued:
+            queue.remove(request)
+        if timer is not None or queued:
+            answer = DeviceAnswered(run=run, ok=False, reason=CANCELLED, cancelled=True)
             asyncio.get_running_loop().call_soon(self._post, answer)
 
     def abort_all(self) -> None:
-        """Kill what runs, and drop what waits: all of it is answered for, as failed."""
-        self._times_given_up += 1
+        """Kill running actions and drop queued ones. Each is reported as failed."""
+        self._abort_count += 1
         delayed, self._delayed = self._delayed, {}
         dropped = []
         for effect, timer in delayed.values():
             timer.cancel()
             dropped.append(effect)
         for queue in self._waiting.values():
-            dropped += (order.effect for order in queue)
+            dropped += (request.effect for request in queue)
             queue.clear()
         for effect in dropped:
-            self._answer(effect, False, GIVEN_UP)
-        for number in tuple(self._numbers.values()):
+            self._answer(effect, False, ABORTED)
+        for number in tuple(self._command_ids.values()):
             self._runs.cancel(number)
 
     async def close(self) -> None:
-        """Kill whatever still runs."""
+        """Abort all actions and stop the command runner."""
         self.abort_all()
         await self._runs.close()
 
-    def _delay_over(self, order: Order) -> None:
-        del self._delayed[order.effect.run]
-        self._queue(order)
+    def _delay_elapsed(self, request: _Request) -> None:
+        del self._delayed[request.effect.run]
+        self._queue(request)
 
-    def _queue(self, order: Order) -> None:
-        if (queue := self._waiting.get(order.device.name)) is not None:
-            queue.append(order)
+    def _queue(self, request: _Request) -> None:
+        if (queue := self._waiting.get(request.device.name)) is not None:
+            queue.append(request)
             return
-        self._waiting[order.device.name] = deque()
-        self._begin(order)
+        self._waiting[request.device.name] = deque()
+        self._begin(request)
 
     def _next(self, device: DeviceName) -> None:
         if self._waiting[device]:
@@ -149,47 +149,45 @@ class Devices:
         else:
             del self._waiting[device]
 
-    def _begin(self, order: Order) -> None:
-        """Ask the device, if need be once its secrets have been read."""
-        secrets = self._secrets.of(order.device)
+    def _begin(self, request: _Request) -> None:
+        """Start an action, first reading the device's secrets if they are not cached."""
+        secrets = self._secrets.of(request.device)
         if secrets is not None:
-            self._ask(order, secrets)
+            self._execute(request, secrets)
             return
         reading = asyncio.get_running_loop().run_in_executor(None, self.read_secrets)
-        times = self._times_given_up
-        reading.add_done_callback(lambda done: self._read(order, times, done.result()))
+        abort_count = self._abort_count
+        reading.add_done_callback(lambda _: self._secrets_read(request, abort_count))
 
-    def _read(self, order: Order, times_given_up: int, faults: tuple[str, ...]) -> None:
-        secrets = self._secrets.of(order.device)
-        if times_given_up != self._times_given_up:
-            self._ended(order, (), CommandResult(None, GIVEN_UP))
+    def _secrets_read(self, request: _Request, abort_count: int) -> None:
+        secrets = self._secrets.of(request.device)
+        if abort_count != self._abort_count:
+            self._ended(request, (), CommandResult(None, ABORTED))
         elif secrets is None:
-            ours = [fault for fault in faults if f" {order.device.name}: " in fault]
-            self._ended(
-                order, (), CommandResult(None, "; ".join(ours) or "its secrets are not known")
-            )
+            errors = "; ".join(self._secrets.errors.get(request.device.name, ()))
+            self._ended(request, (), CommandResult(None, errors or "its secrets could not be read"))
         else:
-            self._ask(order, secrets)
+            self._execute(request, secrets)
 
-    def _ask(self, order: Order, secrets: Mapping[str, str]) -> None:
-        effect, device = order
-        self._numbers[effect.run] = self._runs.start(
+    def _execute(self, request: _Request, secrets: Mapping[str, str]) -> None:
+        effect, device = request
+        self._command_ids[effect.run] = self._runs.start(
             device.argv,
             device.environment(effect),
             effect.timeout / SECOND,
-            partial(self._ended, order, tuple(secrets.values())),
+            partial(self._ended, request, tuple(secrets.values())),
             to_read=device.to_read(effect, secrets),
             whole=True,
         )
 
-    def _ended(self, order: Order, secrets: tuple[str, ...], ended: CommandResult) -> None:
-        effect, device = order
-        self._numbers.pop(effect.run, None)
+    def _ended(self, request: _Request, secrets: tuple[str, ...], ended: CommandResult) -> None:
+        effect, device = request
+        self._command_ids.pop(effect.run, None)
         power, ok = Power.UNKNOWN, ended.ok
         if effect.action == "status":
             power = _power(ended)
             ok = power is not Power.UNKNOWN
-        self._answer(effect, ok, words(ended, secrets, well=ok), power)
+        self._answer(effect, ok, summarize(ended, secrets, well=ok), power)
         self._next(device.name)
 
     def _answer(

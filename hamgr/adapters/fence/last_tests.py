@@ -1,12 +1,8 @@
-"""When the fence devices of each node were last tested well, by records in ZooKeeper.
+"""ZooKeeper records of the last successful fence test of each node.
 
-    {"format": 1, "at": "2026-11-27T18:02:11+00:00", "by": "n2", "devices": ["ipmi-n1"],
-     "cycle": false, "cycle_at": "", "wiring": "5f0c1d9a7be3426d"}
-
-One record for each node, of its last success, written by the agent that was asked to test, and
-carried by whoever follows the records (`adapters.zookeeper.board`). Each agent knows all of them,
-so those that are lost with ZooKeeper's data are given back. Two tests at once: the one that is
-written later stays, whatever the wall clocks say.
+A record has the fields `format`, `at`, `by`, `devices`, `cycle`, `cycle_at` and `wiring`. The agent
+that ran the test writes it. Every agent caches all records and restores them if ZooKeeper loses its
+data. Of two concurrent tests, the one written last wins, regardless of wall clocks.
 """
 
 import asyncio
@@ -24,99 +20,100 @@ log = logging.getLogger(__name__)
 
 FORMAT = 1
 RECORD_S = 5.0
-"""How long whoever tested waits for ZooKeeper to take the record; it is carried there all the
-same as long as the agent runs."""
+"""How long a test waits for its record to be written. The agent keeps trying after that."""
 
 
-class ProofRecords:
-    """Owns the records (`adapters.zookeeper.board.Owner`)."""
+class FenceTestRecords:
+    """Caches and merges the fence test records for adapters.zookeeper.shared_records."""
 
     def __init__(self, wiring: Mapping[NodeName, str]) -> None:
-        """`wiring`: of each node that has fence devices, a digest of how those are configured."""
+        """`wiring` maps each node that has fence devices to a digest of their settings."""
         self._wiring = wiring
         self._known: dict[NodeName, FenceTestRecord | None] = {}
-        """As read; None: there is no record."""
+        """The records as last read. None means that the record does not exist."""
         self._pending: dict[NodeName, FenceTestRecord] = {}
-        """What is not in ZooKeeper yet."""
+        """Records that have not been written to ZooKeeper yet."""
         self.publish: Callable[[NodeName], None] = lambda node: None
-        """Called with the name of a record that is to be read or written."""
-        self._news = asyncio.Event()
+        """Callback that requests the record of a node to be read or written."""
+        self._changed = asyncio.Event()
 
     def configure(self, wiring: Mapping[NodeName, str]) -> None:
-        """Go by another document."""
+        """Use the device digests of a new configuration."""
         self._wiring = wiring
         for node in wiring:
             if node not in self._known:
                 self.publish(node)
 
     async def passed(self, node: NodeName, test: FenceTestRecord) -> bool:
-        """Note a test that all devices of a node have passed; tell whether ZooKeeper has it."""
+        """Record that all devices of a node passed a test. Return whether ZooKeeper stored it."""
         test = self._pending[node] = replace(test, wiring=self._wiring.get(node, ""))
         self.publish(node)
         try:
             async with asyncio.timeout(RECORD_S):
                 while self._pending.get(node) is test:
-                    self._news.clear()
-                    await self._news.wait()
+                    self._changed.clear()
+                    await self._changed.wait()
         except TimeoutError:
             return False
         return True
 
     def last(self) -> dict[NodeName, FenceTestRecord | None]:
-        """Return the last success of each node, None: never with its present devices; without those
-        not known yet."""
+        """Return the last successful test of each node whose record has been read.
+
+        The value is None if the node has never been tested with its current device settings.
+        """
         return {
             node: test and test.if_devices_match(self._wiring.get(node, ""))
             for node, test in {**self._known, **self._pending}.items()
         }
 
-    # ---- the records' owner
+    # Interface for adapters.zookeeper.shared_records
 
     def names(self) -> tuple[str, ...]:
-        """Return the records to look at."""
+        """Return the names of the records to follow."""
         return tuple(dict.fromkeys((*self._wiring, *self._known, *self._pending)))
 
     def read(self, name: str, data: bytes | None) -> None:
-        """Take in what a record is; None: there is none."""
+        """Update the cache with a record that was read. None means that it does not exist."""
         try:
             found = decoded(data) if data is not None else None
         except msgspec.MsgspecError as error:
-            log.error("the fence test of %s cannot be read: %s", name, error)
+            log.error("cannot read the fence test record of %s: %s", name, error)
             return
-        known, waits = self._known.get(name), self._pending.get(name)
+        known, pending = self._known.get(name), self._pending.get(name)
         if found is None and known is not None:
-            # Records are never removed: it is lost, and this node can give it back.
+            # hamgr never deletes these records, so this one was lost. Restore it.
             self._pending.setdefault(name, known)
         elif (
             found is not None
-            and waits is not None
-            and found == replace(waits, cycle_at=waits.cycle_at or found.cycle_at)
+            and pending is not None
+            and found == replace(pending, cycle_at=pending.cycle_at or found.cycle_at)
         ):
             del self._pending[name]
         self._known[name] = found
-        self._news.set()
+        self._changed.set()
 
     def merged(self, name: str, data: bytes | None) -> bytes | None:
-        """Return what a record shall be, given what it is; None: leave it."""
+        """Return the new contents of a record, given its current data, or None for no change."""
         wanted = self._pending.get(name)
         if wanted is None:
             return None
         try:
-            there = decoded(data) if data is not None else None
+            stored = decoded(data) if data is not None else None
         except msgspec.MsgspecError:
-            return None  # said when it was read
-        if there is not None and not wanted.cycle_at:
-            wanted = replace(wanted, cycle_at=there.cycle_at)
-        return encoded(wanted) if wanted != there else None
+            return None  # `read` has already logged the error.
+        if stored is not None and not wanted.cycle_at:
+            wanted = replace(wanted, cycle_at=stored.cycle_at)
+        return encoded(wanted) if wanted != stored else None
 
 
 def encoded(test: FenceTestRecord) -> bytes:
-    """Return the record."""
+    """Encode a fence test record as JSON."""
     return msgspec.json.encode({"format": FORMAT, **msgspec.to_builtins(test)})
 
 
 def decoded(data: bytes) -> FenceTestRecord:
-    """Return what a record says. Raises msgspec.MsgspecError if it is none, or a newer one."""
+    """Decode a fence test record. Raises msgspec.MsgspecError for bad data or another format."""
     try:
         raw = msgspec.json.decode(data, type=dict[str, Any])
     except (RecursionError, UnicodeDecodeError) as error:
@@ -125,7 +122,7 @@ def decoded(data: bytes) -> FenceTestRecord:
 
 
 def record_of(fields: dict[str, Any]) -> FenceTestRecord:
-    """Return what the fields of a record say. Raises as `decoded`."""
+    """Convert decoded JSON fields to a fence test record. Raises like `decoded`."""
     if fields.get("format", FORMAT) != FORMAT:
-        raise msgspec.ValidationError("another version of hamgr wrote it")
+        raise msgspec.ValidationError("it was written by another version of hamgr")
     return msgspec.convert(fields, type=FenceTestRecord)

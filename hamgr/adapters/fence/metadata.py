@@ -1,8 +1,7 @@
-"""What a fence agent says of itself: its metadata, from XML text to typed structs.
+"""Parser for the XML metadata of fence agents.
 
-Source: FenceAgentAPI of ClusterLabs' fence-agents, and what the 85 agents of Debian 12 that have
-metadata really print. Many options have an older name as well: `obsoletes` on the newer one,
-`deprecated` on the older one.
+The format follows FenceAgentAPI in ClusterLabs fence-agents and the output of the agents in Debian
+12. A renamed option appears twice: the new one has `obsoletes`, and the old one `deprecated`.
 """
 
 import xml.etree.ElementTree as ElementTree
@@ -14,56 +13,56 @@ _ROOT = "resource-agent"
 
 
 class MetadataError(ValueError):
-    """The text is no metadata of a fence agent; says why."""
+    """The text is not valid fence agent metadata."""
 
 
 class Option(Struct, frozen=True, kw_only=True):
-    """One option that an agent takes."""
+    """One option of a fence agent."""
 
     name: str
     obsoletes: str = ""
-    """Its older name, which is still understood."""
+    """The option's former name, which the agent still accepts."""
     deprecated: bool = False
     required: bool = False
     default: str = ""
     choices: tuple[str, ...] = ()
-    """Its possible values; empty: any."""
+    """The allowed values. Empty if any value is allowed."""
     about: str = ""
 
 
 class Metadata(Struct, frozen=True, kw_only=True):
-    """All that an agent says of itself."""
+    """The metadata of a fence agent."""
 
     name: str
     about: str = ""
     options: tuple[Option, ...] = ()
     actions: tuple[str, ...] = ()
     unfences: bool = False
-    """A node has to be let in again by itself: it was kept from storage or a network, not off."""
+    """True for fabric fencing, which isolates a node from storage or a network but leaves it on."""
 
     def option(self, name: str) -> Option | None:
-        """Return the option of this name."""
-        return next((one for one in self.options if one.name == name), None)
+        """Return the option with this name, or None."""
+        return next((item for item in self.options if item.name == name), None)
 
 
 def parse(text: str) -> Metadata:
-    """Return what metadata says, whatever is printed around it. Raises MetadataError."""
+    """Parse metadata, ignoring other output around it. Raises MetadataError."""
     begin, end = text.find(f"<{_ROOT}"), text.rfind(f"</{_ROOT}>")
     if begin < 0 or end < begin:
-        raise MetadataError("it prints no metadata (no element resource-agent)")
+        raise MetadataError("its output contains no resource-agent element")
     try:
         root = ElementTree.fromstring(text[begin:end] + f"</{_ROOT}>")
     except ElementTree.ParseError as error:
-        raise MetadataError(f"its metadata is no XML: {error}") from error
-    found = {one.name: one for one in map(_option, root.iterfind("parameters/parameter"))}
+        raise MetadataError(f"its output is not valid XML: {error}") from error
+    found = {item.name: item for item in map(_option, root.iterfind("parameters/parameter"))}
     return Metadata(
         name=root.get("name", ""),
         about=root.get("shortdesc", ""),
         options=tuple(found.values()),
         actions=tuple(
-            dict.fromkeys(one.get("name", "") for one in root.iterfind("actions/action"))
+            dict.fromkeys(item.get("name", "") for item in root.iterfind("actions/action"))
         ),
-        unfences=any(one.get("automatic") == "1" for one in root.iterfind("actions/action")),
+        unfences=any(item.get("automatic") == "1" for item in root.iterfind("actions/action")),
     )
 
 
@@ -77,6 +76,6 @@ def _option(element: Element) -> Option:
         deprecated=element.get("deprecated") == "1",
         required=element.get("required") == "1",
         default=content.get("default", ""),
-        choices=tuple(one.get("value", "") for one in content.iterfind("option")),
+        choices=tuple(item.get("value", "") for item in content.iterfind("option")),
         about="" if about is None else " ".join("".join(about.itertext()).split()),
     )

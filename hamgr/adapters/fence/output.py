@@ -1,4 +1,4 @@
-"""What a fence device said, in words for people, without its secrets."""
+"""Summaries of fence agent output for messages, with secrets masked."""
 
 import base64
 import re
@@ -10,24 +10,24 @@ from hamgr.adapters.process.client import SUMMARY_CHARS_MAX, CommandResult
 
 MASK = "***"
 _LOG = re.compile(r"^\d{4}-\d\d-\d\d \d\d:\d\d:\d\d,\d+ (?:[A-Z]+: )?")
-"""How agents begin a line: "2026-11-27 23:56:30,123 ERROR: "."""
+"""The log prefix of fence agents, such as "2026-11-27 23:56:30,123 ERROR: "."""
 _SPECIAL = re.compile(r"[^\w@%+=:,./-]", re.ASCII)
-"""Characters before which a shell that quotes puts a backslash, as bash's printf %q does."""
+"""Characters that shell quoting escapes with a backslash, as in bash's printf %q."""
 _TAIL_FULL = 4000
-"""Bytes. An end of output that is so long may begin in the midst of a word."""
+"""Captured output of at least this many bytes may have been truncated at its start."""
 NOT_INSTALLED = "install its package (Debian: fence-agents)"
 
 
-def words(ended: CommandResult, secrets: Iterable[str], *, well: bool) -> str:
-    """Return the last line that says something, and how the program ended if not well."""
-    said = last_line(masked(ended.tail, tuple(secrets)))
+def summarize(ended: CommandResult, secrets: Iterable[str], *, well: bool) -> str:
+    """Return the last meaningful output line, preceded by the exit status unless `well`."""
+    line = last_line(masked(ended.tail, tuple(secrets)))
     if ended.exec_failed:
-        return f"{said}; {NOT_INSTALLED}" if "/fence_" in said else said
-    return said if well else ": ".join(filter(None, (ended.how, said)))
+        return f"{line}; {NOT_INSTALLED}" if "/fence_" in line else line
+    return line if well else ": ".join(filter(None, (ended.how, line)))
 
 
 def last_line(text: str) -> str:
-    """Return the last line with a letter or digit in it, without what a log puts before it."""
+    """Return the last line that contains a letter or digit, without its log prefix."""
     lines = (
         "".join(char if char.isprintable() else " " for char in _LOG.sub("", line)).strip()
         for line in text.splitlines()
@@ -43,12 +43,12 @@ def last_line(text: str) -> str:
 
 
 def masked(text: str, secrets: tuple[str, ...]) -> str:
-    """Return the text with every secret hidden, also where a shell, Python or HTTP has it."""
+    """Return the text with each secret masked, including its quoted and encoded forms."""
     forms = sorted(
         {form for secret in secrets if secret for form in _forms(secret)}, key=len, reverse=True
     )
     if forms and len(text.encode()) >= _TAIL_FULL:
-        text = text[len(forms[0]) :]  # it may begin with the rest of a secret
+        text = text[len(forms[0]) :]  # The truncated text may begin with the end of a secret.
     for form in forms:
         text = text.replace(form, MASK)
     return text

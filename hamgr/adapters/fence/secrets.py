@@ -1,36 +1,40 @@
-"""The secrets of fence devices, read before they are needed: a disk may hang when a node dies."""
+"""A cache of fence device secrets, so that fencing does not depend on a disk that may hang."""
 
 from collections.abc import Iterable, Mapping
 
 from hamgr.adapters.fence.device import Device, Secret
+from hamgr.model.types import DeviceName
 
 
 class Secrets:
-    """What was last read from each source. `read` blocks: never in the loop."""
+    """The value last read from each secret source. `read` blocks; keep it out of the event loop."""
 
     def __init__(self) -> None:
         self._known: Mapping[Secret, str] = {}
+        self.errors: Mapping[DeviceName, tuple[str, ...]] = {}
+        """The error messages of the last `read`, by device."""
 
     def read(self, devices: Iterable[Device]) -> tuple[str, ...]:
-        """Read those of all devices there are; return in words which cannot be used, and why.
+        """Read the secrets of all devices, and return one message per failure.
 
-        One that cannot be read any more stays as it was.
+        A secret that has become unreadable keeps its cached value.
         """
         found: dict[Secret, str] = {}
-        faults: list[str] = []
+        errors: dict[DeviceName, tuple[str, ...]] = {}
         for device in devices:
             for key, source in device.secrets.items():
                 try:
                     found[source] = source()
                 except OSError as error:
-                    faults.append(f"fence device {device.name}: {key}: {error}")
+                    message = f"fence device {device.name}: {key}: {error}"
+                    errors[device.name] = (*errors.get(device.name, ()), message)
                     if source in self._known:
                         found[source] = self._known[source]
-        self._known = found
-        return tuple(faults)
+        self._known, self.errors = found, errors
+        return tuple(message for messages in errors.values() for message in messages)
 
     def of(self, device: Device) -> dict[str, str] | None:
-        """Return the secrets of a device by their keys; None if one is still to be read."""
+        """Return a device's secrets by option name, or None if one has not been read yet."""
         known = self._known
         found = {key: known.get(source) for key, source in device.secrets.items()}
         if None in found.values():

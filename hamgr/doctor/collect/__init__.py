@@ -1,1 +1,1 @@
-"""Looks at this machine and its surroundings, changes nothing, and makes facts of what it sees."""
+"""Read-only collection of facts about this machine and its surroundings."""

@@ -1,7 +1,7 @@
-"""The wall clocks of other machines, asked with ICMP timestamps (RFC 792).
+"""Measurement of other machines' wall clocks with ICMP timestamp requests (RFC 792).
 
-The kernel of the other side answers, to the millisecond since midnight UT; many firewalls do not
-let that pass, and then nothing is known. Only good to know: no lease rests on a wall clock.
+Many firewalls block these requests. The result is only informational, because leases do not depend
+on wall clocks.
 """
 
 import os
@@ -19,13 +19,13 @@ _REQUEST, _REPLY = 13, 14
 _MESSAGE = struct.Struct("!BBHHHIII")
 """Type, code, checksum, identifier, sequence; originate, receive and transmit timestamp."""
 _NOT_STANDARD = 1 << 31
-"""A receiver that cannot give milliseconds since midnight UT sets the high bit."""
+"""The high bit marks a timestamp that is not in milliseconds since midnight UT."""
 
 
 def ahead(addresses: Mapping[NodeName, str]) -> dict[NodeName, float]:
-    """Return by how many seconds the clock of each node is ahead that answers, by IPv4 address.
+    """Return the clock offset in seconds of each IPv4 node that answers. Positive means ahead.
 
-    Raises OSError without the right to open a raw socket.
+    Raises OSError if the process may not open a raw socket.
     """
     names = {address: node for node, address in addresses.items() if ":" not in address}
     found: dict[NodeName, float] = {}
@@ -44,13 +44,13 @@ def ahead(addresses: Mapping[NodeName, str]) -> dict[NodeName, float]:
 
 
 def request(sequence: int, now_ms: int) -> bytes:
-    """Return a timestamp request."""
+    """Return an ICMP timestamp request."""
     blank = _MESSAGE.pack(_REQUEST, 0, 0, os.getpid() & 0xFFFF, sequence, now_ms, 0, 0)
     return _MESSAGE.pack(_REQUEST, 0, checksum(blank), os.getpid() & 0xFFFF, sequence, now_ms, 0, 0)
 
 
 def reply(packet: bytes) -> int | None:
-    """Return the transmit timestamp of an IPv4 packet with an answer to us, in ms."""
+    """Return the transmit timestamp (ms) of an IPv4 packet, or None if it is not our reply."""
     start = 4 * (packet[0] & 0xF) if packet else 0
     if len(packet) < start + _MESSAGE.size:
         return None
@@ -61,7 +61,7 @@ def reply(packet: bytes) -> int | None:
 
 
 def difference(there: int, here: int) -> int:
-    """Return by how many ms one time of day is ahead of another, around midnight too."""
+    """Return `there` minus `here` in milliseconds, for times of day that may straddle midnight."""
     return (there - here + DAY_MS // 2) % DAY_MS - DAY_MS // 2
 
 
@@ -77,7 +77,7 @@ def _request(sock: socket.socket, address: str) -> None:
     try:
         sock.sendto(request(1, _now_ms()), (address, 0))
     except OSError:
-        return  # no route: then it does not answer either
+        return  # Without a route, the node is treated as not answering.
 
 
 def _now_ms() -> int:

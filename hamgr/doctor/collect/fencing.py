@@ -1,5 +1,4 @@
-"""What the fence devices answer to this node: asked as the agent would ask them, but only for what
-switches nothing (monitor, status)."""
+"""Queries to the fence devices from this node, using only `monitor` and `status`."""
 
 import asyncio
 from collections import defaultdict
@@ -13,72 +12,74 @@ from hamgr.model.effects import RunDevice
 from hamgr.model.events import DeviceAnswered, Event
 from hamgr.model.types import SECOND, Duration, NodeName, Power
 
-PATIENCE: Duration = 20 * SECOND
-"""An operator waits for it; a device whose own timeout is shorter has less."""
-TOLD_MAX = 20
-"""Plugs that are named: a hypervisor may have thousands."""
+QUERY_TIMEOUT: Duration = 20 * SECOND
+"""Upper limit for each query, because an operator is waiting for the result."""
+LISTED_PLUGS_MAX = 20
+"""Maximum number of plugs listed in a message. A hypervisor can have thousands."""
 Answers = dict[tuple[str, NodeName], DeviceAnswered]
-"""By action and node."""
+"""The answers of one device, by action and node."""
 
 
 def fence_devices(
     document: Config, node: NodeName, catalogue: Catalogue | None = None
 ) -> FenceDevices:
-    """Look at each device, and ask all at once that this node may have to ask. Blocks until the
-    last has answered.
+    """Validate all fence devices, query them concurrently, and wait for their answers.
 
-    The others are its own: a board that shares a port with its machine often hears all but that.
+    A device that fences only this node is not queried. This node never uses it, and a BMC that
+    shares a port with its host is often unreachable from that host.
     """
     catalogue = catalogue or Catalogue()
-    found = [_seen(device, node, catalogue) for device in configured_devices(document)]
-    able = [
-        device for device, one in zip(configured_devices(document), found, strict=True) if one.asked
+    found = [_validate(device, node, catalogue) for device in configured_devices(document)]
+    queryable = [
+        device
+        for device, result in zip(configured_devices(document), found, strict=True)
+        if result.asked
     ]
-    answers = asyncio.run(_answers(able, document.fence)) if able else {}
-    told = {
-        device.name: _answered(one, answers[one.name], device, catalogue)
-        for device, one in zip(configured_devices(document), found, strict=True)
-        if one.name in answers
+    answers = asyncio.run(_answers(queryable, document.fence)) if queryable else {}
+    answered = {
+        device.name: _answered(result, answers[result.name], device, catalogue)
+        for device, result in zip(configured_devices(document), found, strict=True)
+        if result.name in answers
     }
-    return FenceDevices(devices=tuple(told.get(one.name, one) for one in found))
+    return FenceDevices(devices=tuple(answered.get(result.name, result) for result in found))
 
 
-def _seen(device: Device, node: NodeName, catalogue: Catalogue) -> FenceDevice:
-    misfits: tuple[Misfit, ...] = ()
+def _validate(device: Device, node: NodeName, catalogue: Catalogue) -> FenceDevice:
+    mismatches: tuple[Misfit, ...] = ()
     absent = False
     if device.agent:
         try:
-            misfits = tuple(
-                Misfit(key=one.key, text=one.text, severe=one.severe)
-                for one in check(device, catalogue.metadata(device.agent))
+            mismatches = tuple(
+                Misfit(key=result.key, text=result.text, severe=result.severe)
+                for result in check(device, catalogue.metadata(device.agent))
             )
         except AgentUnknownError as error:
-            misfits, absent = (Misfit(key="agent", text=str(error)),), True
-    faults, unseen = [], []
+            mismatches, absent = (Misfit(key="agent", text=str(error)),), True
+    errors, unseen = [], []
     for key, read in device.secrets.items():
         try:
             read()
         except CredentialUnavailableError as error:
             unseen.append(f"{key}: {error}")
         except OSError as error:
-            faults.append(f"{key}: {error}")
+            errors.append(f"{key}: {error}")
     own = set(device.plugs) == {node}
     return FenceDevice(
         name=device.name,
         agent=device.agent,
-        misfits=misfits,
-        secrets=tuple(faults),
+        misfits=mismatches,
+        secrets=tuple(errors),
         unseen=tuple(unseen),
         own=own,
-        asked=not (absent or faults or unseen or own),
+        asked=not (absent or errors or unseen or own),
     )
 
 
-async def _answers(able: list[Device], fences: Mapping[str, Fence]) -> dict[str, Answers]:
+async def _answers(queryable: list[Device], fences: Mapping[str, Fence]) -> dict[str, Answers]:
     asked: dict[int, RunDevice] = {}
-    for device in able:
+    for device in queryable:
         actions = ("monitor", "status") if fences[device.name].status else ("monitor",)
-        timeout = min(int(fences[device.name].timeout), PATIENCE)
+        timeout = min(int(fences[device.name].timeout), QUERY_TIMEOUT)
         for action in actions:
             for node in list(device.plugs)[:1] if action == "monitor" else device.plugs:
                 asked[len(asked)] = RunDevice(
@@ -94,7 +95,7 @@ async def _answers(able: list[Device], fences: Mapping[str, Fence]) -> dict[str,
         if not asked:
             complete.set()
 
-    adapter = Devices(able, post)
+    adapter = Devices(queryable, post)
     try:
         await adapter.start()
         for effect in tuple(asked.values()):
@@ -108,18 +109,19 @@ async def _answers(able: list[Device], fences: Mapping[str, Fence]) -> dict[str,
 def _answered(
     seen: FenceDevice, answers: Answers, device: Device, catalogue: Catalogue
 ) -> FenceDevice:
-    powers, silences, refusal = {}, {}, ""
+    powers, status_errors, refusal = {}, {}, ""
     for (action, node), answer in answers.items():
         if action == "monitor":
             refusal = "" if answer.ok else answer.reason
         elif answer.power is Power.UNKNOWN:
-            silences[node] = answer.reason
+            status_errors[node] = answer.reason
         else:
             powers[node] = answer.power.value
-    if silences and device.agent and not refusal:
+    if status_errors and device.agent and not refusal:
         known = catalogue.plugs(device)
-        silences = {
-            node: reason + _strange(device.plugs[node], known) for node, reason in silences.items()
+        status_errors = {
+            node: reason + _unknown_plug_hint(device.plugs[node], known)
+            for node, reason in status_errors.items()
         }
     return FenceDevice(
         name=seen.name,
@@ -127,13 +129,13 @@ def _answered(
         misfits=seen.misfits,
         refusal=refusal,
         powers=powers,
-        silences=silences,
+        status_errors=status_errors,
     )
 
 
-def _strange(plug: str, known: Mapping[str, str]) -> str:
-    """Say which plugs a device knows, if that of a node is not among them."""
+def _unknown_plug_hint(plug: str, known: Mapping[str, str]) -> str:
+    """Return a message suffix that lists the device's plugs if `plug` is not among them."""
     if not plug or not known or {*plug.split(",")} <= {*known, *known.values()}:
         return ""
-    more = f" and {len(known) - TOLD_MAX} more" if len(known) > TOLD_MAX else ""
-    return f"; {plug} is not among what it knows: {', '.join([*known][:TOLD_MAX])}{more}"
+    more = f" and {len(known) - LISTED_PLUGS_MAX} more" if len(known) > LISTED_PLUGS_MAX else ""
+    return f"; the device has no plug {plug}, only {', '.join([*known][:LISTED_PLUGS_MAX])}{more}"

@@ -1,4 +1,4 @@
-"""Gathers all facts: each on its own, so that one that cannot be had costs no other."""
+"""Collection of all facts. Each is collected separately, so one failure affects no other."""
 
 import os
 from collections.abc import Callable, Mapping
@@ -26,7 +26,15 @@ from hamgr.doctor.collect import (
     watchdog,
     zookeeper,
 )
-from hamgr.doctor.facts import ConfigFile, Facts, Here, KeyFile, Missing, ResourceAgents, WallClocks
+from hamgr.doctor.facts import (
+    ConfigFile,
+    Facts,
+    KeyFile,
+    LocalNode,
+    Missing,
+    ResourceAgents,
+    WallClocks,
+)
 from hamgr.drivers import registry
 from hamgr.model.codec import fingerprint
 from hamgr.options.secrets import SecretFileError
@@ -35,8 +43,8 @@ STATE_DIR = "/var/lib/hamgr"
 T = TypeVar("T")
 
 
-def around(config: Path, agent: AgentStatus | Missing) -> Facts:
-    """Return everything that can be known here, with the agent's answer or why there is none."""
+def collect_facts(config: Path, agent: AgentStatus | Missing) -> Facts:
+    """Return all facts about this node, given the agent's status or the reason for its absence."""
     reading = read(config, files=True, agent=False)
     here = _here(config, reading, agent)
     file = ConfigFile(
@@ -73,16 +81,16 @@ def around(config: Path, agent: AgentStatus | Missing) -> Facts:
     )
 
 
-def _here(config: Path, reading: ParseResult, agent: AgentStatus | Missing) -> Here | Missing:
+def _here(config: Path, reading: ParseResult, agent: AgentStatus | Missing) -> LocalNode | Missing:
     document = reading.document
     if document is None:
-        return Missing(f"{config} cannot be used")
+        return Missing(f"{config} is invalid")
     if not isinstance(agent, Missing):
         if agent.node not in document.node:
-            return Missing(f"{config} has no node {agent.node}, which the agent here is")
-        return Here(node=agent.node, document=document, digest=digest(document))
+            return Missing(f"{config} does not define the local agent's node, {agent.node}")
+        return LocalNode(node=agent.node, document=document, digest=digest(document))
     try:
-        return Here(
+        return LocalNode(
             document=document,
             digest=digest(document),
             node=identify_node(
@@ -100,20 +108,20 @@ def _key(path: str) -> KeyFile:
         return KeyFile(path=path, fault=str(error).removeprefix(f"{path}: "))
 
 
-def _resource_agents(here: Here) -> ResourceAgents:
+def _resource_agents(here: LocalNode) -> ResourceAgents:
     document = here.document
     return agents.resource_agents(
         registry.services(document), _ours(here, registry.agents(document))
     )
 
 
-def _ours(here: Here, found: Mapping[registry.Key, T]) -> dict[registry.Key, T]:
+def _ours(here: LocalNode, found: Mapping[registry.Key, T]) -> dict[registry.Key, T]:
     """Return what is of groups that may run on this node: the others need nothing here."""
     groups = here.document.group
     return {key: one for key, one in found.items() if here.node in groups[key[0]].nodes}
 
 
-def _wall_clocks(here: Here) -> WallClocks:
+def _wall_clocks(here: LocalNode) -> WallClocks:
     return WallClocks(
         ahead=clocks.ahead(
             {
@@ -125,8 +133,10 @@ def _wall_clocks(here: Here) -> WallClocks:
     )
 
 
-def _with(here: Here | Missing, look: Callable[[Here], T], *, matters: bool = True) -> T | Missing:
-    """Look with the document, if there is one."""
+def _with(
+    here: LocalNode | Missing, look: Callable[[LocalNode], T], *, matters: bool = True
+) -> T | Missing:
+    """Call a collector that needs the configuration, or pass on the reason why it is missing."""
     if isinstance(here, Missing):
         return here
     return _had(lambda: look(here), matters=matters)

@@ -1,4 +1,4 @@
-"""This machine's clock, disk, processes and units, asked of the kernel and of systemd's tools."""
+"""Facts about this machine's clock, disk, processes and units, from the kernel and systemd."""
 
 import ctypes
 import os
@@ -7,10 +7,10 @@ import subprocess
 from collections.abc import Mapping
 from pathlib import Path
 
-from hamgr.doctor.facts import AgentHome, Clock, Disk, Managers, ServiceUnit, ServiceUnits, Units
+from hamgr.doctor.facts import AgentUnit, Clock, Disk, Managers, ServiceUnit, ServiceUnits, Units
 from hamgr.model.types import GroupName, ServiceName
 
-KNOWN = (
+ADDRESS_MANAGERS = (
     "NetworkManager",
     "connmand",
     "corosync",
@@ -24,21 +24,21 @@ KNOWN = (
     "vip-manager",
     "vrrpd",
 )
-"""Programs that give addresses to a machine, or take them away, by the name of their process."""
-SPOKEN_FOR = ("NetworkManager",)
-"""Those that are asked what they manage: that they run says little."""
+"""Process names of programs that add or remove IP addresses."""
+QUERIED_MANAGERS = ("NetworkManager",)
+"""Programs that are queried for the interfaces they manage, not reported just for running."""
 UNITS = ("hamgr.service", "hamgr-deadman.socket")
 _WANTERS = ("WantedBy", "RequiredBy", "BoundBy", "UpheldBy")
 SYSTEMD = Path("/run/systemd/system")
-"""There if, and only if, systemd is the service manager (sd_booted(3))."""
+"""This directory exists only if systemd is the service manager (sd_booted(3))."""
 WITHIN_S = 5.0
 _STA_UNSYNC = 0x40
 _TICK = 10_000
-"""Microseconds of a tick at the proper rate, with USER_HZ 100 (adjtimex(2))."""
+"""The nominal length of a clock tick in microseconds, with USER_HZ 100 (adjtimex(2))."""
 
 
 class _Timex(ctypes.Structure):
-    """struct timex of adjtimex(2), as far as it is read; the rest is room."""
+    """The leading fields of struct timex (adjtimex(2)). `rest` is padding for the others."""
 
     _fields_ = (
         ("modes", ctypes.c_uint),
@@ -57,7 +57,7 @@ class _Timex(ctypes.Structure):
 
 
 def clock() -> Clock:
-    """Return how the clock is disciplined; reading needs no privilege. Raises OSError."""
+    """Return the slew rate and synchronization state of the system clock. Raises OSError."""
     found = _Timex()
     if ctypes.CDLL(None, use_errno=True).adjtimex(ctypes.byref(found)) < 0:
         raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
@@ -68,9 +68,11 @@ def clock() -> Clock:
 
 
 def managers() -> Managers:
-    """Return who else manages addresses in this network namespace. Raises OSError."""
+    """Return the other programs that manage addresses in this network namespace."""
     return Managers(
-        processes={name: pid for name, pid in _neighbours().items() if name not in SPOKEN_FOR},
+        processes={
+            name: pid for name, pid in _neighbours().items() if name not in QUERIED_MANAGERS
+        },
         networkd=_networkd(),
         networkmanager=_networkmanager(),
     )
@@ -80,7 +82,7 @@ def units() -> Units:
     """Return whether hamgr's units are enabled. Raises OSError without systemd."""
     if not SYSTEMD.is_dir():
         raise OSError("systemd is not the service manager here")
-    return Units(enabled={unit: _said("systemctl", "is-enabled", unit).strip() for unit in UNITS})
+    return Units(enabled={unit: _output("systemctl", "is-enabled", unit).strip() for unit in UNITS})
 
 
 def service_units(units: Mapping[tuple[GroupName, ServiceName], str]) -> ServiceUnits:
@@ -92,15 +94,15 @@ def service_units(units: Mapping[tuple[GroupName, ServiceName], str]) -> Service
     )
 
 
-def home(pid: int) -> AgentHome:
-    """Return the unit in whose control group a process is. Raises OSError if it is gone."""
+def home(pid: int) -> AgentUnit:
+    """Return the systemd unit that contains a process. Raises OSError if the process is gone."""
     group = Path(f"/proc/{pid}/cgroup").read_text()
     found = re.search(r"/([^/\s]+\.service)(?:/\S*)?$", group, re.MULTILINE)
-    return AgentHome(unit=found[1] if found and SYSTEMD.is_dir() else "")
+    return AgentUnit(unit=found[1] if found and SYSTEMD.is_dir() else "")
 
 
 def disk(path: str) -> Disk:
-    """Return what is free for root under a directory. Raises OSError."""
+    """Return the free space, for root, of the file system that holds `path`. Raises OSError."""
     found = os.statvfs(path)
     return Disk(
         path=path, free=found.f_bfree * found.f_frsize, read_only=bool(found.f_flag & os.ST_RDONLY)
@@ -109,7 +111,7 @@ def disk(path: str) -> Disk:
 
 def _service_unit(group: GroupName, service: ServiceName, unit: str) -> ServiceUnit:
     names = (*_WANTERS, "LoadState", "TriggeredBy", "UnitFileState")
-    lines = _said("systemctl", "show", f"--property={','.join(names)}", "--", unit).splitlines()
+    lines = _output("systemctl", "show", f"--property={','.join(names)}", "--", unit).splitlines()
     told = dict.fromkeys(names, "") | {
         name: value for name, _, value in (line.partition("=") for line in lines)
     }
@@ -124,22 +126,22 @@ def _service_unit(group: GroupName, service: ServiceName, unit: str) -> ServiceU
         triggered_by=tuple(
             trigger
             for trigger in told["TriggeredBy"].split()
-            if _said("systemctl", "is-enabled", trigger).strip() == "enabled"
+            if _output("systemctl", "is-enabled", trigger).strip() == "enabled"
         ),
     )
 
 
 def _neighbours() -> dict[str, int]:
-    """Return the known programs that run in this network namespace, with a process id of each."""
+    """Map each known address manager that runs in this network namespace to a process id."""
     here = os.stat("/proc/self/ns/net").st_ino
     found = {}
     for process in Path("/proc").glob("[0-9]*"):
         try:
             name = (process / "comm").read_text().strip()
-            if name in KNOWN and (process / "ns/net").stat().st_ino == here:
+            if name in ADDRESS_MANAGERS and (process / "ns/net").stat().st_ino == here:
                 found[name] = int(process.name)
         except OSError:
-            continue  # it has ended meanwhile
+            continue  # The process has exited.
     return dict(sorted(found.items()))
 
 
@@ -147,19 +149,19 @@ def _networkd() -> dict[str, str]:
     """Return the interfaces that systemd-networkd has set up, with their KeepConfiguration=."""
     lines = (
         line.split()
-        for line in _said("networkctl", "list", "--no-legend", "--no-pager").splitlines()
+        for line in _output("networkctl", "list", "--no-legend", "--no-pager").splitlines()
     )
     managed = [
-        words[1]
-        for words in lines
-        if len(words) == 5 and words[4] not in ("unmanaged", "unknown", "n/a")
+        fields[1]
+        for fields in lines
+        if len(fields) == 5 and fields[4] not in ("unmanaged", "unknown", "n/a")
     ]
     return {name: _keep_configuration(name) for name in managed}
 
 
 def _keep_configuration(link: str) -> str:
-    """Return what an interface's file and its drop-ins say; the last one counts."""
-    status = _said("networkctl", "status", "--no-pager", "--lines=0", link)
+    """Return the effective KeepConfiguration= of an interface's .network file and drop-ins."""
+    status = _output("networkctl", "status", "--no-pager", "--lines=0", link)
     files = re.findall(r"(/\S+\.(?:network|conf))", status)
     kept = ""
     for file in files:
@@ -175,17 +177,17 @@ def _keep_configuration(link: str) -> str:
 def _networkmanager() -> tuple[str, ...]:
     lines = (
         line.split(":")
-        for line in _said("nmcli", "--terse", "--fields", "DEVICE,STATE", "device").splitlines()
+        for line in _output("nmcli", "--terse", "--fields", "DEVICE,STATE", "device").splitlines()
     )
     return tuple(
-        words[0]
-        for words in lines
-        if len(words) == 2 and words[1] not in ("unmanaged", "unavailable")
+        fields[0]
+        for fields in lines
+        if len(fields) == 2 and fields[1] not in ("unmanaged", "unavailable")
     )
 
 
-def _said(*argv: str) -> str:
-    """Return what a tool prints; nothing if it is missing, fails to answer, or has no daemon."""
+def _output(*argv: str) -> str:
+    """Return a command's output, or "" if it is not installed or times out."""
     try:
         done = subprocess.run(
             argv,

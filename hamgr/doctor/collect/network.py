@@ -1,4 +1,4 @@
-"""This node's interfaces and routes, from its kernel."""
+"""Facts about this node's interfaces, routes and network settings."""
 
 import fcntl
 import socket
@@ -11,18 +11,18 @@ from pathlib import Path
 from hamgr.adapters.net import interfaces
 from hamgr.adapters.net.netlink import Rtnetlink
 from hamgr.adapters.net.vip import Nic, Vip
-from hamgr.doctor.facts import Here, Link, Network, VipPlace
-from hamgr.doctor.network import BEYOND
+from hamgr.doctor.facts import Link, LocalNode, Network, VipInterface
+from hamgr.doctor.network import UNROUTED_ADDRESS
 
 SYSCTL = Path("/proc/sys/net")
 PORT = 9
-"""Of nobody: a UDP socket that is connected sends nothing, but has asked for the route."""
+"""An arbitrary port. Connecting a UDP socket looks up the route but sends nothing."""
 _SIOCGIFMTU = 0x8921
 _SETTINGS = ("arp_ignore", "arp_announce", "arp_filter", "rp_filter")
 
 
-def network(here: Here) -> Network:
-    """Return what the kernel has. Raises OSError."""
+def network(here: LocalNode) -> Network:
+    """Return this node's interfaces, VIP locations and source addresses. Raises OSError."""
     document = here.document
     peers = [
         str(address)
@@ -42,10 +42,10 @@ def network(here: Here) -> Network:
     return Network(
         links=tuple(_links()),
         vips=tuple(
-            VipPlace(address=address, interface=sighting.interface)
-            for address, sighting in zip(vips, seen, strict=True)
+            VipInterface(address=address, interface=location.interface)
+            for address, location in zip(vips, seen, strict=True)
         ),
-        sources={peer: source(peer) for peer in (*peers, BEYOND)},
+        sources={peer: source(peer) for peer in (*peers, UNROUTED_ADDRESS)},
         settings={
             f"{family}.ip_nonlocal_bind": _setting(SYSCTL / family / "ip_nonlocal_bind")
             for family in ("ipv4", "ipv6")
@@ -54,7 +54,7 @@ def network(here: Here) -> Network:
 
 
 def source(peer: str) -> str:
-    """Return the own address from which the kernel would talk to another one; empty: no route."""
+    """Return the source address that the kernel would use for `peer`, or "" without a route."""
     family = socket.AF_INET6 if ip_address(peer).version == 6 else socket.AF_INET
     with socket.socket(family, socket.SOCK_DGRAM) as sock, suppress(OSError):
         sock.connect((peer, PORT))
@@ -72,22 +72,22 @@ def _links() -> Iterable[Link]:
         try:
             mtu = _mtu(nic)
         except OSError:
-            continue  # it has gone meanwhile
+            continue  # The interface has been removed.
         yield Link(
             name=nic.name,
             mtu=mtu,
             fault=nic.fault,
             settings=_settings(nic.name),
             addresses=tuple(
-                f"{ip_address(one.packed)}/{one.prefix}"
-                for one in addresses
-                if one.nic == nic.index
+                f"{ip_address(address_entry.packed)}/{address_entry.prefix}"
+                for address_entry in addresses
+                if address_entry.nic == nic.index
             ),
         )
 
 
 def _mtu(nic: Nic) -> int:
-    """Ask by ioctl (netdevice(7)): /sys may belong to another network namespace."""
+    """Return the MTU by ioctl (netdevice(7)), because /sys may show another network namespace."""
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as sock:
         answer = fcntl.ioctl(sock, _SIOCGIFMTU, struct.pack("16si", nic.name.encode(), 0))
     mtu: int = struct.unpack("16si", answer)[1]
@@ -101,7 +101,7 @@ def _settings(name: str) -> dict[str, int]:
 
 
 def _setting(path: Path) -> int:
-    """Return a setting, 0 if this kernel does not have it."""
+    """Return an integer sysctl setting, or 0 if this kernel does not have it."""
     try:
         return int(path.read_text())
     except (OSError, ValueError):

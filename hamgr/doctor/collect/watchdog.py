@@ -1,4 +1,4 @@
-"""The watchdog device, by what sysfs says of it, and who has it open."""
+"""Facts about the watchdog device, from sysfs and from the processes that have it open."""
 
 import os
 from contextlib import suppress
@@ -12,27 +12,27 @@ from hamgr.model.types import SECOND
 
 
 def watchdog(wanted: WatchdogSettings, agent: AgentStatus | Missing) -> WatchdogDevice:
-    """Return what there is. The device is not opened: that would start it. Raises OSError."""
+    """Return the state of the watchdog without opening it, which would start it. Raises OSError."""
     if wanted.device is None:
         return WatchdogDevice(device="")
     if not os.path.exists(wanted.device):
-        return WatchdogDevice(device=wanted.device, there=False)
+        return WatchdogDevice(device=wanted.device, exists=False)
     holder = _holder(wanted.device)
-    pid, trouble = (
+    pid, open_error = (
         (0, "") if isinstance(agent, Missing) else (agent.process.pid, agent.watchdog.error)
     )
     return WatchdogDevice(
         device=wanted.device,
         timeout_s=int(wanted.timeout) // SECOND,
-        identity=attribute(wanted.device, "identity") or "of unknown make",
+        identity=attribute(wanted.device, "identity") or "unknown model",
         shortest_s=_number(wanted.device, "min_timeout"),
         longest_s=_number(wanted.device, "max_timeout"),
         nowayout=attribute(wanted.device, "nowayout") == "1",
-        counts=attribute(wanted.device, "state") == "active",
+        is_running=attribute(wanted.device, "state") == "active",
         holder=_name(holder),
         holder_pid=holder,
         ours=holder == pid != 0,
-        trouble=trouble,
+        open_error=open_error,
     )
 
 
@@ -42,12 +42,15 @@ def _number(device: str, name: str) -> int:
 
 
 def _holder(device: str) -> int:
-    """Return the process that has it open, 0 if none; /dev/watchdog and watchdog0 are one."""
+    """Return the id of the process that has the device open, or 0.
+
+    /dev/watchdog and /dev/watchdog0 are the same device.
+    """
     paths = {device, os.path.realpath(device)}
     if paths & {"/dev/watchdog", "/dev/watchdog0"}:
         paths |= {"/dev/watchdog", "/dev/watchdog0"}
     for process in Path("/proc").glob("[0-9]*"):
-        with suppress(OSError):  # it has ended meanwhile
+        with suppress(OSError):  # The process may have exited.
             if any(os.readlink(fd) in paths for fd in (process / "fd").iterdir()):
                 return int(process.name)
     return 0

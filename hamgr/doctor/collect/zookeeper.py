@@ -1,4 +1,4 @@
-"""The servers of the ensemble, asked by four-letter words, all at once; by TLS where it is used."""
+"""Concurrent queries to the ZooKeeper servers with four-letter commands, over TLS if enabled."""
 
 import socket
 import ssl
@@ -12,22 +12,22 @@ from hamgr.doctor.facts import Ensemble, Server
 from hamgr.options.secrets import SecretFileError, client_context
 from hamgr.options.values import Server as Address
 
-WORDS = ("srvr", "mntr", "conf")
+COMMANDS = ("srvr", "mntr", "conf")
 WITHIN_S = 2.0
 ANSWER_MAX = 1 << 20
 FORBIDDEN = b"is not executed because it is not in the whitelist"
 NOT_SERVING = b"not currently serving requests"
-"""Of the answer to every word but ruok, by a server that is in no majority."""
+"""Part of the answer that a server outside a quorum gives to every command except ruok."""
 
 
 class _ClosedError(OSError):
-    """TLS came about, and then the server closed the connection without an answer."""
+    """The server completed the TLS handshake and then closed the connection without an answer."""
 
 
 def ensemble(document: Config) -> Ensemble:
-    """Ask every server; none is waited for longer than a few seconds.
+    """Query all servers, waiting a few seconds at most.
 
-    Raises OSError if a file for TLS cannot be used.
+    Raises OSError if a TLS certificate or key file cannot be used.
     """
     addresses = document.cluster.zookeeper
     with ThreadPoolExecutor(len(addresses)) as threads:
@@ -45,12 +45,12 @@ def _tls(access: ZooKeeperSettings) -> ssl.SSLContext | None:
 
 
 def parsed(answer: str) -> dict[str, str]:
-    """Return the lines of an answer by key: mntr has tabs, conf "=", srvr ": "."""
+    """Parse an answer into keys and values. mntr separates them by tab, conf by =, srvr by :."""
     found = {}
     for line in answer.splitlines():
         for separator in ("\t", "=", ": "):
-            key, there, value = line.partition(separator)
-            if there:
+            key, matched, value = line.partition(separator)
+            if matched:
                 found[key.strip()] = value.strip()
                 break
     return found
@@ -59,24 +59,24 @@ def parsed(answer: str) -> dict[str, str]:
 def _server(tls: ssl.SSLContext | None, address: Address) -> Server:
     answers, forbidden, serves, took = {}, [], True, 0.0
     try:
-        for word in WORDS:
+        for command in COMMANDS:
             began = time.monotonic()
-            answer = _ask(tls, address, word)
+            answer = _query(tls, address, command)
             took = took or (time.monotonic() - began) * 1000
             if FORBIDDEN in answer:
-                forbidden.append(word)
+                forbidden.append(command)
             elif NOT_SERVING in answer:
                 serves = False
             elif answer:
-                answers[word] = parsed(answer.decode(errors="replace"))
+                answers[command] = parsed(answer.decode(errors="replace"))
     except _ClosedError:
         return Server(
             name=str(address),
-            refusal="closes the connection before it answers: it does "
-            "not accept this node's certificate (cert_file), or is just ending",
+            refusal="closed the connection without answering; it probably rejects this "
+            "node's certificate (cert_file), or it is shutting down",
         )
     except ssl.SSLError as error:
-        from hamgr.adapters.zookeeper import tls_in_words  # with kazoo, for this case alone
+        from hamgr.adapters.zookeeper import tls_in_words  # Imported here because it loads kazoo.
 
         return Server(name=str(address), refusal=tls_in_words(error))
     except OSError as error:
@@ -90,11 +90,11 @@ def _server(tls: ssl.SSLContext | None, address: Address) -> Server:
     )
 
 
-def _ask(tls: ssl.SSLContext | None, address: Address, word: str) -> bytes:
-    """Return what a server says to a word, nothing if it says nothing in time.
+def _query(tls: ssl.SSLContext | None, address: Address, command: str) -> bytes:
+    """Send a four-letter command and return the answer, which is empty after a timeout.
 
-    Raises OSError if no connection can be had, and of them ssl.SSLError if it or we are not
-    trusted, _ClosedError if that is likely.
+    Raises OSError if the connection fails, ssl.SSLError if a certificate is rejected, and
+    _ClosedError if the server has probably rejected this node's certificate.
     """
     answer, until = b"", time.monotonic() + 2 * WITHIN_S
     with ExitStack() as stack:
@@ -104,7 +104,7 @@ def _ask(tls: ssl.SSLContext | None, address: Address, word: str) -> bytes:
         if tls is not None:
             sock = stack.enter_context(tls.wrap_socket(sock, server_hostname=address.host))
         try:
-            sock.sendall(word.encode())
+            sock.sendall(command.encode())
             while (
                 len(answer) < ANSWER_MAX
                 and time.monotonic() < until
@@ -112,11 +112,11 @@ def _ask(tls: ssl.SSLContext | None, address: Address, word: str) -> bytes:
             ):
                 answer += chunk
         except TimeoutError:
-            return answer  # it was there, and said no more
+            return answer  # The server accepted the connection but sent nothing more.
         except OSError as error:
             if tls is None or answer:
                 return answer
-            # With TLS 1.3 a certificate of ours is refused only now, or the connection just ended.
+            # With TLS 1.3, a rejected client certificate is reported only at the first read.
             if isinstance(error, ssl.SSLError) and not isinstance(error, ssl.SSLEOFError):
                 raise
             raise _ClosedError from error

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 import pytest
 from msgspec.structs import replace
 
-from hamgr.adapters.fence import ProofRecords, last_tests
+from hamgr.adapters.fence import FenceTestRecords, last_tests
 from hamgr.adapters.fence.last_tests import decoded, encoded
 from hamgr.ports import FenceTestRecord
 from tests.support.coordinator import TIMEOUT_S, Node
@@ -24,7 +24,7 @@ CYCLE = FenceTestRecord(
 )
 
 
-def waits(records: ProofRecords, test: FenceTestRecord) -> None:
+def waits(records: FenceTestRecords, test: FenceTestRecord) -> None:
     """Note a test of n1 that ZooKeeper does not take."""
 
     async def told() -> None:
@@ -40,7 +40,7 @@ def impatient(monkeypatch: pytest.MonkeyPatch, request: pytest.FixtureRequest) -
 
 
 def test_what_was_not_read_is_not_known() -> None:
-    records = ProofRecords({"n1": "a", "n2": "b"})
+    records = FenceTestRecords({"n1": "a", "n2": "b"})
     records.read("n1", None)
     assert (records.names(), records.last()) == (("n1", "n2"), {"n1": None})
     records.read("n1", encoded(TEST))
@@ -48,7 +48,7 @@ def test_what_was_not_read_is_not_known() -> None:
 
 
 def test_what_cannot_be_read_is_said_and_left_alone(caplog: pytest.LogCaptureFixture) -> None:
-    records = ProofRecords({"n1": "a"})
+    records = FenceTestRecords({"n1": "a"})
     waits(records, TEST)
     for data in (b"rubbish", b'{"format": 2}', b'{"format": 1}', b"[" * 100000):
         records.read("n1", data)
@@ -57,7 +57,7 @@ def test_what_cannot_be_read_is_said_and_left_alone(caplog: pytest.LogCaptureFix
 
 
 def test_a_success_is_written_once() -> None:
-    records, asked = ProofRecords({"n1": "a"}), list[str]()
+    records, asked = FenceTestRecords({"n1": "a"}), list[str]()
     records.publish = asked.append
     waits(records, TEST)
     assert (asked, records.last()) == (["n1"], {"n1": TEST})
@@ -68,7 +68,7 @@ def test_a_success_is_written_once() -> None:
 
 
 def test_the_last_real_cycle_is_remembered() -> None:
-    records = ProofRecords({"n1": "a"})
+    records = FenceTestRecords({"n1": "a"})
     waits(records, TEST)
     data = records.merged("n1", encoded(CYCLE))
     assert data is not None and decoded(data) == replace(TEST, cycle_at=CYCLE.at)
@@ -77,7 +77,7 @@ def test_the_last_real_cycle_is_remembered() -> None:
 
 
 def test_a_test_of_devices_that_have_changed_since_proves_nothing() -> None:
-    records = ProofRecords({"n1": "a"})
+    records = FenceTestRecords({"n1": "a"})
     records.read("n1", encoded(TEST))
     records.configure({"n1": "other"})
     assert records.last() == {"n1": None}
@@ -86,7 +86,7 @@ def test_a_test_of_devices_that_have_changed_since_proves_nothing() -> None:
 
 
 def test_what_is_lost_with_zookeepers_data_is_given_back() -> None:
-    records = ProofRecords({"n1": "a"})
+    records = FenceTestRecords({"n1": "a"})
     records.read("n1", encoded(TEST))
     records.read("n1", None)
     assert records.last() == {"n1": TEST}
@@ -95,7 +95,7 @@ def test_what_is_lost_with_zookeepers_data_is_given_back() -> None:
 
 
 def test_a_node_that_gets_a_device_is_read() -> None:
-    records, asked = ProofRecords({"n1": "a"}), list[str]()
+    records, asked = FenceTestRecords({"n1": "a"}), list[str]()
     records.publish = asked.append
     records.read("n1", None)
     records.configure({"n1": "a", "n2": "b"})
@@ -108,7 +108,7 @@ def server() -> Iterator[Server]:
         yield one
 
 
-class Follower(ProofRecords):
+class Follower(FenceTestRecords):
     """The records as a node follows them."""
 
     def __init__(self, name: str, server: Server, cluster: str) -> None:

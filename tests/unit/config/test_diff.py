@@ -277,8 +277,9 @@ def test_forecast_reports_a_move_caused_by_a_constraint(rule: str, expected: str
     there = Grant(node="n2", incarnation=1, generation=1, epoch=1)
     both = plan(groups={**plan().groups, "web": GroupPlan(holder=there)})
     found = forecast(document(FILE + WEB), document(FILE + WEB + rule), both, ("n1", "n2", "n3"))
-    assert [item.text for item in found if item.what in ("moves", "stops")] == [expected] * bool(
-        expected
+    assert matches(
+        [item.text for item in found if item.what in ("moves", "stops")],
+        [expected] * bool(expected),
     )
 
 

@@ -7,7 +7,7 @@ from msgspec.structs import replace
 from hamgr.config.load import parse
 from hamgr.control import AgentStatus
 from hamgr.doctor.facts import (
-    AgentHome,
+    AgentUnit,
     Clock,
     ConfigFile,
     Disk,
@@ -15,10 +15,10 @@ from hamgr.doctor.facts import (
     Facts,
     FenceDevice,
     FenceDevices,
-    Here,
     HookCommands,
     KeyFile,
     Link,
+    LocalNode,
     Managers,
     Misfit,
     Network,
@@ -29,11 +29,11 @@ from hamgr.doctor.facts import (
     ServiceUnit,
     ServiceUnits,
     Units,
-    VipPlace,
+    VipInterface,
     WallClocks,
     WatchdogDevice,
 )
-from hamgr.doctor.network import BEYOND
+from hamgr.doctor.network import UNROUTED_ADDRESS
 from tests.unit.config.files import GOOD, changed
 from tests.unit.status import cluster
 
@@ -42,11 +42,11 @@ SETTINGS = {"arp_ignore": 0, "arp_announce": 0, "arp_filter": 0, "rp_filter": 0,
 SERVERS = ("10.0.0.11:2181", "10.0.0.12:2181", "10.0.0.13:2181")
 
 
-def here(*changes: tuple[str, str]) -> Here:
+def here(*changes: tuple[str, str]) -> LocalNode:
     """n2, by a file with these changes."""
     document = parse(changed(*changes) if changes else GOOD).document
     assert document is not None
-    return Here(node="n2", document=document, digest=agent().process.config_digest)
+    return LocalNode(node="n2", document=document, digest=agent().process.config_digest)
 
 
 def agent(**changes: Any) -> AgentStatus:
@@ -78,14 +78,14 @@ def network(**changes: Any) -> Network:
     """Two rings on two interfaces, each in a subnet of its own."""
     links = (link("lo", "127.0.0.1/8"), link(NET, "10.0.0.12/24"), link(RING2, "10.1.0.12/24"))
     sources = {
-        BEYOND: "10.0.0.12",
+        UNROUTED_ADDRESS: "10.0.0.12",
         **{f"10.{ring}.0.{host}": f"10.{ring}.0.12" for ring in (0, 1) for host in (11, 13)},
     }
     return replace(
         Network(
             links=links,
             sources=sources,
-            vips=(VipPlace(address="10.0.0.100/24", interface=NET),),
+            vips=(VipInterface(address="10.0.0.100/24", interface=NET),),
             settings={"ipv4.ip_nonlocal_bind": 1, "ipv6.ip_nonlocal_bind": 1},
         ),
         **changes,
@@ -185,7 +185,7 @@ def watchdog(**changes: Any) -> WatchdogDevice:
             identity="iTCO_wdt",
             shortest_s=2,
             longest_s=613,
-            counts=True,
+            is_running=True,
             holder="hamgr",
             holder_pid=77,
             ours=True,
@@ -211,7 +211,7 @@ def facts(**changes: Any) -> Facts:
         resource_agents=resource_agents(),
         fence_devices=fence_devices(),
         units=Units(enabled={"hamgr.service": "enabled"}),
-        home=AgentHome(unit="hamgr.service"),
+        home=AgentUnit(unit="hamgr.service"),
         disk=Disk(path="/var/lib/hamgr", free=1 << 30),
         watchdog=watchdog(),
     )

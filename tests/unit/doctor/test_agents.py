@@ -6,7 +6,7 @@ from typing import Any
 from hamgr.config.load import parse
 from hamgr.doctor.collect import gather
 from hamgr.doctor.collect.agents import resource_agents
-from hamgr.doctor.facts import Here, Misfit, ResourceAgents
+from hamgr.doctor.facts import LocalNode, Misfit, ResourceAgents
 from hamgr.drivers.ocf import AgentCatalogue
 from hamgr.drivers.registry import agents, services
 from tests.integration.ocf.ocf_service import write_agent
@@ -87,6 +87,8 @@ def test_services_in_each_others_way_are_told_whatever_their_names(tmp_path: Pat
 
 def test_a_node_needs_the_agents_of_its_own_groups_alone() -> None:
     file = document(group("web", 101, node="n1"), service("web", "one"))
-    assert gather._resource_agents(Here(node="n2", document=file, digest="")) == ResourceAgents()
-    (one,) = gather._resource_agents(Here(node="n1", document=file, digest="")).services
+    assert (
+        gather._resource_agents(LocalNode(node="n2", document=file, digest="")) == ResourceAgents()
+    )
+    (one,) = gather._resource_agents(LocalNode(node="n1", document=file, digest="")).services
     assert one.misfits[0].key == "agent", "it is not installed on this machine"

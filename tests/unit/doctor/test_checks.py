@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from hamgr.doctor import registry
 from hamgr.doctor.facts import (
-    AgentHome,
+    AgentUnit,
     Clock,
     ConfigFile,
     Disk,
@@ -23,12 +23,12 @@ from hamgr.doctor.facts import (
     Server,
     ServiceUnits,
     Units,
-    VipPlace,
+    VipInterface,
     WallClocks,
     WatchdogDevice,
 )
 from hamgr.doctor.finding import Finding, Severity, ok, unknown, warning
-from hamgr.doctor.network import BEYOND
+from hamgr.doctor.network import UNROUTED_ADDRESS
 from hamgr.doctor.registry import CHECKS, examine, name_of, verdict
 from hamgr.model.records import Voters
 from hamgr.model.types import SECOND
@@ -276,7 +276,7 @@ CASES: list[tuple[str, dict[str, Any], Severity, str, str]] = [
     ),
     (
         "vip links",
-        {"network": network(vips=(VipPlace(address="10.0.0.100/24", interface=""),))},
+        {"network": network(vips=(VipInterface(address="10.0.0.100/24", interface=""),))},
         FAULT,
         "10.0.0.100/24",
         "no interface of this node has an address in its subnet",
@@ -294,7 +294,7 @@ CASES: list[tuple[str, dict[str, Any], Severity, str, str]] = [
             "here": here(('"10.0.0.100/24"', '"2001:db8::9/64"')),
             "network": replace(
                 links(link(NET, "10.0.0.12/24", settings={"disable_ipv6": 1})),
-                vips=(VipPlace(address="2001:db8::9/64", interface=NET),),
+                vips=(VipInterface(address="2001:db8::9/64", interface=NET),),
             ),
         },
         FAULT,
@@ -328,7 +328,7 @@ CASES: list[tuple[str, dict[str, Any], Severity, str, str]] = [
         {
             "network": replace(
                 links(link(NET, "10.0.0.12/24", settings={"rp_filter": 1})),
-                sources={**OWN_SUBNET, BEYOND: "10.1.0.12"},
+                sources={**OWN_SUBNET, UNROUTED_ADDRESS: "10.1.0.12"},
             )
         },
         NOTE,
@@ -597,7 +597,7 @@ CASES: list[tuple[str, dict[str, Any], Severity, str, str]] = [
                 holder_pid=0,
                 ours=False,
                 counts=False,
-                trouble="cannot be opened: Device or resource busy",
+                open_error="cannot be opened: Device or resource busy",
             )
         },
         FAULT,
@@ -716,7 +716,7 @@ CASES: list[tuple[str, dict[str, Any], Severity, str, str]] = [
     ),
     (
         "fence devices answer",
-        device(powers={}, silences={"n1": "no such plug"}),
+        device(powers={}, status_errors={"n1": "no such plug"}),
         FAULT,
         "ipmi-n1",
         "does not tell whether n1 is on: no such plug",
@@ -799,7 +799,7 @@ def test_every_check_has_a_good_and_a_bad_case_and_says_what_it_is_for(
 @pytest.mark.parametrize(
     "changes",
     [
-        {"home": AgentHome(unit="")},
+        {"home": AgentUnit(unit="")},
         device(asked=False, own=True, powers={}),
         {"managers": Managers(networkd={NET: "static", "eth7": ""}, networkmanager=("eth7",))},
         {"network": shared(arp_ignore=1, arp_announce=2)},
@@ -950,7 +950,7 @@ def test_a_remedy_for_a_vlan_is_one_that_sysctl_takes(
     """A dot in the name of an interface is a slash there (sysctl(8))."""
     vlan = network(
         links=(link("bond0.20", "10.0.0.12/24", settings=settings), link(RING2, "10.1.0.12/24")),
-        vips=(VipPlace(address="10.0.0.100/24", interface="bond0.20"),),
-        sources={**OWN_SUBNET, BEYOND: "10.1.0.12"},
+        vips=(VipInterface(address="10.0.0.100/24", interface="bond0.20"),),
+        sources={**OWN_SUBNET, UNROUTED_ADDRESS: "10.1.0.12"},
     )
     assert any(remedy in one.remedy for one in found({"network": vlan}, check))

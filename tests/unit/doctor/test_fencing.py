@@ -62,20 +62,20 @@ def test_each_device_is_asked_what_switches_nothing(tmp_path: Path) -> None:
             tmp_path, '[ "$HAMGR_FENCE_ACTION $HAMGR_FENCE_PLUG" = "status 4" ] && exit 2; exit 0'
         )
     )
-    assert (one.powers, one.silences, one.refusal) == ({"n1": "on", "n2": "off"}, {}, "")
+    assert (one.powers, one.status_errors, one.refusal) == ({"n1": "on", "n2": "off"}, {}, "")
     assert asked(tmp_path) == ["monitor 3", "status 3", "status 4"]
 
 
 def test_one_that_cannot_tell_is_not_asked_for_it(tmp_path: Path) -> None:
     (one,) = seen(device(tmp_path, "exit 0", more="status = false"))
-    assert (one.powers, one.silences, one.refusal) == ({}, {}, "")
+    assert (one.powers, one.status_errors, one.refusal) == ({}, {}, "")
     assert asked(tmp_path) == ["monitor 3"]
 
 
 def test_what_it_says_when_it_fails_is_told(tmp_path: Path) -> None:
     (one,) = seen(device(tmp_path, "echo no route >&2; exit 1"))
     assert one.refusal == "exit status 1: no route"
-    assert one.silences == dict.fromkeys(("n1", "n2"), "exit status 1: no route")
+    assert one.status_errors == dict.fromkeys(("n1", "n2"), "exit status 1: no route")
 
 
 def test_all_are_asked_although_one_hangs(tmp_path: Path) -> None:
@@ -165,7 +165,7 @@ options = {{ ip = "a", username = "b", identity_file = "{tmp_path}/key", ssh_pat
 """
     (one,) = seen(virsh)
     assert (one.refusal, one.powers) == ("", {"n1": "on"})
-    assert one.silences["n2"].endswith("; n2 is not among what it knows: vm-n1, vm-n2")
+    assert one.status_errors["n2"].endswith("; n2 is not among what it knows: vm-n1, vm-n2")
 
 
 def test_without_devices_there_is_nothing_to_see() -> None:

@@ -17,8 +17,8 @@ from msgspec.structs import replace
 from hamgr.adapters.net.vip import Nic
 from hamgr.config.load import parse
 from hamgr.doctor.collect import clocks, gather, machine, network, zookeeper
-from hamgr.doctor.facts import Here, Missing, ServiceUnit, ServiceUnits
-from hamgr.doctor.network import BEYOND
+from hamgr.doctor.facts import LocalNode, Missing, ServiceUnit, ServiceUnits
+from hamgr.doctor.network import UNROUTED_ADDRESS
 from hamgr.options import secrets
 from hamgr.options.values import Server as Address
 from tests.support.netns import Segment, eventually
@@ -31,7 +31,7 @@ DOCUMENT = parse(
     .replace('10.0.0.13", "10.1.0.13', '10.0.0.3", "10.9.0.3')
 ).document
 assert DOCUMENT is not None
-HERE = Here(node="n1", document=DOCUMENT, digest="")
+HERE = LocalNode(node="n1", document=DOCUMENT, digest="")
 
 
 @pytest.fixture(scope="module")
@@ -65,7 +65,7 @@ def test_interfaces_routes_and_settings_are_those_of_the_kernel(lan: Segment) ->
     assert found.settings == {"ipv4.ip_nonlocal_bind": 1, "ipv6.ip_nonlocal_bind": 0}
     assert [(vip.address, vip.interface) for vip in found.vips] == [("10.0.0.100/24", "eth0")]
     assert found.sources["10.0.0.2"] == "10.0.0.1"
-    assert found.sources["10.9.0.3"] == found.sources[BEYOND] == ""
+    assert found.sources["10.9.0.3"] == found.sources[UNROUTED_ADDRESS] == ""
 
 
 @pytest.mark.real
@@ -298,9 +298,9 @@ def test_files_that_systemd_gives_the_agent_are_looked_into_where_they_are(
     nobody = Missing("no agent runs here")
     monkeypatch.delenv("CREDENTIALS_DIRECTORY", raising=False)
     monkeypatch.setattr(secrets, "AGENT_CREDENTIALS", tmp_path / "none")
-    assert gather.around(config, nobody).config.faults == (), "they cannot be seen from here"
+    assert gather.collect_facts(config, nobody).config.faults == (), "they cannot be seen from here"
     monkeypatch.setattr(secrets, "AGENT_CREDENTIALS", tmp_path)
-    (fault,) = gather.around(config, nobody).config.faults
+    (fault,) = gather.collect_facts(config, nobody).config.faults
     assert "%d/ca.pem: cannot be read" in fault
 
 
@@ -316,7 +316,7 @@ def test_without_an_agent_a_node_is_who_the_environment_says(
     assert isinstance(found, Missing) and "set HAMGR_NODE" in found.reason
     monkeypatch.setenv("HAMGR_NODE", "n3")
     found = gather._here(config, gather.read(config), nobody)
-    assert isinstance(found, Here) and found.node == "n3"
+    assert isinstance(found, LocalNode) and found.node == "n3"
 
 
 def test_an_interface_that_goes_meanwhile_keeps_nobody_from_seeing_the_others(

@@ -63,7 +63,7 @@ def told_by(
 
 def test_who_gets_on_is_heard(folder: Path) -> None:
     server = told_by(folder)
-    assert (server.fault, server.refusal, server.tells("srvr", "Mode")) == ("", "", "follower")
+    assert (server.fault, server.refusal, server.value("srvr", "Mode")) == ("", "", "follower")
 
 
 @pytest.mark.parametrize(

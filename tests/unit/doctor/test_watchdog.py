@@ -31,13 +31,13 @@ def test_none_is_configured() -> None:
 def test_it_is_not_there(tmp_path: Path) -> None:
     path = str(tmp_path / "dog")
     assert watchdog(WatchdogSettings(device=path), NOBODY) == WatchdogDevice(
-        device=path, there=False
+        device=path, exists=False
     )
 
 
 def test_nobody_has_it_open(device: str) -> None:
     seen = watchdog(WatchdogSettings(device=device), NOBODY)
-    assert (seen.holder, seen.ours, seen.timeout_s, seen.counts) == ("", False, 10, False)
+    assert (seen.holder, seen.ours, seen.timeout_s, seen.is_running) == ("", False, 10, False)
 
 
 def test_who_has_it_open_is_named(device: str) -> None:
@@ -63,6 +63,6 @@ def test_a_timeout_that_is_not_granted_is_a_fault(limits: dict[str, int], words:
 
 
 def test_one_that_nobody_needs_now_is_well() -> None:
-    seen = healthy.watchdog(holder="", holder_pid=0, ours=False, counts=False)
+    seen = healthy.watchdog(holder="", holder_pid=0, ours=False, is_running=False)
     (finding,) = check(seen)
     assert finding.severity is Severity.OK and "closed, since nothing is active" in finding.what
