@@ -140,8 +140,8 @@ def test_who_cannot_stop_a_group_is_fenced_and_comes_back_as_a_plain_member(at: 
     at.lab.mend_hooks()
     back(at, owner, since)
     assert at.active("app") == [target]
-    assert f"app is not to be on {owner}: it runs on {target}" in wait_said(
-        at.lab, target, "failback is never", "why-not", "app", owner
+    assert f"app is not placed on {owner}: the group is already running on {target}" in wait_said(
+        at.lab, target, "failback is disabled", "why-not", "app", owner
     )
     assert len(at.power.cuts(since)) == 1
     one_owner(at, since)
@@ -277,7 +277,7 @@ def test_a_node_that_starts_clean_waits_for_a_word_after_an_operator_had_it_fenc
         back(at, owner, since)
         wait_said(lab, asks, "in standby", "why-not", "app", owner)
         operate(at.scene, asks, "resume", owner)
-        wait_said(lab, asks, "failback is never", "why-not", "app", owner)
+        wait_said(lab, asks, "failback is disabled", "why-not", "app", owner)
         one_owner(at, since)
     finally:
         lab.hamgr(asks, "config", "apply", str(base), "--yes")

@@ -257,15 +257,15 @@ def wait_said(lab: Lab, node: str, text: str, *words: str, or_else: str = "") ->
 
 
 GONE = ("not heard", "it fell silent, and was declared dead")
-"""Why a group is not to be on a node that is down: before, and after, the plan says so."""
-STAYS = "it runs there, and failback is never"
+"""Why a group is not placed on a node that is down: before, and after, the plan says so."""
+STAYS = "it is already running there and failback is disabled"
 """Why a group stays on a node that is up."""
 
 
 def why_not(lab: Lab, asked: str, group: str, node: str) -> str:
-    """Return the reason that a node gives why a group is not to be on another one."""
+    """Return the reason that a node gives why a group is not placed on another one."""
     first, *_ = said(lab, asked, "why-not", group, node).splitlines()
-    before, found, reason = first.partition(f"{group} is not to be on {node}: ")
+    before, found, reason = first.partition(f"{group} is not placed on {node}: ")
     assert found and not before, first
     return reason
 

@@ -146,7 +146,7 @@ def test_what_runs_everywhere_outlives_a_lapse_and_standby_empties_a_node(pair: 
     operate(pair.app, "n1", "standby", "n3")
     wait(lambda: not there(lab, "n3", "lbs", "lb"), lambda: states(lab, "n3", "lb"))
     assert "lb runs on n1, n2" in said(lab, "n1", "explain", "lb")
-    assert "lb is not to be on n3: in standby" in said(lab, "n1", "why-not", "lb", "n3")
+    assert "lb is not placed on n3: in standby" in said(lab, "n1", "why-not", "lb", "n3")
     operate(pair.app, "n1", "resume", "n3")
     wait(lambda: there(lab, "n3", "lbs", "lb"), lambda: states(lab, "n3", "lb"))
     assert [(run.node, run.action) for run in moves(lab, since, "lb")] == [
@@ -169,9 +169,9 @@ def test_a_drain_and_the_return_move_only_what_must_and_ties_hold_all_the_way(pa
     operate(pair.app, "n2", "standby", "n1")
     drained = {**FIRST, "app": "n2", "db": "n3", "web": "n3"}
     wait(lambda: places(pair.app) == drained, lambda: places(pair.app))
-    assert "db is not to be on n1: in standby" in said(lab, "n2", "why-not", "db", "n1")
-    assert "db, which it must be apart from, is there" in said(lab, "n2", "why-not", "batch", "n3")
-    assert "db, which it must be with" in said(lab, "n2", "why-not", "web", "n2")
+    assert "db is not placed on n1: in standby" in said(lab, "n2", "why-not", "db", "n1")
+    assert "anti-colocated group db runs on this node" in said(lab, "n2", "why-not", "batch", "n3")
+    assert "must be colocated with db" in said(lab, "n2", "why-not", "web", "n2")
     assert "db stays on n3: " in explained(lab, "n2", "db")
     in_order(lab, since, "n1", "stop", "webs", "dbs")
     in_order(lab, since, "n3", "start", "dbs", "webs")
@@ -181,8 +181,8 @@ def test_a_drain_and_the_return_move_only_what_must_and_ties_hold_all_the_way(pa
             wait_said,
             lab,
             "n2",
-            "db is not to be on n1: n1 would score 200 "
-            "against 0, but failback asks that it be fit for longer",
+            "db is not placed on n1: n1 scores higher than n2 (200 vs. 0), "
+            "but the delay for failback has not passed yet",
             "why-not",
             "db",
             "n1",
@@ -190,8 +190,9 @@ def test_a_drain_and_the_return_move_only_what_must_and_ties_hold_all_the_way(pa
         operate(pair.app, "n2", "resume", "n1")
         told.result()
     wait(lambda: places(pair.app) == {**FIRST, "app": "n2"}, lambda: places(pair.app))
-    assert "app is not to be on n1: it runs on n2, and failback is never" in said(
-        lab, "n2", "why-not", "app", "n1"
+    assert (
+        "app is not placed on n1: the group is already running on n2 and failback is disabled"
+        in said(lab, "n2", "why-not", "app", "n1")
     )
     assert {run.group for run in moves(lab, back, *MOVING)} == {"db", "web"}
     assert {run.group for run in moves(lab, since, *MOVING)} == {"app", "db", "web"}
@@ -208,7 +209,7 @@ def test_what_is_worth_less_than_its_stickiness_does_not_go_back(pair: Pair) -> 
     wait_said(
         lab,
         "n1",
-        "batch is not to be on n2: it runs on n3, and failback asks for a higher score",
+        "batch is not placed on n2: the group is already running on n3 and failback requires a higher score",
         "why-not",
         "batch",
         "n2",
@@ -233,17 +234,24 @@ def test_in_a_failover_too_a_group_waits_for_what_it_requires_and_says_so(pair: 
     lab.crash("n1")
     wait_said(lab, "n3", "n3: waits: db is not active", "explain", "web")
     assert said(lab, "n2", "why-not", "web", "n3").startswith(
-        "web shall be on n3, and is not up yet: db is not active\n"
+        "web is assigned to n3 but has not started yet: db is not active\n"
     )
     assert moves(lab, since, "web") == []
     reason = "dbs is being started, for more than "
     for node in ("n2", "n3"):
         wait_said(
-            lab, node, f"db shall be on n3, and is not up yet: {reason}", "why-not", "db", "n3"
+            lab,
+            node,
+            f"db is assigned to n3 but has not started yet: {reason}",
+            "why-not",
+            "db",
+            "n3",
         )
         told = said(lab, node, "explain", "db")
         assert (
-            f"n3: {reason}" in told and "db shall be on n3: " in told and "runs there" not in told
+            f"n3: {reason}" in told
+            and "db is assigned to n3: " in told
+            and "running there" not in told
         )
     lab.mend_hooks()
     wait(lambda: there(lab, "n3", "webs", "web"), lambda: states(lab, "n3", "web"))

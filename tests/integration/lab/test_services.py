@@ -106,7 +106,7 @@ def out(scene: Scene, node: str, asked: str) -> str:
         f" first that it has stopped on {node}",
         "explain",
         "app",
-        or_else=f"{node} is out (not heard)",
+        or_else=f"{node} is excluded (not heard)",
     )
     assert f"stays on {node}" not in told
     return why_not(scene.lab, asked, "app", node)
@@ -235,7 +235,7 @@ def test_what_fails_is_restarted_with_what_follows_it_and_beyond_the_limit_the_g
     wait_said(
         scene.lab,
         target,
-        f"app is not to be on {owner}: queue failed: exit status 1: it does not run\n",
+        f"app is not placed on {owner}: queue failed: exit status 1: it does not run\n",
         "why-not",
         "app",
         owner,
@@ -264,7 +264,7 @@ def test_a_start_that_fails_is_tried_again_and_then_the_next_one_has_the_group(
     final = scene.client.wait_served(LONG_S, other_than=[target])
     told = said(scene.lab, final, "explain", "app")
     assert "disk failed 2 times: exit status 1: start sh" in told and "(last resort)" in told
-    assert "only if no other node can have it" in said(scene.lab, final, "why-not", "app", target)
+    assert "is only a last resort" in said(scene.lab, final, "why-not", "app", target)
     assert never_two(scene, "disk", since)
     scene.lab.mend_hooks()
     all_on(scene, final)
@@ -359,7 +359,7 @@ def test_a_unit_that_is_killed_is_restarted_with_what_follows_and_the_next_time_
     assert did(scene.lab, successor, since) == UP
     reason = "cache failed 2 times: killed by SIGKILL"
     assert f"{reason} (last resort)" in said(scene.lab, successor, "explain", "app")
-    assert f"app is not to be on {owner}: {reason}; only if no other node can have it" in said(
+    assert f"app is not placed on {owner}: {reason}; {owner} is only a last resort" in said(
         scene.lab, successor, "why-not", "app", owner
     )
 
@@ -380,7 +380,7 @@ def test_a_unit_that_does_not_start_is_tried_again_and_then_the_next_node_has_th
     assert did(scene.lab, target, since) == [*UP[:4], "stop cache", "start cache", *DOWN[1:]]
     reason = "cache failed 2 times: it failed: a command like ExecStartPre= failed"
     assert f"{reason[:80]} (last resort)" in said(scene.lab, final, "explain", "app")
-    assert f"app is not to be on {target}: {reason}" in said(
+    assert f"app is not placed on {target}: {reason}" in said(
         scene.lab, final, "why-not", "app", target
     )
 
@@ -446,4 +446,7 @@ def test_under_load_clients_lose_no_write_and_each_sees_one_change(scene: Scene)
     assert scene.shared() == 0
     assert did(scene.lab, owner, since) == DOWN and did(scene.lab, target, since) == UP
     assert f"app stays on {target}: {STAYS}" in said(scene.lab, owner, "explain", "app")
-    assert why_not(scene.lab, target, "app", owner) == f"it runs on {target}, and failback is never"
+    assert (
+        why_not(scene.lab, target, "app", owner)
+        == f"the group is already running on {target} and failback is disabled"
+    )

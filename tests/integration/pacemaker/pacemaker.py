@@ -175,7 +175,7 @@ class _Cib:
         )
 
     def _ignores_node_order(self, spec: GroupSpec) -> bool:
-        """Return whether the order of the group's nodes is irrelevant: it is a clone or dependent."""
+        """Return whether the node order is irrelevant because the group is a clone or dependent."""
         return spec.clone or any(
             constraint.mandatory and not self.specs[constraint.group].clone
             for constraint in spec.colocate_with

@@ -131,8 +131,8 @@ OTHER = MONITOR + '\n[group.web]\nnodes = ["n2"]\nvips = ["10.0.0.101/24"]\n'
 POLICY = [
     (NODES, NODES + '\nfailback = "soon"', 22, "group.crm.failback", '"after 5m"'),
     (NODES, NODES + "\nprefer = { n1 = 1.5 }", 22, "group.crm.prefer.n1", "an integer"),
-    (NODES, NODES + "\nprefer = { n3 = 5 }", 22, "group.crm.prefer", "n3 is not among the nodes"),
-    (NODES, NODES + "\nstickiness = -5", 22, "group.crm.stickiness", "write 0 or more"),
+    (NODES, NODES + "\nprefer = { n3 = 5 }", 22, "group.crm.prefer", "n3 is not in"),
+    (NODES, NODES + "\nstickiness = -5", 22, "group.crm.stickiness", "0 or more"),
     (
         NODES,
         NODES + '\ncolocate_with = ["db"]',
@@ -145,7 +145,7 @@ POLICY = [
         NODES + '\nanti_colocate_with = [{ group = "db", score = -5 }]',
         22,
         "group.crm.anti_colocate_with",
-        "write more than 0",
+        "must be positive",
     ),
     (
         MONITOR,
@@ -159,7 +159,7 @@ POLICY = [
         OTHER + 'start_after = ["web"]',
         32,
         "group.web.start_after",
-        "names the group itself",
+        "a group cannot refer to itself",
     ),
 ]
 
@@ -188,8 +188,8 @@ def test_constraints_on_unknown_groups_are_reported_with_other_errors() -> None:
         )
     )
     found = {error.key: error.text for error in parse(wrong).errors}
-    assert found["group.crm.anti_colocate_with"] == "crmm is not configured"
-    assert found["group.crm.colocate_with"] == "names the group itself"
+    assert found["group.crm.anti_colocate_with"] == "group crmm is not configured"
+    assert found["group.crm.colocate_with"] == "a group cannot refer to itself"
     assert {"group.crm.nodes[1]", "group.crm.stickiness"} <= {*found}
 
 

@@ -11,7 +11,7 @@ import pytest
 
 from hamgr.model.types import Role
 from tests.unit.engine.cluster import Cluster
-from tests.unit.engine.leader.test_random_places import acting
+from tests.unit.engine.leader.test_random_placement import acting
 from tests.unit.engine.test_scripts import KINDS, Story
 
 BALANCED = "groups=lb,crm everywhere=lb beside=crm:lb without=crm:a,crm:b"

@@ -13,7 +13,7 @@ import pytest
 from hamgr.model.records import Request
 from hamgr.model.types import MILLISECOND, SECOND, Duration
 from tests.unit.engine.cluster import Cluster
-from tests.unit.engine.leader.test_random_places import acting, misplaced, revision
+from tests.unit.engine.leader.test_random_placement import acting, misplaced, revision
 from tests.unit.engine.test_scripts import Story
 
 SEEDS = range(20, 32)

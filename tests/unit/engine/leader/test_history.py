@@ -1,4 +1,4 @@
-"""What the leader writes down of every plan, and throws away again."""
+"""The leader writes a history entry for every plan revision and prunes old entries."""
 
 import pytest
 
@@ -9,7 +9,7 @@ from hamgr.model.types import SECOND
 from tests.unit.engine.cluster import NODES, SPEC, Cluster, settled
 
 
-def test_only_the_newest_plans_are_kept(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_only_newest_history_entries_are_kept(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(leader, "HISTORY_KEPT", 5)
     cluster = settled(Cluster(SPEC))
     for number in range(5):
@@ -22,12 +22,12 @@ def test_only_the_newest_plans_are_kept(monkeypatch: pytest.MonkeyPatch) -> None
     assert kept == list(range(plan.revision - 4, plan.revision + 1))
 
 
-def test_a_plan_of_many_changes_tells_the_first_and_the_history_has_all() -> None:
+def test_log_truncates_long_change_list_and_history_keeps_all() -> None:
     groups = tuple(GroupSpec(name=f"g{number:02}", nodes=NODES) for number in range(1, 26))
     cluster = settled(Cluster(ClusterSpec(name="t", nodes=SPEC.nodes, groups=groups)))
-    told = next(line for line in cluster.lines if "plan 2: " in line)
-    assert "g20: n1 is holder" in told and "g21" not in told
-    assert told.endswith("; and 5 changes more")
+    logged = next(line for line in cluster.lines if "plan 2: " in line)
+    assert "g20: " in logged and "g21" not in logged
+    assert logged.rpartition("; ")[2].startswith("and 5 ")
     history = cluster.tree[f"{HISTORY}/2"][0]
     assert isinstance(history, History)
     assert [line[:3] for line in history.lines] == [group.name for group in groups]

@@ -1,4 +1,4 @@
-"""A bug in planning, which every leader in turn would come upon (rule 15)."""
+"""An exception during planning, which every leader would hit in turn (rule 15)."""
 
 import pytest
 
@@ -14,27 +14,27 @@ def leader(cluster: Cluster) -> str:
     return record.node
 
 
-def test_it_costs_the_lead_for_a_minute_and_nothing_that_is_active() -> None:
+def test_planning_error_suspends_leadership_and_stops_no_group() -> None:
     cluster = settled(Cluster(SPEC))
     cluster.plans_badly = True
-    with pytest.MonkeyPatch.context() as planted:
+    with pytest.MonkeyPatch.context() as patch:
 
         def plan_group(*_: object) -> None:
             raise ValueError("max() arg is an empty sequence")
 
-        planted.setattr(leadership, "plan_group", plan_group)
+        patch.setattr(leadership, "plan_group", plan_group)
         cluster.advance(2 * SECOND)
         assert leader(cluster) == ""
         assert active(cluster) == ["n1"]
-        told = [line for line in cluster.lines if "a bug of hamgr: ValueError" in line]
-        assert [line.split()[1] for line in told] == ["n1", "n2", "n3"], "each once"
-        assert "in plan_group)" in told[0]
+        errors = [line for line in cluster.lines if "ValueError" in line]
+        assert [line.split()[1] for line in errors] == ["n1", "n2", "n3"], "one error per node"
+        assert "in plan_group)" in errors[0]
         cluster.crash("n1")
         cluster.advance(2 * SECOND)
-        assert active(cluster) == ["n2"], "heirs take over without a leader"
+        assert active(cluster) == ["n2"], "the successor takes over without a leader"
     cluster.advance(61 * SECOND)
     assert leader(cluster) in ("n2", "n3")
     cluster.advance(3 * SECOND)
     cluster.crash("n2")
     cluster.advance(2 * SECOND)
-    assert active(cluster) == ["n3"], "and the next leader names the next heir"
+    assert active(cluster) == ["n3"], "the next leader has assigned a new successor"
