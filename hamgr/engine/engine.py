@@ -1,9 +1,11 @@
-"""The engine: events in, effects out; the only place that composes the parts.
+"""The engine's entry point, which connects its components.
 
-`handle(event, now)` never raises for anything that a peer, ZooKeeper or an operator can do. An
-AssertionError is our own bug: the agent then stops everything exclusive and exits, which is safe,
-since the dead-man's switch and the lease are outside of it. The order of effects is the order of
-execution. Nothing here reads a clock: `now` is nanoseconds of the node's CLOCK_MONOTONIC.
+`Engine.handle` takes one event and returns the effects to perform, in order. The caller supplies
+the time in nanoseconds of CLOCK_MONOTONIC, and sends a `Tick` at `Engine.deadline`.
+
+No input from a peer, ZooKeeper or an operator makes `handle` raise an exception. An AssertionError
+indicates a bug in hamgr. The agent then stops its groups and exits, which is safe because the
+deadman enforces the lease deadline from outside.
 """
 
 from collections.abc import Mapping
@@ -41,12 +43,13 @@ from hamgr.model.types import (
 )
 
 LOSSY_HEARTBEATS = 3
-"""Heartbeats in an interval while some are lost: of ten in a row within a detection, at 20 % loss,
-all are lost once in ten million times."""
+"""Heartbeats per interval while packets are being lost (rule 1.8). About ten then fit into
+`failure_timeout`. At 20% loss, the probability of losing all ten is 10^-7.
+"""
 
 
 class Engine:
-    """One incarnation of one node."""
+    """The state machine of one incarnation of a node."""
 
     def __init__(
         self,
@@ -62,6 +65,12 @@ class Engine:
         version: str = "",
         fresh_cluster_id: str = "",
     ) -> None:
+        """Create the engine. `incarnation` must be positive and higher than any used before.
+
+        `known_cluster` and `known_revision` are the values of the last `SaveClusterState`.
+        `in_place` gives the epoch of each group that still runs here in maintenance (rule 22.6).
+        `fresh_cluster_id` is used if this node initializes the cluster.
+        """
         assert incarnation > 0
         self.node, self.incarnation = node, incarnation
         self.view = ClusterView(
@@ -77,77 +86,83 @@ class Engine:
         self.controller.adopt(in_place or {}, now)
         self._now: Instant = now
         self._timer = HeartbeatTimer(now)
-        self._next_extra: Instant = NEVER
-        self._plan_by: Instant = now
-        self._deadline_sent: Instant = -1
-        self._send_now = self._steady = False
-        self._wake_at: Instant = now
-        """When something is due by what was known at the last decision or heartbeat."""
-        self._evaluate_by: Instant = now
-        self._changed = True
-        """Something that a leader's decision may rest on."""
         self._rejoin = RejoinPolicy(self.view)
+        self._send_now = False
+        """Peers must receive a heartbeat immediately."""
+        self._next_extra: Instant = NEVER
+        """When the next additional heartbeat is due. NEVER unless packets are being lost."""
+        self._steady = False
+        """The result of `_is_steady` at the last evaluation."""
+        self._changed = True
+        """Something that can affect the plan has changed since the leader logic last ran."""
+        self._wake_at: Instant = now
+        """The earliest timer of any component."""
+        self._evaluate_by: Instant = now
+        """When the state is evaluated again even if nothing has changed."""
+        self._plan_by: Instant = now
+        """When the leader logic runs again even if nothing has changed."""
+        self._deadline_sent: Instant = -1
+        """The last lease deadline passed to the deadman."""
         self.stopping = ""
+        """The reason for the clean shutdown in progress, or empty."""
         self._stop_by: Instant = NEVER
         self._ended = False
         self._saved_state = (known_cluster, known_revision)
 
     def handle(self, event: ev.Event, now: Instant) -> list[fx.Effect]:
-        """Take in what happened and return what shall be done, in this order."""
+        """Process an event and return the effects to perform, in order."""
         if self._ended:
             return []
         self._now = max(self._now, now)
         effects: list[fx.Effect] = []
-        due, calm = now >= self._wake_at or now >= self._evaluate_by, self._steady
+        due, steady = now >= self._wake_at or now >= self._evaluate_by, self._steady
         self._check_lease(now, effects)
         if isinstance(event, ev.HeartbeatReceived):
-            if not (self._receive(event.heartbeat, event.ring, now, effects) or effects) and (
-                now < self.deadline()
-            ):
+            is_new = self._receive(event.heartbeat, event.ring, now, effects)
+            if not is_new and not effects and now < self.deadline():
                 return effects
         elif not isinstance(event, ev.Tick):
             self._changed = True
             self._dispatch(event, now, effects)
-        decides = due or not calm or self._changed or self._send_now
-        if decides:
+        must_evaluate = due or not steady or self._changed or self._send_now
+        if must_evaluate:
             self.heartbeats.invalidate()
             self._decide(now, effects)
-            self._steady, self._evaluate_by = (
-                self._is_steady(),
-                now + self.view.detector.evaluation_interval(),
-            )
+            self._steady = self._is_steady()
+            self._evaluate_by = now + self.view.detector.evaluation_interval()
         if not self._ended:
             self._send_heartbeats(now, effects)
-        if decides or self._wake_at <= self._timer.next:  # by now it may be due later
+        # Heartbeats only postpone timers, so an outdated value matters only if it is the next due.
+        if must_evaluate or self._wake_at <= self._timer.next:
             self._wake_at = self._wake()
         self._update_deadman(effects)
         return effects
 
     def deadline(self) -> Instant:
-        """Return when a Tick is wanted; NEVER once this life is over."""
+        """Return when the engine needs a `Tick`, or NEVER once this incarnation has ended."""
         if self._ended:
             return NEVER
         return min(self._timer.next, self._next_extra, self._wake_at)
 
     def _wake(self) -> Instant:
-        """Return when something is to be decided without any event."""
+        """Return the earliest future timer of any component."""
         lease = self.lease_manager.deadline if self.lease_manager.state in LEASED_STATES else NEVER
-        silent = self.view.detector.timeouts() if self.view.is_voter else []
+        timeouts = self.view.detector.timeouts() if self.view.is_voter else []
         wakes = (
             lease,
-            *silent,
+            *timeouts,
             self.lease_manager.wake(),
             self.leadership.wake(),
             self.controller.wake(),
             self._stop_by,
         )
-        # What was due by the last call has had its chance, and waits for an event now.
+        # A past timer has been evaluated. Its component now waits for an event.
         return min((at for at in wakes if at > self._now), default=NEVER)
 
     def _is_steady(self) -> bool:
-        """Tell whether nothing is decided by a heartbeat that says nothing new, or an own one.
+        """Return whether evaluation can be skipped for ticks and unchanged heartbeats.
 
-        Most are such: the credit and the echo that they bring only put off what is due.
+        This keeps an idle agent cheap. Such heartbeats only extend leases and timeouts.
         """
         return (
             self.lease_manager.state is LeaseState.ONLINE
@@ -156,11 +171,9 @@ class Engine:
         )
 
     def _check_lease(self, now: Instant, effects: list[fx.Effect]) -> None:
-        """Rule 4: past the deadline the round is over, before anything received is looked at."""
-        lease_manager, fenced = (
-            self.lease_manager,
-            self.view.is_fenced(self.node, self.lease_manager.lease_id),
-        )
+        """End the generation if the lease has expired or this node was fenced (rules 4.2, 13.20)."""
+        lease_manager = self.lease_manager
+        fenced = self.view.is_fenced(self.node, lease_manager.lease_id)
         if lease_manager.state in LEASED_STATES and (fenced or now >= lease_manager.deadline):
             reason = Code.NO_ACKS() if lease_manager.generation else Code.NO_LEASE()
             self._end_generation(Code.SELF_FENCED() if fenced else reason, effects)
@@ -199,6 +212,7 @@ class Engine:
                 effects += self.controller.handle(event, now)
 
     def _decide(self, now: Instant, effects: list[fx.Effect]) -> None:
+        """Evaluate the whole state: suspicions, local groups, the lease, and then the plan."""
         view, lease_manager = self.view, self.lease_manager
         if view.is_voter:
             self._suspect_unreachable(now, effects)
@@ -230,13 +244,15 @@ class Engine:
             self._plan(now, effects)
 
     def _plan(self, now: Instant, effects: list[fx.Effect]) -> None:
-        """Lead, or try to: when something has changed, and else once in an interval."""
+        """Run the leader logic after a change, and otherwise once per interval."""
         if self._changed or now >= self._plan_by or now >= self.leadership.wake():
             self._changed, self._plan_by = False, now + self.view.timing.interval
             effects += self.leadership.act(self.heartbeats.own, self.lease_manager, now)
 
     def _send_heartbeats(self, now: Instant, effects: list[fx.Effect]) -> None:
-        """Send heartbeats: when they are due, and at once when something must be known."""
+        """Send heartbeats if a regular or additional one is due, or if peers must learn of a
+        change.
+        """
         regular, interval = now >= self._timer.next, self.view.timing.interval
         if regular:
             self.lease_manager.interval_passed(now)
@@ -248,39 +264,39 @@ class Engine:
             self._next_extra = now + interval // LOSSY_HEARTBEATS if lossy else NEVER
 
     def _update_deadman(self, effects: list[fx.Effect]) -> None:
-        """Tell the switch, before anything else is done (rule 4)."""
+        """Pass a changed lease deadline to the deadman (rule 4.2)."""
         deadline, before = self.lease_manager.deadline, self._deadline_sent
         if deadline == before:
             return
         self._deadline_sent = deadline
         if not any(isinstance(effect, fx.SetDeadline) for effect in effects):
-            # Whatever is armed is so with the lease that it rests on; and with nothing to withdraw
-            # any more, a lowered one comes after disarming.
+            # The deadline normally comes first, so that no group is armed under an old deadline. If
+            # it was lowered and all groups have stopped, it comes last, after they are disarmed.
             at = 0 if deadline > before or self.controller.has_exclusive_groups() else len(effects)
             effects.insert(at, fx.SetDeadline(deadline=deadline, serial=self._number()))
 
     def _receive(
         self, heartbeat: Heartbeat, ring: int, now: Instant, effects: list[fx.Effect]
     ) -> bool:
-        """Take in a heartbeat; False if it is not news, such as the same one on another ring."""
+        """Process a heartbeat. Return False if it is ignored, such as a copy from another ring."""
         view, peer = self.view, self.view.detector.peers.get(heartbeat.sender)
         if peer is None:
             return False
-        before, whole = peer.heartbeat, peer.reassembler.is_complete
-        doubtful = view.detector.is_stale(peer, now)
+        before, was_complete = peer.heartbeat, peer.reassembler.is_complete
+        was_stale = view.detector.is_stale(peer, now)
         if not view.receive(heartbeat, ring, now):
             return False
         assert peer.heartbeat is not None
         heartbeat = peer.heartbeat
         if before is None or before.incarnation != heartbeat.incarnation:
-            report = self._report(
+            entry = self._report(
                 Code.PEER_REACHABLE(peer=peer.node, incarnation=heartbeat.incarnation)
             )
-            effects.append(report)
+            effects.append(entry)
         self._changed |= (
-            doubtful
+            was_stale
             or before is None
-            or whole != peer.reassembler.is_complete
+            or was_complete != peer.reassembler.is_complete
             or (before.decision_fields != heartbeat.decision_fields)
         )
         known = before.suspicions if before is not None else ()
@@ -288,75 +304,74 @@ class Engine:
             self._report(
                 Code.PEER_SUSPECTS(
                     peer=peer.node,
-                    suspect=one.node,
-                    incarnation=one.incarnation,
-                    generation=one.generation,
+                    suspect=suspicion.node,
+                    incarnation=suspicion.incarnation,
+                    generation=suspicion.generation,
                 )
             )
-            for one in heartbeat.suspicions
-            if one not in known
+            for suspicion in heartbeat.suspicions
+            if suspicion not in known
         ]
-        echo = heartbeat.echo
+        echo, lease_manager = heartbeat.echo, self.lease_manager
         if (
             echo is not None
             and echo.acked
             and echo.sent <= now
-            and (
-                self.lease_manager.state in LEASED_STATES
-                and echo[:2] == self.lease_manager.lease_id
-            )
+            and lease_manager.state in LEASED_STATES
+            and echo[:2] == lease_manager.lease_id
         ):
-            self.lease_manager.lease.add_ack(heartbeat.sender, echo.sent)
-        # One in parts is answered once: when nothing of its wording is missing any more.
+            lease_manager.lease.add_ack(heartbeat.sender, echo.sent)
+        # A fragmented heartbeat gets one reply, when it is complete.
         if not heartbeat.is_reply and peer.reassembler.is_complete and view.is_voter:
             self._reply(heartbeat, now, effects)
         return True
 
     def _reply(self, heartbeat: Heartbeat, now: Instant, effects: list[fx.Effect]) -> None:
-        """Have its echo back at its sender at once: with our own heartbeat, if that can go now."""
+        """Reply to a heartbeat if its sender needs an immediate ack (rules 1.6, 1.7)."""
         view, sender, lossless = self.view, heartbeat.sender, self._next_extra == NEVER
+        plan = view.records.plan
         if not (
-            needs_reply(heartbeat, view.plan, self.node if lossless else "")
+            needs_reply(heartbeat, plan, self.node if lossless else "")
             or needs_every_acker(view, heartbeat, now)
         ):
             return
         if (
             lossless
-            and is_timing_source(sender, view.plan)
-            and (self._timer.synchronize(now, view.timing.interval))
+            and is_timing_source(sender, plan)
+            and self._timer.synchronize(now, view.timing.interval)
         ):
-            return
+            return  # The regular heartbeat is now due and serves as the reply.
         if not self._steady or self._changed or self._send_now:
             self.heartbeats.invalidate()
         effects += self.heartbeats.build([sender], now, is_reply=True)
 
     def _record_read(self, event: ev.RecordRead, now: Instant, effects: list[fx.Effect]) -> None:
         view = self.view
-        was_unsound = view.zk_problem()
+        previous_problem = view.zk_problem()
         if event.path == member_path(self.node) and self.lease_manager.is_past(event.version):
             view.records.invalidate()
-        news = view.apply_record(event.path, event.record, event.version, now)
+        changed = view.apply_record(event.path, event.record, event.version, now)
         if event.path == member_path(self.node):
             self.lease_manager.on_member_record(now)
         if view.records.take_reread():
             self.lease_manager.forget()
             self.leadership.on_rebuild(now)
             effects.append(fx.Read(paths=()))
-        if news:
+        if changed:
             self.leadership.record_read()
             if event.path == PLAN:
                 self._on_new_plan(now)
-        unsound = view.zk_problem()
-        suspect = unsound is not None and unsound.code not in (
+        problem = view.zk_problem()
+        is_data_problem = problem is not None and problem.code not in (
             Code.ZK_DISCONNECTED,
             Code.ZK_NOT_READ,
         )
-        if suspect and unsound != was_unsound:
-            effects.append(self._report(Code.ZOOKEEPER_DATA_UNUSABLE(cause=unsound)))
+        if is_data_problem and problem != previous_problem:
+            effects.append(self._report(Code.ZOOKEEPER_DATA_UNUSABLE(cause=problem)))
         self._save_cluster_state(effects)
 
     def _on_new_plan(self, now: Instant) -> None:
-        """A new plan: adopt its times; tell everybody which revision is read."""
+        """Adopt the plan's lease length. If this node has a grant, announce the new revision."""
         timing = self.view.timing
         if timing.lease != self.lease_manager.lease.length:
             self.lease_manager.lease.set_length(timing.lease, now)
@@ -367,10 +382,10 @@ class Engine:
 
     def _save_cluster_state(self, effects: list[fx.Effect]) -> None:
         view = self.view
-        facts = (view.records.cluster_id, view.records.revision)
-        if facts != self._saved_state and not view.zk_problem():
-            self._saved_state = facts
-            effects.append(fx.SaveClusterState(cluster_id=facts[0], revision=facts[1]))
+        state = (view.records.cluster_id, view.records.revision)
+        if state != self._saved_state and not view.zk_problem():
+            self._saved_state = state
+            effects.append(fx.SaveClusterState(cluster_id=state[0], revision=state[1]))
 
     def _write_answered(
         self, event: ev.WriteAnswered, now: Instant, effects: list[fx.Effect]
@@ -389,12 +404,13 @@ class Engine:
     def _report_lease_state(self, before: LeaseState, effects: list[fx.Effect]) -> None:
         after = self.lease_manager.state
         self._send_now |= after is not before
-        told = {LeaseState.ZK_LEASE: Code.ZK_LEASE_ACQUIRED, LeaseState.ONLINE: Code.ONLINE}
-        if after is not before and after in told:
-            effects.append(self._report(told[after](generation=self.lease_manager.generation)))
+        codes = {LeaseState.ZK_LEASE: Code.ZK_LEASE_ACQUIRED, LeaseState.ONLINE: Code.ONLINE}
+        if after is not before and after in codes:
+            effects.append(self._report(codes[after](generation=self.lease_manager.generation)))
 
     def _loop_delayed(self, lateness: Duration, effects: list[fx.Effect]) -> None:
-        # A moment more: what came meanwhile is read before anybody is accused (rule 8).
+        # The extra millisecond lets the agent read queued heartbeats before any suspicion (rule
+        # 8.4).
         self.view.detector.extend_timeouts(lateness + MILLISECOND)
         self.heartbeats.lateness = lateness
         if lateness >= self.view.timing.interval:
@@ -409,35 +425,35 @@ class Engine:
         effects.append(self._report(Code.ZOOKEEPER_UP() if connected else Code.ZOOKEEPER_DOWN()))
 
     def _suspect_unreachable(self, now: Instant, effects: list[fx.Effect]) -> None:
-        """Rule 8: accuse the silent, and tell everyone at once."""
+        """Suspect peers whose timeout has ended, and notify all peers immediately (rule 8.3)."""
         detector = self.view.detector
-        for one in detector.suspect_unreachable(now):
+        for suspicion in detector.suspect_unreachable(now):
             self._send_now = self._changed = True
-            seen = self.view.members.get(one.node)
-            if seen is not None and seen.record.state is MemberState.LEFT:
+            member = self.view.members.get(suspicion.node)
+            if member is not None and member.record.state is MemberState.LEFT:
                 continue
-            last_seen_at = detector.peers[one.node].last_seen_at
+            last_seen_at = detector.peers[suspicion.node].last_seen_at
             silence = now - (last_seen_at if last_seen_at is not None else self.view.started)
             effects.append(
                 self._report(
                     Code.SUSPECTED(
-                        peer=one.node,
-                        generation=one.generation,
-                        incarnation=one.incarnation,
+                        peer=suspicion.node,
+                        generation=suspicion.generation,
+                        incarnation=suspicion.incarnation,
                         silence_ms=silence // MILLISECOND,
                     )
                 )
             )
 
     def _end_generation_if_stale(self, now: Instant, effects: list[fx.Effect]) -> None:
-        """Rules 18, 19: end a round that is accused, or that a plan may name which we cannot read,
-        if there are voters enough.
+        """End an inactive node's generation if that is needed and safe.
 
-        Nothing is active in it.
+        This refutes a stale suspicion (rule 19.2), or ends grants that an unreadable plan may
+        contain (rule 18.13).
         """
-        scars = self.heartbeats.stale_suspicions(now)
-        if self._rejoin.may_refute(scars, now):
-            effects.append(self._report(Code.REFUTING(voters=", ".join(scars))))
+        suspecters = self.heartbeats.stale_suspicions(now)
+        if self._rejoin.may_refute(suspecters, now):
+            effects.append(self._report(Code.REFUTING(voters=", ".join(suspecters))))
             self._end_generation(Code.STALE_SUSPICION(), effects)
         elif self.view.plan_lag.is_behind and self._rejoin.may_expire_without_rejoining(now):
             self._end_generation(Code.PLAN_MISSED(), effects)
@@ -448,10 +464,8 @@ class Engine:
 
     def _end_incarnation(self, effects: list[fx.Effect]) -> None:
         self._ended = True
-        reason, above = (
-            self.lease_manager.end_reason,
-            max(self.lease_manager.end_incarnation, self.incarnation),
-        )
+        reason = self.lease_manager.end_reason
+        above = max(self.lease_manager.end_incarnation, self.incarnation)
         effects += [
             self._report(Code.NEW_INCARNATION(cause=reason)),
             fx.BeginNewIncarnation(incarnation_above=above, reason=str(reason)),
@@ -463,7 +477,11 @@ class Engine:
             self._stop_by = now + SHUTDOWN_TIMEOUT
 
     def _shut_down(self, now: Instant, effects: list[fx.Effect]) -> None:
-        """Rule 21: hand over, say done, stop crediting, write `left`, go."""
+        """Advance a clean shutdown (rules 21.5, 21.6).
+
+        The node stops its exclusive groups, waits until no peer needs its acks, writes `left`,
+        stops replicas and clones, and exits.
+        """
         lease_manager = self.lease_manager
         if self.controller.has_exclusive_groups():
             self._stop_by = max(self._stop_by, now + self.view.timing.interval)
@@ -484,6 +502,7 @@ class Engine:
             effects += [self._report(Code.LEFT(detail=self.stopping)), fx.Exit()]
 
     def _number(self) -> int:
+        """Return a new ID for a write, a run or a deadline."""
         self._numbers += 1
         return self._numbers
 

@@ -1,10 +1,10 @@
-"""What an engine shows of itself: the local half of `hamgr status`, and what tests look at.
+"""Read-only access to an engine's state. Code outside the engine uses only this module for it.
 
-Why a group is where it is, and why not elsewhere: by what one engine knows now.
+`snapshot` provides the data for `hamgr status`, and `explain_group` for `hamgr explain`. All
+results reflect the knowledge of one node, which can be outdated. Durations are in nanoseconds.
 """
 
 from collections.abc import Iterator
-from typing import Any
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -47,22 +47,23 @@ from hamgr.placement.model import Decision
 
 
 class PeerView(Struct, frozen=True, kw_only=True):
-    """One other node, as this one sees it."""
+    """The state of a peer as seen by this node."""
 
     node: NodeName
     last_seen_ago: Duration | None = None
-    """None: never heard in this incarnation of ours."""
+    """The time since the peer's last regular heartbeat. None if this incarnation has had none."""
     rings_ago: tuple[Duration | None, ...] = ()
+    """The time since the last heartbeat on each ring, or None for a ring without any."""
     incarnation: int = 0
     generation: int = 0
     lease_state: str = ""
     expired: bool = False
     acked: bool = False
-    """We credit its newest heartbeat."""
+    """This node acks the peer's newest heartbeat."""
     acks_us: bool = False
-    """It has credited a heartbeat of ours that has not run out."""
+    """This node has an unexpired ack from the peer."""
     suspected: bool = False
-    """We have accused its present life."""
+    """This node suspects the peer's current lease ID."""
     suspected_by: tuple[NodeName, ...] = ()
     evicted: bool = False
     lateness: Duration = 0
@@ -70,14 +71,14 @@ class PeerView(Struct, frozen=True, kw_only=True):
     config: str = ""
     version: str = ""
     ackers: tuple[NodeName, ...] = ()
-    """The voters whose credits it says it holds."""
+    """The voters from which the peer reports unexpired acks."""
     reports: tuple[GroupReport, ...] = ()
-    """What it says of its groups in its newest heartbeat."""
+    """The group reports in the peer's newest heartbeat."""
     has_orphans: bool = False
 
 
 class ServiceView(Struct, frozen=True, kw_only=True):
-    """One service of a group on this node."""
+    """The state of a service on this node."""
 
     name: ServiceName
     state: str
@@ -87,35 +88,36 @@ class ServiceView(Struct, frozen=True, kw_only=True):
 
 
 class GroupView(Struct, frozen=True, kw_only=True):
-    """One group on this node."""
+    """The state of a group on this node."""
 
     name: GroupName
     role: str
-    """holder, heir, leaving or none: what the plan, as read here, gives this node."""
+    """This node's grant in the plan that it has read: holder, successor, revoked or none."""
     phase: str
-    """inactive, starting, active, stopping or failed."""
+    """The value of the group's `Phase`."""
     epoch: Epoch = 0
-    """The epoch in use, 0 when inactive."""
+    """The epoch in use, or 0 if the group is inactive."""
     released: Epoch = 0
     eligible: bool = True
     ineligible_reason: Reason | None = None
     failed_lately: bool = False
-    """Not fit for one reason alone: a service failed there beyond its limit."""
+    """This node is ineligible only because a service recently exceeded its failure limit."""
     armed: bool = False
     maintenance: bool = False
     up: bool = False
-    """All of it is started here, as the active node's or as rests here; but for what is new."""
+    """Everything that should run here is up, apart from newly configured services."""
     active_for: Duration | None = None
     reason: str = ""
-    """The reason of the last change, in words."""
+    """The reason for the last start or stop, as text."""
     problem: Reason | None = None
-    """What does not go on by itself here, or takes its time; `Code.WAITS` before it is started by
-    the right that this node has. As others are told."""
+    """Why the group is stalled or delayed here, as reported to peers. The code is `Code.WAITS`
+    while this node has a grant but cannot start yet.
+    """
     services: tuple[ServiceView, ...] = ()
 
 
 class Snapshot(Struct, frozen=True, kw_only=True):
-    """One node's view of everything, at one instant."""
+    """One node's view of the cluster at one instant."""
 
     cluster: str
     cluster_id: str
@@ -123,9 +125,11 @@ class Snapshot(Struct, frozen=True, kw_only=True):
     incarnation: int
     generation: int
     lease: str
-    """joining, claimed, member or lapsed."""
+    """The value of this node's `LeaseState`."""
     lease_left: Duration
-    """Negative: passed so long ago."""
+    """The remaining lease time. It is 0 without a lease, and negative if the deadline has just
+    passed.
+    """
     zookeeper: bool
     zookeeper_reason: Reason | None
     leader: Leader | None
@@ -139,12 +143,12 @@ class Snapshot(Struct, frozen=True, kw_only=True):
     requests: tuple[Request, ...]
     stopping: bool
     has_orphans: bool = False
-    """Something is still to be stopped here that the configuration has no more; so in PeerView."""
+    """Services that were removed from the configuration have not stopped yet."""
 
 
 def snapshot(engine: Engine, now: Instant) -> Snapshot:
-    """Return one node's view of everything at `now`."""
-    view, lease_manager, voice = engine.view, engine.lease_manager, engine.heartbeats
+    """Return the engine's view of the cluster at `now`."""
+    view, lease_manager, heartbeats = engine.view, engine.lease_manager, engine.heartbeats
     return Snapshot(
         cluster=view.spec.name,
         cluster_id=view.records.cluster_id,
@@ -158,13 +162,14 @@ def snapshot(engine: Engine, now: Instant) -> Snapshot:
         leader=view.leader,
         leading=engine.leadership.is_leader,
         plan=view.plan,
-        members={node: seen.record for node, seen in view.members.items()},
+        members={node: member.record for node, member in view.members.items()},
         voters=view.voters.names,
-        lateness=voice.lateness,
+        lateness=heartbeats.lateness,
         peers=tuple(
-            _peer(peer, view, lease_manager, voice, now) for peer in view.detector.peers.values()
+            _peer(peer, view, lease_manager, heartbeats, now)
+            for peer in view.detector.peers.values()
         ),
-        groups=tuple(_group(rights, view, now) for rights in engine.controller.groups.values()),
+        groups=tuple(_group(group, view, now) for group in engine.controller.groups.values()),
         requests=tuple(request for request, _ in view.requests.values()),
         stopping=bool(engine.stopping),
         has_orphans=has_orphans(engine.controller.groups),
@@ -175,7 +180,7 @@ def _peer(
     peer: Peer,
     view: ClusterView,
     lease_manager: LeaseManager,
-    voice: HeartbeatBuilder,
+    heartbeats: HeartbeatBuilder,
     now: Instant,
 ) -> PeerView:
     heartbeat = peer.heartbeat
@@ -186,7 +191,7 @@ def _peer(
         rings_ago=tuple(now - peer.rings[ring] if ring in peer.rings else None for ring in rings),
         incarnation=peer.known.incarnation,
         generation=peer.known.generation,
-        acked=voice.acks_heartbeat(peer, now),
+        acked=heartbeats.acks_heartbeat(peer, now),
         acks_us=peer.node in lease_manager.lease.ackers(now),
         suspected=peer.is_suspected,
         suspected_by=view.detector.suspecters(peer.node, peer.known, now),
@@ -218,15 +223,15 @@ def _group(rights: ManagedGroup, view: ClusterView, now: Instant) -> GroupView:
                 role = name
         if role == "none" and any(grant.node == view.node for grant in plan.revoked):
             role = "revoked"
-    unfit = rights.ineligibility(now)
+    ineligibility = rights.ineligibility(now)
     return GroupView(
         name=rights.name,
         role=role,
         phase=local.phase.value,
         epoch=local.epoch,
         released=rights.released,
-        eligible=not unfit,
-        ineligible_reason=unfit,
+        eligible=not ineligibility,
+        ineligible_reason=ineligibility,
         failed_lately=is_last_resort_only(rights, now),
         armed=local.armed,
         maintenance=bool(rights.maintenance_epoch),
@@ -236,103 +241,123 @@ def _group(rights: ManagedGroup, view: ClusterView, now: Instant) -> GroupView:
         active_for=now - local.active_since if local.phase.value == "active" else None,
         services=tuple(
             ServiceView(
-                name=one.spec.name, state=one.state, reason=one.reason, failures=one.failures(now)
+                name=service.spec.name,
+                state=service.state,
+                reason=service.reason,
+                failures=service.failures(now),
             )
-            for one in local.services
+            for service in local.services
         ),
     )
 
 
 class Explanation(Struct, frozen=True, kw_only=True):
-    """What is said of one group, or of one node for it."""
+    """The answer to why a group runs where it does, or why it does not run on a given node."""
 
     lines: tuple[str, ...]
-    """For people."""
+    """The explanation as text for the operator."""
     decision: Decision | None = None
-    """How its place was decided; None: there is no such group."""
+    """The placement decision, or None if the group is unknown or no plan has been read."""
     now: tuple[str, ...] = ()
-    """What is so of it now, beside its place."""
+    """The subset of `lines` that describes the current state instead of the placement."""
     goes_back: NodeName = ""
-    """Where failback would take it, once an operator has moved it to the node that was asked for,
-    or else to its heir. Nothing: it would stay."""
+    """The node to which failback would return the group after a move to the given node, or to the
+    successor if no node was given. Empty if the group would stay.
+    """
     failback_s: float | None = None
-    """How long the better node must have been fit; None: it never goes back."""
+    """The group's failback delay in seconds, or None if failback does not apply."""
     problem: str = ""
-    """What does not go on of it though it is up, and may keep it from stopping, or from coming up
-    elsewhere; or nothing."""
+    """A problem that the holder reports although the group is up, or empty. It may prevent a clean
+    switchover.
+    """
 
 
 def explain_group(engine: Engine, group: GroupName, node: NodeName, now: Instant) -> Explanation:
-    """Explain a group's place; `node`: why it is not there."""
+    """Explain a group's placement or, if `node` is not empty, why the group is not on that node."""
     view, own = engine.view, engine.heartbeats.own(now)
 
-    def says(name: NodeName) -> Heartbeat | None:
+    def heartbeat_of(name: NodeName) -> Heartbeat | None:
         return own if name == engine.node else view.detector.last_heartbeat(name, now)
 
-    if view.plan is None and any(one.revision for one in view.detector.reachable_heartbeats(now)):
+    if view.plan is None and any(peer.revision for peer in view.detector.reachable_heartbeats(now)):
         return Explanation(lines=(f"{engine.node} has yet to read the plan: ask another node",))
-    plan = effective_plan(view, says, now)
-    placer = Placer(view, lambda: plan, says, now)
+    plan = effective_plan(view, heartbeat_of, now)
+    placer = Placer(view, lambda: plan, heartbeat_of, now)
     placer.requested = {
-        name: one.successor.node
-        for name, one in (plan.groups.items() if plan is not None else ())
-        if one.handover and one.successor is not None
+        name: entry.successor.node
+        for name, entry in (plan.groups.items() if plan is not None else ())
+        if entry.handover and entry.successor is not None
     }
-    decision = _account(engine, placer, group, now)
+    decision = _decision(engine, placer, group, now)
     if decision is None:
         return Explanation(lines=(f"there is no group {group!r}",))
     planned = plan.groups.get(group, UNPLANNED) if plan is not None else UNPLANNED
     successor = planned.successor.node if planned.successor is not None else ""
-    halts = _halts(engine, says, now)
+    halt_reason = _halt_reason(engine, heartbeat_of, now)
     moves = not decision.clone and decision.assignment.node != decision.holder
-    heirs = _heirs(decision, successor, moves, halts, view, says)
-    decision = replace(decision, assignment=replace(decision.assignment, successors=heirs))
-    doubts = (halts,) if halts else (*_knows_better(engine, says), *_late(engine, group, says))
-    troubles = {
-        one.name: group_problem
-        for one in view.spec.nodes
-        if (group_problem := _trouble(group, says(one.name)))
+    successors = _successors(decision, successor, moves, halt_reason, view, heartbeat_of)
+    decision = replace(decision, assignment=replace(decision.assignment, successors=successors))
+    warnings = (
+        (halt_reason,)
+        if halt_reason
+        else (
+            *_staleness_warnings(engine, heartbeat_of),
+            *_replica_waits(engine, group, heartbeat_of),
+        )
+    )
+    problems = {
+        spec.name: reported
+        for spec in view.spec.nodes
+        if (reported := _transition_problem(group, heartbeat_of(spec.name)))
     }
-    more = _goes_back(engine, placer, group, node or successor, now) | _ails(group, planned, says)
+    failback_node, failback_s = _failback(engine, placer, group, node or successor, now)
+    explanation = Explanation(
+        lines=(),
+        decision=decision,
+        goes_back=failback_node,
+        failback_s=failback_s,
+        problem=_holder_problem(group, planned, heartbeat_of),
+    )
     if node:
-        if not (because := _on_its_way(decision, planned, node, says)):
+        if not (answer := _handover_answer(decision, planned, node, heartbeat_of)):
             starts = node in decision.assignment.nodes and node not in decision.up
-            problem = troubles.pop(node, None) if starts else None
+            problem = problems.pop(node, None) if starts else None
             if problem is not None and problem.code is Code.WAITS:
                 problem = problem.cause
-            because = why_not(decision, node, text(problem))
-            if halts and starts:
-                because = f"{group} is not on {node}: {halts}"
-        return Explanation(
-            lines=(because, *(one for one in doubts if one not in because), *_by_node(troubles)),
-            decision=decision,
-            **more,
-        )
-    now_so = (*doubts, *_now(group, planned, says), *_by_node(troubles))
+            answer = why_not(decision, node, text(problem))
+            if halt_reason and starts:
+                answer = f"{group} is not on {node}: {halt_reason}"
+        other_warnings = (warning for warning in warnings if warning not in answer)
+        return replace(explanation, lines=(answer, *other_warnings, *_node_lines(problems)))
+    current = (*warnings, *_current_state(group, planned, heartbeat_of), *_node_lines(problems))
     lines = (
-        _headline(decision, planned, bool(halts and moves), view, says),
+        _headline(decision, planned, bool(halt_reason and moves), view, heartbeat_of),
         *explain(decision)[1:],
-        *_no_heir(decision, view, placer),
+        *_excluded_successors(decision, view, placer),
     )
-    return Explanation(lines=(*now_so, *lines), decision=decision, now=now_so, **more)
+    return replace(explanation, lines=(*current, *lines), now=current)
 
 
 def _headline(
-    decision: Decision, planned: GroupPlan, halts: bool, view: ClusterView, says: HeartbeatLookup
+    decision: Decision,
+    planned: GroupPlan,
+    is_halted: bool,
+    view: ClusterView,
+    heartbeat_of: HeartbeatLookup,
 ) -> str:
-    """Say what becomes of a group, whatever its place says if nobody moves it, or somebody does."""
+    """Return the summary line. An outage or a handover takes precedence over the placement."""
     if (
         decision.clone
         and not decision.assignment.nodes
         and view.plan is not None
         and any(
-            node_ineligibility(candidate.node, view, says, view.plan.standby)
+            node_ineligibility(candidate.node, view, heartbeat_of, view.plan.standby)
             == Code.NODE_UNREACHABLE()
             for candidate in decision.candidates
         )
     ):
         return f"{decision.group} runs on no node that is heard"
-    if halts:
+    if is_halted:
         stays = f"stays on {decision.holder}" if decision.up else "runs nowhere"
         return f"{decision.group} {stays} until then"
     if planned.handover and decision.holder in decision.assignment.nodes:
@@ -341,53 +366,68 @@ def _headline(
     return headline(decision)
 
 
-def _heirs(
+def _successors(
     decision: Decision,
     successor: NodeName,
     moves: bool,
-    halts: str,
+    halt_reason: str,
     view: ClusterView,
-    says: HeartbeatLookup,
+    heartbeat_of: HeartbeatLookup,
 ) -> tuple[NodeName, ...]:
-    """Return who would take a group over, one after the other: first whoever is heir, if it can
-    live on without the holder; and where nobody decides, none else."""
-    said, ranked = says(successor), decision.assignment.successors
-    able = not moves and said is not None and _would_take_over(decision.group, said)
-    alone = said is not None and not has_quorum_without_holder(said, decision.holder, view, says)
-    first = (successor,) if able and not alone and (halts or successor in ranked) else ()
-    if not (first or halts or alone):
+    """Return the nodes that would take over the group, in order.
+
+    The plan's successor comes first if it would start and keep its lease without the holder. While
+    planning is halted, no other node can take over.
+    """
+    heartbeat, ranked = heartbeat_of(successor), decision.assignment.successors
+    would_start = (
+        not moves and heartbeat is not None and _would_take_over(decision.group, heartbeat)
+    )
+    needs_holder = heartbeat is not None and not has_quorum_without_holder(
+        heartbeat, decision.holder, view, heartbeat_of
+    )
+    is_first = would_start and not needs_holder and bool(halt_reason or successor in ranked)
+    first = (successor,) if is_first else ()
+    if halt_reason:
+        return first
+    if not is_first and not needs_holder:
         return ranked
-    return (*first, *(() if halts else (one for one in ranked if one != successor)))
+    return (*first, *(node for node in ranked if node != successor))
 
 
-def _no_heir(decision: Decision, view: ClusterView, placer: Placer) -> Iterator[str]:
-    """Yield what the table does not show: who keeps a node that is not barred from being heir."""
+def _excluded_successors(decision: Decision, view: ClusterView, placer: Placer) -> Iterator[str]:
+    """Yield a line for each unbanned node that an anti-colocation keeps from being successor."""
     assignment = decision.assignment
     if decision.clone or not assignment.node or assignment.successors:
         return
-    able = [
-        one.node for one in decision.candidates if one.ban is None and one.node != assignment.node
+    allowed = [
+        candidate.node
+        for candidate in decision.candidates
+        if candidate.ban is None and candidate.node != assignment.node
     ]
-    for foe in view.spec.anti_colocated.get(decision.group, ()):
+    for other in view.spec.anti_colocated.get(decision.group, ()):
         yield from (
-            f"{node} could not take over at once: {foe}, which must be apart, has it"
-            for node in able
-            if node in placer.assignment(foe).nodes
+            f"{node} could not take over at once: {other}, which must be apart, has it"
+            for node in allowed
+            if node in placer.assignment(other).nodes
         )
 
 
-def _would_take_over(group: GroupName, said: Heartbeat) -> bool:
-    """Tell whether an heir would use its right, by its own word (rule 10)."""
-    word = said.report(group)
-    waits = word is not None and word.waits
-    return not waits and (not reported_ineligibility(word) or is_last_resort(word))
+def _would_take_over(group: GroupName, heartbeat: Heartbeat) -> bool:
+    """Return whether a successor's own report shows that it would use its grant (rule 10)."""
+    report = heartbeat.report(group)
+    waits = report is not None and report.waits
+    return not waits and (not reported_ineligibility(report) or is_last_resort(report))
 
 
-def _account(engine: Engine, placer: Placer, group: GroupName, now: Instant) -> Decision | None:
-    """Return how a group comes to its place. The leader alone counts since when nodes are fit, for
-    failback; others see what it does: where that was long enough, the group would have moved."""
+def _decision(engine: Engine, placer: Placer, group: GroupName, now: Instant) -> Decision | None:
+    """Return the placement decision for a group, or None if the group is unknown.
+
+    Only the leader tracks how long nodes have been eligible for failback. Other nodes first assume
+    that the delay has passed. If the group would then have moved, they assume that it has not.
+    """
     if not engine.leadership.is_leader:
-        placer.eligible_since = _for_long(engine, now)
+        placer.eligible_since = _eligible_long_enough(engine, now)
         decision = placer.decision(group)
         if decision is None or decision.holder in decision.assignment.nodes:
             return decision
@@ -395,7 +435,8 @@ def _account(engine: Engine, placer: Placer, group: GroupName, now: Instant) -> 
     return placer.decision(group)
 
 
-def _for_long(engine: Engine, now: Instant) -> EligibleSince:
+def _eligible_long_enough(engine: Engine, now: Instant) -> EligibleSince:
+    """Return eligibility times at which the failback delay of every group has just passed."""
     return {
         (spec.name, node): now - (spec.failback or 0)
         for spec in engine.view.spec.groups
@@ -403,148 +444,165 @@ def _for_long(engine: Engine, now: Instant) -> EligibleSince:
     }
 
 
-def _ails(group: GroupName, planned: GroupPlan, says: HeartbeatLookup) -> dict[str, Any]:
-    """Return what of a group does not go on where it runs."""
-    said = says(planned.holder.node) if planned.holder is not None else None
-    return {"problem": reported_problem(said.report(group) if said is not None else None)}
+def _holder_problem(group: GroupName, planned: GroupPlan, heartbeat_of: HeartbeatLookup) -> str:
+    """Return the problem that the holder reports for a running group, or an empty string."""
+    heartbeat = heartbeat_of(planned.holder.node) if planned.holder is not None else None
+    return reported_problem(heartbeat.report(group) if heartbeat is not None else None)
 
 
-def _goes_back(
+def _failback(
     engine: Engine, placer: Placer, group: GroupName, node: NodeName, now: Instant
-) -> dict[str, Any]:
-    """Return what failback would do to a group that an operator has moved to this node."""
+) -> tuple[NodeName, float | None]:
+    """Return `Explanation.goes_back` and `failback_s` for a move of the group to `node`."""
     spec = engine.view.spec.group(group)
     if spec is None or spec.failback is None or not node:
-        return {}
-    placer.reset({**placer.requested, group: node}, _for_long(engine, now))
-    there = placer.assignment(group).node
-    return {"goes_back": there if there != node else "", "failback_s": spec.failback / SECOND}
+        return "", None
+    placer.reset({**placer.requested, group: node}, _eligible_long_enough(engine, now))
+    target = placer.assignment(group).node
+    return (target if target != node else ""), spec.failback / SECOND
 
 
-def _trouble(group: GroupName, said: Heartbeat | None) -> Reason | None:
+def _transition_problem(group: GroupName, heartbeat: Heartbeat | None) -> Reason | None:
     """Return the reported reason why a node cannot finish starting or stopping a group."""
-    word = said.report(group) if said is not None else None
-    if word is None:
+    report = heartbeat.report(group) if heartbeat is not None else None
+    if report is None:
         return None
-    if word.epoch and not word.up:
-        return word.reason or Code.IN_TRANSITION()
-    if word.eligible or (word.reason is not None and word.reason.code is Code.WAITS):
-        return word.reason
+    if report.epoch and not report.up:
+        return report.reason or Code.IN_TRANSITION()
+    if report.eligible or (report.reason is not None and report.reason.code is Code.WAITS):
+        return report.reason
     return None
 
 
-def _late(engine: Engine, group: GroupName, says: HeartbeatLookup) -> Iterator[str]:
-    """Yield what a group that is nowhere waits for, though a node could have it: also where another
-    group does, which it must be with or apart from."""
-    file, plan = engine.view.spec, engine.view.plan
-    found = file.group(group)
-    if found is None or plan is None or plan.groups.get(group, UNPLANNED).holder is not None:
+def _replica_waits(
+    engine: Engine, group: GroupName, heartbeat_of: HeartbeatLookup
+) -> Iterator[str]:
+    """Yield the starting replicas for which a group without a holder waits (rule 18.5).
+
+    This includes the replicas of groups linked to it by a mandatory constraint.
+    """
+    cluster, plan = engine.view.spec, engine.view.plan
+    own_spec = cluster.group(group)
+    if own_spec is None or plan is None or plan.groups.get(group, UNPLANNED).holder is not None:
         return
     for name in (
         group,
-        *(tie.group for tie in found.colocate_with if tie.mandatory),
-        *file.anti_colocated.get(group, ()),
+        *(constraint.group for constraint in own_spec.colocate_with if constraint.mandatory),
+        *cluster.anti_colocated.get(group, ()),
     ):
-        spec = file.group(name)
+        spec = cluster.group(name)
         is_up = spec is None or spec.clone or plan.groups.get(name, UNPLANNED).holder
         if (
             spec is not None
             and not is_up
-            and (late := nodes_with_starting_replica(spec, engine.view, says, plan.standby))
+            and (
+                starting := nodes_with_starting_replica(
+                    spec, engine.view, heartbeat_of, plan.standby
+                )
+            )
         ):
             yield (
-                f"{name} waits for its replica on {', '.join(late)}, which is being started and "
+                f"{name} waits for its replica on {', '.join(starting)}, which is being started and "
                 f"may be the best one; {REPLICA_WAIT_MAX // SECOND} s at most"
             )
 
 
-def _by_node(troubles: dict[NodeName, Reason]) -> list[str]:
-    return [f"{node}: {group_problem}" for node, group_problem in troubles.items()]
+def _node_lines(problems: dict[NodeName, Reason]) -> list[str]:
+    return [f"{node}: {problem}" for node, problem in problems.items()]
 
 
-def _on_its_way(
-    decision: Decision, planned: GroupPlan, node: NodeName, says: HeartbeatLookup
+def _handover_answer(
+    decision: Decision, planned: GroupPlan, node: NodeName, heartbeat_of: HeartbeatLookup
 ) -> str:
-    """Say why a group that is handed over is not there yet, or is not to stay; or nothing."""
+    """Explain why a group is not on `node` during a handover. Return "" if there is no handover."""
     holder, successor = planned.holder, planned.successor
     if holder is None or successor is None or not planned.handover:
         return ""
     if node == successor.node:
         return (
             f"{decision.group} is on its way to {node}: {holder.node} "
-            f"{', and '.join(_hand_over(decision.group, planned, says))}"
+            f"{', and '.join(_handover_status(decision.group, planned, heartbeat_of))}"
         )
-    if any(one.node == node and one.ban is None for one in decision.candidates):
+    if any(candidate.node == node and candidate.ban is None for candidate in decision.candidates):
         return f"{decision.group} is not to be on {node}: it is on its way to {successor.node}"
     return ""
 
 
-def _hand_over(group: GroupName, planned: GroupPlan, says: HeartbeatLookup) -> tuple[str, str]:
-    """Return what the holder does that shall hand over, and what it has yet to do."""
+def _handover_status(
+    group: GroupName, planned: GroupPlan, heartbeat_of: HeartbeatLookup
+) -> tuple[str, str]:
+    """Return two phrases for a handover: what the holder is doing, and what is outstanding."""
     assert planned.holder is not None
-    said = says(planned.holder.node)
-    word = said.report(group) if said is not None else None
-    reads = said is None or said.zk_usable or (word is not None and not word.up)
+    heartbeat = heartbeat_of(planned.holder.node)
+    report = heartbeat.report(group) if heartbeat is not None else None
+    has_read_plan = (
+        heartbeat is None or heartbeat.zk_usable or (report is not None and not report.up)
+    )
     return (
         ("hands over", "has yet to stop")
-        if reads
+        if has_read_plan
         else ("shall hand over", "cannot read that without ZooKeeper")
     )
 
 
-def _halts(engine: Engine, says: HeartbeatLookup, now: Instant) -> str:
-    """Say why nobody can decide anything now, or nothing."""
+def _halt_reason(engine: Engine, heartbeat_of: HeartbeatLookup, now: Instant) -> str:
+    """Return why no node can change the plan at present, or an empty string."""
     view, leader = engine.view, engine.view.leader
     if engine.priority_delay.peer:
-        left = (engine.priority_delay.until - now) / SECOND
+        remaining = (engine.priority_delay.until - now) / SECOND
         return (
-            f"{engine.node} leaves {engine.priority_delay.peer} {left:.1f} s more to stop and to go "
+            f"{engine.node} leaves {engine.priority_delay.peer} {remaining:.1f} s more to stop and to go "
             "on, as it has more to lose (priority_delay)"
         )
     node = leader.node if leader is not None else ""
     is_here = node in ("", engine.node)
-    if (is_here or says(node) is None) and not is_majority_reachable(view, now):
+    if (is_here or heartbeat_of(node) is None) and not is_majority_reachable(view, now):
         names = view.voters.names
-        heard = sum(says(name) is not None for name in names)
+        reachable = sum(heartbeat_of(name) is not None for name in names)
         return (
-            f"only {heard} of {len(names)} voters {'is' if heard == 1 else 'are'} heard, no "
+            f"only {reachable} of {len(names)} voters {'is' if reachable == 1 else 'are'} heard, no "
             f"majority: nothing is decided {'' if is_here else 'here '}until more are, or "
             "until you say that all others are down: `hamgr fence --confirm`"
         )
     if not node:
         return "nobody leads, so nothing is decided now"
-    voters = [said for name in view.voters.names if (said := says(name)) is not None]
+    voters = [
+        heartbeat for name in view.voters.names if (heartbeat := heartbeat_of(name)) is not None
+    ]
     return (
         ""
-        if any(said.zk_usable for said in voters)
+        if any(heartbeat.zk_usable for heartbeat in voters)
         else ("no voter that is heard can use ZooKeeper, so nothing is decided now")
     )
 
 
-def _knows_better(engine: Engine, says: HeartbeatLookup) -> Iterator[str]:
-    """Yield what keeps this node from knowing what will be decided."""
+def _staleness_warnings(engine: Engine, heartbeat_of: HeartbeatLookup) -> Iterator[str]:
+    """Yield a warning if this node may lack information that the leader has."""
     leader = engine.view.leader
     if engine.view.zk_problem():
         yield (f"{engine.node} cannot use ZooKeeper: others may know better than what is said here")
-    elif leader is not None and leader.node and says(leader.node) is None:
+    elif leader is not None and leader.node and heartbeat_of(leader.node) is None:
         yield (
             f"{leader.node} leads, and {engine.node} does not hear it: it may know better than "
             "what is said here"
         )
 
 
-def _is_gone_from(holder: Grant, group: GroupName, says: HeartbeatLookup) -> bool:
-    """Tell whether a group in maintenance is not in place: the machine was switched off since."""
-    said = says(holder.node)
-    word = said.report(group) if said is not None else None
+def _has_lost_group(holder: Grant, group: GroupName, heartbeat_of: HeartbeatLookup) -> bool:
+    """Return whether a group in maintenance no longer runs because its holder has rebooted."""
+    heartbeat = heartbeat_of(holder.node)
+    report = heartbeat.report(group) if heartbeat is not None else None
     return (
-        said is not None
-        and said.incarnation > holder.incarnation
-        and (word is None or not word.epoch)
+        heartbeat is not None
+        and heartbeat.incarnation > holder.incarnation
+        and (report is None or not report.epoch)
     )
 
 
-def _now(group: GroupName, planned: GroupPlan, says: HeartbeatLookup) -> Iterator[str]:
+def _current_state(
+    group: GroupName, planned: GroupPlan, heartbeat_of: HeartbeatLookup
+) -> Iterator[str]:
+    """Yield lines on maintenance, pending stops, a handover and the last change of the plan."""
     holder, successor = planned.holder, planned.successor
     if planned.maintenance is not Maintenance.OFF:
         state = planned.maintenance
@@ -553,9 +611,9 @@ def _now(group: GroupName, planned: GroupPlan, says: HeartbeatLookup) -> Iterato
             if state is Maintenance.ENTERING
             else "nothing is moved, started or stopped"
         )
-        if holder is not None and says(holder.node) is None:
+        if holder is not None and heartbeat_of(holder.node) is None:
             yield f"{holder.node}, which has it, is not heard; nobody takes over in maintenance"
-        elif holder is not None and _is_gone_from(holder, group, says):
+        elif holder is not None and _has_lost_group(holder, group, heartbeat_of):
             yield (
                 f"{holder.node} does not run it any more, and nothing starts it before `hamgr "
                 f"maintenance off --group {group}`"
@@ -569,7 +627,7 @@ def _now(group: GroupName, planned: GroupPlan, says: HeartbeatLookup) -> Iterato
     if planned.revoked:
         yield f"{', '.join(grant.node for grant in planned.revoked)} has yet to stop"
     if holder is not None and planned.handover:
-        does, yet = _hand_over(group, planned, says)
+        does, yet = _handover_status(group, planned, heartbeat_of)
         yield f"{holder.node} {does} to {successor.node if successor is not None else 'nobody'}, and {yet}"
     if planned.reason:
         yield f"last change: {planned.reason}"

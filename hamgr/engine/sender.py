@@ -1,9 +1,4 @@
-"""To whom this node speaks (rule 1), and who needs that, or still has to hear it (rule 21).
-
-When heartbeats are due: once an interval, with the holder's, and at once as an answer.
-
-What this node says: the heartbeat, and which heartbeats of others it credits (rules 1, 2).
-"""
+"""Outgoing heartbeats: their recipients, timing and content, including acks (rules 1, 2)."""
 
 from msgspec.structs import replace
 
@@ -33,13 +28,17 @@ from hamgr.model.types import (
     Epoch,
     GroupName,
     Instant,
+    LeaseState,
     Maintenance,
     NodeName,
 )
 
 
 def recipients(view: ClusterView) -> list[NodeName]:
-    """Return all others; in a sparse cluster, one without a vote has voters and partners only."""
+    """Return the peers to which this node sends regular heartbeats.
+
+    In a large cluster, a non-voter sends only to voters and to its `partners` (rule 1.3).
+    """
     others = list(view.detector.peers)
     if not view.spec.is_sparse or view.is_voter:
         return others
@@ -48,27 +47,26 @@ def recipients(view: ClusterView) -> list[NodeName]:
 
 
 def partners(view: ClusterView) -> set[NodeName]:
-    """Return who has rights in groups in which we have some (rule 12), or which those require, or
-    which require those (rule 10)."""
+    """Return the nodes with grants in this node's groups or in groups linked by `start_after`."""
     planned = view.planned
-    ours = [name for name, group in planned.items() if own_grants(view, group)]
-    near = dict.fromkeys(ours)
-    for spec in view.spec.groups if ours else ():
-        if spec.name in ours:
-            near |= dict.fromkeys(spec.start_after)
-        elif any(name in ours for name in spec.start_after):
-            near[spec.name] = None
-    return {grant.node for name in near for grant in planned.get(name, UNPLANNED).grants}
+    own_groups = [name for name, group in planned.items() if own_grants(view, group)]
+    related = dict.fromkeys(own_groups)
+    for spec in view.spec.groups if own_groups else ():
+        if spec.name in own_groups:
+            related |= dict.fromkeys(spec.start_after)
+        elif any(name in own_groups for name in spec.start_after):
+            related[spec.name] = None
+    return {grant.node for name in related for grant in planned.get(name, UNPLANNED).grants}
 
 
 def is_awaited(view: ClusterView, now: Instant) -> bool:
-    """Tell whether an heir of ours is still to take over, so that we may not leave yet."""
+    """Return whether a reachable successor has yet to take over from this node (rule 21.6)."""
     for name, group in view.planned.items():
         holder, successor = group.holder, group.successor
         if holder is None or successor is None or holder not in own_grants(view, group):
             continue
-        word = view.report(successor, name)
-        if (word is None or word.epoch != successor.epoch) and (
+        report = view.report(successor, name)
+        if (report is None or report.epoch != successor.epoch) and (
             view.detector.is_reachable(successor.node, now)
         ):
             return True
@@ -76,60 +74,62 @@ def is_awaited(view: ClusterView, now: Instant) -> bool:
 
 
 def needs_every_acker(view: ClusterView, peer: Heartbeat, now: Instant) -> bool:
-    """Tell whether a peer needs every voter that we hear, or by its word each that credits it.
+    """Return whether a peer would lose its majority if one more acker failed (rule 1.6).
 
-    Both (PROTOCOL: Times): by its word alone, nodes flapped in the lab at 20 ms.
+    The check counts both the ackers that the peer reports and the voters reachable from this node.
+    The report alone lags too much: at a 20 ms interval, leases expired needlessly.
     """
-    names, backers = view.quorum.names, (peer.sender, *peer.ackers)
-    heard = sum(view.detector.is_reachable(name, now) for name in names)
-    return min(heard, sum(name in backers for name in names)) <= view.quorum.majority
+    names, ackers = view.quorum.names, (peer.sender, *peer.ackers)
+    reachable = sum(view.detector.is_reachable(name, now) for name in names)
+    return min(reachable, sum(name in ackers for name in names)) <= view.quorum.majority
 
 
-ZK_LEASE_STATES = ("zk-lease", "settling")
+ZK_LEASE_STATES = (LeaseState.ZK_LEASE.value, LeaseState.SETTLING.value)
 
 
 class HeartbeatTimer:
-    """The rhythm of one node.
+    """Schedules this node's regular heartbeats and synchronizes them with a holder's (rule 1.7).
 
-    Theory. A voter answers a holder's heartbeat at once. If it beats at that very moment, its own
-    heartbeat is the answer: one datagram and one wake-up less at either end. So it falls in with
-    the holder, and waits a little longer for the next one than the holder does, to hear that first.
-    Its heartbeats are half an interval apart at least: a holder between them is answered.
+    A voter must reply to a holder's heartbeat immediately. If the voter's regular heartbeat is sent
+    at that moment, it replaces the reply, which saves a datagram and a wake-up on both nodes. The
+    voter schedules its next heartbeat slightly after the holder's, so that the holder's arrives
+    first. Regular heartbeats stay at least half an interval apart.
     """
 
     def __init__(self, now: Instant) -> None:
         self.next: Instant = now
         self._last: Instant = now
-        self._patience: Duration = 0
+        self._offset: Duration = 0
 
     def synchronize(self, now: Instant, interval: Duration) -> bool:
-        """Take in that a holder beats; tell whether our own is due with it, or drawn nearer."""
-        since = now - self._last
-        follows = since >= interval // 2
-        if follows:
-            self.next, self._patience = now, interval // 16
-        elif since >= interval // 8:
+        """Adjust the schedule to a holder's heartbeat. Return True if a heartbeat is now due."""
+        elapsed = now - self._last
+        is_due = elapsed >= interval // 2
+        if is_due:
+            self.next, self._offset = now, interval // 16
+        elif elapsed >= interval // 8:
             self.next = min(self.next, now + interval // 2)
         else:
             self.next = now + interval + interval // 16
-        return follows
+        return is_due
 
     def advance(self, now: Instant, interval: Duration) -> None:
-        """Take in that the next one is sent now."""
+        """Record that a regular heartbeat is being sent, and schedule the next one."""
         late = now - self.next
-        self.next += interval * (1 + late // interval) + self._patience
-        self._last, self._patience = now, 0
+        self.next += interval * (1 + late // interval) + self._offset
+        self._last, self._offset = now, 0
 
 
 def needs_reply(heartbeat: Heartbeat, plan: Plan | None, own: NodeName) -> bool:
-    """Tell whether a sender is answered at once: who has a right, or is about to need credits.
+    """Return whether the sender has a grant or a ZooKeeper lease, and so needs a reply (rule 1.6).
 
-    So short a lease rests on fresh credits (PROTOCOL: Times). An heir needs none of its holder's
-    (`own`; none while heartbeats are lost): it has to go on without them, when that is silent.
+    Immediate acks are what makes a lease of under three intervals workable. A successor gets no
+    reply from its holder, because it must keep its lease without the holder. `own` is this node's
+    name, or empty to disable that exception during packet loss.
     """
     pairs = (
-        (one.holder and one.holder.node, one.successor and one.successor.node)
-        for one in (plan.groups.values() if plan is not None else ())
+        (group.holder and group.holder.node, group.successor and group.successor.node)
+        for group in (plan.groups.values() if plan is not None else ())
     )
     return heartbeat.lease_state in ZK_LEASE_STATES or any(
         holder == heartbeat.sender or (successor == heartbeat.sender and holder != own)
@@ -138,13 +138,13 @@ def needs_reply(heartbeat: Heartbeat, plan: Plan | None, own: NodeName) -> bool:
 
 
 def is_timing_source(node: NodeName, plan: Plan | None) -> bool:
-    """Tell whether we beat with a node: the first by name of those that hold a group."""
+    """Return whether a node is the first holder by name, which voters synchronize with."""
     holders = [group.holder.node for group in plan.groups.values() if group.holder] if plan else []
     return node == min(holders, default="")
 
 
 class HeartbeatBuilder:
-    """Composes heartbeats; remembers only their numbers, and the attributes of this node."""
+    """Builds this node's heartbeats and decides which of its peers' heartbeats it acks."""
 
     def __init__(
         self,
@@ -160,23 +160,22 @@ class HeartbeatBuilder:
         self._version = version
         self._sequences: dict[NodeName, int] = {}
         self.shutting_down = False
-        self._room_for = view.detector.peers
-        self._speech, self._briefly = (
-            Fragmenter(self._names()),
-            Fragmenter(self._names(), odd_ids=True),
-        )
-        self._said: list[Heartbeat] = []
-        """What the next heartbeats say; empty: to be composed anew."""
-        self._brief = self._said
-        """The same for who does not vote, and will not credit anybody: without epochs."""
+        self._sized_for = view.detector.peers
+        """The peer set for which the fragmenters have reserved space."""
+        self._voter_fragmenter = Fragmenter(self._names())
+        self._nonvoter_fragmenter = Fragmenter(self._names(), odd_ids=True)
+        self._for_voters: list[Heartbeat] = []
+        """The cached fragments of the next heartbeat. Empty if they must be rebuilt."""
+        self._for_nonvoters: list[Heartbeat] = []
+        """The same content without the epochs, which only voters need (rule 1.2)."""
         self.lateness: Duration = 0
-        """The worst lateness of our own loop in the last second."""
+        """The most recent delay of this node's event loop."""
 
     def _names(self) -> tuple[NodeName, ...]:
         return (self._view.node, *self._view.detector.peers)
 
     def acks_heartbeat(self, peer: Peer, now: Instant) -> bool:
-        """Tell whether the newest heartbeat of a peer is credited (rule 2)."""
+        """Return whether this node acks a peer's newest heartbeat (rule 2)."""
         heartbeat = peer.heartbeat
         if (
             heartbeat is None
@@ -189,35 +188,37 @@ class HeartbeatBuilder:
         if (
             not view.is_voter
             or peer.suspected >= heartbeat.lease_id
-            or (not self._lease_manager.is_valid(now) or not view.detector.may_ack(peer, now))
+            or not self._lease_manager.is_valid(now)
+            or not view.detector.may_ack(peer, now)
         ):
             return False
+        epochs = view.groups.epochs
         return all(
-            word.epoch == 0 or word.epoch >= view.groups.epochs.get(word.group, 0)
-            for word in heartbeat.groups
+            report.epoch == 0 or report.epoch >= epochs.get(report.group, 0)
+            for report in heartbeat.groups
         )
 
     def invalidate(self) -> None:
-        """Compose anew what is said next: something may have changed since."""
-        self._said = []
+        """Discard the cached heartbeat content, because the state may have changed."""
+        self._for_voters = []
 
     def build(
         self, to: list[NodeName], now: Instant, *, is_reply: bool = False
     ) -> list[SendHeartbeat]:
-        """Return the next heartbeat to each of these peers: one body, an echo for each.
+        """Return the next heartbeat for each of these peers, each with its own echo.
 
-        An answer is there for its echo: of a body in parts it is the first.
+        A reply only needs to deliver the echo, so it consists of the first fragment.
         """
-        held, detector = self._lease_manager.lease.ackers(now), self._view.detector
-        if not self._said or self._said[0].ackers != held:
-            if self._room_for is not detector.peers:
-                self._room_for = detector.peers
-                self._speech.configure(self._names())
-                self._briefly.configure(self._names())
+        ackers, detector = self._lease_manager.lease.ackers(now), self._view.detector
+        if not self._for_voters or self._for_voters[0].ackers != ackers:
+            if self._sized_for is not detector.peers:
+                self._sized_for = detector.peers
+                self._voter_fragmenter.configure(self._names())
+                self._nonvoter_fragmenter.configure(self._names())
             own = self.own(now)
-            self._said = self._speech.split(own)
-            self._brief = self._briefly.split(replace(own, epochs=()))
-        sent = []
+            self._for_voters = self._voter_fragmenter.split(own)
+            self._for_nonvoters = self._nonvoter_fragmenter.split(replace(own, epochs=()))
+        effects = []
         for node in to:
             peer = detector.peers[node]
             self._sequences[node] = sequence = self._sequences.get(node, 0) + 1
@@ -226,12 +227,14 @@ class HeartbeatBuilder:
                 echo = Echo(
                     echo.incarnation, echo.generation, echo.sent, self.acks_heartbeat(peer, now)
                 )
-            for part in self._said if node in self._view.voters.voting else self._brief:
-                sent.append(
+            for fragment in (
+                self._for_voters if node in self._view.voters.voting else self._for_nonvoters
+            ):
+                effects.append(
                     SendHeartbeat(
                         to=node,
                         heartbeat=replace(
-                            part,
+                            fragment,
                             sequence=sequence,
                             sent=now,
                             echo=echo,
@@ -242,10 +245,13 @@ class HeartbeatBuilder:
                 )
                 if is_reply:
                     break
-        return sent
+        return effects
 
     def own(self, now: Instant) -> Heartbeat:
-        """Return what we say of ourselves: a leader judges itself by the same words."""
+        """Return this node's current state as a heartbeat without the per-receiver fields.
+
+        The leader uses it to assess this node in the same way as its peers.
+        """
         view, lease_manager = self._view, self._lease_manager
         return Heartbeat(
             cluster=view.records.cluster_id,
@@ -326,9 +332,9 @@ class HeartbeatBuilder:
         )
 
     def _epochs(self) -> tuple[tuple[GroupName, Epoch], ...]:
-        """Epochs in use, by a voter for one that has just started: it has forgotten them (rule 2).
+        """Return the epochs in use, which a restarted voter needs for rule 2.5.
 
-        Those under which we are active ourselves stand in our words.
+        Epochs that this node uses itself are omitted, because its group reports contain them.
         """
         groups = self._groups
         epochs = self._view.groups.epochs.items() if self._view.is_voter else ()
@@ -339,16 +345,16 @@ class HeartbeatBuilder:
         )
 
     def stale_suspicions(self, now: Instant) -> tuple[NodeName, ...]:
-        """Return the voters that accuse our present round and yet hear us (rule 19)."""
+        """Return the voters that suspect this node although they receive it (rule 19.1)."""
         view = self._view
         if self._lease_manager.state not in LEASED_STATES:
             return ()
-        found = view.detector.suspecters(view.node, self._lease_manager.lease_id, now)
-        return tuple(name for name in found if name in view.voters.names)
+        suspecters = view.detector.suspecters(view.node, self._lease_manager.lease_id, now)
+        return tuple(name for name in suspecters if name in view.voters.names)
 
 
 def current_suspicions(detector: FailureDetector) -> tuple[Suspicion, ...]:
-    """Return our accusations of lives that have not ended."""
+    """Return this node's suspicions that cover a peer's highest known lease ID."""
     return tuple(
         Suspicion(peer.node, *peer.suspected)
         for peer in detector.peers.values()

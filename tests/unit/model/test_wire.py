@@ -241,7 +241,7 @@ def test_two_clusters_with_one_key_do_not_mix() -> None:
 def test_the_cluster_name_is_bound_into_the_mac() -> None:
     """The short hash of the name may collide, the key may not."""
     theirs = HeartbeatCodec("crm2", [KEY])
-    theirs._head = WIRE._head
+    theirs._header = WIRE._header
     assert WIRE.decode(theirs.encode(heartbeat(), "n2"), "n2") is DropReason.MAC
 
 

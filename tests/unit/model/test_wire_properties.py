@@ -328,6 +328,6 @@ def _sized(value: object) -> object:
 @given(st.binary(min_size=1, max_size=BODY_MAX), st.binary(max_size=1300))
 def test_whatever_comes_is_a_heartbeat_or_a_reason_to_drop_it(body: bytes, noise: bytes) -> None:
     """With the key or without."""
-    signed = WIRE._head + WIRE._mac(WIRE._signs, WIRE._head, "n2", body) + body
+    signed = WIRE._header + WIRE._mac(WIRE._signing_key, WIRE._header, "n2", body) + body
     assert isinstance(WIRE.decode(signed, "n2"), Heartbeat | DropReason)
     assert isinstance(WIRE.decode(noise, "n2"), DropReason)
