@@ -72,7 +72,7 @@ class SimulatedSession:
         self._in_process = in_process
         """Runs an action in the client's process, waiting while the process is frozen."""
         self._timeout = timeout
-        self._seats = tuple(member_path(name) for name in nodes)
+        self._member_paths = tuple(member_path(name) for name in nodes)
         self._connection: Connection | None = None
         self._pending: dict[int, Write] = {}
         self._known: dict[str, Znode] = {}
@@ -275,7 +275,7 @@ class SimulatedSession:
     def _follow(self, connection: Connection) -> None:
         for folder in FOLDERS:
             self._list(connection, folder)
-        for path in dict.fromkeys((*FIXED, *self._seats, *self._reported)):
+        for path in dict.fromkeys((*FIXED, *self._member_paths, *self._reported)):
             self._read(connection, path)
 
     def _list(self, connection: Connection, folder: str) -> None:

@@ -32,9 +32,9 @@ def main(arguments: Sequence[str] | None = None) -> int:
     """Run the command. Return 1 if an invariant was violated or a mutant was not detected."""
     parsed = _parser().parse_args(arguments)
     if parsed.command == "mutants":
-        from tests.simulator.mutants import report_mistakes
+        from tests.simulator.mutants import check_mutants
 
-        return report_mistakes(_print, parsed.only)
+        return check_mutants(_print, parsed.only)
     options = Options(parsed.nodes, parsed.seconds, parsed.incident, parsed.coverage)
     if parsed.command == "soak":
         try:

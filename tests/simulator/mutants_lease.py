@@ -29,7 +29,7 @@ def put(stack: ExitStack, owner: Any, name: str, wrong: Any) -> None:
     stack.enter_context(patch.object(owner, name, wrong))
 
 
-def acts_on_own_accusation(stack: ExitStack) -> None:
+def evicts_on_own_suspicion(stack: ExitStack) -> None:
     """(a) Rule 9."""
 
     def blocked(self: ClusterView, node: str, life: Any, now: int) -> tuple[str, ...]:
@@ -39,7 +39,7 @@ def acts_on_own_accusation(stack: ExitStack) -> None:
     put(stack, ClusterView, "evicted_by", blocked)
 
 
-def one_accusation_less(stack: ExitStack) -> None:
+def eviction_threshold_too_low(stack: ExitStack) -> None:
     """(b) Rule 9."""
 
     def blocks(voters: tuple[str, ...], node: str, accusers: Any) -> bool:
@@ -49,7 +49,7 @@ def one_accusation_less(stack: ExitStack) -> None:
     put(stack, detector, "_evicts", blocks)
 
 
-def forgets_the_heir(stack: ExitStack) -> None:
+def successor_dropped_with_holder(stack: ExitStack) -> None:
     """(c) Rule 18."""
     grant = planner._remove_ended_grants
 
@@ -62,13 +62,13 @@ def forgets_the_heir(stack: ExitStack) -> None:
     put(stack, planner, "_remove_ended_grants", drop_out)
 
 
-def good_claim_overruled(stack: ExitStack) -> None:
+def valid_zk_lease_ignored(stack: ExitStack) -> None:
     """(d) Rule 17."""
     for module in (inputs, election):
         put(stack, module, "zk_lease_wait", lambda timing: 0)
 
 
-def detection_below_lease(stack: ExitStack) -> None:
+def failure_timeout_below_lease(stack: ExitStack) -> None:
     """(g) PROTOCOL: Times."""
 
     def times(interval: int) -> Timing:
@@ -80,7 +80,7 @@ def detection_below_lease(stack: ExitStack) -> None:
     put(stack, record_cache, "_unsafe", lambda plan: "")
 
 
-def credits_after_lapse(stack: ExitStack) -> None:
+def acks_after_expiry(stack: ExitStack) -> None:
     """(h) Rule 2."""
 
     class Holds:
@@ -103,7 +103,7 @@ def credits_after_lapse(stack: ExitStack) -> None:
     put(stack, sender.HeartbeatBuilder, "acks_heartbeat", credits)
 
 
-def accusations_withdrawn(stack: ExitStack) -> None:
+def suspicion_withdrawn(stack: ExitStack) -> None:
     """(i) Rule 8."""
     grant = FailureDetector.receive
 
@@ -116,12 +116,12 @@ def accusations_withdrawn(stack: ExitStack) -> None:
     put(stack, FailureDetector, "receive", hear)
 
 
-def restarted_voter_credits(stack: ExitStack) -> None:
+def restarted_voter_acks_at_once(stack: ExitStack) -> None:
     """(j) Rule 2."""
     put(stack, FailureDetector, "may_ack", lambda self, peer, now: True)
 
 
-def credits_whom_it_just_met(stack: ExitStack) -> None:
+def ack_delay_counted_from_startup(stack: ExitStack) -> None:
     """(bb) Rule 2: counted from the voter's own start."""
     init, grant = FailureDetector.__init__, FailureDetector.receive
 
@@ -138,12 +138,12 @@ def credits_whom_it_just_met(stack: ExitStack) -> None:
     put(stack, FailureDetector, "receive", hear)
 
 
-def stale_accusations(stack: ExitStack) -> None:
+def old_suspicions_counted(stack: ExitStack) -> None:
     """(k) Rule 9."""
     put(stack, FailureDetector, "is_fresh", lambda self, peer, now: True)
 
 
-def dead_voters_at_once(stack: ExitStack) -> None:
+def dead_voters_counted_at_once(stack: ExitStack) -> None:
     """(l) Rule 17."""
 
     def is_gone(self: ClusterView, node: str, now: int) -> bool:
@@ -153,7 +153,7 @@ def dead_voters_at_once(stack: ExitStack) -> None:
     put(stack, ClusterView, "is_gone", is_gone)
 
 
-def switch_told_too_late(stack: ExitStack) -> None:
+def deadman_deadline_not_lowered(stack: ExitStack) -> None:
     """(m) Rule 7."""
     grant = Engine.handle
 
@@ -173,7 +173,7 @@ def switch_told_too_late(stack: ExitStack) -> None:
     put(stack, Engine, "handle", handle)
 
 
-def armed_before_the_deadline(stack: ExitStack) -> None:
+def deadman_armed_before_deadline(stack: ExitStack) -> None:
     """Rules 4, 22: a switch that is armed without a lease acts at once."""
     grant = Engine.handle
 
@@ -183,7 +183,7 @@ def armed_before_the_deadline(stack: ExitStack) -> None:
     put(stack, Engine, "handle", handle)
 
 
-def lapse_is_not_final(stack: ExitStack) -> None:
+def expiry_not_final(stack: ExitStack) -> None:
     """(n) Rule 4."""
 
     def check(self: Any, now: int, effects: list[Effect]) -> None:
@@ -195,7 +195,7 @@ def lapse_is_not_final(stack: ExitStack) -> None:
     put(stack, grants, "_is_usable", lambda own, grant, view: True)
 
 
-def claim_dated_from_answer(stack: ExitStack) -> None:
+def zk_lease_dated_from_reply(stack: ExitStack) -> None:
     """(o) Rule 6."""
     grant = seat.LeaseManager.answered
 
@@ -207,7 +207,7 @@ def claim_dated_from_answer(stack: ExitStack) -> None:
     put(stack, seat.LeaseManager, "answered", answered)
 
 
-def heir_beside_a_claim(stack: ExitStack) -> None:
+def successor_during_zk_lease(stack: ExitStack) -> None:
     """(p) Rule 18."""
     grant = planner._plan_successor
 
@@ -226,7 +226,7 @@ def heir_beside_a_claim(stack: ExitStack) -> None:
     put(stack, planner, "_plan_successor", care_for_heir)
 
 
-def claim_renewed_by_reading(stack: ExitStack) -> None:
+def zk_lease_renewed_by_read(stack: ExitStack) -> None:
     """(q) Rule 6."""
     grant = seat.LeaseManager.on_member_record
 
@@ -252,7 +252,7 @@ def claim_renewed_by_reading(stack: ExitStack) -> None:
     put(stack, Engine, "handle", handle_and_read)
 
 
-def done_when_stopping_begins(stack: ExitStack) -> None:
+def released_before_stopped(stack: ExitStack) -> None:
     """(r) Rule 11."""
 
     def release_abandoned(self: Any, *_: Any) -> bool:
@@ -263,7 +263,7 @@ def done_when_stopping_begins(stack: ExitStack) -> None:
     put(stack, grants.ManagedGroup, "release_abandoned", release_abandoned)
 
 
-def renewed_for_one_group(stack: ExitStack) -> None:
+def generation_bump_for_first_group(stack: ExitStack) -> None:
     """(s) Rule 19."""
     grant = reconfigure._write_new_generation
 
@@ -273,7 +273,7 @@ def renewed_for_one_group(stack: ExitStack) -> None:
     put(stack, reconfigure, "_write_new_generation", carry_over)
 
 
-def accuses_one_round_only(stack: ExitStack) -> None:
+def suspicion_skips_older_generations(stack: ExitStack) -> None:
     """(t) Rule 8."""
     grant = sender.HeartbeatBuilder.acks_heartbeat
 
@@ -289,12 +289,12 @@ def accuses_one_round_only(stack: ExitStack) -> None:
     put(stack, sender.HeartbeatBuilder, "acks_heartbeat", credits)
 
 
-def leftovers_stay(stack: ExitStack) -> None:
+def startup_cleanup_skipped(stack: ExitStack) -> None:
     """(u) Rule 21."""
     put(stack, SimulatedAgent, "_clean", lambda self: self._begin_incarnation())
 
 
-def acts_on_its_old_round(stack: ExitStack) -> None:
+def old_generation_still_used(stack: ExitStack) -> None:
     """(aa) Rule 5."""
 
     def has_ended(self: Any, life: Any) -> bool:
@@ -311,7 +311,7 @@ def acts_on_its_old_round(stack: ExitStack) -> None:
     )
 
 
-def credits_from_their_arrival(stack: ExitStack) -> None:
+def lease_dated_from_ack_arrival(stack: ExitStack) -> None:
     """Words: a credit's time is the send time of the heartbeat."""
     grant = Lease.add_ack
     heard = Engine._receive
@@ -327,7 +327,7 @@ def credits_from_their_arrival(stack: ExitStack) -> None:
     put(stack, Lease, "add_ack", credit)
 
 
-def never_heard_never_accused(stack: ExitStack) -> None:
+def unseen_peer_never_suspected(stack: ExitStack) -> None:
     """(y) Rule 8."""
     grant = FailureDetector.suspect_unreachable
 
@@ -340,12 +340,12 @@ def never_heard_never_accused(stack: ExitStack) -> None:
     put(stack, FailureDetector, "suspect_unreachable", accuse)
 
 
-def scars_stay(stack: ExitStack) -> None:
+def stale_suspicions_not_reported(stack: ExitStack) -> None:
     """(z) Rule 19."""
     put(stack, sender.HeartbeatBuilder, "stale_suspicions", lambda self, now: ())
 
 
-def epochs_given_twice(stack: ExitStack) -> None:
+def epoch_reused(stack: ExitStack) -> None:
     """Rule 18."""
 
     def new_right(draft: Any, node: str, group: GroupPlan) -> Grant:

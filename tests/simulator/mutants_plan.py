@@ -29,7 +29,7 @@ from hamgr.simulation import scenario as scenarios
 from tests.simulator.mutants_lease import put
 
 
-def next_heir_beside_a_leaving_one(stack: ExitStack) -> None:
+def successor_before_release(stack: ExitStack) -> None:
     """(e) The leader names the next heir beside one that is leaving (rule 18)."""
     grant = planner._plan_successor
 
@@ -45,7 +45,7 @@ def next_heir_beside_a_leaving_one(stack: ExitStack) -> None:
     put(stack, planner, "_plan_successor", care)
 
 
-def leaving_rights_forgotten(stack: ExitStack) -> None:
+def revoked_grants_dropped(stack: ExitStack) -> None:
     """(f) The plan drops rights that are leaving (rule 18)."""
     grant = planner._remove_ended_grants
 
@@ -55,7 +55,7 @@ def leaving_rights_forgotten(stack: ExitStack) -> None:
     put(stack, planner, "_remove_ended_grants", drop_out)
 
 
-def seats_unchecked(stack: ExitStack) -> None:
+def member_records_unchecked(stack: ExitStack) -> None:
     """(l) A node is declared dead without checking its accusers' seats (rule 17)."""
     grant = draft.Draft.declare_dead
 
@@ -68,7 +68,7 @@ def seats_unchecked(stack: ExitStack) -> None:
     put(stack, draft.Draft, "declare_dead", declare_dead)
 
 
-def no_room_for_drift(stack: ExitStack) -> None:
+def no_margin_for_clock_drift(stack: ExitStack) -> None:
     """(v) Detection is as long as the lease, which clocks that drift do not forgive."""
 
     def times(interval: int) -> Timing:
@@ -80,7 +80,7 @@ def no_room_for_drift(stack: ExitStack) -> None:
     put(stack, record_cache, "_unsafe", lambda plan: "")
 
 
-def woken_goes_on(stack: ExitStack) -> None:
+def higher_epoch_ignored(stack: ExitStack) -> None:
     """(w) Who hears a higher epoch, or its own round blocked, goes on (rule 11)."""
     grant = rights.stop_reason
 
@@ -91,12 +91,12 @@ def woken_goes_on(stack: ExitStack) -> None:
     put(stack, controller, "stop_reason", stop_reason)
 
 
-def lateness_not_forgiven(stack: ExitStack) -> None:
+def loop_delay_not_compensated(stack: ExitStack) -> None:
     """(x) A late loop adds nothing to anybody's allowance (rule 8)."""
     put(stack, FailureDetector, "extend_timeouts", lambda self, lateness: None)
 
 
-def one_accuser_takes_the_lead(stack: ExitStack) -> None:
+def leader_replaced_on_own_suspicion(stack: ExitStack) -> None:
     """(z) Whoever accuses the leader takes the record (rule 15)."""
     grant = Election.reason
 
@@ -109,12 +109,12 @@ def one_accuser_takes_the_lead(stack: ExitStack) -> None:
     put(stack, Election, "reason", reason)
 
 
-def deaf_leader_stays(stack: ExitStack) -> None:
+def isolated_leader_does_not_resign(stack: ExitStack) -> None:
     """(z) A leader that hears no majority keeps the record (rule 15)."""
     put(stack, Leadership, "_has_quorum", lambda self, now: True)
 
 
-def lost_answer_to_member(stack: ExitStack) -> None:
+def online_write_not_retried(stack: ExitStack) -> None:
     """(z) `member` is written once, and a lost answer never made up for (rule 7)."""
     grant, act = LeaseManager._on_own_record, LeaseManager.act
 
@@ -139,7 +139,7 @@ def lost_answer_to_member(stack: ExitStack) -> None:
     put(stack, LeaseManager, "act", act_once)
 
 
-def standby_overlooked(stack: ExitStack) -> None:
+def standby_ignored(stack: ExitStack) -> None:
     """A group is given to nodes in standby."""
     grant = inputs.ineligibility
 
@@ -177,7 +177,7 @@ def stop_within_not_awaited(stack: ExitStack) -> None:
     put(stack, UncleanGrants, "resolve", resolve)
 
 
-def fenced_by_all(stack: ExitStack) -> None:
+def all_waiting_nodes_fence(stack: ExitStack) -> None:
     """Everybody who waits for a fence begins it (rule 13)."""
 
     def is_first_fencer(*_: Any) -> bool:
@@ -190,7 +190,7 @@ def fenced_by_all(stack: ExitStack) -> None:
     put(stack, Fencing, "_other_fencer", who_is_at)
 
 
-def fenced_in_a_duel(stack: ExitStack) -> None:
+def mutual_fencing(stack: ExitStack) -> None:
     """Whoever is being cut off, or should be, cuts off the other one all the same (rule 13)."""
     grant, wants = Fencing._other_fencer, fencing.request_for_stop_failures
 
@@ -207,7 +207,7 @@ def fenced_in_a_duel(stack: ExitStack) -> None:
     put(stack, controller, "request_for_stop_failures", request_for_stop_failures)
 
 
-def fence_not_called_off(stack: ExitStack) -> None:
+def fence_not_cancelled(stack: ExitStack) -> None:
     """What a device has yet to begin is done, though nobody wants it any more (rule 13)."""
 
     def call_off(*_: Any) -> list[Effect]:
@@ -216,7 +216,7 @@ def fence_not_called_off(stack: ExitStack) -> None:
     put(stack, Fencing, "_cancel_commands", call_off)
 
 
-def fenced_without_a_lease(stack: ExitStack) -> None:
+def fences_without_lease(stack: ExitStack) -> None:
     """Whoever has lost its lease goes on fencing the others (rule 13)."""
 
     def fence(self: Any, now: Instant, *_: Any) -> list[Effect]:
@@ -231,7 +231,7 @@ def fenced_without_a_lease(stack: ExitStack) -> None:
     put(stack, controller.GroupController, "_fence", fence)
 
 
-def fenced_on_own_accusation(stack: ExitStack) -> None:
+def fences_on_own_suspicion(stack: ExitStack) -> None:
     """An owner is fenced on one accusation (rule 13)."""
 
     def blocked(self: ClusterView, node: str, life: Any, now: int) -> tuple[str, ...]:
@@ -241,7 +241,7 @@ def fenced_on_own_accusation(stack: ExitStack) -> None:
     put(stack, ClusterView, "evicted_by", blocked)
 
 
-def failed_stop_taken_for_done(stack: ExitStack) -> None:
+def failed_stop_ignored(stack: ExitStack) -> None:
     """A service whose stop failed counts as stopped (PROTOCOL: done)."""
     grant = group.LocalGroup.service_answered
 
@@ -252,7 +252,7 @@ def failed_stop_taken_for_done(stack: ExitStack) -> None:
     put(stack, group.LocalGroup, "service_answered", answered)
 
 
-def group_forgotten_with_its_file(stack: ExitStack) -> None:
+def removed_group_not_stopped(stack: ExitStack) -> None:
     """A group that goes from the file goes from mind, and runs on (rule 17)."""
     grant = controller.GroupController.configure
 
@@ -281,7 +281,7 @@ def voters_change_at_once(stack: ExitStack) -> None:
     put(stack, requests, "change_voters", change)
 
 
-def times_change_at_once(stack: ExitStack) -> None:
+def timing_changes_at_once(stack: ExitStack) -> None:
     """All times change in one step, and nobody minds leases that peers name (rule 24)."""
 
     def change(draft: Any, request: Any) -> tuple[str, str]:
@@ -307,7 +307,7 @@ def unknown_fields_dropped(stack: ExitStack) -> None:
     put(stack, leadership.Leadership, "_write_plan", write)
 
 
-def lapse_stops_what_is_maintained(stack: ExitStack) -> None:
+def expiry_stops_maintained_group(stack: ExitStack) -> None:
     """A lapse stops what is in maintenance (rule 22)."""
     grant = rights.stop_reason
 
@@ -321,7 +321,7 @@ def lapse_stops_what_is_maintained(stack: ExitStack) -> None:
     put(stack, controller, "stop_reason", stop_reason)
 
 
-def maintenance_before_it_is_kept(stack: ExitStack) -> None:
+def maintenance_before_stored(stack: ExitStack) -> None:
     """The switch is disarmed before the disk knows why (rule 22)."""
     grant = grants.advance_maintenance
 

@@ -13,12 +13,12 @@ from hamgr.model.types import LEASED_STATES, Instant, Role
 from tests.simulator.mutants_lease import put
 
 
-def started_in_reverse(stack: ExitStack) -> None:
+def services_start_in_reverse(stack: ExitStack) -> None:
     """What comes last in a group is started first."""
     _reversed(stack, "_advance_start")
 
 
-def stopped_in_order(stack: ExitStack) -> None:
+def services_stop_in_start_order(stack: ExitStack) -> None:
     """What is started first is stopped first."""
     _reversed(stack, "_advance_stop")
 
@@ -35,12 +35,12 @@ def _reversed(stack: ExitStack, name: str) -> None:
     put(stack, group.LocalGroup, name, wrong)
 
 
-def mended_alone(stack: ExitStack) -> None:
+def clone_recovered_out_of_order(stack: ExitStack) -> None:
     """What fails of a group that runs everywhere is stopped under those that come after it."""
     put(stack, LocalService, "needs_recovery", False)
 
 
-def broken_replica_inherits(stack: ExitStack) -> None:
+def broken_replica_is_eligible(stack: ExitStack) -> None:
     """Nobody asks whether a node's replica works before it is named heir."""
 
     def service_ineligibility(self: Any) -> str:
@@ -49,7 +49,7 @@ def broken_replica_inherits(stack: ExitStack) -> None:
     put(stack, rights.ManagedGroup, "service_ineligibility", service_ineligibility)
 
 
-def lapse_stops_what_rests(stack: ExitStack) -> None:
+def expiry_stops_clones(stack: ExitStack) -> None:
     """Without a lease nothing may rest."""
     grant = controller.GroupController._update_hosting
 
@@ -60,7 +60,7 @@ def lapse_stops_what_rests(stack: ExitStack) -> None:
     put(stack, controller.GroupController, "_update_hosting", host)
 
 
-def nothing_is_probed(stack: ExitStack) -> None:
+def services_not_probed(stack: ExitStack) -> None:
     """A new agent takes for stopped what it has not started."""
     grant = merge_services
 
@@ -77,7 +77,7 @@ def nothing_is_probed(stack: ExitStack) -> None:
     put(stack, group.LocalGroup, "hold", hold)
 
 
-def required_not_awaited(stack: ExitStack) -> None:
+def start_after_ignored(stack: ExitStack) -> None:
     """Whoever has a right starts, whatever its group requires."""
 
     def is_up(*_: Any) -> bool:
@@ -86,7 +86,7 @@ def required_not_awaited(stack: ExitStack) -> None:
     put(stack, eligibility, "is_up", is_up)
 
 
-def apart_not_looked_at(stack: ExitStack) -> None:
+def anti_colocation_ignored(stack: ExitStack) -> None:
     """An heir does not look which other groups it has taken over already."""
     grant = eligibility.start_wait_reason
 
@@ -97,7 +97,7 @@ def apart_not_looked_at(stack: ExitStack) -> None:
     put(stack, controller, "start_wait_reason", start_wait_reason)
 
 
-def started_on_the_way_down(stack: ExitStack) -> None:
+def replica_restarted_during_stop(stack: ExitStack) -> None:
     """A replica that had to be stopped is started again before the group is down."""
 
     def stop_target(self: LocalService, again: bool) -> Role:
@@ -107,7 +107,7 @@ def started_on_the_way_down(stack: ExitStack) -> None:
     put(stack, LocalService, "stop_target", stop_target)
 
 
-def forgotten_with_its_lines(stack: ExitStack) -> None:
+def removed_service_not_stopped(stack: ExitStack) -> None:
     """What a file names no more runs on, and nobody remembers it."""
 
     def in_file(*of: Any) -> list[LocalService]:

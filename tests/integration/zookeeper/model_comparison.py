@@ -89,10 +89,10 @@ class Comparison:
                 elif isinstance(step, SessionChange) and step.what == "rejoined":
                     away.remove(step.client_name)
         except (AssertionError, TimeoutError, ConnectionError, KazooException) as error:
-            told = "\n".join(
+            log = "\n".join(
                 f"  {number}. {step.describe()}" for number, step in enumerate(self._steps, 1)
             )
-            raise ModelMismatch(f"seed {self.seed}: {str(error) or repr(error)}\n{told}") from error
+            raise ModelMismatch(f"seed {self.seed}: {str(error) or repr(error)}\n{log}") from error
         finally:
             await self._real.close()
         return Result(steps, len(self._answers), self._answers.count(Outcome.UNKNOWN))
@@ -175,11 +175,11 @@ class Comparison:
 
 def _reads_by_path(events: Sequence[Event]) -> Reads:
     """Return the reads of watched records among the events, by path."""
-    told: Reads = {}
+    reads: Reads = {}
     for event in events:
         if isinstance(event, RecordRead) and not event.path.startswith(HISTORY):
-            told.setdefault(event.path, []).append((event.record, event.version))
-    return told
+            reads.setdefault(event.path, []).append((event.record, event.version))
+    return reads
 
 
 def _last(events: Sequence[Event]) -> dict[str, tuple[object, int]]:
@@ -244,7 +244,8 @@ def main() -> int:
         sys.stdout.write(f"{error}\n\n")
     sys.stdout.write(
         f"{len(results)} sequences match, {len(found)} differ; "
-        f"{sum(item.steps for item in results)} steps, {sum(item.answers for item in results)} answers "
+        f"{sum(item.steps for item in results)} steps, "
+        f"{sum(item.answers for item in results)} answers "
         f"({sum(item.unknown for item in results)} unknown) in {time.monotonic() - started:.0f} s\n"
     )
     return 1 if found else 0

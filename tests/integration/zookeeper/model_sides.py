@@ -38,7 +38,10 @@ class ModelSide:
         self._seed = seed
         self.scheduler = Scheduler()
         self.ensemble = make(
-            self.scheduler, random.Random(f"{seed}/servers"), ("", "", ""), lambda one, other: True
+            self.scheduler,
+            random.Random(f"{seed}/servers"),
+            ("", "", ""),
+            lambda sender, receiver: True,
         )
         self.clients = {name: self._client(name, seed) for name in NAMES}
         self.settle()
@@ -233,9 +236,9 @@ def _end(hosts: list[str], client_id: Any) -> None:
     double.close()
 
 
-def _answer(told: Sequence[Event], number: int) -> WriteAnswered:
+def _answer(events: Sequence[Event], number: int) -> WriteAnswered:
     (answer,) = [
-        event for event in told if isinstance(event, WriteAnswered) and event.write == number
+        event for event in events if isinstance(event, WriteAnswered) and event.write == number
     ]
     return answer
 

@@ -143,7 +143,7 @@ class SingleClientModel:
     def __init__(self, seed: int, timeout: int) -> None:
         self.scheduler = Scheduler()
         self.ensemble = Ensemble(
-            self.scheduler, random.Random(seed), ("", "", ""), lambda one, other: True
+            self.scheduler, random.Random(seed), ("", "", ""), lambda sender, receiver: True
         )
         self.client = Client(self.scheduler, self.ensemble, seed=str(seed), timeout=timeout)
         self.scheduler.run_until(2 * SECOND + random.Random(seed).randrange(SECOND))
@@ -198,7 +198,7 @@ def test_session_expiry_time_and_client_states_match_the_model(
     modelled = [expiry_in_model(seed, timeout_s * SECOND) for seed in range(40)]
     times = [took for took, _ in modelled]
     took, states = asyncio.run(real())
-    assert all(one == states for _, one in modelled), states
+    assert all(item == states for _, item in modelled), states
     assert states == ["SUSPENDED", "LOST", "CONNECTED"]
     # kazoo pings up to 0.4 s early, and a busy machine can be late.
     assert min(times) - 0.4 < took < max(times) + 1, (min(times), took, max(times))
@@ -357,11 +357,13 @@ def test_partitioned_server_serves_stale_reads_until_it_drops_clients(
     assert seen == Observations([0], [False] if long else [], [1])
 
 
-def answers(told: list[Event]) -> list[Outcome]:
-    return [event.outcome for event in told if isinstance(event, WriteAnswered)]
+def answers(events: list[Event]) -> list[Outcome]:
+    return [event.outcome for event in events if isinstance(event, WriteAnswered)]
 
 
-def reads(told: list[Event]) -> list[int]:
+def reads(events: list[Event]) -> list[int]:
     return [
-        event.version for event in told if isinstance(event, RecordRead) and event.path == "leader"
+        event.version
+        for event in events
+        if isinstance(event, RecordRead) and event.path == "leader"
     ]

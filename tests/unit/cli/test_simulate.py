@@ -224,7 +224,7 @@ def test_json_output_contains_results_and_steps(saved: Path) -> None:
     assert 2400 < crm["downtime_ms"] < 3000
     assert web["downtime_ms"] == 0
     steps = [(step["kind"], step["nodes"]) for step in output["stages"][0]["steps"]]
-    assert ("accused", ["n2", "n3"]) in steps
+    assert ("peer_suspected", ["n2", "n3"]) in steps
 
 
 @pytest.mark.parametrize(
@@ -259,7 +259,7 @@ def test_invalid_state_file_error_names_the_key(
 
 
 @pytest.mark.parametrize(
-    "words",
+    "arguments",
     ["--crash n9", "--then --crash n1", "--crash n1 --then", "--crash n1 --then --then --crash n2"],
 )
 def test_invalid_command_line_is_a_usage_error(saved: Path, arguments: str) -> None:
@@ -300,7 +300,7 @@ def test_initial_state_is_built_from_agent_status(
     assert state.active == {"crm": ("n1",)}
     assert state.leader == "n1"
     assert state.servers == ("n1", "n2", "")
-    assert [(one.node, one.failed) for one in state.ineligible] == [("n1", False)]
+    assert [(item.node, item.failed) for item in state.ineligible] == [("n1", False)]
     file = tmp_path / "state.json"
     initial_state.save(state, file)
     assert initial_state.load_saved(file) == state

@@ -82,7 +82,7 @@ def _execute(
     tree: dict[str, Znode],
     ops: tuple[Op, ...],
 ) -> tuple[dict[str, Znode], Outcome, tuple[int, ...]]:
-    ensemble = Ensemble(Scheduler(), random.Random(0), ("",), lambda transaction, other: True)
+    ensemble = Ensemble(Scheduler(), random.Random(0), ("",), lambda sender, receiver: True)
     ensemble.tree = dict(tree)
     outcome, versions = ensemble.transact(ensemble.servers[0], "", ops)
     return ensemble.tree, outcome, versions

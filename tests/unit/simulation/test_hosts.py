@@ -173,7 +173,7 @@ def test_incarnation_restarts_at_one_on_a_new_disk() -> None:
     world.scheduler.run_until(world.now + SECOND)
     assert host.agent is not None
     assert host.agent.engine.incarnation == 1
-    emit(world, "n1", BeginNewIncarnation(incarnation_above=9, reason="the seat is further"))
+    emit(world, "n1", BeginNewIncarnation(incarnation_above=9, reason="test"))
     world.scheduler.run_until(world.now + SECOND)
     assert host.agent.engine.incarnation == 10
 

@@ -1,102 +1,99 @@
-"""Mistakes planted on purpose are found; a world in which nothing breaks would prove nothing."""
+"""Tests that the simulator detects every mutant, and that it can shrink and report a failure."""
 
 from contextlib import ExitStack
 
 import pytest
+from msgspec.structs import replace
 
 from hamgr.engine.engine import Engine
-from hamgr.model.types import SECOND
-from hamgr.simulation.scenario import Fault
+from hamgr.model.effects import Effect
+from hamgr.model.events import Event
+from hamgr.model.types import SECOND, Instant
+from hamgr.simulation.scenario import Fault, Scenario
 from hamgr.simulation.world import World
 from tests.simulator.generators import scenario_for
-from tests.simulator.mutants import MISTAKES, hunt
+from tests.simulator.mutants import MUTANTS, run_mutant
 from tests.simulator.shrink import shrink
 from tests.simulator.trace import format_timeline
 
-CHEAP = (
-    "b",
-    "c",
-    "e",
-    "h",
-    "r",
-    "s",
-    "t",
-    "u",
-    "v",
-    "x",
-    "y",
-    "z-lead",
-    "z-scars",
-    "stop",
-    "within",
-    "fence",
-    "fences",
-    "race",
-    "shootout",
-    "duel",
-    "file",
-    "standby",
-    "paused",
-    "kept",
-    "epoch",
-    "order",
-    "reverse",
-    "replica",
-    "rests",
-    "probe",
-    "down",
-    "requires",
-    "apart",
-    "alone",
+QUICK = (
+    "eviction-threshold-too-low",
+    "successor-dropped-with-holder",
+    "successor-before-release",
+    "acks-after-expiry",
+    "released-before-stopped",
+    "generation-bump-for-first-group",
+    "suspicion-skips-older-generations",
+    "startup-cleanup-skipped",
+    "no-margin-for-clock-drift",
+    "epoch-reused",
+    "failed-stop-ignored",
+    "stop-within-not-awaited",
+    "fence-not-awaited",
+    "all-waiting-nodes-fence",
+    "fences-without-lease",
+    "mutual-fencing",
+    "fences-on-own-suspicion",
+    "removed-group-not-stopped",
+    "replica-restarted-during-stop",
+    "loop-delay-not-compensated",
+    "unseen-peer-never-suspected",
+    "leader-replaced-on-own-suspicion",
+    "stale-suspicions-not-reported",
+    "standby-ignored",
+    "expiry-stops-maintained-group",
+    "maintenance-before-stored",
+    "services-start-in-reverse",
+    "services-stop-in-start-order",
+    "clone-recovered-out-of-order",
+    "broken-replica-is-eligible",
+    "expiry-stops-clones",
+    "start-after-ignored",
+    "anti-colocation-ignored",
+    "services-not-probed",
 )
-"""Found within some ten schedules; `python -m hamgr.simulation mistakes` hunts for all."""
+"""The mutants that are detected within about ten runs."""
+SLOW = [
+    pytest.param(name, marks=(pytest.mark.slow, pytest.mark.timeout(3600)))
+    for name in MUTANTS
+    if name not in QUICK
+]
 
 
-@pytest.mark.parametrize("letter", CHEAP)
-def test_a_planted_mistake_is_found(letter: str) -> None:
-    mistake = MISTAKES[letter]
-    assert any(mistake.found_in(verdict) for verdict in hunt(mistake))
+@pytest.mark.parametrize("name", [*QUICK, *SLOW])
+def test_mutant_is_detected(name: str) -> None:
+    mutant = MUTANTS[name]
+    assert any(mutant.is_detected(result) for result in run_mutant(mutant))
 
 
-@pytest.mark.parametrize("letter", MISTAKES)
-def test_a_mistake_can_be_planted(letter: str) -> None:
+@pytest.mark.parametrize("name", MUTANTS)
+def test_mutant_can_be_applied(name: str) -> None:
     with ExitStack() as stack:
-        MISTAKES[letter].plant(stack)
+        MUTANTS[name].apply(stack)
 
 
-@pytest.mark.slow
-@pytest.mark.timeout(3600)
-@pytest.mark.parametrize("letter", [one for one in MISTAKES if one not in CHEAP])
-def test_a_planted_mistake_is_found_in_the_end(letter: str) -> None:
-    mistake = MISTAKES[letter]
-    assert any(mistake.found_in(verdict) for verdict in hunt(mistake))
+class FailingEngine(Engine):
+    """An engine that fails an assertion as soon as it suspects a peer."""
 
-
-class DeafEngine(Engine):
-    """An engine that says it is broken as soon as a node was silent: something to be found."""
-
-    def handle(self, event, now):  # type: ignore[no-untyped-def]
+    def handle(self, event: Event, now: Instant) -> list[Effect]:
         effects = super().handle(event, now)
         assert not any(peer.is_suspected for peer in self.view.detector.peers.values())
         return effects
 
 
-def test_a_violation_is_told_with_the_command_that_repeats_it_and_shrinks_to_its_cause() -> None:
-    scenario = scenario_for(1, fault_period=6 * SECOND)
+def test_failure_shrinks_to_its_cause_and_prints_a_reproduction_command() -> None:
     crash = Fault(at=6 * SECOND, kind="crash", target="holder")
     noise = tuple(Fault(at=(4 + i) * SECOND, kind="switchover") for i in range(3))
-    from msgspec.structs import replace
+    scenario = replace(scenario_for(1, fault_period=6 * SECOND), faults=(*noise, crash))
 
-    scenario = replace(scenario, faults=(*noise, crash))
-
-    def fails(candidate) -> bool:  # type: ignore[no-untyped-def]
-        return bool(World(candidate, make_engine=DeafEngine).run().violations)
+    def fails(candidate: Scenario) -> bool:
+        return bool(World(candidate, make_engine=FailingEngine).run().violations)
 
     small = shrink(scenario, fails)
     assert small.faults == (crash,)
-    world = World(small, make_engine=DeafEngine, record=True)
+    world = World(small, make_engine=FailingEngine, record=True)
     world.run()
-    told = "\n".join(format_timeline(world))
-    assert "VIOLATION" in told
-    assert "python -m hamgr.simulation --seed 1 --trace" in told
-    assert "FAULT crash" in told
+    text = "\n".join(format_timeline(world))
+    assert "VIOLATION" in text
+    assert "python -m tests.simulator --seed 1 --trace" in text
+    assert "FAULT crash" in text

@@ -24,7 +24,9 @@ def scheduler() -> Scheduler:
 
 @pytest.fixture
 def ensemble(scheduler: Scheduler) -> Ensemble:
-    return Ensemble(scheduler, random.Random("ensemble"), ("", "", ""), lambda one, other: True)
+    return Ensemble(
+        scheduler, random.Random("ensemble"), ("", "", ""), lambda sender, receiver: True
+    )
 
 
 @pytest.fixture
@@ -66,9 +68,9 @@ def test_only_one_of_two_concurrent_compare_and_sets_succeeds(
 
 
 def test_transaction_is_atomic(scheduler: Scheduler, ensemble: Ensemble, client: Client) -> None:
-    seat = MemberRecord(incarnation=1, generation=1, state=MemberState.ZK_LEASE, by="n1")
+    member = MemberRecord(incarnation=1, generation=1, state=MemberState.ZK_LEASE, by="n1")
     client.write(
-        Op(kind="create", path=member_path("n1"), record=seat),
+        Op(kind="create", path=member_path("n1"), record=member),
         Op(kind="check", path="leader", version=0),
     )
     scheduler.run_until(2 * SECOND)
@@ -77,7 +79,7 @@ def test_transaction_is_atomic(scheduler: Scheduler, ensemble: Ensemble, client:
     client.write(
         create(),
         Op(kind="check", path="leader", version=0),
-        Op(kind="create", path=member_path("n1"), record=seat),
+        Op(kind="create", path=member_path("n1"), record=member),
     )
     scheduler.run_until(3 * SECOND)
     assert client.answers()[-1] == (2, Outcome.DONE)
@@ -174,8 +176,8 @@ def test_server_without_quorum_keeps_a_stale_view_until_it_rejoins(
     others = next(server for server in ensemble.servers if server is not own_server)
     scheduler.run_until(scheduler.now + ELECTION_MIN + ELECTION_SPREAD)
     assert ensemble.leader is not own_server
-    seat = MemberRecord(incarnation=1, generation=1, state=MemberState.ZK_LEASE, by="n2")
-    ensemble.transact(others, "n2", (Op(kind="create", path="members/n2", record=seat),))
+    member = MemberRecord(incarnation=1, generation=1, state=MemberState.ZK_LEASE, by="n2")
+    ensemble.transact(others, "n2", (Op(kind="create", path="members/n2", record=member),))
     assert own_server.view.get("members/n2") is None
     own_server.isolated = 0
     ensemble.update_quorum()

@@ -30,7 +30,7 @@ class SingleClientModel:
     def __init__(self, seed: int = 0) -> None:
         self.scheduler = Scheduler()
         self.ensemble = Ensemble(
-            self.scheduler, random.Random(seed), ("", "", ""), lambda item, other: True
+            self.scheduler, random.Random(seed), ("", "", ""), lambda sender, receiver: True
         )
         self.client = Client(self.scheduler, self.ensemble, seed=str(seed))
         self.advance(SECOND)
@@ -261,8 +261,8 @@ def test_request_deleted_while_disconnected_is_reported_as_deleted(
 
 
 def test_member_record_of_unconfigured_node_is_reported(world: SingleClientModel) -> None:
-    seat = MemberRecord(incarnation=1, generation=1, state=MemberState.ZK_LEASE, by="other")
-    assert world.write(Op(kind="create", path="members/other", record=seat)) is Outcome.DONE
+    member = MemberRecord(incarnation=1, generation=1, state=MemberState.ZK_LEASE, by="other")
+    assert world.write(Op(kind="create", path="members/other", record=member)) is Outcome.DONE
     world.advance(SECOND)
     assert world.client.reads("members/other") == [0]
 
@@ -322,7 +322,7 @@ def test_transactions_are_linearizable_under_faults() -> None:
         rng = random.Random(seed)
         scheduler = Scheduler()
         ensemble = Ensemble(
-            scheduler, random.Random(f"{seed}/servers"), ("", "", ""), lambda item, other: True
+            scheduler, random.Random(f"{seed}/servers"), ("", "", ""), lambda sender, receiver: True
         )
         clients = {name: Client(scheduler, ensemble, name, seed=str(seed)) for name in NAMES}
         scheduler.run_until(2 * SECOND)
