@@ -1,4 +1,11 @@
-"""What an agent answers when it is asked for its status: the vocabulary of the control socket."""
+"""The messages of the agent's control socket.
+
+A client sends one JSON command per line, and the field `do` selects the command. The agent
+replies with one JSON object per line. Any command can fail with {"error": text, "code":
+ErrorCode}. Programs should test the codes, because the texts may change.
+"""
+
+from enum import StrEnum
 
 from msgspec import Struct, field
 
@@ -6,251 +13,279 @@ from hamgr.engine.inspect import Snapshot
 from hamgr.model.records import ConfigRecord, Request
 from hamgr.model.spec import ClusterSpec
 from hamgr.model.types import DeviceName, GroupName, Instant, NodeName
-from hamgr.ports import FenceTestRecord, WatchdogStatus
+from hamgr.ports import FenceTestRecord, KernelAddress, RefusalCode, WatchdogStatus
 
-SCHEMA = 1
-"""Of everything that the control socket says. Fields are added, never changed."""
+SOCKET = "control.sock"
+"""File name of the control socket in the run directory."""
+SCHEMA = 2
+"""Version of the messages. Adding a field does not change it."""
 
 WATCHDOG = "watchdog"
-"""The layer of the kernel's watchdog device."""
-DEADMAN, DEADMAN_CHILD = "deadman", "deadman (child)"
-"""The layer of the dead-man's switch. A child of an agent that a service manager runs does not
-cover an agent that is killed: it is killed with what is left of its control group."""
+"""Name of the protection layer that the kernel watchdog provides."""
+DEADMAN = "deadman"
+"""Name of the protection layer that the deadman provides."""
+DEADMAN_CHILD = "deadman (child)"
+"""Name of that layer if the deadman runs in the agent's systemd unit. It then does not protect
+against a killed agent, because systemd kills the deadman along with the rest of the unit."""
 
 
-class KernelAddress(Struct, frozen=True, kw_only=True):
-    """One configured VIP, as this node's kernel has it."""
+class ErrorCode(StrEnum):
+    """Why the agent did not complete a command."""
 
-    group: GroupName
-    address: str
-    """With its prefix length."""
-    interface: str
-    """Where it is, or where it belongs; empty when no interface fits."""
-    present: bool
-    lifetime_s: int | None = None
-    """What is left of its kernel lifetime when present; None is unlimited."""
+    BAD_COMMAND = "bad-command"
+    """The line is malformed or too long."""
+    TOO_MANY_CLIENTS = "too-many-clients"
+    INVALID_ARGUMENT = "invalid-argument"
+    NOT_READY = "not-ready"
+    """The agent is starting. The command may succeed if it is repeated."""
+    NOT_ALLOWED = "not-allowed"
+    """The operation is unsafe or unnecessary in the current state of the cluster."""
+    CONFIG_REFUSED = "config-refused"
+    ZOOKEEPER_UNAVAILABLE = "zookeeper-unavailable"
+    """Nothing was written."""
+    CONFLICT = "conflict"
+    """Another writer changed the data first. Nothing was written."""
+    OUTCOME_UNKNOWN = "outcome-unknown"
+    """ZooKeeper did not confirm a write, which may still take effect."""
+
+
+class CommandError(Exception):
+    """A command failed. The agent sends the code and the message to the client."""
+
+    def __init__(self, code: ErrorCode, message: str) -> None:
+        super().__init__(message)
+        self.code = code
 
 
 class ProcessStatus(Struct, frozen=True, kw_only=True):
-    """The agent as a process."""
+    """The state of the agent process."""
 
     pid: int
     version: str
     started_ago_s: float
     phase: str
-    """starting, running or stopping."""
+    """One of "starting", "running" and "stopping"."""
     reason: str = ""
-    """What a start still waits for."""
+    """The error that blocks startup or makes this status incomplete; empty if there is none."""
     realtime: str = ""
-    """The scheduling class, or why there is none."""
+    """The real-time scheduling class, or the reason why the agent has none."""
     memory_locked: bool = False
     deadman_alive: bool = False
     deadman_shares_cgroup: bool = False
-    """It is a child of an agent that a service manager runs."""
+    """The deadman runs in the agent's systemd unit, so systemd kills both together."""
     worst_lateness_ms: float = 0.0
+    """The longest delay of an event loop wake-up since the agent started."""
     collections: tuple[tuple[Instant, Instant], ...] = ()
-    """Begin and end of the newest collections of garbage."""
+    """Start and end times of the most recent garbage collections."""
     watchdog_s: float = 0.0
-    """systemd's watchdog; 0 when there is none."""
+    """The WatchdogSec of the agent's systemd unit; 0 if it has none."""
     network_namespace: int = 0
-    """Its inode: a probe of the wire means nothing from another."""
+    """Inode of the agent's network namespace. A VIP probe is valid only in that namespace."""
     config: str = ""
     """Path of the configuration file."""
     config_digest: str = ""
-    """Of the document that it goes by."""
+    """Digest of the configuration in use."""
     config_revision: int = 0
-    """As it was applied; 0: it is the file's, and no applied one was read yet."""
+    """Revision of the configuration in use; 0 while the agent uses the local file."""
     config_refused: str = ""
-    """Why the document that is applied is not used here."""
+    """Why this node does not use the configuration in ZooKeeper; empty if it has not refused it."""
+    config_refusal_code: RefusalCode | None = None
+    """The code for `config_refused`."""
     state_dir: str = ""
 
 
 class AgentStatus(Struct, frozen=True, kw_only=True):
-    """One agent's answer to `status`."""
+    """The reply to the commands `status` and `watch`."""
 
     schema: int = SCHEMA
     process: ProcessStatus
     node: NodeName
     spec: ClusterSpec
-    """The nodes and groups of the document that it goes by."""
+    """The nodes and groups of the configuration in use."""
     rings: dict[NodeName, tuple[str, ...]]
     """The heartbeat addresses of each node."""
     snapshot: Snapshot | None
-    """None while the agent has no engine yet."""
+    """The engine's state; None during startup and between two incarnations."""
     addresses: tuple[KernelAddress, ...] = ()
     zookeeper_error: str = ""
-    """Who of ZooKeeper's servers refuses this node, and why; empty if none does."""
+    """Which ZooKeeper server rejects this node, and why; empty if none does."""
     layers: dict[GroupName, tuple[str, ...]] = field(default_factory=dict)
-    """Of the layers that guard a group here, those that are really there."""
+    """The protection layers that are in effect for each group that runs on this node."""
     watchdog: WatchdogStatus = WatchdogStatus()
-    """The kernel's watchdog device; systemd's watchdog is in `process`."""
+    """The kernel watchdog device. The systemd watchdog is in `process`."""
     counters: dict[str, dict[str, int]] = field(default_factory=dict)
     keys: dict[NodeName, tuple[str, ...]] = field(default_factory=dict)
-    """The fingerprints of each node's keys by its last heartbeat, the one that signs first; a node
-    that was never heard is missing."""
+    """The key fingerprints in each node's last heartbeat, signing key first. Nodes from which no
+    heartbeat has arrived are omitted."""
     fence_tests: dict[NodeName, FenceTestRecord | None] = field(default_factory=dict)
-    """The last success of each node with fence devices, None: never; missing: not known yet."""
+    """The last successful fence test by node: None if never tested, no entry if not read yet."""
     fence_test_interval_s: float = 0.0
-    """How old it may become; 0: it does not matter."""
+    """Maximum age of a successful fence test; 0 if there is no limit."""
     wall_clock: str = ""
-    """When this was said, by the clock by which tests of this node are dated: UTC, ISO 8601."""
+    """The agent's current time, in UTC and ISO 8601 format, for computing the age of a test."""
 
 
-class StatusCommand(Struct, frozen=True, tag_field="do", tag="status", forbid_unknown_fields=True):
-    """Answered by one line {"status": AgentStatus}."""
+class _Command(Struct, frozen=True, tag_field="do", forbid_unknown_fields=True):
+    """Base class that sets the encoding options of all commands."""
 
 
-class WatchCommand(Struct, frozen=True, tag_field="do", tag="watch", forbid_unknown_fields=True):
-    """Answered by such a line now and every so often, until the client goes."""
+class StatusCommand(_Command, frozen=True, tag="status"):
+    """Get the status. Reply: {"status": AgentStatus}."""
+
+
+class WatchCommand(_Command, frozen=True, tag="watch"):
+    """Get the status repeatedly, until the client disconnects or sends anything."""
 
     every_ms: int = 1000
 
 
-class RequestCommand(
-    Struct, frozen=True, tag_field="do", tag="request", forbid_unknown_fields=True
-):
-    """Answered by lines {"progress": text}, then {"answer": Request or null for a timeout}."""
+class RequestCommand(_Command, frozen=True, tag="request"):
+    """Submit a request to the leader.
+
+    Replies: any number of {"progress": text}, then {"answer": Request}. The answer is null if the
+    leader did not complete the request within `within_s` seconds.
+    """
 
     request: Request
     within_s: float = 60.0
 
 
-class ExplainCommand(
-    Struct, frozen=True, tag_field="do", tag="explain", forbid_unknown_fields=True
-):
-    """Answered by one line {"explanation": Explanation}."""
+class ExplainCommand(_Command, frozen=True, tag="explain"):
+    """Explain the placement of a group. Reply: {"explanation": Explanation}."""
 
     group: GroupName
     node: NodeName = ""
-    """Why the group is not there; empty: where it is, and why."""
+    """If set, explain why the group is not on this node."""
 
 
-class ConfigurationCommand(
-    Struct, frozen=True, tag_field="do", tag="configuration", forbid_unknown_fields=True
-):
-    """Answered by {"applied": Config or null, "own": Config, "refused": why it is not used}."""
+class ConfigurationCommand(_Command, frozen=True, tag="configuration"):
+    """Get the configuration.
+
+    The reply has the keys "applied" (the ConfigRecord in ZooKeeper, or null), "own" (the
+    ConfigRecord in use), "refused" (why the applied one is not used, or "") and "refusal_code"
+    (a RefusalCode, or null).
+    """
 
 
-class ApplyCommand(Struct, frozen=True, tag_field="do", tag="apply", forbid_unknown_fields=True):
-    """Answered by lines {"progress": text}, then {"answer": Config}, as it was written.
+class ApplyCommand(_Command, frozen=True, tag="apply"):
+    """Write a configuration to ZooKeeper. Its revision must be the current revision plus one.
 
-    Its revision is one more than that of the document whose place it takes.
+    Replies: any number of {"progress": text}, then {"answer": the ConfigRecord as written}.
     """
 
     config: ConfigRecord
 
 
-class RebuildCommand(
-    Struct, frozen=True, tag_field="do", tag="rebuild", forbid_unknown_fields=True
-):
-    """Answered by lines {"progress": text}, then {"answer": text}."""
+class RebuildCommand(_Command, frozen=True, tag="rebuild"):
+    """Rebuild lost ZooKeeper data.
+
+    Replies: any number of {"progress": text}, then {"answer": summary text}.
+    """
 
     down: tuple[NodeName, ...] = ()
-    """Nodes that the operator vouches for as powered off."""
+    """Nodes that the operator has confirmed to be powered off."""
 
 
-class FenceTestCommand(
-    Struct, frozen=True, tag_field="do", tag="fence-test", forbid_unknown_fields=True
-):
-    """Answered by lines {"progress": text}, then {"answer": FenceTested}, or {"error": why it was
-    not tested}."""
+class FenceTestCommand(_Command, frozen=True, tag="fence-test"):
+    """Test the fence devices of a node.
+
+    Replies: any number of {"progress": text}, then {"answer": FenceTestResult}.
+    """
 
     node: NodeName
     cycle: Request | None = None
-    """The request that really cuts it off, once the devices have passed."""
+    """If set, submit this fence request after the devices have passed, to power-cycle the node."""
     within_s: float = 60.0
 
 
 class DeviceTestResult(Struct, frozen=True, kw_only=True):
-    """What one fence device answered of one node."""
+    """The result of querying one fence device about one node."""
 
     device: DeviceName
     level: int
     state: str
-    """passed, failed, or unknown: it did not come to answer."""
+    """One of "passed", "failed" and "unknown" (no response in time)."""
     power: str = ""
-    """on or off, as it says of the node; empty: it cannot tell, or did not."""
+    """The reported power state, "on" or "off"; empty if the device did not report one."""
     detail: str
-    """In words."""
+    """A description of the result for the operator."""
     took_s: float
 
 
 class GroupRecovery(Struct, frozen=True, kw_only=True):
-    """Where a group was active again that the node held which was cut off."""
+    """Where and when a group of the power-cycled node became active again."""
 
     group: GroupName
     node: NodeName = ""
-    """Empty: nowhere yet."""
+    """Empty if the group is not active yet."""
     after_s: float | None = None
+    """Seconds from the fence request until the group was active."""
     outage_s: float | None = None
-    """From the last word of the node that was cut off until then: what its clients felt."""
+    """Seconds from the fenced node's last heartbeat until the group was active."""
 
 
 class FenceCycle(Struct, frozen=True, kw_only=True):
-    """What was seen of a node that was really cut off; times since that was asked for."""
+    """The timeline of a power cycle, in seconds since the fence request."""
 
     off_s: float | None = None
-    """Until a device had confirmed that it is off; None: not seen."""
+    """When a device confirmed that the node was off; None if no device did."""
     groups: tuple[GroupRecovery, ...] = ()
     back_s: float | None = None
-    """Until it was a member again; None: not seen."""
+    """When the node was online again; None if it did not return in time."""
 
 
 class FenceTestResult(Struct, frozen=True, kw_only=True):
-    """What came of the test of a node's fence devices."""
+    """The result of testing the fence devices of a node."""
 
     node: NodeName
     by: NodeName
-    """The node that asked them."""
+    """The node that ran the test."""
     state: str
-    """passed, failed or unknown."""
+    """One of "passed", "failed" and "unknown"."""
     reason: str
+    """Why the test did not pass; empty if it did."""
     devices: tuple[DeviceTestResult, ...]
     cycle: FenceCycle | None = None
-    """None: it was not cut off."""
+    """None if the test did not include a power cycle."""
     recorded: bool = False
-    """passed: every node can know of it; else it is carried to ZooKeeper as soon as that can be
-    reached, as long as this agent runs."""
+    """The passed test is stored in ZooKeeper. If not, the agent keeps trying while it runs."""
 
 
 class Attribute(Struct, frozen=True, kw_only=True):
-    """One value of a node."""
+    """One attribute of a node or of the cluster."""
 
     name: str
     value: str
     kept: str
-    """reboot, forever, document, or private: hamgr's own, until a reboot, on this node alone."""
+    """The lifetime: "reboot", "forever", "document" (set in the configuration), or "private"
+    (internal to hamgr, local to this node and kept until a reboot)."""
 
 
-class AttributesCommand(
-    Struct, frozen=True, tag_field="do", tag="attributes", forbid_unknown_fields=True
-):
-    """Answered by {"attributes": [Attribute, …]}, or by {"error": text} if one cannot be set."""
+class AttributesCommand(_Command, frozen=True, tag="attributes"):
+    """List attributes, optionally after changing one. Reply: {"attributes": [Attribute, ...]}."""
 
     node: NodeName
-    """Empty: the values of the whole cluster."""
+    """Empty for cluster-wide attributes."""
     name: str = ""
-    """The one to be changed; empty: none."""
+    """The attribute to change; empty to change nothing."""
     value: str | None = None
-    """None: it is deleted."""
+    """The new value; None deletes the attribute."""
     reboot: bool = False
-    """The value is kept until the node reboots, and not for ever."""
+    """Keep the value only until the node reboots."""
 
 
-class StopCommand(Struct, frozen=True, tag_field="do", tag="stop", forbid_unknown_fields=True):
-    """The orderly stop. Answered by {"stopping": true} when it has begun."""
+class StopCommand(_Command, frozen=True, tag="stop"):
+    """Start a graceful shutdown of the agent. Reply: {"stopping": true}."""
 
-    reason: str = "an operator's word"
-
-
-class ReloadCommand(Struct, frozen=True, tag_field="do", tag="reload", forbid_unknown_fields=True):
-    """What SIGHUP does. Answered by {"reloaded": [in words what came of it, …]} when it is done."""
+    reason: str = "requested by an operator"
 
 
-class RecorderCommand(
-    Struct, frozen=True, tag_field="do", tag="recorder", forbid_unknown_fields=True
-):
-    """Answered by {"entries": […]}: the newest ones of the flight recorder."""
+class ReloadCommand(_Command, frozen=True, tag="reload"):
+    """Reload keys and secrets, like SIGHUP. Reply: {"reloaded": [ReloadNote, ...]}."""
+
+
+class RecorderCommand(_Command, frozen=True, tag="recorder"):
+    """Get the newest flight recorder entries. Reply: {"entries": [...]}."""
 
     count: int = 100
 

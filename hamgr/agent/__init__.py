@@ -1,1 +1,1 @@
-"""The agent: an asyncio shell around the engine."""
+"""The agent: runs the engine in an asyncio event loop and executes its effects."""

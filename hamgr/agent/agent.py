@@ -1,348 +1,362 @@
-"""The life of an agent: start, one engine after the other, reload, stop.
+"""The agent's lifecycle: startup, incarnations, reload and shutdown.
 
-Order of a start: the adapters' sockets; leftovers of a former life removed and verified (rule 21);
-a new incarnation on disk; then the engine, and with it the first heartbeat. systemd is told READY
-when heartbeats run. What cannot be had yet is tried again every second, and said in words.
+Startup first starts the adapters. Each incarnation then removes the VIPs and services that its
+predecessor left behind (rule 21), saves a new incarnation number, and creates an engine, which
+sends the first heartbeat. Only then does the agent report READY to systemd. A step that fails is
+logged and retried every second.
 """
 
 import asyncio
+import contextlib
 import logging
 import secrets
 import signal
 import time
 from collections.abc import Awaitable, Callable
-from dataclasses import replace
 from functools import partial
 from typing import Any
 
 from hamgr.agent.calls import PendingCalls
-from hamgr.agent.cleanup import Cleanup, feeding, in_place, longest_chain
-from hamgr.agent.control import ControlHandlers, ControlServer
+from hamgr.agent.cleanup import Cleanup, feed_watchdog_during
+from hamgr.agent.control import AttributesHandler, ControlHandlers, ControlServer
 from hamgr.agent.disk import DiskWorker
-from hamgr.agent.dispatch import Dispatcher, Ports
+from hamgr.agent.dispatch import Dispatcher
 from hamgr.agent.fence_test import FenceTester
 from hamgr.agent.housekeeping import Housekeeping
 from hamgr.agent.loop import EngineLoop
-from hamgr.agent.outside import About, Candidate, Outside
 from hamgr.agent.rebuild import Rebuilder
-from hamgr.agent.reconfigure import ConfigManager, Parts
+from hamgr.agent.reconfigure import ConfigManager
 from hamgr.agent.recorder import Recorder
 from hamgr.agent.requests import RequestSubmitter
-from hamgr.agent.status import process, status, status_line
+from hamgr.agent.status import AgentInfo, StatusReporter, status_line
 from hamgr.agent.tasks import spawn
 from hamgr.control import AgentStatus
+from hamgr.engine.cleanup import max_service_time, may_be_in_place
 from hamgr.engine.engine import Engine
 from hamgr.engine.inspect import Explanation, explain_group, snapshot
-from hamgr.model.effects import BeginNewIncarnation, Exit
+from hamgr.model.effects import BeginNewIncarnation, Effect, Exit
 from hamgr.model.events import Event, StopRequested
-from hamgr.model.types import SECOND, Duration, GroupName, Instant, NodeName
+from hamgr.model.types import SECOND, Duration, Epoch, GroupName, Instant, NodeName
+from hamgr.ports import NodeConfig, Ports, ReloadCode, ReloadNote
 
-EXIT_HURRIED = 1
-"""Exit status after a second signal: services may still run."""
+EXIT_FORCED = 1
+"""Exit status after a second stop signal. Services may still be running."""
 EXIT_BUG = 70
-"""Exit status after a bug of ours (EX_SOFTWARE of sysexits.h)."""
+"""Exit status after an internal error (EX_SOFTWARE in sysexits.h)."""
 RETRY_S = 1.0
+"""Delay before a failed startup step is retried."""
 CLOSE_S = 1.0
+"""Longest wait at shutdown for ZooKeeper, and again for the disk."""
 GRACE: Duration = 90 * SECOND
-"""What a step between two engines may take beyond the services' own timeouts: the longest of the
-others, the building of all frames, gives up after a minute."""
+"""Time allowed for a startup step in addition to the service timeouts. The slowest step that runs
+no service is building the ARP and ND frames, which times out after a minute."""
 
 logger = logging.getLogger("hamgr.agent")
 
 
-class Hurried:
-    """A second signal came: the orderly stop was not waited for."""
+class ForcedExit:
+    """A second stop signal ended the agent before the graceful shutdown was complete."""
 
 
-Over = BeginNewIncarnation | Exit | Hurried | Exception
-"""Why an engine is no longer fed."""
-Attempt = Callable[[], Awaitable[None]]
+EndCause = BeginNewIncarnation | Exit | ForcedExit | Exception
+"""Why an incarnation ended."""
+Step = Callable[[], Awaitable[None]]
 
 
-class StuckError(Exception):
-    """A step neither ended nor failed, although everything in it has a bound."""
+class StepTimeoutError(Exception):
+    """A startup step outlasted all of its own timeouts, which indicates a bug."""
 
 
 class Agent:
-    """One agent, from its start to its end."""
+    """Runs one engine per incarnation and connects it to the ports."""
 
-    def __init__(self, about: About, ports: Ports, outside: Outside) -> None:
-        """Build it in the event loop that it will run in."""
-        self._about, self._ports, self._outside = about, ports, outside
+    def __init__(
+        self, info: AgentInfo, config: NodeConfig, ports: Ports, attributes: AttributesHandler
+    ) -> None:
+        """Create the agent with its initial configuration. Requires a running event loop."""
+        self._info, self._ports, self._runtime = info, ports, ports.runtime
         self._loop = EngineLoop(
-            perform=self._perform, record=self._record, failed=self._end, call_at=outside.call_at
+            perform=self._perform,
+            record=self._record,
+            failed=self._end,
+            call_at=ports.runtime.call_at,
         )
         self._disk = DiskWorker()
-        self._recorder = Recorder(about.state_dir)
-        self._house = Housekeeping(
+        self._recorder = Recorder(info.state_dir)
+        self._calls = PendingCalls()
+        self._config = ConfigManager(
+            config,
+            engine=self.current_engine,
+            post=self.post,
+            configurator=ports.configurator,
+            coordinator=ports.coordinator,
+            disk=self._disk,
+            calls=self._calls,
+        )
+        self._housekeeping = Housekeeping(
             self._recorder,
             self._disk,
-            collect=outside.collect,
-            awake=outside.awake,
-            notify=outside.notify,
-            status=self._status_line,
-            watchdog=outside.watchdog,
-            stop_takes=longest_chain(about.leftovers),
+            ports.runtime,
+            status_line=self._status_line,
+            max_stop_time=self._max_service_time,
         )
-        self._loop.idle = self._house.idle
+        self._loop.idle = self._housekeeping.idle
         self._loop.stalled = self._stalled
-        self._answers = PendingCalls()
-        self._dispatch = Dispatcher(ports, self._disk, self.post, ended=self._end)
         self._loop.intercept = self._intercept
-        self._requests = RequestSubmitter(self._answers, ports.coordinator)
-        self._rebuilding = Rebuilder(self.fed, ports.coordinator, self._answers)
-        self._proving = FenceTester(
-            self.fed, ports.devices, self._answers, self._requests.ask, outside.fence_passed
+        self._dispatcher = Dispatcher(ports, self._disk, self.post, ended=self._end)
+        self._requests = RequestSubmitter(self._calls, ports.coordinator)
+        self._fence_tester = FenceTester(
+            self.current_engine,
+            ports.devices,
+            self._calls,
+            self._requests.submit,
+            ports.fence_tests,
         )
-        self._applying = ConfigManager(
-            about.applied,
-            Parts(
-                engine=self.fed,
-                consider=outside.consider,
-                seal=outside.seal,
-                narrow=self._narrow,
-                keep=outside.keep,
-                enter=self._enter,
-                post=self.post,
-            ),
-            former=about.former,
-            disk=self._disk,
-            coordinator=ports.coordinator,
-            answers=self._answers,
-        )
+        self._reporter = StatusReporter(info, ports, self._config, self._recorder)
         self._control = ControlServer(
-            about.run_dir,
+            info.run_dir,
             ControlHandlers(
                 status=self._status,
-                ask=self._requests.ask,
+                request=self._requests.submit,
                 explain=self._explain,
                 stop=self.stop,
                 reload=self._reload,
-                attributes=outside.attributes,
+                attributes=attributes,
                 recorder=self._recorder.tail,
-                configuration=self._configuration,
-                apply=self._applying.apply,
-                rebuild=self._rebuilding.rebuild,
-                fence_test=self._proving.test,
+                configuration=self._config.describe,
+                apply=self._config.apply,
+                rebuild=Rebuilder(self.current_engine, ports.coordinator, self._calls).rebuild,
+                fence_test=self._fence_tester.test,
             ),
         )
-        self._over: asyncio.Future[Over] = asyncio.get_running_loop().create_future()
-        self._stop: asyncio.Event = asyncio.Event()
-        self._signals = self._above = 0
-        self._waits_for = ""
-        self._started = time.monotonic_ns()
+        self._ended: asyncio.Future[EndCause] = asyncio.get_running_loop().create_future()
+        self._stopping = asyncio.Event()
+        self._was_signalled = False
+        self._startup_error = ""
 
     @property
     def post(self) -> Callable[[Event], None]:
-        """Takes events from the adapters, in the loop's thread."""
+        """The function that adapters call, in the event loop's thread, to deliver events."""
         return self._loop.post
 
+    def current_engine(self) -> Engine | None:
+        """Return the running engine, or None during startup and between two incarnations."""
+        return self._engine if self._loop.engine else None
+
     async def run(self) -> int:
-        """Live until told to stop, or until a bug of ours; return the exit status."""
-        asyncio.get_running_loop().set_exception_handler(self._surfaced)
-        self._listen_to_signals()
+        """Run until the agent is stopped or hits an internal error. Returns the exit status."""
+        asyncio.get_running_loop().set_exception_handler(self._on_loop_error)
+        self._install_signal_handlers()
         try:
-            return await self._live()
+            return await self._run_incarnations()
         finally:
             await self._close()
 
     def stop(self, reason: str) -> None:
-        """Stop in order: hand over, say done, leave."""
-        if self._stop.is_set():
+        """Start a graceful shutdown, which hands all groups over before the agent exits."""
+        if self._stopping.is_set():
             return
         logger.info("stopping: %s", reason)
-        self._stop.set()
-        self._outside.notify("STOPPING=1")
+        self._stopping.set()
+        self._runtime.notify("STOPPING=1")
         self.post(StopRequested(reason=reason))
 
-    async def _live(self) -> int:
-        over: Over = await self._start() or await self._life(above=0)
-        while isinstance(over, BeginNewIncarnation):
-            logger.warning("a new life begins: %s", over.reason)
-            over = await self._life(above=over.incarnation_above)
-        if isinstance(over, Exit):
+    async def _run_incarnations(self) -> int:
+        cause: EndCause = await self._start_adapters() or await self._run_incarnation(above=0)
+        while isinstance(cause, BeginNewIncarnation):
+            logger.warning("rejoining the cluster with a new incarnation: %s", cause.reason)
+            cause = await self._run_incarnation(above=cause.incarnation_above)
+        if isinstance(cause, Exit):
             return 0
-        if isinstance(over, Hurried):
-            return EXIT_HURRIED
-        await self._crash(over)
+        if isinstance(cause, ForcedExit):
+            return EXIT_FORCED
+        await self._clean_up_after_bug(cause)
         return EXIT_BUG
 
-    async def _start(self) -> Over | None:
-        """Start every part; return why that was given up, if it was."""
+    async def _start_adapters(self) -> EndCause | None:
+        """Start every adapter. Returns None on success, or the cause if the agent must exit."""
         self._disk.start()
         ports = self._ports
-        parts: tuple[tuple[str, Attempt], ...] = (
-            ("listen at the control socket", self._control.start),
+        return await self._run_steps(
+            ("listen on the control socket", self._control.start),
             ("open the flight recorder", self._open_recorder),
-            ("prepare the addresses", ports.addresses.start),
-            ("start the dead-man's switch", ports.deadman.start),
-            ("start the runner of services", ports.services.start),
-            ("start the runner of fence devices", ports.devices.start),
-            ("open the heartbeat rings", ports.transport.start),
-            ("begin to connect to ZooKeeper", ports.coordinator.start),
+            ("prepare the VIPs", ports.addresses.start),
+            ("start the deadman", ports.deadman.start),
+            ("start the service drivers", ports.services.start),
+            ("start the fence device runner", ports.devices.start),
+            ("open the heartbeat sockets", ports.transport.start),
+            ("start the ZooKeeper client", ports.coordinator.start),
         )
-        for what, start in parts:
-            if over := await self._until_done(what, start):
-                return over
-        return None
 
-    async def _life(self, above: int) -> Over:
-        """Live with one engine, and return why it ended."""
-        self._over = asyncio.get_running_loop().create_future()
-        self._above = above
-        for what, attempt in (
-            ("end the last life", self._answered),
-            ("remove leftovers", self._swept),
-            ("forget former configurations", self._applying.cleaned),
-            ("begin a life", self._conceive),
+    async def _run_incarnation(self, above: int) -> EndCause:
+        """Run an engine whose incarnation is greater than `above`, and return why it ended."""
+        self._ended = asyncio.get_running_loop().create_future()
+        if cause := await self._run_steps(
+            ("end the previous incarnation", self._drain_previous_engine),
+            ("clean up leftover VIPs and services", self._clean_up),
+            ("discard former configurations", self._config.prune_after_cleanup),
+            ("start a new incarnation", partial(self._create_engine, above)),
         ):
-            if over := await self._until_done(what, attempt):
-                return over
+            return cause
         self._loop.begin(self._engine)
         self._ports.services.retell()
-        self._applying.start()
-        self._outside.notify("READY=1")
-        self._outside.settle()
-        return await self._over
+        self._config.start()
+        self._runtime.notify("READY=1")
+        self._runtime.disable_automatic_gc()
+        return await self._ended
 
-    async def _until_done(self, what: str, attempt: Attempt) -> Over | None:
-        """Attempt it each second until it works; return why that was given up, if it was.
+    async def _run_steps(self, *steps: tuple[str, Step]) -> EndCause | None:
+        """Run startup steps in order. Returns None on success, or the cause of an early end."""
+        for description, step in steps:
+            if cause := await self._retry(description, step):
+                return cause
+        return None
 
-        What fails, and says why, is tried for ever: a restart would help nothing.
+    async def _retry(self, description: str, step: Step) -> EndCause | None:
+        """Run a step until it succeeds. Returns None then, or the cause if the agent must exit.
+
+        A step that raises OSError is retried indefinitely, because restarting the agent would not
+        fix the error.
         """
-        said = ""
-        while not self._stop.is_set():
-            trying = asyncio.ensure_future(attempt())
-            await self._wait_for(what, trying)
-            if self._over.done():
-                trying.cancel()
-                return self._over.result()
+        logged = ""
+        while not self._stopping.is_set():
+            attempt = asyncio.ensure_future(step())
+            await self._wait_for(description, attempt)
+            if self._ended.done():
+                attempt.cancel()
+                return self._ended.result()
             try:
-                trying.result()
+                attempt.result()
             except OSError as error:
-                self._waits_for = f"cannot {what}: {error}"
+                self._startup_error = f"cannot {description}: {error}"
             else:
-                self._waits_for = ""
+                self._startup_error = ""
                 return None
-            if self._waits_for != said:
-                said = self._waits_for
-                logger.error("%s; trying again each second", said)
-                self._outside.notify(f"STATUS={said}")
-            self._house.bide()
-            await _unless(self._stop, RETRY_S)
+            if self._startup_error != logged:
+                logged = self._startup_error
+                logger.error("%s; retrying every second", logged)
+                self._runtime.notify(f"STATUS={logged}")
+            self._housekeeping.extend_systemd_timeout()
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(RETRY_S):
+                    await self._stopping.wait()
         return Exit()
 
-    async def _wait_for(self, what: str, trying: asyncio.Future[None]) -> None:
-        """Wait for an attempt, or the end of everything; an attempt that is stuck is one.
+    async def _wait_for(self, description: str, attempt: asyncio.Future[None]) -> None:
+        """Wait until the attempt or the incarnation ends. An attempt that hangs ends the agent.
 
-        systemd is patient meanwhile: without an engine nothing exclusive runs here that a restart
-        would make safer. Turns are counted, not time: a freeze is no reason to give up.
+        systemd's timeouts are extended meanwhile, because a restart at this point would not make
+        anything safer. The loop counts iterations instead of measuring time, so that a frozen
+        process does not time out when it resumes.
         """
-        patience = GRACE + longest_chain(self._about.leftovers)
-        for _ in range(patience // SECOND):
-            if (
-                await asyncio.wait(
-                    (trying, self._over), timeout=1, return_when=asyncio.FIRST_COMPLETED
-                )
-            )[0]:
+        timeout_s = (GRACE + self._max_service_time()) // SECOND
+        for _ in range(timeout_s):
+            done, _pending = await asyncio.wait(
+                (attempt, self._ended), timeout=1, return_when=asyncio.FIRST_COMPLETED
+            )
+            if done:
                 return
-            self._house.bide()
-        self._end(StuckError(f"cannot {what}: no end of it in {patience // SECOND} s"))
+            self._housekeeping.extend_systemd_timeout()
+        self._end(StepTimeoutError(f"cannot {description}: timed out after {timeout_s} s"))
 
-    async def _swept(self) -> None:
-        ports = self._ports
-        sweep = Cleanup(
-            self._about.node,
-            self._about.spec,
-            self._about.leftovers,
-            addresses=ports.addresses,
-            services=ports.services,
-            store=ports.store,
-            answers=self._answers,
-        )
-        await feeding(sweep.run(), ports.watchdog)
-        ports.watchdog.cleanup_done()
-
-    def _enter(self, candidate: Candidate) -> None:
-        """Have everything of ours go by another document, but for the engine: what stops meanwhile
-        may take as long as either document says."""
-        self._house.stop_takes = longest_chain(candidate.leftovers)
-        self._outside.enter(candidate)
-        self._about = replace(
-            self._about, spec=candidate.spec, rings=candidate.rings, leftovers=candidate.leftovers
-        )
-
-    async def _narrow(self) -> None:
-        """Forget what only former documents name: nothing of it is left. Raises OSError."""
-        await self._outside.narrow()
-        self._about = replace(self._about, leftovers=self._about.spec)
-
-    def _configuration(self) -> dict[str, Any]:
-        refusal = self._applying.refusal
-        return {
-            "applied": self._applying.applied,
-            "own": self._applying.own,
-            "refused": refusal.reason if refusal is not None else "",
-        }
+    def _max_service_time(self) -> Duration:
+        return max_service_time(self._config.current.merged_spec)
 
     async def _open_recorder(self) -> None:
         await self._disk.call("open the flight recorder", self._recorder.open)
 
-    async def _conceive(self) -> None:
+    async def _drain_previous_engine(self) -> None:
+        """Wait for the results of all calls that the previous engine made.
+
+        Fence actions are aborted instead. They can take minutes, and the next engine decides
+        afresh which nodes to fence.
+        """
+        self._ports.devices.abort_all()
+        if self._dispatcher.outstanding:
+            emptied = asyncio.Event()
+            self._dispatcher.outstanding.emptied = emptied.set
+            await emptied.wait()
+
+    async def _clean_up(self) -> None:
+        ports, config = self._ports, self._config.current
+        cleanup = Cleanup(
+            self._info.node,
+            config.spec,
+            config.merged_spec,
+            addresses=ports.addresses,
+            services=ports.services,
+            store=ports.store,
+            calls=self._calls,
+        )
+        await feed_watchdog_during(cleanup.run(), ports.watchdog)
+        ports.watchdog.cleanup_done()
+
+    async def _create_engine(self, above: int) -> None:
         store = self._ports.store
         incarnation = await self._disk.call(
-            "keep the incarnation", lambda: store.next_incarnation(self._above)
+            "save the incarnation", lambda: store.next_incarnation(above)
         )
         cluster_id, revision = store.revision()
-        kept = store.maintenance()
-        found = in_place(kept, self._outside.kernel(), self._about.spec, rebooted=store.rebooted)
-        for group in kept:
-            if group not in found:
-                # A later start must not take it for left in place (rule 22).
-                await self._disk.call(
-                    "forget a maintenance that left nothing in place",
-                    partial(store.save_maintenance, group, 0, False),
-                )
+        in_place = await self._restore_maintenance()
+        config = self._config.current
         self._engine = Engine(
-            self._about.spec,
-            self._about.node,
+            config.spec,
+            self._info.node,
             incarnation,
             time.monotonic_ns(),
             known_cluster=cluster_id,
             known_revision=revision,
-            in_place=found,
-            config_digest=self._applying.own.digest,
-            version=self._about.version,
+            in_place=in_place,
+            config_digest=config.record.digest,
+            version=self._info.version,
             fresh_cluster_id=secrets.token_hex(8),
         )
 
-    async def _answered(self) -> None:
-        """Wait until nothing that the last engine asked for can still be answered.
+    async def _restore_maintenance(self) -> dict[GroupName, Epoch]:
+        """Return the epochs of the groups in maintenance that may still run here (rule 22).
 
-        What it asked of fence devices is given up: it may take minutes, and whom another life
-        wants cut off, that one says.
+        The saved state of the other groups is cleared, so that a later start does not mistake
+        them for running.
         """
-        self._ports.devices.abort_all()
-        if self._dispatch.outstanding:
-            emptied = asyncio.Event()
-            self._dispatch.outstanding.emptied = emptied.set
-            await emptied.wait()
+        store, spec = self._ports.store, self._config.current.spec
+        saved = store.maintenance()
+        with_vip = {vip.group for vip in self._ports.diagnostics.kernel_addresses() if vip.present}
+        in_place = {
+            name: epoch
+            for name, epoch in saved.items()
+            if may_be_in_place(
+                spec.group(name), has_address=name in with_vip, rebooted=store.rebooted
+            )
+        }
+        for name in saved:
+            if name not in in_place:
+                await self._disk.call(
+                    f"clear the maintenance state of {name}",
+                    partial(store.save_maintenance, name, 0, False),
+                )
+        return in_place
 
-    async def _crash(self, error: Exception) -> None:
+    async def _clean_up_after_bug(self, error: Exception) -> None:
         logger.critical(
-            "a bug of hamgr: %r: everything exclusive is stopped", error, exc_info=error
+            "internal error in hamgr: %r; removing all VIPs, stopping all exclusive services "
+            "and exiting",
+            error,
+            exc_info=error,
         )
         await self._ports.deadman.close()
         try:
-            async with asyncio.timeout((GRACE + longest_chain(self._about.leftovers)) / SECOND):
-                await self._swept()
-        except OSError as left:
-            logger.critical("something may be left: %s", str(left) or "no end of cleaning")
+            async with asyncio.timeout((GRACE + self._max_service_time()) / SECOND):
+                await self._clean_up()
+        except OSError as failure:
+            logger.critical(
+                "cleanup failed, so VIPs or services may still be active on this node: %s",
+                str(failure) or "timed out",
+            )
 
     async def _close(self) -> None:
         ports = self._ports
         await self._control.close()
-        self._applying.close()
+        self._config.close()
         await ports.coordinator.close(CLOSE_S)
         await ports.services.close()
         await ports.devices.close()
@@ -350,115 +364,87 @@ class Agent:
         await ports.deadman.close()
         await ports.watchdog.close()
         await ports.addresses.close()
-        self._house.flush(time.monotonic_ns())
+        self._housekeeping.flush(time.monotonic_ns())
         await self._disk.close(CLOSE_S)
 
     def _intercept(self, event: Event) -> bool:
-        self._dispatch.outstanding.answered(event)
-        self._requests.read(event)
-        self._applying.read(event)
-        return self._answers.take(event)
+        self._dispatcher.outstanding.note_result(event)
+        self._requests.observe(event)
+        self._config.observe(event)
+        return self._calls.resolve(event)
 
-    def _perform(self, effect: Any) -> None:
-        self._dispatch.perform(effect)
+    def _perform(self, effect: Effect) -> None:
+        self._dispatcher.perform(effect)
 
-    def _record(self, now: Instant, event: Event, effects: list[Any]) -> None:
-        self._house.record(now, event, effects)
-        self._proving.look(now)
+    def _record(self, now: Instant, event: Event, effects: list[Effect]) -> None:
+        self._housekeeping.record(now, event, effects)
+        self._fence_tester.update(now)
 
     def _stalled(self, lateness: Duration) -> None:
-        if lateness >= self._about.spec.timing.interval:
+        if lateness >= self._config.current.spec.timing.interval:
             self._ports.addresses.announce_again()
 
-    def _end(self, over: Over) -> None:
-        """Feed no engine any more, nor put an address back that the switch withdraws now."""
+    def _end(self, cause: EndCause) -> None:
+        """End the incarnation, and keep the address adapter from restoring any removed VIP."""
         self._loop.end()
         self._ports.addresses.hold_until(0)
-        if not self._over.done():
-            self._over.set_result(over)
+        if not self._ended.done():
+            self._ended.set_result(cause)
 
-    def _surfaced(self, loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
+    def _on_loop_error(self, loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
         error = context.get("exception")
         if isinstance(error, Exception):
             self._end(error)
         else:
             loop.default_exception_handler(context)
 
-    def _signalled(self, name: str) -> None:
-        """Stop in order at the first signal, at once at the second."""
-        if self._signals:
-            logger.warning("%s again: not waiting for the orderly stop", name)
-            self._end(Hurried())
-        self._signals += 1
-        self.stop(name)
-
-    def _listen_to_signals(self) -> None:
+    def _install_signal_handlers(self) -> None:
         loop = asyncio.get_running_loop()
         for number in (signal.SIGTERM, signal.SIGINT):
-            loop.add_signal_handler(number, self._signalled, signal.Signals(number).name)
-        loop.add_signal_handler(signal.SIGHUP, lambda: spawn(self._hung_up()))
+            loop.add_signal_handler(number, self._on_stop_signal, signal.Signals(number).name)
+        loop.add_signal_handler(signal.SIGHUP, lambda: spawn(self._on_sighup()))
 
-    async def _hung_up(self) -> None:
+    def _on_stop_signal(self, name: str) -> None:
+        """Shut down gracefully on the first signal, and exit immediately on the second."""
+        if self._was_signalled:
+            logger.warning("received %s during shutdown; exiting without waiting", name)
+            self._end(ForcedExit())
+        self._was_signalled = True
+        self.stop(name)
+
+    async def _on_sighup(self) -> None:
         await self._reload()
 
-    async def _reload(self) -> tuple[str, ...]:
-        """Read configuration and keys again, and return and log what came of it."""
-        ready = self._loop.engine is not None
-        if ready:  # before, READY=1 would be no reload's end
-            self._outside.notify(f"RELOADING=1\nMONOTONIC_USEC={time.monotonic_ns() // 1000}")
+    async def _reload(self) -> tuple[ReloadNote, ...]:
+        """Reload keys and secrets and check the local file. Logs and returns the results."""
+        # During startup, systemd would take READY=1 for the end of the startup.
+        is_ready = self._loop.engine is not None
+        if is_ready:
+            self._runtime.notify(f"RELOADING=1\nMONOTONIC_USEC={time.monotonic_ns() // 1000}")
         try:
-            said = await self._disk.call("read the configuration again", self._outside.reload)
+            notes = await self._disk.call("reload", self._ports.configurator.reload)
         except OSError as error:
-            said = (f"cannot read the configuration again: {error}",)
-        for line in said:
-            logger.warning("%s", line)
-        if ready:
-            self._outside.notify("READY=1")
-        return said
+            notes = (ReloadNote(ReloadCode.FAILED, f"cannot reload: {error}"),)
+        for note in notes:
+            logger.warning("%s", note.text)
+        if is_ready:
+            self._runtime.notify("READY=1")
+        return notes
 
     def _status(self) -> AgentStatus:
-        now = time.monotonic_ns()
-        view = snapshot(self._engine, now) if self._loop.engine else None
-        try:
-            kernel, reason = self._outside.kernel(), self._waits_for
-        except OSError as error:
-            kernel, reason = (), f"the kernel's addresses cannot be read: {error}"
-        me = process(
-            self._about,
-            self._outside,
-            self._applying,
-            started_ago_s=(now - self._started) / SECOND,
-            stopping=self._stop.is_set(),
-            running=view is not None,
-            reason=reason,
+        engine = self.current_engine()
+        return self._reporter.status(
+            snapshot(engine, time.monotonic_ns()) if engine is not None else None,
+            stopping=self._stopping.is_set(),
+            startup_error=self._startup_error,
             worst_lateness=self._loop.worst_lateness,
-        )
-        return status(
-            self._about,
-            self._outside,
-            self._ports,
-            me=me,
-            view=view,
-            kernel=kernel,
-            lost=self._recorder.lost,
         )
 
     def _explain(self, group: GroupName, node: NodeName) -> Explanation:
-        if not self._loop.engine:
-            return Explanation(lines=("this node takes no part yet: see hamgr status",))
-        return explain_group(self._engine, group, node, time.monotonic_ns())
-
-    def fed(self) -> Engine | None:
-        """Return the engine that events go to now, if there is one."""
-        return self._engine if self._loop.engine else None
+        if (engine := self.current_engine()) is None:
+            return Explanation(lines=("this node has not joined the cluster; see `hamgr status`",))
+        return explain_group(engine, group, node, time.monotonic_ns())
 
     def _status_line(self, now: Instant) -> str:
-        return status_line(snapshot(self._engine, now)) if self._loop.engine else "starting"
-
-
-async def _unless(event: asyncio.Event, seconds: float) -> None:
-    try:
-        async with asyncio.timeout(seconds):
-            await event.wait()
-    except TimeoutError:
-        return
+        engine = self.current_engine()
+        return status_line(snapshot(engine, now)) if engine is not None else "starting"

@@ -1,38 +1,50 @@
-"""The shell's own few writes and runs, beside those of the engine.
+"""Writes and actions that the agent issues itself, outside the engine.
 
-They are numbered downward from -1, so that their answers are never taken for an engine's.
+These calls get negative numbers, so that their results cannot be confused with the results of the
+engine's effects.
 """
 
 import asyncio
 from itertools import count
 
+from hamgr.model.effects import Op, Write
 from hamgr.model.events import DeviceAnswered, Event, ServiceAnswered, WriteAnswered
+from hamgr.model.types import Outcome
+from hamgr.ports import Coordinator
 
-Answer = WriteAnswered | ServiceAnswered | DeviceAnswered
+Result = WriteAnswered | ServiceAnswered | DeviceAnswered
 
 
 class PendingCalls:
-    """Hands each answer to who waits for it."""
+    """Matches result events with the calls that wait for them."""
 
     def __init__(self) -> None:
         self._numbers = count(-1, -1)
-        self._waiting: dict[int, asyncio.Future[Answer]] = {}
+        self._waiting: dict[int, asyncio.Future[Result]] = {}
 
-    def expect(self) -> tuple[int, asyncio.Future[Answer]]:
-        """Return a number for a request, and its answer to be."""
+    def register(self) -> tuple[int, asyncio.Future[Result]]:
+        """Return the number to use for a new call, and a future for its result."""
         number = next(self._numbers)
-        answer: asyncio.Future[Answer] = asyncio.get_running_loop().create_future()
-        self._waiting[number] = answer
-        return number, answer
+        result: asyncio.Future[Result] = asyncio.get_running_loop().create_future()
+        self._waiting[number] = result
+        return number, result
 
-    def take(self, event: Event) -> bool:
-        """Return whether the event answers a request of the shell's own, and hand it over."""
-        if not isinstance(event, Answer):
+    def resolve(self, event: Event) -> bool:
+        """Deliver the event to the waiting call. Returns False if the event is for the engine."""
+        if not isinstance(event, Result):
             return False
         number = event.write if isinstance(event, WriteAnswered) else event.run
         if number >= 0:
             return False
-        answer = self._waiting.pop(number, None)
-        if answer is not None and not answer.done():
-            answer.set_result(event)
+        result = self._waiting.pop(number, None)
+        if result is not None and not result.done():
+            result.set_result(event)
         return True
+
+    async def write(self, coordinator: Coordinator, *ops: Op) -> Outcome:
+        """Submit a ZooKeeper transaction and return its outcome."""
+        number, result = self.register()
+        coordinator.write(Write(write=number, ops=ops))
+        event = await result
+        assert isinstance(event, WriteAnswered), "unexpected result type for a write"
+        return event.outcome

@@ -1,135 +1,139 @@
-"""Leftovers of a former life are removed before a new one begins (rule 21)."""
+"""Removes the VIPs and services that an earlier incarnation left behind (rule 21).
+
+The decisions are in `hamgr.engine.cleanup`.
+"""
 
 import asyncio
 import time
-from collections.abc import Awaitable, Callable, Iterable, Mapping
+from collections.abc import Awaitable, Callable
 from typing import Protocol
 
 from hamgr.agent.calls import PendingCalls
-from hamgr.agent.housekeeping import BIDE, PATIENT
-from hamgr.control import KernelAddress
+from hamgr.agent.housekeeping import EXTEND_TIMEOUT, TIMEOUT_EXTENSION
+from hamgr.engine.cleanup import cleanup_actions, is_clean, kill_delay, target_role
 from hamgr.model.effects import RunService
 from hamgr.model.events import ServiceAnswered
 from hamgr.model.spec import ClusterSpec, GroupSpec, ServiceSpec
-from hamgr.model.types import SECOND, Duration, Epoch, GroupName, Instant, NodeName, ObservedState
+from hamgr.model.types import SECOND, Duration, GroupName, Instant, NodeName, ObservedState, Role
 from hamgr.ports import Addresses, Services, Store
 
-_DOWNWARD = ("probe", "demote", "stop")
-FED_S = 0.2
-REASON = "nothing may be left of a former life"
+FEED_INTERVAL_S = 0.2
+"""Interval at which a running cleanup reports progress to the kernel watchdog."""
+REASON = "cleanup after the previous incarnation"
+"""The reason that service actions are given."""
 
 
 class Cleanup:
-    """Removes what this node has no right to: everything but what is in maintenance here."""
+    """Removes all VIPs and exclusive services, except those of groups in maintenance."""
 
     def __init__(
         self,
         node: NodeName,
         spec: ClusterSpec,
-        leftovers: ClusterSpec,
+        merged_spec: ClusterSpec,
         *,
         addresses: Addresses,
         services: Services,
         store: Store,
-        answers: PendingCalls,
-        spared: frozenset[GroupName] = frozenset(),
+        calls: PendingCalls,
+        exempt: frozenset[GroupName] = frozenset(),
     ) -> None:
-        """leftovers: the same as `spec`, with all that former documents may have left here.
+        """Prepare a cleanup of `node`.
 
-        spared: groups that are left alone as well.
+        `merged_spec` is `spec` plus the groups and services of former configurations. The groups
+        in `exempt` are skipped like groups in maintenance.
         """
         self._node = node
-        self._groups = [group for group in leftovers.groups if node in group.nodes]
-        self._in_file = {
+        self._groups = [group for group in merged_spec.groups if node in group.nodes]
+        self._configured = {
             (group.name, service.name)
             for group in spec.groups
             if node in group.nodes
             for service in group.services
         }
         self._addresses, self._services = addresses, services
-        self._store, self._answers, self._spared = store, answers, spared
+        self._store, self._calls, self._exempt = store, calls, exempt
 
     async def run(self) -> None:
-        """Remove addresses, stop services; raises OSError with what is left, in words.
+        """Remove the VIPs, then stop the services. Raises OSError if anything remains.
 
-        What cannot be told to be stopped is stopped: an action that finds nothing to stop has to
-        succeed, as in every cluster manager. A command that is not on this node need not.
+        A service that cannot report its state is stopped unconditionally. Its stop action must
+        therefore succeed when the service is not running, as the OCF standard also requires.
         """
-        keep = self._spared.union(self._store.maintenance())
+        keep = self._exempt.union(self._store.maintenance())
         await self._addresses.clean(keep)
         groups = [group for group in self._groups if group.name not in keep]
-        results = await asyncio.gather(*(self._stop(group) for group in groups))
+        results = await asyncio.gather(*(self._stop_group(group) for group in groups))
         failures = [failure for result in results for failure in result]
         if failures:
             raise OSError(
-                f"{'; '.join(failures)} (until that works, {self._node} takes part in "
-                "nothing: a stop that finds nothing to stop has to succeed)"
+                f"{'; '.join(failures)} ({self._node} cannot join the cluster until this is fixed; "
+                "stop and demote must succeed even if the service is not running)"
             )
 
-    async def run_patiently(self, notify: Callable[[str], None], takes: Duration) -> None:
-        """Run, and have systemd wait for the end, so long at most; raises as `run`.
+    async def run_under_systemd(self, notify: Callable[[str], None], limit: Duration) -> None:
+        """Like `run`, but extend systemd's stop timeout for up to `limit`.
 
-        ExecStopPost= has the limit of TimeoutStopSec= for itself: it may be less than the services
-        need, and what has used it up before was the stop that failed.
+        ExecStopPost= is limited by TimeoutStopSec=, which may be less than the services need.
         """
-        running = asyncio.ensure_future(self.run())
-        for _ in range(0, takes, PATIENT // 2):
-            notify(BIDE)
-            if (await asyncio.wait((running,), timeout=PATIENT / 2 / SECOND))[0]:
+        cleanup = asyncio.ensure_future(self.run())
+        interval = TIMEOUT_EXTENSION // 2
+        for _ in range(0, limit, interval):
+            notify(EXTEND_TIMEOUT)
+            done, _pending = await asyncio.wait((cleanup,), timeout=interval / SECOND)
+            if done:
                 break
-        await running
+        await cleanup
 
-    async def _stop(self, group: GroupSpec) -> list[str]:
-        """Take down what needs a right, in reverse order, all of it even if one fails; return what
-        failed, in words. Replicas stay, and so does what runs everywhere, if the file has it."""
+    async def _stop_group(self, group: GroupSpec) -> list[str]:
+        """Stop a group's services, enforcing `stop_within`. Returns a message for each failure."""
         if not group.stop_within:
-            return await self._take_down(group)
-        # Others wait no longer than that, and the switch that would have seen to it is gone.
+            return await self._stop_services(group)
+        # Another node starts the group after stop_within, and the previous deadman, which would
+        # have killed the services by then, is gone.
         timer = asyncio.get_running_loop().call_later(
-            group.stop_within * 0.9 / SECOND, self._services.kill, group.name
+            kill_delay(group.stop_within) / SECOND, self._services.kill, group.name
         )
         try:
-            if not await self._take_down(group):
+            if not await self._stop_services(group):
                 return []
             self._services.kill(group.name)
-            return await self._take_down(group)
+            return await self._stop_services(group)
         finally:
             timer.cancel()
 
-    async def _take_down(self, group: GroupSpec) -> list[str]:
+    async def _stop_services(self, group: GroupSpec) -> list[str]:
+        """Stop the services in reverse order, continuing after failures. Returns the failures."""
         failures = []
         for service in reversed(group.services):
-            may_rest = (group.name, service.name) in self._in_file
-            if (may_rest and group.clone) or (
-                service.has_status and await self._rests(group.name, service, may_rest)
-            ):
-                continue
-            failure = ""  # what cannot be demoted may be stopped
-            for action in ("demote",) if may_rest and service.promotable else ("demote", "stop"):
-                if action not in service.actions:
-                    continue
-                answer = await self._run(group.name, service, action)
-                failure = "" if answer.ok else answer.reason
-                if answer.found is ObservedState.ABSENT and not service.has_status:
-                    # What is not here has started nothing either, unless it was here then.
-                    self._services.kill(group.name)
-                    failure = ""
-            if failure:
-                failures.append(f"{group.name}/{service.name} does not stop: {failure}")
+            is_orphan = (group.name, service.name) not in self._configured
+            target = target_role(group, service, is_orphan=is_orphan)
+            if target is not None and (error := await self._lower(group.name, service, target)):
+                failures.append(f"{group.name}/{service.name} failed to stop: {error}")
         return failures
 
-    async def _rests(self, group: GroupName, service: ServiceSpec, may_rest: bool) -> bool:
-        """Tell whether it needs no right as it is: to demote a replica may mean to stop it."""
-        answer = await self._run(group, service, "probe")
-        at_rest = (
-            (ObservedState.STOPPED, ObservedState.STARTED)
-            if may_rest and service.promotable
-            else (ObservedState.STOPPED,)
-        )
-        return answer.ok and answer.found in at_rest
+    async def _lower(self, group: GroupName, service: ServiceSpec, target: Role) -> str:
+        """Bring a service down to `target`. Returns the error, or "" on success."""
+        if service.has_status:
+            # Probe first, because some resource agents stop a replica when asked to demote it.
+            probe = await self._run_action(group, service, "probe")
+            if probe.ok and is_clean(probe.found, target):
+                return ""
+        error = ""  # Only the last action counts: a stop makes up for a failed demote.
+        for action in cleanup_actions(service, target):
+            result = await self._run_action(group, service, action)
+            error = "" if result.ok else result.reason
+            if result.found is ObservedState.ABSENT and not service.has_status:
+                # The command is not installed. Kill its processes in case it was removed after
+                # it had started the service.
+                self._services.kill(group)
+                error = ""
+        return error
 
-    async def _run(self, group: GroupName, service: ServiceSpec, action: str) -> ServiceAnswered:
-        number, answer = self._answers.expect()
+    async def _run_action(
+        self, group: GroupName, service: ServiceSpec, action: str
+    ) -> ServiceAnswered:
+        number, result = self._calls.register()
         self._services.run(
             RunService(
                 run=number,
@@ -141,60 +145,24 @@ class Cleanup:
                 reason=REASON,
             )
         )
-        event = await answer
-        assert isinstance(event, ServiceAnswered), "a run was answered as a write"
+        event = await result
+        assert isinstance(event, ServiceAnswered), "unexpected result type for a service action"
         return event
 
 
-def in_place(
-    maintenance: Mapping[GroupName, Epoch],
-    kernel: Iterable[KernelAddress],
-    spec: ClusterSpec,
-    *,
-    rebooted: bool,
-) -> dict[GroupName, Epoch]:
-    """Return the groups in maintenance that may be here, with their epochs (rule 22).
-
-    Services go on also where somebody has removed the addresses, until the machine is booted.
-    """
-    found = {address.group for address in kernel if address.present}
-    if not rebooted:
-        found |= {group.name for group in spec.groups if group.services or not group.has_addresses}
-    return {group: epoch for group, epoch in maintenance.items() if group in found}
-
-
-class Fed(Protocol):
-    """A watchdog, as far as cleaning feeds it."""
+class Feedable(Protocol):
+    """The part of a watchdog that a cleanup uses."""
 
     def progress(self, now: Instant) -> None:
-        """Feed it, as long as that may be."""
+        """Feed the watchdog, unless the deadline for feeding has passed."""
 
 
-async def feeding(cleaning: Awaitable[None], watchdog: Fed) -> None:
-    """Wait for the end of cleaning, and raise as it does; that it goes on feeds the watchdog."""
-    running = asyncio.ensure_future(cleaning)
+async def feed_watchdog_during(cleanup: Awaitable[None], watchdog: Feedable) -> None:
+    """Await `cleanup` and feed the watchdog meanwhile. Exceptions from `cleanup` propagate."""
+    task = asyncio.ensure_future(cleanup)
     try:
-        while not (await asyncio.wait((running,), timeout=FED_S))[0]:
+        while not (await asyncio.wait((task,), timeout=FEED_INTERVAL_S))[0]:
             watchdog.progress(time.monotonic_ns())
-        running.result()
+        task.result()
     finally:
-        running.cancel()
-
-
-def longest_chain(spec: ClusterSpec) -> Duration:
-    """Return how long the services of one group may take: to go down one by one, or any run."""
-    chains = (
-        sum(
-            service.timeout(action)
-            for service in group.services
-            for action in (*service.actions, *(("probe",) if service.has_status else ()))
-            if action in _DOWNWARD
-        )
-        for group in spec.groups
-    )
-    runs = (
-        max(service.timeout(action) for action in (*service.actions, "monitor"))
-        for group in spec.groups
-        for service in group.services
-    )
-    return max((*chains, *runs), default=0)
+        task.cancel()

@@ -1,27 +1,29 @@
-"""The control socket: one JSON request a line, one JSON answer a line, or several of them.
+"""The server for the control socket. `hamgr.control` defines the messages.
 
-It is a Unix stream socket in the run directory, for root alone. Whatever a client sends or fails
-to read costs the agent a bounded amount of memory and none of its time: a line has at most
-256 KiB, there are at most 16 clients, and one that takes no answer for five seconds is cut off.
+The socket is a Unix stream socket in the run directory that only root can use. Line length,
+number of clients and write time are limited, so that no client can block the agent or make it use
+unbounded memory.
 """
 
 import asyncio
 import logging
 import os
 from collections.abc import Awaitable, Callable
-from functools import partial
 from pathlib import Path
 from typing import Any, assert_never
 
 import msgspec
 
 from hamgr.control import (
+    SOCKET,
     AgentStatus,
     ApplyCommand,
     Attribute,
     AttributesCommand,
+    CommandError,
     ConfigurationCommand,
     ControlCommand,
+    ErrorCode,
     ExplainCommand,
     FenceTestCommand,
     FenceTestResult,
@@ -36,60 +38,87 @@ from hamgr.control import (
 from hamgr.engine.inspect import Explanation
 from hamgr.model.records import ConfigRecord, Request
 from hamgr.model.types import GroupName, NodeName
+from hamgr.ports import ReloadNote
 
-SOCKET = "control.sock"
 LINE_BYTES_MAX = 256 << 10
-"""A document of 64 KiB fits, however its text has to be escaped."""
+"""Maximum length of a command. A configuration of 64 KiB fits even after JSON escaping."""
 CLIENTS_MAX = 16
-TAKE_S = 5.0
+WRITE_TIMEOUT_S = 5.0
+"""A client that does not read a reply within this time is disconnected."""
 WITHIN_S_MAX = 3600.0
+"""Upper limit for the timeout that a client may request."""
 WATCH_MS_MIN = 100
 PROGRESS_MAX = 100
-"""Lines of progress that may wait for a slow client; what comes beyond is dropped."""
+"""Maximum number of progress messages queued for a slow client. Further ones are dropped."""
 
 logger = logging.getLogger("hamgr.control")
 
+Progress = Callable[[str], None]
+"""Sends a progress message to the client."""
+AttributesHandler = Callable[[AttributesCommand], tuple[Attribute, ...]]
+"""Executes an `attributes` command. Raises ValueError if the command is invalid."""
+_LongCommand = RequestCommand | ApplyCommand | RebuildCommand | FenceTestCommand
+
 
 class ControlHandlers(msgspec.Struct, frozen=True, kw_only=True):
-    """What the control socket can do, by the functions that do it."""
+    """The function that executes each command. Those with a `Progress` may raise CommandError."""
 
     status: Callable[[], AgentStatus]
-    ask: Callable[[Request, Callable[[str], None], float], Awaitable[Request | None]]
+    request: Callable[[Request, Progress, float], Awaitable[Request | None]]
     explain: Callable[[GroupName, NodeName], Explanation]
-    attributes: Callable[[AttributesCommand], tuple[Attribute, ...]]
-    """Raises ValueError with what is wrong."""
+    attributes: AttributesHandler
     stop: Callable[[str], None]
-    reload: Callable[[], Awaitable[tuple[str, ...]]]
+    reload: Callable[[], Awaitable[tuple[ReloadNote, ...]]]
     recorder: Callable[[int], list[dict[str, Any]]]
     configuration: Callable[[], dict[str, Any]]
-    apply: Callable[[ConfigRecord, Callable[[str], None]], Awaitable[ConfigRecord]]
-    rebuild: Callable[[tuple[NodeName, ...], Callable[[str], None]], Awaitable[str]]
-    fence_test: Callable[
-        [FenceTestCommand, float, Callable[[str], None]], Awaitable[FenceTestResult]
-    ]
+    apply: Callable[[ConfigRecord, Progress], Awaitable[ConfigRecord]]
+    rebuild: Callable[[tuple[NodeName, ...], Progress], Awaitable[str]]
+    fence_test: Callable[[FenceTestCommand, float, Progress], Awaitable[FenceTestResult]]
+
+
+class _Client:
+    """The sending side of one connection."""
+
+    def __init__(self, writer: asyncio.StreamWriter, write_timeout_s: float) -> None:
+        self._writer, self._write_timeout_s = writer, write_timeout_s
+        self.must_abort = False
+        """The connection must be aborted instead of flushed, for example after a write timeout."""
+
+    async def send(self, reply: dict[str, Any]) -> None:
+        self._writer.write(msgspec.json.encode(reply) + b"\n")
+        self.must_abort = True
+        async with asyncio.timeout(self._write_timeout_s):
+            await self._writer.drain()
+        self.must_abort = False
+
+    async def send_error(self, code: ErrorCode, message: str) -> None:
+        await self.send({"error": message, "code": code})
 
 
 class ControlServer:
-    """Serves the socket."""
+    """Accepts connections on the control socket and passes commands to their handlers."""
 
-    def __init__(self, run_dir: Path, desk: ControlHandlers, take_s: float = TAKE_S) -> None:
-        self._path, self._desk, self._take_s = run_dir / SOCKET, desk, take_s
+    def __init__(
+        self, run_dir: Path, handlers: ControlHandlers, write_timeout_s: float = WRITE_TIMEOUT_S
+    ) -> None:
+        self._path, self._handlers = run_dir / SOCKET, handlers
+        self._write_timeout_s = write_timeout_s
         self._server: asyncio.Server | None = None
         self._clients: set[asyncio.Task[None]] = set()
 
     async def start(self) -> None:
-        """Listen. Raises OSError if the run directory is not usable."""
+        """Start listening. Raises OSError if the socket cannot be created."""
         self._path.unlink(missing_ok=True)
-        before = os.umask(0o177)
+        umask = os.umask(0o177)
         try:
             self._server = await asyncio.start_unix_server(
                 self._accept, self._path, limit=LINE_BYTES_MAX
             )
         finally:
-            os.umask(before)
+            os.umask(umask)
 
     async def close(self) -> None:
-        """Stop listening and cut every client off."""
+        """Stop listening and disconnect all clients."""
         if self._server is None:
             return
         self._server.close()
@@ -99,135 +128,124 @@ class ControlServer:
         await asyncio.gather(*self._clients, return_exceptions=True)
 
     async def _accept(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        me = asyncio.current_task()
-        assert me is not None, "a client is served by a task"
-        self._clients.add(me)
-        client = _Client(writer, self._take_s)
+        task = asyncio.current_task()
+        assert task is not None, "asyncio runs each connection handler in a task"
+        self._clients.add(task)
+        client = _Client(writer, self._write_timeout_s)
         try:
             if len(self._clients) > CLIENTS_MAX:
-                await client.say({"error": f"{CLIENTS_MAX} clients are connected already"})
+                await client.send_error(
+                    ErrorCode.TOO_MANY_CLIENTS,
+                    f"the agent already serves {CLIENTS_MAX} clients; try again later",
+                )
             else:
                 await self._serve(reader, client)
         except (ConnectionError, TimeoutError, asyncio.CancelledError) as error:
-            logger.debug("a client of the control socket is gone: %r", error)
+            logger.debug("control socket client disconnected: %r", error)
         except Exception:
-            # Whatever is wrong here, no lease depends on it: it must not end the agent.
-            logger.exception("a request at the control socket failed")
-            client.stuck = True
+            # The lease does not depend on the control socket, so a bug here must not end the agent.
+            logger.exception("internal error while handling a command on the control socket")
+            client.must_abort = True
         finally:
-            self._clients.discard(me)
-            writer.transport.abort() if client.stuck else writer.close()
+            self._clients.discard(task)
+            if client.must_abort:
+                writer.transport.abort()
+            else:
+                writer.close()
 
-    async def _serve(self, reader: asyncio.StreamReader, client: "_Client") -> None:
+    async def _serve(self, reader: asyncio.StreamReader, client: _Client) -> None:
         while True:
             try:
                 line = await reader.readline()
             except ValueError:
-                await client.say({"error": f"a request has at most {LINE_BYTES_MAX} bytes"})
+                await client.send_error(
+                    ErrorCode.BAD_COMMAND, f"the command is longer than {LINE_BYTES_MAX} bytes"
+                )
                 return
             if not line:
                 return
             try:
-                ask = msgspec.json.decode(line, type=ControlCommand)
+                command = msgspec.json.decode(line, type=ControlCommand)
             except msgspec.DecodeError as error:
-                await client.say({"error": f"not a request: {error}"})
+                await client.send_error(ErrorCode.BAD_COMMAND, f"invalid command: {error}")
                 continue
-            await self._answer(ask, reader, client)
+            try:
+                await self._execute(command, reader, client)
+            except CommandError as error:
+                await client.send_error(error.code, str(error))
 
-    async def _answer(
-        self, ask: ControlCommand, reader: asyncio.StreamReader, client: "_Client"
+    async def _execute(
+        self, command: ControlCommand, reader: asyncio.StreamReader, client: _Client
     ) -> None:
-        match ask:
+        handlers = self._handlers
+        match command:
             case StatusCommand():
-                await client.say({"status": self._desk.status()})
+                await client.send({"status": handlers.status()})
             case WatchCommand():
-                await self._watch(ask, reader, client)
+                await self._watch(command, reader, client)
             case ExplainCommand(group=group, node=node):
-                await client.say({"explanation": self._desk.explain(group, node)})
+                await client.send({"explanation": handlers.explain(group, node)})
             case ConfigurationCommand():
-                await client.say(self._desk.configuration())
+                await client.send(handlers.configuration())
             case RequestCommand() | ApplyCommand() | RebuildCommand() | FenceTestCommand():
-                await self._follow(partial(self._carry_out, ask), client)
+                await self._execute_with_progress(command, client)
             case AttributesCommand():
-                await client.say(self._attributes(ask))
+                await client.send({"attributes": self._attributes(command)})
             case StopCommand():
-                self._desk.stop(ask.reason)
-                await client.say({"stopping": True})
+                handlers.stop(command.reason)
+                await client.send({"stopping": True})
             case ReloadCommand():
-                await client.say({"reloaded": await self._desk.reload()})
+                await client.send({"reloaded": await handlers.reload()})
             case RecorderCommand():
-                await client.say({"entries": self._desk.recorder(ask.count)})
+                await client.send({"entries": handlers.recorder(command.count)})
             case _:
-                assert_never(ask)
+                assert_never(command)
 
-    def _carry_out(
-        self,
-        ask: RequestCommand | ApplyCommand | RebuildCommand | FenceTestCommand,
-        say: Callable[[str], None],
-    ) -> Awaitable[Any]:
-        """Begin what takes its time, and says what happens meanwhile."""
-        match ask:
-            case RequestCommand():
-                return self._desk.ask(ask.request, say, min(ask.within_s, WITHIN_S_MAX))
-            case ApplyCommand():
-                return self._desk.apply(ask.config, say)
-            case RebuildCommand():
-                return self._desk.rebuild(ask.down, say)
-            case FenceTestCommand():
-                return self._desk.fence_test(ask, min(ask.within_s, WITHIN_S_MAX), say)
-
-    def _attributes(self, ask: AttributesCommand) -> dict[str, Any]:
+    def _attributes(self, command: AttributesCommand) -> tuple[Attribute, ...]:
         try:
-            return {"attributes": self._desk.attributes(ask)}
+            return self._handlers.attributes(command)
         except ValueError as error:
-            return {"error": str(error)}
+            raise CommandError(ErrorCode.INVALID_ARGUMENT, str(error)) from error
 
     async def _watch(
-        self, ask: WatchCommand, reader: asyncio.StreamReader, client: "_Client"
+        self, command: WatchCommand, reader: asyncio.StreamReader, client: _Client
     ) -> None:
-        pause_s = max(ask.every_ms, WATCH_MS_MIN) / 1000
+        interval_s = max(command.every_ms, WATCH_MS_MIN) / 1000
         while not reader.at_eof():
-            await client.say({"status": self._desk.status()})
+            await client.send({"status": self._handlers.status()})
             try:
-                # A client that watches says nothing more: whatever comes is the end of it.
-                async with asyncio.timeout(pause_s):
+                # Any input from the client, including EOF, ends the watch.
+                async with asyncio.timeout(interval_s):
                     await reader.read(LINE_BYTES_MAX)
                     return
             except TimeoutError:
                 continue
 
-    async def _follow(
-        self, asked: Callable[[Callable[[str], None]], Awaitable[Any]], client: "_Client"
-    ) -> None:
-        """Tell the client what happens, then the answer, or why there is none."""
-        said: asyncio.Queue[str | None] = asyncio.Queue()
+    async def _execute_with_progress(self, command: _LongCommand, client: _Client) -> None:
+        """Run a slow command, and send its progress messages followed by its result."""
+        messages: asyncio.Queue[str | None] = asyncio.Queue()
 
         def progress(text: str) -> None:
-            if said.qsize() < PROGRESS_MAX:
-                said.put_nowait(text)
+            if messages.qsize() < PROGRESS_MAX:
+                messages.put_nowait(text)
 
-        asking = asyncio.ensure_future(asked(progress))
-        asking.add_done_callback(lambda _: said.put_nowait(None))
+        task = asyncio.ensure_future(self._call_handler(command, progress))
+        task.add_done_callback(lambda _: messages.put_nowait(None))
         try:
-            while (text := await said.get()) is not None:
-                await client.say({"progress": text})
-            await client.say({"answer": await asking})
-        except ConnectionError as error:
-            if not asking.done():
-                raise
-            await client.say({"error": str(error)})
+            while (text := await messages.get()) is not None:
+                await client.send({"progress": text})
+            await client.send({"answer": await task})
         finally:
-            asking.cancel()
+            task.cancel()
 
-
-class _Client:
-    def __init__(self, writer: asyncio.StreamWriter, take_s: float) -> None:
-        self._writer, self._take_s = writer, take_s
-        self.stuck = False
-
-    async def say(self, answer: dict[str, Any]) -> None:
-        self._writer.write(msgspec.json.encode(answer) + b"\n")
-        self.stuck = True
-        async with asyncio.timeout(self._take_s):
-            await self._writer.drain()
-        self.stuck = False
+    def _call_handler(self, command: _LongCommand, progress: Progress) -> Awaitable[Any]:
+        handlers = self._handlers
+        match command:
+            case RequestCommand(request=request, within_s=within_s):
+                return handlers.request(request, progress, min(within_s, WITHIN_S_MAX))
+            case ApplyCommand(config=config):
+                return handlers.apply(config, progress)
+            case RebuildCommand(down=down):
+                return handlers.rebuild(down, progress)
+            case FenceTestCommand(within_s=within_s):
+                return handlers.fence_test(command, min(within_s, WITHIN_S_MAX), progress)

@@ -1,4 +1,4 @@
-"""What must go to disk, in order, in one thread of its own: an fsync never holds the loop up."""
+"""Runs disk operations in order in a separate thread, so that fsync never blocks the event loop."""
 
 import asyncio
 import logging
@@ -10,7 +10,7 @@ from typing import NamedTuple, TypeVar
 from hamgr.agent.tasks import spawn
 
 RETRY_S = 1.0
-"""Between two attempts at a job that failed (a full disk): more often would only fill the log."""
+"""Delay before a failed job is retried, for example while the disk is full."""
 
 T = TypeVar("T")
 
@@ -18,48 +18,48 @@ logger = logging.getLogger("hamgr.disk")
 
 
 class Job(NamedTuple):
-    """Something to be done on disk."""
+    """A queued disk operation."""
 
-    what: str
-    """In words, for the log: "cannot <what>"."""
+    description: str
+    """A verb phrase that completes the log message "cannot ..."."""
     run: Callable[[], None]
     done: Callable[[], None]
     retry: bool
 
 
 class DiskWorker:
-    """Runs jobs one after the other."""
+    """Runs jobs one at a time, in the order of submission."""
 
     def __init__(self, retry_s: float = RETRY_S) -> None:
         self._retry_s = retry_s
         self._thread = ThreadPoolExecutor(1, thread_name_prefix="hamgr-disk")
         self._jobs: deque[Job] = deque()
         self._worker: asyncio.Task[None] | None = None
-        self._said = ""
+        self._last_error = ""
 
     def start(self) -> None:
-        """Start the thread now, so that none has to be started later."""
+        """Start the thread now, so that it need not be created during a failover."""
         self._thread.submit(int).result()
 
     def submit(
         self,
-        what: str,
+        description: str,
         run: Callable[[], None],
         done: Callable[[], None] = lambda: None,
         *,
         retry: bool = True,
     ) -> None:
-        """Run a job after all that were submitted before, and then `done` in the loop's thread.
+        """Queue `run` for the disk thread. `done` is called afterwards in the event loop's thread.
 
-        A job that raises OSError is tried again until it succeeds, or logged and left if it is
-        not to be tried again.
+        If `run` raises OSError, the error is logged. With `retry`, the job is then repeated until
+        it succeeds, and later jobs wait for it.
         """
-        self._jobs.append(Job(what, run, done, retry))
+        self._jobs.append(Job(description, run, done, retry))
         if self._worker is None or self._worker.done():
             self._worker = spawn(self._work())
 
-    async def call(self, what: str, run: Callable[[], T]) -> T:
-        """Run it after all that were submitted before and return its result. Raises OSError."""
+    async def call(self, description: str, run: Callable[[], T]) -> T:
+        """Queue `run` and return its result. An OSError from `run` is raised here without a retry."""
         result: asyncio.Future[T] = asyncio.get_running_loop().create_future()
         outcome: list[T | OSError] = []
 
@@ -77,11 +77,11 @@ class DiskWorker:
             else:
                 result.set_result(outcome[0])
 
-        self.submit(what, attempt, finish)
+        self.submit(description, attempt, finish)
         return await result
 
     async def close(self, within_s: float) -> None:
-        """Wait for what is left, so long at most, and end the thread."""
+        """Wait up to `within_s` seconds for the queued jobs, then stop the thread."""
         if self._worker is not None and not self._worker.done():
             await asyncio.wait((self._worker,), timeout=within_s)
             self._worker.cancel()
@@ -93,16 +93,16 @@ class DiskWorker:
             job = self._jobs[0]
             try:
                 await loop.run_in_executor(self._thread, job.run)
-                self._said = ""
+                self._last_error = ""
             except OSError as error:
-                self._say(f"cannot {job.what}: {error}")
+                self._log_once(f"cannot {job.description}: {error}")
                 if job.retry:
                     await asyncio.sleep(self._retry_s)
                     continue
             self._jobs.popleft()
             job.done()
 
-    def _say(self, complaint: str) -> None:
-        if complaint != self._said:
-            self._said = complaint
-            logger.error("%s", complaint)
+    def _log_once(self, message: str) -> None:
+        if message != self._last_error:
+            self._last_error = message
+            logger.error("%s", message)

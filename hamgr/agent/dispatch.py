@@ -1,8 +1,7 @@
-"""Carries each effect out through its port; decides nothing."""
+"""Executes the engine's effects by calling the matching ports."""
 
 import logging
 from collections.abc import Callable
-from dataclasses import dataclass
 from typing import assert_never
 
 from hamgr.agent.disk import DiskWorker
@@ -30,52 +29,29 @@ from hamgr.model.effects import (
     Write,
 )
 from hamgr.model.events import DeadlineSet, Event, MaintenanceSaved, ServiceAnswered, WriteAnswered
-from hamgr.ports import (
-    Addresses,
-    Coordinator,
-    DeadmanPort,
-    FenceDevices,
-    Post,
-    Services,
-    Store,
-    Transport,
-    Watchdog,
-)
+from hamgr.ports import Ports, Post
 
 logger = logging.getLogger("hamgr.engine")
 
 
-@dataclass(frozen=True, kw_only=True)
-class Ports:
-    """Everything outside that effects are carried out by."""
-
-    transport: Transport
-    coordinator: Coordinator
-    addresses: Addresses
-    deadman: DeadmanPort
-    watchdog: Watchdog
-    services: Services
-    devices: FenceDevices
-    store: Store
-
-
 class Outstanding:
-    """Numbered requests that have not been answered yet.
+    """Tracks the effects whose result events have not arrived yet.
 
-    A new engine numbers its own from the start again, so it may not begin before these are empty.
-    What fence devices are asked has numbers of its own in each life: they may take a minute.
+    Each engine numbers its effects from the beginning, so a new engine must not start until all
+    results for the previous engine have arrived. Fence actions are not tracked, because their
+    numbers differ in each incarnation and they can take minutes.
     """
 
     def __init__(self) -> None:
         self._open: set[tuple[type[Event], int]] = set()
         self.emptied: Callable[[], None] = lambda: None
-        """Called when the last one has been answered."""
+        """Called when the last outstanding result arrives."""
 
     def __bool__(self) -> bool:
         return bool(self._open)
 
-    def asked(self, effect: Effect) -> None:
-        """Note a request, if the effect is one."""
+    def note_call(self, effect: Effect) -> None:
+        """Start tracking the effect if it has a result event."""
         match effect:
             case Write(write=number):
                 self._open.add((WriteAnswered, number))
@@ -86,8 +62,8 @@ class Outstanding:
             case _:
                 pass
 
-    def answered(self, event: Event) -> None:
-        """Note an answer, if the event is one."""
+    def note_result(self, event: Event) -> None:
+        """Stop tracking the effect that this event answers, if any."""
         match event:
             case WriteAnswered(write=number) | ServiceAnswered(run=number):
                 self._open.discard((type(event), number))
@@ -100,7 +76,7 @@ class Outstanding:
 
 
 class Dispatcher:
-    """Calls the port that an effect is for."""
+    """Passes each effect to its port."""
 
     def __init__(
         self,
@@ -110,16 +86,16 @@ class Dispatcher:
         *,
         ended: Callable[[BeginNewIncarnation | Exit], None],
     ) -> None:
-        """ended is called when the engine says that its life, or all of it, is over."""
+        """`ended` is called when the engine ends its incarnation or requests the agent's exit."""
         self._ports, self._disk, self._post, self._ended = ports, disk, post, ended
         self.outstanding = Outstanding()
 
     def perform(self, effect: Effect) -> None:
-        """Carry one effect out, or begin to; what comes of it is posted as an event."""
-        if isinstance(effect, SendHeartbeat):  # most are, and nothing answers them
+        """Execute or start an effect. Its result, if any, is posted later as an event."""
+        if isinstance(effect, SendHeartbeat):  # The most frequent effect; has no result.
             self._ports.transport.send(effect.to, effect.heartbeat)
             return
-        self.outstanding.asked(effect)
+        self.outstanding.note_call(effect)
         match effect:
             case Log():
                 report(effect)
@@ -128,13 +104,13 @@ class Dispatcher:
             case Read():
                 self._ports.coordinator.read(effect.paths)
             case SetDeadline() | ArmDeadman() | DisarmDeadman():
-                self._guard(effect)
+                self._update_protection(effect)
             case AddAddresses() | RemoveAddresses() | PinAddresses() | UnpinAddresses():
-                self._move(effect)
+                self._change_addresses(effect)
             case RunService() | CancelService() | NotifyReplicas():
-                self._serve(effect)
+                self._control_services(effect)
             case SaveClusterState() | SaveMaintenance():
-                self._keep(effect)
+                self._save(effect)
             case RunDevice():
                 self._ports.devices.run(effect)
             case CancelDevice(run=run):
@@ -144,21 +120,21 @@ class Dispatcher:
             case _:
                 assert_never(effect)
 
-    def _guard(self, effect: SetDeadline | ArmDeadman | DisarmDeadman) -> None:
-        switch, watchdog = self._ports.deadman, self._ports.watchdog
+    def _update_protection(self, effect: SetDeadline | ArmDeadman | DisarmDeadman) -> None:
+        deadman, watchdog = self._ports.deadman, self._ports.watchdog
         match effect:
             case SetDeadline(deadline=deadline):
-                switch.set_deadline(deadline, effect.serial, effect.confirm)
+                deadman.set_deadline(deadline, effect.serial, effect.confirm)
                 watchdog.set_deadline(deadline)
                 self._ports.addresses.hold_until(deadline)
             case ArmDeadman(group=group):
-                switch.arm(group)
+                deadman.arm(group)
                 watchdog.arm(group)
             case DisarmDeadman(group=group):
-                switch.disarm(group)
+                deadman.disarm(group)
                 watchdog.disarm(group)
 
-    def _serve(self, effect: RunService | CancelService | NotifyReplicas) -> None:
+    def _control_services(self, effect: RunService | CancelService | NotifyReplicas) -> None:
         services = self._ports.services
         match effect:
             case RunService():
@@ -168,7 +144,9 @@ class Dispatcher:
             case NotifyReplicas():
                 services.tell(effect)
 
-    def _move(self, effect: AddAddresses | RemoveAddresses | PinAddresses | UnpinAddresses) -> None:
+    def _change_addresses(
+        self, effect: AddAddresses | RemoveAddresses | PinAddresses | UnpinAddresses
+    ) -> None:
         addresses = self._ports.addresses
         match effect:
             case AddAddresses():
@@ -180,29 +158,29 @@ class Dispatcher:
             case UnpinAddresses():
                 addresses.unpin(effect.group, effect.epoch)
 
-    def _keep(self, effect: SaveClusterState | SaveMaintenance) -> None:
+    def _save(self, effect: SaveClusterState | SaveMaintenance) -> None:
         store = self._ports.store
         match effect:
             case SaveClusterState(cluster_id=cluster_id, revision=revision):
                 self._disk.submit(
-                    "keep the plan's revision", lambda: store.save_revision(cluster_id, revision)
+                    "save the plan revision", lambda: store.save_revision(cluster_id, revision)
                 )
             case SaveMaintenance(group=group, epoch=epoch, on=on):
                 self._disk.submit(
-                    f"keep the maintenance of {group}",
+                    f"save the maintenance state of {group}",
                     lambda: store.save_maintenance(group, epoch, on),
                     lambda: self._post(MaintenanceSaved(group=group, on=on)),
                 )
 
 
 def report(effect: Log) -> None:
-    """Log one line, with its facts as fields for a structured journal."""
+    """Write a Log effect to the log, with its code and values as structured journal fields."""
     subject = ": ".join(name for name in (effect.group, effect.node) if name)
-    sentence = str(effect.reason)
+    message = str(effect.reason)
     logger.log(
         effect.reason.code.severity.value,
         "%s",
-        f"{subject}: {sentence}" if subject else sentence,
+        f"{subject}: {message}" if subject else message,
         extra={
             "reason": effect.reason.name,
             "group": effect.group,

@@ -1,11 +1,13 @@
-"""Shows that the fence devices of a node work: by asking them, and by really cutting it off.
+"""Executes `hamgr fence --test`.
 
-To ask switches nothing (monitor, status). A real cycle is an operator's request like any other,
-which this node only follows: how long it was until a device had confirmed it, until what the node
-held was active again, by the nodes' own words, and until the node was back.
+The basic test runs the `monitor` and `status` actions of a node's fence devices and does not
+change the power state. A test with a power cycle then submits an ordinary fence request. It
+measures the time until a device confirms that the node is off, until the node's groups are active
+again, and until the node has rejoined.
 """
 
 import asyncio
+import contextlib
 import time
 from collections.abc import Awaitable, Callable, Sequence
 from datetime import UTC, datetime
@@ -14,349 +16,358 @@ from msgspec.structs import replace
 
 from hamgr.agent.calls import PendingCalls
 from hamgr.control import (
+    CommandError,
     DeviceTestResult,
+    ErrorCode,
     FenceCycle,
     FenceTestCommand,
     FenceTestResult,
     GroupRecovery,
 )
+from hamgr.engine import inspect
 from hamgr.engine.engine import Engine
 from hamgr.model.effects import RunDevice
 from hamgr.model.events import DeviceAnswered
 from hamgr.model.heartbeat import Heartbeat
 from hamgr.model.records import Request
-from hamgr.model.spec import DeviceSpec
+from hamgr.model.spec import ClusterSpec, DeviceSpec
 from hamgr.model.types import SECOND, GroupName, Instant, Maintenance, MemberState, NodeName, Power
-from hamgr.ports import FenceDevices, FenceTestRecord
+from hamgr.ports import FenceDevices, FenceTestHistory, FenceTestRecord
 
-Say = Callable[[str], None]
-Ask = Callable[[Request, Say, float], Awaitable[Request | None]]
+Progress = Callable[[str], None]
+Submit = Callable[[Request, Progress, float], Awaitable[Request | None]]
+
+ACTION_TIME_SHARE = 0.45
+"""Share of the test's timeout that one device action may use. Both actions then fit into the
+timeout, so a device that does not respond is reported as failed and not as unknown."""
+
+_PROGRESS_PREFIX = {"passed": "", "failed": "FAILED: ", "unknown": "UNKNOWN: "}
 
 
 class FenceTester:
-    """What this node's control socket is asked for."""
+    """Handles the `fence-test` command of the control socket."""
 
     def __init__(
         self,
         engine: Callable[[], Engine | None],
         devices: FenceDevices,
-        answers: PendingCalls,
-        ask: Ask,
-        passed: Callable[[NodeName, FenceTestRecord], Awaitable[bool]],
+        calls: PendingCalls,
+        submit: Submit,
+        history: FenceTestHistory,
         clock: Callable[[], Instant] = time.monotonic_ns,
     ) -> None:
-        """engine: the one that is fed now, if any. ask: puts a request before the leader.
-        passed: has every node know of a success, and tells whether they can. clock: by which
-        `look` is told what time it is."""
-        self._engine, self._devices, self._answers = engine, devices, answers
-        self._ask, self._passed, self._clock = ask, passed, clock
-        self._cycles: list[_Cycle] = []
+        """Create the tester.
 
-    def look(self, now: Instant) -> None:
-        """Look, after every event, at what there is to be seen of nodes that are cut off."""
+        `engine` returns the running engine or None. `submit` sends a request to the leader.
+        `clock` must be the clock whose readings are passed to `update`.
+        """
+        self._engine, self._devices, self._calls = engine, devices, calls
+        self._submit, self._history, self._clock = submit, history, clock
+        self._cycles: list[_PowerCycle] = []
+
+    def update(self, now: Instant) -> None:
+        """Update the power cycles in progress. Call this after every event."""
         for cycle in self._cycles:
             if (engine := self._engine()) is not None:
-                cycle.look(engine, now)
+                cycle.update(engine, now)
 
-    async def test(self, asked: FenceTestCommand, within_s: float, say: Say) -> FenceTestResult:
-        """Test the fence devices of a node, and note it if they are well.
+    async def test(
+        self, command: FenceTestCommand, within_s: float, progress: Progress
+    ) -> FenceTestResult:
+        """Test the fence devices of a node, and record the test if it passes.
 
-        A real cycle has as many seconds, besides.
-
-        Raises ConnectionError with the reason if they cannot be tested from here, or the node is
-        not to be cut off now.
+        The device queries and the power cycle may each take `within_s` seconds. Raises
+        CommandError if this node cannot run the test, or if a power cycle is not allowed now.
         """
-        node = asked.node
-        devices = self._to_be_asked(node)
-        if asked.cycle is not None:
-            _refuse_cycle(self._fed(), node, self._clock())
-        by = self._fed().node
-        tested = tuple(
-            await asyncio.gather(*(self._test(node, device, within_s, say) for device in devices))
+        node, engine = command.node, self._engine()
+        if engine is None:
+            raise _not_ready()
+        local_node, spec = inspect.node_and_spec(engine)
+        devices = _devices_to_test(spec, local_node, node)
+        if command.cycle is not None:
+            _check_cycle_allowed(engine, node, self._clock())
+        results = await asyncio.gather(
+            *(self._test_device(node, device, within_s, progress) for device in devices)
         )
-        state = next(
-            (state for state in ("failed", "unknown") if any(one.state == state for one in tested)),
-            "passed",
-        )
-        reason = "; ".join(f"{one.device}: {one.detail}" for one in tested if one.state == state)
+        states = {result.state for result in results}
+        state = next((state for state in ("failed", "unknown") if state in states), "passed")
+        details = [
+            f"{result.device}: {result.detail}" for result in results if result.state == state
+        ]
         result = FenceTestResult(
             node=node,
-            by=by,
+            by=local_node,
             state=state,
-            devices=tested,
-            reason="" if state == "passed" else reason,
+            devices=tuple(results),
+            reason="" if state == "passed" else "; ".join(details),
         )
-        if state == "passed" and asked.cycle is not None:
-            result = await self._cut_off(result, asked.cycle, within_s, say)
-        return await self._noted(result) if result.state == "passed" else result
+        if state == "passed" and command.cycle is not None:
+            result = await self._power_cycle(result, command.cycle, within_s, progress)
+        return await self._record(result) if result.state == "passed" else result
 
-    def _fed(self) -> Engine:
-        engine = self._engine()
-        if engine is None:
-            raise ConnectionError("this node is just beginning a new life: ask again in a moment")
-        return engine
-
-    def _to_be_asked(self, node: NodeName) -> Sequence[DeviceSpec]:
-        """Return the devices of a node. Raises ConnectionError if it cannot be tested here."""
-        engine = self._fed()
-        view = engine.view
-        if view.spec.node(node) is None:
-            raise ConnectionError(f"there is no node {node!r}")
-        if node == engine.node:
-            others = [one.name for one in view.spec.nodes if one.name != node]
-            raise ConnectionError(
-                f"{node} does not cut itself off: its devices are tested from "
-                f"where they will be asked, so run this on {_either(others)}"
-            )
-        found = [one for one in view.spec.devices if node in one.nodes]
-        if not found:
-            raise ConnectionError(f"no fence device can cut {node} off")
-        return sorted(found, key=lambda one: one.level)
-
-    async def _test(
-        self, node: NodeName, device: DeviceSpec, within_s: float, say: Say
+    async def _test_device(
+        self, node: NodeName, device: DeviceSpec, within_s: float, progress: Progress
     ) -> DeviceTestResult:
-        began, heard = self._clock(), self._hears(node)
-        state, power, says = "unknown", Power.UNKNOWN, f"no answer within {within_s:g} s"
-        try:
+        started_at, was_reachable = self._clock(), self._is_reachable(node)
+        # These values stand if the device is busy with other actions until the timeout.
+        state, power, detail = "unknown", Power.UNKNOWN, f"no response within {within_s:g} s"
+        with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(within_s):
-                answer = await self._run(node, device, "monitor", within_s)
-                if answer.ok and device.has_status:
-                    answer = await self._run(node, device, "status", within_s)
-                power = answer.power
-                state, says = _judged(node, device, answer, heard and self._hears(node))
-        except TimeoutError:
-            pass  # it is busy with something else
-        took = (self._clock() - began) / SECOND
-        say(f"{device.name}: {_SPELT[state]}{says} ({took:.2f} s)")
+                result = await self._run_action(node, device, "monitor", within_s)
+                if result.ok and device.has_status:
+                    result = await self._run_action(node, device, "status", within_s)
+                power = result.power
+                is_reachable = was_reachable and self._is_reachable(node)
+                state, detail = _evaluate(node, device, result, is_reachable)
+        took_s = (self._clock() - started_at) / SECOND
+        progress(f"{device.name}: {_PROGRESS_PREFIX[state]}{detail} ({took_s:.2f} s)")
         return DeviceTestResult(
             device=device.name,
             level=device.level,
             state=state,
-            detail=says,
+            detail=detail,
             power="" if power is Power.UNKNOWN else power.value,
-            took_s=round(took, 3),
+            took_s=round(took_s, 3),
         )
 
-    async def _run(
+    async def _run_action(
         self, node: NodeName, device: DeviceSpec, action: str, within_s: float
     ) -> DeviceAnswered:
-        """Two actions fit into the time that there is, so a device that is deaf has failed."""
-        number, answer = self._answers.expect()
+        number, result = self._calls.register()
         self._devices.run(
             RunDevice(
                 run=number,
                 device=device.name,
                 node=node,
                 action=action,
-                timeout=min(device.timeout, int(within_s * SECOND * 0.45)),
+                timeout=min(device.timeout, int(within_s * SECOND * ACTION_TIME_SHARE)),
             )
         )
-        event = await answer
-        assert isinstance(event, DeviceAnswered), "a device was answered for as something else"
+        event = await result
+        assert isinstance(event, DeviceAnswered), "unexpected result type for a device action"
         return event
 
-    def _hears(self, node: NodeName) -> bool:
+    def _is_reachable(self, node: NodeName) -> bool:
         engine = self._engine()
-        return engine is not None and engine.view.detector.is_reachable(node, self._clock())
+        return (
+            engine is not None
+            and inspect.is_peer(engine, node)
+            and inspect.fence_target(engine, node, self._clock()).is_reachable
+        )
 
-    async def _cut_off(
-        self, tested: FenceTestResult, request: Request, within_s: float, say: Say
+    async def _power_cycle(
+        self, result: FenceTestResult, request: Request, within_s: float, progress: Progress
     ) -> FenceTestResult:
-        cycle = _Cycle(self._fed(), tested.node, self._clock(), say)
+        if (engine := self._engine()) is None:
+            raise _not_ready()
+        cycle = _PowerCycle(engine, result.node, self._clock(), progress)
         self._cycles.append(cycle)
-        asking = asyncio.ensure_future(self._ask(request, lambda _: None, within_s))
-        asking.add_done_callback(
-            lambda done: cycle.answered(
-                None if done.cancelled() or done.exception() else done.result()
+        submission = asyncio.ensure_future(self._submit(request, lambda _: None, within_s))
+        submission.add_done_callback(
+            lambda task: cycle.on_request_done(
+                None if task.cancelled() or task.exception() else task.result()
             )
         )
         try:
-            async with asyncio.timeout(within_s):
-                await cycle.over.wait()
-        except TimeoutError:
-            pass  # then something is missing in what was seen
+            with contextlib.suppress(TimeoutError):  # `outcome` reports the missing steps.
+                async with asyncio.timeout(within_s):
+                    await cycle.finished.wait()
         finally:
             self._cycles.remove(cycle)
-            asking.cancel()
+            submission.cancel()
         if (
-            not cycle.cut
-            and asking.done()
-            and not asking.cancelled()
-            and (error := asking.exception())
+            not cycle.is_confirmed_off
+            and submission.done()
+            and not submission.cancelled()
+            and (error := submission.exception())
         ):
             raise error
-        state, reason = cycle.verdict(within_s)
-        return replace(tested, state=state, reason=reason, cycle=cycle.seen())
+        state, reason = cycle.outcome(within_s)
+        return replace(result, state=state, reason=reason, cycle=cycle.timeline())
 
-    async def _noted(self, result: FenceTestResult) -> FenceTestResult:
-        at, cycle = wall_clock(), result.cycle is not None
-        recorded = await self._passed(
-            result.node,
-            FenceTestRecord(
-                at=at,
-                by=result.by,
-                devices=tuple(one.device for one in result.devices),
-                cycle=cycle,
-                cycle_at=at if cycle else "",
-            ),
+    async def _record(self, result: FenceTestResult) -> FenceTestResult:
+        tested_at, has_cycle = wall_clock(), result.cycle is not None
+        record = FenceTestRecord(
+            at=tested_at,
+            by=result.by,
+            devices=tuple(device.device for device in result.devices),
+            cycle=has_cycle,
+            cycle_at=tested_at if has_cycle else "",
         )
-        return replace(result, recorded=recorded)
+        return replace(result, recorded=await self._history.passed(result.node, record))
 
 
-class _Cycle:
-    """One life of a node that is really ended, as it is seen from here."""
+class _PowerCycle:
+    """Observes one node from the fence request until it has rejoined the cluster."""
 
-    def __init__(self, engine: Engine, node: NodeName, began: Instant, say: Say) -> None:
-        view = engine.view
-        self._node, self._began, self._say = node, began, say
-        self._life = view.detector.peers[node].known
-        plan = view.plan
-        self._groups: dict[GroupName, GroupRecovery] = {
-            name: GroupRecovery(group=name)
-            for name, group in (plan.groups if plan is not None else {}).items()
-            if group.holder is not None and group.holder.node == node
-        }
+    def __init__(
+        self, engine: Engine, node: NodeName, started_at: Instant, progress: Progress
+    ) -> None:
+        target = inspect.fence_target(engine, node, started_at)
+        self._node, self._started_at, self._progress = node, started_at, progress
+        self._lease_id = target.lease_id
+        self._groups = {name: GroupRecovery(group=name) for name in target.groups}
         self._off_s: float | None = None
         self._back_s: float | None = None
-        self._refused = ""
-        self._last_word = began
-        """When the node was last heard in the life that is to end."""
-        self.over = asyncio.Event()
-
-    def look(self, engine: Engine, now: Instant) -> None:
-        """Take in what can be seen now."""
-        view, after = engine.view, (now - self._began) / SECOND
-        if not self.cut and view.is_fenced(self._node, self._life):
-            self._off_s = round(after, 3)
-            self._say(f"{self._node} is confirmed off after {after:.2f} s")
-        peer = view.detector.peers[self._node]
-        if peer.known.incarnation == self._life.incarnation and peer.last_seen_at is not None:
-            self._last_word = peer.last_seen_at
-        own = engine.heartbeats.own(now)
-        for said in (own, *view.detector.reachable_heartbeats(now)):
-            if said.sender == self._node and said.incarnation <= self._life.incarnation:
-                if self.cut and said.lease_id > self._life:
-                    self._refused = (
-                        f"{self._node} lives on, and a device says that it is off: it "
-                        "is wired to another machine, or switches nothing"
-                    )
-                    self.over.set()
-                continue  # what it said before
-            for name, back in self._groups.items():
-                if back.after_s is None and _is_active(said, name):
-                    outage = (now - self._last_word) / SECOND
-                    self._groups[name] = GroupRecovery(
-                        group=name,
-                        node=said.sender,
-                        after_s=round(after, 3),
-                        outage_s=round(outage, 3),
-                    )
-                    self._say(
-                        f"{name} is active on {said.sender} after {after:.2f} s; it was down "
-                        f"for {outage:.2f} s"
-                    )
-            if (
-                self._back_s is None
-                and said.sender == self._node
-                and not said.expired
-                and (said.lease_state == MemberState.ONLINE.value)
-            ):
-                self._back_s = round(after, 3)
-                self._say(f"{self._node} is a member again after {after:.2f} s")
-        if self.cut and self._back_s is not None and not self._dark():
-            self.over.set()
+        self._failure = ""
+        self._last_seen_at = started_at
+        """When the last heartbeat of the fenced incarnation arrived."""
+        self.finished = asyncio.Event()
 
     @property
-    def cut(self) -> bool:
-        """Tell whether a device has confirmed that the node is off."""
+    def is_confirmed_off(self) -> bool:
+        """Whether a device has confirmed that the node was powered off."""
         return self._off_s is not None
 
-    def answered(self, request: Request | None) -> None:
-        """Take in what became of the request; None: nothing is known of that."""
-        if not self.cut and (request is None or request.state != "done"):
-            self._refused = (
-                request.reason if request is not None else "the request was not answered"
-            )
-            self.over.set()
+    def update(self, engine: Engine, now: Instant) -> None:
+        """Record and report the steps that have completed since the last call."""
+        node, elapsed_s = self._node, (now - self._started_at) / SECOND
+        if not self.is_confirmed_off and inspect.is_fenced(engine, node, self._lease_id):
+            self._off_s = round(elapsed_s, 3)
+            self._progress(f"{node} is confirmed off after {elapsed_s:.2f} s")
+        target, incarnation = inspect.fence_target(engine, node, now), self._lease_id.incarnation
+        if target.lease_id.incarnation == incarnation and target.last_seen_at is not None:
+            self._last_seen_at = target.last_seen_at
+        for heartbeat in inspect.current_heartbeats(engine, now):
+            if heartbeat.sender != node or heartbeat.incarnation > incarnation:
+                self._record_recovery(heartbeat, now)
+            elif self.is_confirmed_off and heartbeat.lease_id > self._lease_id:
+                self._failure = (
+                    f"{node} is still running although a device reports it as off; the device "
+                    "controls another machine or does not switch the power"
+                )
+                self.finished.set()
+        if self.is_confirmed_off and self._back_s is not None and not self._inactive_groups():
+            self.finished.set()
 
-    def seen(self) -> FenceCycle:
-        """Return what was seen."""
+    def _record_recovery(self, heartbeat: Heartbeat, now: Instant) -> None:
+        """Record the groups that the sender runs, and whether the fenced node is back."""
+        elapsed_s = (now - self._started_at) / SECOND
+        for name in self._inactive_groups():
+            if _is_active(heartbeat, name):
+                outage_s = (now - self._last_seen_at) / SECOND
+                self._groups[name] = GroupRecovery(
+                    group=name,
+                    node=heartbeat.sender,
+                    after_s=round(elapsed_s, 3),
+                    outage_s=round(outage_s, 3),
+                )
+                self._progress(
+                    f"{name} is active on {heartbeat.sender} after {elapsed_s:.2f} s; it was down "
+                    f"for {outage_s:.2f} s"
+                )
+        if self._back_s is None and heartbeat.sender == self._node and _is_online(heartbeat):
+            self._back_s = round(elapsed_s, 3)
+            self._progress(f"{self._node} is online again after {elapsed_s:.2f} s")
+
+    def on_request_done(self, request: Request | None) -> None:
+        """Fail the test unless the leader completed the request. None means no result."""
+        if not self.is_confirmed_off and (request is None or request.state != "done"):
+            self._failure = (
+                request.reason if request is not None else "the leader did not answer the request"
+            )
+            self.finished.set()
+
+    def timeline(self) -> FenceCycle:
+        """Return the times measured so far."""
         return FenceCycle(
             off_s=self._off_s, groups=tuple(self._groups.values()), back_s=self._back_s
         )
 
-    def verdict(self, within_s: float) -> tuple[str, str]:
-        """Return the state of the test, and why it is not passed."""
-        if self._refused or not self.cut:
-            reason = self._refused or (
-                f"no device has confirmed within {within_s:g} s that "
-                f"{self._node} is off; see `hamgr status`"
+    def outcome(self, within_s: float) -> tuple[str, str]:
+        """Return the state of the test and, unless it passed, the reason."""
+        if self._failure:
+            return "failed", self._failure
+        if not self.is_confirmed_off:
+            return "failed", (
+                f"no device confirmed within {within_s:g} s that {self._node} is off; "
+                "see `hamgr status`"
             )
-            return "failed", reason
-        missing = [f"{name} is active nowhere" for name in self._dark()]
+        missing = [f"{name} is not active on any node" for name in self._inactive_groups()]
         if self._back_s is None:
-            missing.append(f"{self._node} is not a member again")
+            missing.append(f"{self._node} has not rejoined")
         if missing:
-            return "unknown", f"it was cut off, but {' and '.join(missing)} after {within_s:g} s"
+            return "unknown", f"fencing succeeded, but {' and '.join(missing)} after {within_s:g} s"
         return "passed", ""
 
-    def _dark(self) -> list[GroupName]:
-        return [name for name, back in self._groups.items() if back.after_s is None]
+    def _inactive_groups(self) -> list[GroupName]:
+        return [name for name, recovery in self._groups.items() if recovery.after_s is None]
 
 
-_SPELT = {"passed": "", "failed": "FAILED: ", "unknown": "cannot tell: "}
+def _not_ready() -> CommandError:
+    return CommandError(ErrorCode.NOT_READY, "the agent is starting; try again shortly")
 
 
-def _judged(
-    node: NodeName, device: DeviceSpec, answer: DeviceAnswered, heard: bool
+def _devices_to_test(spec: ClusterSpec, local_node: NodeName, node: NodeName) -> list[DeviceSpec]:
+    """Return the devices of `node` by level. Raises CommandError if they cannot be tested here."""
+    if spec.node(node) is None:
+        raise CommandError(ErrorCode.INVALID_ARGUMENT, f"there is no node {node!r}")
+    if node == local_node:
+        others = [other.name for other in spec.nodes if other.name != node]
+        raise CommandError(
+            ErrorCode.INVALID_ARGUMENT,
+            f"{node} cannot test its own fence devices, because only other nodes fence it; "
+            f"run this on {_join_with_or(others)}",
+        )
+    devices = [device for device in spec.devices if node in device.nodes]
+    if not devices:
+        raise CommandError(ErrorCode.INVALID_ARGUMENT, f"no fence device is configured for {node}")
+    return sorted(devices, key=lambda device: device.level)
+
+
+def _check_cycle_allowed(engine: Engine, node: NodeName, now: Instant) -> None:
+    """Raise CommandError if a power cycle would cause an outage or could not be observed."""
+    target = inspect.fence_target(engine, node, now)
+    if target.heartbeat is None or not _is_online(target.heartbeat):
+        raise CommandError(
+            ErrorCode.NOT_ALLOWED,
+            f"{node} is not online, so the test could not observe it going down and rejoining",
+        )
+    if inspect.fencing_halts_cluster(engine, node, now):
+        raise CommandError(
+            ErrorCode.NOT_ALLOWED,
+            f"the cluster would lose its quorum without {node}, and all groups would stop; "
+            "wait until the other nodes are online",
+        )
+    for name, group in target.groups.items():
+        if group.maintenance is not Maintenance.OFF:
+            raise CommandError(
+                ErrorCode.NOT_ALLOWED,
+                f"{name} is in maintenance on {node} and would not fail over; "
+                "end the maintenance first",
+            )
+
+
+def _evaluate(
+    node: NodeName, device: DeviceSpec, result: DeviceAnswered, is_reachable: bool
 ) -> tuple[str, str]:
-    """Return what an answer is worth, and what it says, in words."""
-    if not answer.ok:
-        return "failed", answer.reason or "it failed, and does not say why"
+    """Return "passed" or "failed" for a device's result, and a description for the operator."""
+    if not result.ok:
+        return "failed", result.reason or "the action failed without an error message"
     if not device.has_status:
-        return "passed", "answers; it cannot tell who is on (status = false)"
-    if answer.power is Power.OFF and heard:
+        return "passed", "responds; the power state was not queried (status = false)"
+    if result.power is Power.OFF and is_reachable:
         return "failed", (
-            f"{node} is off, and its heartbeats are heard: it is wired to another "
-            "machine, and would cut that off"
+            f"reports {node} as off although {node} sends heartbeats; the device controls "
+            "another machine and would fence that machine instead"
         )
-    return "passed", f"{node} is {answer.power.value}"
+    return "passed", f"{node} is {result.power.value}"
 
 
-def _refuse_cycle(engine: Engine, node: NodeName, now: Instant) -> None:
-    """Raise ConnectionError with the reason, if to cut a node off would show nothing now."""
-    view = engine.view
-    said = view.detector.last_heartbeat(node, now)
-    if said is None or said.expired or said.lease_state != MemberState.ONLINE.value:
-        raise ConnectionError(
-            f"{node} is no member now: a cycle begins with one that is, so that "
-            "it can be seen to go, and to come back"
-        )
-    if engine.controller.fencing.would_halt_cluster(node, now):
-        raise ConnectionError(
-            f"there would be no majority without {node}, and every group would "
-            "stop until it is back: wait for the other nodes"
-        )
-    plan = view.plan
-    for name, group in (plan.groups if plan is not None else {}).items():
-        if (
-            group.holder is not None
-            and group.holder.node == node
-            and (group.maintenance is not Maintenance.OFF)
-        ):
-            raise ConnectionError(f"{name} is in maintenance on {node}: nobody would take it over")
+def _is_online(heartbeat: Heartbeat) -> bool:
+    return not heartbeat.expired and heartbeat.lease_state == MemberState.ONLINE.value
 
 
-def _is_active(said: Heartbeat, group: GroupName) -> bool:
-    word = said.report(group)
-    return word is not None and bool(word.epoch) and word.up and not said.expired
+def _is_active(heartbeat: Heartbeat, group: GroupName) -> bool:
+    report = heartbeat.report(group)
+    return report is not None and bool(report.epoch) and report.up and not heartbeat.expired
 
 
-def _either(names: Sequence[NodeName]) -> str:
+def _join_with_or(names: Sequence[NodeName]) -> str:
+    """Return "a", "a or b", "a, b or c", and so on."""
     return " or ".join(filter(None, (", ".join(names[:-1]), *names[-1:])))
 
 
 def wall_clock() -> str:
-    """Return the time of day, to the second, UTC: for people, never for a decision."""
+    """Return the current UTC time in ISO 8601 format. For display only, never for decisions."""
     return datetime.now(UTC).isoformat(timespec="seconds")

@@ -1,10 +1,10 @@
-"""What is done when the engine has nothing left to do: systemd's watchdog, garbage, recorder, and
-what adapters can do as well now as in a wake-up of their own.
+"""Periodic tasks that run when the engine is idle.
 
-While there is an engine, the watchdog is fed when it has handled what came or was due, so by its
-own progress. Between two engines it is fed while a step goes on that has a bound.
-Garbage is collected here and nowhere else: never while anything happens that an address may
-depend on, since a collection would come between the evidence and the address.
+The systemd watchdog is fed only from here, so it fires if the engine stops making progress.
+Between two incarnations, the agent feeds it while a startup step is within its timeout.
+
+Garbage is also collected only from here, and only in the steady state. A collection during a
+failover would delay the takeover of the VIPs.
 """
 
 from collections.abc import Callable
@@ -22,123 +22,116 @@ from hamgr.model.effects import (
 )
 from hamgr.model.events import Event, StopRequested
 from hamgr.model.types import MICROSECOND, MILLISECOND, NEVER, SECOND, Duration, Instant
+from hamgr.ports import Runtime
 
-ROOM: Duration = 20 * MILLISECOND
-"""Until the next deadline there must be so much: a full collection takes 2 to 5 ms here."""
-QUIET: Duration = SECOND
-"""So long nothing but the steady state must have been seen before garbage is collected."""
-COLLECTION: Duration = 10 * SECOND
-"""Between two collections. Reference counting frees all but cycles at once."""
-PATIENT: Duration = 10 * SECOND
-"""So long systemd waits for the next word, beyond TimeoutStartSec and TimeoutStopSec."""
-BIDE = f"EXTEND_TIMEOUT_USEC={PATIENT // MICROSECOND}"
-"""That word."""
-FLUSH: Duration = SECOND
-"""So soon what happened is on its way to the disk …"""
-CALM_FLUSH: Duration = 5 * SECOND
-"""… and so soon the steady state: each time wakes another thread, and the disk."""
-STATUS: Duration = SECOND
+GC_INTERVAL: Duration = 10 * SECOND
+"""Interval between garbage collections. Only reference cycles wait that long to be freed."""
+GC_HEADROOM: Duration = 20 * MILLISECOND
+"""Time that must remain until the engine's next deadline. A full collection takes 2 to 5 ms."""
+GC_INTERVAL_MAX: Duration = 6 * GC_INTERVAL
+"""After this time, garbage is collected without that headroom. With a thousand services, a monitor
+is always about to be due."""
+QUIET_PERIOD: Duration = SECOND
+"""How long the steady state must have lasted before garbage is collected."""
+TIMEOUT_EXTENSION: Duration = 10 * SECOND
+"""How long each EXTEND_TIMEOUT message extends TimeoutStartSec or TimeoutStopSec."""
+EXTEND_TIMEOUT = f"EXTEND_TIMEOUT_USEC={TIMEOUT_EXTENSION // MICROSECOND}"
+FLUSH_INTERVAL: Duration = SECOND
+"""Interval between writes of the flight recorder after a change."""
+STEADY_FLUSH_INTERVAL: Duration = 5 * SECOND
+"""The same in the steady state. It is longer because each write wakes a thread and the disk."""
+STATUS_INTERVAL: Duration = SECOND
+"""Minimum interval between updates of the status line in systemd."""
 
-OVERDUE: Duration = 6 * COLLECTION
-"""After so long without one, garbage is collected without that room: with a thousand services,
-another monitor is always due."""
-
-_STEADY = (SendHeartbeat, SetDeadline, Write, Read, SaveClusterState)
+_STEADY_EFFECTS = (SendHeartbeat, SetDeadline, Write, Read, SaveClusterState)
 
 
 class Housekeeping:
-    """Chooses the moments."""
+    """Schedules systemd notifications, flight recorder writes and garbage collection."""
 
     def __init__(
         self,
         recorder: Recorder,
         disk: DiskWorker,
+        runtime: Runtime,
         *,
-        collect: Callable[[], None],
-        awake: Callable[[Instant], None],
-        notify: Callable[[str], None],
-        status: Callable[[Instant], str],
-        watchdog: Duration = 0,
-        stop_takes: Duration = 0,
+        status_line: Callable[[Instant], str],
+        max_stop_time: Callable[[], Duration],
     ) -> None:
-        """Build it; status gives the line for systemd, watchdog is WatchdogSec, 0 for none.
+        """Create the scheduler.
 
-        `stop_takes`: what an orderly stop may take at most where every service needs its timeout.
+        `status_line` returns the text for `systemctl status`. `max_stop_time` returns how long a
+        graceful shutdown takes if every service action runs into its timeout.
         """
-        self._recorder, self._disk = recorder, disk
-        self._collect, self._awake = collect, awake
-        self._notify, self._status = notify, status
-        self._watchdog = watchdog // 4
-        self._fed = self._collected = self._flushed = self._told = self._stirred = -NEVER
-        self.stop_takes = stop_takes
-        """For a stop that is asked for from now on."""
-        self._biding = -NEVER
-        self._stops_until = -NEVER
-        self._line = ""
-        self._flushing = False
+        self._recorder, self._disk, self._runtime = recorder, disk, runtime
+        self._status_line, self._max_stop_time = status_line, max_stop_time
+        self._feed_interval = runtime.systemd_watchdog // 4
+        self._fed_at = self._collected_at = self._flushed_at = -NEVER
+        self._status_sent_at = self._changed_at = self._extended_at = -NEVER
+        self._stop_deadline = -NEVER
+        self._last_status_line = ""
+        self._is_flushing = False
 
     def record(self, now: Instant, event: Event, effects: list[Effect]) -> None:
-        """Note what happened, in the recorder too."""
+        """Add an event to the flight recorder, and note whether it ends the steady state."""
         self._recorder.record(now, event, effects)
-        if isinstance(event, StopRequested) and self._stops_until == -NEVER:
-            self._stops_until = now + self.stop_takes
+        if isinstance(event, StopRequested) and self._stop_deadline == -NEVER:
+            self._stop_deadline = now + self._max_stop_time()
         for effect in effects:
-            looks = isinstance(effect, RunService) and effect.action == "monitor"
-            if not looks and not isinstance(effect, _STEADY):
-                self._stirred = now
+            is_monitor = isinstance(effect, RunService) and effect.action == "monitor"
+            if not is_monitor and not isinstance(effect, _STEADY_EFFECTS):
+                self._changed_at = now
 
     def idle(self, now: Instant, due: Instant) -> None:
-        """Do what is due now, knowing when the engine wants its next tick."""
-        self._awake(now)
-        if now - self._fed >= self._watchdog:
-            self._fed = now
-            self.feed()
-        if now < self._stops_until and now - self._biding >= PATIENT // 2:
-            self._biding = now
-            self.bide()
-        stirs = self._flushed <= self._stirred + QUIET
-        if now - self._flushed >= (FLUSH if stirs else CALM_FLUSH):
-            self._flushed = now
+        """Run the tasks that are due. `due` is the engine's next deadline."""
+        self._runtime.on_idle(now)
+        if now - self._fed_at >= self._feed_interval:
+            self._fed_at = now
+            self._feed_systemd_watchdog()
+        if now < self._stop_deadline and now - self._extended_at >= TIMEOUT_EXTENSION // 2:
+            self._extended_at = now
+            self.extend_systemd_timeout()
+        has_changed = self._flushed_at <= self._changed_at + QUIET_PERIOD
+        if now - self._flushed_at >= (FLUSH_INTERVAL if has_changed else STEADY_FLUSH_INTERVAL):
+            self._flushed_at = now
             self.flush(now)
-        has_room = due - now >= ROOM or now - self._collected >= OVERDUE
-        if not has_room or now - self._stirred < QUIET:
+        has_time = due - now >= GC_HEADROOM or now - self._collected_at >= GC_INTERVAL_MAX
+        if not has_time or now - self._changed_at < QUIET_PERIOD:
             return
-        if now - self._told >= STATUS:
-            self._told = now
-            self._tell(now)
-        if now - self._collected >= COLLECTION:
-            self._collected = now
-            self._collect()
+        if now - self._status_sent_at >= STATUS_INTERVAL:
+            self._status_sent_at = now
+            self._send_status_line(now)
+        if now - self._collected_at >= GC_INTERVAL:
+            self._collected_at = now
+            self._runtime.collect_garbage()
 
-    def feed(self) -> None:
-        """Tell systemd's watchdog, if there is one, that all is well."""
-        if self._watchdog:
-            self._notify("WATCHDOG=1")
-
-    def bide(self) -> None:
-        """Tell systemd that a step goes on: in a start, between two engines, in a stop."""
-        self.feed()
-        self._notify(BIDE)
+    def extend_systemd_timeout(self) -> None:
+        """Keep systemd from killing the agent while a startup or shutdown step is in progress."""
+        self._feed_systemd_watchdog()
+        self._runtime.notify(EXTEND_TIMEOUT)
 
     def flush(self, now: Instant) -> None:
-        """Hand what is recorded to the disk thread, unless that has not done with the last."""
-        if self._flushing:
+        """Pass buffered recorder entries to the disk thread, unless a write is still pending."""
+        if self._is_flushing:
             return
-        taken = self._recorder.take(now)
-        if taken:
-            self._flushing = True
+        if block := self._recorder.take_block(now):
+            self._is_flushing = True
             self._disk.submit(
                 "write the flight recorder",
-                lambda: self._recorder.write(taken),
-                self._flushed_it,
+                lambda: self._recorder.write(block),
+                self._on_flushed,
                 retry=False,
             )
 
-    def _flushed_it(self) -> None:
-        self._flushing = False
+    def _on_flushed(self) -> None:
+        self._is_flushing = False
 
-    def _tell(self, now: Instant) -> None:
-        line = self._status(now)
-        if line != self._line:
-            self._line = line
-            self._notify(f"STATUS={line}")
+    def _feed_systemd_watchdog(self) -> None:
+        if self._feed_interval:
+            self._runtime.notify("WATCHDOG=1")
+
+    def _send_status_line(self, now: Instant) -> None:
+        line = self._status_line(now)
+        if line != self._last_status_line:
+            self._last_status_line = line
+            self._runtime.notify(f"STATUS={line}")

@@ -1,12 +1,12 @@
-"""Feeds one engine: events in, in their order; effects out, in theirs; one timer between them.
+"""Delivers events to the engine, executes its effects in order, and manages its timer.
 
-Theory. Everything here happens in the thread of the event loop. An event that arrives while no
-other is being handled goes straight into the engine, without a hop through the event loop, so a
-heartbeat costs no extra wake-up. An event posted by an effect waits until every effect of the
-present event has been carried out; so the order of effects is the order of execution.
+Everything runs in the event loop's thread. An event that arrives while the engine is idle is
+handled immediately, so a heartbeat needs no additional wake-up. An event that an effect posts is
+queued until all effects of the current event have been executed.
 
-Before anything received is handed over, time is: an event loop that woke late runs its readers
-before its timers, and the lease must be looked at first (rule 4) and the lateness told (rule 8).
+If the engine's deadline has passed, it gets a Tick before any other event. After a stall, asyncio
+runs readers before timers, but the engine must first check its lease (rule 4) and learn of the
+delay (rule 8).
 """
 
 import time
@@ -26,40 +26,34 @@ from hamgr.model.events import (
 )
 from hamgr.model.records import REQUESTS
 from hamgr.model.types import MILLISECOND, NEVER, Duration, GroupName, Instant
+from hamgr.ports import Timer
 
-LATE: Duration = 5 * MILLISECOND
-"""A wake-up this late is told to the engine: the margins of the protocol begin at 10 ms."""
-SOON: Duration = MILLISECOND
-"""The least time to a tick, so that there is always room for something else."""
+LATENESS_THRESHOLD: Duration = 5 * MILLISECOND
+"""A wake-up later than this is reported to the engine. The protocol's smallest margin is 10 ms."""
+TICK_DELAY_MIN: Duration = MILLISECOND
+"""Minimum time until the next Tick, so that other callbacks get a chance to run."""
 
 
 class Engine(Protocol):
-    """What the loop needs of hamgr.engine.engine.Engine."""
+    """The part of `hamgr.engine.engine.Engine` that the loop uses."""
 
     def handle(self, event: Event, now: Instant) -> list[Effect]:
-        """Take what happened and return what is wanted, in the order of execution."""
+        """Handle an event and return the resulting effects in the order of execution."""
 
     def deadline(self) -> Instant:
-        """Return when a Tick is wanted, NEVER if not at all."""
-
-
-class Timer(Protocol):
-    """A callback that has been arranged for."""
-
-    def cancel(self) -> None:
-        """Forget it."""
+        """Return when the next Tick is due, or NEVER if none is needed."""
 
 
 class ReplayCache:
-    """The newest word on each fact that is told only once, for an engine that starts later."""
+    """Keeps the latest state events, which adapters post only once, for the next engine."""
 
     def __init__(self) -> None:
         self.zookeeper: ZooKeeperChanged | None = None
         self.records: dict[str, RecordRead] = {}
         self.conditions: dict[GroupName, ConditionChanged] = {}
 
-    def learn(self, event: Event) -> None:
-        """Keep the event if it is such a fact."""
+    def update(self, event: Event) -> None:
+        """Store the event if it reports a ZooKeeper connection, a record or a start condition."""
         match event:
             case ZooKeeperChanged():
                 self.zookeeper = event
@@ -74,13 +68,13 @@ class ReplayCache:
                 pass
 
     def events(self) -> list[Event]:
-        """Return them in the order in which an engine expects them."""
+        """Return the stored events in the order that an engine expects."""
         connection = [] if self.zookeeper is None else [self.zookeeper]
         return [*self.conditions.values(), *connection, *self.records.values()]
 
 
 class EngineLoop:
-    """The only place where an engine is called."""
+    """The only caller of the engine's `handle` method."""
 
     def __init__(
         self,
@@ -91,11 +85,11 @@ class EngineLoop:
         call_at: Callable[[Instant, Callable[[], None]], Timer],
         clock: Callable[[], Instant] = time.monotonic_ns,
     ) -> None:
-        """Build it without an engine.
+        """Create a loop without an engine.
 
-        perform carries out one effect. record keeps what happened. failed is called once, when
-        the engine or an effect raised: that is a bug of ours, and nothing is fed any more.
-        call_at arranges for a callback at an instant of the clock.
+        `perform` executes an effect, and `record` logs an event with its effects. `failed` is
+        called once if the engine or an effect raises an exception, after which no more events are
+        delivered. `call_at` schedules a callback for an instant of `clock`.
         """
         self._perform, self._record, self._failed = perform, record, failed
         self._call_at, self._clock = call_at, clock
@@ -105,33 +99,33 @@ class EngineLoop:
         self._timer: Timer | None = None
         self._armed_for: Instant = NEVER
         self._due: Instant = NEVER
-        self.known = ReplayCache()
+        self.replay = ReplayCache()
         self.idle: Callable[[Instant, Instant], None] = lambda now, due: None
-        """Called with now and the next deadline whenever the engine has nothing left to do."""
+        """Called with the time and the next deadline when the event queue has been emptied."""
         self.stalled: Callable[[Duration], None] = lambda lateness: None
-        """Called with the lateness when a wake-up was late, after the engine was told."""
+        """Called with the delay after a late wake-up has been reported to the engine."""
         self.intercept: Callable[[Event], bool] = lambda event: False
-        """Sees every event but heartbeats; returns whether the engine shall not."""
+        """Called for every event except heartbeats. Returns True to hide it from the engine."""
         self.worst_lateness: Duration = 0
-        """The latest wake-up since the start."""
+        """The longest delay of a wake-up so far."""
 
     @property
     def engine(self) -> Engine | None:
-        """The engine that is being fed, if any."""
+        """The engine that receives events, or None."""
         return self._engine
 
     def begin(self, engine: Engine) -> None:
-        """Feed this engine from now on: a Tick first, then what is known already."""
-        assert self._engine is None, "the former engine is still being fed"
+        """Start delivering events to `engine`: first a Tick, then the cached state events."""
+        assert self._engine is None, "the previous engine is still running"
         self._engine = engine
         self._due = NEVER
         self._queue.clear()
         self._queue.append(Tick())
-        self._queue.extend(self.known.events())
+        self._queue.extend(self.replay.events())
         self._run()
 
     def end(self) -> None:
-        """Feed nothing any more until the next `begin`."""
+        """Stop delivering events until the next call of `begin`."""
         self._engine = None
         self._queue.clear()
         if self._timer is not None:
@@ -139,9 +133,9 @@ class EngineLoop:
             self._timer = None
 
     def post(self, event: Event) -> None:
-        """Hand over what happened. Returns when it is handled, unless another is being handled."""
-        if not isinstance(event, HeartbeatReceived):  # most are, and are for the engine alone
-            self.known.learn(event)
+        """Handle an event immediately, or queue it if another event is being handled."""
+        if not isinstance(event, HeartbeatReceived):  # Only the engine needs heartbeats.
+            self.replay.update(event)
             if self.intercept(event):
                 return
         if self._engine is None:
@@ -159,7 +153,7 @@ class EngineLoop:
                 self._catch_up()
             if self._engine is not None:
                 self.idle(self._clock(), self._due)
-        except Exception as error:  # a bug of ours, whatever its kind: nothing may go on from it
+        except Exception as error:  # Any exception here is a bug, so the engine must stop.
             self.end()
             self._failed(error)
         finally:
@@ -167,13 +161,13 @@ class EngineLoop:
         self._arm()
 
     def _catch_up(self) -> None:
-        """Tell the engine the time before it is told anything that was received meanwhile."""
+        """If the deadline has passed, report the delay and deliver a Tick."""
         due, now = self._due, self._clock()
         if self._engine is None or now < due:
             return
         lateness = now - due
         self.worst_lateness = max(self.worst_lateness, lateness)
-        if lateness > LATE:
+        if lateness > LATENESS_THRESHOLD:
             self._handle(LoopDelayed(lateness=lateness))
             self.stalled(lateness)
         self._handle(Tick())
@@ -187,9 +181,9 @@ class EngineLoop:
         for effect in effects:
             self._perform(effect)
         if self._engine is not None:
-            # A deadline in the past is due soon, not now: lateness counts from when it could be
-            # known, and no engine can keep a real-time process busy with nothing but ticks.
-            self._due = max(self._engine.deadline(), now + SOON)
+            # Move a deadline that is in the past slightly into the future. It then does not count
+            # as a late wake-up, and an engine cannot keep this real-time process busy with ticks.
+            self._due = max(self._engine.deadline(), now + TICK_DELAY_MIN)
 
     def _arm(self) -> None:
         if self._timer is not None:

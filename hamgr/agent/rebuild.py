@@ -1,15 +1,14 @@
-"""Writes ZooKeeper's data anew when an operator asks for it (rule 25)."""
+"""Executes `hamgr rebuild`, which recreates lost ZooKeeper data (rule 25)."""
 
 import logging
 import secrets
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 
 from hamgr.agent.calls import PendingCalls
+from hamgr.control import CommandError, ErrorCode
 from hamgr.engine.engine import Engine
-from hamgr.engine.leader.reconfigure import rebuild_refusal, rebuild_transaction
-from hamgr.model.effects import Write
-from hamgr.model.events import WriteAnswered
+from hamgr.engine.inspect import check_rebuild, rebuild_operations
 from hamgr.model.types import NodeName, Outcome
 from hamgr.ports import Coordinator
 
@@ -17,38 +16,39 @@ logger = logging.getLogger("hamgr.agent")
 
 
 class Rebuilder:
-    """What this node's control socket is asked for."""
+    """Handles the `rebuild` command of the control socket."""
 
     def __init__(
-        self, engine: Callable[[], Engine | None], coordinator: Coordinator, answers: PendingCalls
+        self, engine: Callable[[], Engine | None], coordinator: Coordinator, calls: PendingCalls
     ) -> None:
-        """engine: the one that is fed now, if any."""
-        self._engine, self._coordinator, self._answers = engine, coordinator, answers
+        """`engine` returns the running engine, or None if there is none."""
+        self._engine, self._coordinator, self._calls = engine, coordinator, calls
 
-    async def rebuild(self, down: Sequence[NodeName], progress: Callable[[str], None]) -> str:
-        """Write the plan that this node knows anew, under a new cluster id; return what was done.
+    async def rebuild(self, down: tuple[NodeName, ...], progress: Callable[[str], None]) -> str:
+        """Write this node's copy of the plan under a new cluster id, and return a summary.
 
-        `down`: nodes that the operator vouches for as powered off. Raises ConnectionError with the
-        reason if that was not done.
+        `down` lists the nodes that the operator has confirmed to be powered off. Raises
+        CommandError if the rebuild is refused, fails, or has an unknown outcome.
         """
         engine = self._engine()
         if engine is None:
-            raise ConnectionError("this node is just beginning a new life: ask again in a moment")
-        view = engine.view
-        if reason := rebuild_refusal(view, tuple(down), time.monotonic_ns()):
-            raise ConnectionError(reason)
-        number, answer = self._answers.expect()
-        ops, said = rebuild_transaction(view, secrets.token_hex(16), tuple(down))
-        progress(f"{said}: ZooKeeper is asked to take it")
-        self._coordinator.write(Write(write=number, ops=ops))
-        event = await answer
-        assert isinstance(event, WriteAnswered), "a write was answered as a run"
-        if event.outcome is Outcome.CONFLICT:
-            raise ConnectionError(
-                "ZooKeeper's data changed meanwhile: look at hamgr status, and "
-                "ask again if it is still needed"
+            raise CommandError(ErrorCode.NOT_READY, "the agent is starting; try again shortly")
+        if reason := check_rebuild(engine, down, time.monotonic_ns()):
+            raise CommandError(ErrorCode.NOT_ALLOWED, str(reason))
+        ops, summary = rebuild_operations(engine, secrets.token_hex(16), down)
+        progress(f"writing to ZooKeeper: {summary}")
+        outcome = await self._calls.write(self._coordinator, *ops)
+        if outcome is Outcome.CONFLICT:
+            raise CommandError(
+                ErrorCode.CONFLICT,
+                "the data in ZooKeeper changed during the rebuild; check `hamgr status` and "
+                "repeat the rebuild if it is still needed",
             )
-        if event.outcome is not Outcome.DONE:
-            raise ConnectionError("ZooKeeper did not answer; it may be done yet: see hamgr status")
-        logger.warning("ZooKeeper's data is rebuilt by an operator: %s", said)
-        return said
+        if outcome is not Outcome.DONE:
+            raise CommandError(
+                ErrorCode.OUTCOME_UNKNOWN,
+                "ZooKeeper did not confirm the rebuild, which may still take effect; "
+                "check `hamgr status`",
+            )
+        logger.warning("an operator rebuilt the data in ZooKeeper: %s", summary)
+        return summary

@@ -1,317 +1,314 @@
-"""Which document this agent goes by, and how it takes another one over while it runs.
+"""Keeps the agent's configuration in line with the `config` record in ZooKeeper.
 
-The record `config` in ZooKeeper says what is applied. A cluster that has none gets the leader's own
-document, and so does one whose data was restored from before the document that runs here. What is
-newer is taken over: first the adapters learn of all that is new, so that nothing has to be prepared
-once it is wanted; then it is kept on disk, together with the document before it; then the engine
-goes by it; and when what is gone from it has stopped here, adapters and disk forget that.
-A document that this node cannot use is refused in words, and looked at again every ten seconds;
-the node goes on with the one it has.
+A newer record is applied in these steps:
+
+1. `check`: verify the signature, parse the text, and test that this node can use it.
+2. `prepare`: add everything new to the adapters, so that a failover has nothing to prepare.
+3. `save`: write it to disk together with the former configurations.
+4. `commit`: make it current, and post ConfigurationApplied to the engine.
+5. `prune`: once the removed services have stopped, drop the former configurations.
+
+If one of the first three steps fails, the node keeps its current configuration and retries later.
+The decisions are in `hamgr.engine.apply`.
 """
 
 import asyncio
+import contextlib
 import logging
 import time
-from collections.abc import Awaitable, Callable
+from collections.abc import Callable
+from dataclasses import replace
+from functools import partial
+from typing import Any
 
 from msgspec import Struct
 
 from hamgr.agent.calls import PendingCalls
 from hamgr.agent.disk import DiskWorker
-from hamgr.agent.outside import Candidate
 from hamgr.agent.tasks import spawn
-from hamgr.engine.eligibility import has_orphans
+from hamgr.control import CommandError, ErrorCode
+from hamgr.engine.apply import (
+    RECHECK_INTERVAL,
+    REFUSAL_RETRY,
+    SUCCESSOR_POLL,
+    SUCCESSOR_TIMEOUT,
+    lagging_successors,
+    must_notify_engine,
+    must_publish,
+    supersedes,
+)
 from hamgr.engine.engine import Engine
-from hamgr.model.effects import Op, Write
-from hamgr.model.events import ConfigurationApplied, Event, RecordRead, WriteAnswered
-from hamgr.model.records import CONFIG, ConfigRecord, Plan
-from hamgr.model.spec import ClusterSpec
-from hamgr.model.types import Outcome
-from hamgr.ports import Coordinator
-
-LOOK_S = 1.0
-"""Between two looks without an event: a leader changes, what was in the way goes. Where what is
-applied is used, there is nothing to look at."""
-HEIRS_S, HEIRS_STEP_S = 3.0, 0.02
-"""For so long heirs are waited for, and so often it is looked whether they know."""
-AGAIN_S = 10.0
-"""Before a document that was refused is considered again."""
+from hamgr.engine.inspect import config_state
+from hamgr.model.effects import Op
+from hamgr.model.events import ConfigurationApplied, Event, RecordRead
+from hamgr.model.records import CONFIG, ConfigRecord
+from hamgr.model.types import SECOND, Instant, Outcome
+from hamgr.ports import ConfigRefusedError, Configurator, Coordinator, NodeConfig, Post, RefusalCode
 
 logger = logging.getLogger("hamgr.configuration")
 
 
 class Refusal(Struct, frozen=True):
-    """Why the applied document is not used here."""
+    """Why this node does not use the configuration that is stored in ZooKeeper."""
 
     revision: int
+    code: RefusalCode
     reason: str
-    again_at: float
-
-
-class Parts(Struct, frozen=True, kw_only=True):
-    """What the taking over works with, by the functions that do it."""
-
-    engine: Callable[[], Engine | None]
-    """The engine that is fed, if any."""
-    consider: Callable[[ConfigRecord, Plan | None], Candidate]
-    """Looks at a document; runs in the disk thread."""
-    seal: Callable[[ConfigRecord], ConfigRecord]
-    """Seals a document with the cluster's key; runs in the disk thread, raises OSError."""
-    narrow: Callable[[], Awaitable[None]]
-    """Has the adapters forget what only former documents name. Raises OSError."""
-    keep: Callable[[ConfigRecord, bool], None]
-    """Keeps a document on disk, together with those before it, or (True) instead of them."""
-    enter: Callable[[Candidate], None]
-    """Called when it is the agent's own, before the engine is told."""
-    post: Callable[[Event], None]
+    retry_at: Instant
 
 
 class ConfigManager:
-    """Follows the record, in a task of its own."""
+    """Applies new configurations in a background task, and serves `hamgr config apply`."""
 
     def __init__(
         self,
-        own: ConfigRecord,
-        parts: Parts,
+        initial: NodeConfig,
         *,
-        former: bool,
-        disk: DiskWorker,
+        engine: Callable[[], Engine | None],
+        post: Post,
+        configurator: Configurator,
         coordinator: Coordinator,
-        answers: PendingCalls,
+        disk: DiskWorker,
+        calls: PendingCalls,
     ) -> None:
-        """own: what the agent has begun with; of revision 0 if it was never applied.
-
-        former: something that only a former document names may be left of the last life.
-        """
-        self.own = own
+        """Start from `initial`. `engine` returns the running engine, or None if there is none."""
+        self.current = initial
+        """The configuration in use."""
         self.refusal: Refusal | None = None
-        self._parts, self._disk = parts, disk
-        self._coordinator, self._answers = coordinator, answers
-        self._read: RecordRead | None = None
-        self._news = asyncio.Event()
-        self._former = former
-        self._busy = asyncio.Lock()
+        self._engine, self._post = engine, post
+        self._configurator, self._coordinator = configurator, coordinator
+        self._disk, self._calls = disk, calls
+        self._last_read: RecordRead | None = None
+        self._wakeup = asyncio.Event()
+        self._lock = asyncio.Lock()
         self._task: asyncio.Task[None] | None = None
 
     @property
     def applied(self) -> ConfigRecord | None:
-        """What the record says, as it was read last."""
-        record = self._read.record if self._read is not None else None
+        """The record as last read from ZooKeeper; None if it is missing or has not been read."""
+        record = self._last_read.record if self._last_read is not None else None
         return record if isinstance(record, ConfigRecord) else None
 
     def start(self) -> None:
-        """Begin to follow, if that has not begun; an engine that is new has yet to hear of it."""
-        self._news.set()
+        """Start following the record. Call this again for every new engine."""
+        self._wakeup.set()
         if self._task is None:
-            self._task = spawn(self._follow())
+            self._task = spawn(self._follow_record())
 
     def close(self) -> None:
-        """Follow no more."""
+        """Stop following the record."""
         if self._task is not None:
             self._task.cancel()
 
-    def read(self, event: Event) -> None:
-        """Look at an event, before the engine has seen it."""
-        if isinstance(event, RecordRead):  # with each of them the engine may come to trust them
-            self._read = event if event.path == CONFIG else self._read
-            self._news.set()
+    def observe(self, event: Event) -> None:
+        """Inspect an event before the engine handles it."""
+        if isinstance(event, RecordRead):
+            if event.path == CONFIG:
+                self._last_read = event
+            # Any record can be the one that makes the ZooKeeper data usable for the engine.
+            self._wakeup.set()
 
-    async def cleaned(self) -> None:
-        """Nothing is left here: nor do adapters and disk need former documents. Raises OSError."""
-        async with self._busy:
-            if self._former:
-                await self._forget_former()
+    def describe(self) -> dict[str, Any]:
+        """Return the reply to the `configuration` command."""
+        return {
+            "applied": self.applied,
+            "own": self.current.record,
+            "refused": self.refusal.reason if self.refusal is not None else "",
+            "refusal_code": self.refusal.code if self.refusal is not None else None,
+        }
 
-    async def apply(self, wanted: ConfigRecord, progress: Callable[[str], None]) -> ConfigRecord:
-        """Put a document in the place of the one of the revision before it.
+    async def prune_after_cleanup(self) -> None:
+        """Drop former configurations, whose services the cleanup has stopped. Raises OSError."""
+        async with self._lock:
+            if self.current.has_former:
+                await self._prune()
 
-        Raises ConnectionError with the reason if that was not done.
+    async def apply(self, proposed: ConfigRecord, progress: Callable[[str], None]) -> ConfigRecord:
+        """Check and sign a configuration, write it to ZooKeeper, and return the written record.
+
+        Its revision must be the applied revision plus one. Raises CommandError if the record was
+        not written or the outcome is unknown.
         """
-        before, engine = self.applied, self._parts.engine()
-        if before is None or engine is None:
-            raise ConnectionError("this node has not read the applied configuration yet")
-        if reason := engine.view.zk_problem():
-            raise ConnectionError(f"this node cannot use ZooKeeper now ({reason}): try again")
-        _check_revision(before, wanted)
+        applied, engine = self.applied, self._engine()
+        if applied is None or engine is None:
+            raise CommandError(
+                ErrorCode.NOT_READY,
+                "this node has not read the configuration from ZooKeeper yet; try again shortly",
+            )
+        if problem := config_state(engine).zookeeper_problem:
+            raise CommandError(
+                ErrorCode.ZOOKEEPER_UNAVAILABLE,
+                f"this node cannot use ZooKeeper ({problem}); try again later",
+            )
+        if proposed.revision != applied.revision + 1:
+            raise CommandError(
+                ErrorCode.CONFLICT,
+                f"{applied.applied_by or 'another user'} applied revision {applied.revision} in "
+                "the meantime; review it with `hamgr config diff`, then apply again",
+            )
         try:
-            record = await self._sealed(wanted)
-            candidate = await self._considered(record, engine)
-        except OSError as error:
-            raise ConnectionError(f"this node cannot apply it: {error}") from error
-        if candidate.refusal:
-            raise ConnectionError(f"this node cannot use it: {candidate.refusal}")
-        assert self._read is not None
-        outcome = await self._write(
-            Op(kind="set", path=CONFIG, record=record, version=self._read.version)
-        )
+            record = await self._sign(proposed)
+            await self._check(record, engine)
+        except (ConfigRefusedError, OSError) as error:
+            raise CommandError(
+                ErrorCode.CONFIG_REFUSED, f"this node cannot use the configuration: {error}"
+            ) from error
+        outcome = await self._write(record)
         if outcome is Outcome.CONFLICT:
-            raise ConnectionError(
-                "another document is being applied at the same time; see hamgr config diff"
+            raise CommandError(
+                ErrorCode.CONFLICT,
+                "another configuration was applied at the same time; see `hamgr config diff`",
             )
         if outcome is not Outcome.DONE:
-            raise ConnectionError(
-                "ZooKeeper did not answer; it may be applied yet: see hamgr config diff"
+            raise CommandError(
+                ErrorCode.OUTCOME_UNKNOWN,
+                "ZooKeeper did not confirm the write, which may still take effect; "
+                "check with `hamgr config diff`",
             )
-        progress(f"revision {record.revision} is applied, and every node takes it over")
+        progress(f"revision {record.revision} is stored in ZooKeeper; the nodes are applying it")
         return record
 
-    async def _follow(self) -> None:
+    async def _follow_record(self) -> None:
         while True:
-            try:
-                async with asyncio.timeout(None if self._is_settled() else LOOK_S):
-                    await self._news.wait()
-            except TimeoutError:
-                pass
-            self._news.clear()
-            engine = self._parts.engine()
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(None if self._is_idle() else RECHECK_INTERVAL / SECOND):
+                    await self._wakeup.wait()
+            self._wakeup.clear()
+            engine = self._engine()
             if engine is not None:
-                async with self._busy:
-                    await self._look(engine)
+                async with self._lock:
+                    await self._reconcile(engine)
 
-    def _is_settled(self) -> bool:
-        """Tell whether only another record can bring anything to do."""
-        record, own, engine = self.applied, self.own, self._parts.engine()
+    def _is_idle(self) -> bool:
+        """Return whether there is nothing to do until another record is read."""
+        applied, current, engine = self.applied, self.current.record, self._engine()
         return (
-            record is not None
-            and not self._former
-            and ((record.revision, record.digest) == (own.revision, own.digest))
-            and (engine is None or engine.controller.is_config_checked)
+            applied is not None
+            and not self.current.has_former
+            and (applied.revision, applied.digest) == (current.revision, current.digest)
+            and (engine is None or config_state(engine).is_config_checked)
         )
 
-    async def _look(self, engine: Engine) -> None:
-        if self._former and not has_orphans(engine.controller.groups):
+    async def _reconcile(self, engine: Engine) -> None:
+        if self.current.has_former and not config_state(engine).has_orphans:
             try:
-                await self._forget_former()
+                await self._prune()
             except OSError as error:
-                logger.error("what is configured no more cannot be forgotten yet: %s", error)
-        if self._read is None or engine.view.zk_problem():
+                logger.error("cannot discard former configurations: %s; will retry", error)
+        if self._last_read is None or config_state(engine).zookeeper_problem:
             return
-        record, own = self.applied, self.own
-        is_old = record is None or record.revision < own.revision
-        if (
-            record is None
-            or is_old
-            or (record.revision, record.digest) == (own.revision, own.digest)
-        ):
+        record = self.applied
+        if record is None or not supersedes(record, self.current.record):
             self.refusal = None
-        elif not self._refused(record):
-            await self._take(record, engine)
+        elif not self._is_retry_pending(record):
+            await self._switch_to(record, engine)
+        state, current = config_state(engine), self.current.record
         refused = record.digest if self.refusal is not None and record is not None else ""
-        if not engine.controller.is_config_checked or engine.view.refused != refused:
-            self._parts.post(
-                ConfigurationApplied(spec=engine.view.spec, digest=self.own.digest, refused=refused)
+        if must_notify_engine(state, refused):
+            self._post(
+                ConfigurationApplied(spec=state.spec, digest=current.digest, refused=refused)
             )
-        if is_old and engine.leadership.is_leader and own.document:
-            await self._publish(self._read.version)
+        if must_publish(state, record, current):
+            await self._publish(self._last_read.version)
 
-    def _refused(self, record: ConfigRecord) -> bool:
-        refusal = self.refusal
+    async def _switch_to(self, record: ConfigRecord, engine: Engine) -> None:
+        configurator = self._configurator
+        try:
+            config = await self._check(record, engine)
+            await configurator.prepare(config)
+            await _wait_for_successors(config, engine)
+            await self._disk.call(
+                "save the configuration", partial(configurator.save, record, keep_former=True)
+            )
+        except ConfigRefusedError as error:
+            self._refuse(record, error.code, str(error))
+        except OSError as error:
+            self._refuse(record, RefusalCode.SYSTEM_ERROR, str(error))
+        else:
+            configurator.commit(config)
+            self.current, self.refusal = config, None
+            self._post(ConfigurationApplied(spec=config.spec, digest=record.digest))
+
+    async def _prune(self) -> None:
+        await self._configurator.prune()
+        self.current = replace(self.current, merged_spec=self.current.spec)
+        if self.current.record.revision:
+            await self._disk.call(
+                "discard former configurations",
+                partial(self._configurator.save, self.current.record, keep_former=False),
+            )
+        self.current = replace(self.current, has_former=False)
+
+    def _refuse(self, record: ConfigRecord, code: RefusalCode, reason: str) -> None:
+        previous = self.refusal
+        if previous is None or (previous.revision, previous.reason) != (record.revision, reason):
+            logger.error(
+                "cannot apply configuration revision %d on this node; still using revision %d: %s",
+                record.revision,
+                self.current.record.revision,
+                reason,
+            )
+        self.refusal = Refusal(record.revision, code, reason, time.monotonic_ns() + REFUSAL_RETRY)
+
+    def _is_retry_pending(self, record: ConfigRecord) -> bool:
         return (
-            refusal is not None
-            and refusal.revision == record.revision
-            and time.monotonic() < refusal.again_at
+            self.refusal is not None
+            and self.refusal.revision == record.revision
+            and time.monotonic_ns() < self.refusal.retry_at
         )
 
     async def _publish(self, version: int) -> None:
-        """Write our own: there is none, or an older one than runs here."""
-        own = self.own
+        """Write the configuration in use over the znode `version`, which is -1 if it is missing."""
+        current = self.current.record
         try:
-            record = await self._sealed(
+            record = await self._sign(
                 ConfigRecord(
-                    revision=max(1, own.revision),
-                    document=own.document,
-                    digest=own.digest,
-                    applied_by=own.applied_by or "the first leader",
+                    revision=max(1, current.revision),
+                    document=current.document,
+                    digest=current.digest,
+                    applied_by=current.applied_by or "the first leader",
                 )
             )
         except OSError as error:
-            logger.error("the configuration cannot be put into ZooKeeper: %s", error)
+            logger.error("cannot store the configuration in ZooKeeper: %s", error)
             return
-        await self._write(
+        await self._calls.write(
+            self._coordinator,
             Op(kind="create", path=CONFIG, record=record)
             if version < 0
-            else Op(kind="set", path=CONFIG, version=version, record=record)
+            else Op(kind="set", path=CONFIG, record=record, version=version),
         )
 
-    async def _take(self, record: ConfigRecord, engine: Engine) -> None:
-        try:
-            candidate = await self._considered(record, engine)
-            if candidate.refusal:
-                raise OSError(candidate.refusal)
-            await candidate.widen()
-            await self._heirs_know(record, candidate.spec, engine)
-            await self._disk.call("keep the configuration", lambda: self._parts.keep(record, False))
-        except OSError as error:
-            self._refuse(record, str(error))
-            return
-        self.own, self._former, self.refusal = record, True, None
-        self._parts.enter(candidate)
-        self._parts.post(ConfigurationApplied(spec=candidate.spec, digest=record.digest))
+    async def _write(self, record: ConfigRecord) -> Outcome:
+        """Replace the record, on the condition that it is unchanged since it was last read."""
+        assert self._last_read is not None
+        op = Op(kind="set", path=CONFIG, record=record, version=self._last_read.version)
+        return await self._calls.write(self._coordinator, op)
 
-    async def _heirs_know(self, record: ConfigRecord, spec: ClusterSpec, engine: Engine) -> None:
-        """Wait a little for the heirs of a group that goes altogether and is active here: one that
-        has not read of it yet would take it over for a moment."""
-        plan = engine.view.plan
-        going = [
-            name
-            for name, rights in engine.controller.groups.items()
-            if rights.local.is_active and spec.group(name) is None
-        ]
-        heirs = [
-            group.successor.node
-            for name, group in (plan.groups if plan else {}).items()
-            if name in going and group.successor is not None
-        ]
-        for _ in range(round(HEIRS_S / HEIRS_STEP_S)):
-            peers = [engine.view.detector.peers.get(successor) for successor in heirs]
-            if all(
-                peer is None or peer.heartbeat is None or peer.heartbeat.config == record.digest
-                for peer in peers
-            ):
-                return
-            await asyncio.sleep(HEIRS_STEP_S)
-
-    def _refuse(self, record: ConfigRecord, reason: str) -> None:
-        if self.refusal is None or (self.refusal.revision, self.refusal.reason) != (
-            record.revision,
-            reason,
-        ):
-            logger.error(
-                "configuration %d cannot be used here, and revision %d stays in use: %s",
-                record.revision,
-                self.own.revision,
-                reason,
-            )
-        self.refusal = Refusal(record.revision, reason, time.monotonic() + AGAIN_S)
-
-    async def _sealed(self, document: ConfigRecord) -> ConfigRecord:
-        return await self._disk.call("seal a configuration", lambda: self._parts.seal(document))
-
-    async def _considered(self, document: ConfigRecord, engine: Engine) -> Candidate:
-        plan = engine.view.plan
+    async def _sign(self, record: ConfigRecord) -> ConfigRecord:
         return await self._disk.call(
-            "consider a configuration", lambda: self._parts.consider(document, plan)
+            "sign the configuration", partial(self._configurator.sign, record)
         )
 
-    async def _forget_former(self) -> None:
-        await self._parts.narrow()
-        if self.own.revision:
-            await self._disk.call(
-                "forget former configurations", lambda: self._parts.keep(self.own, True)
-            )
-        self._former = False
+    async def _check(self, record: ConfigRecord, engine: Engine) -> NodeConfig:
+        """Run `Configurator.check` in the disk thread. Raises ConfigRefusedError or OSError."""
+        plan = config_state(engine).plan
 
-    async def _write(self, op: Op) -> Outcome:
-        number, answer = self._answers.expect()
-        self._coordinator.write(Write(write=number, ops=(op,)))
-        event = await answer
-        assert isinstance(event, WriteAnswered), "a write was answered as a run"
-        return event.outcome
+        def check() -> NodeConfig | ConfigRefusedError:
+            # The disk worker treats every exception other than OSError as a bug.
+            try:
+                return self._configurator.check(record, plan)
+            except ConfigRefusedError as error:
+                return error
+
+        result = await self._disk.call("check the configuration", check)
+        if isinstance(result, ConfigRefusedError):
+            raise result
+        return result
 
 
-def _check_revision(before: ConfigRecord, wanted: ConfigRecord) -> None:
-    if wanted.revision != before.revision + 1:
-        raise ConnectionError(
-            f"meanwhile {before.applied_by or 'somebody'} applied another document, which is "
-            f"revision {before.revision} now; see hamgr config diff, and apply again"
-        )
+async def _wait_for_successors(config: NodeConfig, engine: Engine) -> None:
+    for _ in range(SUCCESSOR_TIMEOUT // SUCCESSOR_POLL):
+        if not lagging_successors(config_state(engine), config.spec, config.record.digest):
+            return
+        await asyncio.sleep(SUCCESSOR_POLL / SECOND)

@@ -1,15 +1,17 @@
-"""The flight recorder: the last minutes of every event and effect, on disk, in a bounded ring.
+"""The flight recorder: a size-limited log on disk of the most recent events and effects.
 
-Theory. Encoding an entry costs a few microseconds and happens at once; compressing and writing
-are left to the disk thread: within a second, or five in the steady state. Nothing is synced: a
-killed agent loses nothing that was written, a machine that lost its power loses some seconds.
+Entries are encoded immediately, which takes a few microseconds. The disk thread compresses and
+writes them within one second, or five seconds in the steady state. The files are not synced, so a
+power failure loses the last few seconds.
 
-Format. Two segment files, `recorder.0` and `recorder.1`, are filled in turn; the older is emptied
-when the newer is full. A segment is a sequence of blocks: the bytes `HGR1`, the length of the
-rest (4 bytes, big-endian), and a zlib-compressed MessagePack array: first [instant, wall time,
-number] of the block, then [instant, event name, event fields, [[effect name, effect fields], …]]
-for each event. Instants are nanoseconds on CLOCK_MONOTONIC; the wall time gives people times of
-day; the number, which goes on in the next life, tells the order, since wall clocks are set back.
+The segment files `recorder.0` and `recorder.1` are filled alternately. When one is full, the other
+is truncated. A segment is a sequence of blocks. A block consists of the bytes `HGR1`, the payload
+length (4 bytes, big-endian), and the payload, a zlib-compressed MessagePack array.
+
+The array starts with [instant, wall time, block number]. Each further element is [instant, event
+name, event fields, [[effect name, effect fields], ...]]. Instants are nanoseconds on
+CLOCK_MONOTONIC. Block numbers continue across restarts and define the order, because the wall clock
+can be set back.
 """
 
 import logging
@@ -31,33 +33,33 @@ from hamgr.model.types import SECOND, Duration, Instant
 
 SEGMENT_BYTES = 8 << 20
 BUFFER_BYTES_MAX = 1 << 20
-"""What may wait for a disk that does not take it; beyond, entries are lost and counted."""
+"""Maximum size of the entries that wait for the disk. Further entries are dropped and counted."""
 TAIL_ENTRIES = 500
-STEP: Duration = SECOND
-"""By how much the wall clock must be set for a word on it; slewing takes far longer for that."""
+CLOCK_JUMP_MIN: Duration = SECOND
+"""A change of the wall clock by more than this is logged. NTP slewing stays far below it."""
 MAGIC = b"HGR1"
 _HEADER = struct.Struct(">4sI")
 _ARRAY_32 = struct.Struct(">BI")
-"""The head of a MessagePack array, so that entries encoded one by one make one value."""
+"""The header of a MessagePack array, which joins separately encoded entries into one value."""
 
 
 logger = logging.getLogger("hamgr.recorder")
 
 
 class RecorderEntry(Struct, frozen=True, kw_only=True):
-    """One event and what the engine wanted because of it."""
+    """One recorded event and the effects that the engine returned for it."""
 
     at: Instant
-    """On the CLOCK_MONOTONIC of that boot."""
+    """The time on CLOCK_MONOTONIC, which is comparable only within one boot."""
     wall_ns: int
-    """Nanoseconds since 1970 by the wall clock, to a second or so; for people."""
+    """The wall clock time in nanoseconds since 1970, accurate to about a second."""
     event: str
     fields: dict[str, Any]
     effects: tuple[tuple[str, dict[str, Any]], ...] = ()
 
 
 class Recorder:
-    """Takes entries in the loop's thread; blocks are written in another."""
+    """Buffers entries in the event loop's thread and writes them as blocks in the disk thread."""
 
     def __init__(self, directory: Path, segment_bytes: int = SEGMENT_BYTES) -> None:
         self._directory, self._segment_bytes = directory, segment_bytes
@@ -67,26 +69,26 @@ class Recorder:
         self._tail: deque[tuple[Instant, Event, list[Effect]]] = deque(maxlen=TAIL_ENTRIES)
         self._segment = 0
         self._size = 0
-        self._number = 1
+        self._next_block = 1
         self._offset: Duration | None = None
-        """Of the wall clock to CLOCK_MONOTONIC, when the last block was taken."""
+        """The wall clock minus CLOCK_MONOTONIC at the time of the last block."""
         self.lost = 0
-        """Entries that found the buffer full."""
+        """The number of entries dropped because the buffer was full."""
 
     def open(self) -> None:
-        """Find the place to go on at. Blocking; raises OSError if the directory is not usable."""
+        """Continue after the last complete block on disk. Blocking; raises OSError."""
         self._directory.mkdir(mode=0o700, parents=True, exist_ok=True)
-        ages = [_age(path) for path in self._paths()]
-        self._segment = int(ages[1] > ages[0])
+        orders = [_segment_order(path) for path in self._paths()]
+        self._segment = int(orders[1] > orders[0])
         path = self._paths()[self._segment]
         if path.exists():
             for body, end in _blocks(path.read_bytes()):
-                self._size, self._number = end, _number(body) + 1
+                self._size, self._next_block = end, _block_number(body) + 1
             with path.open("r+b") as file:
                 file.truncate(self._size)
 
     def record(self, now: Instant, event: Event, effects: list[Effect]) -> None:
-        """Take one entry."""
+        """Add an event and its effects to the buffer."""
         self._tail.append((now, event, effects))
         if len(self._buffer) > BUFFER_BYTES_MAX:
             self.lost += 1
@@ -95,35 +97,35 @@ class Recorder:
         self._encoder.encode_into((now, type(event).__name__, event, named), self._buffer, -1)
         self._count += 1
 
-    def take(self, now: Instant) -> bytes:
-        """Return what has been recorded since the last time, for `write`."""
+    def take_block(self, now: Instant) -> bytes:
+        """Empty the buffer and return its content for `write`; b"" if there are no entries."""
         if not self._buffer:
             return b""
         wall = time.time_ns()
         self._compare_clocks(wall - now)
         array = _ARRAY_32.pack(0xDD, self._count + 1)
-        taken = array + self._encoder.encode((now, wall, self._number)) + self._buffer
-        self._number += 1
+        payload = array + self._encoder.encode((now, wall, self._next_block)) + self._buffer
+        self._next_block += 1
         self._buffer.clear()
         self._count = 0
-        return taken
+        return payload
 
-    def write(self, taken: bytes) -> None:
-        """Append it as one block. Blocking, for the disk thread; raises OSError."""
-        packed = zlib.compress(taken, 1)
+    def write(self, payload: bytes) -> None:
+        """Compress and append a result of `take_block`. Blocking; raises OSError."""
+        packed = zlib.compress(payload, 1)
         block = _HEADER.pack(MAGIC, len(packed)) + packed
         if self._size + len(block) > self._segment_bytes:
             self._segment, self._size = 1 - self._segment, 0
         path = self._paths()[self._segment]
         with path.open("r+b" if self._size else "wb") as file:
-            # A block that a full disk cut short is overwritten by the next.
+            # This overwrites a partial block that a full disk may have left.
             file.seek(self._size)
             file.write(block)
             file.truncate()
         self._size += len(block)
 
     def tail(self, count: int) -> list[dict[str, Any]]:
-        """Return the newest entries, written or not, oldest first."""
+        """Return the last `count` entries from memory, oldest first."""
         newest = islice(self._tail, max(0, len(self._tail) - count), None)
         return [
             {
@@ -138,14 +140,14 @@ class Recorder:
         ]
 
     def _compare_clocks(self, offset: Duration) -> None:
-        """Say it when the wall clock was set: what rests on it, and what does not."""
+        """Log a warning if the wall clock has jumped since the previous block."""
         before, self._offset = self._offset, offset
-        if before is not None and abs(offset - before) > STEP:
-            way = "back" if offset < before else "forward"
+        if before is not None and abs(offset - before) > CLOCK_JUMP_MIN:
+            direction = "back" if offset < before else "forward"
             logger.warning(
-                "the wall clock was set %s by %.1f s: no lease rests on it; times of "
-                "day in logs and history jump",
-                way,
+                "the wall clock jumped %s by %.1f s; leases are not affected, but timestamps in "
+                "the log and the history jump too",
+                direction,
                 abs(offset - before) / SECOND,
             )
 
@@ -161,26 +163,25 @@ def segments(directory: Path) -> tuple[Path, Path]:
 def read(
     directory: Path, damaged: Callable[[str], None] = lambda reason: None, about: bytes = b""
 ) -> Iterator[RecorderEntry]:
-    """Yield what a recorder has left in its directory, oldest first.
+    """Yield the entries recorded in `directory`, oldest first.
 
-    about: only blocks in which this stands somewhere, which spares decoding all others.
-
-    damaged is told in words of each segment whose end cannot be read: the agent is writing it
-    just now, or was killed while it did. Raises OSError if a file cannot be read.
+    If `about` is given, only blocks that contain these bytes are decoded. `damaged` is called with
+    a message for each segment that ends in an incomplete block, which happens if the agent is
+    writing or was killed during a write. Raises OSError if a file cannot be read.
     """
     existing = [path for path in segments(directory) if path.exists()]
-    for path in sorted(existing, key=_age):
+    for path in sorted(existing, key=_segment_order):
         data = path.read_bytes()
         end = 0
-        for body, end in _blocks(data):  # noqa: B007 - where the last one ended is used below
+        for body, end in _blocks(data):  # noqa: B007 - `end` is used after the loop
             if about in body:
                 yield from _entries(body)
         if end < len(data):
-            damaged(f"{path}: {len(data) - end} bytes at the end are not a whole block")
+            damaged(f"{path}: the last {len(data) - end} bytes are not a complete block")
 
 
 def _blocks(data: bytes) -> Iterator[tuple[bytes, int]]:
-    """Yield each sound block's content and where it ends; stop at the first that is not."""
+    """Yield the payload and end offset of each block, up to the first invalid block."""
     start = 0
     while start + _HEADER.size <= len(data):
         magic, length = _HEADER.unpack_from(data, start)
@@ -195,10 +196,11 @@ def _blocks(data: bytes) -> Iterator[tuple[bytes, int]]:
         yield body, start
 
 
-def _age(path: Path) -> tuple[int, int]:
-    """Return what is greater for the newer segment: the number of its first block.
+def _segment_order(path: Path) -> tuple[int, int]:
+    """Return a sort key that is greater for the newer segment.
 
-    Where a former version has given none, its time of change has to do.
+    The key is the number of the first block, followed by the modification time for segments without
+    block numbers.
     """
     try:
         with path.open("rb") as file:
@@ -206,12 +208,12 @@ def _age(path: Path) -> tuple[int, int]:
             body = next(
                 (body for body, _ in _blocks(_HEADER.pack(magic, length) + file.read(length))), b""
             )
-        return _number(body) if body else 0, path.stat().st_mtime_ns
+        return _block_number(body) if body else 0, path.stat().st_mtime_ns
     except (FileNotFoundError, struct.error):
         return 0, 0
 
 
-def _number(body: bytes) -> int:
+def _block_number(body: bytes) -> int:
     clock = msgspec.msgpack.decode(body)[0]
     return int(clock[2]) if len(clock) > 2 else 0
 
@@ -225,5 +227,5 @@ def _entries(body: bytes) -> Iterator[RecorderEntry]:
             wall_ns=at + offset,
             event=event,
             fields=fields,
-            effects=tuple((name, wanted) for name, wanted in effects),
+            effects=tuple((name, effect_fields) for name, effect_fields in effects),
         )

@@ -1,11 +1,12 @@
-"""Puts operators' requests before the leader, and follows them to their end."""
+"""Submits operator requests to the leader through ZooKeeper and waits for the results."""
 
 import asyncio
 from collections.abc import Callable
 
 from hamgr.agent.calls import PendingCalls
-from hamgr.model.effects import Op, Write
-from hamgr.model.events import Event, RecordRead, WriteAnswered
+from hamgr.control import CommandError, ErrorCode
+from hamgr.model.effects import Op
+from hamgr.model.events import Event, RecordRead
 from hamgr.model.records import (
     MEMBERS,
     PLAN,
@@ -19,97 +20,87 @@ from hamgr.model.records import (
 from hamgr.model.types import Outcome
 from hamgr.ports import Coordinator
 
-_NOT_TAKEN = {
-    Outcome.REFUSED: "this node is not connected to it",
-    Outcome.CONFLICT: "the cluster has no data there yet",
+RETRY_S = 0.2
+"""Delay before a write with an unknown outcome is repeated."""
+SUBMITTED = "request submitted; waiting for the leader"
+
+_WRITE_FAILURES = {
+    Outcome.REFUSED: "this node is not connected",
+    Outcome.CONFLICT: "the cluster has not been initialized yet",
 }
-AGAIN_S = 0.2
-"""Between two attempts to have a request taken whose answer was lost."""
 
 
 class RequestSubmitter:
-    """The requests that came in at this node's control socket."""
+    """Handles the `request` command of the control socket."""
 
-    def __init__(self, answers: PendingCalls, coordinator: Coordinator) -> None:
-        self._answers, self._coordinator = answers, coordinator
-        self._followers: list[Callable[[RecordRead], None]] = []
-        self._seats: dict[str, Record | None] = {}
-        """By their paths."""
+    def __init__(self, calls: PendingCalls, coordinator: Coordinator) -> None:
+        self._calls, self._coordinator = calls, coordinator
+        self._watchers: list[Callable[[RecordRead], None]] = []
+        self._members: dict[str, Record | None] = {}
+        """The member records by path."""
 
-    def read(self, event: Event) -> None:
-        """Look at an event: the leader's answer comes as a record that was read."""
+    def observe(self, event: Event) -> None:
+        """Inspect an event for member records and for results that the leader has written."""
         if isinstance(event, RecordRead):
             if event.path.startswith(MEMBERS):
-                self._seats[event.path] = event.record
-            for follow in list(self._followers):
-                follow(event)
+                self._members[event.path] = event.record
+            for watcher in list(self._watchers):
+                watcher(event)
 
-    async def ask(
+    async def submit(
         self, request: Request, progress: Callable[[str], None], within_s: float
     ) -> Request | None:
-        """Return the request as the leader answered it; None: no answer within that time.
+        """Submit a request and return it with the leader's result, or None after `within_s`.
 
-        progress is told in words what happens meanwhile. Raises ConnectionError if ZooKeeper did
-        not take the request.
+        `progress` receives a message for each step and each new plan. Raises CommandError if the
+        request could not be written to ZooKeeper.
         """
-        answered: asyncio.Future[Request] = asyncio.get_running_loop().create_future()
-        follow = _follower(request.id, answered, progress)
-        self._followers.append(follow)
+        result: asyncio.Future[Request] = asyncio.get_running_loop().create_future()
+
+        def watcher(event: RecordRead) -> None:
+            record = event.record
+            if event.path == PLAN and isinstance(record, Plan):
+                progress(f"plan {record.revision}: {record.reason}")
+            if (
+                isinstance(record, Request)
+                and record.id == request.id
+                and record.state != "open"
+                and not result.done()
+            ):
+                result.set_result(record)
+
+        self._watchers.append(watcher)
         try:
             async with asyncio.timeout(within_s):
-                await self._put(request, progress)
-                progress("the request is before the leader")
-                return await answered
+                await self._store(request, progress)
+                progress(SUBMITTED)
+                return await result
         except TimeoutError:
             return None
         finally:
-            self._followers.remove(follow)
+            self._watchers.remove(watcher)
 
-    async def _put(self, request: Request, progress: Callable[[str], None]) -> None:
-        """Have ZooKeeper take a request. Raises ConnectionError.
+    async def _store(self, request: Request, progress: Callable[[str], None]) -> None:
+        """Write the request to ZooKeeper. Raises CommandError if it was definitely not written.
 
-        It may have taken one whose answer was lost, as when the server dies with its node: so the
-        same one is made again, until there is an answer.
+        If the outcome is unknown, for example because the server died, the same znode is created
+        again until ZooKeeper responds. A conflict then means that the first write succeeded.
         """
         outcome = await self._create(request)
-        is_lost = outcome is Outcome.UNKNOWN
-        if is_lost:
-            progress("ZooKeeper did not answer, and is asked again")
-        while is_lost and outcome in (Outcome.UNKNOWN, Outcome.REFUSED):
-            await asyncio.sleep(AGAIN_S)
-            outcome = await self._create(request)
-        if outcome in _NOT_TAKEN and not is_lost:
-            refused = self._coordinator.access_error if outcome is Outcome.REFUSED else ""
-            raise ConnectionError(
-                f"ZooKeeper did not take the request: {refused or _NOT_TAKEN[outcome]}"
+        if outcome is Outcome.UNKNOWN:
+            progress("ZooKeeper did not respond; retrying")
+            while outcome in (Outcome.UNKNOWN, Outcome.REFUSED):
+                await asyncio.sleep(RETRY_S)
+                outcome = await self._create(request)
+        elif outcome in _WRITE_FAILURES:
+            access_error = self._coordinator.access_error if outcome is Outcome.REFUSED else ""
+            raise CommandError(
+                ErrorCode.ZOOKEEPER_UNAVAILABLE,
+                "cannot write the request to ZooKeeper: "
+                f"{access_error or _WRITE_FAILURES[outcome]}",
             )
 
     async def _create(self, request: Request) -> Outcome:
-        number, answer = self._answers.expect()
-        op = Op(
-            kind="create",
-            path=f"{REQUESTS}/{request.id}",
-            record=bind_to_incarnation(request, self._seats.get(member_path(request.node))),
-        )
-        self._coordinator.write(Write(write=number, ops=(op,)))
-        event = await answer
-        assert isinstance(event, WriteAnswered), "a write was answered as a run"
-        return event.outcome
-
-
-def _follower(
-    wanted: str, answered: asyncio.Future[Request], progress: Callable[[str], None]
-) -> Callable[[RecordRead], None]:
-    def follow(event: RecordRead) -> None:
-        record = event.record
-        if event.path == PLAN and isinstance(record, Plan):
-            progress(f"plan {record.revision}: {record.reason}")
-        if (
-            isinstance(record, Request)
-            and record.id == wanted
-            and record.state != "open"
-            and not answered.done()
-        ):
-            answered.set_result(record)
-
-    return follow
+        record = bind_to_incarnation(request, self._members.get(member_path(request.node)))
+        op = Op(kind="create", path=f"{REQUESTS}/{request.id}", record=record)
+        return await self._calls.write(self._coordinator, op)

@@ -1,131 +1,142 @@
-"""What an agent shows of itself, from what it knows: pure functions."""
+"""Builds the agent's status for the control socket and for systemd."""
 
 import os
+import time
 from collections.abc import Iterable
+from dataclasses import dataclass
 from pathlib import Path
 
-from hamgr.agent.dispatch import Ports
 from hamgr.agent.fence_test import wall_clock
-from hamgr.agent.outside import About, Outside
 from hamgr.agent.reconfigure import ConfigManager
-from hamgr.control import (
-    DEADMAN,
-    DEADMAN_CHILD,
-    WATCHDOG,
-    AgentStatus,
-    KernelAddress,
-    ProcessStatus,
-)
+from hamgr.agent.recorder import Recorder
+from hamgr.control import DEADMAN, DEADMAN_CHILD, WATCHDOG, AgentStatus, ProcessStatus
 from hamgr.engine.inspect import GroupView, Snapshot
-from hamgr.model.types import MILLISECOND, SECOND, Duration, GroupName
+from hamgr.model.types import MILLISECOND, SECOND, Duration, GroupName, NodeName
+from hamgr.ports import AdapterStatus, KernelAddress, Ports
 
 
-def process(
-    about: About,
-    outside: Outside,
-    applying: ConfigManager,
-    *,
-    started_ago_s: float,
-    stopping: bool,
-    running: bool,
-    reason: str,
-    worst_lateness: Duration,
-) -> ProcessStatus:
-    """Return the facts of this process."""
-    return ProcessStatus(
-        pid=os.getpid(),
-        version=about.version,
-        started_ago_s=round(started_ago_s, 3),
-        phase="stopping" if stopping else "running" if running else "starting",
-        reason=reason,
-        realtime=outside.realtime,
-        memory_locked=outside.memory_locked,
-        deadman_alive=outside.deadman_alive(),
-        deadman_shares_cgroup=outside.deadman_shares_cgroup(),
-        worst_lateness_ms=round(worst_lateness / MILLISECOND, 3),
-        collections=outside.collections(),
-        watchdog_s=outside.watchdog / SECOND,
-        network_namespace=Path("/proc/self/ns/net").stat().st_ino,
-        config=about.config,
-        state_dir=str(about.state_dir),
-        config_digest=applying.own.digest,
-        config_revision=applying.own.revision,
-        config_refused=applying.refusal.reason if applying.refusal is not None else "",
-    )
+@dataclass(frozen=True, kw_only=True)
+class AgentInfo:
+    """The settings of an agent that never change while it runs."""
+
+    node: NodeName
+    version: str
+    config_file: Path
+    run_dir: Path
+    state_dir: Path
 
 
-def status(
-    about: About,
-    outside: Outside,
-    ports: Ports,
-    *,
-    me: ProcessStatus,
-    view: Snapshot | None,
-    kernel: tuple[KernelAddress, ...],
-    lost: int,
-) -> AgentStatus:
-    """Return all that the agent says of itself; `lost`: entries of the flight recorder."""
-    watchdog = ports.watchdog.status
-    return AgentStatus(
-        process=me,
-        node=about.node,
-        spec=about.spec,
-        rings=about.rings,
-        snapshot=view,
-        zookeeper_error=ports.coordinator.access_error,
-        addresses=kernel,
-        watchdog=watchdog,
-        layers=layers(view, kernel, me, watchdog.held),
-        keys=outside.keys(),
-        counters={**outside.counters(), "recorder": {"lost": lost}},
-        fence_tests=dict(outside.fence_tests()),
-        fence_test_interval_s=outside.fence_test_every() / SECOND,
-        wall_clock=wall_clock(),
-    )
+class StatusReporter:
+    """Combines the engine's snapshot with the state of the process and the adapters."""
+
+    def __init__(
+        self, info: AgentInfo, ports: Ports, config: ConfigManager, recorder: Recorder
+    ) -> None:
+        self._info, self._ports, self._config, self._recorder = info, ports, config, recorder
+        self._started_at = time.monotonic_ns()
+
+    def status(
+        self,
+        snapshot: Snapshot | None,
+        *,
+        stopping: bool,
+        startup_error: str,
+        worst_lateness: Duration,
+    ) -> AgentStatus:
+        """Return the reply to the `status` command. `snapshot` is None if no engine runs."""
+        ports, config = self._ports, self._config.current
+        try:
+            addresses, reason = ports.diagnostics.kernel_addresses(), startup_error
+        except OSError as error:
+            addresses, reason = (), f"cannot read the addresses from the kernel: {error}"
+        adapters, watchdog = ports.diagnostics.status(), ports.watchdog.status
+        phase = "stopping" if stopping else "starting" if snapshot is None else "running"
+        return AgentStatus(
+            process=self._process(adapters, phase, reason, worst_lateness),
+            node=self._info.node,
+            spec=config.spec,
+            rings=config.rings,
+            snapshot=snapshot,
+            zookeeper_error=ports.coordinator.access_error,
+            addresses=addresses,
+            watchdog=watchdog,
+            layers=_protection_layers(snapshot, addresses, adapters, watchdog.held),
+            keys=adapters.keys,
+            counters={**adapters.counters, "recorder": {"lost": self._recorder.lost}},
+            fence_tests=dict(ports.fence_tests.last()),
+            fence_test_interval_s=config.fence_test_interval / SECOND,
+            wall_clock=wall_clock(),
+        )
+
+    def _process(
+        self, adapters: AdapterStatus, phase: str, reason: str, worst_lateness: Duration
+    ) -> ProcessStatus:
+        record, refusal = self._config.current.record, self._config.refusal
+        return ProcessStatus(
+            pid=os.getpid(),
+            version=self._info.version,
+            started_ago_s=round((time.monotonic_ns() - self._started_at) / SECOND, 3),
+            phase=phase,
+            reason=reason,
+            realtime=adapters.realtime,
+            memory_locked=adapters.memory_locked,
+            deadman_alive=adapters.deadman_alive,
+            deadman_shares_cgroup=adapters.deadman_shares_cgroup,
+            worst_lateness_ms=round(worst_lateness / MILLISECOND, 3),
+            collections=adapters.collections,
+            watchdog_s=self._ports.runtime.systemd_watchdog / SECOND,
+            network_namespace=Path("/proc/self/ns/net").stat().st_ino,
+            config=str(self._info.config_file),
+            state_dir=str(self._info.state_dir),
+            config_digest=record.digest,
+            config_revision=record.revision,
+            config_refused=refusal.reason if refusal is not None else "",
+            config_refusal_code=refusal.code if refusal is not None else None,
+        )
 
 
-def layers(
-    snapshot: Snapshot | None, kernel: Iterable[KernelAddress], me: ProcessStatus, watchdog: bool
+def _protection_layers(
+    snapshot: Snapshot | None,
+    addresses: Iterable[KernelAddress],
+    adapters: AdapterStatus,
+    is_watchdog_held: bool,
 ) -> dict[GroupName, tuple[str, ...]]:
-    """Return which layers guard each group that is active here (PROTOCOL: table).
+    """Return, for each group that runs here, the mechanisms that stop it if the lease expires.
 
-    `watchdog`: its device is held. systemd's watchdog is not that layer: it restarts an agent that
-    hangs, and covers neither kernel nor machine. Fencing devices are in no group's list yet.
+    Only the kernel watchdog counts as a layer. The systemd watchdog restarts a hung agent, but it
+    does not cover a hung kernel or machine. Fence devices are not listed.
     """
     if snapshot is None:
         return {}
-    present = [address for address in kernel if address.present]
-    return {
-        group.name: _layers(group, [a for a in present if a.group == group.name], me, watchdog)
-        for group in snapshot.groups
-        if group.phase != "inactive"
-    }
+    present = [address for address in addresses if address.present]
 
+    def layers(group: GroupView) -> tuple[str, ...]:
+        if group.maintenance:
+            return ()
+        vips = [vip for vip in present if vip.group == group.name]
+        deadman = DEADMAN_CHILD if adapters.deadman_shares_cgroup else DEADMAN
+        candidates = (
+            ("deadline", True),
+            (deadman, group.armed and adapters.deadman_alive),
+            ("lifetime", bool(vips) and all(vip.lifetime_s is not None for vip in vips)),
+            (WATCHDOG, group.armed and is_watchdog_held),
+        )
+        return tuple(name for name, is_in_effect in candidates if is_in_effect)
 
-def _layers(
-    group: GroupView, present: list[KernelAddress], me: ProcessStatus, watchdog: bool
-) -> tuple[str, ...]:
-    if group.maintenance:
-        return ()
-    there = (
-        ("deadline", True),
-        (DEADMAN_CHILD if me.deadman_shares_cgroup else DEADMAN, group.armed and me.deadman_alive),
-        ("lifetime", bool(present) and all(a.lifetime_s is not None for a in present)),
-        (WATCHDOG, group.armed and watchdog),
-    )
-    return tuple(name for name, is_there in there if is_there)
+    return {group.name: layers(group) for group in snapshot.groups if group.phase != "inactive"}
 
 
 def status_line(snapshot: Snapshot) -> str:
-    """Return one line for systemd's STATUS."""
+    """Return the one-line summary that `systemctl status` shows."""
     active = [group.name for group in snapshot.groups if group.phase == "active"]
-    heard = sum(
-        1 for peer in snapshot.peers if peer.last_seen_ago is not None and not peer.suspected
+    reachable = sum(
+        peer.last_seen_ago is not None and not peer.suspected for peer in snapshot.peers
     )
-    words = [
-        f"{snapshot.lease} in round {snapshot.generation}",
-        f"active for {', '.join(active)}" if active else "active for nothing",
-        f"hears {heard} of {len(snapshot.peers)}",
-        "ZooKeeper connected" if snapshot.zookeeper else "without ZooKeeper",
+    parts = [
+        *(["leader"] if snapshot.leading else []),
+        f"{snapshot.lease}, generation {snapshot.generation}",
+        f"active groups: {', '.join(active) or 'none'}",
+        f"{reachable} of {len(snapshot.peers)} peers reachable",
+        "ZooKeeper connected" if snapshot.zookeeper else "ZooKeeper unavailable",
     ]
-    return ("leads; " if snapshot.leading else "") + ", ".join(words)
+    return "; ".join(parts)

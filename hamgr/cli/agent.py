@@ -76,7 +76,7 @@ def agent(config: Path, node: str | None, run_dir: Path, state_dir: Path, only_c
         )
         if only_clean:
             cleanup(place)
-            click.echo(f"nothing of cluster {place.document.cluster.name} is left on {place.node}")
+            click.echo(f"nothing of cluster {place.config.cluster.name} is left on {place.node}")
         else:
             sys.exit(run(place))
     except NoMatchingNodeError as error:

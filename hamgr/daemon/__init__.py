@@ -1,1 +1,1 @@
-"""The composition root of the agent process."""
+"""The agent process: builds the adapters from the configuration and runs the agent."""

@@ -1,6 +1,6 @@
-"""Another document, as one node sees it: whether it can be used here, and what makes it so."""
+"""Checks whether this node can switch to another configuration while the agent runs."""
 
-from collections.abc import Awaitable, Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 
 from hamgr.adapters.net.interfaces import homeless
@@ -15,159 +15,138 @@ from hamgr.config.diff import (
     unsupported_changes,
 )
 from hamgr.config.keys import INVALID_SIGNATURE, has_valid_signature, read_keys
-from hamgr.config.load import ParseResult, cluster_spec, digest, parse
+from hamgr.config.load import cluster_spec, parse
 from hamgr.config.schema import Config, Group
 from hamgr.config.validate import check_files, check_secrets
 from hamgr.model.records import ConfigRecord, Plan
-from hamgr.model.spec import ClusterSpec
 from hamgr.model.types import GroupName, NodeName
 from hamgr.options.issues import ConfigIssue, Issues
 from hamgr.options.secrets import SecretFileError
+from hamgr.ports import ConfigRefusedError, NodeConfig, RefusalCode
 
 
 @dataclass(frozen=True, kw_only=True)
-class Prospect:
-    """Implements agent.outside.Candidate."""
+class LoadedConfig(NodeConfig):
+    """A NodeConfig together with the complete settings, which the adapters need."""
 
-    document: Config
-    """The one in use where the other cannot be read."""
-    text: str
-    wide: Config
-    """The document, with all that may be left of former ones."""
-    refusal: str
-    make_room: Callable[["Prospect"], Awaitable[None]]
+    config: Config
+    merged: Config
+    """`config` plus the groups and services of former configurations."""
 
-    @property
-    def digest(self) -> str:
-        """Of its meaning."""
-        return digest(self.document)
 
-    @property
-    def spec(self) -> ClusterSpec:
-        """What decisions depend on."""
-        return cluster_spec(self.document)
-
-    @property
-    def leftovers(self) -> ClusterSpec:
-        """The same, with all that may be left of former documents."""
-        return cluster_spec(self.wide)
-
-    @property
-    def rings(self) -> dict[NodeName, tuple[str, ...]]:
-        """The heartbeat addresses of each node."""
-        return rings(self.document)
-
-    async def widen(self) -> None:
-        """Have the adapters know all that is new in it. Raises OSError."""
-        await self.make_room(self)
+def loaded_config(
+    record: ConfigRecord, config: Config, merged: Config, *, has_former: bool
+) -> LoadedConfig:
+    """Combine a record with its parsed form `config` and derive the agent's view of it."""
+    return LoadedConfig(
+        record=record,
+        spec=cluster_spec(config),
+        merged_spec=cluster_spec(merged),
+        has_former=has_former,
+        rings=rings(config),
+        fence_test_interval=int(config.fencing.test_interval),
+        config=config,
+        merged=merged,
+    )
 
 
 @dataclass(frozen=True, kw_only=True)
-class Standpoint:
-    """What a node is and has, when it looks at another document."""
+class NodeState:
+    """The state of a node against which a proposed configuration is checked."""
 
     node: NodeName
-    document: Config
-    wide: Config
+    config: Config
+    merged: Config
     plan: Plan | None
-    maintained: tuple[GroupName, ...]
-    """In maintenance on this node, by its disk."""
-    lacking: Callable[[Config], Sequence[ConfigIssue]]
-    """What a document lacks of what is in maintenance here."""
+    maintenance: tuple[GroupName, ...]
+    """The groups that are in maintenance according to this node's state directory."""
+    missing_in_maintenance: Callable[[Config], Sequence[ConfigIssue]]
+    """Returns the groups and VIPs in maintenance on this node that a configuration lacks."""
     keys: tuple[bytes, ...]
-    """Of the cluster, one of which must have sealed a document."""
-    make_room: Callable[[Prospect], Awaitable[None]]
+    """The cluster keys. A configuration must be signed with one of them."""
 
-    def consider(self, config: ConfigRecord) -> Prospect:
-        """Look at a document. Raises OSError if the kernel does not tell its interfaces.
 
-        One without the seal is not even read: it may be of any size, and made to hurt.
-        """
-        if not has_valid_signature(config, self.keys):
-            return self._prospect(self.document, config, INVALID_SIGNATURE)
-        reading = parse(config.document)
-        return self._prospect(
-            reading.document or self.document, config, next(self._refusals(reading), "")
+def check_config(record: ConfigRecord, state: NodeState) -> LoadedConfig:
+    """Verify, parse and check a proposed configuration, and return it.
+
+    The signature is verified first, so that an attacker with write access to ZooKeeper cannot feed
+    input to the parser. Raises ConfigRefusedError for the first problem found, and OSError if the
+    network interfaces cannot be read.
+    """
+    if not has_valid_signature(record, state.keys):
+        raise ConfigRefusedError(RefusalCode.INVALID_SIGNATURE, INVALID_SIGNATURE)
+    parsed = parse(record.document)
+    config = parsed.document
+    if config is None:
+        raise ConfigRefusedError(RefusalCode.INVALID, "; ".join(map(str, parsed.errors)))
+    for code, problems in _checks(config, state):
+        for problem in problems:
+            raise ConfigRefusedError(code, str(problem))
+    return loaded_config(record, config, merge_configs(config, state.merged), has_former=True)
+
+
+def _checks(new: Config, state: NodeState) -> Iterator[tuple[RefusalCode, Iterable[object]]]:
+    """Run the checks one at a time, and yield each one's code with the problems that it found."""
+    old, node = state.config, state.node
+    if node not in new.node:
+        message = (
+            f"node {node} is missing from it; to remove this node from the cluster, run "
+            "`systemctl disable --now hamgr` on it"
         )
-
-    def _prospect(self, document: Config, config: ConfigRecord, refusal: str) -> Prospect:
-        return Prospect(
-            document=document,
-            text=config.document,
-            wide=merge_configs(document, self.wide),
-            refusal=refusal,
-            make_room=self.make_room,
-        )
-
-    def _refusals(self, reading: ParseResult) -> Iterator[str]:
-        new = reading.document
-        if new is None:
-            yield "; ".join(str(fault) for fault in reading.errors)
-            return
-        if self.node not in new.node:
-            yield (
-                f"it has no node {self.node}: if this node shall go, stop hamgr here for good "
-                "(systemctl disable --now hamgr)"
-            )
-        maintained = (*self.maintained, *in_maintenance(self.plan))
-        for fault in (
-            *unsupported_changes(self.document, new),
-            *immutable_key_changes(self.wide, new),
-            *self.lacking(new),
-            *changes_during_maintenance(self.document, new, maintained),
-        ):
-            yield str(fault)
-        if new.cluster.key_file != self.document.cluster.key_file:
-            yield from _unfit_key(new)
-        if new.zookeeper != self.document.zookeeper:
-            yield from _unfit_files(new, check_files)
-        if new.fence != self.document.fence:
-            yield from _unfit_files(new, check_secrets)
-        yield from removed_voters(self.plan, new)
-        yield from removed_grantees(self.plan, new)
-        yield from _without_interface(self.node, self.document, new)
+        yield RefusalCode.NODE_REMOVED, (message,)
+    yield RefusalCode.UNSUPPORTED_CHANGE, unsupported_changes(old, new)
+    yield RefusalCode.UNSUPPORTED_CHANGE, immutable_key_changes(state.merged, new)
+    yield RefusalCode.MAINTENANCE, state.missing_in_maintenance(new)
+    maintenance = (*state.maintenance, *in_maintenance(state.plan))
+    yield RefusalCode.MAINTENANCE, changes_during_maintenance(old, new, maintenance)
+    # The agent needs these files for its next start, for later changes, and for fencing.
+    if new.cluster.key_file != old.cluster.key_file:
+        yield RefusalCode.UNUSABLE_FILE, _key_file_errors(new)
+    if new.zookeeper != old.zookeeper:
+        yield RefusalCode.UNUSABLE_FILE, _file_errors(new, check_files)
+    if new.fence != old.fence:
+        yield RefusalCode.UNUSABLE_FILE, _file_errors(new, check_secrets)
+    yield RefusalCode.PLAN_CONFLICT, removed_voters(state.plan, new)
+    yield RefusalCode.PLAN_CONFLICT, removed_grantees(state.plan, new)
+    yield RefusalCode.NO_INTERFACE, _interface_errors(node, old, new)
 
 
-def _unfit_key(document: Config) -> Iterator[str]:
-    """Say why no agent would start by a document, nor take another one over: it has no key."""
+def _key_file_errors(config: Config) -> Iterator[str]:
     try:
-        read_keys(document.cluster.key_file)
+        read_keys(config.cluster.key_file)
     except SecretFileError as error:
         yield f"cluster.key_file: {error}"
 
 
-def _unfit_files(document: Config, check: Callable[[Config, Issues], None]) -> Iterator[str]:
-    """Say which files cannot be used on this node: it needs them at its next start, or to cut
-    another node off."""
-    findings = Issues({})
-    check(document, findings)
-    for fault in findings.errors:
-        yield str(fault)
+def _file_errors(config: Config, check: Callable[[Config, Issues], None]) -> Iterable[ConfigIssue]:
+    issues = Issues({})
+    check(config, issues)
+    return issues.errors
 
 
-def rings(document: Config) -> dict[NodeName, tuple[str, ...]]:
+def _interface_errors(node: NodeName, old: Config, new: Config) -> Iterator[str]:
+    """Yield an error for each VIP that is new in a group of `node` and has no interface here."""
+    all_vips = [
+        vip for config in (old, new) for group in config.group.values() for vip in vips(group)
+    ]
+    for name, group in new.group.items():
+        existing = vips(old.group[name]) if name in old.group else ()
+        added = [vip for vip in vips(group) if vip not in existing] if node in group.nodes else []
+        for reason in homeless(added, all_vips):
+            yield f"{name}: {reason}"
+
+
+def rings(config: Config) -> dict[NodeName, tuple[str, ...]]:
     """Return the heartbeat addresses of each node."""
     return {
         name: tuple(str(address) for address in node.addresses)
-        for name, node in document.node.items()
+        for name, node in config.node.items()
     }
 
 
 def vips(group: Group) -> tuple[Vip, ...]:
-    """Return a group's VIPs as their adapter has them."""
+    """Return a group's VIPs in the form that the address adapter uses."""
     return tuple(
         Vip(str(vip.address.ip), vip.address.network.prefixlen, vip.interface or None)
         for vip in group.vips
     )
-
-
-def _without_interface(node: NodeName, old: Config, new: Config) -> Iterator[str]:
-    """Say which VIPs that are new in a group of this node have no interface here."""
-    known = [
-        vip for document in (old, new) for group in document.group.values() for vip in vips(group)
-    ]
-    for name, group in new.group.items():
-        had = vips(old.group[name]) if name in old.group else ()
-        coming = [vip for vip in vips(group) if vip not in had] if node in group.nodes else []
-        for reason in homeless(coming, known):
-            yield f"{name}: {reason}"

@@ -1,4 +1,4 @@
-"""Where an agent lives, and which document it begins with."""
+"""Chooses the configuration that an agent starts with."""
 
 import logging
 from collections.abc import Callable
@@ -18,82 +18,86 @@ logger = logging.getLogger("hamgr.configuration")
 
 @dataclass(frozen=True, kw_only=True)
 class StartupConfig:
-    """Where an agent lives."""
+    """The configuration, node name and directories that an agent starts with."""
 
-    document: Config
-    """The one that it begins with."""
+    config: Config
     text: str
-    """Of that document."""
+    """The TOML source of `config`."""
     revision: int
-    """As it was applied; 0: it is the file's."""
+    """The revision under which `config` was applied; 0 if it comes from the local file."""
     former: tuple[Config, ...]
-    """Documents before it of which something may be left here."""
-    config: Path
-    """The file on this node, which need not be what is applied."""
+    """Earlier configurations whose VIPs or services may still be on this node."""
+    config_file: Path
+    """The local file, which may differ from `config`."""
     node: NodeName
     run_dir: Path
     state_dir: Path
 
     @property
-    def wide(self) -> Config:
-        """The document, with all that may be left of former ones."""
-        return reduce(merge_configs, self.former, self.document)
+    def merged(self) -> Config:
+        """`config` plus the groups and services of the former configurations."""
+        return reduce(merge_configs, self.former, self.config)
 
 
 def load_startup_config(
-    config: Path,
+    config_file: Path,
     identify_node: Callable[[Config], NodeName],
     run_dir: Path,
     state_dir: Path,
     *,
     files: bool,
 ) -> StartupConfig:
-    """Return the place, with the document that was applied here last, else the file's.
+    """Load the configuration that was last applied on this node, or else the local file.
 
-    The file's also if it says what no running cluster can take over: that is how such a change is
-    made. `files`: look into those that the file names, too. Raises ConfigError if neither can be
-    used, OSError if what was kept cannot be read.
+    The local file also takes precedence if it changes a setting that needs a cluster restart,
+    because that is the only way to change such a setting. If `files` is true, the files that the
+    local file refers to are checked too.
+
+    Raises ConfigError if neither configuration is valid, and OSError if the saved one cannot be
+    read.
     """
-    kept, file = load_configuration(state_dir), read(config, files=files)
-    applied = parse(kept.document) if kept.revision else file
-    document, text, revision = _chosen(config, file, applied, kept)
-    left = (*kept.former, kept.document) if kept.revision and not revision else kept.former
-    former = [parse(old).document for old in left]
+    saved, local = load_configuration(state_dir), read(config_file, files=files)
+    applied = parse(saved.document) if saved.revision else local
+    config, text, revision = _choose(config_file, local, applied, saved)
+    is_saved_replaced = saved.revision and not revision
+    former_texts = (*saved.former, saved.document) if is_saved_replaced else saved.former
+    former = [parse(former_text).document for former_text in former_texts]
     return StartupConfig(
-        document=document,
+        config=config,
         text=text,
         revision=revision,
-        former=tuple(old for old in former if old is not None),
-        config=config,
-        node=identify_node(document),
+        former=tuple(parsed for parsed in former if parsed is not None),
+        config_file=config_file,
+        node=identify_node(config),
         run_dir=run_dir,
         state_dir=state_dir,
     )
 
 
-def _chosen(
-    config: Path, file: ParseResult, applied: ParseResult, kept: Configuration
+def _choose(
+    config_file: Path, local: ParseResult, applied: ParseResult, saved: Configuration
 ) -> tuple[Config, str, int]:
-    if not kept.revision or (applied.document is None and file.document is not None):
-        if file.document is None:
-            raise ConfigError(str(config), file.errors)
-        for fault in applied.errors:
+    """Return the configuration to start with, its text and its revision."""
+    if not saved.revision or (applied.document is None and local.document is not None):
+        if local.document is None:
+            raise ConfigError(str(config_file), local.errors)
+        for error in applied.errors:
             logger.error(
-                "the applied configuration cannot be used, and the file is: %s", fault.located("it")
+                "%s; using %s instead", error.located("the applied configuration"), config_file
             )
-        return file.document, file.text, 0
+        return local.document, local.text, 0
     if applied.document is None:
         raise ConfigError("the applied configuration", applied.errors)
-    for fault in file.errors:
-        logger.error("%s; the applied configuration is used", fault.located(str(config)))
-    if file.document is not None and (
-        unlike := requires_cluster_restart(applied.document, file.document)
+    for error in local.errors:
+        logger.error("%s; using the applied configuration", error.located(str(config_file)))
+    if local.document is not None and (
+        changes := requires_cluster_restart(applied.document, local.document)
     ):
         logger.warning(
-            "%s differs from the applied configuration in what no running cluster can "
-            "take over (%s), and is used",
-            config,
-            ", ".join(fault.key for fault in unlike),
+            "using %s instead of the applied configuration, because it changes settings that "
+            "require a cluster restart: %s",
+            config_file,
+            ", ".join(change.key for change in changes),
         )
-        return file.document, file.text, 0
-    return applied.document, kept.document, kept.revision
+        return local.document, local.text, 0
+    return applied.document, saved.document, saved.revision

@@ -9,6 +9,7 @@ from collections.abc import Iterator
 from msgspec import Struct
 from msgspec.structs import replace
 
+from hamgr.engine.apply import ConfigState
 from hamgr.engine.detector import Peer
 from hamgr.engine.eligibility import group_problem, has_orphans, is_last_resort_only
 from hamgr.engine.engine import Engine
@@ -26,18 +27,22 @@ from hamgr.engine.leader.inputs import (
     reported_problem,
 )
 from hamgr.engine.leader.planner import REPLICA_WAIT_MAX, nodes_with_starting_replica
+from hamgr.engine.leader.reconfigure import rebuild_refusal, rebuild_transaction
 from hamgr.engine.lease import LeaseManager
 from hamgr.engine.sender import HeartbeatBuilder
 from hamgr.engine.view import ClusterView
+from hamgr.model.effects import Op
 from hamgr.model.heartbeat import GroupReport, Heartbeat
 from hamgr.model.reasons import Code, Reason, text
 from hamgr.model.records import UNPLANNED, Grant, GroupPlan, Leader, MemberRecord, Plan, Request
+from hamgr.model.spec import ClusterSpec
 from hamgr.model.types import (
     SECOND,
     Duration,
     Epoch,
     GroupName,
     Instant,
+    LeaseId,
     Maintenance,
     NodeName,
     ServiceName,
@@ -631,3 +636,93 @@ def _current_state(
         yield f"{holder.node} {does} to {successor.node if successor is not None else 'nobody'}, and {yet}"
     if planned.reason:
         yield f"last change: {planned.reason}"
+
+
+def config_state(engine: Engine) -> ConfigState:
+    """Return the state that the functions in `hamgr.engine.apply` decide on."""
+    view, groups = engine.view, engine.controller.groups
+    return ConfigState(
+        spec=view.spec,
+        plan=view.plan,
+        zookeeper_problem=view.zk_problem(),
+        is_leader=engine.leadership.is_leader,
+        is_config_checked=engine.controller.is_config_checked,
+        refused_digest=view.refused,
+        has_orphans=has_orphans(groups),
+        active_groups=tuple(name for name, group in groups.items() if group.local.is_active),
+        peer_digests=tuple(
+            (name, peer.heartbeat.config)
+            for name, peer in view.detector.peers.items()
+            if peer.heartbeat is not None
+        ),
+    )
+
+
+def node_and_spec(engine: Engine) -> tuple[NodeName, ClusterSpec]:
+    """Return the name of the local node and the configuration that the engine uses."""
+    return engine.node, engine.view.spec
+
+
+class FenceTarget(Struct, frozen=True, kw_only=True):
+    """The state of a peer whose fence devices are being tested."""
+
+    lease_id: LeaseId
+    """The newest lease id that is known for the peer."""
+    last_seen_at: Instant | None
+    is_reachable: bool
+    heartbeat: Heartbeat | None
+    """The peer's last heartbeat; None if the peer is unreachable."""
+    groups: dict[GroupName, GroupPlan]
+    """The groups that the peer holds according to the plan."""
+
+
+def fence_target(engine: Engine, node: NodeName, now: Instant) -> FenceTarget:
+    """Return the state of a peer. Raises KeyError if `node` is not a configured peer."""
+    detector, plan = engine.view.detector, engine.view.plan
+    peer = detector.peers[node]
+    return FenceTarget(
+        lease_id=peer.known,
+        last_seen_at=peer.last_seen_at,
+        is_reachable=detector.is_reachable(node, now),
+        heartbeat=detector.last_heartbeat(node, now),
+        groups={
+            name: group
+            for name, group in (plan.groups if plan is not None else {}).items()
+            if group.holder is not None and group.holder.node == node
+        },
+    )
+
+
+def is_peer(engine: Engine, node: NodeName) -> bool:
+    """Return whether the engine exchanges heartbeats with `node`."""
+    return node in engine.view.detector.peers
+
+
+def is_fenced(engine: Engine, node: NodeName, lease_id: LeaseId) -> bool:
+    """Return whether a fence device has confirmed that `node` was powered off under `lease_id`."""
+    return engine.view.is_fenced(node, lease_id)
+
+
+def fencing_halts_cluster(engine: Engine, node: NodeName, now: Instant) -> bool:
+    """Return whether the cluster would lose its quorum if `node` were fenced now."""
+    return engine.controller.fencing.would_halt_cluster(node, now)
+
+
+def current_heartbeats(engine: Engine, now: Instant) -> tuple[Heartbeat, ...]:
+    """Return the local node's heartbeat, followed by the last one of each reachable peer."""
+    return (engine.heartbeats.own(now), *engine.view.detector.reachable_heartbeats(now))
+
+
+def check_rebuild(engine: Engine, down: tuple[NodeName, ...], now: Instant) -> Reason | None:
+    """Return why the ZooKeeper data must not be rebuilt now, or None if it may be (rule 25).
+
+    `down` lists the nodes that the operator has confirmed to be powered off.
+    """
+    return rebuild_refusal(engine.view, down, now)
+
+
+def rebuild_operations(
+    engine: Engine, cluster_id: str, down: tuple[NodeName, ...]
+) -> tuple[tuple[Op, ...], str]:
+    """Return the transaction that rebuilds the ZooKeeper data, and a one-line summary of it."""
+    return rebuild_transaction(engine.view, cluster_id, down)

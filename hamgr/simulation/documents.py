@@ -11,20 +11,27 @@ from typing import Any, Protocol
 
 import msgspec
 
+from hamgr.engine.apply import (
+    RECHECK_INTERVAL,
+    REFUSAL_RETRY,
+    SUCCESSOR_POLL,
+    SUCCESSOR_TIMEOUT,
+    ConfigState,
+    lagging_successors,
+    must_notify_engine,
+    supersedes,
+)
+from hamgr.engine.inspect import config_state
 from hamgr.model.events import RecordRead
 from hamgr.model.records import CONFIG, ConfigRecord
 from hamgr.model.spec import ClusterSpec
-from hamgr.model.types import MILLISECOND, SECOND, Duration, GroupName, Instant, Maintenance
+from hamgr.model.types import MILLISECOND, Duration, Instant, Maintenance
 from hamgr.simulation.clock import Action
 from hamgr.simulation.disk import DiskWriter
 from hamgr.simulation.environment import AgentHost
 
-CONSIDERING: Duration = 40 * MILLISECOND
-HEIRS_STEP: Duration = 20 * MILLISECOND
-HEIRS_PATIENCE: Duration = 3 * SECOND
-LOOK_AGAIN: Duration = 1 * SECOND
-REFUSED_FOR: Duration = 10 * SECOND
-"""Of hamgr.agent.reconfigure: HEIRS_STEP_S, HEIRS_S, LOOK_S and AGAIN_S."""
+CHECK_TIME_MAX: Duration = 40 * MILLISECOND
+"""Longest time that an agent takes to parse and check a configuration."""
 
 
 def document(spec: ClusterSpec, revision: int) -> ConfigRecord:
@@ -67,77 +74,57 @@ class ConfigFollower:
         """Schedule a check if the record is the configuration. The engine receives it next."""
         if event.path == CONFIG and isinstance(event.record, ConfigRecord):
             self._record = event.record
-            self._look_in(int(self._agent.rng.random() * CONSIDERING))
+            self._check_after(int(self._agent.rng.random() * CHECK_TIME_MAX))
 
-    def _look_in(self, delay: Duration) -> None:
+    def _check_after(self, delay: Duration) -> None:
         if not self._busy:
             self._busy = True
-            self._later(delay, self._look)
+            self._later(delay, self._check)
 
     def _later(self, delay: Duration, action: Callable[..., None], *args: object) -> None:
         self._agent.host.world.scheduler.after(delay, self._agent.in_process, action, *args)
 
-    def _look(self) -> None:
+    def _check(self) -> None:
         self._busy = False
         record, host, engine = self._record, self._agent.host, self._agent.engine
-        kept = host.disk.document
+        saved = host.disk.document
         if record is None:
             return
-        if engine is None or engine.view.zk_problem():
-            self._look_in(LOOK_AGAIN)
-        elif kept is not None and kept.revision >= record.revision:
-            if not engine.controller.is_config_checked:
-                self._enter(engine.view.spec, kept.digest)
-        elif host.disk.full or not self._is_usable(spec_of(record)):
-            self._look_in(REFUSED_FOR)
+        if engine is None or (state := config_state(engine)).zookeeper_problem:
+            self._check_after(RECHECK_INTERVAL)
+        elif saved is not None and not supersedes(record, saved):
+            if must_notify_engine(state):
+                self._enter(state.spec, saved.digest)
+        elif host.disk.full or not self._is_usable(spec_of(record), state):
+            self._check_after(REFUSAL_RETRY)
         else:
             self._busy = True
-            self._wait_for_heirs(record, host.world.now + HEIRS_PATIENCE)
+            self._wait_for_successors(record, host.world.now + SUCCESSOR_TIMEOUT)
 
-    def _is_usable(self, spec: ClusterSpec) -> bool:
-        """Tell whether this node is named, and nothing changes that is in maintenance."""
-        view, names = self._agent.engine.view, [node.name for node in spec.nodes]
-        plan = view.plan.groups if view.plan is not None else {}
-        return self._agent.host.name in names and not any(
-            group.maintenance is not Maintenance.OFF and spec.group(name) != view.spec.group(name)
-            for name, group in plan.items()
+    def _is_usable(self, spec: ClusterSpec, state: ConfigState) -> bool:
+        """Return whether `spec` contains this node and changes no group in maintenance."""
+        planned = state.plan.groups if state.plan is not None else {}
+        return spec.node(self._agent.host.name) is not None and not any(
+            group.maintenance is not Maintenance.OFF and spec.group(name) != state.spec.group(name)
+            for name, group in planned.items()
         )
 
-    def _wait_for_heirs(self, record: ConfigRecord, until: Instant) -> None:
+    def _wait_for_successors(self, record: ConfigRecord, until: Instant) -> None:
         agent = self._agent
         if (
             agent.engine is not None
             and agent.host.world.now < until
-            and any(self._unaware(record, name) for name in self._going(record))
+            and lagging_successors(config_state(agent.engine), spec_of(record), record.digest)
         ):
-            self._later(HEIRS_STEP, self._wait_for_heirs, record, until)
+            self._later(SUCCESSOR_POLL, self._wait_for_successors, record, until)
         else:
-            agent.disk_writer.submit(lambda: self._keep(record), lambda: self._take(record))
+            agent.disk_writer.submit(lambda: self._save(record), lambda: self._commit(record))
 
-    def _going(self, record: ConfigRecord) -> list[GroupName]:
-        spec = spec_of(record)
-        return [
-            name
-            for name, rights in self._agent.engine.controller.groups.items()
-            if rights.local.is_active and spec.group(name) is None
-        ]
-
-    def _unaware(self, record: ConfigRecord, group: GroupName) -> bool:
-        view = self._agent.engine.view
-        planned = view.plan.groups.get(group) if view.plan is not None else None
-        successor = planned.successor if planned is not None else None
-        peer = view.detector.peers.get(successor.node) if successor is not None else None
-        return (
-            peer is not None
-            and peer.heartbeat is not None
-            and peer.heartbeat.config != record.digest
-        )
-
-    def _keep(self, record: ConfigRecord) -> None:
+    def _save(self, record: ConfigRecord) -> None:
         self._agent.host.disk.document = record
 
-    def _take(self, record: ConfigRecord) -> None:
+    def _commit(self, record: ConfigRecord) -> None:
         self._busy = False
         if self._agent.engine is not None:
             self._enter(spec_of(record), record.digest)
-        self._look_in(0)
+        self._check_after(0)

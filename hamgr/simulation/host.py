@@ -5,6 +5,7 @@ VIPs and services survive the death of both processes. Only the disk survives a 
 
 from typing import Any
 
+from hamgr.engine.cleanup import kill_delay, may_be_in_place
 from hamgr.model.spec import GroupSpec
 from hamgr.model.types import MILLISECOND, SECOND, Duration, GroupName, Instant, NodeName
 from hamgr.simulation.agent import SimulatedAgent
@@ -92,9 +93,9 @@ class Host:
 
     def in_place(self, group: GroupName) -> bool:
         """Return whether VIPs or services of the group may have been left by maintenance."""
-        spec = self._group(group)
-        services = spec is not None and (bool(spec.services) or not spec.has_addresses)
-        return self.kernel.has(group) or (services and not self.disk.rebooted)
+        return may_be_in_place(
+            self._group(group), has_address=self.kernel.has(group), rebooted=self.disk.rebooted
+        )
 
     @property
     def unguarded(self) -> bool:
@@ -176,7 +177,7 @@ class Host:
         within = self.world.stop_within[group]
         assert self.deadman is not None
         self.world.scheduler.after(
-            within * 9 // 10,
+            kill_delay(within),
             self.when_awake,
             self._kill,
             group,

@@ -9,7 +9,7 @@ from msgspec.structs import replace
 from hamgr.cli import render
 from hamgr.cli.main import main
 from hamgr.config.load import load
-from hamgr.daemon.daemon import Place
+from hamgr.daemon.startup import StartupConfig
 from hamgr.lab.lab import Lab
 from hamgr.lab.spec import LabError, LabSpec
 from hamgr.status import build
@@ -70,7 +70,7 @@ def test_an_agent_does_not_start_and_says_why(file: Path, tmp_path: Path) -> Non
 def test_cleaning_up_needs_no_zookeeper(
     file: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    cleaned: list[Place] = []
+    cleaned: list[StartupConfig] = []
     monkeypatch.setattr("hamgr.cli.agent.cleanup", cleaned.append)
     found = run("agent", "--config", file, "--node", "n1", "--cleanup")
     assert found.exit_code == 0

@@ -5,6 +5,7 @@ from collections.abc import Callable, Iterable
 from functools import partial
 from typing import TypeVar
 
+from hamgr.engine.cleanup import target_role
 from hamgr.engine.engine import Engine
 from hamgr.engine.inspect import snapshot
 from hamgr.engine.leader.reconfigure import rebuild_refusal, rebuild_transaction
@@ -160,10 +161,10 @@ class Cluster:
     def _sweep(self, node: str) -> None:
         """Take down what a new life has no right to (rule 21)."""
         for group in self.spec.groups:
-            for service in () if group.clone or group.name in self.kept[node] else (group.services):
-                key = (node, group.name, service.name)
-                most = Role.STARTED if service.promotable else Role.STOPPED
-                self.roles[key] = min(self.roles.get(key, Role.STOPPED), most)
+            for service in () if group.name in self.kept[node] else group.services:
+                if (target := target_role(group, service)) is not None:
+                    key = (node, group.name, service.name)
+                    self.roles[key] = min(self.roles.get(key, Role.STOPPED), target)
 
     def configure(self, spec: ClusterSpec, nodes: Iterable[str], refused_by: str = "") -> None:
         """Have every agent begin with this file from now on, and these nodes go by it at once."""

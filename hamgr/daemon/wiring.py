@@ -1,0 +1,403 @@
+"""Creates the adapters and connects them to each other and to the agent's ports."""
+
+import asyncio
+import time
+from collections.abc import Callable
+from ipaddress import ip_address
+from pathlib import Path
+
+from hamgr.adapters.deadman import Promise, SwitchProcess
+from hamgr.adapters.fence import Devices, FenceTestRecords
+from hamgr.adapters.net.addresses import Addresses
+from hamgr.adapters.net.interfaces import look
+from hamgr.adapters.net.vip import Vip
+from hamgr.adapters.runtime.lock import RunLock
+from hamgr.adapters.runtime.realtime import Garbage, RealTime
+from hamgr.adapters.runtime.timer import Alarm
+from hamgr.adapters.store import Configuration, DirectoryStore, this_boot
+from hamgr.adapters.systemd import Notifier
+from hamgr.adapters.udp import UdpTransport
+from hamgr.adapters.watchdog import KernelWatchdog
+from hamgr.adapters.watchdog.feeder import Settings
+from hamgr.adapters.zookeeper import ZooKeeper, deadline_for
+from hamgr.attributes.gossip import AttributeGossip
+from hamgr.attributes.persistence import boot_id
+from hamgr.attributes.replication import SharedAttributes
+from hamgr.config.diff import missing_maintenance_items
+from hamgr.config.keys import read_keys, sign_config
+from hamgr.config.load import digest, read
+from hamgr.config.schema import Config, Group
+from hamgr.config.wiring import configured_devices, fence_device_digests, zookeeper_access
+from hamgr.daemon.reload import LoadedConfig, NodeState, check_config, rings, vips
+from hamgr.daemon.startup import StartupConfig
+from hamgr.drivers.ocf.peers import ClusterTopology, single_node_topology
+from hamgr.drivers.registry import Drivers, picture, shared_attributes
+from hamgr.engine.cleanup import kill_delay
+from hamgr.engine.engine import Engine
+from hamgr.model.codec import HeartbeatCodec
+from hamgr.model.records import ConfigRecord, Plan
+from hamgr.model.types import SECOND, Duration, GroupName, Instant
+from hamgr.options.issues import ConfigIssue
+from hamgr.options.secrets import SecretFileError
+from hamgr.ports import (
+    AdapterStatus,
+    KernelAddress,
+    NodeConfig,
+    Ports,
+    Post,
+    ReloadCode,
+    ReloadNote,
+    Timer,
+)
+
+
+class Adapters:
+    """The adapters of one agent and the configuration that they use.
+
+    Implements `hamgr.ports.Configurator`.
+    """
+
+    def __init__(self, startup: StartupConfig, lock: RunLock, post: Post) -> None:
+        """Create the adapters without starting them. Requires a running event loop."""
+        config = self.config = startup.config
+        self._merged, self._text = startup.merged, startup.text
+        self._node, self._config_file = startup.node, startup.config_file
+        self._loop = asyncio.get_running_loop()
+        self._codec = _create_codec(config)
+        self.notifier = Notifier()
+        self.garbage = Garbage()
+        attributes = create_attributes(startup)
+        gossip = AttributeGossip(startup.node, attributes)
+        self.transport = UdpTransport(
+            startup.node, rings(config), config.heartbeat.port, self._codec, gossip.intercept(post)
+        )
+        self.transport.add = gossip.add
+        self.addresses = create_addresses(self._merged, post, self._interfaces_changed)
+        self.fence_tests = FenceTestRecords(fence_device_digests(config))
+        self.coordinator = ZooKeeper(
+            startup.node,
+            tuple(config.node),
+            config.cluster.name,
+            [str(server) for server in config.cluster.zookeeper],
+            post,
+            session_timeout_s=config.zookeeper.session_timeout / SECOND,
+            deadline_s=deadline_for(config.timing),
+            access=zookeeper_access(config.zookeeper),
+            macs=self.addresses.macs,
+            attributes=attributes,
+            fence_tests=self.fence_tests,
+        )
+        attributes.publish = self.coordinator.attributes_changed
+        self.fence_tests.publish = self.coordinator.fence_tests_changed
+        self.deadman = SwitchProcess(
+            tuple(self._merged.group),
+            post,
+            run_dir=startup.run_dir,
+            lock_fd=lock.fileno(),
+            promise=self._kill_policy,
+        )
+        self.watchdog = KernelWatchdog(startup.run_dir)
+        self._configure_watchdog()
+        self.drivers = create_drivers(startup, post, attributes)
+        self.devices = Devices(configured_devices(config), post)
+        self.store = create_store(startup)
+
+    def ports(self, alarm: Alarm, realtime: RealTime) -> Ports:
+        """Return the ports through which the agent uses these adapters."""
+        return Ports(
+            transport=self.transport,
+            coordinator=self.coordinator,
+            addresses=self.addresses,
+            deadman=self.deadman,
+            watchdog=self.watchdog,
+            services=self.drivers,
+            devices=self.devices,
+            fence_tests=self.fence_tests,
+            store=self.store,
+            configurator=self,
+            runtime=_Runtime(self, alarm),
+            diagnostics=_Diagnostics(self, realtime),
+        )
+
+    def connect_engine(self, current_engine: Callable[[], Engine | None]) -> None:
+        """Give the drivers the engine's view of the cluster, whenever an engine is running."""
+
+        def topology() -> ClusterTopology:
+            if (engine := current_engine()) is None:
+                return single_node_topology(self._node)
+            return picture(engine, time.monotonic_ns())
+
+        self.drivers.see(topology)
+
+    def sign(self, record: ConfigRecord) -> ConfigRecord:
+        """Return the record signed with the first key in the key file. Raises OSError."""
+        return sign_config(record, self._read_keys()[0])
+
+    def check(self, record: ConfigRecord, plan: Plan | None) -> LoadedConfig:
+        """Check a record against this node's state. Raises ConfigRefusedError or OSError."""
+        state = NodeState(
+            node=self._node,
+            config=self.config,
+            merged=self._merged,
+            plan=plan,
+            maintenance=tuple(self.store.maintenance()),
+            missing_in_maintenance=lambda config: missing_in_maintenance(config, self.store),
+            keys=self._read_keys(),
+        )
+        return check_config(record, state)
+
+    async def prepare(self, config: NodeConfig) -> None:
+        """Make the adapters support both the current and the new configuration. Raises OSError."""
+        assert isinstance(config, LoadedConfig)
+        new, merged = config.config, config.merged
+        try:
+            self.deadman.configure(tuple(merged.group))
+            await self._configure_addresses(
+                {name: new.group.get(name, group) for name, group in merged.group.items()}, new
+            )
+        except ValueError as error:  # The deadman's limit on groups or VIPs is exceeded.
+            raise OSError(str(error)) from error
+        self.drivers.configure(merged)
+        await self.drivers.start()
+        self.devices.configure((*configured_devices(self.config), *configured_devices(new)))
+        await self.devices.start()
+        self.transport.configure(config.rings)
+        self.store.configure(_vips_by_group(new))
+
+    def save(self, record: ConfigRecord, *, keep_former: bool) -> None:
+        """Write the record to the state directory, optionally with its predecessors."""
+        saved = self.store.configuration()
+        former = tuple(dict.fromkeys((*saved.former, self._text))) if keep_former else ()
+        self.store.save_configuration(Configuration(record.revision, record.document, former))
+
+    def commit(self, config: NodeConfig) -> None:
+        """Make a prepared configuration the current one."""
+        assert isinstance(config, LoadedConfig)
+        self.config, self._merged, self._text = config.config, config.merged, config.record.document
+        self.fence_tests.configure(fence_device_digests(self.config))
+        self._configure_watchdog()
+        self.deadman.configure(tuple(self._merged.group))
+
+    async def prune(self) -> None:
+        """Reduce the adapters to the current configuration. Raises OSError."""
+        config = self.config
+        await self._configure_addresses(config.group, config)
+        self.drivers.configure(config)
+        self.devices.configure(configured_devices(config))
+        self._merged = config
+        self.deadman.configure(tuple(config.group))
+
+    def reload(self) -> tuple[ReloadNote, ...]:
+        """Reload the keys and fence secrets, and compare the local file with the configuration."""
+        return (
+            *self._reload_keys(),
+            *(ReloadNote(ReloadCode.SECRET_UNUSABLE, text) for text in self.devices.read_secrets()),
+            *_compare_file(self._config_file, self.config),
+        )
+
+    def _reload_keys(self) -> tuple[ReloadNote, ...]:
+        try:
+            codec = _create_codec(self.config)
+        except SecretFileError as error:
+            return (ReloadNote(ReloadCode.KEYS_UNUSABLE, f"{error}; keeping the current keys"),)
+        if codec.keys == self._codec.keys:
+            return ()
+        self._codec = codec
+        # This runs in the disk thread, and the transport belongs to the event loop.
+        self._loop.call_soon_threadsafe(self.transport.use, codec)
+        text = f"reloaded {self.config.cluster.key_file}: signing with key {codec.keys[0]}"
+        text += "".join(f", also accepting {key}" for key in codec.keys[1:])
+        return (ReloadNote(ReloadCode.KEYS_CHANGED, text),)
+
+    def _read_keys(self) -> tuple[bytes, ...]:
+        """Return the keys that are in the key file now. Raises OSError."""
+        try:
+            return read_keys(self.config.cluster.key_file)
+        except SecretFileError as error:
+            raise OSError(str(error)) from error
+
+    async def _configure_addresses(self, groups: dict[GroupName, Group], config: Config) -> None:
+        await self.addresses.configure(
+            {name: vips(group) for name, group in groups.items()},
+            valid_lft_s=config.address.lifetime // SECOND,
+            renewal_s=config.address.renew_interval / SECOND,
+        )
+
+    def _configure_watchdog(self) -> None:
+        device, timeout = self.config.watchdog.device, self.config.watchdog.timeout
+        self.watchdog.configure(
+            None if device is None else Settings(device=device, timeout=int(timeout)),
+            {name: int(group.stop_within) for name, group in self._merged.group.items()},
+        )
+
+    def _interfaces_changed(self) -> None:
+        self.coordinator.announce_again()
+        for group, messages in self.addresses.withdrawal_messages().items():
+            self.deadman.load(group, messages)
+
+    def _kill_policy(self, name: GroupName) -> Promise:
+        """Return when the deadman must kill a group's services, and their cgroups (rule 14)."""
+        group = self._merged.group.get(name)
+        if group is None or not group.stop_within:
+            return Promise()
+        return Promise(kill_delay(group.stop_within), self.drivers.control_groups(name))
+
+
+class _Runtime:
+    """Implements `hamgr.ports.Runtime`."""
+
+    def __init__(self, adapters: Adapters, alarm: Alarm) -> None:
+        self._adapters, self._alarm = adapters, alarm
+
+    @property
+    def systemd_watchdog(self) -> Duration:
+        return self._adapters.notifier.watchdog
+
+    def notify(self, message: str) -> None:
+        self._adapters.notifier.tell(message)
+
+    def call_at(self, instant: Instant, callback: Callable[[], None]) -> Timer:
+        return self._alarm.call_at(instant, callback)
+
+    def disable_automatic_gc(self) -> None:
+        self._adapters.garbage.settle()
+
+    def collect_garbage(self) -> None:
+        self._adapters.garbage.collect()
+
+    def on_idle(self, now: Instant) -> None:
+        adapters = self._adapters
+        adapters.addresses.renewal.awake(now)
+        adapters.deadman.checking.awake(now)
+        adapters.watchdog.progress(now)
+
+
+class _Diagnostics:
+    """Implements `hamgr.ports.Diagnostics`."""
+
+    def __init__(self, adapters: Adapters, realtime: RealTime) -> None:
+        self._adapters, self._realtime = adapters, realtime
+
+    def kernel_addresses(self) -> tuple[KernelAddress, ...]:
+        addresses = self._adapters.addresses
+        present = {
+            (group, entry.address): entry
+            for group, entries in addresses.found().items()
+            for entry in entries
+        }
+        interfaces = addresses.interfaces()
+        result = []
+        for name, group in self._adapters.config.group.items():
+            for vip in group.vips:
+                ip = str(vip.address.ip)
+                entry = present.get((name, ip))
+                result.append(
+                    KernelAddress(
+                        group=name,
+                        address=str(vip.address),
+                        interface=entry.interface if entry else interfaces.get(ip, ""),
+                        present=entry is not None,
+                        lifetime_s=entry.lifetime_s if entry else None,
+                    )
+                )
+        return tuple(result)
+
+    def status(self) -> AdapterStatus:
+        adapters = self._adapters
+        transport, deadman = adapters.transport, adapters.deadman.facts
+        return AdapterStatus(
+            realtime=self._realtime.scheduling,
+            memory_locked=self._realtime.memory_locked,
+            deadman_alive=adapters.deadman.alive,
+            deadman_shares_cgroup=adapters.notifier.managed and deadman.home == "child",
+            collections=tuple(adapters.garbage.collections),
+            keys=transport.keys(),
+            counters={
+                "heartbeats": dict(transport.counters()),
+                "dropped_last_minute": dict(transport.dropped_lately()),
+                "rings_last_minute": dict(transport.rings_lately()),
+                "deadman": {"deaths": deadman.deaths, "acts": deadman.acts},
+                "garbage": {"longest_us": adapters.garbage.longest // 1000},
+            },
+        )
+
+
+def create_store(startup: StartupConfig) -> DirectoryStore:
+    """Return the adapter for the state directory."""
+    return DirectoryStore(startup.state_dir, _vips_by_group(startup.config), boot=this_boot())
+
+
+def create_attributes(startup: StartupConfig) -> SharedAttributes:
+    """Return the node attributes, initialized from the configuration and the state directory."""
+    attributes = shared_attributes(
+        startup.node, startup.config, boot_id(startup.run_dir, this_boot()), startup.state_dir
+    )
+    # Values that are set before the first heartbeat need a timestamp too.
+    attributes.time(time.monotonic_ns())
+    return attributes
+
+
+def create_drivers(startup: StartupConfig, post: Post, attributes: SharedAttributes) -> Drivers:
+    """Return the drivers for the services of the current and former configurations."""
+    return Drivers(startup.node, startup.merged, post, attributes, startup.state_dir)
+
+
+def create_addresses(
+    config: Config, post: Post, interfaces_changed: Callable[[], None] = lambda: None
+) -> Addresses:
+    """Return the adapter for the VIPs of `config`."""
+    return Addresses(
+        {name: vips(group) for name, group in config.group.items()},
+        post,
+        interfaces_changed=interfaces_changed,
+        valid_lft_s=config.address.lifetime // SECOND,
+        renewal_s=config.address.renew_interval / SECOND,
+    )
+
+
+def missing_in_maintenance(config: Config, store: DirectoryStore) -> tuple[ConfigIssue, ...]:
+    """Return an error for each group or VIP in maintenance on this node that `config` lacks.
+
+    Raises OSError if the state directory or the kernel's addresses cannot be read.
+    """
+    saved = store.kept_vips()
+    saved_vips = [
+        Vip(address, ip_address(address).max_prefixlen, None)
+        for addresses in saved.values()
+        for address in addresses
+    ]
+    locations = zip(saved_vips, look(saved_vips), strict=True)
+    present = {vip.address for vip, location in locations if location.present}
+    return missing_maintenance_items(config, saved, present)
+
+
+def _vips_by_group(config: Config) -> dict[GroupName, tuple[str, ...]]:
+    return {
+        name: tuple(str(vip.address.ip) for vip in group.vips)
+        for name, group in config.group.items()
+    }
+
+
+def _create_codec(config: Config) -> HeartbeatCodec:
+    """Return a codec that uses the keys in the key file. Raises SecretFileError."""
+    return HeartbeatCodec(config.cluster.name, read_keys(config.cluster.key_file))
+
+
+def _compare_file(path: Path, current: Config) -> list[ReloadNote]:
+    """Report whether the local file is valid and matches the configuration in use."""
+    parsed = read(path, files=True)
+    if parsed.document is None:
+        return [
+            ReloadNote(
+                ReloadCode.FILE_INVALID,
+                f"{error.located(str(path))}; the configuration in use is not affected",
+            )
+            for error in parsed.errors
+        ]
+    if digest(parsed.document) == digest(current):
+        return [ReloadNote(ReloadCode.FILE_MATCHES, f"{path} matches the configuration in use")]
+    text = (
+        f"{path} differs from the configuration in use; run `hamgr config diff` to see the "
+        "changes and `hamgr config apply` to apply them"
+    )
+    return [ReloadNote(ReloadCode.FILE_DIFFERS, text)]

@@ -1,0 +1,80 @@
+"""Decisions about the cleanup before each incarnation (rules 21 and 22).
+
+A new incarnation holds no grant, so everything that needs a grant must be removed first. Groups
+in maintenance are exempt. The agent, the simulator and the scenario tests share these functions.
+"""
+
+from hamgr.model.spec import ClusterSpec, GroupSpec, ServiceSpec
+from hamgr.model.types import Duration, ObservedState, Role
+
+_CLEANUP_ACTIONS = ("probe", "demote", "stop")
+
+
+def target_role(group: GroupSpec, service: ServiceSpec, *, is_orphan: bool = False) -> Role | None:
+    """Return the highest role that a service may keep, or None if cleanup must not touch it.
+
+    Clones and replicas need no grant and keep running. An orphan (a service that only a former
+    configuration names) is always stopped.
+    """
+    if is_orphan:
+        return Role.STOPPED
+    if group.clone:
+        return None
+    return Role.STARTED if service.promotable else Role.STOPPED
+
+
+def is_clean(state: ObservedState | None, target: Role) -> bool:
+    """Return whether a service that a probe found in `state` needs no action to reach `target`."""
+    return state is ObservedState.STOPPED or (
+        state is ObservedState.STARTED and target is Role.STARTED
+    )
+
+
+def cleanup_actions(service: ServiceSpec, target: Role) -> tuple[str, ...]:
+    """Return the actions, in order, that bring a service from any role down to `target`."""
+    wanted = ("demote",) if target is Role.STARTED else ("demote", "stop")
+    return tuple(action for action in wanted if action in service.actions)
+
+
+def may_be_in_place(group: GroupSpec | None, *, has_address: bool, rebooted: bool) -> bool:
+    """Return whether a group that was in maintenance here may still be running (rule 22).
+
+    Services keep running even if an operator has removed the VIPs, so only a reboot proves that
+    they are gone. `group` is None if the configuration no longer contains the group.
+    """
+    if has_address:
+        return True
+    if group is None or rebooted:
+        return False
+    return bool(group.services) or not group.has_addresses
+
+
+def kill_delay(stop_within: Duration) -> Duration:
+    """Return how long a group's services may take to stop before they are killed (rule 14).
+
+    The last tenth of `stop_within` is left for the kernel to end the processes.
+    """
+    return stop_within * 9 // 10
+
+
+def max_service_time(spec: ClusterSpec) -> Duration:
+    """Return the longest time that cleaning up one group, or any single action, may take.
+
+    The result follows from the configured timeouts. It is 0 if there are no services.
+    """
+    group_times = (
+        sum(
+            service.timeout(action)
+            for service in group.services
+            for action in (*service.actions, *(("probe",) if service.has_status else ()))
+            if action in _CLEANUP_ACTIONS
+        )
+        for group in spec.groups
+    )
+    action_times = (
+        service.timeout(action)
+        for group in spec.groups
+        for service in group.services
+        for action in (*service.actions, "monitor")
+    )
+    return max((*group_times, *action_times), default=0)
