@@ -8,7 +8,7 @@ from msgspec import Struct
 from hamgr.config.diff import removed_services, voters
 from hamgr.config.schema import COMMANDS, Config, Group, Service
 from hamgr.config.specs import group_spec
-from hamgr.engine.eligibility import unmet_attribute_rule
+from hamgr.engine.attribute_rules import unmet_attribute_rule
 from hamgr.model.records import GroupPlan, Plan
 from hamgr.model.timing import Timing
 from hamgr.model.types import MILLISECOND, NEVER, GroupName, NodeName

@@ -23,7 +23,7 @@ from hamgr.config.schema import (
     WatchdogSettings,
 )
 from hamgr.config.specs import group_spec
-from hamgr.engine.eligibility import COMPARISONS, parse_number
+from hamgr.engine.attribute_rules import COMPARISONS, parse_number
 from hamgr.model.heartbeat import BODY_MAX, REASON_MAX, ROOM_MIN, VOTERS_MAX, fixed_bytes
 from hamgr.model.records import Grant, GroupPlan, Plan, Voters
 from hamgr.model.timing import Timing, timing_violations, watchdog_reset_time

@@ -225,7 +225,11 @@ def _says(engine: Engine, node: NodeName, group: GroupName, now: Instant) -> tup
     view = engine.view
     if node == engine.node:
         rights = engine.controller.groups.get(group)
-        return (rights.local.epoch, rights.is_eligible(now)) if rights is not None else (0, True)
+        return (
+            (rights.local.epoch, rights.eligibility.is_eligible(now))
+            if rights is not None
+            else (0, True)
+        )
     said = view.detector.last_heartbeat(node, now)
     if said is not None:
         word = said.report(group)

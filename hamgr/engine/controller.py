@@ -1,20 +1,19 @@
-"""All groups on this node: from rights to what runs, and back (rules 10 to 14, 19, 21, 22).
+"""Starts and stops the groups on this node according to its grants (rules 10 to 14, 21 and 22).
 
-What has become of a group's replicas on other nodes, told to those that rest here.
-
-Some replicas must be pointed at a new primary: OCF agents learn of it by notifications (OCF
-resource agent API 1.1, "notify"; Pacemaker Explained, "Clone Notifications"), those that come
-after the fact only: nothing waits for them.
+The engine passes each group event to `GroupController.handle`, and then calls `act`. `act`
+compares every group with the plan, the lease and the peers' reports, and returns the effects that
+are due.
 """
 
 from collections import deque
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Mapping
 
 from msgspec.structs import replace
 
-from hamgr.engine import eligibility, grants
-from hamgr.engine.eligibility import (
+from hamgr.engine.dependencies import (
     colocation_step_down_reason,
+    is_up,
+    may_step_down,
     must_stop_nonexclusive,
     start_wait_reason,
 )
@@ -25,18 +24,11 @@ from hamgr.engine.fencing import (
     request_as_voter,
     request_for_stop_failures,
 )
-from hamgr.engine.grants import (
-    MAX_STEP_DOWNS,
-    ManagedGroup,
-    abandon_unusable_grants,
-    find_activation,
-    is_successor_ready,
-    may_step_down,
-    own_grants,
-    stop_reason,
-)
-from hamgr.engine.group import LocalGroup
+from hamgr.engine.grants import is_successor_ready, own_eviction, own_grants, stop_reason
+from hamgr.engine.group import LocalGroup, Mode
 from hamgr.engine.lease import LeaseManager
+from hamgr.engine.maintenance import is_end_requested
+from hamgr.engine.managed_group import ManagedGroup
 from hamgr.engine.view import ClusterView, is_stop_failed
 from hamgr.model import events as ev
 from hamgr.model.effects import Effect, Log, NotifyReplicas
@@ -46,14 +38,15 @@ from hamgr.model.spec import GroupSpec
 from hamgr.model.types import (
     LEASED_STATES,
     NEVER,
+    RESTART_PAUSE,
     Cause,
     Epoch,
     GroupName,
     Instant,
     LeaseState,
     Maintenance,
-    Phase,
-    Role,
+    RequestKind,
+    RequestState,
 )
 
 GroupEvent = (
@@ -67,462 +60,529 @@ GroupEvent = (
     | ev.MaintenanceSaved
 )
 
+_PLANNED_STOPS = (Code.HANDOVER, Code.SHUTTING_DOWN)
+"""Stops that no deadline forces, so that groups can stop in the reverse of their start order."""
+
 
 class GroupController:
-    """The groups of this node, driven by its rights."""
+    """Drives all groups on this node, and the fencing that they need."""
 
-    def __init__(self, view: ClusterView, seat: LeaseManager, number: Callable[[], int]) -> None:
+    def __init__(self, view: ClusterView, lease: LeaseManager, next_id: Callable[[], int]) -> None:
         self._view = view
-        self._lease_manager = seat
-        self._number = number
+        self._lease_manager = lease
+        self._next_id = next_id
         self.groups: dict[GroupName, ManagedGroup] = {}
-        self.fencing = Fencing(view, number)
+        self.fencing = Fencing(view, next_id)
         self._intents: FenceIntents = {}
-        """Whom to cut off, gathered anew at each decision."""
+        """The nodes to fence. Each call of `act` collects them from scratch."""
         self._changed = False
-        self._dependents: dict[GroupName, list[GroupName]] = {}
-        """Which groups require each one."""
+        self._started_after: dict[GroupName, list[GroupName]] = {}
+        """For each group, the groups that list it in `start_after`."""
+        self._attribute_overrides: dict[str, str | None] = {}
         self._cleared: deque[str] = deque(maxlen=100)
-        """Requests to forget failures that were done here: more than stay in ZooKeeper."""
+        """The `clear` requests already executed. ZooKeeper keeps fewer requests than this."""
         self.configure(0)
         self.is_config_checked = not view.digest
-        """The agent has compared its file with what is applied: till then nothing starts by it."""
+        """Whether the agent has compared its configuration with the cluster's applied one. The
+        plan is ignored until then, so that no group starts with an outdated configuration."""
+
+    # Queries
 
     def has_exclusive_groups(self) -> bool:
-        """Tell whether anything exclusive is active that a lapse must stop."""
+        """Return whether a group is active that must stop when the lease expires."""
         return any(
-            one.local.is_active and not one.maintenance_epoch for one in self.groups.values()
+            group.local.is_active and not group.maintenance.is_on for group in self.groups.values()
         )
 
     def has_nonexclusive_services(self) -> bool:
-        """Tell whether replicas, or what runs everywhere, still run here or are being stopped."""
-        return any(one.has_nonexclusive_services() for one in self.groups.values())
+        """Return whether services outside of maintenance are still running or being stopped."""
+        return any(
+            not group.local.mode.is_frozen
+            and not group.maintenance.is_on
+            and group.local.has_running_services
+            for group in self.groups.values()
+        )
 
     def may_end_generation(self) -> bool:
-        """Tell whether this node may give its round up: nothing is active on it (rule 19)."""
+        """Return whether this node has a lease that no active group depends on (rule 19)."""
         return self._lease_manager.state in LEASED_STATES and not any(
-            one.local.is_active for one in self.groups.values()
+            group.local.is_active for group in self.groups.values()
         )
 
     def may_acquire_zk_lease(self) -> bool:
-        """Tell whether the plan lets us claim in our present round (rule 19)."""
+        """Return whether the node may switch to a ZooKeeper lease within its current generation.
+
+        The plan must have begun a generation bump for the node, and the node's groups must have no
+        successors or revoked grants (rule 19).
+        """
         plan = self._view.plan
         if plan is None or plan.generation_bump != self._view.node:
             return False
         return not any(
-            group.successor is not None or group.revoked
-            for group in plan.groups.values()
-            if own_grants(self._view, group)
+            group_plan.successor is not None or group_plan.revoked
+            for group_plan in plan.groups.values()
+            if own_grants(self._view, group_plan)
         )
 
     def is_steady(self) -> bool:
-        """Tell whether every group is wholly up or down here, and fit."""
+        """Return whether no group is starting, stopping, changing maintenance or failing."""
         return all(
-            one.local.phase in (Phase.ACTIVE, Phase.INACTIVE)
-            and not one.keeping
-            and not one.condition_failure
-            and not one.local.failure_reason
-            for one in self.groups.values()
+            group.local.is_steady
+            and not group.maintenance.is_changing
+            and not group.eligibility.condition_failure
+            and not group.local.failure_reason
+            for group in self.groups.values()
         )
-
-    def take_changed(self) -> bool:
-        """Tell, once, whether something changed that others must know at once."""
-        news, self._changed = self._changed, False
-        return news
 
     def wake(self) -> Instant:
-        """Return when `act` has something to do without any event."""
-        times = [
-            min(one.local.wake(), one.retry_at)
-            for one in self.groups.values()
-            if not one.maintenance_epoch and not one.local.held
+        """Return when `act` must be called even if no event arrives, or NEVER."""
+        wake = self.fencing.wake
+        for group in self.groups.values():
+            wake = min(wake, group.unclean.wake, group.backoff.until or NEVER)
+            if not group.maintenance.is_on and not group.local.mode.is_frozen:
+                wake = min(wake, group.local.wake(), group.backoff.retry_at)
+        return wake
+
+    def _plan(self, name: GroupName) -> GroupPlan | None:
+        """Return a group's plan, or None if no plan has been read or it may not be used yet."""
+        plan = self._view.plan
+        return plan.groups.get(name, UNPLANNED) if plan and self.is_config_checked else None
+
+    # Configuration and events
+
+    def take_changed(self) -> bool:
+        """Return whether peers need an immediate heartbeat, and reset that flag."""
+        changed, self._changed = self._changed, False
+        return changed
+
+    def take_replica_notifications(self) -> list[NotifyReplicas]:
+        """Return the notifications for local replicas that have become due since the last call."""
+        return [
+            notification
+            for group in self.groups.values()
+            for notification in group.replicas.take_notifications(self._view)
         ]
-        return min(
-            (
-                *times,
-                self.fencing.wake,
-                *(
-                    min(one.unclean.wake, one.backoff_until or NEVER)
-                    for one in self.groups.values()
-                ),
-            )
-        )
 
     def adopt(self, in_place: Mapping[GroupName, Epoch], now: Instant) -> None:
-        """Take back what maintenance left in place (rule 22)."""
+        """Take over the groups that a previous agent left running in maintenance (rule 22.6)."""
         for name, epoch in in_place.items():
             if name in self.groups:
                 self.groups[name].local.adopt(epoch, now)
-                self.groups[name].maintenance_epoch = epoch
+                if epoch:
+                    self.groups[name].maintenance.adopt()
 
     def configure(self, now: Instant) -> None:
-        """Go by the present file: a group that it does not give us is given up in order; what is
-        known of its epochs stays, in case it comes back."""
-        ours = {spec.name: spec for spec in self._view.spec.groups if self._view.node in spec.nodes}
-        self._dependents = {}
-        for spec in self._view.spec.groups:
+        """Apply the configuration in the view.
+
+        A group that is no longer configured for this node is stopped normally. Its state is kept,
+        because its epochs still matter if it is configured again.
+        """
+        cluster = self._view.spec
+        specs = {spec.name: spec for spec in cluster.groups if self._view.node in spec.nodes}
+        self._started_after = {}
+        for spec in cluster.groups:
             for name in spec.start_after:
-                self._dependents.setdefault(name, []).append(spec.name)
-        for name, spec in ours.items():
+                self._started_after.setdefault(name, []).append(spec.name)
+        for name, spec in specs.items():
             if name not in self.groups:
-                self.groups[name] = ManagedGroup(LocalGroup(spec, self._number))
-        for name, rights in self.groups.items():
-            spec = ours.get(name) or replace(rights.local.spec, nodes=())
-            failed = {one.spec.name for one in rights.local.services if one.is_over_limit}
-            if failed and not failed.intersection([one.name for one in spec.services]):
-                # What failed here has gone.
-                rights.backoff_until, rights.failed_epochs, rights.step_downs = 0, set(), []
-                rights.local.failure_reason = None
-            rights.local.configure(spec, now)
-            rights.dependency_depth = self._dependency_depth(name)
-        self._changed = self.is_config_checked = True
+                self.groups[name] = ManagedGroup(LocalGroup(spec, self._next_id))
+        for name, group in self.groups.items():
+            local = group.local
+            spec = specs.get(name) or replace(local.spec, nodes=())
+            failed = {service.spec.name for service in local.services if service.is_over_limit}
+            if failed and failed.isdisjoint(service.name for service in spec.services):
+                # All failed services have been removed, so their failures no longer count.
+                group.backoff.clear()
+                local.forget_failure_reason()
+            local.configure(spec, now)
+            group.dependency_depth = self._dependency_depth(name)
+        self._evaluate_attributes()
+        self._changed = True
+        self.is_config_checked = True
 
     def _dependency_depth(self, name: GroupName) -> int:
-        return max(
-            (1 + self._dependency_depth(one) for one in self._dependents.get(name, ())), default=0
-        )
+        later = self._started_after.get(name, ())
+        return max((1 + self._dependency_depth(other) for other in later), default=0)
+
+    def set_attribute(self, name: str, value: str | None) -> None:
+        """Override a node attribute. None unsets it, even if the configuration has a value."""
+        self._attribute_overrides[name] = value
+        self._evaluate_attributes()
+
+    def _evaluate_attributes(self) -> None:
+        node = self._view.spec.node(self._view.node)
+        merged = {**(node.attributes if node is not None else {}), **self._attribute_overrides}
+        attributes = {name: value for name, value in merged.items() if value is not None}
+        for group in self.groups.values():
+            group.eligibility.evaluate_attributes(attributes)
 
     def handle(self, event: GroupEvent, now: Instant) -> list[Effect]:
-        """Take in what happened to one group: past the lease it goes no further up (rule 4)."""
-        rights = self.groups.get(event.group)
-        if rights is None:
+        """Process an event of one group. Events of unknown groups are ignored."""
+        group = self.groups.get(event.group)
+        if group is None:
             return []
-        lapsed = (
-            rights.local.is_active
-            and not rights.maintenance_epoch
+        effects: list[Effect] = []
+        if (
+            group.local.is_active
+            and not group.maintenance.is_on
             and not self._lease_manager.is_valid(now)
-        )
-        stopped = self._keep_or_stop(rights, self._plan(rights.name), now, False) if lapsed else []
-        return [*stopped, *self._dispatch(rights, event, now)]
+        ):
+            # Stop first, or the event could trigger another start action without a lease (rule 4).
+            effects += self._keep_or_stop(group, self._plan(group.name), now, shutting_down=False)
+        return [*effects, *self._dispatch(group, event, now)]
 
-    def _dispatch(self, rights: ManagedGroup, event: GroupEvent, now: Instant) -> list[Effect]:
+    def _dispatch(self, group: ManagedGroup, event: GroupEvent, now: Instant) -> list[Effect]:
+        local = group.local
         match event:
             case ev.AddressesAdded():
-                armed = grants.on_addresses_unpinned(rights, event)
-                return rights.local.addresses_added(event, now) if armed is None else armed
+                if group.maintenance.is_unpin_result(event):
+                    return group.maintenance.on_addresses_unpinned(event)
+                return local.addresses_added(event, now)
             case ev.AddressesRemoved():
-                return rights.local.addresses_removed(event, now)
+                return local.addresses_removed(event, now)
             case ev.ServiceAnswered():
-                return rights.local.service_answered(event, now)
+                return local.service_answered(event, now)
             case ev.ServiceChanged():
-                held = rights.maintenance_epoch or rights.local.held
-                return [] if held else rights.local.service_changed(event, now)
+                if group.maintenance.is_on or local.mode.is_frozen:
+                    return []
+                return local.service_changed(event, now)
             case ev.ServiceScored():
-                for one in rights.local.services:
-                    if one.spec.name == event.service:
-                        one.score, one.score_reason = event.score, event.reason
+                local.service_scored(event)
                 return []
             case ev.ConditionChanged():
-                return self._condition_changed(rights, event)
+                return self._condition_changed(group, event)
             case ev.AddressesDisturbed():
                 code = Code.ADDRESS_CONFLICT if event.what == "rival" else Code.ADDRESS_RESTORED
-                return [self._report(rights, code(detail=event.detail))]
+                return [self._log(group, code(detail=event.detail))]
             case ev.MaintenanceSaved():
                 self._changed = True
-                return grants.on_maintenance_saved(rights, event)
+                return group.maintenance.on_saved(event)
 
-    def _condition_changed(self, rights: ManagedGroup, event: ev.ConditionChanged) -> list[Effect]:
+    def _condition_changed(self, group: ManagedGroup, event: ev.ConditionChanged) -> list[Effect]:
         reason = None
         if not event.ok:
             reason = Code.TEXT(detail=event.reason) if event.reason else Code.CONDITION()
-        if reason == rights.condition_failure:
+        if reason == group.eligibility.condition_failure:
             return []
-        rights.condition_failure, self._changed = reason, True
-        return [self._report(rights, Code.INELIGIBLE(cause=reason) if reason else Code.ELIGIBLE())]
+        group.eligibility.set_condition_failure(reason)
+        self._changed = True
+        return [self._log(group, Code.INELIGIBLE(cause=reason) if reason else Code.ELIGIBLE())]
 
-    def act(self, now: Instant, stopping: bool) -> list[Effect]:
-        """Start what may run, stop what must not, say what is done."""
+    # Decisions
+
+    def act(self, now: Instant, shutting_down: bool) -> list[Effect]:
+        """Start, stop and release groups, and fence nodes, as the current view requires."""
         self._adopt_generation_bump()
         self._add_unconfigured_groups()
-        effects: list[Effect] = []
         self._intents = {}
-        stuck = any(one.local.stop_failure for one in self.groups.values())
+        own_stop_failed = any(group.local.stop_failure for group in self.groups.values())
         groups = list(self.groups.values())
-        if self._dependents:  # who requires another one stops before it, maybe in the same instant
-            groups.sort(key=lambda one: one.dependency_depth)
-        for rights in groups:
-            plan = self._plan(rights.name)
-            away = must_stop_nonexclusive(rights, self.groups, self._view, now, stopping=stopping)
-            self._update_hosting(rights, plan, away)
-            eligibility.update_backoff(rights, self.groups, self._view, now)
-            if not rights.maintenance_epoch and (plan is not None or not rights.local.held):
-                effects += rights.local.tick(now)
-            effects += grants.advance_maintenance(
-                rights, plan, self._view, self._lease_manager, now
-            )
-            if plan is not None:
-                abandon_unusable_grants(rights, plan, self._view, self._lease_manager)
-            if rights.local.is_active:
-                effects += self._keep_or_stop(rights, plan, now, stopping)
-            elif plan is not None and not stopping:
-                effects += self._start_if_granted(rights, plan, now)
-                rights.stop_wait = rights.stop_wait or self._fence_failure(rights, plan)
-            if plan is not None and not stopping:
+        if self._started_after:
+            # Dependents go first, so that a whole chain of groups can stop within this call.
+            groups.sort(key=lambda group: group.dependency_depth)
+        effects: list[Effect] = []
+        for group in groups:
+            plan = self._plan(group.name)
+            effects += self._act_on_group(group, plan, now, shutting_down)
+            if plan is not None and not shutting_down:
                 request_for_stop_failures(
                     self._intents,
-                    rights.name,
+                    group.name,
                     plan,
                     self.fencing,
                     self._view,
                     now,
-                    own_stop_failed=stuck,
+                    own_stop_failed=own_stop_failed,
                 )
-            successor = plan.successor if plan is not None else None
-            self._changed |= rights.is_news(now) | (
-                not rights.maintenance_epoch
-                and rights.release_abandoned(successor, self._view, now)
-            )
-        return [*effects, *self._fence(now, stuck), *self._clear_failures(now)]
+            self._announce_changes(group, plan, now)
+        effects += self._fence(now, own_stop_failed)
+        effects += self._clear_failures(now)
+        for group in groups:
+            group.local.track_progress(now)
+        return effects
 
-    def _fence_failure(self, rights: ManagedGroup, plan: GroupPlan) -> Reason | None:
-        """Say which node we fail to cut off, so that a group stays down, or nothing."""
-        left = plan.unclean if plan.holder is None else ()
-        for grant in (plan.holder, *plan.revoked, *left):
-            if (
-                grant is not None
-                and not rights.local.is_active
-                and (
-                    self.fencing.obstacle(grant.node)
-                    and (grant in left or is_stop_failed(grant, rights.name, self._view))
-                )
-            ):
-                return self.fencing.with_obstacle(Code.UNFENCED(node=grant.node))
-        return None
+    def _act_on_group(
+        self, group: ManagedGroup, plan: GroupPlan | None, now: Instant, shutting_down: bool
+    ) -> list[Effect]:
+        local, view, lease = group.local, self._view, self._lease_manager
+        self._update_mode(group, plan, now, shutting_down)
+        self._update_backoff(group, now)
+        effects: list[Effect] = []
+        if not group.maintenance.is_on and (plan is not None or not local.mode.is_frozen):
+            effects += local.tick(now)
+        effects += group.maintenance.advance(plan, view, lease, now)
+        if plan is not None:
+            condition_failed = group.eligibility.condition_failure is not None
+            group.grants.abandon_unusable(plan, view, lease, condition_failed=condition_failed)
+        if local.is_active:
+            effects += self._keep_or_stop(group, plan, now, shutting_down)
+        elif plan is not None and not shutting_down:
+            effects += self._start_if_granted(group, plan, now)
+            if group.stop_wait is None and not local.is_active:
+                group.stop_wait = self._fence_failure(group, plan)
+        return effects
 
-    def _fence(self, now: Instant, stuck: bool) -> list[Effect]:
-        """Cut off who has to be, as long as our lease says that we can judge that (rule 13)."""
-        node, seat = self._view.node, self._lease_manager
-        may = seat.is_valid(now) and not (
-            seat.state is not LeaseState.ZK_LEASE
-            and self._view.evicted_by(node, seat.lease_id, now)
+    def _announce_changes(self, group: ManagedGroup, plan: GroupPlan | None, now: Instant) -> None:
+        """Release stopped grants, and request a heartbeat if peers are waiting for a change.
+
+        Other changes wait for the next regular heartbeat. Otherwise starting a thousand groups
+        would send a thousand heartbeats.
+        """
+        is_awaited_and_up = group.dependency_depth > 0 and group.local.is_up()
+        current = (group.eligibility.is_eligible(now), is_awaited_and_up)
+        if current != group.announced:
+            group.announced = current
+            self._changed = True
+        successor = plan.successor if plan is not None else None
+        if not group.maintenance.is_on:
+            self._changed |= group.grants.release_abandoned(successor, self._view, now)
+
+    def _update_mode(
+        self, group: ManagedGroup, plan: GroupPlan | None, now: Instant, shutting_down: bool
+    ) -> None:
+        """Decide whether the non-exclusive services of a group are managed, and should run."""
+        local = group.local
+        must_stop = must_stop_nonexclusive(
+            group, self.groups, self._view, now, shutting_down=shutting_down
         )
-        if may:
-            request_as_voter(self._intents, self._view, self.fencing, now, own_stop_failed=stuck)
-        effects = self.fencing.act(self._intents if may else {}, now)
+        if is_end_requested(local.spec, plan, self._view):
+            mode = Mode.END_REQUESTED if local.is_active else Mode.VERIFYING
+        elif plan is None or plan.maintenance in (Maintenance.ON, Maintenance.ENDING):
+            mode = Mode.MANAGED if local.is_active else Mode.FROZEN
+        else:
+            mode = Mode.MANAGED
+        local.set_mode(mode, hosting=not (must_stop or local.is_unconfigured))
+
+    def _update_backoff(self, group: ManagedGroup, now: Instant) -> None:
+        """Let this node retry a failed group early while the group is up nowhere (rule 12.11)."""
+        backoff, view = group.backoff, self._view
+        backoff.end_if_recovered(now)
+        in_backoff = now < backoff.until
+        if not in_backoff and not any(service.is_suspended for service in group.local.services):
+            backoff.set_retry(False)
+            return
+        holder = view.planned.get(group.name, UNPLANNED).holder
+        report = view.report(holder, group.name) if holder is not None else None
+        is_holder_failing = (
+            holder is not None
+            and report is not None
+            and report.epoch == holder.epoch
+            and (report.failed or not report.eligible)
+        )
+        if not is_holder_failing:
+            if is_up(group.name, self.groups, view, now):
+                backoff.set_retry(False)
+                return
+            if holder is not None:
+                backoff.set_retry(False)
+                if in_backoff and view.detector.is_reachable(holder.node, now):
+                    # Another node is starting the group. Stay ineligible until that ends.
+                    backoff.extend(now + RESTART_PAUSE)
+                return
+        if now >= backoff.retry_at:
+            backoff.set_retry(self._is_retry_acceptable(group, now))
+            group.local.allow_starts(now)
+        backoff.schedule_retry(now)
+
+    def _is_retry_acceptable(self, group: ManagedGroup, now: Instant) -> bool:
+        """Return whether an early retry on this node would leave running groups undisturbed.
+
+        As an exception, the group's own dependents may be moved for one retry, once the failures
+        have expired.
+        """
+        spec, view = group.local.spec, self._view
+        if start_wait_reason(spec, self.groups, view, now):
+            return False
+        running = {
+            name for name in view.spec.colocated(spec) if is_up(name, self.groups, view, now)
+        }
+        return not running or (
+            running.issubset(view.spec.dependents.get(group.name, ()))
+            and len(group.backoff.failed_epochs) < 2
+            and now >= group.local.failures_expire_at()
+        )
+
+    def _start_if_granted(self, group: ManagedGroup, plan: GroupPlan, now: Instant) -> list[Effect]:
+        """Start an inactive group if this node has a usable grant and nothing delays the start."""
+        view, spec = self._view, group.local.spec
+        activation = group.grants.find_activation(plan, view, self._lease_manager, now)
+        if activation is None:
+            group.wait_reason = group.stop_wait = None
+            if plan.successor is None or plan.successor not in own_grants(view, plan):
+                group.unclean = UncleanGrants()
+            return []
+        grant, successor = activation.grant, plan.successor
+        effects, stop_wait = group.unclean.resolve(
+            spec, activation.unclean, view, self._intents, now
+        )
+        group.stop_wait = self.fencing.with_obstacle(stop_wait)
+        refusal = group.eligibility.start_refusal(has_successor=successor is not None)
+        wait_reason = refusal or start_wait_reason(spec, self.groups, view, now)
+        if wait_reason and wait_reason != group.wait_reason:
+            effects.append(self._log(group, Code.START_DELAYED(cause=wait_reason)))
+        group.wait_reason = wait_reason
+        if (
+            refusal
+            and successor is not None
+            and successor != grant
+            and not view.spec.is_dependent(spec)
+            and is_successor_ready(successor, group.name, view, now)
+        ):
+            group.grants.abandon(grant.epoch)  # Pass the group to the successor (rule 10.5).
+        if stop_wait or wait_reason:
+            return effects
+        group.unclean = UncleanGrants()
+        view.groups.observe_epoch(group.name, grant.epoch)
+        self._changed = True
+        return [*effects, *group.local.start(grant.epoch, activation.cause, activation.probe, now)]
+
+    def _keep_or_stop(
+        self, group: ManagedGroup, plan: GroupPlan | None, now: Instant, shutting_down: bool
+    ) -> list[Effect]:
+        """Stop an active group if it must stop (rule 11) or should step down (rule 12)."""
+        reason = self._stop_reason(group, plan, now, shutting_down)
+        if reason is None:
+            return self._step_down_if_needed(group, plan, now) if plan is not None else []
+        planned = reason.code in _PLANNED_STOPS
+        if planned and self._has_stopping_dependent(group.name, now, shutting_down):
+            return []
+        return self._stop(group, plan, reason, now, planned=planned)
+
+    def _stop_reason(
+        self, group: ManagedGroup, plan: GroupPlan | None, now: Instant, shutting_down: bool
+    ) -> Reason | None:
+        """Return why an active group must stop, or None."""
+        in_maintenance = group.maintenance.is_on
+        reason = stop_reason(
+            group.local, plan, self._view, self._lease_manager, now, in_maintenance=in_maintenance
+        )
+        if reason is not None:
+            return reason
+        if group.grants.abandoned >= group.local.epoch:
+            return Code.GRANT_ABANDONED()
+        return Code.SHUTTING_DOWN() if shutting_down and not in_maintenance else None
+
+    def _has_stopping_dependent(self, name: GroupName, now: Instant, shutting_down: bool) -> bool:
+        """Return whether a group that starts after `name` has yet to stop on this node."""
+        dependents = (self.groups.get(other) for other in self._started_after.get(name, ()))
+        return any(
+            dependent is not None
+            and dependent.local.is_active
+            and self._stop_reason(dependent, self._plan(dependent.name), now, shutting_down)
+            for dependent in dependents
+        )
+
+    def _step_down_if_needed(
+        self, group: ManagedGroup, plan: GroupPlan, now: Instant
+    ) -> list[Effect]:
+        """Hand a group to its successor without waiting for the leader (rule 12.4).
+
+        A dependent leaves only after the group that it is colocated with. For its own failures it
+        relies on the leader, which moves both groups (rule 12.8).
+        """
+        if group.maintenance.is_on:
+            return []
+        view, cluster = self._view, self._view.spec
+        colocation_reason = colocation_step_down_reason(group, self.groups, view, now)
+        reason = colocation_reason or group.eligibility.step_down_reason()
+        if reason is None:
+            return []
+        is_constrained = cluster.has_mandatory_constraint(group.name)
+        may_leave = colocation_reason is not None or not cluster.is_dependent(group.local.spec)
+        if may_leave and may_step_down(group, plan, view, now):
+            effects = self._stop(group, plan, reason, now, planned=False)
+            group.backoff.record_step_down(now)
+            group.backoff.start(reason, now, is_constrained=is_constrained)
+            return [*effects, self._log(group, Code.STEPPING_DOWN(cause=reason))]
+        if group.local.failure_reason and (
+            is_constrained or not view.quorum.is_majority(view.remaining_voters(now))
+        ):
+            # No successor will become ready. Report ineligibility, so the leader moves the group.
+            group.backoff.start(reason, now, is_constrained=is_constrained)
+        return []
+
+    def _stop(
+        self,
+        group: ManagedGroup,
+        plan: GroupPlan | None,
+        reason: Reason,
+        now: Instant,
+        *,
+        planned: bool,
+    ) -> list[Effect]:
+        group.grants.abandon(group.local.epoch)
+        target = plan.successor.node if plan is not None and plan.successor is not None else ""
+        return group.local.stop(Cause(reason, planned, self._view.node, target), now)
+
+    def _fence(self, now: Instant, own_stop_failed: bool) -> list[Effect]:
+        """Advance fencing. Without a valid lease, or if evicted, cancel it instead (rule 13.9)."""
+        view, lease = self._view, self._lease_manager
+        if lease.is_valid(now) and not own_eviction(view, lease, now):
+            request_as_voter(
+                self._intents, view, self.fencing, now, own_stop_failed=own_stop_failed
+            )
+            effects = self.fencing.act(self._intents, now)
+        else:
+            effects = self.fencing.act({}, now)
         self._changed |= self.fencing.take_changed()
         return effects
 
-    def _update_hosting(self, rights: ManagedGroup, plan: GroupPlan | None, leaves: bool) -> None:
-        """Say what may rest here: nothing in standby, and in maintenance all stays as it is."""
-        rights.local.hold(
-            not rights.local.is_active
-            and (plan is None or plan.maintenance in (Maintenance.ON, Maintenance.ENDING)),
-            grants.is_maintenance_end_requested(rights, plan, self._view),
-        )
-        rights.local.hosting = not (leaves or rights.is_unconfigured)
-
-    def _clear_failures(self, now: Instant) -> list[Effect]:
-        """Do what operators asked of this node, once each: also what is answered already, since
-        the leader waits for those alone that it hears to be unfit."""
-        effects: list[Effect] = []
-        for name, (request, _) in self._view.requests.items():
-            asked = request.kind == "clear" and request.node in ("", self._view.node)
-            if not asked or name in self._cleared or request.state == "refused":
+    def _fence_failure(self, group: ManagedGroup, plan: GroupPlan) -> Reason | None:
+        """Return a reason if a group stays down because this node cannot fence a peer, or None."""
+        unclean = plan.unclean if plan.holder is None else ()
+        for grant in (plan.holder, *plan.revoked, *unclean):
+            if grant is None or not self.fencing.obstacle(grant.node):
                 continue
-            self._cleared.append(name)
-            for rights in self.groups.values():
-                if request.group in ("", rights.name):
-                    rights.backoff_until, rights.failed_epochs, rights.step_downs = 0, set(), []
-                    effects += rights.local.clear(bool(rights.maintenance_epoch), now)
-        return effects
-
-    def _plan(self, name: GroupName) -> GroupPlan | None:
-        plan = self._view.plan
-        return plan.groups.get(name, UNPLANNED) if plan and self.is_config_checked else None
-
-    def _add_unconfigured_groups(self) -> None:
-        """Stand in for groups that our file does not give us, and a leader by its own file did.
-
-        Nothing of them runs here in this incarnation: all that is said of them is `done`.
-        """
-        for name, group in self._view.planned.items():
-            if name not in self.groups and own_grants(self._view, group):
-                nowhere = GroupSpec(name=name, nodes=())
-                self.groups[name] = ManagedGroup(LocalGroup(nowhere, self._number))
-
-    def _adopt_generation_bump(self) -> None:
-        """Go on in the round that the leader gave us, once seat and plan both say so (rule 19)."""
-        generation = (
-            self._lease_manager.bumped_generation()
-            if self._lease_manager.state is LeaseState.ZK_LEASE
-            else 0
-        )
-        plan = self._view.plan
-        if not generation or plan is None:
-            return
-        # A right under maintenance may name a life of long ago: it is never renamed (rule 22).
-        if any(
-            grant.lease_id == self._lease_manager.lease_id
-            for group in plan.groups.values()
-            for grant in own_grants(self._view, group)
-        ):
-            return
-        self._lease_manager.adopt(generation)
-        self._changed = True
-
-    def _keep_or_stop(
-        self, rights: ManagedGroup, plan: GroupPlan | None, now: Instant, stopping: bool
-    ) -> list[Effect]:
-        local = rights.local
-        reason, planned = self._stop_reason(rights, plan, now, stopping)
-        if planned and self._has_stopping_dependent(rights.name, now, stopping):
-            return []
-        release = None if reason or plan is None else self._step_down_reason(rights, plan, now)
-        if not reason and not release:
-            return []
-        rights.abandon(local.epoch)
-        successor = plan.successor.node if plan is not None and plan.successor is not None else ""
-        effects = local.stop(Cause(reason or release, planned, self._view.node, successor), now)
-        if release:
-            rights.step_downs = [now, *rights.step_downs][:MAX_STEP_DOWNS]
-            rights.start_backoff(
-                release, now, is_tied=self._view.spec.has_mandatory_constraint(rights.name)
-            )
-            effects.append(self._report(rights, Code.STEPPING_DOWN(cause=release)))
-        return effects
-
-    def _stop_reason(
-        self, rights: ManagedGroup, plan: GroupPlan | None, now: Instant, stopping: bool
-    ) -> tuple[Reason | None, bool]:
-        """Say why an active group must stop, or nothing; and whether somebody wants it so."""
-        reason = stop_reason(rights, plan, self._view, self._lease_manager, now)
-        if rights.abandoned >= rights.local.epoch and not reason:
-            # Given up already: a restart that was under way becomes a stop.
-            return Code.GRANT_ABANDONED(), False
-        if not reason and stopping and not rights.maintenance_epoch:
-            return Code.SHUTTING_DOWN(), True
-        return reason, reason is not None and reason.code is Code.HANDOVER
-
-    def _has_stopping_dependent(self, name: GroupName, now: Instant, stopping: bool) -> bool:
-        """Tell whether a group that requires this one is active here, and has yet to stop as well:
-        what is started last stops first."""
-        others = (self.groups.get(other) for other in self._dependents.get(name, ()))
-        return any(
-            one is not None
-            and one.local.is_active
-            and self._stop_reason(one, self._plan(one.name), now, stopping)[0]
-            for one in others
-        )
-
-    def _step_down_reason(
-        self, rights: ManagedGroup, plan: GroupPlan, now: Instant
-    ) -> Reason | None:
-        """Say why the holder releases of its own accord, or nothing (rule 12).
-
-        Who must be with another group leaves after it; else the leader moves both. And for one that
-        must be apart from another the leader may have to make room first.
-        """
-        view = self._view
-        along, spec = (
-            colocation_step_down_reason(rights, self.groups, view, now),
-            view.spec,
-        )
-        reason = along or rights.step_down_reason()
-        if not reason or rights.maintenance_epoch:
-            return None
-        if (along or not spec.is_dependent(rights.local.spec)) and (
-            may_step_down(rights, plan, view, now)
-        ):
-            return reason
-        is_tied, left = spec.has_mandatory_constraint(rights.name), view.remaining_voters(now)
-        if rights.local.failure_reason and (is_tied or not view.quorum.is_majority(left)):
-            rights.start_backoff(
-                reason, now, is_tied=is_tied
-            )  # there is no heir: the leader moves it
+            if grant in unclean or is_stop_failed(grant, group.name, self._view):
+                return self.fencing.with_obstacle(Code.UNFENCED(node=grant.node))
         return None
 
-    def _start_if_granted(
-        self, rights: ManagedGroup, plan: GroupPlan, now: Instant
-    ) -> list[Effect]:
-        granted = find_activation(rights, plan, self._view, self._lease_manager, now)
-        if granted is None:
-            rights.wait_reason = rights.stop_wait = None
-            if plan.successor is None or plan.successor not in own_grants(self._view, plan):
-                rights.unclean = UncleanGrants()
-            return []
-        spec = rights.local.spec
-        effects, doubted = rights.unclean.resolve(
-            spec, granted.unclean, self._view, self._intents, now
-        )
-        rights.stop_wait = self.fencing.with_obstacle(doubted)
-        effects += self._wait_for_others(rights, plan.successor is None, now)
-        successor = plan.successor if plan.successor != granted.grant else None
-        if (
-            successor is not None
-            and rights.start_refusal(last=False)
-            and (
-                not self._view.spec.is_dependent(spec)
-                and is_successor_ready(successor, rights.name, self._view, now)
-            )
+    def _clear_failures(self, now: Instant) -> list[Effect]:
+        """Execute each `clear` request for this node once.
+
+        This includes requests that are already done, because the leader waits only for the nodes
+        that report being ineligible.
+        """
+        effects: list[Effect] = []
+        for name, (request, _) in self._view.requests.items():
+            if request.kind != RequestKind.CLEAR or request.node not in ("", self._view.node):
+                continue
+            if name in self._cleared or request.state == RequestState.REFUSED:
+                continue
+            self._cleared.append(name)
+            for group in self.groups.values():
+                if request.group in ("", group.name):
+                    group.backoff.clear()
+                    effects += group.local.clear(group.maintenance.is_on, now)
+        return effects
+
+    def _add_unconfigured_groups(self) -> None:
+        """Add placeholders for groups that are granted to this node but not configured on it.
+
+        A leader with a different configuration can issue such grants. The placeholder releases
+        them, so that the leader can choose another node.
+        """
+        for name, plan in self._view.planned.items():
+            if name not in self.groups and own_grants(self._view, plan):
+                spec = GroupSpec(name=name, nodes=())
+                self.groups[name] = ManagedGroup(LocalGroup(spec, self._next_id))
+
+    def _adopt_generation_bump(self) -> None:
+        """Switch to the new generation once the member record and the plan have it (rule 19)."""
+        lease, plan = self._lease_manager, self._view.plan
+        generation = lease.bumped_generation() if lease.state is LeaseState.ZK_LEASE else 0
+        if not generation or plan is None:
+            return
+        # Check that no grant names the current lease ID, rather than that all name the new one. A
+        # grant in maintenance keeps its original lease ID (rule 22.4).
+        if any(
+            grant.lease_id == lease.lease_id
+            for group_plan in plan.groups.values()
+            for grant in own_grants(self._view, group_plan)
         ):
-            rights.abandon(granted.grant.epoch)  # to the heir, as in rule 12
-        if doubted or rights.wait_reason:
-            return effects
-        rights.unclean = UncleanGrants()
-        self._view.groups.observe_epoch(rights.name, granted.grant.epoch)
+            return
+        lease.adopt(generation)
         self._changed = True
-        started = rights.local.start(granted.grant.epoch, granted.cause, granted.probe, now)
-        return [*effects, *started]
 
-    def _wait_for_others(self, rights: ManagedGroup, last: bool, now: Instant) -> list[Effect]:
-        """Start beside, and after, the other groups that the file wants it to; if it may at all."""
-        spec = rights.local.spec
-        reason = rights.start_refusal(last) or start_wait_reason(spec, self.groups, self._view, now)
-        before, rights.wait_reason = rights.wait_reason, reason
-        return (
-            [self._report(rights, Code.START_DELAYED(cause=reason))]
-            if reason != before and reason
-            else []
-        )
-
-    def _report(self, rights: ManagedGroup, reason: Reason) -> Log:
-        return Log(reason=reason, group=rights.name, node=self._view.node)
-
-
-def replica_notifications(
-    groups: Iterable[ManagedGroup], view: ClusterView
-) -> list[NotifyReplicas]:
-    """Return what to tell the replicas here since it was last asked: once they run."""
-    return [
-        told
-        for rights in groups
-        if rights.name in view.planned and rights.local.hosting and not rights.local.held
-        for told in _notifications_for_group(rights, view.planned[rights.name], view)
-    ]
-
-
-def _notifications_for_group(
-    rights: ManagedGroup, plan: GroupPlan, view: ClusterView
-) -> list[NotifyReplicas]:
-    replicas = [one for one in rights.local.services if one.spec.promotable]
-    if rights.local.is_active:
-        rights.primary = None
-    if (
-        not replicas
-        or rights.local.is_active
-        or not all(one.is_in(Role.STARTED) for one in replicas)
-    ):
-        return []
-    mine, known = own_grants(view, plan), rights.primary
-    told = []
-    word = view.report(known, rights.name) if known is not None else None
-    if known is not None and word is not None and word.epoch != known.epoch <= word.released:
-        told.append(
-            NotifyReplicas(group=rights.name, node=known.node, action="demote", epoch=known.epoch)
-        )
-        rights.primary = None
-    for grant in plan.grants:
-        word = None if grant in mine else view.report(grant, rights.name)
-        if (
-            word is not None
-            and word.up
-            and word.epoch == grant.epoch
-            and (known is None or grant.epoch > known.epoch)
-        ):
-            told.append(
-                NotifyReplicas(
-                    group=rights.name, node=grant.node, action="promote", epoch=grant.epoch
-                )
-            )
-            rights.primary = known = grant
-    return told
+    def _log(self, group: ManagedGroup, reason: Reason) -> Log:
+        return Log(reason=reason, group=group.name, node=self._view.node)

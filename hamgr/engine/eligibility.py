@@ -1,517 +1,243 @@
-"""What of other groups a group waits for, once its right is granted and before it starts.
+"""Decides whether this node is eligible to run a group (rules 10.4, 10.5 and 12).
 
-Its own right says that it may start here as far as it goes itself. How it stands to other groups
-is looked at by whoever starts it, at that moment: an heir asks nobody, and what it requires may be
-taking over at the same time on yet another node.
-
-A node that gave a group up gets another chance while no node has it up, in turn (rule 12).
-
-What a node's attributes say for and against it: gates of groups, and its health.
-
-An attribute whose name begins with `#health` is a judgement of health, as in Pacemaker (Pacemaker
-Explained, "Tracking Node Health"): red keeps all groups away, a number is added to every score.
-
-What a node says of a group that does not go on by itself there, or takes its time.
+A node is ineligible while a local precondition or an attribute rule fails, while its replicas are
+not ready or report a negative score, and during the backoff that follows a failure of the group.
+Constraints between groups are checked in `hamgr.engine.dependencies`.
 """
 
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 
-from hamgr.engine.grants import BACKOFF_BASE, STEP_DOWN_WINDOW, ManagedGroup, may_step_down
-from hamgr.engine.group import LocalGroup
+from hamgr.engine.attribute_rules import health_score, red_health_attribute, unmet_attribute_rule
+from hamgr.engine.group import Lifecycle, LocalGroup
 from hamgr.engine.service import LocalService
-from hamgr.engine.view import ClusterView
 from hamgr.model.reasons import Code, Reason
-from hamgr.model.records import UNPLANNED
-from hamgr.model.spec import FORBIDDEN, MANDATORY, ClusterSpec, GroupSpec
-from hamgr.model.types import (
-    NEVER,
-    RESTART_PAUSE,
-    SECOND,
-    GroupName,
-    Instant,
-    OnFailure,
-    Phase,
-    Role,
-)
+from hamgr.model.types import NEVER, RESTART_PAUSE, SECOND, Duration, Epoch, Instant, Role
 
-Groups = Mapping[GroupName, ManagedGroup]
+MAX_STEP_DOWNS = 5
+"""How often a holder may step down per STEP_DOWN_WINDOW. This limits the harm of flapping links."""
+STEP_DOWN_WINDOW: Duration = 60 * SECOND
+
+BACKOFF_BASE: Duration = 600 * SECOND
+"""The first backoff after a failure, if moving the group back would disturb running groups."""
+MAX_BACKOFF_DOUBLINGS = 6
+"""That backoff doubles with each further failure, up to about ten hours."""
 
 
-def start_wait_reason(
-    spec: GroupSpec, groups: Groups, view: ClusterView, now: Instant
-) -> Reason | None:
-    """Say which group keeps another from starting here, or nothing.
+class Backoff:
+    """Keeps a group away from this node after it failed here, and limits the rate of step-downs.
 
-    `requires`, and `with` one that runs everywhere: those first, as Pacemaker's mandatory ordering
-    of starts (Pacemaker Explained, "Specifying the Order"); `apart`: not beside it.
+    During a backoff, the node is only a last resort. If the group is up nowhere, the nodes retry
+    in turn without waiting for their backoffs to end (rule 12.11).
     """
-    for foe in view.spec.anti_colocated.get(spec.name, ()):
-        if foe in groups and _may_run_here(groups[foe]):
-            return Code.ANTI_COLOCATED(group=foe)
-    for name in spec.start_after:
-        if not is_up(name, groups, view, now):
-            return Code.NOT_ACTIVE(group=name)
-    for one in view.spec.colocation_targets(spec):
-        if (one.clone or one.name in spec.start_after) and not (
-            one.name in groups and groups[one.name].is_up()
-        ):
-            return Code.NOT_ACTIVE_ON(group=one.name, node=view.node)
-    return None
+
+    def __init__(self, local: LocalGroup) -> None:
+        self._local = local
+        self.until: Instant = 0
+        """When the backoff ends; 0 if there is none."""
+        self.reason: Reason | None = None
+        self.failed_epochs: set[Epoch] = set()
+        """The epochs of the failures that double the backoff."""
+        self.retry_at: Instant = NEVER
+        """When to decide on an early retry."""
+        self.may_retry = False
+        """Whether an early retry currently overrides the backoff."""
+        self._step_downs: list[Instant] = []
+        """The times of the latest step-downs, newest first."""
+
+    def ineligibility(self, now: Instant) -> Reason | None:
+        """Return the reason for the backoff if it makes the node ineligible now, or None."""
+        return self.reason if now < self.until and not self.may_retry else None
+
+    def is_step_down_limit_reached(self, now: Instant) -> bool:
+        """Return whether another step-down would exceed MAX_STEP_DOWNS (rule 12.4)."""
+        return self._recent_step_downs(now) >= MAX_STEP_DOWNS
+
+    def _recent_step_downs(self, now: Instant) -> int:
+        return sum(now - at < STEP_DOWN_WINDOW for at in self._step_downs)
+
+    def record_step_down(self, now: Instant) -> None:
+        """Count a step-down toward the rate limit."""
+        self._step_downs = [now, *self._step_downs][:MAX_STEP_DOWNS]
+
+    def start(self, reason: Reason, now: Instant, *, is_constrained: bool) -> None:
+        """Begin or extend a backoff that lasts at least until the service failures have expired.
+
+        After a service failure, the longer exponential backoff applies if a move back would cause
+        an interruption. That is the case with failback, and if the group `is_constrained` by a
+        mandatory colocation or anti-colocation.
+        """
+        local = self._local
+        until = local.failures_expire_at()
+        if local.failure_reason and (is_constrained or local.spec.failback is not None):
+            self.failed_epochs.add(local.epoch)
+            doublings = min(len(self.failed_epochs) - 1, MAX_BACKOFF_DOUBLINGS)
+            until = max(until, now + (BACKOFF_BASE << doublings))
+        self.extend(until)
+        self.reason = local.failure_reason or reason
+
+    def extend(self, until: Instant) -> None:
+        """Make the backoff last at least until the given time."""
+        self.until = max(self.until, until)
+
+    def end_if_recovered(self, now: Instant) -> None:
+        """End the backoff if the group is up here, and reset the doubling after BACKOFF_BASE."""
+        if self._local.state is Lifecycle.ACTIVE:
+            self.until = 0
+            if now >= self._local.active_since + BACKOFF_BASE:
+                self.failed_epochs.clear()
+
+    def clear(self) -> None:
+        """End the backoff, and forget all failures and step-downs."""
+        self.until = 0
+        self.failed_epochs.clear()
+        self._step_downs.clear()
+
+    def schedule_retry(self, now: Instant) -> None:
+        """Schedule the next decision on an early retry, unless one is scheduled sooner.
+
+        A node that has stepped down more often waits longer, so that other nodes get their turn.
+        """
+        delay = RESTART_PAUSE * max(self._recent_step_downs(now), 1)
+        self.retry_at = min(self.retry_at, now + delay)
+
+    def set_retry(self, allowed: bool) -> None:
+        """Allow or forbid an early retry, and cancel the scheduled decision."""
+        self.may_retry = allowed
+        self.retry_at = NEVER
 
 
-def colocation_step_down_reason(
-    rights: ManagedGroup, groups: Groups, view: ClusterView, now: Instant
-) -> Reason | None:
-    """Say with which group a healthy one leaves this node, or nothing: after one that it must be
-    with, and, if no leader can tell us to, for one that must be with it, or without one that runs
-    everywhere but not here (rule 12). They have one heir."""
-    file, spec, planned = view.spec, rights.local.spec, view.planned
-    is_led = (
-        view.records.connected
-        and view.leader is not None
-        and (view.detector.is_mutually_reachable(view.leader.node, now))
-    )
-    successor = planned.get(rights.name, UNPLANNED).successor
-    if (
-        not is_led
-        and not file.is_dependent(spec)
-        and (lacks := _missing_clone(spec, groups, file, now))
-    ):
-        return Code.CLONE_DOWN(group=lacks)
-    for name in file.colocated(spec):
-        one, plan = groups.get(name), planned.get(name, UNPLANNED)
-        heirs = [grant and grant.node for grant in (successor, plan.successor)]
-        if (
-            one is None
-            or plan.holder is None
-            or plan.holder.node != view.node
-            or not (view.plan_lag.missed or (heirs[0] and heirs[0] == heirs[1]))
-        ):
-            continue
-        if name not in file.dependents.get(rights.name, ()):
-            if one.abandoned >= plan.holder.epoch:
-                return Code.COLOCATED_LEFT(group=name)
-        elif not is_led and (
-            one.local.spec.priority >= spec.priority
-            and may_step_down(one, plan, view, now)
-            and (one.step_down_reason() or _missing_clone(one.local.spec, groups, file, now))
-        ):
-            return Code.DEPENDENT_LEAVING(group=name)
-    return None
+class Eligibility:
+    """The local conditions for running one group, and the node's scores for that group."""
 
+    def __init__(self, local: LocalGroup, backoff: Backoff) -> None:
+        self._local = local
+        self._backoff = backoff
+        self.condition_failure: Reason | None = None
+        """The local precondition that is not met, such as carrier on the interface of a VIP."""
+        self.attribute_failure: Reason | None = None
+        """The attribute rule or health attribute that excludes this node."""
+        self.health = 0
+        """The score from the node's health attributes."""
 
-def _missing_clone(spec: GroupSpec, groups: Groups, file: ClusterSpec, now: Instant) -> GroupName:
-    """Return what runs everywhere, and a group must be with, but is down here; or nothing."""
-    return next(
-        (
-            one.name
-            for one in file.colocation_targets(spec)
-            if one.clone and not (one.name in groups and groups[one.name].is_eligible(now))
-        ),
-        "",
-    )
+    def set_condition_failure(self, reason: Reason | None) -> None:
+        """Record that a local precondition fails, or with None that all are met."""
+        self.condition_failure = reason
 
-
-def must_stop_nonexclusive(
-    rights: ManagedGroup, groups: Groups, view: ClusterView, now: Instant, *, stopping: bool
-) -> bool:
-    """Tell whether nothing of a group rests here: in standby, and where it runs everywhere also as
-    its own conditions fail, unless it is up nowhere else, or for the sake of other groups.
-
-    A node is given to one that must be apart only if that comes first. Of two that run everywhere
-    the one that is decided first stays, as long as it can.
-    """
-    spec, empties = rights.local.spec, stopping or view.is_standby()
-    if not spec.clone:
-        return empties
-    if not any(
-        one.known and (one.action or one.role is not Role.STOPPED) for one in rights.local.services
-    ):
-        return (
-            empties
-            or bool(
-                rights.condition_failure
-                or rights.attribute_failure
-                or start_wait_reason(spec, groups, view, now)
-            )
-            or _clone_violates_constraint(rights, groups, view, now)
+    def evaluate_attributes(self, attributes: Mapping[str, str]) -> None:
+        """Update `attribute_failure` and `health` from the node's current attributes."""
+        self.attribute_failure = red_health_attribute(attributes) or unmet_attribute_rule(
+            self._local.spec.node_attributes, attributes
         )
-    if _has_active_dependent(spec, groups, empties, stopping):
-        return False
-    unfit = bool(rights.condition_failure or rights.attribute_failure) or view.is_standby()
-    return (
-        stopping
-        or (unfit and not _is_last_instance(spec, view, now))
-        or (_clone_violates_constraint(rights, groups, view, now))
-    )
+        self.health = health_score(attributes)
 
+    @property
+    def node_failure(self) -> Reason | None:
+        """The precondition or attribute rule that excludes this node, or None."""
+        return self.condition_failure or self.attribute_failure
 
-def _clone_violates_constraint(
-    rights: ManagedGroup, groups: Groups, view: ClusterView, now: Instant
-) -> bool:
-    """Tell whether other groups have it that one which runs everywhere does not do so here."""
-    spec = rights.local.spec
-    for name in view.spec.anti_colocated.get(rights.name, ()):
-        foe = groups.get(name)
-        if foe is not None and foe.local.spec.clone:
-            if foe.is_eligible(now) and (-foe.local.spec.priority, name) < (
-                -spec.priority,
-                spec.name,
-            ):
-                return True
-        elif _is_assigned_here(name, groups, view):
-            return True
-    return bool(_missing_clone(spec, groups, view.spec, now)) or any(
-        not _is_assigned_here(target.name, groups, view)
-        for target in view.spec.colocation_targets(spec)
-        if not target.clone
-    )
+    @property
+    def promotion_score(self) -> int:
+        """The sum of the promotion scores that the group's services report for this node."""
+        return sum(service.score for service in self._scored_services())
 
+    def is_eligible(self, now: Instant) -> bool:
+        """Return whether this node is eligible to run the group."""
+        return self.ineligibility(now) is None
 
-def _has_active_dependent(spec: GroupSpec, groups: Groups, empties: bool, stopping: bool) -> bool:
-    """Tell whether one that must be with a group is active here: it leaves first, unless it is left
-    in place. So does one that requires it, where the whole node is emptied."""
-    return any(
-        (empties and spec.name in one.local.spec.start_after)
-        or any(tie.mandatory and tie.group == spec.name for tie in one.local.spec.colocate_with)
-        for one in groups.values()
-        if one.local.is_active and not (stopping and one.maintenance_epoch)
-    )
+    def ineligibility(self, now: Instant) -> Reason | None:
+        """Return why this node is not eligible to run the group, or None."""
+        if self._local.is_unconfigured:
+            return Code.NOT_CONFIGURED()
+        return self.node_failure or self.service_ineligibility() or self._backoff.ineligibility(now)
 
+    def start_refusal(self, *, has_successor: bool) -> Reason | None:
+        """Return why this node does not start the group despite a usable grant, or None.
 
-def _is_last_instance(spec: GroupSpec, view: ClusterView, now: Instant) -> bool:
-    """Tell whether a group is up on no node that can have it, by our file, and is not in standby:
-    what is there stays there."""
-    plan = view.plan
-    return plan is not None and not any(
-        said.config == view.digest
-        and said.sender in spec.nodes
-        and said.sender not in plan.standby
-        and (word := said.report(spec.name)) is not None
-        and word.up
-        and word.eligible
-        for said in view.detector.reachable_heartbeats(now)
-    )
+        If the plan has no successor, only a negative score prevents the start (rules 10.4, 10.5).
+        """
+        if not has_successor:
+            return self._negative_score()
+        return self.node_failure or self.service_ineligibility()
 
+    def step_down_reason(self) -> Reason | None:
+        """Return why the group should leave this node, or None (rule 12.4)."""
+        local = self._local
+        reason = self.node_failure or local.failure_reason
+        return reason or (self._negative_score() if local.is_active else None)
 
-def _is_assigned_here(name: GroupName, groups: Groups, view: ClusterView) -> bool:
-    """Tell whether a group is active here, or is to be: without ZooKeeper a plan is of the past."""
-    one, holder = groups.get(name), view.planned.get(name, UNPLANNED).holder
-    return one is not None and (
-        one.local.is_active
-        or (holder is not None and holder.node == view.node and one.abandoned < holder.epoch)
-    )
+    def service_ineligibility(self) -> Reason | None:
+        """Return why a non-exclusive service or a negative score excludes this node, or None."""
+        if not self._local.is_active:
+            for service in self._local.services:
+                if reason := self._inactive_service_ineligibility(service):
+                    return reason
+        return self._negative_score()
 
+    def _inactive_service_ineligibility(self, service: LocalService) -> Reason | None:
+        local, spec = self._local, service.spec
+        if not (local.spec.clone or spec.promotable):
+            return None
+        if local.mode.is_frozen and spec.promotable and spec.has_status and service.is_probed:
+            return Code.UNMONITORED(service=spec.name)
+        if service.is_stop_failing:
+            return Code.NO_STOP(service=spec.name, detail=service.reason)
+        if local.spec.clone:
+            is_usable = not (service.has_failed or service.blocked)
+        else:
+            is_usable = service.is_ready
+        if is_usable:
+            return None
+        if service.is_in(Role.STARTED) and not service.has_failed:
+            return self._negative_score() or Code.UNCHECKED(service=spec.name)
+        if service.has_failed or service.awaits_cleanup:
+            return Code.FAILED(service=spec.name, detail=service.reason)
+        return Code.NOT_READY(service=spec.name, state=service.status, detail=service.reason)
 
-def _may_run_here(rights: ManagedGroup) -> bool:
-    """Tell whether a group runs here, or may do so."""
-    return rights.local.is_active or (
-        rights.local.spec.clone
-        and any(one.action or one.role is not Role.STOPPED for one in rights.local.services)
-    )
-
-
-def is_up(name: GroupName, groups: Groups, view: ClusterView, now: Instant) -> bool:
-    """Tell whether a group is completely started somewhere, by the newest word of who is heard."""
-    if name in groups and groups[name].is_up():
-        return True
-    spec, plan = view.spec.group(name), view.plan
-    if spec is None or plan is None:
-        return False
-    owners = (
-        spec.nodes
-        if spec.clone
-        else [grant.node for grant in plan.groups.get(name, UNPLANNED).grants]
-    )
-    for node in owners:
-        said, peer = view.detector.last_heartbeat(node, now), view.detector.peers.get(node)
-        word = said.report(name) if said is not None else None
-        # A life that is known from the seat alone has said nothing yet.
-        if (
-            word is not None
-            and word.up
-            and bool(word.epoch) is not spec.clone
-            and (said is not None and peer is not None and said.lease_id == peer.known)
-        ):
-            return True
-    return False
-
-
-def update_backoff(rights: ManagedGroup, groups: Groups, view: ClusterView, now: Instant) -> None:
-    """Give this node another chance with a group, take it back, or forget that it failed here."""
-    if rights.local.phase is Phase.ACTIVE:
-        rights.backoff_until = 0
-        if now >= rights.local.active_since + BACKOFF_BASE:
-            rights.failed_epochs.clear()
-    services, barred = rights.local.services, now < rights.backoff_until
-    if not barred and not any([one.start_at for one in services]):
-        rights.retry_at, rights.may_retry = NEVER, False
-        return
-    holder = view.planned.get(rights.name, UNPLANNED).holder
-    word = view.report(holder, rights.name) if holder is not None else None
-    fails = bool(
-        holder and word and word.epoch == holder.epoch and (word.failed or not word.eligible)
-    )
-    is_down = fails or not is_up(rights.name, groups, view, now)
-    if not is_down or not (fails or holder is None):
-        rights.retry_at, rights.may_retry = NEVER, False
-        if is_down and barred and holder and view.detector.is_reachable(holder.node, now):
-            # Another node is at it: nothing ages before that has worked, or failed as well.
-            rights.backoff_until = max(rights.backoff_until, now + RESTART_PAUSE)
-        return
-    if now >= rights.retry_at:
-        # It costs others nothing; or, once as its failures have aged, those alone that go along.
-        spec, led = rights.local.spec, {*view.spec.dependents.get(rights.name, ())}
-        up = {name for name in view.spec.colocated(spec) if is_up(name, groups, view, now)}
-        rights.retry_at, rights.may_retry = (
-            NEVER,
-            not start_wait_reason(spec, groups, view, now)
-            and (
-                not up
-                or (
-                    up <= led
-                    and len(rights.failed_epochs) < 2
-                    and now >= rights.failures_expire_at()
+    def _negative_score(self) -> Reason | None:
+        """Return a reason that names the first service with a negative score, or None."""
+        for service in self._scored_services():
+            if service.score < 0:
+                return Code.SCORE(
+                    service=service.spec.name, score=service.score, detail=service.score_reason
                 )
-            ),
-        )
-        for one in services:
-            one.start_at = min(one.start_at, now)
-    # Whoever has tried more often waits longer: others have not had their turn.
-    turns = sum(now - at < STEP_DOWN_WINDOW for at in rights.step_downs)
-    rights.retry_at = min(rights.retry_at, now + RESTART_PAUSE * max(turns, 1))
-
-
-HEALTH_PREFIX, RED = "#health", "red"
-COMPARISONS: dict[str, Callable[[float, float], bool]] = {
-    ">=": lambda is_, wants: is_ >= wants,
-    "<=": lambda is_, wants: is_ <= wants,
-    ">": lambda is_, wants: is_ > wants,
-    "<": lambda is_, wants: is_ < wants,
-}
-
-
-class NodeAttributes:
-    """The attributes of this node: those of the file, and what was set since."""
-
-    def __init__(self, view: ClusterView, groups: Groups) -> None:
-        self._view, self._groups = view, groups
-        self._changed: dict[str, str | None] = {}
-        self.evaluate()
-
-    def change(self, name: str, value: str | None) -> None:
-        """Take in another value; None: what the file says counts no more."""
-        self._changed[name] = value
-        self.evaluate()
-
-    def evaluate(self) -> None:
-        """Note anew for each group what keeps it from this node, and what adds to its score."""
-        node = self._view.spec.node(self._view.node)
-        merged = {**(node.attributes if node is not None else {}), **self._changed}
-        known = {name: value for name, value in merged.items() if value is not None}
-        for rights in self._groups.values():
-            rights.attribute_failure = red_health_attribute(known) or unmet_attribute_rule(
-                rights.local.spec.node_attributes, known
-            )
-            rights.health = health_score(known)
-
-
-def unmet_attribute_rule(needs: Mapping[str, str], attributes: Mapping[str, str]) -> Reason | None:
-    """Say what of the needs of a group a node does not have, or nothing.
-
-    A need is a text that the attribute must be, or `!=` and one that it must not be, or `>=`, `<=`,
-    `>` or `<` and a number.
-    """
-    for name, need in needs.items():
-        value = attributes.get(name)
-        if not _meets(value, need):
-            if value is None:
-                return Code.ATTRIBUTE_UNSET(attribute=name, required=need)
-            return Code.ATTRIBUTE(attribute=name, value=value, required=need)
-    return None
-
-
-def _meets(value: str | None, need: str) -> bool:
-    if need.startswith("!="):
-        return value != need[2:].strip()
-    for sign, compares in COMPARISONS.items():
-        if need.startswith(sign):
-            is_, wants = parse_number(value or ""), parse_number(need[len(sign) :])
-            return is_ is not None and wants is not None and compares(is_, wants)
-    return value == need
-
-
-def parse_number(text: str) -> float | None:
-    """Return the number that a text is, or None."""
-    try:
-        found = float(text)
-    except ValueError:
         return None
-    return found if found == found else None  # but for "nan"
 
+    def _scored_services(self) -> list[LocalService]:
+        """Return the required services whose promotion scores are currently meaningful.
 
-def red_health_attribute(attributes: Mapping[str, str]) -> Reason | None:
-    """Say which judgement of health is red, or nothing."""
-    return next(
-        (
-            Code.UNHEALTHY(attribute=name)
-            for name, value in attributes.items()
-            if name.startswith(HEALTH_PREFIX) and value == RED
-        ),
-        None,
-    )
+        Services withdraw their scores while they restart, so no score counts during a recovery.
+        During a start, only the replicas that have yet to be promoted count.
+        """
+        local = self._local
+        if local.state is Lifecycle.RECOVERING:
+            return []
+        required = [service for service in local.services if not service.is_optional]
+        if local.state is Lifecycle.STARTING:
+            return [service for service in required if service.spec.promotable and service.is_ready]
+        return required
 
+    def is_last_resort_only(self, now: Instant) -> bool:
+        """Return whether the group fails here, or a past failure is the only obstacle to it.
 
-def health_score(attributes: Mapping[str, str]) -> int:
-    """Return what a node's health adds to its score for every group."""
-    found = [
-        parse_number(value) for name, value in attributes.items() if name.startswith(HEALTH_PREFIX)
-    ]
-    return sum(int(max(FORBIDDEN, min(one, MANDATORY))) for one in found if one is not None)
+        The leader may still choose such a node if no other node can run the group.
+        """
+        local = self._local
+        if local.is_active and local.failure_reason:
+            return True
+        if self.node_failure or local.is_unconfigured:
+            return False
+        if local.spec.clone:
+            return any(service.has_failed or service.blocked for service in local.services)
+        return now < self._backoff.until and not self.service_ineligibility()
 
-
-SLOW_SECONDS = (1, 10, 60, 600, 3600)
-"""Durations at which a slow step is reported. They are coarse so that heartbeats rarely change."""
-
-
-def has_orphans(groups: Groups) -> bool:
-    """Tell whether anything that the configuration has no more is still to be stopped here, or to
-    be looked for: of a group that goes also what rests."""
-    return any(
-        (rights.is_unconfigured and rights.local.is_active)
-        or any(
-            one.is_orphan or (rights.is_unconfigured and not one.is_in(Role.STOPPED))
-            for one in rights.local.services
-        )
-        for rights in groups.values()
-    )
-
-
-def unexpected_instance(local: LocalGroup) -> Reason | None:
-    """Say what does here what only the active node may do, and is not being taken down: it was
-    found as maintenance is to end (rule 22), or does not stop."""
-    for one in local.services if not (local.is_active or local.spec.clone) else ():
-        if (
-            one.known
-            and one.role > one.inactive_role(hosting=True, everywhere=False)
-            and not one.is_orphan
+    def is_replica_starting(self) -> bool:
+        """Return whether the only obstacle is a replica that is starting and has not failed."""
+        services = self._local.services
+        if self._local.is_active or self.node_failure:
+            return False
+        if any(
+            service.blocked or (service.failure_times and not service.has_worked)
+            for service in services
         ):
-            if local.searched and one.sure:
-                return Code.STRAY(service=one.spec.name, state=one.state)
-            if one.retry_at and not local.held:
-                return Code.STRAY_NO_STOP(service=one.spec.name, detail=one.reason)
-    return None
-
-
-def is_probe_pending(local: LocalGroup) -> bool:
-    """Tell whether something may have been started here in maintenance, as far as drivers tell."""
-    return (
-        local.held
-        and not local.spec.clone
-        and (
-            bool(unexpected_instance(local))
-            or any(
-                [
-                    one.spec.has_status and not (local.searched and one.known)
-                    for one in local.services
-                ]
-            )
-        )
-    )
-
-
-def note_progress(rights: ManagedGroup, now: Instant) -> None:
-    """Remember since when the present step of a group is under way."""
-    local = rights.local
-    step = (
-        ()
-        if local.phase in (Phase.INACTIVE, Phase.ACTIVE)
-        else (local.phase, local.addresses, *(one.action for one in local.services))
-    )
-    if step != rights.under_way[0]:
-        rights.under_way = step, now
-
-
-def group_problem(rights: ManagedGroup, now: Instant) -> Reason | None:
-    """Say what is wrong with a group on this node, or nothing."""
-    if rights.wait_reason or rights.stop_wait:
-        return Code.WAITS(cause=rights.wait_reason or rights.stop_wait)
-    local = rights.local
-    failed = None
-    for one in local.services if local.is_active else ():
-        if one.blocked and (not local.stop_failure or one.spec.on_failure is OnFailure.FENCE):
-            code = Code.WANTS_FENCING if local.stop_failure else Code.IS_BLOCKED
-            return code(service=one.spec.name, detail=one.reason)
-        if one.reason and not one.sure:
-            failed = failed or _service_problem(one, local)
-    if local.phase in (Phase.STARTING, Phase.STOPPING):
-        failed = local.stop_failure or local.failure_reason or failed
-    elapsed = now - rights.under_way[1]
-    seconds = max([step for step in SLOW_SECONDS if elapsed >= step * SECOND], default=0)
-    slow = _step_in_progress(local, seconds) if seconds and not local.stop_failure else None
-    return Code.BOTH(first=failed, second=slow) if failed and slow else failed or slow
-
-
-def _service_problem(service: LocalService, local: LocalGroup) -> Reason | None:
-    if not service.is_orphan:
-        return Code.FAILED(service=service.spec.name, detail=service.reason)
-    new = ", ".join(
-        one.spec.name for one in local.services if one.is_optional and not one.is_orphan
-    )
-    if new:
-        return Code.ORPHAN_BLOCKS(waiting=new, service=service.spec.name, detail=service.reason)
-    return Code.ORPHAN(service=service.spec.name, detail=service.reason)
-
-
-def _step_in_progress(local: LocalGroup, seconds: int) -> Reason | None:
-    """Say which step of a start or a stop is under way, or nothing."""
-    if local.phase not in (Phase.STARTING, Phase.STOPPING):
-        return None
-    for one in local.services:
-        if one.action:
-            return Code.SLOW(service=one.spec.name, state=one.state, seconds=seconds)
-    if local.phase is Phase.STARTING:  # or it pauses before the next attempt
-        claims = local.spec.has_addresses and all(
-            one.is_in(one.active_role) for one in local.services
-        )
-        return Code.SLOW_VIPS(action="adding", seconds=seconds) if claims else None
-    return (
-        Code.SLOW_VIPS(action="removing", seconds=seconds) if local.addresses != "absent" else None
-    )
-
-
-def would_wait(spec: GroupSpec, groups: Groups, file: ClusterSpec) -> bool:
-    """Tell whether an heir could not start a group: one that must be apart is there, or what runs
-    everywhere, and the group must be with, is not. Nobody releases it to such a one (rule 12)."""
-    return any(
-        name in groups and (groups[name].local.is_active or groups[name].is_up())
-        for name in file.anti_colocated.get(spec.name, ())
-    ) or any(
-        one.clone and not (one.name in groups and groups[one.name].is_up())
-        for one in file.colocation_targets(spec)
-    )
-
-
-def is_last_resort_only(rights: ManagedGroup, now: Instant) -> bool:
-    """Tell whether a node is not fit for one reason alone: a service failed beyond its limit; or
-    fails so where it has the group."""
-    local = rights.local
-    if local.is_active and local.failure_reason:
-        return True
-    if rights.condition_failure or rights.attribute_failure or rights.is_unconfigured:
-        return False
-    if local.spec.clone:
-        return any(one.has_failed or one.blocked for one in local.services)
-    return now < rights.backoff_until and not rights.service_ineligibility()
-
-
-def is_replica_starting(rights: ManagedGroup) -> bool:
-    """Tell whether only a replica that is being started, the first time, makes a node unfit."""
-    services = rights.local.services
-    other = (
-        rights.local.is_active
-        or rights.condition_failure
-        or rights.attribute_failure
-        or any(one.blocked or (one.failure_times and not one.has_worked) for one in services)
-    )
-    return not other and any(one.spec.promotable and not one.is_ready for one in services)
+            return False
+        return any(service.spec.promotable and not service.is_ready for service in services)

@@ -10,7 +10,7 @@ deadman enforces the lease deadline from outside.
 
 from collections.abc import Mapping
 
-from hamgr.engine.controller import GroupController, replica_notifications
+from hamgr.engine.controller import GroupController
 from hamgr.engine.leader.leader import Leadership
 from hamgr.engine.lease import SHUTDOWN_TIMEOUT, LeaseManager
 from hamgr.engine.rejoin import PriorityDelay, RejoinPolicy
@@ -200,13 +200,12 @@ class Engine:
             case ev.DeadlineSet(serial=serial):
                 self.lease_manager.deadline_set(serial)
             case ev.AttributeChanged(name=name, value=value):
-                self.heartbeats.attributes.change(name, value)
+                self.controller.set_attribute(name, value)
             case ev.StopRequested(reason=reason):
                 self._stop(reason or str(Code.SHUTDOWN_REQUESTED()), now)
             case ev.ConfigurationApplied(spec=spec, digest=digest, refused=refused):
                 self.view.configure(spec, digest, refused, now)
                 self.controller.configure(now)
-                self.heartbeats.attributes.evaluate()
                 effects += [] if refused else [self._report(Code.CONFIGURED(digest=digest))]
             case _:
                 effects += self.controller.handle(event, now)
@@ -218,7 +217,7 @@ class Engine:
             self._suspect_unreachable(now, effects)
         view.update_plan_lag(now)
         effects += self.controller.act(now, bool(self.stopping))
-        effects += replica_notifications(self.controller.groups.values(), view)
+        effects += self.controller.take_replica_notifications()
         if self.controller.take_changed():
             self._send_now = self._changed = True
         if lease_manager.state is LeaseState.EXPIRED and not self.controller.has_exclusive_groups():

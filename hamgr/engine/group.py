@@ -1,23 +1,34 @@
-"""One group on this node: start, promote, take the address … and back, one step at a time.
+"""Starts, monitors, recovers and stops the services and VIPs of one group on this node.
 
-    inactive --start--> starting --all steps up--> active --stop--> stopping --verified--> inactive
-                            |                         |                 |
-                            +---- stop, or a step failed ---------------+ (restart: up again)
+A group starts its services in order and then adds its VIPs. It stops in reverse order, so that
+clients never reach a service that is going down. Only one action runs at a time.
 
-A step is an action of a service or, last, the addresses. Going up: each service in order, then the
-addresses. Going down: the addresses first, so that no client reaches a service that is going down,
-then each service in reverse. The group is active, in the sense of the protocol, from the first step
-up to the last one down verified; a stop that fails is tried again and never taken for done.
+Replicas of promotable services and all services of a clone are non-exclusive. They run while the
+group is inactive on this node, and need no grant, lease or deadman.
 
-What rests: replicas of promotable services, on every node of the group, and all of a group that
-runs everywhere. It needs no right, no lease and no switch, and outlives them.
+This module does not decide whether a group may run; see `hamgr.engine.controller`.
 """
 
 from collections.abc import Callable
+from enum import Enum, StrEnum, auto
 
-from hamgr.engine.service import LocalService, MonitorSchedule, merge_services, next_step
+from hamgr.engine.service import (
+    UP_ACTIONS,
+    LocalService,
+    MonitorSchedule,
+    RequirementEvent,
+    advance_services,
+    merge_services,
+)
+from hamgr.engine.transitions import next_state
 from hamgr.model import effects as fx
-from hamgr.model.events import AddressesAdded, AddressesRemoved, ServiceAnswered, ServiceChanged
+from hamgr.model.events import (
+    AddressesAdded,
+    AddressesRemoved,
+    ServiceAnswered,
+    ServiceChanged,
+    ServiceScored,
+)
 from hamgr.model.reasons import Code, Reason, text
 from hamgr.model.spec import GroupSpec
 from hamgr.model.types import (
@@ -31,442 +42,698 @@ from hamgr.model.types import (
     ObservedState,
     OnFailure,
     Phase,
+    ProbeMode,
     Role,
+    ServiceAction,
 )
 
-_STEADY = (Phase.INACTIVE, Phase.ACTIVE)  # nothing is on its way, and monitors look at what runs
-_UPWARD, _UP = ("start", "promote"), (Phase.STARTING, Phase.ACTIVE)
+
+class Lifecycle(Enum):
+    """The state of a group on this node, and the `Phase` under which that state is reported."""
+
+    INACTIVE = "inactive", Phase.INACTIVE
+    STARTING = "starting", Phase.STARTING
+    ACTIVE = "active", Phase.ACTIVE
+    RECOVERING = "recovering", Phase.STOPPING
+    """A failed service and all services after it are being stopped, to be started again."""
+    STOPPING = "stopping", Phase.STOPPING
+
+    def __init__(self, _label: str, phase: Phase) -> None:
+        self.phase = phase
+
+
+class LifecycleEvent(Enum):
+    """An input of the `Lifecycle` machine."""
+
+    START = auto()
+    ADOPT = auto()
+    """A new agent takes over a group that maintenance has left running."""
+    ALL_UP = auto()
+    RECOVER = auto()
+    STOP = auto()
+    ALL_DOWN = auto()
+
+
+# For the protocol, a group is active in every state but INACTIVE, and its grant is released only in
+# INACTIVE (rule 11.2). The only way to INACTIVE is therefore ALL_DOWN, which means that every stop
+# has been verified. A failed stop is not an event: the group stays in its state and retries.
+#
+# STOP is accepted during a start or a recovery, because the lease can expire at any time. STOPPING
+# accepts no RECOVER, so a group that has lost its grant never starts again by itself. RECOVER is
+# repeated if an earlier service also fails during a recovery.
+LIFECYCLE_TRANSITIONS = {
+    Lifecycle.INACTIVE: {
+        LifecycleEvent.START: Lifecycle.STARTING,
+        LifecycleEvent.ADOPT: Lifecycle.ACTIVE,
+    },
+    Lifecycle.STARTING: {
+        LifecycleEvent.ALL_UP: Lifecycle.ACTIVE,
+        LifecycleEvent.RECOVER: Lifecycle.RECOVERING,
+        LifecycleEvent.STOP: Lifecycle.STOPPING,
+    },
+    Lifecycle.ACTIVE: {
+        LifecycleEvent.RECOVER: Lifecycle.RECOVERING,
+        LifecycleEvent.STOP: Lifecycle.STOPPING,
+    },
+    Lifecycle.RECOVERING: {
+        LifecycleEvent.RECOVER: Lifecycle.RECOVERING,
+        LifecycleEvent.STOP: Lifecycle.STOPPING,
+        LifecycleEvent.ALL_DOWN: Lifecycle.STARTING,
+    },
+    Lifecycle.STOPPING: {
+        LifecycleEvent.ALL_DOWN: Lifecycle.INACTIVE,
+    },
+}
+
+
+class AddressState(StrEnum):
+    """The state of a group's VIPs, which are always added and removed together."""
+
+    ABSENT = auto()
+    ADDING = auto()
+    PRESENT = auto()
+    REMOVING = auto()
+
+
+class AddressEvent(Enum):
+    """An input of the `AddressState` machine."""
+
+    ADD = auto()
+    REMOVE = auto()
+    ADOPT = auto()
+    SUCCEEDED = auto()
+    FAILED = auto()
+
+
+# A removal does not wait for an addition in progress, whose conflict probe can take a long time.
+# The result of that addition is then ignored. A failed operation returns to the previous state and
+# is retried.
+ADDRESS_TRANSITIONS = {
+    AddressState.ABSENT: {
+        AddressEvent.ADD: AddressState.ADDING,
+        AddressEvent.ADOPT: AddressState.PRESENT,
+    },
+    AddressState.ADDING: {
+        AddressEvent.SUCCEEDED: AddressState.PRESENT,
+        AddressEvent.FAILED: AddressState.ABSENT,
+        AddressEvent.REMOVE: AddressState.REMOVING,
+    },
+    AddressState.PRESENT: {
+        AddressEvent.REMOVE: AddressState.REMOVING,
+    },
+    AddressState.REMOVING: {
+        AddressEvent.SUCCEEDED: AddressState.ABSENT,
+        AddressEvent.FAILED: AddressState.PRESENT,
+    },
+}
+
+
+class Mode(Enum):
+    """How far the services of an inactive group may be managed. The plan determines the mode."""
+
+    MANAGED = False, False
+    FROZEN = True, False
+    """The group is in maintenance, or no plan has been read. No service is started or stopped."""
+    VERIFYING = True, True
+    """Like FROZEN, but services are probed because maintenance is about to end (rule 22.7)."""
+    END_REQUESTED = False, True
+    """Maintenance is about to end, and the group is active here, so no probes are needed."""
+
+    def __init__(self, is_frozen: bool, is_end_requested: bool) -> None:
+        self.is_frozen = is_frozen
+        self.is_end_requested = is_end_requested
+
+
+_STEADY = (Lifecycle.INACTIVE, Lifecycle.ACTIVE)
+_UPWARD = (Lifecycle.STARTING, Lifecycle.ACTIVE)
+_DOWNWARD = (Lifecycle.RECOVERING, Lifecycle.STOPPING)
 
 
 class LocalGroup:
-    """The state of one group on this node; every method returns the effects it wants."""
+    """One group on this node. Methods that return effects expect them to be executed in order."""
 
-    def __init__(self, spec: GroupSpec, number: Callable[[], int]) -> None:
+    def __init__(self, spec: GroupSpec, next_id: Callable[[], int]) -> None:
+        """Create an inactive group. `next_id` returns a unique ID for each service action."""
         self.spec = spec
-        self._number = number
-        self.phase = Phase.INACTIVE
-        self.epoch: Epoch = 0
-        """The epoch in use; 0 when inactive."""
-        self.cause, self.armed = Cause(None), False
-        self.addresses = "absent"
-        """absent, claiming, present, withdrawing."""
-        self.active_since: Instant = 0
-        """0 until all of it has worked here, under the epoch in use."""
-        self.failure_reason: Reason | None = None
-        self.stop_failure: Reason | None = None
-        """Why the group shall leave this node: a failure beyond the limit (rule 12). Why this node
-        cannot get rid of it, and is to be fenced (rule 13)."""
-        self.hosting = self.held = self.searched = False
-        """What rests may run here: no standby, no end of the agent. Nothing of it is touched:
-        maintenance, or no plan was read yet. It is probed all the same: maintenance is to end."""
         self.services = merge_services(spec)
-        self._run: tuple[int, LocalService] | None = None  # the action under way
-        self._monitors, self._retry_at, self._probe = MonitorSchedule(), NEVER, "before"
-        self.recovering: LocalService | None = None  # it goes down with all after it, and up again
+        self.state = Lifecycle.INACTIVE
+        self.addresses = AddressState.ABSENT
+        self.mode = Mode.MANAGED
+        self.hosting = False
+        """Whether non-exclusive services should run on this node."""
+        self.armed = False
+        """Whether the deadman guards the group."""
+        self.epoch: Epoch = 0
+        """The epoch of the grant in use; 0 while inactive."""
+        self.cause = Cause(None)
+        """The cause of the last start or stop."""
+        self.active_since: Instant = 0
+        """When the group last became fully active; 0 if it has not since it was started."""
+        self.recovering: LocalService | None = None
+        """In state RECOVERING, the first service to be restarted."""
+        self.failure_reason: Reason | None = None
+        """Set if a service exceeded its restart limit, so the group should move (rule 12.4)."""
+        self.stop_failure: Reason | None = None
+        """Set if a stop failed or `on_failure = "fence"` applies, to request fencing (13.4)."""
+        self.step_since: Instant = 0
+        """When the current step of a start or stop began; see `track_progress`."""
+        self._step: tuple[object, ...] = ()
+        self._next_id = next_id
+        self._run: tuple[int, LocalService] | None = None
+        """The run ID and the service of the action in progress."""
+        self._monitors = MonitorSchedule()
+        self._retry_at: Instant = NEVER
+        self._probe = ProbeMode.BEFORE
+
+    # Queries
+
+    @property
+    def phase(self) -> Phase:
+        """The state as reported to operators."""
+        return self.state.phase
 
     @property
     def is_active(self) -> bool:
-        """From the first start action to the last stop verified."""
-        return self.phase is not Phase.INACTIVE
+        """True from the first start action until the last stop has been verified."""
+        return self.state is not Lifecycle.INACTIVE
 
     @property
-    def is_ending(self) -> bool:
-        """Tell whether all of it stops, and does not come up again by itself."""
-        return self.phase is Phase.STOPPING and self.recovering is None
+    def is_steady(self) -> bool:
+        """Whether no start, stop or recovery of the group is in progress."""
+        return self.state in _STEADY
+
+    @property
+    def is_unconfigured(self) -> bool:
+        """Whether this node's configuration does not list the node for the group."""
+        return not self.spec.nodes
+
+    @property
+    def has_running_services(self) -> bool:
+        """Whether any service may be running or has an action in progress."""
+        return any(service.may_be_running for service in self.services)
+
+    def is_up(self) -> bool:
+        """Return whether the group is fully started here. Blocked services of a clone count."""
+        if not self.spec.clone:
+            return self.state is Lifecycle.ACTIVE
+        required = [service for service in self.services if not service.is_optional]
+        return all(
+            service.blocked or service.is_in(service.active_role)
+            for service in required or self.services
+        )
+
+    def failures_expire_at(self) -> Instant:
+        """Return when all failures beyond a restart limit will have expired; 0 if none exist."""
+        return max((service.failures_expire_at() for service in self.services), default=0)
 
     def wake(self) -> Instant:
-        """Return when `tick` has something to do."""
-        looks = self._monitors.wake() if self.phase in _STEADY else NEVER
-        again = [one.next_retry() for one in self.services] if not self.is_active else ()
-        return min(self._retry_at, looks, *again, NEVER)
+        """Return when `tick` next has work to do, or NEVER."""
+        wake = self._retry_at
+        if self.is_steady:
+            wake = min(wake, self._monitors.wake())
+        if not self.is_active:
+            for service in self.services:
+                wake = min(wake, service.next_retry())
+        return wake
 
-    def start(self, epoch: Epoch, cause: Cause, probe: str, now: Instant) -> list[fx.Effect]:
-        """Become active under this epoch."""
-        assert self.phase is Phase.INACTIVE and epoch > 0
-        self.phase, self.epoch, self.cause, self.active_since = (
-            Phase.STARTING,
-            epoch,
-            cause,
-            0,
-        )
-        self._probe, self.recovering = probe, None
+    # Commands from the controller
+
+    def start(self, epoch: Epoch, cause: Cause, probe: ProbeMode, now: Instant) -> list[fx.Effect]:
+        """Arm the deadman and begin to start an inactive group under `epoch`."""
+        assert epoch > 0
+        self._change_state(LifecycleEvent.START)
+        self.epoch = epoch
+        self.cause = cause
+        self.active_since = 0
         self.failure_reason = self.stop_failure = None
-        self._monitors.forget()
+        self._probe = probe
+        self._monitors.clear()
         for service in self.services:
-            service.blocked, service.is_optional, service.start_at = False, service.is_orphan, 0
+            service.on_group_start()
         return [
             *self.arm(),
             *self._advance_start(now),
-            self._report(Code.STARTING(epoch=epoch, cause=cause.reason)),
+            self._log(Code.STARTING(epoch=epoch, cause=cause.reason)),
         ]
 
     def adopt(self, epoch: Epoch, now: Instant) -> None:
-        """Take for active what maintenance left in place (rule 22)."""
-        assert self.phase is Phase.INACTIVE
-        self.phase, self.epoch = Phase.ACTIVE, epoch
-        self.addresses = "present" if self.spec.has_addresses else "absent"
+        """Treat a group that maintenance left running as active, without actions (rule 22.6)."""
+        self._change_state(LifecycleEvent.ADOPT)
+        self.epoch = epoch
+        if self.spec.has_addresses:
+            self._change_addresses(AddressEvent.ADOPT)
         for service in self.services:
             service.assume_role(service.active_role)
-        self._become_active(now)
+        self._on_active(now)
 
     def stop(self, cause: Cause, now: Instant) -> list[fx.Effect]:
-        """Stop all of it; also in the middle of a start or a restart."""
-        assert self.is_active
-        if self.is_ending:
+        """Begin to stop an active group, interrupting a start or recovery. May be repeated."""
+        if self.state is Lifecycle.STOPPING:
             return []
-        self.phase, self.cause, self.recovering = Phase.STOPPING, cause, None
-        report = self._report(Code.STOPPING(epoch=self.epoch, cause=cause.reason))
+        self._change_state(LifecycleEvent.STOP)
+        self.cause = cause
+        self.recovering = None
+        log = self._log(Code.STOPPING(epoch=self.epoch, cause=cause.reason))
         steps = [*self._advance_stop(now), *self._cancel_runs()]
-        return [*steps, report] if self.is_active else [report, *steps]
+        # Actions go first so that logging does not delay them. If the stop is already complete,
+        # `steps` logs that, and must come after this message.
+        return [*steps, log] if self.is_active else [log, *steps]
 
     def configure(self, spec: GroupSpec, now: Instant) -> None:
-        """Go by another configuration from now on, without touching what stays. What has gone is
-        ours to stop until that is verified, what is new is started beside the rest."""
+        """Apply a new configuration. The next `tick` stops removed services and starts new ones."""
         self.spec = spec
-        self.services = merge_services(spec, self.services, self.phase is Phase.ACTIVE)
+        self.services = merge_services(spec, self.services, self.state is Lifecycle.ACTIVE)
         if self.is_active:
             self._retry_at = now
-        if not self._stop_failure_applies():
-            self.stop_failure = None
-        for one in self.services:
-            if not self._monitors.is_running(one):
-                self._monitors.schedule(one, now)
+        self._drop_obsolete_stop_failure()
+        for service in self.services:
+            if not self._monitors.is_running(service):
+                self._monitors.schedule(service, now)
 
-    def _cancel_runs(self) -> list[fx.Effect]:
-        runs = self._monitors.runs
-        if self._run is not None and self._run[1].action in _UPWARD:
-            runs.append(self._run[0])
-        return [fx.CancelService(run=run) for run in runs]
-
-    def disarm(self) -> list[fx.Effect]:
-        """Disarm the switch: all is down, or in maintenance (rule 22). Monitors are due then."""
-        self.armed = False
-        self._monitors.repeat_running()
-        return [fx.DisarmDeadman(group=self.spec.name)]
+    def set_mode(self, mode: Mode, hosting: bool) -> None:
+        """Set how the services are managed while the group is inactive."""
+        previous, self.mode = self.mode, mode
+        self.hosting = hosting
+        if mode is previous:
+            return
+        if mode.is_frozen and not previous.is_frozen:
+            self._monitors.repeat_running()
+        # An operator may have started or stopped services during maintenance.
+        resumes = previous.is_frozen and not mode.is_frozen
+        verifies = mode.is_end_requested and not previous.is_end_requested
+        if (resumes or verifies) and not self.is_active:
+            for service in self.services:
+                service.require_probe()
 
     def arm(self) -> list[fx.Effect]:
-        """Arm the switch: before anything starts, and at the end of maintenance. Then all is looked
-        at: what ended meanwhile was not told (rule 22)."""
+        """Arm the deadman, before a start or at the end of maintenance (rules 14.2 and 22.8).
+
+        All services are then monitored once, because failures during maintenance were ignored.
+        """
         self.armed = True
         for service in self.services:
             self._monitors.schedule_now(service)
         return [fx.ArmDeadman(group=self.spec.name)]
 
-    def _advance(self, now: Instant) -> list[fx.Effect]:
-        """Take the next step, whichever way this group is going."""
-        if self.phase is Phase.INACTIVE:
-            return self._advance_inactive(now)
-        return self._advance_stop(now) if self.phase is Phase.STOPPING else self._advance_start(now)
+    def disarm(self) -> list[fx.Effect]:
+        """Disarm the deadman, after a stop or for maintenance, and discard running monitors."""
+        self.armed = False
+        self._monitors.repeat_running()
+        return [fx.DisarmDeadman(group=self.spec.name)]
 
-    def _advance_start(self, now: Instant) -> list[fx.Effect]:
-        """Also of an active group: what the configuration has no more goes, what is new comes."""
-        assert self.phase in _UP
-        if self._run is not None or self.addresses in ("claiming", "withdrawing"):
-            return []
-        wants, has = self.spec.has_addresses, self.addresses == "present"
-        if has and not wants:
-            return self._remove_addresses()
-        if step := next_step(
-            self.services,
-            lambda one: Role.STOPPED if one.is_orphan else one.active_role,
-            lambda one, _: now >= one.retry_at or not one.is_optional,
-        ):
-            return [self._act(*step)]
-        later = [one.retry_at for one in self.services if one.retry_at > now]
-        self._retry_at = min([self._retry_at, *later])
-        self.services = [service for service in self.services if not service.is_removable]
-        if wants and not has:
-            self.addresses = "claiming"
-            return [fx.AddAddresses(group=self.spec.name, epoch=self.epoch, probe=self._probe)]
-        if self.phase is Phase.ACTIVE:
-            return []
-        self.phase = Phase.ACTIVE
-        self._become_active(now)
-        return [self._report(Code.ACTIVE(epoch=self.epoch))]
+    def clear(self, in_maintenance: bool, now: Instant) -> list[fx.Effect]:
+        """Forget all failures (`hamgr clear`), and restart the services that were blocked.
 
-    def _become_active(self, now: Instant) -> None:
-        self.active_since, self.failure_reason = now, None
-        self._monitors.restart(self.services, now)
-
-    def _advance_stop(self, now: Instant) -> list[fx.Effect]:
-        assert self.phase is Phase.STOPPING
-        if self.addresses in ("claiming", "present"):
-            return self._remove_addresses()
-        if self.addresses == "withdrawing" or self._run is not None:
-            return []
-        for service in reversed(self.services[self._first_to_stop() :]):
-            to = service.stop_target(again=service is self.recovering)
-            if not (service.is_optional and self.recovering) and (action := service.step(to)):
-                return [self._act(service, action)]
-        return self._finish_stop(now)
-
-    def _first_to_stop(self) -> int:
-        """Return from which service on all go down: what comes before one that failed stays."""
-        return self.services.index(self.recovering) if self.recovering in self.services else 0
-
-    def _remove_addresses(self) -> list[fx.Effect]:
-        self.addresses = "withdrawing"
-        return [fx.RemoveAddresses(group=self.spec.name, epoch=self.epoch)]
-
-    def _finish_stop(self, now: Instant) -> list[fx.Effect]:
-        self.stop_failure = None
-        if self.recovering is not None:
-            self.recovering, self.phase, self._probe = None, Phase.STARTING, "none"
-            if self.failure_reason:
-                self._retry_at = now + RESTART_PAUSE
-                return []
-            return self._advance_start(now)
-        report = self._report(Code.STOPPED(epoch=self.epoch))
-        self.phase, self.epoch, self._retry_at = Phase.INACTIVE, 0, NEVER
-        self._monitors.restart(self.services, now)
+        During maintenance, blocked services are assumed to work until maintenance ends.
+        """
+        blocked = [service for service in self.services if service.blocked]
         for service in self.services:
-            service.has_worked = True  # what is not tried ages
-        return [*self.disarm(), report]
+            service.clear()
+        self.failure_reason = None
+        self._drop_obsolete_stop_failure()
+        if in_maintenance or self.mode.is_frozen:
+            for service in blocked:
+                service.assume_role(service.role)
+                self._monitors.schedule(service, now)
+            return []
+        if not blocked or self.state in (Lifecycle.INACTIVE, Lifecycle.STOPPING):
+            return self._advance(now)
+        self._change_state(LifecycleEvent.RECOVER)
+        self.recovering = next(
+            service for service in self.services if service in blocked or service is self.recovering
+        )
+        return self._advance_stop(now)
+
+    def forget_failure_reason(self) -> None:
+        """Stop asking for the group to be moved, because the failed service has been removed."""
+        self.failure_reason = None
+
+    def allow_starts(self, now: Instant) -> None:
+        """Let suspended services start now instead of after their full delay (rule 12.11)."""
+        for service in self.services:
+            service.allow_start(now)
+
+    def tick(self, now: Instant) -> list[fx.Effect]:
+        """Issue the retries and monitors that are due, and manage non-exclusive services."""
+        effects: list[fx.Effect] = []
+        if now >= self._retry_at or not self.is_active:
+            self._retry_at = NEVER
+            effects += self._advance(now)
+        if self.is_steady and not self.mode.is_frozen:
+            for service in self.services:
+                self._monitors.schedule_if_missing(service, now)
+                if self._monitors.is_due(service, now) and not service.action:
+                    effect = self._run_effect(service, ServiceAction.MONITOR)
+                    self._monitors.begin(effect.run, service)
+                    effects.append(effect)
+        return effects
+
+    def track_progress(self, now: Instant) -> None:
+        """Update `step_since` if a start or stop has moved on since the previous call."""
+        step: tuple[object, ...] = ()
+        if not self.is_steady:
+            step = (self.phase, self.addresses, *(service.action for service in self.services))
+        if step != self._step:
+            self._step = step
+            self.step_since = now
+
+    # Events from the adapters and drivers
 
     def addresses_added(self, event: AddressesAdded, now: Instant) -> list[fx.Effect]:
-        """Go on after a claim, or try it again later if another machine answers."""
-        if event.epoch != self.epoch or self.addresses != "claiming":
+        """Continue after the VIPs were added, or schedule a retry if that failed."""
+        if event.epoch != self.epoch or self.addresses is not AddressState.ADDING:
             return []
         if event.ok:
-            self.addresses = "present"
+            self._change_addresses(AddressEvent.SUCCEEDED)
             return self._advance(now)
-        self.addresses, self._retry_at = "absent", now + ADDRESS_RETRY
-        return [self._report(Code.START_FAILED(resource="the VIPs", detail=event.reason))]
+        self._change_addresses(AddressEvent.FAILED)
+        self._retry_at = now + ADDRESS_RETRY
+        return [self._log(Code.START_FAILED(resource="the VIPs", detail=event.reason))]
 
     def addresses_removed(self, event: AddressesRemoved, now: Instant) -> list[fx.Effect]:
-        """Go on after a verified withdrawal, or try it again."""
-        if event.epoch != self.epoch or self.addresses != "withdrawing":
+        """Continue after the VIPs were removed, or schedule a retry if that failed."""
+        if event.epoch != self.epoch or self.addresses is not AddressState.REMOVING:
             return []
         if event.ok:
-            self.addresses = "absent"
+            self._change_addresses(AddressEvent.SUCCEEDED)
             return self._advance(now)
-        self.addresses, self._retry_at = "present", now + STOP_RETRY
-        return self._record_stop_failure(
-            Code.VIPS_REMAIN(detail=event.reason), "the VIPs", event.reason
-        )
+        self._change_addresses(AddressEvent.FAILED)
+        self._retry_at = now + STOP_RETRY
+        failure = Code.VIPS_REMAIN(detail=event.reason)
+        return self._record_stop_failure(failure, "the VIPs", event.reason)
 
     def service_answered(self, event: ServiceAnswered, now: Instant) -> list[fx.Effect]:
-        """Go on after an action of a service."""
-        if (seen := self._monitors.ended(event.run)) is not None:
-            ignored = self.phase not in _STEADY or seen.is_orphan or seen.action or not seen.role
-            effects = (
-                [] if ignored or seen.is_known(event.ok) else self._handle_failure(seen, event, now)
-            )
-            self._monitors.schedule(seen, now)
+        """Handle the result of a service action. Results of unknown runs are ignored."""
+        monitored = self._monitors.end(event.run)
+        if monitored is not None:
+            effects = self._monitor_returned(monitored, event, now)
+            self._monitors.schedule(monitored, now)
             return effects
         if self._run is None or self._run[0] != event.run:
             return []
-        service, action, self._run = self._run[1], self._run[1].action, None
-        ok = service.end(event.ok, event.reason, event.found)
-        if self.phase in _STEADY:
-            self._monitors.schedule(service, now)
-        if action == "probe" and self.phase is Phase.INACTIVE:
-            return []  # whether it may rest here depends on what was found
-        if ok or action == "probe" or (action in _UPWARD and self.phase is Phase.STOPPING):
-            rests = not self.is_active and service.is_in(self._inactive_role(service))
-            told = self._report(Code.SERVICE_STATE(service=service.spec.name, state=service.state))
-            return [*([told] if rests else []), *self._advance(now)]
-        if action not in _UPWARD:
-            return self._stop_failed(service, action, event.reason, now)
-        report = self._report(Code.START_FAILED(resource=service.spec.name, detail=event.reason))
-        if self.phase is Phase.ACTIVE or service.is_optional:  # the rest works without it
-            self._retry_at = service.retry_at = now + RESTART_PAUSE
-            service.is_optional = True
-            return [report, *self._advance(now)]
-        return [report, *self._handle_failure(service, event, now)]
-
-    def _stop_failed(
-        self, service: LocalService, action: str, reason: str, now: Instant
-    ) -> list[fx.Effect]:
-        """Try it again later; what cannot be demoted may be stopped at once."""
-        name = service.spec.name
-        if action == "demote" and "stop" in service.spec.actions:
-            return [
-                self._report(Code.DEMOTE_FAILED(service=name, detail=reason)),
-                *self._advance(now),
-            ]
-        again = self.phase is not Phase.STOPPING and service.retry_at > 0
-        self._retry_at = service.retry_at = now + STOP_RETRY
-        failure = Code.NO_STOP(service=name, detail=reason)
-        told = [] if again else self._record_stop_failure(failure, name, reason)
-        return [
-            *told,
-            *(self._advance_start(now) if service.is_optional and self.phase in _UP else []),
-        ]
-
-    def _record_stop_failure(self, stuck: Reason, what: str, reason: str) -> list[fx.Effect]:
-        """Say it once. What the file has no more may take its time: nobody waits for that."""
-        told, self.stop_failure = (
-            self.stop_failure,
-            stuck if self.phase is Phase.STOPPING else self.stop_failure,
-        )
-        code = Code.STOP_FAILED if self.phase is Phase.STOPPING else Code.STOP_RETRIED
-        return [self._report(code(resource=what, detail=reason))] if stuck != told else []
+        service, self._run = self._run[1], None
+        return self._action_returned(service, event, now)
 
     def service_changed(self, event: ServiceChanged, now: Instant) -> list[fx.Effect]:
-        """Go by what a driver noticed without being asked."""
-        service = next((one for one in self.services if one.spec.name == event.service), None)
-        if service is None or not service.known or service.action or service.is_orphan:
+        """Handle a driver's notification that a service stopped or started by itself."""
+        service = next((each for each in self.services if each.spec.name == event.service), None)
+        if service is None or not service.is_probed or service.action or service.is_orphan:
             return []
-        runs = event.found in (ObservedState.STARTED, ObservedState.PROMOTED)
-        stays = self.services.index(service) < self._first_to_stop()
-        if (
-            not runs
-            and service.sure
-            and service.role is not Role.STOPPED
-            and (self.phase is not Phase.STOPPING or stays)
-        ):
-            return self._handle_failure(service, event, now)
-        if runs and not self.is_active and not service.inactive_role(self.hosting, self.spec.clone):
-            service.assume_role(
-                Role.PROMOTED if event.found is ObservedState.PROMOTED else Role.STARTED
-            )
-            return [
-                self._report(
-                    Code.UNEXPECTED_INSTANCE(service=service.spec.name, detail=event.reason)
-                ),
-                *self._advance_inactive(now),
-            ]
-        return []
+        if event.found not in (ObservedState.STARTED, ObservedState.PROMOTED):
+            was_running = service.is_confirmed and service.role is not Role.STOPPED
+            is_going_down = self.state in _DOWNWARD and service in self._services_to_stop()
+            if was_running and not is_going_down:
+                return self._handle_failure(service, event, now)
+            return []
+        expected = service.inactive_role(self.hosting, self.spec.clone)
+        if self.is_active or expected is not Role.STOPPED:
+            return []
+        promoted = event.found is ObservedState.PROMOTED
+        service.assume_role(Role.PROMOTED if promoted else Role.STARTED)
+        log = self._log(Code.UNEXPECTED_INSTANCE(service=service.spec.name, detail=event.reason))
+        return [log, *self._advance_inactive(now)]
+
+    def service_scored(self, event: ServiceScored) -> None:
+        """Store the promotion score that a service reported."""
+        for service in self.services:
+            if service.spec.name == event.service:
+                service.record_score(event.score, event.reason)
+
+    # Steps
+
+    def _advance(self, now: Instant) -> list[fx.Effect]:
+        """Take the next step for the current state."""
+        if self.state is Lifecycle.INACTIVE:
+            return self._advance_inactive(now)
+        return self._advance_stop(now) if self.state in _DOWNWARD else self._advance_start(now)
+
+    def _advance_start(self, now: Instant) -> list[fx.Effect]:
+        """Take the next step of a start. In state ACTIVE, this applies configuration changes."""
+        assert self.state in _UPWARD
+        if self._run is not None or self.addresses in (AddressState.ADDING, AddressState.REMOVING):
+            return []
+        if self.addresses is AddressState.PRESENT and not self.spec.has_addresses:
+            return self._remove_addresses()
+        step = advance_services(
+            self.services,
+            lambda service: Role.STOPPED if service.is_orphan else service.active_role,
+            lambda service, _: now >= service.retry_at or not service.is_optional,
+        )
+        if step is not None:
+            return [self._begin_action(*step)]
+        for service in self.services:
+            if service.retry_at > now:
+                self._retry_at = min(self._retry_at, service.retry_at)
+        self._drop_stopped_orphans()
+        if self.addresses is AddressState.ABSENT and self.spec.has_addresses:
+            self._change_addresses(AddressEvent.ADD)
+            return [fx.AddAddresses(group=self.spec.name, epoch=self.epoch, probe=self._probe)]
+        if self.state is Lifecycle.ACTIVE:
+            return []
+        self._change_state(LifecycleEvent.ALL_UP)
+        self._on_active(now)
+        return [self._log(Code.ACTIVE(epoch=self.epoch))]
+
+    def _on_active(self, now: Instant) -> None:
+        self.active_since = now
+        self.failure_reason = None
+        self._monitors.restart(self.services, now)
+
+    def _advance_stop(self, now: Instant) -> list[fx.Effect]:
+        """Take the next step of a stop or recovery."""
+        assert self.state in _DOWNWARD
+        if self.addresses in (AddressState.ADDING, AddressState.PRESENT):
+            return self._remove_addresses()
+        if self.addresses is AddressState.REMOVING or self._run is not None:
+            return []
+        for service in reversed(self._services_to_stop()):
+            if service.is_optional and self.state is Lifecycle.RECOVERING:
+                continue  # A recovery must not wait for a new service or an orphan.
+            target = service.stop_target(restart=service is self.recovering)
+            service.skip_missing_actions(target)
+            if action := service.next_action(target):
+                return [self._begin_action(service, action)]
+        return self._finish_stop(now)
+
+    def _services_to_stop(self) -> list[LocalService]:
+        """Return all services, or in a recovery the failed service and those after it."""
+        if self.recovering is not None and self.recovering in self.services:
+            return self.services[self.services.index(self.recovering) :]
+        return self.services
+
+    def _finish_stop(self, now: Instant) -> list[fx.Effect]:
+        """Become inactive, or start again if the stop was part of a recovery."""
+        self._change_state(LifecycleEvent.ALL_DOWN)
+        self.stop_failure = None
+        if self.state is Lifecycle.STARTING:
+            self.recovering = None
+            self._probe = ProbeMode.NONE
+            if self.failure_reason:  # The group should move but cannot, so restart it slowly.
+                self._retry_at = now + RESTART_PAUSE
+                return []
+            return self._advance_start(now)
+        log = self._log(Code.STOPPED(epoch=self.epoch))
+        self.epoch = 0
+        self._retry_at = NEVER
+        self._monitors.restart(self.services, now)
+        for service in self.services:
+            service.on_group_stopped()
+        return [*self.disarm(), log]
+
+    def _advance_inactive(self, now: Instant) -> list[fx.Effect]:
+        """Take the next step toward the roles that the services have in an inactive group."""
+        self._drop_stopped_orphans()
+        if self._run is not None:
+            return []
+        services = self.services
+        if self.mode.is_frozen:
+            services = [service for service in services if self._is_probed_while_frozen(service)]
+        step = advance_services(
+            services, self._inactive_role, lambda service, action: service.is_due(action, now)
+        )
+        if step is None:
+            return []
+        service, action = step
+        self._monitors.drop(service)
+        return [self._begin_action(service, action)]
+
+    def _is_probed_while_frozen(self, service: LocalService) -> bool:
+        """Return whether a service needs a probe that is allowed although the group is frozen."""
+        return not service.is_probed and (
+            self.spec.clone or (self.mode is Mode.VERIFYING and service.spec.has_status)
+        )
+
+    def _inactive_role(self, service: LocalService) -> Role:
+        """Return a service's target role. In a clone, a failure also stops the later services."""
+        hosting = self.hosting
+        if hosting and self.spec.clone:
+            up_to_service = self.services[: self.services.index(service) + 1]
+            hosting = not any(earlier.needs_recovery for earlier in up_to_service)
+        return service.inactive_role(hosting, self.spec.clone)
+
+    def _drop_stopped_orphans(self) -> None:
+        self.services = [service for service in self.services if not service.is_removable]
+
+    # Results and failures
+
+    def _monitor_returned(
+        self, service: LocalService, event: ServiceAnswered, now: Instant
+    ) -> list[fx.Effect]:
+        if not self.is_steady or service.is_orphan or service.action:
+            return []
+        if service.role is Role.STOPPED:
+            return []
+        service.record_monitor(event.ok)
+        if event.ok or service.is_suspended:
+            return []
+        return self._handle_failure(service, event, now)
+
+    def _action_returned(
+        self, service: LocalService, event: ServiceAnswered, now: Instant
+    ) -> list[fx.Effect]:
+        action = service.action
+        ok = service.end(event.ok, event.reason, event.found)
+        if self.is_steady:
+            self._monitors.schedule(service, now)
+        if action is ServiceAction.PROBE:
+            # For an inactive group, the controller first recomputes `hosting` from the result.
+            return self._advance(now) if self.is_active else []
+        if ok:
+            effects: list[fx.Effect] = []
+            if not self.is_active and service.is_in(self._inactive_role(service)):
+                reason = Code.SERVICE_STATE(service=service.spec.name, state=service.status)
+                effects.append(self._log(reason))
+            return [*effects, *self._advance(now)]
+        if action in UP_ACTIONS:
+            return self._start_failed(service, event, now)
+        if action is ServiceAction.DEMOTE and ServiceAction.STOP in service.spec.actions:
+            log = self._log(Code.DEMOTE_FAILED(service=service.spec.name, detail=event.reason))
+            return [log, *self._advance(now)]
+        return self._stop_failed(service, event.reason, now)
+
+    def _start_failed(
+        self, service: LocalService, event: ServiceAnswered, now: Instant
+    ) -> list[fx.Effect]:
+        """Handle a failed start or promotion."""
+        if self.state in _DOWNWARD:  # The action was cancelled, or its result no longer matters.
+            return self._advance(now)
+        log = self._log(Code.START_FAILED(resource=service.spec.name, detail=event.reason))
+        if self.state is Lifecycle.ACTIVE or service.is_optional:
+            self._retry_at = now + RESTART_PAUSE
+            service.delay_retry(self._retry_at)
+            service.update_requirement(RequirementEvent.FAILED_BESIDE_GROUP)
+            return [log, *self._advance(now)]
+        return [log, *self._handle_failure(service, event, now)]
+
+    def _stop_failed(self, service: LocalService, detail: str, now: Instant) -> list[fx.Effect]:
+        """Schedule the retry of a failed stop, or of a demotion that no stop can replace."""
+        effects: list[fx.Effect] = []
+        if self.state in _DOWNWARD or not service.retry_at:
+            failure = Code.NO_STOP(service=service.spec.name, detail=detail)
+            effects += self._record_stop_failure(failure, service.spec.name, detail)
+        self._retry_at = now + STOP_RETRY
+        service.delay_retry(self._retry_at)
+        if service.is_optional and self.state in _UPWARD:
+            effects += self._advance_start(now)
+        return effects
+
+    def _record_stop_failure(self, failure: Reason, resource: str, detail: str) -> list[fx.Effect]:
+        """Log a new stop failure. It leads to fencing only if the group must stop (rule 13.7)."""
+        if failure == self.stop_failure:
+            return []
+        if self.state not in _DOWNWARD:
+            return [self._log(Code.STOP_RETRIED(resource=resource, detail=detail))]
+        self.stop_failure = failure
+        return [self._log(Code.STOP_FAILED(resource=resource, detail=detail))]
+
+    def _drop_obsolete_stop_failure(self) -> None:
+        """Withdraw the request for fencing if no stop is in progress and no service requires it."""
+        requires_fencing = any(
+            service.blocked and service.spec.on_failure is OnFailure.FENCE and not service.is_orphan
+            for service in self.services
+        )
+        if self.state not in _DOWNWARD and not requires_fencing:
+            self.stop_failure = None
 
     def _handle_failure(
         self, service: LocalService, event: ServiceAnswered | ServiceChanged, now: Instant
     ) -> list[fx.Effect]:
-        """Mend it on the spot, up to the limit in the window; beyond it goes by its word."""
-        count, spec, reason = service.record_failure(now), service.spec, event.reason
-        report = self._report(
-            Code.SERVICE_FAILED(
-                service=spec.name, detail=reason, count=count, limit=service.restart_limit
-            )
-        )
-        if spec.on_failure is OnFailure.IGNORE:
-            service.assume_role(service.role)
-            service.reason = reason
-            return [report, *self._advance(now)]
-        service.mark_failed(reason, event.found)
-        if (
-            service.is_optional and self.phase is Phase.ACTIVE
-        ):  # only watched, and never seen to work
-            service.start_at = now
-            return [report]
-        # A start that fails leaves nothing that works: the group goes elsewhere.
-        if (
-            service.is_over_limit
-            and (self.active_since or not self.is_active)
-            and (service.is_left_alone(self.is_active))
-        ):
-            if spec.on_failure is OnFailure.FENCE:
-                self.stop_failure = Code.FAILED(service=spec.name, detail=reason)
-            return [report, self._report(Code.BLOCKED(service=spec.name)), *self._advance(now)]
-        if self.phase is Phase.INACTIVE:
-            service.start_at = service.failures_expire_at()
+        """Record a service failure and restart the service locally.
+
+        After more than `max_restarts` failures in `restart_window`, apply `on_failure`. With
+        `ignore`, never restart.
+        """
+        name, detail = service.spec.name, event.reason
+        count = service.record_failure(now)
+        limit = service.restart_limit
+        log = self._log(Code.SERVICE_FAILED(service=name, detail=detail, count=count, limit=limit))
+        if service.spec.on_failure is OnFailure.IGNORE:
+            service.ignore_failure(detail)
+            return [log, *self._advance(now)]
+        service.mark_failed(detail, event.found)
+        if service.is_optional and self.state is Lifecycle.ACTIVE:
+            service.suspend(now)  # A new service that has never worked must not restart the group.
+            return [log]
+        # Blocking preserves a working group. If the group never came up, it moves instead.
+        if service.is_over_limit and (self.active_since or not self.is_active):
+            service.apply_failure_policy(self.is_active)
+            if service.blocked:
+                if service.spec.on_failure is OnFailure.FENCE:
+                    self.stop_failure = Code.FAILED(service=name, detail=detail)
+                return [log, self._log(Code.BLOCKED(service=name)), *self._advance(now)]
+        if not self.is_active:
+            service.suspend(service.failures_expire_at())
             self._monitors.drop(service)
-            return [report, *self._advance_inactive(now)]
-        if service.is_over_limit:
-            self.failure_reason = (
-                Code.FAILURES(service=spec.name, count=count, detail=reason)
-                if count > 1
-                else Code.FAILED(service=spec.name, detail=reason)
-            )
-        self.phase, self.recovering = Phase.STOPPING, service
-        self._monitors.forget()
-        return [report, *self._advance_stop(now), *self._cancel_runs()]
+            return [log, *self._advance_inactive(now)]
+        if service.is_over_limit and count > 1:
+            self.failure_reason = Code.FAILURES(service=name, count=count, detail=detail)
+        elif service.is_over_limit:
+            self.failure_reason = Code.FAILED(service=name, detail=detail)
+        self._change_state(LifecycleEvent.RECOVER)
+        self.recovering = service
+        self._monitors.clear()
+        return [log, *self._advance_stop(now), *self._cancel_runs()]
 
-    def clear(self, in_maintenance: bool, now: Instant) -> list[fx.Effect]:
-        """An operator has seen to what failed: forget it, and try again what was given up."""
-        blocked = [one for one in self.services if one.blocked]
-        for service in self.services:
-            service.clear()
-        self.failure_reason = None
-        if not self._stop_failure_applies():
-            self.stop_failure = None
-        if in_maintenance or self.held:
-            for service in blocked:  # trusted, and looked at when maintenance ends
-                service.assume_role(service.role)
-                self._monitors.schedule(service, now)
-            return []
-        if not blocked or not self.is_active or self.is_ending:
-            return self._advance(now)
-        self.recovering = next(
-            one for one in self.services if one in blocked or one is self.recovering
-        )
-        self.phase = Phase.STOPPING
-        return self._advance_stop(now)
+    # Effects and transitions
 
-    def _stop_failure_applies(self) -> bool:
-        """Tell whether what was said against this node still holds."""
-        return self.phase is Phase.STOPPING or any(
-            one.blocked and one.spec.on_failure is OnFailure.FENCE and not one.is_orphan
-            for one in self.services
-        )
+    def _remove_addresses(self) -> list[fx.Effect]:
+        self._change_addresses(AddressEvent.REMOVE)
+        return [fx.RemoveAddresses(group=self.spec.name, epoch=self.epoch)]
 
-    def hold(self, held: bool, searched: bool) -> None:
-        """Touch nothing that rests here from now on, or go on: by what is found then."""
-        if held and not self.held:
-            self._monitors.repeat_running()
-        anew = (self.held and not held) or (searched and not self.searched)
-        for one in self.services if anew and not self.is_active else ():
-            one.known &= not one.spec.has_status
-        self.held, self.searched = held, searched
+    def _cancel_runs(self) -> list[fx.Effect]:
+        """Cancel the running monitors and a start or promotion. Stops are never cancelled."""
+        runs = self._monitors.runs
+        if self._run is not None and self._run[1].action in UP_ACTIONS:
+            runs.append(self._run[0])
+        return [fx.CancelService(run=run) for run in runs]
 
-    def _inactive_role(self, service: LocalService) -> Role:
-        """Of a group that runs everywhere, what has failed goes down with all after it."""
-        falls = self.spec.clone and any(
-            [one.needs_recovery for one in self.services[: self.services.index(service) + 1]]
-        )
-        return service.inactive_role(self.hosting and not falls, self.spec.clone)
-
-    def _advance_inactive(self, now: Instant) -> list[fx.Effect]:
-        """Bring what rests here to where it shall be, each service in its turn."""
-        self.services = [one for one in self.services if not one.is_removable]
-        free = [
-            one
-            for one in self.services
-            if not self.held
-            or (not one.known and (self.spec.clone or (self.searched and one.spec.has_status)))
-        ]
-        if self._run is not None or not (
-            step := next_step(free, self._inactive_role, lambda one, act: one.is_due(act, now))
-        ):
-            return []
-        self._monitors.drop(step[0])
-        return [self._act(*step)]
-
-    def tick(self, now: Instant) -> list[fx.Effect]:
-        """Do what has become due: retries, monitors, and what rests."""
-        effects: list[fx.Effect] = []
-        if now >= self._retry_at or self.phase is Phase.INACTIVE:
-            self._retry_at = NEVER
-            effects += self._advance(now)
-        for service in self.services if self.phase in _STEADY and not self.held else ():
-            if now >= self._monitors.due(service, now) and not service.action:
-                effect = self._run_effect(service, "monitor")
-                self._monitors.began(effect.run, service)
-                effects.append(effect)
-        return effects
-
-    def _act(self, service: LocalService, action: str) -> fx.Effect:
+    def _begin_action(self, service: LocalService, action: ServiceAction) -> fx.Effect:
         assert self._run is None
         effect = self._run_effect(service, action)
         self._run = (effect.run, service)
         service.begin(action)
         return effect
 
-    def _run_effect(self, service: LocalService, action: str) -> fx.RunService:
-        cause = self.cause
+    def _run_effect(self, service: LocalService, action: ServiceAction) -> fx.RunService:
         return fx.RunService(
-            run=self._number(),
+            run=self._next_id(),
             group=self.spec.name,
             service=service.spec.name,
             action=action,
             epoch=self.epoch,
             timeout=service.spec.timeout(action),
             active=self.is_active or self.spec.clone,
-            origin=cause.origin,
-            target=cause.target,
-            reason=text(cause.reason),
-            planned=cause.planned,
+            origin=self.cause.origin,
+            target=self.cause.target,
+            reason=text(self.cause.reason),
+            planned=self.cause.planned,
         )
 
-    def _report(self, reason: Reason) -> fx.Log:
+    def _log(self, reason: Reason) -> fx.Log:
         return fx.Log(reason=reason, group=self.spec.name)
+
+    def _change_state(self, event: LifecycleEvent) -> None:
+        self.state = next_state(LIFECYCLE_TRANSITIONS, self.state, event)
+
+    def _change_addresses(self, event: AddressEvent) -> None:
+        self.addresses = next_state(ADDRESS_TRANSITIONS, self.addresses, event)

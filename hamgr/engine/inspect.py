@@ -11,9 +11,8 @@ from msgspec.structs import replace
 
 from hamgr.engine.apply import ConfigState
 from hamgr.engine.detector import Peer
-from hamgr.engine.eligibility import group_problem, has_orphans, is_last_resort_only
 from hamgr.engine.engine import Engine
-from hamgr.engine.grants import ManagedGroup
+from hamgr.engine.group_report import group_problem, has_orphans
 from hamgr.engine.leader.election import is_majority_reachable
 from hamgr.engine.leader.inputs import (
     EligibleSince,
@@ -29,6 +28,7 @@ from hamgr.engine.leader.inputs import (
 from hamgr.engine.leader.planner import REPLICA_WAIT_MAX, nodes_with_starting_replica
 from hamgr.engine.leader.reconfigure import rebuild_refusal, rebuild_transaction
 from hamgr.engine.lease import LeaseManager
+from hamgr.engine.managed_group import ManagedGroup
 from hamgr.engine.sender import HeartbeatBuilder
 from hamgr.engine.view import ClusterView
 from hamgr.model.effects import Op
@@ -228,26 +228,26 @@ def _group(rights: ManagedGroup, view: ClusterView, now: Instant) -> GroupView:
                 role = name
         if role == "none" and any(grant.node == view.node for grant in plan.revoked):
             role = "revoked"
-    ineligibility = rights.ineligibility(now)
+    ineligibility = rights.eligibility.ineligibility(now)
     return GroupView(
         name=rights.name,
         role=role,
         phase=local.phase.value,
         epoch=local.epoch,
-        released=rights.released,
+        released=rights.grants.released,
         eligible=not ineligibility,
         ineligible_reason=ineligibility,
-        failed_lately=is_last_resort_only(rights, now),
+        failed_lately=rights.eligibility.is_last_resort_only(now),
         armed=local.armed,
-        maintenance=bool(rights.maintenance_epoch),
+        maintenance=rights.maintenance.is_on,
         reason=text(local.cause.reason),
         problem=group_problem(rights, now),
-        up=rights.is_up(),
+        up=local.is_up(),
         active_for=now - local.active_since if local.phase.value == "active" else None,
         services=tuple(
             ServiceView(
                 name=service.spec.name,
-                state=service.state,
+                state=service.status,
                 reason=service.reason,
                 failures=service.failures(now),
             )
@@ -421,7 +421,7 @@ def _excluded_successors(decision: Decision, view: ClusterView, placer: Placer) 
 def _would_take_over(group: GroupName, heartbeat: Heartbeat) -> bool:
     """Return whether a successor's own report shows that it would use its grant (rule 10)."""
     report = heartbeat.report(group)
-    waits = report is not None and report.waits
+    waits = report is not None and report.waiting
     return not waits and (not reported_ineligibility(report) or is_last_resort(report))
 
 

@@ -4,23 +4,12 @@ from msgspec.structs import replace
 
 from hamgr.engine.controller import GroupController
 from hamgr.engine.detector import FailureDetector, Peer
-from hamgr.engine.eligibility import (
-    NodeAttributes,
-    group_problem,
-    has_orphans,
-    is_last_resort_only,
-    is_probe_pending,
-    is_replica_starting,
-    note_progress,
-    unexpected_instance,
-    would_wait,
-)
-from hamgr.engine.grants import ManagedGroup, own_grants
+from hamgr.engine.grants import own_grants
+from hamgr.engine.group_report import build_report, has_orphans
 from hamgr.engine.lease import LeaseManager
 from hamgr.engine.view import ClusterView
 from hamgr.model.effects import SendHeartbeat
-from hamgr.model.heartbeat import REASON_MAX, Echo, Fragmenter, GroupReport, Heartbeat, Suspicion
-from hamgr.model.reasons import Reason, truncate
+from hamgr.model.heartbeat import Echo, Fragmenter, GroupReport, Heartbeat, Suspicion
 from hamgr.model.records import UNPLANNED, Plan
 from hamgr.model.types import (
     LEASED_STATES,
@@ -29,7 +18,6 @@ from hamgr.model.types import (
     GroupName,
     Instant,
     LeaseState,
-    Maintenance,
     NodeName,
 )
 
@@ -156,7 +144,6 @@ class HeartbeatBuilder:
         self._view = view
         self._lease_manager = lease_manager
         self._groups, self._fencing = controller.groups, controller.fencing
-        self.attributes = NodeAttributes(view, controller.groups)
         self._version = version
         self._sequences: dict[NodeName, int] = {}
         self.shutting_down = False
@@ -268,7 +255,7 @@ class HeartbeatBuilder:
             revision=view.plan.revision if view.plan else 0,
             lateness=self.lateness,
             echo=None,
-            groups=self._words(now),
+            groups=self._group_reports(now),
             suspicions=current_suspicions(view.detector) if view.is_voter else (),
             relays=view.relays() if view.is_voter else (),
             ackers=lease_manager.lease.ackers(now),
@@ -282,54 +269,10 @@ class HeartbeatBuilder:
             has_orphans=has_orphans(self._groups),
         )
 
-    def _words(self, now: Instant) -> tuple[GroupReport, ...]:
-        return tuple(
-            word
-            for rights in self._groups.values()
-            if (word := self._word(rights, now)) is not None
-        )
-
-    def _word(self, rights: ManagedGroup, now: Instant) -> GroupReport | None:
-        note_progress(rights, now)
-        local, reason = rights.local, rights.ineligibility(now)
-        plan = self._view.plan
-        group = plan.groups.get(rights.name) if plan is not None else None
-        found = unexpected_instance(local)
-        unsearched = (
-            group is not None and group.maintenance is Maintenance.ON and (is_probe_pending(local))
-        )
-        speaks = (
-            local.is_active
-            or rights.released
-            or reason
-            or rights.score
-            or local.spec.clone
-            or found
-            or unsearched
-        )
-        if not speaks and (group is None or not own_grants(self._view, group)):
-            return None
-        successor = group.successor if group is not None and not local.is_active else None
-        waits = rights.wait_reason or (
-            successor is not None
-            and successor.node == self._view.node
-            and (would_wait(local.spec, self._groups, self._view.spec))
-        )
-        reported = found or _in_words(rights, reason, now)
-        return GroupReport(
-            rights.name,
-            local.epoch,
-            rights.released,
-            not reason,
-            local.armed and not rights.keeping,
-            rights.is_up(),
-            is_last_resort_only(rights, now),
-            rights.score,
-            truncate(reported, REASON_MAX) if reported else None,
-            bool(waits) or unsearched,
-            bool(local.stop_failure),
-            is_replica_starting(rights),
-        )
+    def _group_reports(self, now: Instant) -> tuple[GroupReport, ...]:
+        groups = self._groups
+        reports = (build_report(group, groups, self._view, now) for group in groups.values())
+        return tuple(report for report in reports if report is not None)
 
     def _epochs(self) -> tuple[tuple[GroupName, Epoch], ...]:
         """Return the epochs in use, which a restarted voter needs for rule 2.5.
@@ -360,9 +303,3 @@ def current_suspicions(detector: FailureDetector) -> tuple[Suspicion, ...]:
         for peer in detector.peers.values()
         if peer.is_suspected
     )
-
-
-def _in_words(rights: ManagedGroup, reason: Reason | None, now: Instant) -> Reason | None:
-    """What keeps a group down now counts before what made this node unfit for it."""
-    is_kept_down = rights.local.stop_failure or rights.stop_wait
-    return group_problem(rights, now) if is_kept_down or not reason else reason

@@ -1,419 +1,763 @@
-"""One service on one node: how much of it runs for certain, and the next step to where it shall be.
+"""The state of the services on this node, the order of their actions, and their monitor schedule.
+
+A service moves between three roles, one action at a time::
 
     stopped --start--> started --promote--> promoted
             <--stop---         <--demote---
 
-What an action that failed, or a monitor, has left in doubt is taken for running until a step down
-has succeeded: only then does a step up follow. A step for which the driver has no action is taken
-at once.
-
-When each service of a group is looked at, and the looks that are under way.
+An action that the driver does not implement succeeds immediately. Three independent state machines
+describe each service: `ServiceState` (how much of it may be running), `Observation` (whether it
+has been probed and monitored) and `Requirement` (whether its group depends on it).
 """
 
 from collections.abc import Callable, Iterable
+from enum import Enum, auto
 
+from hamgr.engine.transitions import next_state
 from hamgr.model.spec import GroupSpec, ServiceSpec
-from hamgr.model.types import NEVER, Instant, ObservedState, OnFailure, Role, ServiceName
+from hamgr.model.types import (
+    NEVER,
+    Instant,
+    ObservedState,
+    OnFailure,
+    Role,
+    ServiceAction,
+    ServiceName,
+)
 
-_UP = {Role.STOPPED: "start", Role.STARTED: "promote"}
-_DOWN = {Role.PROMOTED: "demote", Role.STARTED: "stop"}
-_REACHES = {
-    "start": Role.STARTED,
-    "promote": Role.PROMOTED,
-    "demote": Role.STARTED,
-    "stop": Role.STOPPED,
+UP_ACTIONS = (ServiceAction.START, ServiceAction.PROMOTE)
+DOWN_ACTIONS = (ServiceAction.DEMOTE, ServiceAction.STOP)
+
+
+class ServiceState(Enum):
+    """The highest role that a service may have, and whether it is confirmed to work in it."""
+
+    STOPPED = Role.STOPPED, True
+    MAYBE_STARTED = Role.STARTED, False
+    STARTED = Role.STARTED, True
+    MAYBE_PROMOTED = Role.PROMOTED, False
+    PROMOTED = Role.PROMOTED, True
+
+    def __init__(self, role: Role, is_confirmed: bool) -> None:
+        self.role = role
+        self.is_confirmed = is_confirmed
+
+
+class ServiceEvent(Enum):
+    """An input of the `ServiceState` machine."""
+
+    BEGIN_START = auto()
+    BEGIN_PROMOTE = auto()
+    BEGIN_DEMOTE = auto()
+    BEGIN_STOP = auto()
+    FAILED = auto()
+    FAILED_AS_PRIMARY = auto()
+    PROBE_FAILED = auto()
+    CONFIRMED_STOPPED = auto()
+    CONFIRMED_STARTED = auto()
+    CONFIRMED_PROMOTED = auto()
+
+
+# A service must never be considered less active than it is, or it could be started on a second
+# node while it still runs here. An action can fail halfway, so the state becomes MAYBE_* as soon as
+# the action begins, with the higher of the roles before and after the action. Only a successful
+# action or a probe confirms a role again.
+#
+# No start or promotion begins in a MAYBE_* state. The service is first demoted or stopped, which
+# cleans up after the failure. A stop can begin in the promoted role because it replaces a failed
+# demotion.
+#
+# Results describe the service as it is now, so they apply in every state.
+_RESULTS = {
+    ServiceEvent.CONFIRMED_STOPPED: ServiceState.STOPPED,
+    ServiceEvent.CONFIRMED_STARTED: ServiceState.STARTED,
+    ServiceEvent.CONFIRMED_PROMOTED: ServiceState.PROMOTED,
+    ServiceEvent.PROBE_FAILED: ServiceState.MAYBE_STARTED,
+    ServiceEvent.FAILED_AS_PRIMARY: ServiceState.MAYBE_PROMOTED,
 }
-_DOING = {
-    "start": "starting",
-    "promote": "promoting",
-    "demote": "demoting",
-    "stop": "stopping",
-    "probe": "probing",
+SERVICE_TRANSITIONS = {
+    ServiceState.STOPPED: {
+        ServiceEvent.BEGIN_START: ServiceState.MAYBE_STARTED,
+        **_RESULTS,
+    },
+    ServiceState.MAYBE_STARTED: {
+        ServiceEvent.BEGIN_STOP: ServiceState.MAYBE_STARTED,
+        ServiceEvent.FAILED: ServiceState.MAYBE_STARTED,
+        **_RESULTS,
+    },
+    ServiceState.STARTED: {
+        ServiceEvent.BEGIN_PROMOTE: ServiceState.MAYBE_PROMOTED,
+        ServiceEvent.BEGIN_STOP: ServiceState.MAYBE_STARTED,
+        ServiceEvent.FAILED: ServiceState.MAYBE_STARTED,
+        **_RESULTS,
+    },
+    ServiceState.MAYBE_PROMOTED: {
+        ServiceEvent.BEGIN_DEMOTE: ServiceState.MAYBE_PROMOTED,
+        ServiceEvent.BEGIN_STOP: ServiceState.MAYBE_PROMOTED,
+        ServiceEvent.FAILED: ServiceState.MAYBE_PROMOTED,
+        **_RESULTS,
+    },
+    ServiceState.PROMOTED: {
+        ServiceEvent.BEGIN_DEMOTE: ServiceState.MAYBE_PROMOTED,
+        ServiceEvent.BEGIN_STOP: ServiceState.MAYBE_PROMOTED,
+        ServiceEvent.FAILED: ServiceState.MAYBE_PROMOTED,
+        **_RESULTS,
+    },
 }
-_FOUND = {
+
+
+class Observation(Enum):
+    """How well the `ServiceState` is backed by a probe or monitor."""
+
+    UNPROBED = auto()
+    """The service may have been started or stopped outside of this agent and must be probed."""
+    UNMONITORED = auto()
+    """No monitor has returned since the last start or demotion."""
+    MONITORED = auto()
+
+
+class ObservationEvent(Enum):
+    """An input of the `Observation` machine."""
+
+    INVALIDATED = auto()
+    """Maintenance is ending, and an operator may have changed the service."""
+    ROLE_FOUND = auto()
+    """A probe succeeded, or the role was adopted without a probe."""
+    PROBE_FAILED = auto()
+    BECOMING_REPLICA = auto()
+    """A start or demotion began."""
+    MONITOR_RETURNED = auto()
+
+
+# A replica reports its promotion score when it is probed or monitored. A replica that has just been
+# started or demoted has no current score, so its node is not eligible until MONITORED is reached.
+# A monitor does not report the role and therefore cannot replace a probe.
+_PROBE_EVENTS = {
+    ObservationEvent.INVALIDATED: Observation.UNPROBED,
+    ObservationEvent.ROLE_FOUND: Observation.MONITORED,
+    ObservationEvent.PROBE_FAILED: Observation.UNMONITORED,
+}
+OBSERVATION_TRANSITIONS = {
+    Observation.UNPROBED: {
+        ObservationEvent.MONITOR_RETURNED: Observation.UNPROBED,
+        **_PROBE_EVENTS,
+    },
+    Observation.UNMONITORED: {
+        ObservationEvent.BECOMING_REPLICA: Observation.UNMONITORED,
+        ObservationEvent.MONITOR_RETURNED: Observation.MONITORED,
+        **_PROBE_EVENTS,
+    },
+    Observation.MONITORED: {
+        ObservationEvent.BECOMING_REPLICA: Observation.UNMONITORED,
+        ObservationEvent.MONITOR_RETURNED: Observation.MONITORED,
+        **_PROBE_EVENTS,
+    },
+}
+
+
+class Requirement(Enum):
+    """Whether a group depends on a service."""
+
+    REQUIRED = auto()
+    OPTIONAL = auto()
+    """The service was added to a running group and has not worked yet."""
+    ORPHAN = auto()
+    """The service was removed from the configuration and has yet to be stopped."""
+
+
+class RequirementEvent(Enum):
+    """An input of the `Requirement` machine."""
+
+    ADDED = auto()
+    ADDED_TO_RUNNING_GROUP = auto()
+    REMOVED = auto()
+    WORKED = auto()
+    GROUP_STARTED = auto()
+    FAILED_BESIDE_GROUP = auto()
+    """A start or promotion failed while the rest of the group was working."""
+
+
+# A configuration change must not take down a working group. A new service is therefore optional
+# until it has worked once or the whole group is started again (rules 10.7 and 12.12). An orphan
+# remains an orphan, whatever its actions return, until it is configured again (rule 11.4).
+REQUIREMENT_TRANSITIONS = {
+    Requirement.REQUIRED: {
+        RequirementEvent.ADDED: Requirement.REQUIRED,
+        RequirementEvent.ADDED_TO_RUNNING_GROUP: Requirement.OPTIONAL,
+        RequirementEvent.REMOVED: Requirement.ORPHAN,
+        RequirementEvent.WORKED: Requirement.REQUIRED,
+        RequirementEvent.GROUP_STARTED: Requirement.REQUIRED,
+        RequirementEvent.FAILED_BESIDE_GROUP: Requirement.OPTIONAL,
+    },
+    Requirement.OPTIONAL: {
+        RequirementEvent.REMOVED: Requirement.ORPHAN,
+        RequirementEvent.WORKED: Requirement.REQUIRED,
+        RequirementEvent.GROUP_STARTED: Requirement.REQUIRED,
+        RequirementEvent.FAILED_BESIDE_GROUP: Requirement.OPTIONAL,
+    },
+    Requirement.ORPHAN: {
+        RequirementEvent.ADDED: Requirement.REQUIRED,
+        RequirementEvent.ADDED_TO_RUNNING_GROUP: Requirement.OPTIONAL,
+        RequirementEvent.REMOVED: Requirement.ORPHAN,
+        RequirementEvent.WORKED: Requirement.ORPHAN,
+        RequirementEvent.GROUP_STARTED: Requirement.ORPHAN,
+        RequirementEvent.FAILED_BESIDE_GROUP: Requirement.ORPHAN,
+    },
+}
+
+_BEGIN_EVENT = {
+    ServiceAction.START: ServiceEvent.BEGIN_START,
+    ServiceAction.PROMOTE: ServiceEvent.BEGIN_PROMOTE,
+    ServiceAction.DEMOTE: ServiceEvent.BEGIN_DEMOTE,
+    ServiceAction.STOP: ServiceEvent.BEGIN_STOP,
+}
+_CONFIRM_EVENT = {
+    Role.STOPPED: ServiceEvent.CONFIRMED_STOPPED,
+    Role.STARTED: ServiceEvent.CONFIRMED_STARTED,
+    Role.PROMOTED: ServiceEvent.CONFIRMED_PROMOTED,
+}
+_ROLE_AFTER = {
+    ServiceAction.START: Role.STARTED,
+    ServiceAction.PROMOTE: Role.PROMOTED,
+    ServiceAction.DEMOTE: Role.STARTED,
+    ServiceAction.STOP: Role.STOPPED,
+}
+_STATUS_DURING = {
+    ServiceAction.START: "starting",
+    ServiceAction.PROMOTE: "promoting",
+    ServiceAction.DEMOTE: "demoting",
+    ServiceAction.STOP: "stopping",
+    ServiceAction.PROBE: "probing",
+}
+# UNKNOWN counts as stopped. A driver that cannot report the state must tolerate the start of a
+# service that is already running.
+_PROBED_ROLE = {
     ObservedState.UNKNOWN: Role.STOPPED,
     ObservedState.STOPPED: Role.STOPPED,
     ObservedState.STARTED: Role.STARTED,
     ObservedState.PROMOTED: Role.PROMOTED,
 }
-"""What a probe says of a service. Where nothing can tell, starting what runs already must do."""
 
 
 class LocalService:
-    """What is known of one service on this node."""
+    """One service on this node. Its `LocalGroup` calls the methods that change it."""
 
-    def __init__(self, spec: ServiceSpec, known: bool) -> None:
-        """Known: it is stopped; else it has to be probed first."""
+    def __init__(self, spec: ServiceSpec, needs_probe: bool) -> None:
+        """Create a service that is assumed to be stopped, unless `needs_probe` is set."""
         self.spec = spec
-        self.role = Role.STOPPED
-        """The highest that it may be in."""
-        self.sure = True
-        """It certainly is in that role, and works."""
-        self.known = known
-        self.action = ""
-        """The action under way, other than a monitor."""
+        self.state = ServiceState.STOPPED
+        self.observation = Observation.UNPROBED if needs_probe else Observation.UNMONITORED
+        self.requirement = Requirement.REQUIRED
+        self.action: ServiceAction | None = None
+        """The action in progress. Monitors are tracked separately."""
         self.reason = ""
-        """What was last said against it."""
-        self.is_orphan = self.is_optional = False
-        """The file has it no more. Its group goes on without it: it is gone, or has yet to work."""
+        """The driver's description of the last failure."""
+        self.score = 0
+        """The promotion score that the service last reported for this node."""
+        self.score_reason = ""
         self.blocked = False
-        """It failed beyond its limit, and waits for an operator."""
-        self.score, self.score_reason = 0, ""
-        """How well this node would do as its active one, by its own word."""
+        """The service exceeded its restart limit and is left as it is until `hamgr clear`."""
         self.failure_times: list[Instant] = []
-        """Within the window, oldest first."""
-        self.retry_at: Instant = 0
-        """A stop that failed is tried again then."""
-        self.start_at: Instant = 0
-        """What failed beyond its limit where it rests is taken down, and not up until then."""
-        self._demoted_in_vain = self._was_seen = False
-        self._absent = ""
-        """The action up that found nothing here to run."""
+        """The failures that count toward the restart limit, oldest first."""
         self.has_worked = False
-        """Since it last failed: by its monitor, if it has one."""
+        """The service has worked since its last failure. If it has a monitor, one has succeeded."""
+        self.retry_at: Instant = 0
+        """When to retry a failed stop, or a failed start of an optional service; 0 if none."""
+        self.start_at: Instant = 0
+        """When a service that is no longer restarted immediately may start again; otherwise 0."""
+        self._demote_failed = False
+        self._not_installed_for: ServiceAction | None = None
+        """The start or promote action that reported that the service is not installed."""
+
+    # Queries
+
+    @property
+    def role(self) -> Role:
+        """The highest role that the service may currently have."""
+        return self.state.role
+
+    @property
+    def is_confirmed(self) -> bool:
+        """Whether the service is known to work in `role`."""
+        return self.state.is_confirmed
+
+    @property
+    def is_probed(self) -> bool:
+        """Whether the state can be trusted without another probe."""
+        return self.observation is not Observation.UNPROBED
+
+    @property
+    def is_orphan(self) -> bool:
+        """Whether the service has been removed from the configuration."""
+        return self.requirement is Requirement.ORPHAN
+
+    @property
+    def is_optional(self) -> bool:
+        """Whether the group runs without this service, because it is new or an orphan."""
+        return self.requirement is not Requirement.REQUIRED
+
+    @property
+    def may_be_running(self) -> bool:
+        """Whether the service is not stopped or has an action in progress."""
+        return bool(self.action) or self.state is not ServiceState.STOPPED
 
     @property
     def active_role(self) -> Role:
-        """Return the role that it has where its group is active."""
-        return Role.PROMOTED if "promote" in self.spec.actions else Role.STARTED
+        """The role of the service on the node where its group is active."""
+        return Role.PROMOTED if ServiceAction.PROMOTE in self.spec.actions else Role.STARTED
 
     @property
-    def _start_action(self) -> str:
-        """Return the action that sets it going; nothing if it is only watched."""
-        return next((action for action in _UP.values() if action in self.spec.actions), "")
+    def _start_action(self) -> ServiceAction | None:
+        """The first action that brings the service up; None if hamgr only monitors it."""
+        return next((action for action in UP_ACTIONS if action in self.spec.actions), None)
 
     @property
-    def state(self) -> str:
-        """Return in a word what it does, or is."""
+    def status(self) -> str:
+        """The state as shown to operators, such as "promoting", "blocked" or "started"."""
         if self.action:
-            return _DOING[self.action]
-        if not self.known:
+            return _STATUS_DURING[self.action]
+        if not self.is_probed:
             return "unknown"
         if self.blocked:
             return "blocked"
-        if not self.sure:
+        if not self.is_confirmed:
             return "failed"
-        bare = (
-            self.role is Role.STARTED is not self.active_role and "start" not in self.spec.actions
-        )
-        return "stopped" if bare else self.role.name.lower()
+        if self.role is Role.STARTED and self._start_action is ServiceAction.PROMOTE:
+            return "stopped"  # Without a start action, nothing runs before the promotion.
+        return self.role.name.lower()
 
     def is_in(self, role: Role) -> bool:
-        """Tell whether it certainly is in this role, and nothing is under way."""
-        return self.known and self.sure and not self.action and self.role is role
+        """Return whether the service is confirmed to be in `role`, with no action in progress."""
+        state = self.state
+        return state.role is role and state.is_confirmed and not self.action and self.is_probed
 
     @property
     def is_ready(self) -> bool:
-        """Tell whether its replica is started, and was looked at since: that gives it its score."""
-        return self.is_in(Role.STARTED) and (self._was_seen or not self.spec.monitor_interval)
-
-    def step(self, to: Role) -> str:
-        """Return the next action on the way to a role; nothing if it is there."""
-        if not self.known:
-            return "probe"
-        while not self.sure or self.role is not to:
-            up = self.sure and self.role < to
-            if not up and self.role is Role.STOPPED:
-                self.sure = True
-                continue
-            action = (_UP if up else _DOWN)[self.role]
-            if action == "demote" and self._demoted_in_vain and "stop" in self.spec.actions:
-                return "stop"
-            if action in self.spec.actions:
-                return action
-            self._reached(_REACHES[action])
-            if up and self.role is self.active_role:  # no action will say that it works again
-                self.reason = ""
-        return ""
-
-    def begin(self, action: str) -> None:
-        """An action is under way."""
-        self.action = action
-        self._was_seen &= action not in ("start", "demote")
-        if action != "probe":
-            self.sure = False
-            self.role = max(self.role, _REACHES[action])
-
-    def end(self, ok: bool, reason: str, found: ObservedState) -> bool:
-        """The action is over; tell whether it is done, or nothing was to be done (rule 12)."""
-        action, self.action = self.action, ""
-        ok |= (
-            found is ObservedState.ABSENT
-            and self._absent == self._start_action
-            and action in _DOWN.values()
-        )
-        if action == "probe":
-            self.known, self.sure = True, ok and found in _FOUND
-            self.role = _FOUND[found] if self.sure else self.active_role
-            self._was_seen = self.sure
-            self.retry_at *= not self.sure
-            self._absent *= self.role is Role.STOPPED
-        elif ok:
-            self._reached(_REACHES[action], works=action in _UP.values())
-        else:
-            self._demoted_in_vain |= action == "demote"
-        if not ok or action in _UP.values():
-            self.reason = "" if ok else reason
-        if found is ObservedState.ABSENT and action in _UP.values():
-            self._absent = action
-        return ok
-
-    def _reached(self, role: Role, works: bool = False) -> None:
-        self.role, self.sure, self._demoted_in_vain = role, True, False
-        self.retry_at = 0
-        self.has_worked |= works and not self.spec.monitor_interval
-        self._absent *= not works
-        self.is_optional &= self.is_orphan or not (
-            works and (role is self.active_role or self.spec.promotable)
-        )
-        # It does again, where it had been given up; or was only watched, and will be anew.
-        if self.start_at and (works or (role is Role.STOPPED and not self._start_action)):
-            self.failure_times, self.start_at = [], 0
-
-    def assume_role(self, role: Role) -> None:
-        """It was found, or left, in this role."""
-        self.known = self._was_seen = True
-        self._reached(role, works=role is not Role.STOPPED)
-
-    def mark_failed(self, reason: str, found: ObservedState) -> None:
-        """It does not work any more, whatever is left of it: a primary that was found, perhaps."""
-        self.sure, self.reason, self.role = (
-            False,
-            reason,
-            max(self.role, _FOUND.get(found, self.role)),
+        """Whether the service is a started replica that has been able to report its score."""
+        return self.is_in(Role.STARTED) and (
+            self.observation is Observation.MONITORED or not self.spec.monitor_interval
         )
 
-    def record_failure(self, now: Instant) -> int:
-        """Count a failure; return how many there are within the window. Those before it do not age
-        while it does not work: what hangs takes its time to fail."""
-        if not self.has_worked:
-            self.failure_times = [now] * len(self.failure_times)
-        self.has_worked = False
-        self.failure_times = [
-            at for at in self.failure_times if now - at < self.spec.restart_window
-        ] + [now]
-        return len(self.failure_times)
+    @property
+    def is_removable(self) -> bool:
+        """Whether the service is an orphan whose stop has been verified."""
+        return self.is_orphan and self.is_in(Role.STOPPED)
 
     def failures(self, now: Instant) -> int:
-        """Return how many there are within the window."""
+        """Return the number of failures within the last `restart_window`."""
         return sum(now - at < self.spec.restart_window for at in self.failure_times)
 
     @property
     def restart_limit(self) -> int:
-        """How many failures are mended on the spot: none if what it needs is not here."""
-        return 0 if self._absent else self.spec.max_restarts
+        """The number of local restarts: `max_restarts`, or 0 if the service is not installed."""
+        return 0 if self._not_installed_for else self.spec.max_restarts
 
     @property
     def is_over_limit(self) -> bool:
-        """Tell whether it has failed more often than is mended here."""
+        """Whether the service has failed more often than `restart_limit` allows."""
         return len(self.failure_times) > self.restart_limit
 
-    @property
-    def has_failed(self) -> bool:
-        """Tell whether it is down for more failures than are mended here, or for a failed stop."""
-        given_up = self.is_over_limit and self.spec.on_failure is not OnFailure.IGNORE
-        return self.is_stop_failing or (
-            self.known and given_up and not self.blocked and not self.is_in(self.active_role)
-        )
+    def failures_expire_at(self) -> Instant:
+        """Return when the last failure leaves `restart_window`; 0 if within the restart limit."""
+        return self.failure_times[-1] + self.spec.restart_window if self.is_over_limit else 0
 
     @property
     def is_stop_failing(self) -> bool:
-        """Tell whether a stop has failed for which others wait, where its group is not active."""
+        """Whether the service is required and a failed stop is waiting to be retried."""
         return self.retry_at > 0 and not self.is_optional
 
     @property
-    def needs_recovery(self) -> bool:
-        """Tell whether it is in doubt, and has to go down for what comes after it to go on."""
-        return bool(
-            self.known
-            and not (self.sure or self.is_optional or self.blocked)
-            and self._start_action
+    def has_failed(self) -> bool:
+        """Whether the service fails to stop, or is down after exceeding its restart limit."""
+        return self.is_stop_failing or (
+            self.is_probed
+            and self.is_over_limit
+            and self.spec.on_failure is not OnFailure.IGNORE
+            and not self.blocked
+            and not self.is_in(self.active_role)
         )
-
-    def is_left_alone(self, active: bool) -> bool:
-        """Tell whether it is touched no more, as it failed beyond its limit; remember it."""
-        self.blocked = self.spec.on_failure is OnFailure.BLOCK or (
-            active and self.spec.on_failure is OnFailure.FENCE
-        )
-        return self.blocked
-
-    def failures_expire_at(self) -> Instant:
-        """Return when it may be tried here again that failed beyond its limit; 0 if it did not."""
-        return self.failure_times[-1] + self.spec.restart_window if self.is_over_limit else 0
-
-    def inactive_role(self, hosting: bool, everywhere: bool) -> Role:
-        """Return in which role it is where its group is not active."""
-        if not hosting or self.is_orphan:
-            return Role.STOPPED
-        if everywhere:
-            return self.active_role
-        return Role.STARTED if self.spec.promotable else Role.STOPPED
-
-    def stop_target(self, again: bool) -> Role:
-        """Return in which role it ends as its group stops, or for once to be started again.
-
-        Never up: one that could not be demoted was stopped.
-        """
-        rests = self.spec.promotable and not self.is_orphan and not again
-        return min(Role.STARTED if rests else Role.STOPPED, self.role)
 
     @property
-    def is_removable(self) -> bool:
-        """Tell whether the configuration has it no more, and it is stopped."""
-        return self.is_orphan and self.is_in(Role.STOPPED)
+    def awaits_cleanup(self) -> bool:
+        """Whether a failure left the service unconfirmed, and its next action has not begun."""
+        return self.is_probed and not (self.is_confirmed or self.action or self.blocked)
 
-    def is_unmanaged(self, to: Role) -> bool:
-        """Tell whether it is not touched: it is blocked, or was given up and can only be watched,
-        and need not be stopped."""
-        return (self.blocked or self._awaits_external_start) and to is not Role.STOPPED
+    @property
+    def needs_recovery(self) -> bool:
+        """Whether the service is unconfirmed, so the later services of a clone must be stopped."""
+        return (
+            self.is_probed
+            and not (self.is_confirmed or self.is_optional or self.blocked)
+            and bool(self._start_action)
+        )
+
+    @property
+    def is_suspended(self) -> bool:
+        """Whether a failure is already known and the service is not restarted immediately."""
+        return self.start_at > 0
 
     @property
     def _awaits_external_start(self) -> bool:
-        """Tell whether it was given up, and whoever starts it is not us."""
-        return self.start_at > 0 and not self._start_action
+        """Whether the service is suspended and hamgr has no action that would start it."""
+        return self.is_suspended and not self._start_action
 
-    def is_known(self, ok: bool) -> bool:
-        """Take in what a monitor found; tell whether that is no new failure."""
-        self.has_worked |= ok
-        self.is_optional &= not ok
-        self._was_seen = True
-        if ok and self._awaits_external_start:
-            self.assume_role(self.role)
-        return ok or self.start_at > 0
+    def is_unmanaged(self, target: Role) -> bool:
+        """Return whether the service must be left as it is instead of being moved to `target`.
 
-    def clear(self) -> None:
-        """An operator has seen to it: forget its failures."""
-        self.failure_times, self.blocked, self.reason = [], False, ""
-        self.retry_at = self.start_at = 0
+        This applies to blocked services and to failed services that hamgr only monitors. Both are
+        still stopped when required.
+        """
+        return (self.blocked or self._awaits_external_start) and target is not Role.STOPPED
 
-    def is_due(self, action: str, now: Instant) -> bool:
-        """Tell whether the next action need not wait any more."""
-        return now >= (self.start_at if action in _UP.values() else self.retry_at)
+    def inactive_role(self, hosting: bool, clone: bool) -> Role:
+        """Return the role that the service should have while its group is not active here."""
+        if not hosting or self.is_orphan:
+            return Role.STOPPED
+        if clone:
+            return self.active_role
+        return Role.STARTED if self.spec.promotable else Role.STOPPED
+
+    def stop_target(self, restart: bool) -> Role:
+        """Return the role in which the service ends when its group stops.
+
+        A promotable service remains a replica, unless it is the one to `restart`. The result never
+        exceeds the current role, so a service that was stopped after a failed demotion stays down.
+        """
+        stays_replica = self.spec.promotable and not self.is_orphan and not restart
+        return min(Role.STARTED if stays_replica else Role.STOPPED, self.role)
+
+    def next_action(self, target: Role) -> ServiceAction | None:
+        """Return the next action toward `target`, or None if the service is there.
+
+        Call `skip_missing_actions` first, or the driver may not implement the returned action.
+        """
+        if not self.is_probed:
+            return ServiceAction.PROBE
+        if self.is_confirmed and self.role is target:
+            return None
+        if self.is_confirmed and self.role < target:
+            return ServiceAction.START if self.role is Role.STOPPED else ServiceAction.PROMOTE
+        if self.role is Role.STARTED or (
+            self._demote_failed and ServiceAction.STOP in self.spec.actions
+        ):
+            return ServiceAction.STOP
+        return ServiceAction.DEMOTE
+
+    def is_due(self, action: ServiceAction, now: Instant) -> bool:
+        """Return whether the delay before `action`, if any, has passed."""
+        return now >= (self.start_at if action in UP_ACTIONS else self.retry_at)
 
     def next_retry(self) -> Instant:
-        """Return when something shall be tried again; NEVER if nothing waits for that."""
+        """Return when a delayed action becomes due, or NEVER if no action is delayed."""
         return self.retry_at or (self.start_at if self._start_action else 0) or NEVER
 
+    # Commands
 
-def next_step(
+    def skip_missing_actions(self, target: Role) -> None:
+        """Complete the steps toward `target` for which the driver has no action."""
+        while self.is_probed:
+            action = self.next_action(target)
+            if not action or action in self.spec.actions:
+                return
+            self._confirm(_ROLE_AFTER[action])
+            if action in UP_ACTIONS and self.role is self.active_role:
+                self.reason = ""  # No action result will arrive to clear it.
+
+    def begin(self, action: ServiceAction) -> None:
+        """Record that an action other than a monitor has been issued."""
+        self.action = action
+        if action is not ServiceAction.PROBE:
+            self._change_state(_BEGIN_EVENT[action])
+        if action in (ServiceAction.START, ServiceAction.DEMOTE):
+            self._observe(ObservationEvent.BECOMING_REPLICA)
+
+    def end(self, ok: bool, reason: str, found: ObservedState) -> bool:
+        """Record the result of the action in progress, and return whether it counts as a success.
+
+        A failed stop or demotion counts as a success if the service is not installed and so was
+        never started (rule 12.12).
+        """
+        action, self.action = self.action, None
+        assert action is not None
+        if found is ObservedState.ABSENT and action in DOWN_ACTIONS:
+            ok = ok or self._not_installed_for == self._start_action
+        if action is ServiceAction.PROBE:
+            self._end_probe(_PROBED_ROLE.get(found) if ok else None)
+        elif ok:
+            self._confirm(_ROLE_AFTER[action], works=action in UP_ACTIONS)
+        elif action is ServiceAction.DEMOTE:
+            self._demote_failed = True
+        if not ok:
+            self.reason = reason
+        elif action in UP_ACTIONS:
+            self.reason = ""
+        if found is ObservedState.ABSENT and action in UP_ACTIONS:
+            self._not_installed_for = action
+        return ok
+
+    def _end_probe(self, role: Role | None) -> None:
+        """Apply the role that a probe found. If it found none, assume the highest possible role."""
+        if role is None:
+            self._observe(ObservationEvent.PROBE_FAILED)
+            self._change_state(ServiceEvent.PROBE_FAILED)
+            if self.active_role is Role.PROMOTED:
+                self._change_state(ServiceEvent.FAILED_AS_PRIMARY)
+        else:
+            self._observe(ObservationEvent.ROLE_FOUND)
+            self._change_state(_CONFIRM_EVENT[role])
+            self.retry_at = 0
+        if self.role is not Role.STOPPED:
+            self._not_installed_for = None
+
+    def _confirm(self, role: Role, works: bool = False) -> None:
+        """Enter `role`. `works` means that the service came up, as opposed to going down."""
+        self._change_state(_CONFIRM_EVENT[role])
+        self._demote_failed = False
+        self.retry_at = 0
+        if works:
+            self._not_installed_for = None
+            if not self.spec.monitor_interval:
+                self.has_worked = True
+            if role is self.active_role or self.spec.promotable:
+                self.update_requirement(RequirementEvent.WORKED)
+        # A suspended service gets a fresh restart limit once it is up again. If hamgr only monitors
+        # the service, no action will bring it up, so reaching the stopped role is enough.
+        if self.is_suspended and (works or (role is Role.STOPPED and not self._start_action)):
+            self.failure_times = []
+            self.start_at = 0
+
+    def assume_role(self, role: Role) -> None:
+        """Accept without a probe that the service is in `role`."""
+        self._observe(ObservationEvent.ROLE_FOUND)
+        self._confirm(role, works=role is not Role.STOPPED)
+
+    def require_probe(self) -> None:
+        """Have the service probed before its next action, if the driver can report its state."""
+        if self.spec.has_status:
+            self._observe(ObservationEvent.INVALIDATED)
+
+    def record_monitor(self, ok: bool) -> None:
+        """Record a monitor result. The caller handles a failure separately."""
+        self._observe(ObservationEvent.MONITOR_RETURNED)
+        if ok:
+            self.has_worked = True
+            self.update_requirement(RequirementEvent.WORKED)
+            if self._awaits_external_start:
+                self.assume_role(self.role)
+
+    def record_score(self, score: int, reason: str) -> None:
+        """Store the promotion score that the service reported, and its explanation."""
+        self.score = score
+        self.score_reason = reason
+
+    def record_failure(self, now: Instant) -> int:
+        """Count a failure, and return the number of failures that count toward the limit.
+
+        Earlier failures do not expire unless the service has worked since. Otherwise a service
+        whose actions take longer than `restart_window` to time out would be restarted forever.
+        """
+        earlier = self.failure_times if self.has_worked else [now] * len(self.failure_times)
+        earlier = [at for at in earlier if now - at < self.spec.restart_window]
+        self.failure_times = [*earlier, now]
+        self.has_worked = False
+        return len(self.failure_times)
+
+    def mark_failed(self, reason: str, found: ObservedState) -> None:
+        """Record that the service no longer works, although parts of it may still be running."""
+        as_primary = found is ObservedState.PROMOTED
+        self._change_state(ServiceEvent.FAILED_AS_PRIMARY if as_primary else ServiceEvent.FAILED)
+        self.reason = reason
+
+    def ignore_failure(self, reason: str) -> None:
+        """Apply `on_failure = "ignore"`: keep the reason for display, and assume that all works."""
+        self.assume_role(self.role)
+        self.reason = reason
+
+    def apply_failure_policy(self, group_is_active: bool) -> None:
+        """Set `blocked` according to `on_failure`, after the restart limit has been exceeded."""
+        policy = self.spec.on_failure
+        self.blocked = policy is OnFailure.BLOCK or (group_is_active and policy is OnFailure.FENCE)
+
+    def delay_retry(self, until: Instant) -> None:
+        """Retry the action that just failed at `until`."""
+        self.retry_at = until
+
+    def suspend(self, until: Instant) -> None:
+        """Do not start the service before `until`; 0 allows an immediate restart."""
+        self.start_at = until
+
+    def allow_start(self, now: Instant) -> None:
+        """Let a suspended service start now instead of after its full delay."""
+        self.start_at = min(self.start_at, now)
+
+    def on_group_start(self) -> None:
+        """Include the service in a start of its group, even if it was blocked (rule 10.7)."""
+        self.blocked = False
+        self.start_at = 0
+        self.update_requirement(RequirementEvent.GROUP_STARTED)
+
+    def on_group_stopped(self) -> None:
+        """Let the recorded failures expire, since the service is no longer being restarted."""
+        self.has_worked = True
+
+    def clear(self) -> None:
+        """Forget all failures and delays, and unblock the service (`hamgr clear`)."""
+        self.failure_times = []
+        self.blocked = False
+        self.reason = ""
+        self.retry_at = self.start_at = 0
+
+    def update_requirement(self, event: RequirementEvent) -> None:
+        """Apply an event to the `Requirement` machine."""
+        self.requirement = next_state(REQUIREMENT_TRANSITIONS, self.requirement, event)
+
+    def _change_state(self, event: ServiceEvent) -> None:
+        self.state = next_state(SERVICE_TRANSITIONS, self.state, event)
+
+    def _observe(self, event: ObservationEvent) -> None:
+        self.observation = next_state(OBSERVATION_TRANSITIONS, self.observation, event)
+
+
+def advance_services(
     services: list[LocalService],
-    goal: Callable[[LocalService], Role],
-    is_due: Callable[[LocalService, str], bool],
-) -> tuple[LocalService, str] | None:
-    """Return whose turn it is, and its action: what stops, in reverse, then the rest in order.
+    target_of: Callable[[LocalService], Role],
+    is_due: Callable[[LocalService, ServiceAction], bool],
+) -> tuple[LocalService, ServiceAction] | None:
+    """Complete the steps that need no action, and return the next (service, action) to run.
 
-    One that is not due holds up those behind it. One that is new or gone holds up only its like: so
-    new ones wait until the old have stopped, which may be the same thing by another name.
+    Services that must stop come first, in reverse order. The others follow in configuration order.
+    Returns None if no action is due.
+
+    A required service whose action is not due delays all services after it. An optional service
+    delays only other optional ones. A new service thus waits until the orphans have stopped, which
+    matters if it is an orphan under a new name.
     """
-    down = [one for one in reversed(services) if goal(one) is Role.STOPPED]
-    extras_wait = False
-    for line in (down, services):
-        for one in line:
-            if (
-                one.is_unmanaged(to := goal(one))
-                or (extras_wait and one.is_optional)
-                or (to is Role.STOPPED and line is not down)
-                or not (action := one.step(to))
-            ):
+    stopping = [service for service in reversed(services) if target_of(service) is Role.STOPPED]
+    optional_must_wait = False
+    for queue in (stopping, services):
+        for service in queue:
+            target = target_of(service)
+            if target is Role.STOPPED and queue is not stopping:
                 continue
-            if is_due(one, action):
-                return one, action
-            if not one.is_optional:
+            if service.is_unmanaged(target) or (optional_must_wait and service.is_optional):
+                continue
+            service.skip_missing_actions(target)
+            action = service.next_action(target)
+            if not action:
+                continue
+            if is_due(service, action):
+                return service, action
+            if not service.is_optional:
                 break
-            extras_wait = True
+            optional_must_wait = True
     return None
 
 
 def merge_services(
-    spec: GroupSpec, known: Iterable[LocalService] = (), is_up: bool = False
+    spec: GroupSpec, current: Iterable[LocalService] = (), group_is_up: bool = False
 ) -> list[LocalService]:
-    """Return the services of a group, of which some are known; last come those that it has no more,
-    as long as they are not stopped."""
-    before, found = {one.spec.name: one for one in known}, []
-    changes = is_up or any([one.action or one.role is not Role.STOPPED for one in before.values()])
-    for service in spec.services:
-        one = before.pop(service.name, None)
-        if one is None or one.is_orphan:  # new, or back: as it was, or on its way down
-            one = one or LocalService(service, known=not (service.promotable or spec.clone))
-            one.is_optional = changes and not one.is_in(one.active_role)
-        one.spec, one.is_orphan = service, False
-        found.append(one)
-    for one in before.values():
-        one.is_orphan = one.is_optional = True
-    return [*found, *before.values()]
+    """Apply a group's configuration to its `current` services, and return the new list.
+
+    The configured services come first, in order, and keep their state. Services that are no longer
+    configured follow as orphans.
+    """
+    previous = {service.spec.name: service for service in current}
+    is_running = group_is_up or any(service.may_be_running for service in previous.values())
+    configured = []
+    for service_spec in spec.services:
+        service = previous.pop(service_spec.name, None)
+        is_added = service is None or service.is_orphan
+        if service is None:
+            service = LocalService(service_spec, service_spec.promotable or spec.clone)
+        if is_added and is_running and not service.is_in(service.active_role):
+            service.update_requirement(RequirementEvent.ADDED_TO_RUNNING_GROUP)
+        elif is_added:
+            service.update_requirement(RequirementEvent.ADDED)
+        service.spec = service_spec
+        configured.append(service)
+    for orphan in previous.values():
+        orphan.update_requirement(RequirementEvent.REMOVED)
+    return [*configured, *previous.values()]
 
 
 class MonitorSchedule:
-    """At most one look at each service at a time."""
+    """The due times and running monitors of a group's services, at most one run per service."""
 
     def __init__(self) -> None:
         self._due: dict[ServiceName, Instant] = {}
-        """NEVER: one is under way."""
+        """When each service is monitored next; NEVER while its monitor is running."""
         self._running: dict[int, LocalService] = {}
 
     @property
     def runs(self) -> list[int]:
-        """Return the numbers of those under way."""
+        """The run IDs of the monitors in progress."""
         return list(self._running)
 
-    def schedule(self, service: LocalService, now: Instant) -> None:
-        """Look at a service an interval from now, if it runs and is looked at at all; at a replica
-        at once that nobody has looked at: by that it is an heir."""
-        interval = service.spec.monitor_interval
-        runs = (
-            service.sure or service.is_unmanaged(service.role)
-        ) and service.role is not Role.STOPPED
-        if interval and runs and not service.is_orphan and not service.blocked:
-            new = service.spec.promotable and service.is_in(Role.STARTED) and not service.is_ready
-            self._due[service.spec.name] = now if new else now + interval
-        else:
-            self._due.pop(service.spec.name, None)
+    def is_running(self, service: LocalService) -> bool:
+        """Return whether a monitor of the service is in progress."""
+        return self._due.get(service.spec.name) == NEVER
 
-    def restart(self, services: Iterable[LocalService], now: Instant) -> None:
-        """Look at these from now on, and at nothing else."""
-        self.forget()
-        for service in services:
+    def is_due(self, service: LocalService, now: Instant) -> bool:
+        """Return whether a monitor of the service should begin now."""
+        return now >= self._due.get(service.spec.name, NEVER)
+
+    def wake(self) -> Instant:
+        """Return when the next monitor is due, or NEVER."""
+        return min(self._due.values(), default=NEVER)
+
+    def schedule(self, service: LocalService, now: Instant) -> None:
+        """Schedule the next monitor, or unschedule a service that is not to be monitored.
+
+        A new replica is monitored immediately, because its node cannot become the successor before
+        the replica has reported a score.
+        """
+        interval = service.spec.monitor_interval
+        is_running = service.role is not Role.STOPPED and (
+            service.is_confirmed or service.is_unmanaged(service.role)
+        )
+        if not interval or not is_running or service.is_orphan or service.blocked:
+            self._due.pop(service.spec.name, None)
+        elif service.spec.promotable and service.is_in(Role.STARTED) and not service.is_ready:
+            self._due[service.spec.name] = now
+        else:
+            self._due[service.spec.name] = now + interval
+
+    def schedule_if_missing(self, service: LocalService, now: Instant) -> None:
+        """Schedule a service that has no entry, for example because it came up without actions."""
+        if service.spec.name not in self._due:
             self.schedule(service, now)
 
     def schedule_now(self, service: LocalService) -> None:
-        """Look at a service at once that can be told, also if it is not looked at by itself."""
-        if service.spec.has_status and service.sure and not self.is_running(service):
+        """Make a monitor due now if the driver can report the state, even without an interval."""
+        if service.spec.has_status and service.is_confirmed and not self.is_running(service):
             self._due[service.spec.name] = 0
 
-    def is_running(self, service: LocalService) -> bool:
-        """Tell whether a look at a service is under way."""
-        return self._due.get(service.spec.name) == NEVER
-
-    def due(self, service: LocalService, now: Instant) -> Instant:
-        """Return when a service is to be looked at; NEVER if it is not, or just being."""
-        if service.spec.name not in self._due:  # it may have come up without any action
+    def restart(self, services: Iterable[LocalService], now: Instant) -> None:
+        """Discard the schedule and all pending results, and schedule `services`."""
+        self.clear()
+        for service in services:
             self.schedule(service, now)
-        return self._due.get(service.spec.name, NEVER)
 
-    def wake(self) -> Instant:
-        """Return when the next look is due."""
-        return min(self._due.values(), default=NEVER)
-
-    def began(self, run: int, service: LocalService) -> None:
-        """A look is under way."""
+    def begin(self, run: int, service: LocalService) -> None:
+        """Record that a monitor has been issued."""
         self._due[service.spec.name] = NEVER
         self._running[run] = service
 
-    def ended(self, run: int) -> LocalService | None:
-        """Return the service at which this run looked, if it is one of ours."""
+    def end(self, run: int) -> LocalService | None:
+        """Finish a monitor run and return its service, or None if the run is not a current one."""
         return self._running.pop(run, None)
 
     def drop(self, service: LocalService) -> None:
-        """What a look at this one will find is not news any more: it has failed, or is acted on."""
+        """Unschedule a service, and discard the result of its running monitor."""
         self._due.pop(service.spec.name, None)
-        self._running = {run: one for run, one in self._running.items() if one is not service}
+        self._running = {run: other for run, other in self._running.items() if other is not service}
 
-    def forget(self) -> None:
-        """What the looks under way will find is not news any more; begin anew."""
+    def clear(self) -> None:
+        """Unschedule all services, and discard the results of the running monitors."""
         self._due.clear()
         self._running.clear()
 
     def repeat_running(self) -> None:
-        """Look again, as soon as that is possible, at what is being looked at now."""
+        """Discard the results of the running monitors, and make those monitors due again."""
         self._due |= {service.spec.name: 0 for service in self._running.values()}
         self._running.clear()

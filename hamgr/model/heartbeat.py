@@ -63,14 +63,16 @@ class GroupReport(Struct, frozen=True, array_like=True, gc=False):
     """The promotion score that the group's services report. Higher is better."""
     reason: Reason | None = None
     """Why the sender is ineligible or the group is not progressing. At most `REASON_MAX` bytes."""
-    waits: bool = False
-    """Another group prevents the sender, as holder or successor, from starting this group. In
-    maintenance, the sender has not finished probing the group's services.
-    """
+    waiting: bool = False
+    """The sender is holder or successor, but a constraint or local condition delays its start."""
     stop_failed: bool = False
     """A stop has failed, or `on_failure = "fence"` applies (rule 13.4)."""
     replica_starting: bool = False
     """The sender is ineligible only because a replica has not started yet."""
+    health: Score = 0
+    """The score from the sender's health attributes. It is the same for all configured groups."""
+    probe_pending: bool = False
+    """In maintenance, probes have not yet ruled out an instance on the sender (rule 22.7)."""
 
 
 class Relay(NamedTuple):

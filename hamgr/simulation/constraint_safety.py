@@ -63,8 +63,8 @@ class ConstraintChecker:
         for name in group.start_after:
             last_report = self._reported_up.get(name, -REPORT_LIFETIME)
             reported_up = self._world.now - last_report < REPORT_LIFETIME
-            local = host.agent.engine.controller.groups.get(name)
-            if not reported_up and (local is None or not local.is_up()):
+            managed = host.agent.engine.controller.groups.get(name)
+            if not reported_up and (managed is None or not managed.local.is_up()):
                 self._violate(
                     "start_after",
                     f"{host.name} starts {group.name} before its prerequisite {name} is up",

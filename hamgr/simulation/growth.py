@@ -99,7 +99,7 @@ def _in_engine(
     if engine.lease_manager.state not in (LeaseState.ONLINE, LeaseState.ZK_LEASE):
         yield f"{name} is {engine.lease_manager.state.value}"
     for rights in engine.controller.groups.values():
-        if rights.keeping:
+        if rights.maintenance.is_changing:
             yield f"{name} is still storing the maintenance state of {rights.name}"
     sizes = list(collection_sizes(engine, name, {}))
     if not sizes:

@@ -163,7 +163,7 @@ class ServiceChecker:
         """Return whether the node has abandoned the grant, even if the plan still lists it."""
         agent = self._world.hosts[grant.node].agent
         rights = agent.engine.controller.groups.get(group) if agent and agent.engine else None
-        return rights is not None and rights.abandoned >= grant.epoch
+        return rights is not None and rights.grants.abandoned >= grant.epoch
 
     def _is_excluded(self, group: GroupSpec, node: NodeName, plan: Plan | None) -> bool:
         """Return whether a colocation or anti-colocation keeps a clone off the node."""

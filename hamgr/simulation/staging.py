@@ -12,6 +12,7 @@ from msgspec.structs import replace
 from hamgr.engine.inspect import Snapshot, snapshot
 from hamgr.model.effects import Op
 from hamgr.model.events import ConditionChanged
+from hamgr.model.reasons import Code
 from hamgr.model.records import (
     LEADER,
     PLAN,
@@ -156,8 +157,10 @@ def _apply_ineligibility(world: PredictionWorld) -> None:
         if entry.failed:
             rights = host.agent.engine.controller.groups.get(entry.group)
             if rights is not None:
-                rights.backoff_until = host.clock.now() + INELIGIBLE_FOR
-                rights.backoff_reason = entry.reason or "a service exceeded its restart limit"
+                now = host.clock.now()
+                reason = Code.TEXT(detail=entry.reason) if entry.reason else Code.RECENT_FAILURE()
+                rights.backoff.start(reason, now, is_constrained=False)
+                rights.backoff.extend(now + INELIGIBLE_FOR)
         else:
             host.agent.post(ConditionChanged(group=entry.group, ok=False, reason=entry.reason))
     world.scheduler.run_until(world.now + SECOND)

@@ -21,10 +21,12 @@ BUILD = ROOT / "build" / "compiled"
 LIBRARIES = {
     "decisions": (
         "engine.controller",
+        "engine.dependencies",
         "engine.detector",
         "engine.eligibility",
         "engine.engine",
         "engine.grants",
+        "engine.group_report",
         "engine.lease",
         "engine.sender",
         "engine.service",

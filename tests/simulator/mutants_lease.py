@@ -192,7 +192,7 @@ def expiry_not_final(stack: ExitStack) -> None:
         self._send_now |= held and not holds
 
     put(stack, Engine, "_check_lease", check)
-    put(stack, grants, "_is_usable", lambda own, grant, view: True)
+    put(stack, grants.GrantState, "_is_usable", lambda own, grant, view: True)
 
 
 def zk_lease_dated_from_reply(stack: ExitStack) -> None:
@@ -256,11 +256,11 @@ def released_before_stopped(stack: ExitStack) -> None:
     """(r) Rule 11."""
 
     def release_abandoned(self: Any, *_: Any) -> bool:
-        news = self.abandoned > self.done
-        self.done = max(self.done, self.abandoned)
+        news = self.abandoned > self.released
+        self.released = max(self.released, self.abandoned)
         return bool(news)
 
-    put(stack, grants.ManagedGroup, "release_abandoned", release_abandoned)
+    put(stack, grants.GrantState, "release_abandoned", release_abandoned)
 
 
 def generation_bump_for_first_group(stack: ExitStack) -> None:

@@ -8,7 +8,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from hamgr.engine import controller, fencing, grants, group, record_cache
+from hamgr.engine import controller, fencing, group, record_cache
 from hamgr.engine import grants as rights
 from hamgr.engine.detector import FailureDetector
 from hamgr.engine.fencing import FenceIntent, Fencing, UncleanGrants
@@ -18,6 +18,7 @@ from hamgr.engine.leader import leader as leadership
 from hamgr.engine.leader.election import Election
 from hamgr.engine.leader.leader import Leadership
 from hamgr.engine.lease import LeaseManager
+from hamgr.engine.maintenance import LocalMaintenance, MaintenanceState
 from hamgr.engine.view import ClusterView
 from hamgr.model.effects import Effect, PinAddresses, SaveMaintenance
 from hamgr.model.reasons import Code, Reason
@@ -84,8 +85,8 @@ def higher_epoch_ignored(stack: ExitStack) -> None:
     """(w) Who hears a higher epoch, or its own round blocked, goes on (rule 11)."""
     grant = rights.stop_reason
 
-    def stop_reason(*args: Any) -> Reason | None:
-        reason: Reason | None = grant(*args)
+    def stop_reason(*args: Any, **kwargs: Any) -> Reason | None:
+        reason: Reason | None = grant(*args, **kwargs)
         return None if reason and reason.code in (Code.NEWER_EPOCH, Code.SELF_EVICTED) else reason
 
     put(stack, controller, "stop_reason", stop_reason)
@@ -311,25 +312,21 @@ def expiry_stops_maintained_group(stack: ExitStack) -> None:
     """A lapse stops what is in maintenance (rule 22)."""
     grant = rights.stop_reason
 
-    def stop_reason(own: Any, *args: Any) -> str:
-        maintained, own.maintenance_epoch = own.maintenance_epoch, 0
-        try:
-            return grant(own, *args)
-        finally:
-            own.maintenance_epoch = maintained
+    def stop_reason(*args: Any, in_maintenance: bool) -> Reason | None:
+        return grant(*args, in_maintenance=False)
 
     put(stack, controller, "stop_reason", stop_reason)
 
 
 def maintenance_before_stored(stack: ExitStack) -> None:
     """The switch is disarmed before the disk knows why (rule 22)."""
-    grant = grants.advance_maintenance
+    grant = LocalMaintenance.advance
 
-    def advance_maintenance(own: Any, *args: Any) -> list[Effect]:
+    def advance(own: Any, *args: Any) -> list[Effect]:
         effects = grant(own, *args)
         if any(isinstance(one, SaveMaintenance) and one.on for one in effects):
-            own.keeping, own.maintenance_epoch = False, own.local.epoch
-            effects += [*own.local.disarm(), PinAddresses(group=own.name)]
+            own.state = MaintenanceState.ON
+            effects += [*own._local.disarm(), PinAddresses(group=own._local.spec.name)]
         return effects
 
-    put(stack, grants, "advance_maintenance", advance_maintenance)
+    put(stack, LocalMaintenance, "advance", advance)

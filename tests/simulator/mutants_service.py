@@ -3,9 +3,8 @@
 from contextlib import ExitStack
 from typing import Any
 
-from hamgr.engine import controller, eligibility, group
-from hamgr.engine import grants as rights
-from hamgr.engine.service import LocalService, merge_services
+from hamgr.engine import controller, dependencies, eligibility, group
+from hamgr.engine.service import LocalService, Observation, merge_services
 from hamgr.model.effects import Effect
 from hamgr.model.reasons import Code, Reason
 from hamgr.model.spec import GroupSpec
@@ -43,21 +42,21 @@ def clone_recovered_out_of_order(stack: ExitStack) -> None:
 def broken_replica_is_eligible(stack: ExitStack) -> None:
     """Nobody asks whether a node's replica works before it is named heir."""
 
-    def service_ineligibility(self: Any) -> str:
-        return ""
+    def service_ineligibility(self: Any) -> None:
+        return None
 
-    put(stack, rights.ManagedGroup, "service_ineligibility", service_ineligibility)
+    put(stack, eligibility.Eligibility, "service_ineligibility", service_ineligibility)
 
 
 def expiry_stops_clones(stack: ExitStack) -> None:
     """Without a lease nothing may rest."""
-    grant = controller.GroupController._update_hosting
+    grant = controller.GroupController._update_mode
 
-    def host(self: Any, rights: Any, plan: Any, stopping: bool) -> None:
-        grant(self, rights, plan, stopping)
+    def host(self: Any, rights: Any, *rest: Any) -> None:
+        grant(self, rights, *rest)
         rights.local.hosting &= self._lease_manager.state in LEASED_STATES
 
-    put(stack, controller.GroupController, "_update_hosting", host)
+    put(stack, controller.GroupController, "_update_mode", host)
 
 
 def services_not_probed(stack: ExitStack) -> None:
@@ -67,14 +66,12 @@ def services_not_probed(stack: ExitStack) -> None:
     def all_known(*of: Any) -> list[LocalService]:
         found = grant(*of)
         for service in found:
-            service.known = True
+            if not service.is_probed:
+                service.observation = Observation.UNMONITORED
         return found
 
-    def hold(self: Any, held: bool, searched: bool) -> None:
-        self.held, self.searched = held, searched
-
     put(stack, group, "merge_services", all_known)
-    put(stack, group.LocalGroup, "hold", hold)
+    put(stack, LocalService, "require_probe", lambda self: None)
 
 
 def start_after_ignored(stack: ExitStack) -> None:
@@ -83,12 +80,12 @@ def start_after_ignored(stack: ExitStack) -> None:
     def is_up(*_: Any) -> bool:
         return True
 
-    put(stack, eligibility, "is_up", is_up)
+    put(stack, dependencies, "is_up", is_up)
 
 
 def anti_colocation_ignored(stack: ExitStack) -> None:
     """An heir does not look which other groups it has taken over already."""
-    grant = eligibility.start_wait_reason
+    grant = dependencies.start_wait_reason
 
     def start_wait_reason(spec: GroupSpec, *rest: Any) -> Reason | None:
         reason: Reason | None = grant(spec, *rest)
@@ -100,8 +97,8 @@ def anti_colocation_ignored(stack: ExitStack) -> None:
 def replica_restarted_during_stop(stack: ExitStack) -> None:
     """A replica that had to be stopped is started again before the group is down."""
 
-    def stop_target(self: LocalService, again: bool) -> Role:
-        rests = self.spec.promotable and not self.is_orphan and not again
+    def stop_target(self: LocalService, restart: bool) -> Role:
+        rests = self.spec.promotable and not self.is_orphan and not restart
         return Role.STARTED if rests else Role.STOPPED
 
     put(stack, LocalService, "stop_target", stop_target)

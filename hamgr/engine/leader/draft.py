@@ -80,7 +80,7 @@ class Draft:
     def is_waiting(self, grant: Grant, group: GroupName) -> bool:
         """Tell whether a right's node says that something keeps it from starting a group there."""
         word = self.word(grant, group)
-        return word is not None and word.waits
+        return word is not None and word.waiting
 
     def has_read(self, node: NodeName) -> bool:
         """Tell whether a node is heard to have read the plan as it stands in ZooKeeper."""

@@ -369,7 +369,7 @@ class Placer:
                 now=self._now,
                 nodes=nodes,
                 specs=tuple([self._policy(spec) for spec in view.spec.groups]),
-                groups={spec.name: self._state(spec, plan, nodes) for spec in view.spec.groups},
+                groups={spec.name: self._state(spec, plan) for spec in view.spec.groups},
             ),
             account_for,
         )
@@ -378,9 +378,7 @@ class Placer:
         """What an operator moves goes there first; failback counts from then on."""
         return replace(spec, failback=None) if spec.name in self.requested else spec
 
-    def _state(
-        self, spec: GroupSpec, plan: Plan | None, nodes: Mapping[NodeName, NodeState]
-    ) -> GroupState:
+    def _state(self, spec: GroupSpec, plan: Plan | None) -> GroupState:
         group = plan.groups.get(spec.name, UNPLANNED) if plan is not None else UNPLANNED
         bans: dict[NodeName, Ban] = {}
         scores: dict[NodeName, int] = {}
@@ -393,15 +391,13 @@ class Placer:
         for node in spec.nodes:
             said = self._says(node)
             word = said.report(spec.name) if said is not None else None
-            ill = nodes[node].score if node in nodes else 0
-            score, reason = (
-                (word.score if word is not None else 0) - ill,
-                reported_ineligibility(word),
-            )
+            reason = reported_ineligibility(word)
             if node == holder:
                 ails = reported_problem(word)
-            if score > 0 or (score and not reason):
-                scores[node] = score
+            if (
+                word is not None and word.score > 0
+            ):  # A negative score is reported as ineligibility.
+                scores[node] = word.score
             if reason:
                 # Who has it gives it up of its own accord, and only to one that is fit (rule 12).
                 bans[node] = Ban(
@@ -472,10 +468,7 @@ class Placer:
         return tuple(found)
 
 
-def _health_score(said: Heartbeat | None) -> int:
-    """Return what a node's health takes from its score for every group: a node that services bar is
-    not fit, so what a fit one has less than 0 is health."""
-    words = said.groups if said is not None else ()
-    return min(
-        [0, *(word.score for word in words if word.score < 0 and (word.eligible or word.failed))]
-    )
+def _health_score(heartbeat: Heartbeat | None) -> int:
+    """Return the health score that a node reports, or 0 if the node is unreachable."""
+    reports = heartbeat.groups if heartbeat is not None else ()
+    return next((report.health for report in reports if report.health), 0)

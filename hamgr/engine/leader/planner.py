@@ -478,7 +478,7 @@ def _plan_successor(
 def _is_unused(draft: Draft, group: GroupPlan, name: GroupName) -> bool:
     """Tell whether a holder leaves its right alone, as it is not fit any more (rule 10)."""
     word = draft.word(group.holder, name) if group.holder is not None else None
-    return word is not None and word.waits and not word.eligible and not group.handover
+    return word is not None and word.waiting and not word.eligible and not group.handover
 
 
 def _may_hand_over(draft: Draft, spec: GroupSpec, holder: Grant, successor: Grant) -> bool:

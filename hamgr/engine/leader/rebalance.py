@@ -2,7 +2,7 @@
 
 from msgspec.structs import replace
 
-from hamgr.engine.grants import MAX_STEP_DOWNS, STEP_DOWN_WINDOW
+from hamgr.engine.eligibility import MAX_STEP_DOWNS, STEP_DOWN_WINDOW
 from hamgr.engine.leader.draft import Draft
 from hamgr.engine.leader.inputs import EligibleSince, is_partitioned, node_ineligibility
 from hamgr.engine.leader.planner import (
@@ -131,7 +131,7 @@ class Rebalancer:
             word.group
             for said in (draft.own, *draft.view.detector.reachable_heartbeats(draft.now))
             for word in said.groups
-            if word.score
+            if word.score or word.health
         }
         for spec in planned_groups(draft):
             better = (

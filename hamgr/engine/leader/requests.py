@@ -255,7 +255,7 @@ def _no_unexpected_instances(
         (said.sender, word)
         for said in (draft.own, *draft.view.detector.reachable_heartbeats(draft.now))
         for word in said.groups
-        if said.zk_usable and word.waits and word.group in kept
+        if said.zk_usable and word.probe_pending and word.group in kept
     ]
     for node, word in late:
         if word.reason is not None and word.reason.code in (Code.STRAY, Code.STRAY_NO_STOP):

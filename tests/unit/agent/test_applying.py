@@ -12,7 +12,7 @@ from hamgr.agent import reconfigure as module
 from hamgr.agent.calls import PendingCalls
 from hamgr.agent.disk import DiskWorker
 from hamgr.agent.reconfigure import ConfigManager, Parts
-from hamgr.engine.eligibility import has_orphans
+from hamgr.engine.group_report import has_orphans
 from hamgr.model.effects import Write
 from hamgr.model.events import ConfigurationApplied, Event, RecordRead, WriteAnswered
 from hamgr.model.records import CONFIG, PLAN, ConfigRecord
@@ -140,7 +140,9 @@ def test_adapters_then_disk_then_engine_and_at_last_the_former_one_is_forgotten(
 
 def test_the_former_one_is_kept_while_something_of_it_runs(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(module, "LOOK_S", 0.02)
-    going = SimpleNamespace(declined=True, local=SimpleNamespace(is_active=True, services=[]))
+    going = SimpleNamespace(
+        local=SimpleNamespace(is_unconfigured=True, is_active=True, services=[])
+    )
 
     async def story(stage: Stage) -> None:
         stage.engine.controller.groups["web"] = going
@@ -199,7 +201,7 @@ def test_what_goes_waits_until_the_heir_knows(monkeypatch: pytest.MonkeyPatch) -
         stage.view.plan = SimpleNamespace(groups={"web": group})
         stage.view.detector.peers["n2"] = successor
         stage.engine.controller.groups["web"] = SimpleNamespace(
-            declined=False, local=SimpleNamespace(is_active=True, services=[])
+            local=SimpleNamespace(is_unconfigured=False, is_active=True, services=[])
         )
         stage.reads(config(5))
         await settles()

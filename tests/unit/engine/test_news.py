@@ -26,5 +26,7 @@ def test_groups_that_come_up_one_by_one_are_not_told_of_one_by_one() -> None:
 
 
 def test_the_longest_word_on_a_group_fits_into_what_the_file_must_leave_for_words() -> None:
-    word = GroupReport("g" * 32, 2**62, 2**62, True, True, True, True, -(2**62), "w" * REASON_MAX)
+    word = GroupReport(
+        "g" * 32, 2**62, 2**62, True, True, True, True, -(2**62), "w" * REASON_MAX, health=-(2**62)
+    )
     assert len(msgspec.msgpack.encode(word)) < ROOM_MIN

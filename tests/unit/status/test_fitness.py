@@ -6,10 +6,10 @@ import pytest
 from msgspec.structs import replace
 
 from hamgr.control import AgentStatus
-from hamgr.engine.eligibility import unmet_attribute_rule
-from hamgr.engine.grants import ManagedGroup
+from hamgr.engine.attribute_rules import unmet_attribute_rule
 from hamgr.engine.group import LocalGroup
 from hamgr.engine.inspect import GroupView, PeerView, ServiceView
+from hamgr.engine.managed_group import ManagedGroup
 from hamgr.model.heartbeat import GroupReport
 from hamgr.model.records import Grant, GroupPlan
 from hamgr.model.spec import MANDATORY, Constraint, GroupSpec, ServiceSpec
@@ -36,9 +36,9 @@ def service_ineligibility(score: int) -> str:
         LocalGroup(GroupSpec(name="crm", nodes=("n1",), services=(spec,)), lambda: 1)
     )
     [service] = rights.local.services
-    service.take_over(Role.STARTED)
+    service.assume_role(Role.STARTED)
     service.score = score
-    return rights.service_ineligibility()
+    return rights.eligibility.service_ineligibility()
 
 
 def replica(**changes: Any) -> GroupView:
@@ -121,7 +121,7 @@ CANNOT = "n2 cannot run crm: db gives this node a score of -1000000"
         "another-service-failed",
     ],
 )
-def test_it_is_where_nobody_else_can_take_over_or_something_else_is_wrong(
+def test_it_is_where_nobody_else_can_assume_role_or_something_else_is_wrong(
     answer: AgentStatus, text: str
 ) -> None:
     shown = build.status_from_agent(answer, N1)

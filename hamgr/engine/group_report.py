@@ -1,0 +1,170 @@
+"""Describes the local groups for heartbeats and status output. Nothing here changes state."""
+
+from hamgr.engine.dependencies import would_wait
+from hamgr.engine.grants import own_grants
+from hamgr.engine.group import AddressState, LocalGroup
+from hamgr.engine.managed_group import Groups, ManagedGroup
+from hamgr.engine.service import LocalService
+from hamgr.engine.view import ClusterView
+from hamgr.model.heartbeat import REASON_MAX, GroupReport
+from hamgr.model.reasons import Code, Reason, truncate
+from hamgr.model.records import UNPLANNED
+from hamgr.model.types import SECOND, Instant, Maintenance, OnFailure, Phase, Role
+
+SLOW_SECONDS = (1, 10, 60, 600, 3600)
+"""Durations at which a slow step is reported. They are coarse so that heartbeats rarely change."""
+
+
+def build_report(
+    group: ManagedGroup, groups: Groups, view: ClusterView, now: Instant
+) -> GroupReport | None:
+    """Return the heartbeat entry for a group, or None if there is nothing to report.
+
+    Peers read a missing entry as: inactive, eligible, and without scores or grants.
+    """
+    local, eligibility = group.local, group.eligibility
+    plan = view.planned.get(group.name, UNPLANNED)
+    ineligibility = eligibility.ineligibility(now)
+    score = eligibility.promotion_score
+    unexpected = _unexpected_instance(local)
+    probe_pending = plan.maintenance is Maintenance.ON and _is_probe_pending(local)
+    if not (
+        local.is_active
+        or local.spec.clone
+        or group.grants.released
+        or ineligibility
+        or score
+        or eligibility.health
+        or unexpected
+        or probe_pending
+        or own_grants(view, plan)
+    ):
+        return None
+    is_successor = plan.successor is not None and plan.successor.node == view.node
+    waiting = group.wait_reason is not None or (
+        is_successor and not local.is_active and would_wait(local.spec, groups, view.spec)
+    )
+    # An entry has room for one reason. A failed or unconfirmed stop keeps the group down in the
+    # whole cluster, so it takes precedence over this node's ineligibility.
+    if unexpected:
+        reason: Reason | None = unexpected
+    elif ineligibility and not (local.stop_failure or group.stop_wait):
+        reason = ineligibility
+    else:
+        reason = group_problem(group, now)
+    return GroupReport(
+        group=group.name,
+        epoch=local.epoch,
+        released=group.grants.released,
+        eligible=ineligibility is None,
+        armed=local.armed and not group.maintenance.is_changing,
+        up=local.is_up(),
+        failed=eligibility.is_last_resort_only(now),
+        score=score,
+        health=eligibility.health,
+        reason=truncate(reason, REASON_MAX) if reason else None,
+        waiting=waiting,
+        probe_pending=probe_pending,
+        stop_failed=local.stop_failure is not None,
+        replica_starting=eligibility.is_replica_starting(),
+    )
+
+
+def has_orphans(groups: Groups) -> bool:
+    """Return whether a removed group or service still has to be probed or stopped on this node."""
+    return any(_has_orphans(group.local) for group in groups.values())
+
+
+def _has_orphans(local: LocalGroup) -> bool:
+    if local.is_unconfigured and (
+        local.is_active or not all(service.is_in(Role.STOPPED) for service in local.services)
+    ):
+        return True
+    return any(service.is_orphan for service in local.services)
+
+
+def _unexpected_instance(local: LocalGroup) -> Reason | None:
+    """Return a reason if a service stays in a role that needs a grant, in an inactive group.
+
+    Either a probe found the service at the end of maintenance (rule 22.7), or its stop is failing.
+    """
+    if local.is_active or local.spec.clone:
+        return None
+    for service in local.services:
+        if not service.is_probed or service.is_orphan:
+            continue
+        if service.role <= service.inactive_role(hosting=True, clone=False):
+            continue
+        if local.mode.is_end_requested and service.is_confirmed:
+            return Code.STRAY(service=service.spec.name, state=service.status)
+        if service.retry_at and not local.mode.is_frozen:
+            return Code.STRAY_NO_STOP(service=service.spec.name, detail=service.reason)
+    return None
+
+
+def _is_probe_pending(local: LocalGroup) -> bool:
+    """Return whether probes have yet to rule out an instance started by hand (rule 22.7).
+
+    Services whose drivers cannot report their state are not considered.
+    """
+    if not local.mode.is_frozen or local.spec.clone:
+        return False
+    return _unexpected_instance(local) is not None or any(
+        service.spec.has_status and not (local.mode.is_end_requested and service.is_probed)
+        for service in local.services
+    )
+
+
+def group_problem(group: ManagedGroup, now: Instant) -> Reason | None:
+    """Return why a group is waiting, failing or slow on this node, or None."""
+    if wait := group.wait_reason or group.stop_wait:
+        return Code.WAITS(cause=wait)
+    local = group.local
+    if not local.is_active:
+        return None
+    failure = None
+    for service in local.services:
+        if service.blocked and not local.stop_failure:
+            return Code.IS_BLOCKED(service=service.spec.name, detail=service.reason)
+        if service.blocked and service.spec.on_failure is OnFailure.FENCE:
+            return Code.WANTS_FENCING(service=service.spec.name, detail=service.reason)
+        if failure is None and service.reason and not service.is_confirmed:
+            failure = _service_problem(service, local)
+    if local.is_steady:
+        return failure
+    if local.stop_failure:
+        return local.stop_failure
+    failure = local.failure_reason or failure
+    slow_step = _slow_step(local, now)
+    if failure and slow_step:
+        return Code.BOTH(first=failure, second=slow_step)
+    return failure or slow_step
+
+
+def _service_problem(service: LocalService, local: LocalGroup) -> Reason:
+    name, detail = service.spec.name, service.reason
+    if not service.is_orphan:
+        return Code.FAILED(service=name, detail=detail)
+    new = [other.spec.name for other in local.services if other.is_optional and not other.is_orphan]
+    if new:
+        return Code.ORPHAN_BLOCKS(waiting=", ".join(new), service=name, detail=detail)
+    return Code.ORPHAN(service=name, detail=detail)
+
+
+def _slow_step(local: LocalGroup, now: Instant) -> Reason | None:
+    """Return a reason if the current step of a start or stop has taken at least a second."""
+    elapsed = now - local.step_since
+    seconds = max((limit for limit in SLOW_SECONDS if elapsed >= limit * SECOND), default=0)
+    if not seconds:
+        return None
+    for service in local.services:
+        if service.action:
+            return Code.SLOW(service=service.spec.name, state=service.status, seconds=seconds)
+    if local.phase is Phase.STARTING:
+        # If a service is down, the group is only pausing before its next attempt.
+        services_are_up = all(service.is_in(service.active_role) for service in local.services)
+        if local.spec.has_addresses and services_are_up:
+            return Code.SLOW_VIPS(action="adding", seconds=seconds)
+    elif local.addresses is not AddressState.ABSENT:
+        return Code.SLOW_VIPS(action="removing", seconds=seconds)
+    return None

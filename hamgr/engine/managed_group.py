@@ -1,0 +1,45 @@
+"""All state that this node keeps for one group."""
+
+from collections.abc import Mapping
+
+from hamgr.engine.eligibility import Backoff, Eligibility
+from hamgr.engine.fencing import UncleanGrants
+from hamgr.engine.grants import GrantState
+from hamgr.engine.group import LocalGroup
+from hamgr.engine.maintenance import LocalMaintenance
+from hamgr.engine.replicas import ReplicaNotifier
+from hamgr.model.reasons import Reason
+from hamgr.model.types import GroupName
+
+
+class ManagedGroup:
+    """The components that manage one group on this node.
+
+    Each component is changed only through its own methods. The remaining attributes are written
+    only by `GroupController`.
+    """
+
+    def __init__(self, local: LocalGroup) -> None:
+        self.local = local
+        self.grants = GrantState(local)
+        self.maintenance = LocalMaintenance(local, self.grants)
+        self.backoff = Backoff(local)
+        self.eligibility = Eligibility(local, self.backoff)
+        self.replicas = ReplicaNotifier(local)
+        self.unclean = UncleanGrants()
+        self.wait_reason: Reason | None = None
+        """The local condition or other group that delays a start under a usable grant."""
+        self.stop_wait: Reason | None = None
+        """Set while the group stays down because a former holder may still be running it."""
+        self.dependency_depth = 0
+        """The length of the longest chain of groups that start after this one."""
+        self.announced = (True, False)
+        """The last values that triggered a heartbeat: (eligible, up and awaited by a group)."""
+
+    @property
+    def name(self) -> GroupName:
+        """The name of the group."""
+        return self.local.spec.name
+
+
+Groups = Mapping[GroupName, ManagedGroup]
