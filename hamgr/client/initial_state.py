@@ -20,7 +20,6 @@ from hamgr.model.timing import timing_violations
 from hamgr.model.types import MILLISECOND, NodeName
 from hamgr.options.issues import ConfigError
 from hamgr.status import build
-from hamgr.status import build as from_records
 from hamgr.status.initial_state import SCHEMA, ActionDuration, IneligibleNode, InitialState
 from hamgr.status.model import ClusterStatus
 
@@ -90,7 +89,7 @@ def _from_zookeeper(reason: str, config: Path) -> InitialState:
     applied = parse(records.config.document).document if records.config is not None else None
     document = applied or document
     spec = cluster_spec(document)
-    status = from_records.status_from_records(
+    status = build.status_from_records(
         spec,
         {},
         root=records.root,

@@ -347,7 +347,9 @@ class LeaseManager:
             self.lease.extend_zk_lease(valid_until)
         elif kind is WriteKind.ONLINE and self.state is LeaseState.SETTLING:
             self.state = LeaseState.ONLINE
-        elif kind is WriteKind.LEFT and self.state in (*LEASED_STATES, LeaseState.LEFT):
+        elif kind is WriteKind.LEFT and (
+            self.state in LEASED_STATES or self.state is LeaseState.LEFT
+        ):
             self.has_left = True
 
     def deadline_set(self, serial: int) -> None:

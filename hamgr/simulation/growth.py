@@ -109,26 +109,26 @@ def _in_engine(
             yield f"{path} has {size} entries"
 
 
-def collection_sizes(thing: Any, path: str, seen: dict[int, Any]) -> Iterator[tuple[str, int]]:
+def collection_sizes(value: Any, path: str, seen: dict[int, Any]) -> Iterator[tuple[str, int]]:
     """Yield (attribute path, length) for every collection reachable from an engine object."""
-    if id(thing) in seen:
+    if id(value) in seen:
         return
-    seen[id(thing)] = thing  # the reference prevents reuse of the id
-    if isinstance(thing, dict | list | tuple | set):
-        yield path, len(thing)
-        for inner in thing.values() if isinstance(thing, dict) else thing:
+    seen[id(value)] = value  # the reference prevents reuse of the id
+    if isinstance(value, dict | list | tuple | set):
+        yield path, len(value)
+        for inner in value.values() if isinstance(value, dict) else value:
             yield from collection_sizes(inner, f"{path}[]", seen)
-    elif type(thing).__module__.startswith(ENGINE_PACKAGES) and not isinstance(thing, type):
-        for name in _fields(thing):
-            yield from collection_sizes(getattr(thing, name, None), f"{path}.{name}", seen)
+    elif any(base.__module__.startswith(ENGINE_PACKAGES) for base in type(value).__mro__):
+        for name in _fields(value):
+            yield from collection_sizes(getattr(value, name, None), f"{path}.{name}", seen)
 
 
-def _fields(thing: Any) -> tuple[str, ...]:
-    if isinstance(thing, Struct):
-        return thing.__struct_fields__
-    kind = type(thing)  # a class compiled by mypyc has neither __dict__ nor __slots__
+def _fields(value: Any) -> tuple[str, ...]:
+    if isinstance(value, Struct):
+        return value.__struct_fields__
+    kind = type(value)  # a class compiled by mypyc has neither __dict__ nor __slots__
     return (
-        *getattr(thing, "__dict__", ()),
+        *getattr(value, "__dict__", ()),
         *getattr(kind, "__slots__", ()),
         *getattr(kind, "__mypyc_attrs__", ()),
     )

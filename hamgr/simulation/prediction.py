@@ -316,7 +316,7 @@ def _assumptions(
     }
     for group in world.spec.groups:
         for service in group.services:
-            yield f"{service.name} of {group.name}: " + ", ".join(
+            yield f"{service.name} of {group.name}: " + "; ".join(
                 f"{action} takes {duration.ms / 1000:g} s, as last measured"
                 if (duration := measured.get((group.name, service.name, action))) is not None
                 else f"{action} is assumed to take {ASSUMED_ACTION_DURATION / SECOND:g} s"

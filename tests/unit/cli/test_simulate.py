@@ -224,7 +224,7 @@ def test_json_output_contains_results_and_steps(saved: Path) -> None:
     assert 2400 < crm["downtime_ms"] < 3000
     assert web["downtime_ms"] == 0
     steps = [(step["kind"], step["nodes"]) for step in output["stages"][0]["steps"]]
-    assert ("peer_suspected", ["n2", "n3"]) in steps
+    assert ("suspected", ["n2", "n3"]) in steps
 
 
 @pytest.mark.parametrize(
@@ -241,7 +241,7 @@ def test_json_output_contains_results_and_steps(saved: Path) -> None:
         (
             '"lease": 280000000',
             '"lease": 380000000',
-            "`plan.times.detection`: detection (350ms) must",
+            "failure_timeout`: ",
         ),
         ('"schema": 2', '"schema": 7', "has schema 7, but this version of hamgr reads schema 2"),
         ("{", "[", "Expected `object`, got `array`"),
@@ -291,9 +291,9 @@ def test_initial_state_is_built_from_agent_status(
         nodes = ["n1", "n2"]
         vips = ["10.0.0.100/24"]
     """
-    monkeypatch.setattr(initial_state.client, "status", lambda run_dir: status)
+    monkeypatch.setattr(initial_state.agent, "status", lambda run_dir: status)
     monkeypatch.setattr(
-        initial_state, "first", lambda run_dir, request: {"own": {"revision": 1, "document": text}}
+        initial_state, "call", lambda run_dir, request: {"own": {"revision": 1, "document": text}}
     )
     state = initial_state.read_live(tmp_path, tmp_path)
     assert state.up == ("n1", "n2")

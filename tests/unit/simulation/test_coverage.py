@@ -43,7 +43,7 @@ def test_calls_are_counted_and_the_patches_are_removed() -> None:
     assert counts["rule view.evicted_by"] > 0
     assert counts["rule planner.plan_group"] > 0
     assert result.counts["fault crash"] == 1
-    assert result.counts["reason PEER_SUSPECTED"] == 2
+    assert result.counts["reason SUSPECTED"] == 2
 
 
 def test_calls_through_a_dispatch_table_are_counted() -> None:

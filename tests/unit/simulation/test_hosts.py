@@ -117,7 +117,7 @@ def test_thawed_agent_reports_delay_and_ticks_before_queued_input() -> None:
     agent.post(Tick())
     agent.engine.events.clear()
     agent.engine.next_deadline = 2**62
-    host.stall(switch=False)
+    host.stall(deadman=False)
     world.scheduler.after(20 * MILLISECOND, host.receive, world.wire.encode(HEARTBEAT, "n1"), 0)
     world.scheduler.run_until(world.now + 500 * MILLISECOND)
     assert agent.engine.events == []
