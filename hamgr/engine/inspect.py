@@ -285,7 +285,7 @@ def explain_group(engine: Engine, group: GroupName, node: NodeName, now: Instant
         return own if name == engine.node else view.detector.last_heartbeat(name, now)
 
     if view.plan is None and any(peer.revision for peer in view.detector.reachable_heartbeats(now)):
-        return Explanation(lines=(f"{engine.node} has yet to read the plan: ask another node",))
+        return Explanation(lines=(str(Code.PLAN_NOT_READ(node=engine.node)),))
     plan = effective_plan(view, heartbeat_of, now)
     placer = Placer(view, lambda: plan, heartbeat_of, now)
     placer.requested = {
@@ -295,7 +295,7 @@ def explain_group(engine: Engine, group: GroupName, node: NodeName, now: Instant
     }
     decision = _decision(engine, placer, group, now)
     if decision is None:
-        return Explanation(lines=(f"there is no group {group!r}",))
+        return Explanation(lines=(str(Code.NO_SUCH_GROUP(group=group)),))
     planned = plan.groups.get(group, UNPLANNED) if plan is not None else UNPLANNED
     successor = planned.successor.node if planned.successor is not None else ""
     halt_reason = _halt_reason(engine, heartbeat_of, now)
@@ -324,21 +324,25 @@ def explain_group(engine: Engine, group: GroupName, node: NodeName, now: Instant
         problem=_holder_problem(group, planned, heartbeat_of),
     )
     if node:
-        if not (answer := _handover_answer(decision, planned, node, heartbeat_of)):
+        answer = text(_handover_answer(decision, planned, node, heartbeat_of))
+        if not answer:
             starts = node in decision.assignment.nodes and node not in decision.up
             problem = problems.pop(node, None) if starts else None
             if problem is not None and problem.code is Code.WAITS:
                 problem = problem.cause
             answer = why_not(decision, node, text(problem))
             if halt_reason and starts:
-                answer = f"{group} is not on {node}: {halt_reason}"
-        other_warnings = (warning for warning in warnings if warning not in answer)
-        return replace(explanation, lines=(answer, *other_warnings, *_node_lines(problems)))
-    current = (*warnings, *_current_state(group, planned, heartbeat_of), *_node_lines(problems))
+                answer = str(Code.NOT_ON_NODE(group=group, node=node, cause=halt_reason))
+                warnings = ()
+        return replace(explanation, lines=(answer, *map(str, warnings), *_node_lines(problems)))
+    current = (
+        *map(str, (*warnings, *_current_state(group, planned, heartbeat_of))),
+        *_node_lines(problems),
+    )
     lines = (
         _headline(decision, planned, bool(halt_reason and moves), view, heartbeat_of),
         *explain(decision)[1:],
-        *_excluded_successors(decision, view, placer),
+        *map(str, _excluded_successors(decision, view, placer)),
     )
     return replace(explanation, lines=(*current, *lines), now=current)
 
@@ -361,13 +365,15 @@ def _headline(
             for candidate in decision.candidates
         )
     ):
-        return f"{decision.group} runs on no node that is heard"
+        return str(Code.NO_REACHABLE_INSTANCE(group=decision.group))
     if is_halted:
-        stays = f"stays on {decision.holder}" if decision.up else "runs nowhere"
-        return f"{decision.group} {stays} until then"
+        if decision.up:
+            return str(Code.STAYS_MEANWHILE(group=decision.group, node=decision.holder))
+        return str(Code.DOWN_MEANWHILE(group=decision.group))
     if planned.handover and decision.holder in decision.assignment.nodes:
-        to = planned.successor.node if planned.successor is not None else "another node"
-        return f"{decision.group} is on its way to {to}"
+        if planned.successor is None:
+            return str(Code.MOVING_UNDECIDED(group=decision.group, node=decision.holder))
+        return str(Code.MOVING(group=decision.group, node=planned.successor.node))
     return headline(decision)
 
 
@@ -375,7 +381,7 @@ def _successors(
     decision: Decision,
     successor: NodeName,
     moves: bool,
-    halt_reason: str,
+    halt_reason: Reason | None,
     view: ClusterView,
     heartbeat_of: HeartbeatLookup,
 ) -> tuple[NodeName, ...]:
@@ -400,7 +406,7 @@ def _successors(
     return (*first, *(node for node in ranked if node != successor))
 
 
-def _excluded_successors(decision: Decision, view: ClusterView, placer: Placer) -> Iterator[str]:
+def _excluded_successors(decision: Decision, view: ClusterView, placer: Placer) -> Iterator[Reason]:
     """Yield a line for each unbanned node that an anti-colocation keeps from being successor."""
     assignment = decision.assignment
     if decision.clone or not assignment.node or assignment.successors:
@@ -412,7 +418,7 @@ def _excluded_successors(decision: Decision, view: ClusterView, placer: Placer) 
     ]
     for other in view.spec.anti_colocated.get(decision.group, ()):
         yield from (
-            f"{node} could not take over at once: {other}, which must be apart, has it"
+            Code.OCCUPIED(node=node, group=other)
             for node in allowed
             if node in placer.assignment(other).nodes
         )
@@ -481,7 +487,7 @@ def _transition_problem(group: GroupName, heartbeat: Heartbeat | None) -> Reason
 
 def _replica_waits(
     engine: Engine, group: GroupName, heartbeat_of: HeartbeatLookup
-) -> Iterator[str]:
+) -> Iterator[Reason]:
     """Yield the starting replicas for which a group without a holder waits (rule 18.5).
 
     This includes the replicas of groups linked to it by a mandatory constraint.
@@ -506,9 +512,8 @@ def _replica_waits(
                 )
             )
         ):
-            yield (
-                f"{name} waits for its replica on {', '.join(starting)}, which is being started and "
-                f"may be the best one; {REPLICA_WAIT_MAX // SECOND} s at most"
+            yield Code.REPLICAS_STARTING(
+                group=name, nodes=", ".join(starting), seconds=REPLICA_WAIT_MAX // SECOND
             )
 
 
@@ -518,79 +523,52 @@ def _node_lines(problems: dict[NodeName, Reason]) -> list[str]:
 
 def _handover_answer(
     decision: Decision, planned: GroupPlan, node: NodeName, heartbeat_of: HeartbeatLookup
-) -> str:
-    """Explain why a group is not on `node` during a handover. Return "" if there is no handover."""
+) -> Reason | None:
+    """Explain why a group is not on `node` during a handover, or return None."""
     holder, successor = planned.holder, planned.successor
     if holder is None or successor is None or not planned.handover:
-        return ""
+        return None
     if node == successor.node:
-        return (
-            f"{decision.group} is on its way to {node}: {holder.node} "
-            f"{', and '.join(_handover_status(decision.group, planned, heartbeat_of))}"
-        )
+        status = _handover_status(decision.group, holder.node, heartbeat_of)
+        return Code.MOVING(group=decision.group, node=node, cause=status)
     if any(candidate.node == node and candidate.ban is None for candidate in decision.candidates):
-        return f"{decision.group} is not to be on {node}: it is on its way to {successor.node}"
-    return ""
+        return Code.MOVING_ELSEWHERE(group=decision.group, node=node, target=successor.node)
+    return None
 
 
-def _handover_status(
-    group: GroupName, planned: GroupPlan, heartbeat_of: HeartbeatLookup
-) -> tuple[str, str]:
-    """Return two phrases for a handover: what the holder is doing, and what is outstanding."""
-    assert planned.holder is not None
-    heartbeat = heartbeat_of(planned.holder.node)
+def _handover_status(group: GroupName, holder: NodeName, heartbeat_of: HeartbeatLookup) -> Reason:
+    """Return whether the holder is carrying out a handover or cannot have read about it."""
+    heartbeat = heartbeat_of(holder)
     report = heartbeat.report(group) if heartbeat is not None else None
-    has_read_plan = (
-        heartbeat is None or heartbeat.zk_usable or (report is not None and not report.up)
-    )
-    return (
-        ("hands over", "has yet to stop")
-        if has_read_plan
-        else ("shall hand over", "cannot read that without ZooKeeper")
-    )
+    if heartbeat is None or heartbeat.zk_usable or (report is not None and not report.up):
+        return Code.HANDING_OVER(node=holder)
+    return Code.HANDOVER_UNREAD(node=holder)
 
 
-def _halt_reason(engine: Engine, heartbeat_of: HeartbeatLookup, now: Instant) -> str:
-    """Return why no node can change the plan at present, or an empty string."""
-    view, leader = engine.view, engine.view.leader
-    if engine.priority_delay.peer:
-        remaining = (engine.priority_delay.until - now) / SECOND
-        return (
-            f"{engine.node} leaves {engine.priority_delay.peer} {remaining:.1f} s more to stop and to go "
-            "on, as it has more to lose (priority_delay)"
-        )
-    node = leader.node if leader is not None else ""
-    is_here = node in ("", engine.node)
-    if (is_here or heartbeat_of(node) is None) and not is_majority_reachable(view, now):
-        names = view.voters.names
-        reachable = sum(heartbeat_of(name) is not None for name in names)
-        return (
-            f"only {reachable} of {len(names)} voters {'is' if reachable == 1 else 'are'} heard, no "
-            f"majority: nothing is decided {'' if is_here else 'here '}until more are, or "
-            "until you say that all others are down: `hamgr fence --confirm`"
-        )
-    if not node:
-        return "nobody leads, so nothing is decided now"
-    voters = [
-        heartbeat for name in view.voters.names if (heartbeat := heartbeat_of(name)) is not None
-    ]
-    return (
-        ""
-        if any(heartbeat.zk_usable for heartbeat in voters)
-        else ("no voter that is heard can use ZooKeeper, so nothing is decided now")
-    )
+def _halt_reason(engine: Engine, heartbeat_of: HeartbeatLookup, now: Instant) -> Reason | None:
+    """Return why no node can change the plan at present, or None."""
+    view, delay = engine.view, engine.priority_delay
+    if delay.peer:
+        seconds = f"{(delay.until - now) / SECOND:.1f}"
+        return Code.REJOIN_DELAYED(node=engine.node, peer=delay.peer, seconds=seconds)
+    leader = view.leader.node if view.leader is not None else ""
+    voters = view.voters.names
+    reachable = [heartbeat for name in voters if (heartbeat := heartbeat_of(name)) is not None]
+    no_other_leader = leader in ("", engine.node) or heartbeat_of(leader) is None
+    if no_other_leader and not is_majority_reachable(view, now):
+        return Code.NO_QUORUM(node=engine.node, reachable=len(reachable), voters=len(voters))
+    if not leader:
+        return Code.LEADERLESS()
+    return None if any(heartbeat.zk_usable for heartbeat in reachable) else Code.NO_ZOOKEEPER()
 
 
-def _staleness_warnings(engine: Engine, heartbeat_of: HeartbeatLookup) -> Iterator[str]:
+def _staleness_warnings(engine: Engine, heartbeat_of: HeartbeatLookup) -> Iterator[Reason]:
     """Yield a warning if this node may lack information that the leader has."""
     leader = engine.view.leader
     if engine.view.zk_problem():
-        yield (f"{engine.node} cannot use ZooKeeper: others may know better than what is said here")
+        yield Code.MAY_BE_OUTDATED(node=engine.node)
     elif leader is not None and leader.node and heartbeat_of(leader.node) is None:
-        yield (
-            f"{leader.node} leads, and {engine.node} does not hear it: it may know better than "
-            "what is said here"
-        )
+        yield Code.LEADER_UNREACHABLE(node=engine.node, leader=leader.node)
 
 
 def _has_lost_group(holder: Grant, group: GroupName, heartbeat_of: HeartbeatLookup) -> bool:
@@ -606,36 +584,31 @@ def _has_lost_group(holder: Grant, group: GroupName, heartbeat_of: HeartbeatLook
 
 def _current_state(
     group: GroupName, planned: GroupPlan, heartbeat_of: HeartbeatLookup
-) -> Iterator[str]:
+) -> Iterator[Reason]:
     """Yield lines on maintenance, pending stops, a handover and the last change of the plan."""
     holder, successor = planned.holder, planned.successor
     if planned.maintenance is not Maintenance.OFF:
-        state = planned.maintenance
-        yield f"in maintenance ({state.value}): " + (
-            "what is under way there ends first"
-            if state is Maintenance.ENTERING
-            else "nothing is moved, started or stopped"
-        )
+        if planned.maintenance is Maintenance.ENTERING:
+            yield Code.MAINTENANCE_PENDING()
+        else:
+            yield Code.MAINTENANCE_STATE(state=planned.maintenance.value)
         if holder is not None and heartbeat_of(holder.node) is None:
-            yield f"{holder.node}, which has it, is not heard; nobody takes over in maintenance"
+            yield Code.MAINTENANCE_HOLDER_UNREACHABLE(node=holder.node)
         elif holder is not None and _has_lost_group(holder, group, heartbeat_of):
-            yield (
-                f"{holder.node} does not run it any more, and nothing starts it before `hamgr "
-                f"maintenance off --group {group}`"
-            )
+            yield Code.MAINTENANCE_NOT_RUNNING(node=holder.node, group=group)
     elif planned.unclean and holder is not None:
-        nodes = ", ".join(
-            dict.fromkeys(grant.node for grant in planned.unclean if grant.node != holder.node)
-        )
-        former = f"it has stopped on {nodes}" if nodes else "its former life has stopped"
-        yield f"{holder.node} makes sure first that {former}"
+        others = dict.fromkeys(grant.node for grant in planned.unclean if grant.node != holder.node)
+        if others:
+            yield Code.AWAITS_PREDECESSOR(node=holder.node, nodes=", ".join(others))
+        else:
+            yield Code.AWAITS_OWN_STOP(node=holder.node)
     if planned.revoked:
-        yield f"{', '.join(grant.node for grant in planned.revoked)} has yet to stop"
+        yield Code.NOT_RELEASED(nodes=", ".join(grant.node for grant in planned.revoked))
     if holder is not None and planned.handover:
-        does, yet = _handover_status(group, planned, heartbeat_of)
-        yield f"{holder.node} {does} to {successor.node if successor is not None else 'nobody'}, and {yet}"
+        status = _handover_status(group, holder.node, heartbeat_of)
+        yield Code.MOVING(group=group, node=successor.node, cause=status) if successor else status
     if planned.reason:
-        yield f"last change: {planned.reason}"
+        yield Code.LAST_CHANGE(detail=planned.reason)
 
 
 def config_state(engine: Engine) -> ConfigState:

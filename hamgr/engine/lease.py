@@ -30,6 +30,7 @@ from hamgr.model.types import (
     LeaseState,
     MemberState,
     NodeName,
+    OpKind,
     Outcome,
 )
 
@@ -461,13 +462,13 @@ class LeaseManager:
         if kind is WriteKind.REACQUIRE:
             # A plan write that names a successor checks this record, so at most one of the two
             # transactions succeeds (rules 18.6, 19.4).
-            ops.append(Op(kind="check", path=PLAN, version=view.records.plan_version))
+            ops.append(Op(kind=OpKind.CHECK, path=PLAN, version=view.records.plan_version))
         self.pending = PendingWrite(self._number(), kind, record, now)
         return [Write(write=self.pending.write, ops=tuple(ops))]
 
     def _op(self, record: MemberRecord) -> Op:
         path = member_path(self._view.node)
         if self._version == -1:
-            return Op(kind="create", path=path, record=record)
+            return Op(kind=OpKind.CREATE, path=path, record=record)
         assert self._version is not None
-        return Op(kind="set", path=path, version=self._version, record=record)
+        return Op(kind=OpKind.SET, path=path, version=self._version, record=record)

@@ -31,6 +31,8 @@ from hamgr.model.types import (
     Maintenance,
     MemberState,
     NodeName,
+    RequestKind,
+    RequestState,
 )
 
 PLAN_LAG_TIMEOUTS = 10
@@ -351,11 +353,19 @@ def is_confirmed_down(
     If `done` is true, the confirmation counts only once the leader has accepted it (rule 13.25).
     """
     for request, _ in view.requests.values():
-        if request.kind != "down" or request.node != node or request.state == "refused":
+        if (
+            request.kind != RequestKind.CONFIRM_DOWN
+            or request.node != node
+            or request.state == RequestState.REFUSED
+        ):
             continue
         if lease_id <= (request.incarnation, request.generation):
             return True
-        if not done and request.state != "done" and lease_id.incarnation <= request.incarnation:
+        if (
+            not done
+            and request.state != RequestState.DONE
+            and lease_id.incarnation <= request.incarnation
+        ):
             return True
     return False
 

@@ -487,6 +487,52 @@ class Code(Enum):
     AWAIT_TIMING_READ = "waiting for all nodes to read the new timing settings"
     AWAIT_OLD_LEASES = "waiting for leases of the old length to expire"
 
+    # Lines of `hamgr explain` and `hamgr why-not`, in addition to those of `placement.explain`.
+    PLAN_NOT_READ = "{node} has not read the plan yet; ask another node"
+    NOT_ON_NODE = "{group} is not running on {node}: {cause}"
+    NO_REACHABLE_INSTANCE = "{group} is not running on any reachable node"
+    STAYS_MEANWHILE = "{group} stays on {node} in the meantime"
+    DOWN_MEANWHILE = "{group} is not running in the meantime"
+    MOVING = "{group} is moving to {node}: {cause}"
+    MOVING_ELSEWHERE = "{group} is not placed on {node}: it is moving to {target}"
+    MOVING_UNDECIDED = "{group} is leaving {node}"
+    HANDING_OVER = "{node} is handing the group over and has not stopped it yet"
+    HANDOVER_UNREAD = "{node} must hand the group over but cannot read the plan from ZooKeeper"
+    OCCUPIED = "{node} cannot be the successor: the anti-colocated group {group} is placed there"
+    REPLICAS_STARTING = (
+        "{group} waits up to {seconds} s for its replica on {nodes}, which is starting and may be "
+        "the best one to promote"
+    )
+    REJOIN_DELAYED = (
+        "{node} waits another {seconds} s before rejoining, because {peer} holds groups of higher "
+        "priority (priority_delay)"
+    )
+    NO_QUORUM = (
+        "no quorum: {node} reaches {reachable} of {voters} voters and cannot change the plan. If "
+        "all other voters are powered off, run `hamgr fence --confirm` for each"
+    )
+    LEADERLESS = "there is no leader, so the plan cannot change"
+    NO_ZOOKEEPER = "no reachable voter can use ZooKeeper, so the plan cannot change"
+    MAY_BE_OUTDATED = "{node} cannot use ZooKeeper, so this answer may be out of date"
+    LEADER_UNREACHABLE = (
+        "{node} cannot reach the leader {leader}, so this answer may be out of date"
+    )
+    MAINTENANCE_PENDING = "entering maintenance; operations in progress finish first"
+    MAINTENANCE_STATE = "maintenance is {state}: the group is not moved, started or stopped"
+    MAINTENANCE_HOLDER_UNREACHABLE = (
+        "the holder {node} is unreachable; there is no failover during maintenance"
+    )
+    MAINTENANCE_NOT_RUNNING = (
+        "{node} no longer runs the group; it stays down until `hamgr maintenance off --group "
+        "{group}`"
+    )
+    AWAITS_PREDECESSOR = "{node} starts the group only after it has certainly stopped on {nodes}"
+    AWAITS_OWN_STOP = (
+        "{node} starts the group only after its earlier instance has certainly stopped"
+    )
+    NOT_RELEASED = "{nodes} has not released its revoked grant yet"
+    LAST_CHANGE = "last change: {detail}"
+
 
 _CODES = {code.name: code for code in Code}
 

@@ -12,7 +12,16 @@ from msgspec import Struct, field
 from msgspec.structs import replace
 
 from hamgr.model.timing import Timing
-from hamgr.model.types import Epoch, GroupName, LeaseId, Maintenance, MemberState, NodeName
+from hamgr.model.types import (
+    Epoch,
+    GroupName,
+    LeaseId,
+    Maintenance,
+    MemberState,
+    NodeName,
+    RequestKind,
+    RequestState,
+)
 
 FORMAT = 2
 
@@ -196,7 +205,7 @@ class Request(BaseRecord, frozen=True, kw_only=True):
     confirmed: bool = False
     """For `maintenance-off`: the operator confirms that the holder is down."""
     by: str = ""
-    state: str = "open"
+    state: str = RequestState.OPEN
     remaining_groups: tuple[GroupName, ...] = ()
     """For a completed `standby` request: the groups that still run on the node."""
     reason: str = ""
@@ -224,6 +233,8 @@ def bind_to_incarnation(request: Request, member: Record | None) -> Request:
     The request then cannot affect the node after a restart (rule 13.24). Other requests are
     returned unchanged.
     """
-    if request.kind in ("fence", "down") and isinstance(member, MemberRecord):
+    if request.kind in (RequestKind.FENCE, RequestKind.CONFIRM_DOWN) and isinstance(
+        member, MemberRecord
+    ):
         return replace(request, incarnation=member.incarnation)
     return request

@@ -18,7 +18,7 @@ from hamgr.model.heartbeat import VOTERS_MAX
 from hamgr.model.records import PLAN
 from hamgr.model.spec import ClusterSpec, GroupSpec, NodeSpec
 from hamgr.model.types import MILLISECOND, SECOND
-from tests.unit.engine.cluster import HEARTBEAT_TAKES, Cluster
+from tests.unit.engine.cluster import HEARTBEAT_LATENCY, Cluster
 
 SIZES = (3, 7, 16, 100, 1000)
 GROUPS = ((3, 100), (3, 1000), (7, 1000))
@@ -46,7 +46,7 @@ class Counted(Cluster):
         for counter in (self.cpu_ns, self.sent, self.received, self.bytes):
             counter.clear()
 
-    def hand(self, node: str, event: Event) -> None:
+    def deliver(self, node: str, event: Event) -> None:
         engine = self.engines.get(node)
         if engine is None:
             return
@@ -68,7 +68,7 @@ class Counted(Cluster):
         self.received[effect.to] += 1
         self.bytes[node] += size
         self.bytes[effect.to] += size
-        self.after(HEARTBEAT_TAKES, lambda: self.hand(effect.to, event), node)
+        self.after(HEARTBEAT_LATENCY, lambda: self.deliver(effect.to, event), node)
 
 
 def spec_of(nodes: int) -> ClusterSpec:

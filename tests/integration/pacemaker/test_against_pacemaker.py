@@ -21,7 +21,7 @@ from tests.integration.pacemaker.differences import (
     hamgr_locations,
 )
 from tests.integration.pacemaker.pacemaker import simulate
-from tests.unit.engine.test_scripts import blocks
+from tests.unit.engine.test_scripts import parse_blocks
 from tests.unit.placement.generator import as_commands, random_input, shrink
 from tests.unit.placement.interpreter import Case
 from tests.unit.placement.test_cases import CASES
@@ -78,7 +78,7 @@ def test_placement_cases_differ_only_in_known_ways() -> None:
     compared, unexplained = 0, []
     for path in CASES:
         case = Case()
-        for number, (head, _) in enumerate(blocks(path.read_text()), 1):
+        for number, (head, _) in enumerate(parse_blocks(path.read_text()), 1):
             for command in head.splitlines()[:-1]:
                 if command and not command.startswith("#"):
                     case.run(command)

@@ -18,7 +18,7 @@ from hamgr.model.events import ConfigurationApplied, Event, RecordRead, WriteAns
 from hamgr.model.records import CONFIG, PLAN, ConfigRecord
 from hamgr.model.spec import ClusterSpec
 from hamgr.model.types import Outcome
-from tests.unit.engine.test_scripts import Story
+from tests.unit.engine.test_scripts import ScriptRunner
 
 SPEC = ClusterSpec(name="crm", nodes=())
 
@@ -156,7 +156,7 @@ def test_the_former_one_is_kept_while_something_of_it_runs(monkeypatch: pytest.M
 
 
 def test_drivers_know_a_group_that_was_removed_until_its_last_service_is_stopped() -> None:
-    story = Story()
+    story = ScriptRunner()
     for line in (
         "cluster groups=app,lb services=a:unit,b:unit everywhere=lb",
         "advance 6s",

@@ -65,7 +65,7 @@ class Story:
         return True
 
     async def _follow(self, request: Request, say: object, within_s: float) -> Request | None:
-        self.cluster.ask(request)
+        self.cluster.submit(request)
         while True:
             record, _ = self.cluster.tree[f"{REQUESTS}/{request.id}"]
             assert isinstance(record, Request)
@@ -229,7 +229,7 @@ def test_a_real_cycle_is_followed_until_the_node_is_back() -> None:
 
 def test_a_group_that_comes_up_on_another_node_is_seen_there() -> None:
     story = Story(IPMI)
-    story.cluster.ask(Request(id="1", kind="standby", node="n2"))
+    story.cluster.submit(Request(id="1", kind="standby", node="n2"))
     story.cluster.advance(SECOND)
     result = story.test(cycle=REQUEST, meanwhile=booting)
     assert result.cycle is not None and [one.node for one in result.cycle.groups] == ["n3"]
@@ -246,7 +246,7 @@ def test_what_n1_said_before_does_not_count() -> None:
 def test_a_group_that_starts_slowly_is_waited_for() -> None:
     group = GroupSpec(name="crm", nodes=("n1", "n2"), services=(ServiceSpec(name="db"),))
     story = Story(IPMI, groups=(group,))
-    story.cluster.action_takes = 5 * SECOND
+    story.cluster.action_latency = 5 * SECOND
     cycle = story.test(cycle=REQUEST, meanwhile=booting).cycle
     assert cycle is not None and cycle.back_s is not None
     (crm,) = cycle.groups
@@ -301,7 +301,7 @@ def test_a_device_that_is_wired_to_another_machine_has_failed() -> None:
             "n1 is no member now: a cycle begins with one that is",
         ),
         (
-            lambda cluster: cluster.ask(Request(id="1", kind="maintenance-on")),
+            lambda cluster: cluster.submit(Request(id="1", kind="maintenance-on")),
             "crm is in maintenance on n1: nobody would take it over",
         ),
     ],

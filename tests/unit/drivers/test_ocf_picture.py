@@ -3,10 +3,10 @@
 import pytest
 
 from hamgr.drivers.registry import picture
-from tests.unit.engine.test_scripts import Story
+from tests.unit.engine.test_scripts import ScriptRunner
 
 
-def told(story: Story, node: str) -> tuple[str, str]:
+def told(story: ScriptRunner, node: str) -> tuple[str, str]:
     """Return what the agents of a node are told of its database."""
     cluster = story.cluster
     assert cluster is not None
@@ -16,9 +16,9 @@ def told(story: Story, node: str) -> tuple[str, str]:
     return " ".join(peers.online), f"{promoted} / {resting}"
 
 
-def play(*commands: str) -> Story:
+def play(*commands: str) -> ScriptRunner:
     """Play these commands."""
-    story = Story()
+    story = ScriptRunner()
     for command in commands:
         story.run(command)
     return story

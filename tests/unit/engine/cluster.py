@@ -53,11 +53,11 @@ from hamgr.model.types import (
 )
 from tests.unit.engine.devices import Devices
 
-HEARTBEAT_TAKES = 200 * MICROSECOND
-WRITE_TAKES = 2 * MILLISECOND
-ANSWER_TAKES = 1 * MILLISECOND
-ADDRESS_TAKES = 300 * MICROSECOND
-ACTION_TAKES = 5 * MILLISECOND
+HEARTBEAT_LATENCY = 200 * MICROSECOND
+WRITE_LATENCY = 2 * MILLISECOND
+REPLY_LATENCY = 1 * MILLISECOND
+ADDRESS_LATENCY = 300 * MICROSECOND
+ACTION_LATENCY = 5 * MILLISECOND
 C = TypeVar("C", bound="Cluster")
 
 WIRE = HeartbeatCodec("t", [b"k" * 32])
@@ -93,16 +93,16 @@ class Cluster:
         self.now: Instant = 0
         self.tree: dict[str, tuple[Record, int]] = {}
         self.engines: dict[str, Engine] = {}
-        self.lives: dict[str, int] = {}
-        self.kept: dict[str, dict[str, int]] = {node.name: {} for node in spec.nodes}
-        self.facts: dict[str, tuple[str, int]] = {}
+        self.incarnations: dict[str, int] = {}
+        self.saved_maintenance: dict[str, dict[str, int]] = {node.name: {} for node in spec.nodes}
+        self.saved_state: dict[str, tuple[str, int]] = {}
         self.cuts: set[tuple[str, str]] = set()
         self.offline: set[str] = set()
         """Nodes that cannot reach ZooKeeper."""
         self.stalled: dict[str, Instant] = {}
         self.failing: dict[tuple[str, str], int] = {}
-        self.lacking: tuple[str, ...] = ()
-        self.plans_badly = False
+        self.not_installed: tuple[str, ...] = ()
+        self.allow_planning_errors = False
         """Leaders may come upon bugs; otherwise that fails the test."""
         """(node, action): how many more runs of it fail."""
         self.roles: dict[tuple[str, str, str], Role] = {}
@@ -111,8 +111,8 @@ class Cluster:
         self.armed: dict[str, set[str]] = {node.name: set() for node in spec.nodes}
         self.lines: list[str] = []
         self.writes = 0
-        self.write_takes = WRITE_TAKES
-        self.action_takes = ACTION_TAKES
+        self.write_latency = WRITE_LATENCY
+        self.action_latency = ACTION_LATENCY
         self.takes: dict[str, Duration] = {}  # by action, where one takes another time
         self._queue: list[tuple[Instant, str, int, Callable[[], None]]] = []
         self._count = 0
@@ -132,7 +132,7 @@ class Cluster:
         self._count += 1
         heapq.heappush(self._queue, (self.now + delay, of, self._count, action))
 
-    def say(self, node: str, text: str) -> None:
+    def log(self, node: str, text: str) -> None:
         """Add a line to the story."""
         self.lines.append(f"{self.now / MILLISECOND:9.1f}  {node:<3} {text}")
 
@@ -140,28 +140,28 @@ class Cluster:
 
     def boot(self, node: str) -> None:
         """Give a node its power, or its agent another life."""
-        self.lives[node] = self.lives.get(node, 0) + 1
+        self.incarnations[node] = self.incarnations.get(node, 0) + 1
         self._sweep(node)
-        cluster_id, revision = self.facts.get(node, ("", 0))
+        cluster_id, revision = self.saved_state.get(node, ("", 0))
         self.engines[node] = Engine(
             self.spec,
             node,
-            self.lives[node],
+            self.incarnations[node],
             self.now,
             known_cluster=cluster_id,
             known_revision=revision,
-            in_place=dict(self.kept[node]),
+            in_place=dict(self.saved_maintenance[node]),
             fresh_cluster_id="c1",
             config_digest=self._digest,
         )
-        self.hand(node, Tick())
+        self.deliver(node, Tick())
         if node not in self.offline:
             self.connect(node)
 
     def _sweep(self, node: str) -> None:
         """Take down what a new life has no right to (rule 21)."""
         for group in self.spec.groups:
-            for service in () if group.name in self.kept[node] else group.services:
+            for service in () if group.name in self.saved_maintenance[node] else group.services:
                 if (target := target_role(group, service)) is not None:
                     key = (node, group.name, service.name)
                     self.roles[key] = min(self.roles.get(key, Role.STOPPED), target)
@@ -171,12 +171,12 @@ class Cluster:
         self._digest += "new " * (spec != self.spec)
         self.spec = spec
         for one in spec.nodes:
-            self.kept.setdefault(one.name, {})
+            self.saved_maintenance.setdefault(one.name, {})
             self.armed.setdefault(one.name, set())
         for node in nodes:
-            self.hand(node, ConfigurationApplied(spec=spec, digest=self._digest))
+            self.deliver(node, ConfigurationApplied(spec=spec, digest=self._digest))
         for known in [self.engines[node].view for node in refused_by.split()]:
-            self.hand(
+            self.deliver(
                 known.node,
                 ConfigurationApplied(spec=known.spec, digest=known.digest, refused=self._digest),
             )
@@ -190,16 +190,16 @@ class Cluster:
     def connect(self, node: str) -> None:
         """Let a node reach ZooKeeper and read everything."""
         self.offline.discard(node)
-        self.hand(node, ZooKeeperChanged(connected=True))
+        self.deliver(node, ZooKeeperChanged(connected=True))
         for path in self._paths():
-            self.hand(node, self._read(path))
+            self.deliver(node, self._read(path))
         if node in self.engines and not self.engines[node].controller.is_config_checked:
             self.configure(self.spec, [node])
 
     def disconnect(self, node: str) -> None:
         """Cut a node off from ZooKeeper."""
         self.offline.add(node)
-        self.hand(node, ZooKeeperChanged(connected=False))
+        self.deliver(node, ZooKeeperChanged(connected=False))
 
     def _paths(self) -> tuple[str, ...]:
         members = [member_path(one.name) for one in self.spec.nodes]
@@ -210,21 +210,21 @@ class Cluster:
         record, version = self.tree.get(path, (None, -1))
         return RecordRead(path=path, record=record, version=version)
 
-    def hand(self, node: str, event: Event) -> None:
+    def deliver(self, node: str, event: Event) -> None:
         """Hand an event to a node's engine, now or when it wakes, and carry out what it wants."""
         engine = self.engines.get(node)
         if engine is None:
             return
         if node in self.stalled:
-            self.after(self.stalled[node] - self.now, lambda: self._hand_to(engine, node, event))
+            self.after(self.stalled[node] - self.now, lambda: self._deliver_to(engine, node, event))
             return
         for effect in engine.handle(event, self.now):
             self._carry_out(node, engine, effect)
         self._arm_timer(node, engine)
 
-    def _hand_to(self, engine: Engine, node: str, event: Event) -> None:
+    def _deliver_to(self, engine: Engine, node: str, event: Event) -> None:
         if self.engines.get(node) is engine:
-            self.hand(node, event)
+            self.deliver(node, event)
 
     def _arm_timer(self, node: str, engine: Engine) -> None:
         due = engine.deadline()
@@ -234,7 +234,7 @@ class Cluster:
 
     def _tick(self, node: str, engine: Engine, due: Instant) -> None:
         if self.engines.get(node) is engine and engine.deadline() <= due:
-            self.hand(node, Tick())
+            self.deliver(node, Tick())
 
     def stall(self, node: str, duration: Duration) -> None:
         """Have a node do nothing for a while; what arrives waits."""
@@ -244,13 +244,13 @@ class Cluster:
     def _wake(self, node: str, duration: Duration) -> None:
         if self.now >= self.stalled.get(node, NEVER):  # else another stall goes on
             del self.stalled[node]
-            self.hand(node, LoopDelayed(lateness=duration))
+            self.deliver(node, LoopDelayed(lateness=duration))
 
     # -- effects ------------------------------------------------------------------------------
 
     def _carry_out(self, node: str, engine: Engine, effect: fx.Effect) -> None:
         def later(delay: Duration, event: Event) -> None:
-            self.after(delay, lambda: self._hand_to(engine, node, event), node)
+            self.after(delay, lambda: self._deliver_to(engine, node, event), node)
 
         match effect:
             case fx.SendHeartbeat(to=to, heartbeat=heartbeat):
@@ -258,21 +258,23 @@ class Cluster:
                     heard = WIRE.decode(WIRE.encode(heartbeat, to), to)
                     assert heard == heartbeat, f"{node} says {heartbeat}, {to} hears {heard}"
                     event = HeartbeatReceived(heartbeat=heartbeat)
-                    self.after(HEARTBEAT_TAKES, lambda: self.hand(to, event), node)
+                    self.after(HEARTBEAT_LATENCY, lambda: self.deliver(to, event), node)
             case fx.Write():
                 assert all(op.version >= 0 for op in effect.ops if op.kind != "create"), effect
-                self.after(self.write_takes, lambda: self._write(node, engine, effect), node)
+                self.after(self.write_latency, lambda: self._write(node, engine, effect), node)
             case fx.Read(paths=paths):
                 for path in paths or self._paths():
-                    later(ANSWER_TAKES, self._read(path))
+                    later(REPLY_LATENCY, self._read(path))
             case fx.SetDeadline(serial=serial, confirm=True):
                 later(100 * MICROSECOND, DeadlineSet(serial=serial))
             case fx.Log(reason=reason, group=group):
-                assert reason.code is not Code.PLANNING_FAILED or self.plans_badly, str(reason)
+                assert reason.code is not Code.PLANNING_FAILED or self.allow_planning_errors, str(
+                    reason
+                )
                 if reason.code not in QUIET:
-                    self.say(node, f"{group}: {reason}" if group else str(reason))
+                    self.log(node, f"{group}: {reason}" if group else str(reason))
             case fx.BeginNewIncarnation(incarnation_above=above):
-                self.lives[node] = max(self.lives[node], above)
+                self.incarnations[node] = max(self.incarnations[node], above)
                 self.boot(node)
             case fx.Exit():
                 self.engines.pop(node, None)  # what it has not stopped runs on
@@ -283,34 +285,34 @@ class Cluster:
         """Do to addresses, services and the switch what an effect says."""
         match effect:
             case fx.SaveClusterState(cluster_id=cluster_id, revision=revision):
-                self.facts[node] = (cluster_id, revision)
+                self.saved_state[node] = (cluster_id, revision)
             case fx.ArmDeadman(group=group):
                 self.armed[node].add(group)
             case fx.DisarmDeadman(group=group):
                 self.armed[node].discard(group)
             case fx.AddAddresses(group=group, epoch=epoch, probe=probe):
                 assert group in self.armed[node], "the switch guards what is claimed (rule 14)"
-                self.say(node, f"CLAIM {group} epoch {epoch}, probe {probe}")
-                later(ADDRESS_TAKES, self._claimed(node, group, epoch))
+                self.log(node, f"CLAIM {group} epoch {epoch}, probe {probe}")
+                later(ADDRESS_LATENCY, self._claimed(node, group, epoch))
             case fx.RemoveAddresses(group=group, epoch=epoch):
-                self.say(node, f"WITHDRAW {group} epoch {epoch}")
+                self.log(node, f"WITHDRAW {group} epoch {epoch}")
                 later(
-                    ADDRESS_TAKES,
+                    ADDRESS_LATENCY,
                     AddressesRemoved(
                         group=group, epoch=epoch, ok=not self._fails(node, "withdraw")
                     ),
                 )
             case fx.UnpinAddresses(group=group, epoch=epoch):
-                later(ADDRESS_TAKES, AddressesAdded(group=group, epoch=epoch, ok=True))
+                later(ADDRESS_LATENCY, AddressesAdded(group=group, epoch=epoch, ok=True))
             case fx.SaveMaintenance(group=group, epoch=epoch, on=on):
-                self.kept[node].pop(group, None)
+                self.saved_maintenance[node].pop(group, None)
                 if on:
-                    self.kept[node][group] = epoch
+                    self.saved_maintenance[node][group] = epoch
                 later(100 * MICROSECOND, MaintenanceSaved(group=group, on=on))
             case fx.RunService():
                 self._run(node, effect, later)
             case fx.NotifyReplicas(group=group, node=other, action=action, epoch=epoch):
-                self.say(node, f"TELL {group} that {other} {action}d, epoch {epoch}")
+                self.log(node, f"TELL {group} that {other} {action}d, epoch {epoch}")
             case fx.RunDevice() | fx.CancelDevice():
                 self.devices.do(node, effect)
 
@@ -323,7 +325,7 @@ class Cluster:
     ) -> None:
         if effect.action != "monitor":
             epoch = f" epoch {effect.epoch}" * bool(effect.epoch)
-            self.say(node, f"RUN {effect.action} {effect.service}{epoch}")
+            self.log(node, f"RUN {effect.action} {effect.service}{epoch}")
         fails = [self._fails(node, f"{effect.action}{one}") for one in ("", f":{effect.service}")]
         ok, found, key = not any(fails), ObservedState.UNKNOWN, (node, effect.group, effect.service)
         role = self.roles.get(key, Role.STOPPED)
@@ -332,8 +334,8 @@ class Cluster:
             ok &= effect.action == "probe" or (
                 role is Role.STARTED or (role is Role.PROMOTED and effect.active)
             )
-        elif f"{node}!" in self.lacking or (
-            node in self.lacking and effect.action in ("start", "promote")
+        elif f"{node}!" in self.not_installed or (
+            node in self.not_installed and effect.action in ("start", "promote")
         ):
             ok, found = False, ObservedState.ABSENT
         elif ok:
@@ -342,7 +344,7 @@ class Cluster:
             "" if ok else "not installed here" if found is ObservedState.ABSENT else "exit status 1"
         )
         later(
-            self.takes.get(effect.action, self.action_takes),
+            self.takes.get(effect.action, self.action_latency),
             ServiceAnswered(
                 run=effect.run,
                 group=effect.group,
@@ -368,7 +370,7 @@ class Cluster:
         if not all(self._holds(op) for op in effect.ops):
             self._answer(node, engine, effect, Outcome.CONFLICT)
             for event in [self._read(op.path) for op in effect.ops]:
-                self.after(ANSWER_TAKES, partial(self._hand_to, engine, node, event), node)
+                self.after(REPLY_LATENCY, partial(self._deliver_to, engine, node, event), node)
             return
         self.writes += 1
         versions = tuple(self._apply(op) for op in effect.ops)
@@ -383,7 +385,7 @@ class Cluster:
         versions: tuple[int, ...] = (),
     ) -> None:
         event = WriteAnswered(write=effect.write, outcome=outcome, versions=versions)
-        self.after(ANSWER_TAKES, lambda: self._hand_to(engine, node, event), node)
+        self.after(REPLY_LATENCY, lambda: self._deliver_to(engine, node, event), node)
 
     def _holds(self, op: fx.Op) -> bool:
         there = self.tree.get(op.path)
@@ -409,11 +411,11 @@ class Cluster:
         """Have every connected node read a record that changed."""
         event = self._read(path)
         for node in [one for one in self.engines if one not in self.offline]:
-            self.after(ANSWER_TAKES, partial(self.hand, node, event), node)
+            self.after(REPLY_LATENCY, partial(self.deliver, node, event), node)
 
     # -- operators ----------------------------------------------------------------------------
 
-    def ask(self, request: Request) -> None:
+    def submit(self, request: Request) -> None:
         """Put an operator's request before the leader."""
         path = f"{REQUESTS}/{request.id}"
         seat, _ = self.tree.get(member_path(request.node), (None, 0))
@@ -422,21 +424,21 @@ class Cluster:
 
     def stop(self, node: str) -> None:
         """Stop a node's agent in order."""
-        self.hand(node, StopRequested(reason="asked to"))
+        self.deliver(node, StopRequested(reason="asked to"))
 
     def condition(self, node: str, group: str, reason: str) -> None:
         """A node's own condition for a group fails, or holds again."""
-        self.hand(node, ConditionChanged(group=group, ok=not reason, reason=reason))
+        self.deliver(node, ConditionChanged(group=group, ok=not reason, reason=reason))
 
     def rebuild(self, node: str, down: tuple[str, ...]) -> None:
         """An operator has ZooKeeper's data written anew from this node (rule 25)."""
         engine = self.engines[node]
         if reason := rebuild_refusal(engine.view, down, self.now):
-            self.say(node, f"rebuild refused: {reason}")
+            self.log(node, f"rebuild refused: {reason}")
             return
         ops, said = rebuild_transaction(engine.view, "c2", down)
         self._carry_out(node, engine, fx.Write(write=-1, ops=ops))
-        self.say(node, f"rebuild: {said}")
+        self.log(node, f"rebuild: {said}")
 
 
 def settled(cluster: C) -> C:

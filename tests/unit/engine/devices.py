@@ -18,7 +18,7 @@ class Devices:
         """By device: an action that fails, or all (""); `lies`: it does nothing; `fools`: it says
         besides that the power is off."""
         self.takes: Duration = 5 * MILLISECOND
-        self.boot_takes: Duration = 0
+        self.boot_time: Duration = 0
         """What is switched on boots after so long; 0: when its story says so."""
         self._cluster = cluster
         self._waiting: dict[tuple[NodeName, int], RunDevice] = {}
@@ -29,14 +29,14 @@ class Devices:
             self._waiting[node, effect.run] = effect
             self._cluster.after(effect.delay, lambda: self._begin(node, effect.run), node)
         elif (order := self._waiting.pop((node, effect.run), None)) is not None:
-            self._cluster.say(node, f"DEVICE {order.device}: {order.action} is called off")
+            self._cluster.log(node, f"DEVICE {order.device}: {order.action} is called off")
             answer = DeviceAnswered(run=order.run, ok=False, cancelled=True)
-            self._cluster.after(0, lambda: self._cluster.hand(node, answer), node)
+            self._cluster.after(0, lambda: self._cluster.deliver(node, answer), node)
 
     def _begin(self, node: NodeName, run: int) -> None:
         order = self._waiting.pop((node, run), None)
         if order is not None and node in self._cluster.engines:
-            self._cluster.say(node, f"DEVICE {order.device}: {order.action} {order.node}")
+            self._cluster.log(node, f"DEVICE {order.device}: {order.action} {order.node}")
             self._cluster.after(self.takes, lambda: self._act(node, order), node)
 
     def _act(self, node: NodeName, order: RunDevice) -> None:
@@ -45,10 +45,10 @@ class Devices:
         fails = not said.isdisjoint({action, ""})
         if action == "off" and not fails and said.isdisjoint({"lies", "fools"}):
             cluster.crash(order.node)
-        if action == "on" and not fails and self.boot_takes:
-            cluster.after(self.boot_takes, lambda: self._boot(order.node), order.node)
+        if action == "on" and not fails and self.boot_time:
+            cluster.after(self.boot_time, lambda: self._boot(order.node), order.node)
         is_on = order.node in cluster.engines and "fools" not in said
-        cluster.hand(
+        cluster.deliver(
             node,
             DeviceAnswered(
                 run=order.run,

@@ -12,7 +12,7 @@ import pytest
 from hamgr.model.types import Role
 from tests.unit.engine.cluster import Cluster
 from tests.unit.engine.leader.test_random_placement import acting
-from tests.unit.engine.test_scripts import KINDS, Story
+from tests.unit.engine.test_scripts import SERVICE_KINDS, ScriptRunner
 
 BALANCED = "groups=lb,crm everywhere=lb beside=crm:lb without=crm:a,crm:b"
 FOLLOWED = "groups=db,crm beside=crm:db requires=crm:db without=crm:a,db:b"
@@ -32,7 +32,7 @@ SAMPLE = 17
 def cases() -> Iterator[tuple[str, str, str, str]]:
     for (a, b, more), node, occasion in product(SHAPES, ("n1", "n2"), OCCASIONS):
         for name, kind in (("a", a), ("b", b)) if occasion != f"crash {node}" else ():
-            for action in (*KINDS[kind]["actions"], "monitor"):
+            for action in (*SERVICE_KINDS[kind]["actions"], "monitor"):
                 yield f"services=a:{a},b:{b} {more}", node, f"{action}:{name}", occasion
 
 
@@ -60,7 +60,7 @@ def is_served(cluster: Cluster) -> bool:
     ],
 )
 def test_clients_are_served_or_told_why(file: str, node: str, broken: str, occasion: str) -> None:
-    story = Story()
+    story = ScriptRunner()
     for command in (f"cluster {file}", "advance 3s", f"fail {node} {broken} 9999"):
         story.run(command)
     cluster = story.cluster

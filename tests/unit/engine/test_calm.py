@@ -11,7 +11,7 @@ from hamgr.model.events import HeartbeatReceived
 from hamgr.model.heartbeat import Suspicion
 from hamgr.model.records import LEADER, PLAN, Leader, Request
 from hamgr.model.types import MILLISECOND, SECOND, Instant, Outcome
-from tests.unit.engine.cluster import ANSWER_TAKES, SPEC, Cluster, settled
+from tests.unit.engine.cluster import REPLY_LATENCY, SPEC, Cluster, settled
 
 TIMING = SPEC.timing
 
@@ -49,10 +49,10 @@ def times_written(path: str, happens: Callable[[Writing], None], phase: int) -> 
 def test_what_was_not_answered_is_tried_again_after_an_interval() -> None:
     def asked(cluster: Writing) -> None:
         cluster.lost = 2
-        cluster.ask(Request(id="r1", kind="standby", node="n3"))
+        cluster.submit(Request(id="r1", kind="standby", node="n3"))
 
     first, second, third, *_ = times_written(PLAN, asked, 0)
-    pause = TIMING.interval + 3 * ANSWER_TAKES
+    pause = TIMING.interval + 3 * REPLY_LATENCY
     assert second - first <= pause and third - second <= pause
 
 

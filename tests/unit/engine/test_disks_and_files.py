@@ -36,7 +36,7 @@ def test_an_empty_disk_founds_no_second_cluster_beside_a_running_one() -> None:
     for path in list(cluster.tree):
         del cluster.tree[path]
         cluster.publish(path)
-    cluster.facts.pop("n3")
+    cluster.saved_state.pop("n3")
     cluster.advance(SECOND)
     cluster.boot("n3")
     cluster.advance(10 * SECOND)
@@ -57,21 +57,21 @@ class SlowDisk(Cluster):
         if effect.on:
             self.kept[node][effect.group] = effect.epoch
         kept = MaintenanceSaved(group=effect.group, on=effect.on)
-        self.after(self.disk_takes, lambda: self._hand_to(engine, node, kept))
+        self.after(self.disk_takes, lambda: self._deliver_to(engine, node, kept))
 
 
 def test_an_owner_that_lapses_before_maintenance_is_on_disk_keeps_nothing_there() -> None:
     """Rule 22: what has stopped meanwhile is not in place, and the disk must not say so."""
     cluster = settled(SlowDisk(SPEC))
-    cluster.ask(Request(id="r1", kind="maintenance-on"))
+    cluster.submit(Request(id="r1", kind="maintenance-on"))
     cluster.advance(100 * MILLISECOND)
-    assert cluster.kept["n1"] == {"crm": 1}
+    assert cluster.saved_maintenance["n1"] == {"crm": 1}
     cluster.cuts |= {("n2", "n1"), ("n3", "n1")}
     cluster.advance(400 * MILLISECOND)
     assert active(cluster) == []
     cluster.cuts.clear()
     cluster.advance(3 * SECOND)
-    assert cluster.kept["n1"] == {}
+    assert cluster.saved_maintenance["n1"] == {}
 
 
 @pytest.mark.parametrize("seats_first", (True, False))
@@ -152,7 +152,7 @@ def test_another_clusters_data_in_zookeeper_counts_as_if_it_were_down() -> None:
     cluster.tree = ours
     for node in NODES:
         cluster.connect(node)
-    cluster.ask(Request(id="r1", kind="switchover", group="crm", node="n2"))
+    cluster.submit(Request(id="r1", kind="switchover", group="crm", node="n2"))
     cluster.advance(2 * SECOND)
     assert active(cluster) == ["n2"]
 

@@ -74,7 +74,7 @@ class Unreliable(Cluster):
 
     def _reread(self, node: str, path: str) -> None:
         if node not in self.offline:
-            self.hand(node, self._read(path))
+            self.deliver(node, self._read(path))
 
     def _apply_if_still_right(self, effect: Write) -> None:
         if all(self._holds(op) for op in effect.ops):
@@ -83,7 +83,7 @@ class Unreliable(Cluster):
 
     def _break(self, node: str, engine: Engine, effect: Write) -> None:
         self.disconnect(node)
-        self._hand_to(engine, node, WriteAnswered(write=effect.write, outcome=Outcome.UNKNOWN))
+        self._deliver_to(engine, node, WriteAnswered(write=effect.write, outcome=Outcome.UNKNOWN))
         self.after(LATE, partial(self.connect, node))
 
     def _carry_out(self, node: str, engine: Engine, effect: Effect) -> None:

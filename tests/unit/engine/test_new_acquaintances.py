@@ -16,7 +16,7 @@ def test_a_node_that_restarted_is_credited_when_it_was_heard_for_long_enough() -
     cluster = _up(SPEC)
     cluster.crash("n3")
     cluster.boot("n3")
-    heard = _when(cluster, lambda: _incarnation(cluster, "n2", "n3") == cluster.lives["n3"])
+    heard = _when(cluster, lambda: _incarnation(cluster, "n2", "n3") == cluster.incarnations["n3"])
     acked = _when(cluster, lambda: _credits(cluster, "n2", "n3"))
     assert acked - heard >= LONG_ENOUGH - STEP
 
@@ -33,10 +33,10 @@ def test_who_comes_to_vote_again_credits_nobody_at_once() -> None:
     )
     votes = cluster.engines["n4"].view
     assert _credits(cluster, "n4", "n1")
-    cluster.ask(Request(id="r1", kind="voters", voters=names[:3]))
+    cluster.submit(Request(id="r1", kind="voters", voters=names[:3]))
     _when(cluster, lambda: not votes.votes)
     cluster.advance(SECOND)
-    cluster.ask(Request(id="r2", kind="voters", voters=names))
+    cluster.submit(Request(id="r2", kind="voters", voters=names))
     begun = _when(cluster, lambda: votes.votes)
     acked = _when(cluster, lambda: _credits(cluster, "n4", "n1"))
     assert acked - begun >= LONG_ENOUGH - STEP

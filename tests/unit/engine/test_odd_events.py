@@ -303,7 +303,7 @@ class Guarded:
         self.engine, self.armed, self.now = deepcopy(engine), set(armed), now
         self.life_over = False
 
-    def hand(self, event: Event) -> None:
+    def deliver(self, event: Event) -> None:
         for effect in self.engine.handle(event, self.now):
             self._check(effect)
             if isinstance(effect, Write):
@@ -337,8 +337,8 @@ def test_nothing_odd_raises(node: str, zookeeper: bool, story: list[tuple[int, E
     guarded = Guarded(cluster.engines[node], cluster.armed[node], cluster.now)
     for wait, event in story:
         guarded.now += wait
-        guarded.hand(event)
-        guarded.hand(Tick())
+        guarded.deliver(event)
+        guarded.deliver(Tick())
         for down in (("n2", "n3"), ("n2", "n9")):
             if not rebuild_refusal(guarded.engine.view, down, guarded.now):
                 rebuild_transaction(guarded.engine.view, "c2", down)
@@ -351,11 +351,11 @@ def test_nothing_odd_raises(node: str, zookeeper: bool, story: list[tuple[int, E
 def test_nothing_odd_raises_at_the_start(story: list[tuple[int, Event]]) -> None:
     engine = Engine(SPEC, "n1", 2, 0, known_cluster="c1", known_revision=3, in_place={"crm": 1})
     guarded = Guarded(engine, set(), 0)
-    guarded.hand(Tick())
-    guarded.hand(ZooKeeperChanged(connected=True))
+    guarded.deliver(Tick())
+    guarded.deliver(ZooKeeperChanged(connected=True))
     for wait, event in story:
         guarded.now += wait
-        guarded.hand(event)
-        guarded.hand(Tick())
+        guarded.deliver(event)
+        guarded.deliver(Tick())
         assert guarded.engine.deadline() > guarded.now
         snapshot(guarded.engine, guarded.now)

@@ -14,7 +14,7 @@ from hamgr.model.records import Request
 from hamgr.model.types import MILLISECOND, SECOND, Duration
 from tests.unit.engine.cluster import Cluster
 from tests.unit.engine.leader.test_random_placement import acting, misplaced, revision
-from tests.unit.engine.test_scripts import Story
+from tests.unit.engine.test_scripts import ScriptRunner
 
 SEEDS = range(20, 32)
 STEP = 20 * MILLISECOND
@@ -74,7 +74,7 @@ class Watched:
     """A story that looks all the time whether anything runs twice."""
 
     def __init__(self, *commands: str) -> None:
-        self._story = Story()
+        self._story = ScriptRunner()
         self.commands: list[str] = []
         self.wrong: list[str] = []
         self.play(*commands)

@@ -62,11 +62,11 @@ def stir(cluster: Cluster, rng: random.Random, step: int) -> None:
                 if name not in cluster.engines:
                     cluster.boot(name)
         case 3:
-            cluster.ask(
+            cluster.submit(
                 Request(id=f"r{step}", kind="switchover", group=rng.choice(GROUPS), node=node)
             )
         case _:
-            cluster.action_takes = rng.choice((5, 50, 400)) * MILLISECOND
+            cluster.action_latency = rng.choice((5, 50, 400)) * MILLISECOND
 
 
 def active(cluster: Cluster) -> dict[str, list[str]]:
@@ -89,7 +89,7 @@ def test_any_file_may_follow_any_other(seed: int) -> None:
             cluster.advance(50 * MILLISECOND)
             assert all(len(nodes) == 1 for nodes in active(cluster).values()), active(cluster)
     cluster.failing.clear()
-    cluster.action_takes = 5 * MILLISECOND
+    cluster.action_latency = 5 * MILLISECOND
     spec = a_file(rng)
     for name in NODES:
         if name not in cluster.engines:

@@ -8,7 +8,7 @@ from hamgr.model.events import HeartbeatReceived
 from hamgr.model.heartbeat import Heartbeat
 from hamgr.model.records import PLAN
 from hamgr.model.types import MILLISECOND, SECOND
-from tests.unit.engine.cluster import HEARTBEAT_TAKES, NODES, SPEC, WIRE, Cluster
+from tests.unit.engine.cluster import HEARTBEAT_LATENCY, NODES, SPEC, WIRE, Cluster
 
 
 class Redirecting(Cluster):
@@ -41,7 +41,7 @@ class Redirecting(Cluster):
         if isinstance(heard, Heartbeat):
             self.taken += 1
             event = HeartbeatReceived(heartbeat=heard)
-            self.after(HEARTBEAT_TAKES, lambda: self.hand(self.given_to, event))
+            self.after(HEARTBEAT_LATENCY, lambda: self.deliver(self.given_to, event))
 
 
 @pytest.mark.parametrize("meant_for, source", [("n2", "n3"), ("n3", "n2")])

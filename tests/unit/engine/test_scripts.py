@@ -35,7 +35,7 @@ def duration(text: str) -> Duration:
     return int(float(text.removesuffix("s")) * SECOND)
 
 
-class Story:
+class ScriptRunner:
     """One script's cluster, and the commands that a script knows."""
 
     def __init__(self) -> None:
@@ -88,9 +88,9 @@ class Story:
     def do_wipe(self, node: str) -> None:
         """A node without power gets an empty disk."""
         cluster = self._there
-        cluster.lives.pop(node)
-        cluster.facts.pop(node, None)
-        cluster.kept[node].clear()
+        cluster.incarnations.pop(node)
+        cluster.saved_state.pop(node, None)
+        cluster.saved_maintenance[node].clear()
 
     def do_crash(self, *nodes: str) -> None:
         for node in nodes:
@@ -123,14 +123,14 @@ class Story:
 
     def do_writes(self, time: str) -> None:
         """From now on ZooKeeper takes so long to write."""
-        self._there.write_takes = duration(time)
+        self._there.write_latency = duration(time)
 
     def do_actions(self, time: str, *only: str) -> None:
         """From now on services take so long to answer; for these actions alone, if any is named."""
         if only:
             self._there.takes |= dict.fromkeys(only, duration(time))
         else:
-            self._there.action_takes = duration(time)
+            self._there.action_latency = duration(time)
 
     def do_lose(self, *paths: str) -> None:
         """ZooKeeper's data is lost, or some of it."""
@@ -163,7 +163,7 @@ class Story:
     ) -> None:
         self._requests += 1
         times = timing_for_interval(duration(interval)) if interval else None
-        self._there.ask(
+        self._there.submit(
             Request(
                 id=f"r{self._requests:02}",
                 kind=kind,
@@ -182,11 +182,11 @@ class Story:
     def do_lack(self, *nodes: str) -> None:
         """What services need to start is missing on these nodes from now on, and on no others;
         `n1!`: what stops them, too."""
-        self._there.lacking = nodes
+        self._there.not_installed = nodes
 
     def do_forget(self, node: str) -> None:
         """A node's disk says nothing of maintenance any more: there is nothing in place."""
-        self._there.kept[node].clear()
+        self._there.saved_maintenance[node].clear()
 
     def do_device(self, name: str, state: str, action: str = "") -> None:
         """A fence device `fails` from now on, at one action or at all, or `works`; it `lies` if it
@@ -200,7 +200,7 @@ class Story:
     def do_devices(self, time: str, boot: str = "0s") -> None:
         """From now on fence devices take so long; who is switched on boots `boot` after that."""
         self._there.devices.takes = duration(time)
-        self._there.devices.boot_takes = duration(boot)
+        self._there.devices.boot_time = duration(boot)
 
     def do_kill(self, node: str, group: str, service: str, into: str = "stopped") -> None:
         """A service dies, or is promoted by somebody else: whoever looks finds it so."""
@@ -214,7 +214,7 @@ class Story:
         """A driver notices by itself what has become of a service."""
         if found == "stopped":
             self.do_kill(node, group, service)
-        self._there.hand(
+        self._there.deliver(
             node,
             ServiceChanged(
                 group=group, service=service, found=ObservedState(found), reason=" ".join(reason)
@@ -222,11 +222,11 @@ class Story:
         )
 
     def do_score(self, node: str, group: str, service: str, score: str) -> None:
-        self._there.hand(node, ServiceScored(group=group, service=service, score=int(score)))
+        self._there.deliver(node, ServiceScored(group=group, service=service, score=int(score)))
 
     def do_attribute(self, node: str, name: str, value: str = "") -> None:
         """An attribute of a node is set, or deleted."""
-        self._there.hand(node, AttributeChanged(name=name, value=value or None))
+        self._there.deliver(node, AttributeChanged(name=name, value=value or None))
 
     def do_condition(self, node: str, group: str, *reason: str) -> None:
         self._there.condition(node, group, " ".join(reason))
@@ -418,7 +418,7 @@ def _devices(text: str) -> Iterator[DeviceSpec]:
         yield DeviceSpec(name=name, nodes=tuple(nodes.split(".")), level=int(level))
 
 
-KINDS: dict[str, dict[str, Any]] = {
+SERVICE_KINDS: dict[str, dict[str, Any]] = {
     "hook": {},
     "four": {"actions": ("start", "promote", "demote", "stop")},
     "watch": {"actions": ()},
@@ -454,10 +454,10 @@ READ: dict[str, Any] = {
 
 def _service(text: str, **more: Any) -> ServiceSpec:
     name, _, kind = text.partition(":")
-    return ServiceSpec(name=name, **KINDS[kind or "hook"], **more)
+    return ServiceSpec(name=name, **SERVICE_KINDS[kind or "hook"], **more)
 
 
-def blocks(text: str) -> list[tuple[str, str]]:
+def parse_blocks(text: str) -> list[tuple[str, str]]:
     """Split a script into (text up to and with the dashes, expected output)."""
     found: list[tuple[str, str]] = []
     head: list[str] = []
@@ -480,8 +480,8 @@ def blocks(text: str) -> list[tuple[str, str]]:
 
 @pytest.mark.parametrize("path", SCRIPTS, ids=lambda path: path.stem)
 def test_script(path: Path) -> None:
-    story, written, differ = Story(), [], False
-    for head, expected in blocks(path.read_text()):
+    story, written, differ = ScriptRunner(), [], False
+    for head, expected in parse_blocks(path.read_text()):
         commands = [line for line in head.splitlines() if line and not line.startswith("#")]
         lines = [line for command in commands[:-1] for line in story.run(command)]
         output = "\n".join(lines) or "nothing"

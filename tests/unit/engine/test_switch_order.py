@@ -50,11 +50,11 @@ def test_a_lapse_is_told_to_the_switch_before_anything_is_withdrawn() -> None:
 def test_what_maintenance_left_in_place_outlives_an_agent_that_starts_as_it_ends() -> None:
     """The new switch knows of no lease yet, and the claim that brings one arms it, too."""
     cluster = settled(Watched())
-    cluster.ask(Request(id="r1", kind="maintenance-on"))
+    cluster.submit(Request(id="r1", kind="maintenance-on"))
     cluster.advance(SECOND)
     cluster.stop("n1")
     cluster.advance(SECOND)
-    cluster.ask(Request(id="r2", kind="maintenance-off"))
+    cluster.submit(Request(id="r2", kind="maintenance-off"))
     cluster.advance(SECOND)
     assert "n1" not in cluster.engines
     cluster.boot("n1")

@@ -244,14 +244,14 @@ class Joined:
     def __init__(self) -> None:
         self.engine = Engine(SPEC, "n1", 1, 0)
         self.now = 0
-        self.hand(Tick())
-        self.hand(ZooKeeperChanged(connected=True))
-        self.hand(RecordRead(path=ROOT, record=Root(cluster_id="c1"), version=0))
+        self.deliver(Tick())
+        self.deliver(ZooKeeperChanged(connected=True))
+        self.deliver(RecordRead(path=ROOT, record=Root(cluster_id="c1"), version=0))
         for path in (PLAN, *(f"members/{node}" for node in NODES)):
-            self.hand(RecordRead(path=path, record=None, version=-1))
-        self.hand(RecordRead(path=LEADER, record=Leader(term=1), version=0))
+            self.deliver(RecordRead(path=path, record=None, version=-1))
+        self.deliver(RecordRead(path=LEADER, record=Leader(term=1), version=0))
 
-    def hand(self, event: object) -> None:
+    def deliver(self, event: object) -> None:
         effects = self.engine.handle(event, self.now)  # type: ignore[arg-type]
         for effect in effects:
             if isinstance(effect, Write) and effect.ops[0].path == "members/n1":
@@ -259,7 +259,7 @@ class Joined:
 
     def answer(self, outcome: Outcome, version: int = 0) -> None:
         versions = (version,) if outcome is Outcome.DONE else ()
-        self.hand(WriteAnswered(write=self.claim.write, outcome=outcome, versions=versions))
+        self.deliver(WriteAnswered(write=self.claim.write, outcome=outcome, versions=versions))
 
     @property
     def standing(self) -> str:
@@ -273,14 +273,14 @@ def test_rule_5_a_claim_whose_answer_was_lost_holds_nothing() -> None:
     assert joined.standing == "joining"
     joined.now += TIMING.interval
     taken = first.ops[0].record
-    joined.hand(RecordRead(path="members/n1", record=taken, version=0))
+    joined.deliver(RecordRead(path="members/n1", record=taken, version=0))
     assert isinstance(taken, MemberRecord)
     again = joined.claim.ops[0].record
     assert isinstance(again, MemberRecord)
     assert again.generation == taken.generation + 1, "what took effect unseen is left behind"
     joined.answer(Outcome.DONE, 1)
     assert joined.standing == "zk-lease"
-    joined.hand(WriteAnswered(write=first.write, outcome=Outcome.DONE, versions=(0,)))
+    joined.deliver(WriteAnswered(write=first.write, outcome=Outcome.DONE, versions=(0,)))
     assert snapshot(joined.engine, joined.now).generation == again.generation
 
 
@@ -290,7 +290,7 @@ def test_rule_6_a_claim_counts_from_the_request_and_reads_do_not_extend_it() -> 
     joined.answer(Outcome.DONE)
     seat = joined.claim.ops[0].record
     for version in range(1, 5):
-        joined.hand(RecordRead(path="members/n1", record=seat, version=version))
+        joined.deliver(RecordRead(path="members/n1", record=seat, version=version))
     left = snapshot(joined.engine, joined.now).lease_left
     assert left == TIMING.zk_lease_validity - 300 * MILLISECOND
 
@@ -299,7 +299,7 @@ def test_rule_6_an_answer_after_the_claim_has_run_out_is_no_lease() -> None:
     joined = Joined()
     joined.now += TIMING.zk_lease_validity
     joined.answer(Outcome.DONE)
-    joined.hand(Tick())
+    joined.deliver(Tick())
     assert joined.standing in ("expired", "joining")
 
 
@@ -323,7 +323,7 @@ def test_rule_11_an_owner_stops_when_a_higher_epoch_is_in_use() -> None:
     cluster = settled(Cluster(SPEC))
     assert active(cluster) == ["n1"]
     heard = msgspec.structs.replace(beat("n2", 10**6), epochs=(("crm", 9),))
-    cluster.hand("n1", HeartbeatReceived(heartbeat=heard))
+    cluster.deliver("n1", HeartbeatReceived(heartbeat=heard))
     cluster.advance(10 * MILLISECOND)
     assert "n1" not in active(cluster)
     assert any("epoch 9 is in use" in line for line in cluster.lines)
@@ -334,7 +334,7 @@ def test_rule_11_an_owner_stops_when_the_plan_names_its_right_no_more() -> None:
     plan, version = cluster.tree[PLAN]
     assert isinstance(plan, Plan)
     later = msgspec.structs.replace(plan, revision=plan.revision + 1, groups={})
-    cluster.hand("n1", RecordRead(path=PLAN, record=later, version=version + 1))
+    cluster.deliver("n1", RecordRead(path=PLAN, record=later, version=version + 1))
     cluster.advance(MILLISECOND)
     assert "n1" not in active(cluster)
 

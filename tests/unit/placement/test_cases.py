@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.unit.engine.test_scripts import REWRITE, blocks
+from tests.unit.engine.test_scripts import REWRITE, parse_blocks
 from tests.unit.placement.interpreter import Case
 
 PAGE = Path(__file__).resolve().parents[3] / "docs/explanation/placement.md"
@@ -20,7 +20,7 @@ CASES = sorted((Path(__file__).parent / "cases").glob("*.txt"))
 @pytest.mark.parametrize("path", CASES, ids=lambda path: path.stem)
 def test_case_output_matches(path: Path) -> None:
     case, rendered = Case(), []
-    for head, _ in blocks(path.read_text()):
+    for head, _ in parse_blocks(path.read_text()):
         commands = [line for line in head.splitlines() if line and not line.startswith("#")]
         output_lines = [line for command in commands[:-1] for line in case.run(command)]
         rendered.append("\n".join([head, *(output_lines or ["nothing"]), ""]))
@@ -32,7 +32,7 @@ def test_case_output_matches(path: Path) -> None:
 
 
 def test_cases_are_found() -> None:
-    assert sum(len(blocks(path.read_text())) for path in CASES) >= 60
+    assert sum(len(parse_blocks(path.read_text())) for path in CASES) >= 60
 
 
 def test_manual_samples_appear_in_cases() -> None:

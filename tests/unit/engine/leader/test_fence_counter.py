@@ -57,7 +57,7 @@ def test_fence_requested_by_operator_is_not_counted() -> None:
     cluster = cluster_after_fencing()
     cluster.boot("n1")
     cluster.advance(3 * SECOND)
-    cluster.ask(Request(id="r1", kind="fence", node="n1"))
+    cluster.submit(Request(id="r1", kind="fence", node="n1"))
     cluster.advance(SECOND)
     assert "n1" not in cluster.engines
     assert stored_plan(cluster).fences["n1"].incarnation == 2

@@ -13,7 +13,7 @@ def test_only_newest_history_entries_are_kept(monkeypatch: pytest.MonkeyPatch) -
     monkeypatch.setattr(leader, "HISTORY_KEPT", 5)
     cluster = settled(Cluster(SPEC))
     for number in range(5):
-        cluster.ask(Request(id=f"r{number}", kind="switchover", group="crm"))
+        cluster.submit(Request(id=f"r{number}", kind="switchover", group="crm"))
         cluster.advance(2 * SECOND)
     plan = cluster.tree[PLAN][0]
     assert isinstance(plan, Plan)

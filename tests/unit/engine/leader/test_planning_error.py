@@ -16,7 +16,7 @@ def leader(cluster: Cluster) -> str:
 
 def test_planning_error_suspends_leadership_and_stops_no_group() -> None:
     cluster = settled(Cluster(SPEC))
-    cluster.plans_badly = True
+    cluster.allow_planning_errors = True
     with pytest.MonkeyPatch.context() as patch:
 
         def plan_group(*_: object) -> None:

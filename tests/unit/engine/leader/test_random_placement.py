@@ -16,7 +16,7 @@ from hamgr.model.spec import ServiceSpec
 from hamgr.model.types import Role
 from hamgr.placement.validate import find_errors
 from tests.unit.engine.cluster import Cluster
-from tests.unit.engine.test_scripts import Story
+from tests.unit.engine.test_scripts import ScriptRunner
 
 CONVERGE, OBSERVE = "advance 10s", "advance 2s"
 SEEDS = range(12)
@@ -26,7 +26,7 @@ def configuration(random: Random) -> str:
     """Return the `cluster` command for a random, valid configuration."""
     while True:
         command = "cluster " + " ".join(_options(random))
-        script = Story()
+        script = ScriptRunner()
         script.run(command)
         assert script.cluster is not None
         if not find_errors(spec for spec in script.cluster.spec.groups):
@@ -125,7 +125,7 @@ def acting(cluster: Cluster, group: str, service: ServiceSpec) -> list[str]:
 
 def run_scenario(seed: int) -> tuple[list[str], list[str]]:
     """Run the seed's scenario, and return its commands and the problems found."""
-    random, script = Random(seed), Story()
+    random, script = Random(seed), ScriptRunner()
     slow = random.choice((None, None, "actions 300ms stop", "actions 300ms start"))
     commands, problems = (
         [configuration(random), "advance 6s", *([slow] if slow else [])],
