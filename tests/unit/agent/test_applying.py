@@ -158,7 +158,7 @@ def test_the_former_one_is_kept_while_something_of_it_runs(monkeypatch: pytest.M
 def test_drivers_know_a_group_that_was_removed_until_its_last_service_is_stopped() -> None:
     story = ScriptRunner()
     for line in (
-        "cluster groups=app,lb services=a:unit,b:unit everywhere=lb",
+        "cluster groups=app,lb services=a:unit,b:unit clone=lb",
         "advance 6s",
         "configure groups=app",
         "advance 6ms",

@@ -273,7 +273,7 @@ def test_what_the_leader_refuses_is_not_proven() -> None:
 
 def test_a_device_that_only_says_so_has_failed() -> None:
     story = Story(IPMI)
-    story.cluster.devices.faults.add(("ipmi", "lies"))
+    story.cluster.devices.faults.add(("ipmi", "ignores_off"))
     result = story.test(cycle=REQUEST, within_s=0.2)
     assert (result.state, result.reason) == (
         "failed",
@@ -283,7 +283,7 @@ def test_a_device_that_only_says_so_has_failed() -> None:
 
 def test_a_device_that_is_wired_to_another_machine_has_failed() -> None:
     story = Story(IPMI)
-    story.cluster.devices.faults.add(("ipmi", "fools"))
+    story.cluster.devices.faults.add(("ipmi", "fakes_off"))
     result = story.test(cycle=REQUEST)
     assert (result.state, result.reason) == (
         "failed",

@@ -43,7 +43,7 @@ def test_a_primary_that_is_dead_is_gone_before_its_heir_is_promoted(without: str
         "cluster services=pg:replica",
         "advance 5s",
         *[without] if without else [],
-        "actions 500ms promote",
+        "action_latency 500ms promote",
         "cut n1 n2",
         "advance 1s",
         "crash n1",
@@ -60,7 +60,7 @@ def test_nor_is_one_left_that_has_handed_over_out_of_hearing() -> None:
         "advance 5s",
         "cut n2 n3",
         "advance 1s",
-        "actions 500ms promote",
+        "action_latency 500ms promote",
         "request switchover crm n3",
         "advance 300ms",
     )

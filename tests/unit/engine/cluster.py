@@ -1,4 +1,6 @@
-"""Real engines in virtual time, for stories: a perfect network, ZooKeeper in memory, no chance."""
+"""A deterministic test cluster: real engines in virtual time, with a lossless network and an
+in-memory ZooKeeper.
+"""
 
 import heapq
 from collections.abc import Callable, Iterable
@@ -48,6 +50,7 @@ from hamgr.model.types import (
     Duration,
     Instant,
     ObservedState,
+    OpKind,
     Outcome,
     Role,
 )
@@ -62,14 +65,14 @@ C = TypeVar("C", bound="Cluster")
 
 WIRE = HeartbeatCodec("t", [b"k" * 32])
 QUIET = (Code.PEER_REACHABLE, Code.PEER_SUSPECTS, Code.ZOOKEEPER_UP, Code.CONFIGURED)
-"""Reports that would drown a story."""
+"""Log messages that are left out of the output because they are too frequent."""
 
-FOUND = {
+OBSERVED = {
     Role.STOPPED: ObservedState.STOPPED,
     Role.STARTED: ObservedState.STARTED,
     Role.PROMOTED: ObservedState.PROMOTED,
 }
-REACHES = {
+RESULTING_ROLE = {
     "start": Role.STARTED,
     "promote": Role.PROMOTED,
     "demote": Role.STARTED,
@@ -82,11 +85,11 @@ SPEC = ClusterSpec(
     nodes=tuple(NodeSpec(name=node) for node in NODES),
     groups=(GroupSpec(name="crm", nodes=NODES),),
 )
-"""Three voters and a group, preferred on n1."""
+"""Three voters and one group that prefers n1."""
 
 
 class Cluster:
-    """Nodes by name, each with an engine or without power."""
+    """The engines of the powered nodes, and the environment that executes their effects."""
 
     def __init__(self, spec: ClusterSpec) -> None:
         self.spec = spec
@@ -101,25 +104,26 @@ class Cluster:
         """Nodes that cannot reach ZooKeeper."""
         self.stalled: dict[str, Instant] = {}
         self.failing: dict[tuple[str, str], int] = {}
+        """By (node, action): the number of upcoming runs that fail."""
         self.not_installed: tuple[str, ...] = ()
+        """Nodes on which starts report "not installed"; with the suffix "!", stops do too."""
         self.allow_planning_errors = False
-        """Leaders may come upon bugs; otherwise that fails the test."""
-        """(node, action): how many more runs of it fail."""
+        """If false, an exception in the planner fails the test."""
         self.roles: dict[tuple[str, str, str], Role] = {}
-        """In which role each service is: by node, group and service."""
+        """The actual role of each service, by (node, group, service)."""
         self.devices = Devices(self)
         self.armed: dict[str, set[str]] = {node.name: set() for node in spec.nodes}
         self.lines: list[str] = []
         self.writes = 0
         self.write_latency = WRITE_LATENCY
         self.action_latency = ACTION_LATENCY
-        self.takes: dict[str, Duration] = {}  # by action, where one takes another time
+        self.latency_by_action: dict[str, Duration] = {}  # overrides action_latency
         self._queue: list[tuple[Instant, str, int, Callable[[], None]]] = []
         self._count = 0
         self._digest = ""
 
     def advance(self, duration: Duration) -> None:
-        """Let virtual time pass."""
+        """Run all scheduled actions that are due within `duration`."""
         until = self.now + duration
         while self._queue and self._queue[0][0] <= until:
             at, _, _, action = heapq.heappop(self._queue)
@@ -128,20 +132,20 @@ class Cluster:
         self.now = until
 
     def after(self, delay: Duration, action: Callable[[], None], of: str = "") -> None:
-        """Have something happen later; what is of the same instant comes by the names of nodes."""
+        """Schedule an action. Simultaneous actions run in order of the node name `of`."""
         self._count += 1
         heapq.heappush(self._queue, (self.now + delay, of, self._count, action))
 
     def log(self, node: str, text: str) -> None:
-        """Add a line to the story."""
+        """Append a line with the current time and the node to the output."""
         self.lines.append(f"{self.now / MILLISECOND:9.1f}  {node:<3} {text}")
 
     # -- nodes --------------------------------------------------------------------------------
 
     def boot(self, node: str) -> None:
-        """Give a node its power, or its agent another life."""
+        """Start a new incarnation of the node's engine, powering the node on if necessary."""
         self.incarnations[node] = self.incarnations.get(node, 0) + 1
-        self._sweep(node)
+        self._clean_up(node)
         cluster_id, revision = self.saved_state.get(node, ("", 0))
         self.engines[node] = Engine(
             self.spec,
@@ -158,8 +162,8 @@ class Cluster:
         if node not in self.offline:
             self.connect(node)
 
-    def _sweep(self, node: str) -> None:
-        """Take down what a new life has no right to (rule 21)."""
+    def _clean_up(self, node: str) -> None:
+        """Stop the services that a new incarnation must not find running (rule 21)."""
         for group in self.spec.groups:
             for service in () if group.name in self.saved_maintenance[node] else group.services:
                 if (target := target_role(group, service)) is not None:
@@ -167,28 +171,28 @@ class Cluster:
                     self.roles[key] = min(self.roles.get(key, Role.STOPPED), target)
 
     def configure(self, spec: ClusterSpec, nodes: Iterable[str], refused_by: str = "") -> None:
-        """Have every agent begin with this file from now on, and these nodes go by it at once."""
+        """Make `spec` the configuration of future incarnations, and apply it on `nodes` now."""
         self._digest += "new " * (spec != self.spec)
         self.spec = spec
-        for one in spec.nodes:
-            self.saved_maintenance.setdefault(one.name, {})
-            self.armed.setdefault(one.name, set())
+        for node_spec in spec.nodes:
+            self.saved_maintenance.setdefault(node_spec.name, {})
+            self.armed.setdefault(node_spec.name, set())
         for node in nodes:
             self.deliver(node, ConfigurationApplied(spec=spec, digest=self._digest))
-        for known in [self.engines[node].view for node in refused_by.split()]:
+        for view in [self.engines[node].view for node in refused_by.split()]:
             self.deliver(
-                known.node,
-                ConfigurationApplied(spec=known.spec, digest=known.digest, refused=self._digest),
+                view.node,
+                ConfigurationApplied(spec=view.spec, digest=view.digest, refused=self._digest),
             )
 
     def crash(self, node: str) -> None:
-        """Take a node's power, and with it its addresses."""
+        """Power a node off, which also ends its services and VIPs."""
         self.engines.pop(node, None)
         self.armed[node].clear()
         self.roles = {key: role for key, role in self.roles.items() if key[0] != node}
 
     def connect(self, node: str) -> None:
-        """Let a node reach ZooKeeper and read everything."""
+        """Connect a node to ZooKeeper and let it read all records."""
         self.offline.discard(node)
         self.deliver(node, ZooKeeperChanged(connected=True))
         for path in self._paths():
@@ -197,12 +201,12 @@ class Cluster:
             self.configure(self.spec, [node])
 
     def disconnect(self, node: str) -> None:
-        """Cut a node off from ZooKeeper."""
+        """Disconnect a node from ZooKeeper."""
         self.offline.add(node)
         self.deliver(node, ZooKeeperChanged(connected=False))
 
     def _paths(self) -> tuple[str, ...]:
-        members = [member_path(one.name) for one in self.spec.nodes]
+        members = [member_path(node.name) for node in self.spec.nodes]
         requests = [path for path in self.tree if path.startswith(REQUESTS)]
         return (ROOT, LEADER, *members, PLAN, *requests)
 
@@ -211,7 +215,7 @@ class Cluster:
         return RecordRead(path=path, record=record, version=version)
 
     def deliver(self, node: str, event: Event) -> None:
-        """Hand an event to a node's engine, now or when it wakes, and carry out what it wants."""
+        """Deliver an event and execute its effects. A stalled node receives it after the stall."""
         engine = self.engines.get(node)
         if engine is None:
             return
@@ -228,7 +232,7 @@ class Cluster:
 
     def _arm_timer(self, node: str, engine: Engine) -> None:
         due = engine.deadline()
-        assert due > self.now, f"{node} wants a tick in the past (F1)"
+        assert due > self.now, f"{node} requested a tick in the past"
         if due < NEVER:
             self.after(due - self.now, lambda: self._tick(node, engine, due), node)
 
@@ -237,12 +241,12 @@ class Cluster:
             self.deliver(node, Tick())
 
     def stall(self, node: str, duration: Duration) -> None:
-        """Have a node do nothing for a while; what arrives waits."""
+        """Pause a node's event loop. Events that arrive in the meantime are queued."""
         self.stalled[node] = max(self.stalled.get(node, 0), self.now + duration)
         self.after(duration, lambda: self._wake(node, duration))
 
     def _wake(self, node: str, duration: Duration) -> None:
-        if self.now >= self.stalled.get(node, NEVER):  # else another stall goes on
+        if self.now >= self.stalled.get(node, NEVER):  # otherwise a longer stall is in effect
             del self.stalled[node]
             self.deliver(node, LoopDelayed(lateness=duration))
 
@@ -255,12 +259,12 @@ class Cluster:
         match effect:
             case fx.SendHeartbeat(to=to, heartbeat=heartbeat):
                 if (node, to) not in self.cuts:
-                    heard = WIRE.decode(WIRE.encode(heartbeat, to), to)
-                    assert heard == heartbeat, f"{node} says {heartbeat}, {to} hears {heard}"
+                    decoded = WIRE.decode(WIRE.encode(heartbeat, to), to)
+                    assert decoded == heartbeat, f"{node} sent {heartbeat}, {to} decoded {decoded}"
                     event = HeartbeatReceived(heartbeat=heartbeat)
                     self.after(HEARTBEAT_LATENCY, lambda: self.deliver(to, event), node)
             case fx.Write():
-                assert all(op.version >= 0 for op in effect.ops if op.kind != "create"), effect
+                assert all(op.version >= 0 for op in effect.ops if op.kind != OpKind.CREATE), effect
                 self.after(self.write_latency, lambda: self._write(node, engine, effect), node)
             case fx.Read(paths=paths):
                 for path in paths or self._paths():
@@ -277,12 +281,12 @@ class Cluster:
                 self.incarnations[node] = max(self.incarnations[node], above)
                 self.boot(node)
             case fx.Exit():
-                self.engines.pop(node, None)  # what it has not stopped runs on
+                self.engines.pop(node, None)  # services that it has not stopped keep running
             case _:
                 self._act(node, effect, later)
 
     def _act(self, node: str, effect: fx.Effect, later: Callable[[Duration, Event], None]) -> None:
-        """Do to addresses, services and the switch what an effect says."""
+        """Execute an effect on VIPs, services, the disk, the deadman or a fence device."""
         match effect:
             case fx.SaveClusterState(cluster_id=cluster_id, revision=revision):
                 self.saved_state[node] = (cluster_id, revision)
@@ -291,15 +295,15 @@ class Cluster:
             case fx.DisarmDeadman(group=group):
                 self.armed[node].discard(group)
             case fx.AddAddresses(group=group, epoch=epoch, probe=probe):
-                assert group in self.armed[node], "the switch guards what is claimed (rule 14)"
-                self.log(node, f"CLAIM {group} epoch {epoch}, probe {probe}")
-                later(ADDRESS_LATENCY, self._claimed(node, group, epoch))
+                assert group in self.armed[node], "the deadman must be armed first (rule 14)"
+                self.log(node, f"VIP add {group} epoch {epoch}, probe {probe}")
+                later(ADDRESS_LATENCY, self._add_addresses(node, group, epoch))
             case fx.RemoveAddresses(group=group, epoch=epoch):
-                self.log(node, f"WITHDRAW {group} epoch {epoch}")
+                self.log(node, f"VIP remove {group} epoch {epoch}")
                 later(
                     ADDRESS_LATENCY,
                     AddressesRemoved(
-                        group=group, epoch=epoch, ok=not self._fails(node, "withdraw")
+                        group=group, epoch=epoch, ok=not self._fails(node, "remove_vips")
                     ),
                 )
             case fx.UnpinAddresses(group=group, epoch=epoch):
@@ -312,12 +316,14 @@ class Cluster:
             case fx.RunService():
                 self._run(node, effect, later)
             case fx.NotifyReplicas(group=group, node=other, action=action, epoch=epoch):
-                self.log(node, f"TELL {group} that {other} {action}d, epoch {epoch}")
+                self.log(node, f"NOTIFY {group} that {other} was {action}d, epoch {epoch}")
             case fx.RunDevice() | fx.CancelDevice():
                 self.devices.do(node, effect)
 
-    def _claimed(self, node: str, group: str, epoch: int) -> AddressesAdded:
-        reason = "02:00:00:00:00:99 answers" * self._fails(node, "claim")
+    def _add_addresses(self, node: str, group: str, epoch: int) -> AddressesAdded:
+        reason = (
+            "02:00:00:00:00:99 answers for the address" if self._fails(node, "add_vips") else ""
+        )
         return AddressesAdded(group=group, epoch=epoch, ok=not reason, reason=reason)
 
     def _run(
@@ -326,11 +332,13 @@ class Cluster:
         if effect.action != "monitor":
             epoch = f" epoch {effect.epoch}" * bool(effect.epoch)
             self.log(node, f"RUN {effect.action} {effect.service}{epoch}")
-        fails = [self._fails(node, f"{effect.action}{one}") for one in ("", f":{effect.service}")]
+        fails = [
+            self._fails(node, f"{effect.action}{suffix}") for suffix in ("", f":{effect.service}")
+        ]
         ok, found, key = not any(fails), ObservedState.UNKNOWN, (node, effect.group, effect.service)
         role = self.roles.get(key, Role.STOPPED)
         if effect.action in ("probe", "monitor"):
-            found = FOUND[role]
+            found = OBSERVED[role]
             ok &= effect.action == "probe" or (
                 role is Role.STARTED or (role is Role.PROMOTED and effect.active)
             )
@@ -339,12 +347,10 @@ class Cluster:
         ):
             ok, found = False, ObservedState.ABSENT
         elif ok:
-            self.roles[key] = REACHES[effect.action]
-        reason = (
-            "" if ok else "not installed here" if found is ObservedState.ABSENT else "exit status 1"
-        )
+            self.roles[key] = RESULTING_ROLE[effect.action]
+        reason = "" if ok else "not installed" if found is ObservedState.ABSENT else "exit status 1"
         later(
-            self.takes.get(effect.action, self.action_latency),
+            self.latency_by_action.get(effect.action, self.action_latency),
             ServiceAnswered(
                 run=effect.run,
                 group=effect.group,
@@ -388,61 +394,63 @@ class Cluster:
         self.after(REPLY_LATENCY, lambda: self._deliver_to(engine, node, event), node)
 
     def _holds(self, op: fx.Op) -> bool:
-        there = self.tree.get(op.path)
+        stored = self.tree.get(op.path)
         return (
-            there is None
-            if op.kind == "create"
-            else (there is not None and op.version in (-1, there[1]))
+            stored is None
+            if op.kind == OpKind.CREATE
+            else (stored is not None and op.version in (-1, stored[1]))
         )
 
     def _apply(self, op: fx.Op) -> int:
-        if op.kind == "check":
+        if op.kind == OpKind.CHECK:
             return -1
-        if op.kind == "delete":
+        if op.kind == OpKind.DELETE:
             del self.tree[op.path]
         else:
             assert op.record is not None
-            version = self.tree[op.path][1] + 1 if op.kind == "set" else 0
+            version = self.tree[op.path][1] + 1 if op.kind == OpKind.SET else 0
             self.tree[op.path] = (op.record, version)
         self.publish(op.path)
         return self.tree[op.path][1] if op.path in self.tree else -1
 
     def publish(self, path: str) -> None:
-        """Have every connected node read a record that changed."""
+        """Deliver a changed record to every connected node."""
         event = self._read(path)
-        for node in [one for one in self.engines if one not in self.offline]:
+        for node in [name for name in self.engines if name not in self.offline]:
             self.after(REPLY_LATENCY, partial(self.deliver, node, event), node)
 
     # -- operators ----------------------------------------------------------------------------
 
     def submit(self, request: Request) -> None:
-        """Put an operator's request before the leader."""
+        """Store an operator request in ZooKeeper."""
         path = f"{REQUESTS}/{request.id}"
-        seat, _ = self.tree.get(member_path(request.node), (None, 0))
-        self.tree[path] = (bind_to_incarnation(request, seat), 0)
+        member, _ = self.tree.get(member_path(request.node), (None, 0))
+        self.tree[path] = (bind_to_incarnation(request, member), 0)
         self.publish(path)
 
     def stop(self, node: str) -> None:
-        """Stop a node's agent in order."""
-        self.deliver(node, StopRequested(reason="asked to"))
+        """Ask a node's agent to shut down cleanly."""
+        self.deliver(node, StopRequested(reason="SIGTERM"))
 
     def condition(self, node: str, group: str, reason: str) -> None:
-        """A node's own condition for a group fails, or holds again."""
+        """Report that a local precondition of a group has failed, or holds again if `reason` is
+        empty.
+        """
         self.deliver(node, ConditionChanged(group=group, ok=not reason, reason=reason))
 
     def rebuild(self, node: str, down: tuple[str, ...]) -> None:
-        """An operator has ZooKeeper's data written anew from this node (rule 25)."""
+        """Rebuild the ZooKeeper data from this node's copy of the plan (rule 25)."""
         engine = self.engines[node]
         if reason := rebuild_refusal(engine.view, down, self.now):
             self.log(node, f"rebuild refused: {reason}")
             return
-        ops, said = rebuild_transaction(engine.view, "c2", down)
+        ops, summary = rebuild_transaction(engine.view, "c2", down)
         self._carry_out(node, engine, fx.Write(write=-1, ops=ops))
-        self.log(node, f"rebuild: {said}")
+        self.log(node, f"rebuild: {summary}")
 
 
 def settled(cluster: C) -> C:
-    """Boot every node of a cluster, and wait until it has a holder and an heir."""
+    """Boot all nodes and advance until the groups have a holder and a successor."""
     for node in cluster.spec.nodes:
         cluster.boot(node.name)
     cluster.advance(3 * SECOND)
@@ -450,7 +458,7 @@ def settled(cluster: C) -> C:
 
 
 def active(cluster: Cluster) -> list[str]:
-    """Return the nodes on which the first group is, wholly or on its way."""
+    """Return the nodes on which the first group is starting, active or stopping."""
     return [
         node
         for node, engine in cluster.engines.items()

@@ -1,4 +1,4 @@
-"""Fence devices of stories: they take what time they are given, and may fail, lie or fool."""
+"""Fence devices of the test cluster, with a configurable latency and injectable faults."""
 
 from typing import TYPE_CHECKING
 
@@ -11,47 +11,49 @@ if TYPE_CHECKING:
 
 
 class Devices:
-    """All devices of a cluster."""
+    """All fence devices of a cluster."""
 
     def __init__(self, cluster: "Cluster") -> None:
         self.faults: set[tuple[str, str]] = set()
-        """By device: an action that fails, or all (""); `lies`: it does nothing; `fools`: it says
-        besides that the power is off."""
-        self.takes: Duration = 5 * MILLISECOND
+        """Pairs of a device and a fault. The fault is an action that fails, "" if all actions fail,
+        `ignores_off` if `off` succeeds without effect, or `fakes_off` if `status` then also reports
+        that the power is off.
+        """
+        self.latency: Duration = 5 * MILLISECOND
         self.boot_time: Duration = 0
-        """What is switched on boots after so long; 0: when its story says so."""
+        """The time from power-on to boot. With 0, a node boots only when the test boots it."""
         self._cluster = cluster
         self._waiting: dict[tuple[NodeName, int], RunDevice] = {}
 
     def do(self, node: NodeName, effect: RunDevice | CancelDevice) -> None:
-        """Have a device act for a node, after the order's delay, or call off what has not begun."""
+        """Run a command from `node` after its delay, or cancel one that has not started."""
         if isinstance(effect, RunDevice):
             self._waiting[node, effect.run] = effect
             self._cluster.after(effect.delay, lambda: self._begin(node, effect.run), node)
-        elif (order := self._waiting.pop((node, effect.run), None)) is not None:
-            self._cluster.log(node, f"DEVICE {order.device}: {order.action} is called off")
-            answer = DeviceAnswered(run=order.run, ok=False, cancelled=True)
+        elif (command := self._waiting.pop((node, effect.run), None)) is not None:
+            self._cluster.log(node, f"DEVICE {command.device}: {command.action} cancelled")
+            answer = DeviceAnswered(run=command.run, ok=False, cancelled=True)
             self._cluster.after(0, lambda: self._cluster.deliver(node, answer), node)
 
     def _begin(self, node: NodeName, run: int) -> None:
-        order = self._waiting.pop((node, run), None)
-        if order is not None and node in self._cluster.engines:
-            self._cluster.log(node, f"DEVICE {order.device}: {order.action} {order.node}")
-            self._cluster.after(self.takes, lambda: self._act(node, order), node)
+        command = self._waiting.pop((node, run), None)
+        if command is not None and node in self._cluster.engines:
+            self._cluster.log(node, f"DEVICE {command.device}: {command.action} {command.node}")
+            self._cluster.after(self.latency, lambda: self._act(node, command), node)
 
-    def _act(self, node: NodeName, order: RunDevice) -> None:
-        cluster, action = self._cluster, order.action
-        said = {what for name, what in self.faults if name == order.device}
-        fails = not said.isdisjoint({action, ""})
-        if action == "off" and not fails and said.isdisjoint({"lies", "fools"}):
-            cluster.crash(order.node)
+    def _act(self, node: NodeName, command: RunDevice) -> None:
+        cluster, action = self._cluster, command.action
+        faults = {fault for name, fault in self.faults if name == command.device}
+        fails = not faults.isdisjoint({action, ""})
+        if action == "off" and not fails and faults.isdisjoint({"ignores_off", "fakes_off"}):
+            cluster.crash(command.node)
         if action == "on" and not fails and self.boot_time:
-            cluster.after(self.boot_time, lambda: self._boot(order.node), order.node)
-        is_on = order.node in cluster.engines and "fools" not in said
+            cluster.after(self.boot_time, lambda: self._boot(command.node), command.node)
+        is_on = command.node in cluster.engines and "fakes_off" not in faults
         cluster.deliver(
             node,
             DeviceAnswered(
-                run=order.run,
+                run=command.run,
                 ok=not fails,
                 reason="timed out" * fails,
                 power=Power.ON if is_on else Power.OFF,

@@ -14,12 +14,12 @@ from tests.unit.engine.cluster import Cluster
 from tests.unit.engine.leader.test_random_placement import acting
 from tests.unit.engine.test_scripts import SERVICE_KINDS, ScriptRunner
 
-BALANCED = "groups=lb,crm everywhere=lb beside=crm:lb without=crm:a,crm:b"
-FOLLOWED = "groups=db,crm beside=crm:db requires=crm:db without=crm:a,db:b"
+BALANCED = "groups=lb,crm clone=lb colocate_with=crm:lb omit=crm:a,crm:b"
+FOLLOWED = "groups=db,crm colocate_with=crm:db start_after=crm:db omit=crm:a,db:b"
 SHAPES = (
     ("unit", "unit", ""),
     ("replica", "unit", ""),
-    ("four", "replica", ""),
+    ("full_hook", "replica", ""),
     ("unit", "unit", BALANCED),
     ("replica", "unit", FOLLOWED),
 )

@@ -28,7 +28,7 @@ def configuration(random: Random) -> str:
     kinds = random.choice(("s", "s:unit", "s:replica", "s:replica,t:unit", "s,t:unit"))
     return (
         f"cluster nodes={nodes} fencing=required services={kinds} "
-        f"groups={random.choice(('crm', 'crm', 'crm,web'))} restarts={random.choice((0, 2))} "
+        f"groups={random.choice(('crm', 'crm', 'crm,web'))} max_restarts={random.choice((0, 2))} "
         f"on_failure={random.choice(('move', 'move', 'fence'))}"
     )
 
@@ -101,7 +101,9 @@ class Watched:
 def story(seed: int) -> tuple[list[str], list[str]]:
     """Play one; return its commands, and what is wrong."""
     random = Random(seed)
-    played = Watched(configuration(random), f"devices {random.choice((200, 200, 2000))}ms boot=2s")
+    played = Watched(
+        configuration(random), f"device_latency {random.choice((200, 200, 2000))}ms boot=2s"
+    )
     played.advance(5 * SECOND)
     cluster = played.cluster
     found = list(faults(random, cluster))

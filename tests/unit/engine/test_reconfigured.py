@@ -53,7 +53,7 @@ def stir(cluster: Cluster, rng: random.Random, step: int) -> None:
     match rng.randint(0, 5):
         case 0:
             cluster.failing[
-                node, rng.choice(("promote", "demote", "monitor", "claim", "withdraw"))
+                node, rng.choice(("promote", "demote", "monitor", "add_vips", "remove_vips"))
             ] = rng.randint(1, 3)
         case 1 if len(cluster.engines) == len(NODES):
             cluster.crash(node)

@@ -1,10 +1,16 @@
-"""Stories of whole clusters: each file of scripts/ holds commands and what came of them.
+"""Scenario scripts: each file in scripts/ drives a test cluster and records its output.
 
-    command arguments
+A script is a sequence of blocks, separated by blank lines::
+
+    # comment
+    command argument key=value
     ----
-    what the cluster did meanwhile
+    expected output
 
-Run with HAMGR_REWRITE=1 to write down what happens now; the change is reviewed as a diff.
+A command `x` is the method `ScriptRunner.do_x`. Output lines start with the virtual time in
+milliseconds and the node. They are the engine's log messages and, in upper case, its actions.
+
+Run with HAMGR_REWRITE=1 to regenerate the expected output, and review the diff.
 """
 
 import os
@@ -25,27 +31,26 @@ from tests.unit.engine.cluster import Cluster
 
 SCRIPTS = sorted((Path(__file__).parent / "scripts").glob("*.txt"))
 REWRITE = "HAMGR_REWRITE"
-ENSEMBLE = "zookeeper"
 
 
 def duration(text: str) -> Duration:
-    """Read "400ms" or "2s"."""
+    """Parse a duration such as "400ms" or "2s"."""
     if text.endswith("ms"):
         return int(float(text[:-2]) * MILLISECOND)
     return int(float(text.removesuffix("s")) * SECOND)
 
 
 class ScriptRunner:
-    """One script's cluster, and the commands that a script knows."""
+    """Runs the commands of one script against a test cluster."""
 
     def __init__(self) -> None:
         self.cluster: Cluster | None = None
         self._requests = 0
-        self._file: dict[str, str] = {}
-        self._copy: dict[str, tuple[Record, int]] = {}
+        self._settings: dict[str, str] = {}
+        self._backup: dict[str, tuple[Record, int]] = {}
 
     def run(self, command: str) -> list[str]:
-        """Carry out one command and return the lines that came of it."""
+        """Run one command and return the output that it produced."""
         name, *words = command.split()
         named = dict(word.split("=", 1) for word in words if "=" in word)
         plain = [word for word in words if "=" not in word]
@@ -55,101 +60,110 @@ class ScriptRunner:
         return self.cluster.lines[before:] + shown
 
     @property
-    def _there(self) -> Cluster:
-        assert self.cluster is not None, "a script begins with `cluster`"
+    def _cluster(self) -> Cluster:
+        assert self.cluster is not None, "a script must begin with `cluster`"
         return self.cluster
 
-    def do_cluster(self, **file: str) -> None:
-        """Make a cluster and boot all of it; see `_spec`."""
-        self._file = file
-        self.cluster = Cluster(_spec(**file))
+    def do_cluster(self, **settings: str) -> None:
+        """Create a cluster and boot all nodes. See `_spec` for the settings."""
+        self._settings = settings
+        self.cluster = Cluster(_spec(**settings))
         for node in self.cluster.spec.nodes:
             self.cluster.boot(node.name)
 
-    def do_configure(self, on: str = "", refused_by: str = "", **file: str) -> None:
-        """Change the file: all nodes go by it at once, or those that are named; or cannot."""
-        self._file |= file
-        nodes = on.split(",") if on else [one for one in self._there.engines if one != refused_by]
-        self._there.configure(_spec(**self._file), nodes, refused_by)
+    def do_configure(self, on: str = "", refused_by: str = "", **settings: str) -> None:
+        """Change settings on all nodes, or on those in `on`. The node `refused_by` rejects them."""
+        self._settings |= settings
+        nodes = (
+            on.split(",") if on else [node for node in self._cluster.engines if node != refused_by]
+        )
+        self._cluster.configure(_spec(**self._settings), nodes, refused_by)
 
     def do_groups(self, *names: str) -> None:
-        """Every file has only these groups from now on: agents read it when they start."""
-        spec = self._there.spec
-        self._there.spec = replace(
+        """Remove all other groups from the configuration that agents read when they start."""
+        spec = self._cluster.spec
+        self._cluster.spec = replace(
             spec, groups=tuple(group for group in spec.groups if group.name in names)
         )
 
     def do_advance(self, time: str) -> None:
-        self._there.advance(duration(time))
+        self._cluster.advance(duration(time))
 
     def do_boot(self, node: str) -> None:
-        self._there.boot(node)
+        self._cluster.boot(node)
 
     def do_wipe(self, node: str) -> None:
-        """A node without power gets an empty disk."""
-        cluster = self._there
+        """Erase the disk of a node that is powered off."""
+        cluster = self._cluster
         cluster.incarnations.pop(node)
         cluster.saved_state.pop(node, None)
         cluster.saved_maintenance[node].clear()
 
     def do_crash(self, *nodes: str) -> None:
+        """Power the nodes off."""
         for node in nodes:
-            self._there.crash(node)
+            self._cluster.crash(node)
 
     def do_stop(self, node: str) -> None:
-        self._there.stop(node)
+        """Shut the node's agent down cleanly."""
+        self._cluster.stop(node)
 
     def do_stall(self, node: str, time: str) -> None:
-        self._there.stall(node, duration(time))
+        """Pause the node's event loop."""
+        self._cluster.stall(node, duration(time))
 
     def do_cut(self, sender: str, receiver: str, ways: str = "both") -> None:
-        self._there.cuts.add((sender, receiver))
+        """Drop the heartbeats between two nodes; with `ways=one`, only from the first."""
+        self._cluster.cuts.add((sender, receiver))
         if ways == "both":
-            self._there.cuts.add((receiver, sender))
+            self._cluster.cuts.add((receiver, sender))
 
     def do_isolate(self, node: str) -> None:
-        for other in self._there.spec.nodes:
+        """Drop all heartbeats to and from a node."""
+        for other in self._cluster.spec.nodes:
             self.do_cut(node, other.name)
 
     def do_heal(self) -> None:
-        self._there.cuts.clear()
+        """Undo all `cut` and `isolate` commands."""
+        self._cluster.cuts.clear()
 
     def do_zookeeper(self, state: str, *nodes: str) -> None:
-        for node in nodes or [one.name for one in self._there.spec.nodes]:
+        """Make ZooKeeper reachable (`up`) or unreachable (`down`) from these nodes, or from all."""
+        for node in nodes or [spec.name for spec in self._cluster.spec.nodes]:
             if state == "up":
-                self._there.connect(node)
+                self._cluster.connect(node)
             else:
-                self._there.disconnect(node)
+                self._cluster.disconnect(node)
 
-    def do_writes(self, time: str) -> None:
-        """From now on ZooKeeper takes so long to write."""
-        self._there.write_latency = duration(time)
+    def do_write_latency(self, time: str) -> None:
+        """Set the duration of ZooKeeper writes."""
+        self._cluster.write_latency = duration(time)
 
-    def do_actions(self, time: str, *only: str) -> None:
-        """From now on services take so long to answer; for these actions alone, if any is named."""
+    def do_action_latency(self, time: str, *only: str) -> None:
+        """Set the duration of the named service actions, or of all actions."""
         if only:
-            self._there.takes |= dict.fromkeys(only, duration(time))
+            self._cluster.latency_by_action |= dict.fromkeys(only, duration(time))
         else:
-            self._there.action_latency = duration(time)
+            self._cluster.action_latency = duration(time)
 
-    def do_lose(self, *paths: str) -> None:
-        """ZooKeeper's data is lost, or some of it."""
-        cluster = self._there
+    def do_lose_records(self, *paths: str) -> None:
+        """Delete the named records from ZooKeeper, or all records."""
+        cluster = self._cluster
         for path in list(cluster.tree):
             if not paths or path in paths:
                 del cluster.tree[path]
                 cluster.publish(path)
 
     def do_backup(self) -> None:
-        """Keep a copy of ZooKeeper's data."""
-        self._copy = dict(self._there.tree)
+        """Copy the data in ZooKeeper."""
+        self._backup = dict(self._cluster.tree)
 
     def do_restore(self) -> None:
-        """Put the copy in the place of ZooKeeper's data; nobody must be connected."""
-        self._there.tree = dict(self._copy)
+        """Restore the copy. No node may be connected to ZooKeeper."""
+        self._cluster.tree = dict(self._backup)
 
     def do_rebuild(self, node: str, down: str = "") -> None:
-        self._there.rebuild(node, tuple(one for one in down.split(",") if one))
+        self._cluster.rebuild(node, tuple(filter(None, down.split(","))))
 
     def do_request(
         self,
@@ -163,7 +177,7 @@ class ScriptRunner:
     ) -> None:
         self._requests += 1
         times = timing_for_interval(duration(interval)) if interval else None
-        self._there.submit(
+        self._cluster.submit(
             Request(
                 id=f"r{self._requests:02}",
                 kind=kind,
@@ -171,69 +185,71 @@ class ScriptRunner:
                 node=node,
                 times=times,
                 by=by,
-                voters=tuple(one for one in voters.split(",") if one),
+                voters=tuple(filter(None, voters.split(","))),
                 confirmed=bool(confirmed),
             )
         )
 
     def do_fail(self, node: str, action: str, times: str = "1") -> None:
-        self._there.failing[node, action] = int(times)
+        """Make the next runs of `action`, `action:service`, `add_vips` or `remove_vips` fail."""
+        self._cluster.failing[node, action] = int(times)
 
-    def do_lack(self, *nodes: str) -> None:
-        """What services need to start is missing on these nodes from now on, and on no others;
-        `n1!`: what stops them, too."""
-        self._there.not_installed = nodes
+    def do_not_installed(self, *nodes: str) -> None:
+        """Set the nodes on which starts report `not installed`. With `n1!`, stops do too."""
+        self._cluster.not_installed = nodes
 
-    def do_forget(self, node: str) -> None:
-        """A node's disk says nothing of maintenance any more: there is nothing in place."""
-        self._there.saved_maintenance[node].clear()
+    def do_wipe_maintenance(self, node: str) -> None:
+        """Erase the maintenance state from a node's disk."""
+        self._cluster.saved_maintenance[node].clear()
 
     def do_device(self, name: str, state: str, action: str = "") -> None:
-        """A fence device `fails` from now on, at one action or at all, or `works`; it `lies` if it
-        says that it has cut off whom it has not, and `fools` if it confirms that, too."""
-        known = self._there.devices.faults
+        """Set a device to `works`, `fails [action]`, `ignores_off` or `fakes_off`."""
+        faults = self._cluster.devices.faults
         if state == "works":
-            known -= {one for one in known if one[0] == name}
+            faults -= {fault for fault in faults if fault[0] == name}
         else:
-            known.add((name, action if state == "fails" else state))
+            assert state in ("fails", "ignores_off", "fakes_off"), state
+            faults.add((name, action if state == "fails" else state))
 
-    def do_devices(self, time: str, boot: str = "0s") -> None:
-        """From now on fence devices take so long; who is switched on boots `boot` after that."""
-        self._there.devices.takes = duration(time)
-        self._there.devices.boot_time = duration(boot)
+    def do_device_latency(self, time: str, boot: str = "0s") -> None:
+        """Set the duration of device actions, and the time from power-on to boot."""
+        self._cluster.devices.latency = duration(time)
+        self._cluster.devices.boot_time = duration(boot)
 
     def do_kill(self, node: str, group: str, service: str, into: str = "stopped") -> None:
-        """A service dies, or is promoted by somebody else: whoever looks finds it so."""
-        self._there.roles[node, group, service] = Role[into.upper()]
+        """Change a service's actual role without telling the engine; a monitor will find it."""
+        self._cluster.roles[node, group, service] = Role[into.upper()]
 
-    def do_found(self, group: str, service: str, *nodes: str) -> None:
-        """A service that is only watched is there on these nodes."""
-        self._there.roles |= {(node, group, service): Role.STARTED for node in nodes}
+    def do_external_start(self, group: str, service: str, *nodes: str) -> None:
+        """Start a service on these nodes from outside the cluster manager."""
+        self._cluster.roles |= {(node, group, service): Role.STARTED for node in nodes}
 
-    def do_noticed(self, node: str, group: str, service: str, found: str, *reason: str) -> None:
-        """A driver notices by itself what has become of a service."""
-        if found == "stopped":
+    def do_detect(self, node: str, group: str, service: str, state: str, *reason: str) -> None:
+        """Let a driver report the state of a service without waiting for a monitor."""
+        if state == "stopped":
             self.do_kill(node, group, service)
-        self._there.deliver(
+        self._cluster.deliver(
             node,
             ServiceChanged(
-                group=group, service=service, found=ObservedState(found), reason=" ".join(reason)
+                group=group, service=service, found=ObservedState(state), reason=" ".join(reason)
             ),
         )
 
     def do_score(self, node: str, group: str, service: str, score: str) -> None:
-        self._there.deliver(node, ServiceScored(group=group, service=service, score=int(score)))
+        """Let a service report a promotion score."""
+        self._cluster.deliver(node, ServiceScored(group=group, service=service, score=int(score)))
 
     def do_attribute(self, node: str, name: str, value: str = "") -> None:
-        """An attribute of a node is set, or deleted."""
-        self._there.deliver(node, AttributeChanged(name=name, value=value or None))
+        """Set a node attribute, or delete it if no value is given."""
+        self._cluster.deliver(node, AttributeChanged(name=name, value=value or None))
 
     def do_condition(self, node: str, group: str, *reason: str) -> None:
-        self._there.condition(node, group, " ".join(reason))
+        """Fail a local precondition of a group, or restore it if no reason is given."""
+        self._cluster.condition(node, group, " ".join(reason))
 
     def do_explain(self, on: str, group: str, node: str = "") -> list[str]:
-        """Ask a node why a group is where it is, or why not on another one."""
-        cluster = self._there
+        """Show `hamgr explain` on the node `on`, or `hamgr why-not` if `node` is given."""
+        cluster = self._cluster
         lines = explain_group(cluster.engines[on], group, node, cluster.now).lines
         return [f"{on}: {line}" for line in lines]
 
@@ -241,27 +257,27 @@ class ScriptRunner:
         return getattr(self, f"_show_{what}")()
 
     def _show_plan(self) -> list[str]:
-        plan = self._there.tree[PLAN][0]
+        plan = self._cluster.tree[PLAN][0]
         assert isinstance(plan, Plan)
         lines = [
             f"revision {plan.revision}, voters {plan.voters.number}: {' '.join(plan.voters.names)}"
         ]
         for name, group in plan.groups.items():
-            rights = {"holder": group.holder, "successor": group.successor}
-            words = [
+            grants = {"holder": group.holder, "successor": group.successor}
+            parts = [
                 f"{role} {grant.node} ({grant.incarnation}.{grant.generation}) epoch {grant.epoch}"
-                for role, grant in rights.items()
+                for role, grant in grants.items()
                 if grant is not None
             ]
-            words += [f"leaving {grant.node} epoch {grant.epoch}" for grant in group.revoked]
+            parts += [f"revoked {grant.node} epoch {grant.epoch}" for grant in group.revoked]
             if group.maintenance.value != "off":
-                words.append(f"maintenance {group.maintenance.value}")
-            lines.append(f"{name}: {', '.join(words) or 'nobody'}")
+                parts.append(f"maintenance {group.maintenance.value}")
+            lines.append(f"{name}: {', '.join(parts) or 'no grants'}")
         return lines
 
     def _show_running(self) -> list[str]:
-        """What really runs, by node, group and service; and who has power."""
-        cluster = self._there
+        """List the powered nodes and the services that actually run."""
+        cluster = self._cluster
         return [
             f"power: {' '.join(sorted(cluster.engines))}",
             *(
@@ -271,10 +287,10 @@ class ScriptRunner:
             ),
         ]
 
-    def _show_seats(self) -> list[str]:
+    def _show_members(self) -> list[str]:
         members = sorted(
             (path, record)
-            for path, (record, _) in self._there.tree.items()
+            for path, (record, _) in self._cluster.tree.items()
             if isinstance(record, MemberRecord)
         )
         return [
@@ -283,18 +299,20 @@ class ScriptRunner:
         ]
 
     def _show_leader(self) -> list[str]:
-        record = self._there.tree[LEADER][0]
+        record = self._cluster.tree[LEADER][0]
         return [f"{record.node or 'vacant'} in term {record.term}"]  # type: ignore[union-attr]
 
     def _show_requests(self) -> list[str]:
-        found = sorted(
-            (record for record, _ in self._there.tree.values() if isinstance(record, Request)),
-            key=lambda one: one.id,
+        requests = sorted(
+            (record for record, _ in self._cluster.tree.values() if isinstance(record, Request)),
+            key=lambda request: request.id,
         )
-        return [f"{one.id} {one.kind} {one.state}: {one.reason}" for one in found]
+        return [
+            f"{request.id} {request.kind} {request.state}: {request.reason}" for request in requests
+        ]
 
     def _show_active(self) -> list[str]:
-        cluster = self._there
+        cluster = self._cluster
         return [
             f"{node}: {view.name} {view.phase} epoch {view.epoch}"
             f"{' in maintenance' if view.maintenance else ''}"
@@ -304,21 +322,22 @@ class ScriptRunner:
         ]
 
     def _show_services(self) -> list[str]:
-        cluster = self._there
+        cluster = self._cluster
         return [
             f"{node}: {view.name} "
             + ", ".join(
-                f"{one.name} {one.state}{f' ({one.failures} failures)' if one.failures else ''}"
-                for one in view.services
+                f"{service.name} {service.state}"
+                + (f" (failures: {service.failures})" if service.failures else "")
+                for service in view.services
             )
-            + (f" (unfit: {view.ineligible_reason})" if not view.eligible else "")
+            + (f" (ineligible: {view.ineligible_reason})" if not view.eligible else "")
             for node, engine in sorted(cluster.engines.items())
             for view in snapshot(engine, cluster.now).groups
         ]
 
     def _show_writes(self) -> list[str]:
-        written, self._there.writes = self._there.writes, 0
-        return [f"{written} writes since last asked"]
+        written, self._cluster.writes = self._cluster.writes, 0
+        return [f"{written} writes since the previous `show writes`"]
 
 
 def _spec(
@@ -329,81 +348,80 @@ def _spec(
     stop_within: str = "0ms",
     fencing: str = "lease",
     voters: str = "",
-    run: str = "",
+    group_nodes: str = "",
     monitor: str = "500ms",
     addresses: str = "yes",
     mode: str = "active-passive",
     on_failure: str = "move",
-    restarts: str = "3",
-    everywhere: str = "",
+    max_restarts: str = "3",
+    clone: str = "",
     devices: str = "",
-    clean: str = "",
+    standby_after_fencing: str = "",
     priority_delay: str = "0s",
-    delay: str = "0s",
-    limit: str = "1000",
-    stay: str = "on",
-    without: str = "",
+    device_delay: str = "0s",
+    fences_per_hour: str = "1000",
+    power_on: str = "yes",
+    omit: str = "",
     servers: str = "",
-    **policies: str,
+    **per_group: str,
 ) -> ClusterSpec:
-    """Return what a file says. `run`: the nodes that may run groups, if not all.
+    """Build a cluster specification from the settings of a `cluster` or `configure` command.
 
-    Policies are by group: order=app:n2.n1 beside=app:db apart=app:web requires=app:db
-    failback=app:2s priority=app:10 prefer=app:n2 needs=app:disk.ssd
+    Most settings are named as in the configuration file and apply to all groups. The others are:
 
-    Devices are named with their nodes and levels: ipmi-n1:n1 pdu:n1.n2.n3:2, one of its own for
-    each node where fencing is required and none is given. `delay`: of each. `stay`: off, if nobody
-    switches on who was cut off. `clean`: who starts clean.
-
-    A service is a hook (promote, demote; or all four), a unit (start, stop), has replicas, or is
-    only watched: db:replica. Every group has all of them but those that it is `without`: app:db.
+    - `group_nodes=n1,n2`: the nodes that may run groups; by default all but the witness.
+    - `clone=lb` makes one group a clone; `mode=clone` makes all groups clones.
+    - `services=db:replica,app`: the services of each group, with a kind from `SERVICE_KINDS`.
+      `omit=web:db` removes the service db from the group web.
+    - `devices=ipmi:n1,pdu:n1.n2:2`: name, nodes and level of each fence device. With
+      `fencing=required`, the default is one device per node.
+    - `power_on=no`: fenced nodes are not powered on again.
+    - The keys of `GROUP_SETTINGS` take `group:value` pairs, such as `order=app:n2.n1`,
+      `colocate_with=app:db` or `node_attributes=app:disk.ssd`.
     """
+    assert per_group.keys() <= GROUP_SETTINGS.keys(), f"unknown setting in {per_group}"
+    assert mode in ("active-passive", "clone"), mode
     names = [f"n{number}" for number in range(1, int(nodes) + 1)]
     voting = voters.split(",") if voters else names
-    running = tuple(run.split(",") if run else (name for name in names if name != witness))
+    running = group_nodes.split(",") if group_nodes else [name for name in names if name != witness]
+    if not devices and fencing == "required":
+        devices = ",".join(f"ipmi-{name}:{name}" for name in names)
     return ClusterSpec(
         name="t",
         timing=timing_for_interval(100 * MILLISECOND),
         priority_delay=duration(priority_delay),
-        fences_per_hour=int(limit),
+        fences_per_hour=int(fences_per_hour),
         servers=tuple(filter(None, servers.split("."))),
         nodes=tuple(
             NodeSpec(
                 name=name,
                 witness=name == witness,
                 voter=name in voting,
-                standby_after_fencing=name == clean,
+                standby_after_fencing=name == standby_after_fencing,
             )
             for name in names
         ),
         devices=tuple(
-            replace(one, delay=duration(delay), reboot=stay == "on")
-            for one in _devices(
-                devices
-                or (
-                    " "
-                    if fencing != "required"
-                    else ",".join(f"ipmi-{name}:{name}" for name in names)
-                )
-            )
+            replace(device, delay=duration(device_delay), reboot=power_on == "yes")
+            for device in _devices(devices)
         ),
         groups=tuple(
             GroupSpec(
                 name=group,
-                **{"nodes": running, **_policy(group, policies)},
+                **{"nodes": tuple(running), **_group_settings(group, per_group)},
                 stop_within=duration(stop_within),
                 fencing_required=fencing == "required",
-                clone=mode == "everywhere" or group == everywhere,
-                has_addresses=addresses == "yes" and mode != "everywhere" and group != everywhere,
+                clone=mode == "clone" or group == clone,
+                has_addresses=addresses == "yes" and mode != "clone" and group != clone,
                 services=tuple(
                     _service(
-                        one,
+                        service,
                         monitor_interval=duration(monitor),
                         on_failure=OnFailure(on_failure),
-                        max_restarts=int(restarts),
+                        max_restarts=int(max_restarts),
                     )
-                    for one in services.split(",")
-                    if one and f"{group}:{one.partition(':')[0]}" not in without.split(",")
+                    for service in services.split(",")
+                    if service and f"{group}:{service.partition(':')[0]}" not in omit.split(",")
                 ),
             )
             for group in groups.split(",")
@@ -413,15 +431,15 @@ def _spec(
 
 
 def _devices(text: str) -> Iterator[DeviceSpec]:
-    for one in filter(None, text.strip().split(",")):
-        name, nodes, level = (*one.split(":"), "1")[:3]
+    for device in filter(None, text.split(",")):
+        name, nodes, level = (*device.split(":"), "1")[:3]
         yield DeviceSpec(name=name, nodes=tuple(nodes.split(".")), level=int(level))
 
 
 SERVICE_KINDS: dict[str, dict[str, Any]] = {
     "hook": {},
-    "four": {"actions": ("start", "promote", "demote", "stop")},
-    "watch": {"actions": ()},
+    "full_hook": {"actions": ("start", "promote", "demote", "stop")},
+    "monitor_only": {"actions": ()},
     "unit": {"actions": ("start", "stop"), "has_status": True},
     "replica": {
         "actions": ("start", "promote", "demote", "stop"),
@@ -431,21 +449,23 @@ SERVICE_KINDS: dict[str, dict[str, Any]] = {
 }
 
 
-def _policy(group: str, policies: dict[str, str]) -> dict[str, Any]:
-    found: dict[str, Any] = {}
-    for key, text in policies.items():
-        for name, _, value in (one.partition(":") for one in text.split(",")):
+def _group_settings(group: str, per_group: dict[str, str]) -> dict[str, Any]:
+    settings: dict[str, Any] = {}
+    for key, text in per_group.items():
+        for name, _, value in (pair.partition(":") for pair in text.split(",")):
             if name == group:
-                found |= READ[key](value)
-    return found
+                settings |= GROUP_SETTINGS[key](value)
+    return settings
 
 
-READ: dict[str, Any] = {
+GROUP_SETTINGS: dict[str, Any] = {
     "order": lambda text: {"nodes": tuple(text.split("."))},
-    "beside": lambda text: {"colocate_with": tuple(map(Constraint, text.split(".")))},
-    "apart": lambda text: {"anti_colocate_with": tuple(map(Constraint, text.split(".")))},
-    "requires": lambda text: {"start_after": tuple(text.split("."))},
-    "needs": lambda text: {"node_attributes": dict([text.split(".")])},
+    "colocate_with": lambda text: {"colocate_with": tuple(map(Constraint, text.split(".")))},
+    "anti_colocate_with": lambda text: {
+        "anti_colocate_with": tuple(map(Constraint, text.split(".")))
+    },
+    "start_after": lambda text: {"start_after": tuple(text.split("."))},
+    "node_attributes": lambda text: {"node_attributes": dict([text.split(".")])},
     "failback": lambda text: {"failback": duration(text)},
     "priority": lambda text: {"priority": int(text)},
     "prefer": lambda text: {"prefer": {text: 100}},
@@ -458,8 +478,8 @@ def _service(text: str, **more: Any) -> ServiceSpec:
 
 
 def parse_blocks(text: str) -> list[tuple[str, str]]:
-    """Split a script into (text up to and with the dashes, expected output)."""
-    found: list[tuple[str, str]] = []
+    """Split a script into pairs of (text up to and including the dashes, expected output)."""
+    blocks: list[tuple[str, str]] = []
     head: list[str] = []
     output: list[str] | None = None
     for line in text.splitlines():
@@ -469,25 +489,25 @@ def parse_blocks(text: str) -> list[tuple[str, str]]:
         elif output is not None and line:
             output.append(line)
         elif output is not None:
-            found.append(("\n".join(head), "\n".join(output)))
+            blocks.append(("\n".join(head), "\n".join(output)))
             head, output = [], None
         else:
             head.append(line)
     if output is not None:
-        found.append(("\n".join(head), "\n".join(output)))
-    return found
+        blocks.append(("\n".join(head), "\n".join(output)))
+    return blocks
 
 
 @pytest.mark.parametrize("path", SCRIPTS, ids=lambda path: path.stem)
 def test_script(path: Path) -> None:
-    story, written, differ = ScriptRunner(), [], False
+    runner, written, differ = ScriptRunner(), [], False
     for head, expected in parse_blocks(path.read_text()):
         commands = [line for line in head.splitlines() if line and not line.startswith("#")]
-        lines = [line for command in commands[:-1] for line in story.run(command)]
-        output = "\n".join(lines) or "nothing"
+        lines = [line for command in commands[:-1] for line in runner.run(command)]
+        output = "\n".join(lines) or "(no output)"
         differ |= output != expected
         written.append(f"{head}\n{output}\n")
-    assert written, "a story ends with a line of four dashes"
+    assert written, "a script must end with a line of four dashes"
     text = "\n".join(written)
     if os.environ.get(REWRITE):
         path.write_text(text)
@@ -495,5 +515,5 @@ def test_script(path: Path) -> None:
         assert text == path.read_text()
 
 
-def test_there_are_scripts() -> None:
+def test_scripts_are_found() -> None:
     assert len(SCRIPTS) >= 20

@@ -38,24 +38,24 @@ def _options(random: Random) -> Iterator[str]:
         ["n1", "n2", "n3"][: random.choice((2, 3, 3))],
         "abcd"[: random.choice((2, 3, 4))],
     )
-    yield f"nodes={max(3, len(nodes))} services=s:unit restarts=0 groups={','.join(groups)}"
+    yield f"nodes={max(3, len(nodes))} services=s:unit max_restarts=0 groups={','.join(groups)}"
     if len(nodes) < 3:
         yield "witness=n3"
     clone = random.choice(groups) if random.random() < 0.2 else ""
     if clone:
-        yield f"everywhere={clone}"
+        yield f"clone={clone}"
     constraints: dict[str, list[str]] = {
-        "apart": [],
-        "beside": [],
-        "requires": [],
+        "anti_colocate_with": [],
+        "colocate_with": [],
+        "start_after": [],
     }
     for index, group in enumerate(groups):
         others = {
             kind: [other for other in groups[index + 1 :] if random.random() < share]
             for kind, share in (
-                ("apart", 0.45),
-                ("beside", 0.2),
-                ("requires", 0.1),
+                ("anti_colocate_with", 0.45),
+                ("colocate_with", 0.2),
+                ("start_after", 0.1),
             )
         }
         for kind, names in others.items():
@@ -81,7 +81,7 @@ def random_faults(random: Random, cluster: Cluster) -> Iterator[tuple[str, str]]
         yield random.choice(
             (
                 (f"condition {node} {spec.name} carrier lost", f"condition {node} {spec.name}"),
-                (f"noticed {node} {spec.name} s stopped died", "request clear"),
+                (f"detect {node} {spec.name} s stopped died", "request clear"),
                 (f"request standby node={node}", f"request resume node={node}"),
                 (f"attribute {node} #health-disk -50", f"attribute {node} #health-disk"),
                 (
@@ -126,7 +126,7 @@ def acting(cluster: Cluster, group: str, service: ServiceSpec) -> list[str]:
 def run_scenario(seed: int) -> tuple[list[str], list[str]]:
     """Run the seed's scenario, and return its commands and the problems found."""
     random, script = Random(seed), ScriptRunner()
-    slow = random.choice((None, None, "actions 300ms stop", "actions 300ms start"))
+    slow = random.choice((None, None, "action_latency 300ms stop", "action_latency 300ms start"))
     commands, problems = (
         [configuration(random), "advance 6s", *([slow] if slow else [])],
         list[str](),
