@@ -1,1 +1,4 @@
-"""What the leader decides: when to take the record, who holds and inherits each group, and why."""
+"""Leader election and planning. The leader assigns each group a holder and a successor.
+
+Rule numbers refer to docs/reference/protocol.md.
+"""

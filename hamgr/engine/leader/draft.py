@@ -1,7 +1,4 @@
-"""A plan in the making, with all that its transaction must check and write (rules 16, 17).
-
-Whom fencing has ended, by the plan: for its limit, and for a clean start (rule 13).
-"""
+"""The next plan while it is being computed, and the fencing counts stored in the plan."""
 
 from msgspec.structs import replace
 
@@ -15,7 +12,8 @@ from hamgr.engine.leader.inputs import (
 from hamgr.engine.view import ClusterView
 from hamgr.model.heartbeat import GroupReport, Heartbeat
 from hamgr.model.reasons import Code, Reason
-from hamgr.model.records import FenceRecord, Grant, GroupPlan, MemberRecord, Plan, Request
+from hamgr.model.records import FenceRecord, Grant, GroupPlan, MemberRecord, Plan, Request, Voters
+from hamgr.model.timing import Timing
 from hamgr.model.types import (
     NEVER,
     SECOND,
@@ -33,103 +31,175 @@ LIVE_STATES = (MemberState.ZK_LEASE, MemberState.ONLINE)
 
 
 class Draft:
-    """A plan in the making, with the seats that its transaction checks and writes."""
+    """The next plan and the other operations of its ZooKeeper transaction (rules 16, 17).
 
-    def __init__(self, view: ClusterView, own: Heartbeat, led_since: Instant, now: Instant) -> None:
+    The leader creates a draft for each planning step. Other modules read its attributes and change
+    it only through its methods.
+    """
+
+    def __init__(
+        self,
+        view: ClusterView,
+        own: Heartbeat,
+        led_since: Instant,
+        now: Instant,
+        unplaced_since: dict[GroupName, Instant],
+    ) -> None:
         assert view.plan is not None
         self.view = view
         self.own = own
+        """The leader's own current heartbeat."""
         self.led_since = led_since
-        self.acked_at: Instant = now
-        """When every living node was first heard to have read the present plan."""
         self.now = now
+        self.plan_read_at: Instant = now
+        """When all live nodes were first known to have read the stored plan."""
         self.plan: Plan = replace(view.plan, groups=dict(view.plan.groups))
-        """Its groups are this draft's own until it is written."""
+        """The next plan. `groups` is a copy, so that it can be changed in place."""
         self.checks: dict[NodeName, int] = {}
-        """Seats that must still be at this version."""
+        """The member record versions on which the transaction depends."""
         self.members: dict[NodeName, tuple[MemberRecord, int]] = {}
-        """Seats that are written, with the version that must be there."""
-        self._not_evicted: set[NodeName] = (
-            set()
-        )  # who cannot be declared dead, by what is known now
+        """The member records to write, each with the version that it replaces."""
         self.requests: dict[str, Request] = {}
-        """Requests that are answered or made definite."""
+        """The request records to write, by request id."""
         self.confirmed_down: dict[NodeName, Reason] = {}
-        """Nodes that are down by somebody's word, and whose: nobody waits for their rights."""
+        """The nodes that an operator has confirmed to be down, and the confirmation."""
         self.bump_node: NodeName = ""
-        """Whose round is being renewed: it is given no right meanwhile (rule 19)."""
+        """The node whose generation is being bumped. It receives no new grant (rule 19)."""
         self.lines: list[str] = []
-        self.unplaced_since: dict[GroupName, Instant] = {}
-        """Since when groups have no holder that could have one."""
-        self.placer = Placer(view, lambda: self.plan, self.says, now)
+        """A description of each change, for the log and the history."""
+        self.placer = Placer(view, lambda: self.plan, self.heartbeat_of, now)
         self.wake: Instant = NEVER
-        """When the same question may have another answer, without any event."""
+        """When planning must run again even if no event occurs."""
+        self._not_evicted: set[NodeName] = set()
+        """A cache of the nodes for which `declare_dead` has returned False."""
+        self._unplaced_since = unplaced_since
+        """Since when each group has waited for a holder. Consecutive drafts share this dict."""
 
-    def says(self, node: NodeName) -> Heartbeat | None:
-        """Return a node's newest word on itself, if it is heard."""
-        mine = node == self.view.node
-        return self.own if mine else self.view.detector.last_heartbeat(node, self.now)
+    def heartbeat_of(self, node: NodeName) -> Heartbeat | None:
+        """Return the node's latest heartbeat, or None if the node is unreachable."""
+        is_own = node == self.view.node
+        return self.own if is_own else self.view.detector.last_heartbeat(node, self.now)
 
-    def word(self, grant: Grant, group: GroupName) -> GroupReport | None:
-        """Return what a right's own incarnation says of a group, if it is heard."""
-        said = self.says(grant.node)
-        if said is None or said.incarnation != grant.incarnation:
+    def report(self, grant: Grant, group: GroupName) -> GroupReport | None:
+        """Return the grantee's report on the group, or None if that incarnation is unreachable."""
+        heartbeat = self.heartbeat_of(grant.node)
+        if heartbeat is None or heartbeat.incarnation != grant.incarnation:
             return None
-        return said.report(group)
+        return heartbeat.report(group)
 
     def is_waiting(self, grant: Grant, group: GroupName) -> bool:
-        """Tell whether a right's node says that something keeps it from starting a group there."""
-        word = self.word(grant, group)
-        return word is not None and word.waiting
+        """Return whether the grantee reports an unmet start condition for the group."""
+        report = self.report(grant, group)
+        return report is not None and report.waiting
 
     def has_read(self, node: NodeName) -> bool:
-        """Tell whether a node is heard to have read the plan as it stands in ZooKeeper."""
-        heartbeat = self.says(node)
+        """Return whether the node reports that it has read the stored plan."""
+        heartbeat = self.heartbeat_of(node)
         return heartbeat is not None and heartbeat.revision >= self.view.records.revision
 
     def wake_at(self, at: Instant) -> None:
-        """Ask to be asked again at this instant."""
+        """Request another planning step no later than the given time."""
         self.wake = min(self.wake, at)
 
     def note(self, change: Reason) -> None:
         """Describe a change for the log and the history."""
         self.lines.append(str(change))
 
+    def mark_plan_read(self, at: Instant) -> None:
+        """Record when all live nodes had read the stored plan."""
+        self.plan_read_at = at
+
+    def mark_unplaced(self, name: GroupName) -> Instant:
+        """Record that the group waits for a holder, and return when the wait began."""
+        return self._unplaced_since.setdefault(name, self.now)
+
+    def mark_placed(self, name: GroupName) -> None:
+        """Record that the group has a holder."""
+        self._unplaced_since.pop(name, None)
+
+    def mark_confirmed_down(self, node: NodeName, confirmation: Reason) -> None:
+        """Treat all groups on the node as stopped, because an operator has confirmed it."""
+        self.confirmed_down[node] = confirmation
+
+    def mark_bumping(self, node: NodeName) -> None:
+        """Exclude the node from new grants while its generation is being bumped."""
+        self.bump_node = node
+
+    def set_standby(self, node: NodeName, standby: bool) -> None:
+        """Add the node to the plan's standby list, or remove it."""
+        others = tuple(other for other in self.plan.standby if other != node)
+        self.plan = replace(self.plan, standby=(*others, node) if standby else others)
+
+    def set_voters(self, voters: Voters, change: Reason) -> None:
+        """Replace the plan's voter set and describe the change."""
+        self.plan = replace(self.plan, voters=voters)
+        self.note(change)
+
+    def set_timing(self, timing: Timing, change: Reason) -> None:
+        """Replace the plan's timing and describe the change."""
+        self.plan = replace(self.plan, times=timing)
+        self.note(change)
+
+    def set_generation_bump(self, node: NodeName) -> None:
+        """Permit the node to acquire a ZooKeeper lease in its current generation; "" for none."""
+        self.plan = replace(self.plan, generation_bump=node)
+
+    def set_fence_record(self, node: NodeName, record: FenceRecord) -> None:
+        """Replace the node's fencing record in the plan."""
+        self.plan = replace(self.plan, fences={**self.plan.fences, node: record})
+
     def set_group(self, name: GroupName, group: GroupPlan, change: Reason) -> GroupPlan:
-        """Put a changed group into the plan, with the line that says why."""
+        """Replace the group's entry in the plan, describe the change, and return the entry.
+
+        Stop failures of grants that are no longer in the entry are dropped.
+        """
         line = str(change)
         self.lines.append(f"{name}: {line}")
-        named = [grant.epoch for grant in (*group.grants, *group.unclean)]
+        epochs = [grant.epoch for grant in (*group.grants, *group.unclean)]
         self.plan.groups[name] = changed = replace(
             group,
             reason=line,
-            stop_failed=tuple(epoch for epoch in group.stop_failed if epoch in named),
+            stop_failed=tuple(epoch for epoch in group.stop_failed if epoch in epochs),
         )
         return changed
 
     def answer(self, request: Request, state: str, reason: Reason) -> None:
-        """Answer an operator's request."""
-        self.requests[request.id] = replace(request, state=state, reason=str(reason))
+        """Write the final state of an operator's request and its reason."""
+        self.write_request(replace(request, state=state, reason=str(reason)))
+
+    def write_request(self, request: Request) -> None:
+        """Add an update of the request record to the transaction."""
+        self.requests[request.id] = request
+
+    def write_member(self, node: NodeName, record: MemberRecord) -> None:
+        """Add an update of the node's member record, conditional on the version last read."""
+        self.members[node] = (record, self.view.members[node].version)
 
     def check_member(self, node: NodeName) -> bool:
-        """Make the transaction depend on a seat as it was read; False if it never was."""
-        seen = self.view.members.get(node)
-        if seen is None:
+        """Make the transaction fail if the node's member record has changed since it was read.
+
+        Return False if the record has not been read.
+        """
+        member = self.view.members.get(node)
+        if member is None:
             return False
-        self.checks[node] = seen.version
+        self.checks[node] = member.version
         return True
 
     def is_ended(self, grant: Grant, group: GroupName, maintenance: Maintenance) -> bool:
-        """Tell whether a right can certainly not be used any more (rule 17)."""
+        """Return whether the grant can certainly no longer be used (rule 17).
+
+        If the grantee is evicted, this also adds its `dead` record to the transaction.
+        """
         view = self.view
         if maintenance is Maintenance.ON:
             return False
         if maintenance is Maintenance.ENDING:
-            # Only its node's own word counts, whichever incarnation speaks it (rule 22).
+            # Only a release by the node counts, but a later incarnation may report it (rule 22).
             if grant.node == self.own.sender:
                 return self._is_released_locally(grant, group)
-            incarnation, done = view.groups.released(grant.node, group)
-            return incarnation >= grant.incarnation and done >= grant.epoch
+            incarnation, epoch = view.groups.released(grant.node, group)
+            return incarnation >= grant.incarnation and epoch >= grant.epoch
         return (
             self.is_released(grant, group)
             or is_ended_by_member_record(grant, view)
@@ -137,7 +207,7 @@ class Draft:
         )
 
     def is_released(self, grant: Grant, group: GroupName) -> bool:
-        """Tell whether a right's owner said `done` for it; we may be that owner."""
+        """Return whether the grantee, which may be this node, has released the grant."""
         if grant.node == self.own.sender:
             return grant.incarnation == self.own.incarnation and self._is_released_locally(
                 grant, group
@@ -145,22 +215,28 @@ class Draft:
         return self.view.has_released(grant, group)
 
     def _is_released_locally(self, grant: Grant, group: GroupName) -> bool:
-        word = self.own.report(group)
-        return word is not None and word.released >= grant.epoch
+        report = self.own.report(group)
+        return report is not None and report.released >= grant.epoch
 
     def declare_evicted_dead(self) -> None:
-        """Write blocked nodes `dead` that hold no right too, so that they count as gone (rule 17)."""
-        maintained = [
+        """Declare all evicted nodes dead, except holders of groups in maintenance (rule 17).
+
+        This includes nodes without a grant, because a dead voter counts towards evicting others.
+        """
+        in_maintenance = [
             group.holder.node
             for group in self.plan.groups.values()
             if group.maintenance is not Maintenance.OFF and group.holder is not None
         ]
         for node in self.view.spec.nodes:
-            if node.name not in maintained and node.name != self.own.sender:
+            if node.name not in in_maintenance and node.name != self.own.sender:
                 self.declare_dead(node.name)
 
     def declare_dead(self, node: NodeName) -> bool:
-        """Write a node's seat `dead` if its round is blocked; False if it cannot be relied on."""
+        """Mark the node's member record `dead` if the node is evicted.
+
+        Return whether this transaction writes the record as `dead`.
+        """
         if node in self.members:
             return self.members[node][0].state is MemberState.DEAD
         if node not in self._not_evicted and self._declare_if_evicted(node):
@@ -169,33 +245,37 @@ class Draft:
         return False
 
     def _declare_if_evicted(self, node: NodeName) -> bool:
-        view, seen = self.view, self.view.members.get(node)
-        if node == view.node or seen is None or seen.record.state not in LIVE_STATES:
+        view, member = self.view, self.view.members.get(node)
+        if node == view.node or member is None or member.record.state not in LIVE_STATES:
             return False
-        # Only those count whose seats the transaction can check.
-        accusers = [
-            one
-            for one in evicting_voters(view, node, seen.record.lease_id, self.now)
-            if one in view.members
+        # A voter counts only if the transaction can check its member record.
+        suspecters = [
+            voter
+            for voter in evicting_voters(view, node, member.record.lease_id, self.now)
+            if voter in view.members
         ]
-        if not view.quorum.evicts(node, accusers):
+        if not view.quorum.evicts(node, suspecters):
             return False
-        if not self.write_dead(node, Code.EVICTED(voters=", ".join(accusers))):
+        if not self.write_dead(node, Code.EVICTED(voters=", ".join(suspecters))):
             return False
-        for voter in accusers:
+        for voter in suspecters:
             self.check_member(voter)
         return True
 
     def write_dead(self, node: NodeName, reason: Reason) -> bool:
-        """Write a node's seat `dead`, unless it may still renew a claim or is not alive by it."""
-        seen = self.view.members.get(node)
-        if seen is None or seen.record.state not in LIVE_STATES:
+        """Mark the node's member record `dead`, and return True.
+
+        Return False instead if the record is not live or the node's ZooKeeper lease may still be
+        valid.
+        """
+        member = self.view.members.get(node)
+        if member is None or member.record.state not in LIVE_STATES:
             return False
-        if self.now < (abandoned := zk_lease_expiry(seen, self.view)):
-            self.wake_at(abandoned)
+        if self.now < (expiry := zk_lease_expiry(member, self.view)):
+            self.wake_at(expiry)
             return False
-        dead = replace(seen.record, state=MemberState.DEAD, by=self.view.node, reason=str(reason))
-        self.members[node] = (dead, seen.version)
+        dead = replace(member.record, state=MemberState.DEAD, by=self.view.node, reason=str(reason))
+        self.write_member(node, dead)
         self.note(Code.DECLARED_DEAD(node=node, cause=reason))
         return True
 
@@ -204,58 +284,57 @@ HOUR: Duration = 3600 * SECOND
 
 
 class FenceCounter:
-    """Counts how often each node was cut off within an hour.
+    """Maintains the number of times that each node was fenced within the last hour (rule 13).
 
-    The plan has the count, since who is caught in a loop of fences forgets it: leaders are cut off
-    as well. A new leader does not know how old each fence is, and counts its hour from when it
-    began to lead.
+    The count is stored in the plan, because leaders can be fenced too and would lose a local count.
+    The plan has no timestamps, so a new leader starts the hour again for each operation.
     """
 
     def __init__(self) -> None:
         self._since: dict[NodeName, list[Instant]] = {}
-        """When we first knew of each fence that the plan counts."""
+        """When this leader first learned of each counted operation."""
 
     def note(self, draft: Draft) -> None:
-        """Write down what devices have confirmed, also if the node is back, and forget old ones.
+        """Add newly confirmed fencing operations to the plan, and expire the old ones.
 
-        Who shall start clean waits for an operator.
+        An operation is recorded even if the node has already rejoined.
         """
         view = draft.view
         for node, lease_id in view.fenced.ended.items():
-            noted = draft.plan.fences.get(node)
-            if view.spec.node(node) is not None and (noted is None or noted.lease_id < lease_id):
-                self._add(draft, node, lease_id, noted.count if noted is not None else 0)
-        for node, noted in tuple(draft.plan.fences.items()):
+            record = draft.plan.fences.get(node)
+            if view.spec.node(node) is not None and (record is None or record.lease_id < lease_id):
+                self._add(draft, node, lease_id, record.count if record is not None else 0)
+        for node, record in tuple(draft.plan.fences.items()):
             since = self._since.setdefault(node, [])
-            since += [draft.now] * (noted.count - len(since))
-            del since[noted.count :]
-            young = [at for at in since if draft.now < at + HOUR]
-            if young:
-                draft.wake_at(young[0] + HOUR)
-            if len(young) < noted.count:
-                self._since[node] = young
-                _set_fence_record(draft, node, replace(noted, count=len(young)))
+            since += [draft.now] * (record.count - len(since))
+            del since[record.count :]
+            recent = [at for at in since if draft.now < at + HOUR]
+            if recent:
+                draft.wake_at(recent[0] + HOUR)
+            if len(recent) < record.count:
+                self._since[node] = recent
+                draft.set_fence_record(node, replace(record, count=len(recent)))
                 draft.note(Code.FENCING_AGED(node=node))
-            there = view.detector.last_heartbeat(node, draft.now)
-            is_back = there is not None and there.lease_id > noted.lease_id
-            if noted.by and (is_back or node not in pending_power_ons(view, draft.now)):
-                _set_fence_record(
-                    draft, node, replace(draft.plan.fences[node], by="", by_incarnation=0)
+            heartbeat = view.detector.last_heartbeat(node, draft.now)
+            is_back = heartbeat is not None and heartbeat.lease_id > record.lease_id
+            if record.by and (is_back or node not in pending_power_ons(view, draft.now)):
+                draft.set_fence_record(
+                    node, replace(draft.plan.fences[node], by="", by_incarnation=0)
                 )
                 code = Code.BACK_AFTER_FENCING if is_back else Code.FENCING_FINISHED
                 draft.note(code(node=node))
 
-    def _add(self, draft: Draft, node: NodeName, lease_id: LeaseId, times: int) -> None:
-        work = pending_power_ons(draft.view, draft.now).get(node)
-        _set_fence_record(
-            draft,
+    def _add(self, draft: Draft, node: NodeName, lease_id: LeaseId, count: int) -> None:
+        """Record a fencing operation. It is not counted if an operator requested it."""
+        power_on = pending_power_ons(draft.view, draft.now).get(node)
+        draft.set_fence_record(
             node,
             FenceRecord(
                 incarnation=lease_id.incarnation,
                 generation=lease_id.generation,
-                count=times + (not _was_requested(draft, node, lease_id)),
-                by=work.by if work is not None else "",
-                by_incarnation=work.incarnation if work is not None else 0,
+                count=count if _was_requested(draft, node, lease_id) else count + 1,
+                by=power_on.by if power_on is not None else "",
+                by_incarnation=power_on.incarnation if power_on is not None else 0,
             ),
         )
         draft.note(standby_after_fencing(draft, node, Code.NODE_FENCED(node=node)))
@@ -269,12 +348,8 @@ def standby_after_fencing(draft: Draft, node: NodeName, event: Reason) -> Reason
     spec = draft.view.spec.node(node)
     if spec is None or not spec.standby_after_fencing or node in draft.plan.standby:
         return event
-    draft.plan = replace(draft.plan, standby=(*draft.plan.standby, node))
+    draft.set_standby(node, True)
     return Code.STANDBY_AFTER_FENCING(node=node, cause=event)
-
-
-def _set_fence_record(draft: Draft, node: NodeName, noted: FenceRecord) -> None:
-    draft.plan = replace(draft.plan, fences={**draft.plan.fences, node: noted})
 
 
 def _was_requested(draft: Draft, node: NodeName, lease_id: LeaseId) -> bool:

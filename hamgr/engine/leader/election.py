@@ -1,4 +1,4 @@
-"""When a voter may take the leader record (rule 15)."""
+"""The conditions under which a voter may take the leader record (rule 15)."""
 
 from collections.abc import Callable
 
@@ -26,47 +26,47 @@ from hamgr.model.types import (
 )
 
 OwnHeartbeat = Callable[[Instant], Heartbeat]
-"""What this node says of itself at an instant."""
+"""Returns this node's own heartbeat for the given time."""
 
 
 class Election:
-    """Judges the present leader."""
+    """Decides whether this node may become leader in place of the current leader."""
 
     def __init__(self, view: ClusterView) -> None:
         self._view = view
         self._problem: tuple[Reason | None, Instant] = (None, NEVER)
-        """What is wrong with the leader, and since when."""
+        """The leader's current problem, and when it was first observed."""
         self._confirmed_down_since: Instant = NEVER
         self.wake: Instant = NEVER
-        """When the answer may be another one without any event."""
+        """When the result of `reason` can change even if no event occurs."""
 
     def reason(self, own: OwnHeartbeat, now: Instant) -> Reason | None:
-        """Say why the leader record may be taken, or nothing."""
+        """Return why this node may take the leader record, or None if it may not."""
         self.wake = NEVER
         view = self._view
         leader = view.leader
         if leader is None or not leader.node:
             return self._no_leader(now)
-        seen = view.members.get(leader.node)
-        if seen is None:
+        member = view.members.get(leader.node)
+        if member is None:
             missing = member_path(leader.node) in view.records.versions
             return Code.LEADER_NO_RECORD(node=leader.node) if missing else None
-        lease_id = max(
-            seen.record.lease_id, LeaseId(leader.incarnation, 0)
-        )  # a seat of before it led is old
-        if seen.record.lease_id == lease_id and seen.record.state in (
+        # Ignore a member record that is older than the incarnation that became leader.
+        lease_id = max(member.record.lease_id, LeaseId(leader.incarnation, 0))
+        if member.record.lease_id == lease_id and member.record.state in (
             MemberState.DEAD,
             MemberState.LEFT,
         ):
-            code = Code.LEADER_DEAD if seen.record.state is MemberState.DEAD else Code.LEADER_LEFT
+            code = Code.LEADER_DEAD if member.record.state is MemberState.DEAD else Code.LEADER_LEFT
             return code(node=leader.node)
         if lease_id.incarnation != leader.incarnation:
             return Code.LEADER_RESTARTED(node=leader.node)
-        if self._holds_zk_lease(seen, now) and not self._misses_eligible_node(
+        if self._holds_zk_lease(member, now) and not self._misses_eligible_node(
             leader.node, own, now
         ):
             return None
-        # Where few voters are left, the dead ones alone may block anybody: hear for oneself too.
+        # If few voters remain, the dead voters alone can evict a node. Therefore also require that
+        # the leader is unreachable from this node.
         if not view.detector.is_reachable(leader.node, now) and (
             evicting_voters(view, leader.node, lease_id, now)
         ):
@@ -78,50 +78,62 @@ class Election:
         )
 
     def _no_leader(self, now: Instant) -> Reason | None:
-        """Whoever hears no majority would give the record up again, and takes it only where an
-        operator waits for an answer."""
+        """Return the reason to take a vacant record, or None (rule 15.2).
+
+        Without a majority, this node would have to resign again. It then takes the record only to
+        answer an open request.
+        """
         view = self._view
-        asked = any(request.state == RequestState.OPEN for request, _ in view.requests.values())
-        if not asked and not is_majority_reachable(view, now):
+        has_open_request = any(
+            request.state == RequestState.OPEN for request, _ in view.requests.values()
+        )
+        if not has_open_request and not is_majority_reachable(view, now):
             return None
         return Code.FIRST_LEADER() if view.leader is None else Code.NO_LEADER()
 
-    def _holds_zk_lease(self, seen: KnownMember, now: Instant) -> bool:
-        """Tell whether a leader's seat is renewed, where we have no majority without it: with the
-        link between two cut, each is blocked for the other, and each would take the lead in turn.
+    def _holds_zk_lease(self, member: KnownMember, now: Instant) -> bool:
+        """Return whether the leader is protected by its ZooKeeper lease (rule 15.8).
+
+        This applies only if two voters remain or this node reaches no majority. If the link between
+        two voters fails, each evicts the other, and they would otherwise take the record in turn.
         """
         view = self._view
-        abandoned = zk_lease_expiry(seen, view)
-        if now >= abandoned or (
+        expiry = zk_lease_expiry(member, view)
+        if now >= expiry or (
             len(view.remaining_voters(now)) > 2 and is_majority_reachable(view, now)
         ):
             return False
-        self.wake = min(self.wake, abandoned)
+        self.wake = min(self.wake, expiry)
         return True
 
     def _misses_eligible_node(self, leader: NodeName, own: OwnHeartbeat, now: Instant) -> bool:
-        """Tell whether a leader has no group, and leaves to nobody one that we could have: it does
-        not hear that."""
+        """Return whether the leader has no grant while this node could run an unassigned group.
+
+        This indicates that the leader does not receive this node's heartbeats (rule 15.8).
+        """
         view = self._view
         if view.is_standby() or any(
             grant.node == leader for group in view.planned.values() for grant in group.grants
         ):
             return False
-        said = own(now)
-        words = {
-            spec.name: said.report(spec.name)
+        heartbeat = own(now)
+        reports = {
+            spec.name: heartbeat.report(spec.name)
             for spec in view.spec.groups
             if view.node in spec.nodes
             and not spec.clone
             and view.planned.get(spec.name, UNPLANNED).holder is None
         }
-        return any(word is not None and word.eligible for word in words.values())
+        return any(report is not None and report.eligible for report in reports.values())
 
     def _confirmed_down(self, leader: NodeName, now: Instant) -> Reason | None:
-        """Say that all who are silent are down by an operator's word, the leader among them, which
-        has not answered him (rule 15)."""
-        silent, said = unreachable_and_confirmed_down(self._view, now)
-        if leader not in silent or not silent <= said:
+        """Return a reason if an operator has confirmed that all unreachable voters are down.
+
+        The leader must be among them, and must have left the request unanswered for longer than a
+        ZooKeeper lease lasts (rule 15.6).
+        """
+        unreachable, confirmed = unreachable_and_confirmed_down(self._view, now)
+        if leader not in unreachable or not unreachable <= confirmed:
             self._confirmed_down_since = NEVER
             return None
         self._confirmed_down_since = min(self._confirmed_down_since, now)
@@ -129,35 +141,38 @@ class Election:
         self.wake = min(self.wake, due)
         return Code.LEADER_CONFIRMED_DOWN(node=leader) if now >= due else None
 
-    def _after_failure_timeout(self, fault: Reason | None, now: Instant) -> Reason | None:
-        """Return what is wrong with the leader once that has been so for `detection`."""
-        if self._problem[0] != fault:
-            self._problem = fault, now
+    def _after_failure_timeout(self, problem: Reason | None, now: Instant) -> Reason | None:
+        """Return the leader's problem once it has persisted for the failure timeout."""
+        if self._problem[0] != problem:
+            self._problem = problem, now
         due = self._problem[1] + self._view.timing.failure_timeout
-        if fault and now < due:
+        if problem and now < due:
             self.wake = min(self.wake, due)
-        return fault if now >= due else None
+        return problem if now >= due else None
 
     def _lacks_zookeeper(self, leader: NodeName, now: Instant) -> Reason | None:
-        """Say that the leader, by its own word, lacks ZooKeeper."""
-        said = self._view.detector.last_heartbeat(
-            leader, now
-        )  # a silent one may have changed its mind
-        if said is None or said.zk_usable:
+        """Return a reason if the leader reports that it cannot use ZooKeeper (rule 15.5)."""
+        # The last report of an unreachable leader is ignored, because it may be outdated.
+        heartbeat = self._view.detector.last_heartbeat(leader, now)
+        if heartbeat is None or heartbeat.zk_usable:
             return None
         return Code.LEADER_NO_ZOOKEEPER(node=leader)
 
     def _stop_failed_on_leader(
         self, leader: NodeName, own: OwnHeartbeat, now: Instant
     ) -> Reason | None:
-        """Say that the leader cannot get rid of a group, and names nobody who would cut it off and
-        take over, since it does not hear the one that we know (rule 15)."""
+        """Return a reason if a group failed to stop on the leader and has no successor.
+
+        This applies if the leader can be fenced and this node reaches an eligible node that the
+        leader suspects. A new leader can then let that node fence the old leader and take over
+        (rule 15.7).
+        """
         view = self._view
         if not view.detector.is_reachable(leader, now) or not any(
             leader in device.nodes for device in view.spec.devices
         ):
             return None
-        kept = [
+        failed_groups = [
             spec
             for spec in view.spec.groups
             if (group := view.planned.get(spec.name, UNPLANNED)).stop_failed
@@ -166,56 +181,64 @@ class Election:
             and group.holder.node == leader
             and group.holder.epoch in group.stop_failed
         ]
-        if not kept or any(word.stop_failed for word in own(now).groups):
+        if not failed_groups or any(report.stop_failed for report in own(now).groups):
             return None
 
-        def says(node: NodeName) -> Heartbeat | None:
+        def heartbeat_of(node: NodeName) -> Heartbeat | None:
             return own(now) if node == view.node else view.detector.last_heartbeat(node, now)
 
         standby = view.plan.standby if view.plan is not None else ()
-        for spec in kept:
+        for spec in failed_groups:
             for node in spec.nodes:
-                said = None if node == leader else says(node)
+                heartbeat = None if node == leader else heartbeat_of(node)
                 if (
-                    said is not None
-                    and (leader in view.detector.suspecters(node, said.lease_id, now))
-                    and not node_ineligibility(node, view, says, standby)
-                    and (not reported_ineligibility(said.report(spec.name)))
+                    heartbeat is not None
+                    and (leader in view.detector.suspecters(node, heartbeat.lease_id, now))
+                    and not node_ineligibility(node, view, heartbeat_of, standby)
+                    and (not reported_ineligibility(heartbeat.report(spec.name)))
                 ):
                     return Code.LEADER_STOP_FAILED(node=leader, group=spec.name, peer=node)
         return None
 
 
 def peer_has_newer_config(view: ClusterView, now: Instant) -> bool:
-    """Tell whether the applied configuration cannot be used here, and a voter that could lead has
-    it: we would plan nothing of what is new in it (rule 15)."""
+    """Return whether this node rejected the applied configuration but another voter uses it.
+
+    The other voter must be able to lead. This node should then not lead, because its plans would
+    ignore the configuration change (rule 15.10).
+    """
     return bool(view.refused) and any(
-        said.config == view.refused
-        and said.zk_usable
-        and not said.expired
-        and said.sender in view.voters.names
-        for said in view.detector.reachable_heartbeats(now)
+        heartbeat.config == view.refused
+        and heartbeat.zk_usable
+        and not heartbeat.expired
+        and heartbeat.sender in view.voters.names
+        for heartbeat in view.detector.reachable_heartbeats(now)
     )
 
 
 def is_majority_reachable(view: ClusterView, now: Instant) -> bool:
-    """Tell whether we hear a majority of the voters that are left, ourselves counted; where these
-    are two it is always so."""
+    """Return whether this node reaches a majority of the remaining voters, including itself.
+
+    The result is always True if at most two voters remain.
+    """
     names = view.remaining_voters(now)
-    heard = sum(view.detector.is_reachable(name, now) for name in names)
-    return len(names) <= 2 or heard >= majority(names)
+    reachable = sum(view.detector.is_reachable(name, now) for name in names)
+    return len(names) <= 2 or reachable >= majority(names)
 
 
 def unreachable_and_confirmed_down(
     view: ClusterView, now: Instant
 ) -> tuple[set[NodeName], set[NodeName]]:
-    """Return the voters that are left and not heard, and whom operators say to be down just now."""
-    silent = {
+    """Return the unreachable remaining voters, and the nodes named in open `down` requests.
+
+    A request for an earlier incarnation of a node is ignored.
+    """
+    unreachable = {
         name
         for name in view.remaining_voters(now)
         if name != view.node and not view.detector.is_reachable(name, now)
     }
-    return silent, {
+    return unreachable, {
         request.node
         for request, _ in view.requests.values()
         if request.kind == RequestKind.CONFIRM_DOWN

@@ -1,15 +1,14 @@
-"""Where a group may go, and why not elsewhere: pure functions of what the leader knows.
+"""Derive node eligibility and the input of placement from the cluster view.
 
-What decides about places, taken from what the leader knows.
+Nothing in this module changes the view, so any node can use it to explain the leader's decisions.
 """
 
 from collections.abc import Callable, Collection, Iterable, Mapping
 
 from msgspec.structs import replace
 
-from hamgr.engine import view
 from hamgr.engine.record_cache import KnownMember
-from hamgr.engine.view import ClusterView
+from hamgr.engine.view import ClusterView, is_stop_confirmed
 from hamgr.model.heartbeat import GroupReport, Heartbeat
 from hamgr.model.reasons import Code, Reason, text
 from hamgr.model.records import UNPLANNED, Grant, GroupPlan, Plan
@@ -42,28 +41,30 @@ from hamgr.placement.model import (
 from hamgr.placement.scheduler import place
 
 HeartbeatLookup = Callable[[NodeName], Heartbeat | None]
-"""A node's newest word on itself, if it is heard; our own for ourselves."""
+"""Returns the latest heartbeat of a node (including this node), or None if it is unreachable."""
 
 
 def ineligibility(
     node: NodeName,
     group: GroupSpec,
     view: ClusterView,
-    says: HeartbeatLookup,
+    heartbeat_of: HeartbeatLookup,
     standby: Collection[NodeName],
 ) -> Reason | None:
-    """Say why a node cannot be given a group now, or nothing if it can."""
+    """Return why the node cannot be given the group now, or None if it is eligible."""
     if node not in group.nodes:
         return Code.NODE_NOT_LISTED()
-    reason = node_ineligibility(node, view, says, standby)
-    said = says(node)
-    return reason or (reported_ineligibility(said.report(group.name)) if said is not None else None)
+    reason = node_ineligibility(node, view, heartbeat_of, standby)
+    heartbeat = heartbeat_of(node)
+    return reason or (
+        reported_ineligibility(heartbeat.report(group.name)) if heartbeat is not None else None
+    )
 
 
 def node_ineligibility(
-    node: NodeName, view: ClusterView, says: HeartbeatLookup, standby: Collection[NodeName]
+    node: NodeName, view: ClusterView, heartbeat_of: HeartbeatLookup, standby: Collection[NodeName]
 ) -> Reason | None:
-    """Say why a node cannot be given any group now, or nothing."""
+    """Return why the node cannot be given any group now, or None if it can."""
     spec = view.spec.node(node)
     if spec is None:
         return Code.NODE_UNKNOWN()
@@ -71,82 +72,92 @@ def node_ineligibility(
         return Code.NODE_WITNESS()
     if node in standby:
         return Code.NODE_STANDBY()
-    seen = view.members.get(node)
-    if seen is None:
+    member = view.members.get(node)
+    if member is None:
         return Code.NODE_NEVER_JOINED()
-    if seen.record.state is MemberState.DEAD:
+    if member.record.state is MemberState.DEAD:
         return Code.NODE_DEAD()
-    if seen.record.state is MemberState.LEFT:
+    if member.record.state is MemberState.LEFT:
         return Code.NODE_LEFT()
-    heartbeat = says(node)
+    heartbeat = heartbeat_of(node)
     if heartbeat is None:
         return Code.NODE_UNREACHABLE()
     if heartbeat.expired:
         return Code.NODE_EXPIRED()
     if heartbeat.shutting_down:
         return Code.NODE_SHUTTING_DOWN()
-    return Code.NODE_REJOINING() if heartbeat.lease_id != seen.record.lease_id else None
+    return Code.NODE_REJOINING() if heartbeat.lease_id != member.record.lease_id else None
 
 
-def reported_ineligibility(word: GroupReport | None) -> Reason | None:
-    """Say why a node, by its own word, cannot have a group, or nothing."""
-    if word is None or word.eligible:
+def reported_ineligibility(report: GroupReport | None) -> Reason | None:
+    """Return the reason that a node itself reports for being ineligible for a group, or None."""
+    if report is None or report.eligible:
         return None
-    return word.reason or (Code.RECENT_FAILURE() if word.failed else Code.CONDITION())
+    return report.reason or (Code.RECENT_FAILURE() if report.failed else Code.CONDITION())
 
 
-def nodes_being_fenced(heard: Iterable[Heartbeat]) -> set[NodeName]:
-    """Return at whose power somebody says to be, or will be again, as they cannot get rid of a
-    group: no other is moved there if it can be elsewhere."""
-    heard = tuple(heard)
-    return {word.node for said in heard for word in said.fences if not word.confirmed} | {
-        said.sender for said in heard if any([word.stop_failed for word in said.groups])
-    }
+def nodes_being_fenced(heartbeats: Iterable[Heartbeat]) -> set[NodeName]:
+    """Return the nodes that are being fenced, or will be because a group failed to stop there."""
+    nodes: set[NodeName] = set()
+    for heartbeat in heartbeats:
+        nodes.update([fence.node for fence in heartbeat.fences if not fence.confirmed])
+        if any([report.stop_failed for report in heartbeat.groups]):
+            nodes.add(heartbeat.sender)
+    return nodes
 
 
-def reported_problem(word: GroupReport | None) -> str:
-    """Return what does not go on of a group though it is up; or nothing."""
-    return text(word.reason) if word is not None and word.up and word.eligible else ""
+def reported_problem(report: GroupReport | None) -> str:
+    """Return the problem reported for a group that is running on an eligible node, or ""."""
+    return text(report.reason) if report is not None and report.up and report.eligible else ""
 
 
-def is_last_resort(word: GroupReport | None) -> bool:
-    """Tell whether a node is to be given a group if no other can have it."""
-    return word is not None and not word.eligible and word.failed
+def is_last_resort(report: GroupReport | None) -> bool:
+    """Return whether the node is ineligible because a service failed there, making it a last
+    resort.
+    """
+    return report is not None and not report.eligible and report.failed
 
 
 def successor_ineligibility(
-    node: NodeName, holder: NodeName, view: ClusterView, says: HeartbeatLookup, now: Instant
+    node: NodeName, holder: NodeName, view: ClusterView, heartbeat_of: HeartbeatLookup, now: Instant
 ) -> Reason | None:
-    """Say why a node that is fit would be a weak heir, or nothing (rules 18, 19)."""
-    seen = view.members.get(node)
-    if seen is None or seen.record.state is not MemberState.ONLINE:
+    """Return why an eligible node's lease is too weak for a successor, or None (rules 18, 19)."""
+    member = view.members.get(node)
+    if member is None or member.record.state is not MemberState.ONLINE:
         return Code.NODE_NOT_ONLINE()
-    # The holder's own credit is not counted on (see `outlives`), so nor is its accusation.
-    accusers = [
-        one for one in view.detector.suspecters(node, seen.record.lease_id, now) if one != holder
+    # The successor must not rely on the holder's acks, so the holder's suspicion is irrelevant.
+    suspecters = [
+        voter
+        for voter in view.detector.suspecters(node, member.record.lease_id, now)
+        if voter != holder
     ]
-    if accusers:
-        return Code.NODE_SUSPECTED(voters=", ".join(accusers))
-    heartbeat = says(node)
-    if heartbeat is not None and not has_quorum_without_holder(heartbeat, holder, view, says):
+    if suspecters:
+        return Code.NODE_SUSPECTED(voters=", ".join(suspecters))
+    heartbeat = heartbeat_of(node)
+    if heartbeat is not None and not has_quorum_without_holder(
+        heartbeat, holder, view, heartbeat_of
+    ):
         return Code.NODE_NEEDS_HOLDER()
     return None
 
 
 def is_partitioned(
-    node: NodeName, holder: NodeName, view: ClusterView, says: HeartbeatLookup
+    node: NodeName, holder: NodeName, view: ClusterView, heartbeat_of: HeartbeatLookup
 ) -> bool:
-    """Tell whether one of two nodes accuses the other, whom others may hear: a holder would not
-    know its heir to be ready, or that one not that it was released (rule 12)."""
-    for one, other in ((node, holder), (holder, node)):
-        said, seen = says(one), view.members.get(other)
+    """Return whether either of the two nodes suspects the other, although both may be online.
+
+    The holder then cannot step down by itself. It would not learn that the successor is ready, or
+    the successor would not learn of the release (rule 12).
+    """
+    for observer, peer in ((node, holder), (holder, node)):
+        heartbeat, member = heartbeat_of(observer), view.members.get(peer)
         if (
-            said is not None
-            and seen is not None
+            heartbeat is not None
+            and member is not None
             and any(
                 [
-                    word.node == other and word.lease_id >= seen.record.lease_id
-                    for word in said.suspicions
+                    suspicion.node == peer and suspicion.lease_id >= member.record.lease_id
+                    for suspicion in heartbeat.suspicions
                 ]
             )
         ):
@@ -155,17 +166,17 @@ def is_partitioned(
 
 
 def has_quorum_without_holder(
-    heartbeat: Heartbeat, holder: NodeName, view: ClusterView, says: HeartbeatLookup
+    heartbeat: Heartbeat, holder: NodeName, view: ClusterView, heartbeat_of: HeartbeatLookup
 ) -> bool:
-    """Tell whether a node has credits from a majority that does not need the holder (rule 18).
+    """Return whether the sender has acks from a majority without the holder's ack (rule 18.7).
 
-    Where so few voters are left that nobody could, it is not asked (rule 20).
+    Also return True if too few voters are reachable for any node to achieve that (rule 20).
     """
     quorum = view.quorum
     alive = [
         voter
         for voter in quorum.names
-        if voter != holder and (said := says(voter)) is not None and not said.expired
+        if voter != holder and (other := heartbeat_of(voter)) is not None and not other.expired
     ]
     if len(alive) < quorum.majority:
         return True
@@ -173,14 +184,17 @@ def has_quorum_without_holder(
 
 
 EligibleSince = dict[tuple[GroupName, NodeName], Instant]
-"""Since when a node could have had a group without a break."""
+"""Since when each node has been continuously eligible for each group."""
 
 
 def effective_plan(
-    view: ClusterView, says: HeartbeatLookup, now: Instant, plan: Plan | None = None
+    view: ClusterView, heartbeat_of: HeartbeatLookup, now: Instant, plan: Plan | None = None
 ) -> Plan | None:
-    """Return the plan with every group at the heir that takes it over: that one has begun to, or
-    will, as nobody else can (rule 18). The leader notes it later, and without ZooKeeper not at all.
+    """Return the plan with the takeovers applied that are under way or inevitable (rule 18).
+
+    A successor takes over without a plan change. The leader records the takeover later, and cannot
+    record it during a ZooKeeper outage. `plan` defaults to the stored plan. Return None if no plan
+    is known.
     """
     plan = plan or view.plan
     if plan is None:
@@ -188,18 +202,18 @@ def effective_plan(
     groups = dict(plan.groups)
     for name, group in plan.groups.items():
         holder, successor = group.holder, group.successor
-        said = says(successor.node) if successor is not None else None
-        if successor is None or said is None:
+        heartbeat = heartbeat_of(successor.node) if successor is not None else None
+        if successor is None or heartbeat is None:
             continue
-        word = said.report(name)
-        is_barred = bool(reported_ineligibility(word)) and not is_last_resort(word)
-        is_lost = (
+        report = heartbeat.report(name)
+        is_banned = bool(reported_ineligibility(report)) and not is_last_resort(report)
+        holder_failed = (
             holder is not None
-            and not is_barred
-            and says(holder.node) is None
+            and not is_banned
+            and heartbeat_of(holder.node) is None
             and has_ended(holder, view, now)
         )
-        takes_over = is_lost or (word is not None and word.epoch == successor.epoch)
+        takes_over = holder_failed or (report is not None and report.epoch == successor.epoch)
         if takes_over and not view.has_released(successor, name):
             groups[name] = replace(
                 group,
@@ -213,117 +227,125 @@ def effective_plan(
 
 
 def has_ended(grant: Grant, view: ClusterView, now: Instant) -> bool:
-    """Tell whether the round of a right is over: by its node's seat, or since it is blocked and its
-    node does not live by a claim that it renews (rule 17)."""
+    """Return whether the grant's generation has ended (rule 17).
+
+    Either the member record shows this, or the grantee is evicted and has no valid ZooKeeper lease.
+    """
     if is_ended_by_member_record(grant, view):
         return True
-    seen = view.members.get(grant.node)
-    claims = seen is not None and now < zk_lease_expiry(seen, view)
-    return not claims and bool(evicting_voters(view, grant.node, grant.lease_id, now))
+    member = view.members.get(grant.node)
+    has_zk_lease = member is not None and now < zk_lease_expiry(member, view)
+    return not has_zk_lease and bool(evicting_voters(view, grant.node, grant.lease_id, now))
 
 
 def zk_lease_wait(timing: Timing) -> Duration:
-    """Return how long a leader must have seen one seat version to overrule a claim (rule 17)."""
+    """Return how long a member record must stay unchanged until its ZooKeeper lease has expired.
+
+    The margin of 10% allows for clock drift (rule 17.2).
+    """
     return timing.lease_ttl * 11 // 10
 
 
-def zk_lease_expiry(seen: KnownMember, view: ClusterView) -> Instant:
-    """Return until when a seat's node may live by its claim, if that is not renewed (rule 17)."""
-    claimed = seen.record.state is MemberState.ZK_LEASE
-    return seen.since + zk_lease_wait(view.timing) if claimed else 0
+def zk_lease_expiry(member: KnownMember, view: ClusterView) -> Instant:
+    """Return the time until which the node's ZooKeeper lease may be valid, or 0 if it has none."""
+    has_zk_lease = member.record.state is MemberState.ZK_LEASE
+    return member.since + zk_lease_wait(view.timing) if has_zk_lease else 0
 
 
 def evicting_voters(
     view: ClusterView, node: NodeName, lease_id: LeaseId, now: Instant
 ) -> tuple[NodeName, ...]:
-    """Return the accusers if a life is blocked (rule 9), where dead and left voters count too
-    (rule 17); or nothing.
+    """Return the voters that evict the node's lease id, or () if it is not evicted (rules 9, 17.4).
 
-    They count only once this node has seen that seat version for `detection`: their last credits
-    must have run out.
+    A `dead` or `left` voter counts as suspecting once its record has been unchanged for the failure
+    timeout, because its last acks have expired by then.
     """
     gone = [voter for voter in view.voters.voting if voter != node and view.is_gone(voter, now)]
-    accusers = tuple(dict.fromkeys((*view.detector.suspecters(node, lease_id, now), *gone)))
-    return accusers if view.quorum.evicts(node, accusers) else ()
+    suspecters = tuple(dict.fromkeys((*view.detector.suspecters(node, lease_id, now), *gone)))
+    return suspecters if view.quorum.evicts(node, suspecters) else ()
 
 
 def is_ended_by_member_record(grant: Grant, view: ClusterView) -> bool:
-    """Tell whether the seat of a right's node shows that its round is over (rule 17)."""
-    seen = view.members.get(grant.node)
-    return seen is not None and (
-        seen.record.lease_id > grant.lease_id
+    """Return whether the grantee's member record shows that the grant has ended (rule 17.1)."""
+    member = view.members.get(grant.node)
+    return member is not None and (
+        member.record.lease_id > grant.lease_id
         or (
-            seen.record.incarnation == grant.incarnation
-            and seen.record.state in (MemberState.DEAD, MemberState.LEFT)
+            member.record.incarnation == grant.incarnation
+            and member.record.state in (MemberState.DEAD, MemberState.LEFT)
         )
     )
 
 
 class Placer:
-    """Where every group shall be, decided when somebody asks."""
+    """Runs placement on the current cluster view when first needed, and caches the result."""
 
     def __init__(
         self,
         view: ClusterView,
         plan: Callable[[], Plan | None],
-        says: HeartbeatLookup,
+        heartbeat_of: HeartbeatLookup,
         now: Instant,
     ) -> None:
         self._view = view
         self._plan = plan
-        self._says = says
+        self._heartbeat_of = heartbeat_of
         self._now = now
         self._placement: Placement | None = None
-        self._accounts: dict[GroupName, Decision] | None = None
-        """Of the groups that their policy may move."""
+        self._move_decisions: dict[GroupName, Decision] | None = None
+        """The cached decisions for all groups that a constraint or failback can move."""
         self.requested: Mapping[GroupName, NodeName] = {}
-        """Where operators move groups: others go by that already."""
+        """The targets of requested moves. Placement treats these groups as already moved."""
         self.eligible_since: EligibleSince = {}
-        self._cut_off = nodes_being_fenced(
-            said for node in view.spec.nodes if (said := says(node.name)) is not None
+        self._being_fenced = nodes_being_fenced(
+            heartbeat
+            for node in view.spec.nodes
+            if (heartbeat := heartbeat_of(node.name)) is not None
         )
 
     def assignment(self, group: GroupName) -> Assignment:
-        """Return where a group shall be; nowhere if it is not in the file."""
+        """Return the group's assignment, which is empty if the group is not configured."""
         return self._all.assignments.get(group, Assignment())
 
     @property
     def wake(self) -> Instant:
-        """Return when a node will have been fit for long enough to be moved to."""
+        """When a delay ends that can change the placement, such as a failback delay."""
         return self._all.wake
 
     def order(self, group: GroupName) -> int:
-        """Return how many groups are decided before this one."""
+        """Return the group's position in the decision order."""
         return list(self._all.assignments).index(group)
 
-    def ranked(self, spec: GroupSpec, but: NodeName) -> list[NodeName]:
-        """Return the nodes that could have a group beside this one, the best first."""
+    def ranked(self, spec: GroupSpec, excluded: NodeName) -> list[NodeName]:
+        """Return the group's assigned node and successors, best first, without `excluded`."""
         assignment = self.assignment(spec.name)
-        return [node for node in (*assignment.nodes, *assignment.successors) if node != but]
+        return [node for node in (*assignment.nodes, *assignment.successors) if node != excluded]
 
     def decision(self, group: GroupName) -> Decision | None:
-        """Return how a group comes to its spot."""
+        """Return the explanation of the group's assignment, or None if it is not configured."""
         return self._decide((group,)).decisions.get(group)
 
     def move_cause(self, group: GroupName) -> Reason | None:
-        """Say why a group moves, by its policy or an operator; or nothing."""
+        """Return the operator request or placement decision that moves the group, or None."""
         if group in self.requested:
-            asked = [
+            operators = [
                 request.by
                 for request, _ in self._view.requests.values()
                 if (request.kind, request.group, request.state)
                 == (RequestKind.SWITCHOVER, group, RequestState.OPEN)
             ]
-            return Code.REQUESTED_BY(operator=asked[-1]) if asked and asked[-1] else None
-        if self._accounts is None:  # of all at once: a thousand groups may go back together
-            self._accounts = self._decide(
+            return (
+                Code.REQUESTED_BY(operator=operators[-1]) if operators and operators[-1] else None
+            )
+        if self._move_decisions is None:  # Explain all at once: many groups may fail back together.
+            self._move_decisions = self._decide(
                 [
                     spec.name
                     for spec in self._view.spec.groups
                     if may_be_moved(self._view.spec, spec)
                 ]
             ).decisions
-        decision = self._accounts.get(group)
+        decision = self._move_decisions.get(group)
         return (
             Code.TEXT(detail=move_reason(decision))
             if decision is not None and decision.assignment.node not in ("", decision.holder)
@@ -331,9 +353,9 @@ class Placer:
         )
 
     def decision_if_moved(self, group: GroupName, target: NodeName) -> Decision | None:
-        """Return what would become of a group that an operator moves to this node."""
-        other = Placer(self._view, self._plan, self._says, self._now)
-        other.requested = {**self.requested, group: target}
+        """Return the decision for the group assuming that an operator moves it to `target`."""
+        other = Placer(self._view, self._plan, self._heartbeat_of, self._now)
+        other.reset({**self.requested, group: target}, {})
         return other.decision(group)
 
     @property
@@ -342,18 +364,18 @@ class Placer:
             self._placement = self._decide(())
         return self._placement
 
-    def reset(self, wanted: Mapping[GroupName, NodeName], eligible_since: EligibleSince) -> None:
-        """Go by these from now on."""
-        self.requested, self.eligible_since = wanted, eligible_since
-        self._placement = self._accounts = None
+    def reset(self, requested: Mapping[GroupName, NodeName], eligible_since: EligibleSince) -> None:
+        """Set the requested moves and the eligibility times, and discard the cached placement."""
+        self.requested, self.eligible_since = requested, eligible_since
+        self._placement = self._move_decisions = None
 
-    def _decide(self, account_for: Collection[GroupName]) -> Placement:
+    def _decide(self, explain: Collection[GroupName]) -> Placement:
         view = self._view
-        plan = effective_plan(view, self._says, self._now, self._plan())
+        plan = effective_plan(view, self._heartbeat_of, self._now, self._plan())
         nodes: dict[NodeName, NodeState] = {}
         if plan is not None:
             for node in view.spec.nodes:
-                reason = node_ineligibility(node.name, view, self._says, plan.standby)
+                reason = node_ineligibility(node.name, view, self._heartbeat_of, plan.standby)
                 nodes[node.name] = NodeState(
                     ban=Ban(
                         str(reason),
@@ -362,20 +384,20 @@ class Placer:
                     )
                     if reason
                     else None,
-                    score=_health_score(self._says(node.name)),
+                    score=_health_score(self._heartbeat_of(node.name)),
                 )
         return place(
             PlacementInput(
                 now=self._now,
                 nodes=nodes,
-                specs=tuple([self._policy(spec) for spec in view.spec.groups]),
+                specs=tuple([self._effective_spec(spec) for spec in view.spec.groups]),
                 groups={spec.name: self._state(spec, plan) for spec in view.spec.groups},
             ),
-            account_for,
+            explain,
         )
 
-    def _policy(self, spec: GroupSpec) -> GroupSpec:
-        """What an operator moves goes there first; failback counts from then on."""
+    def _effective_spec(self, spec: GroupSpec) -> GroupSpec:
+        """Disable failback during a requested move. Its delay starts again after the move."""
         return replace(spec, failback=None) if spec.name in self.requested else spec
 
     def _state(self, spec: GroupSpec, plan: Plan | None) -> GroupState:
@@ -383,39 +405,39 @@ class Placer:
         bans: dict[NodeName, Ban] = {}
         scores: dict[NodeName, int] = {}
         since: dict[NodeName, Instant] = {}
-        ails = ""
+        problem = ""
         fences = plan.fences if plan is not None else {}
         holder = self.requested.get(spec.name, "") or (
             group.holder.node if group.holder is not None and not spec.clone else ""
         )
         for node in spec.nodes:
-            said = self._says(node)
-            word = said.report(spec.name) if said is not None else None
-            reason = reported_ineligibility(word)
+            heartbeat = self._heartbeat_of(node)
+            report = heartbeat.report(spec.name) if heartbeat is not None else None
+            reason = reported_ineligibility(report)
             if node == holder:
-                ails = reported_problem(word)
-            if (
-                word is not None and word.score > 0
-            ):  # A negative score is reported as ineligibility.
-                scores[node] = word.score
+                problem = reported_problem(report)
+            # A negative score is reported as ineligibility.
+            if report is not None and report.score > 0:
+                scores[node] = report.score
             if reason:
-                # Who has it gives it up of its own accord, and only to one that is fit (rule 12).
+                # An ineligible holder steps down by itself, but only for an eligible node (rule
+                # 12).
                 bans[node] = Ban(
                     str(reason),
-                    last_resort=is_last_resort(word),
+                    last_resort=is_last_resort(report),
                     spares_running=True,
-                    transient=word is not None and word.replica_starting,
+                    transient=report is not None and report.replica_starting,
                 )
-            elif node in self._cut_off and node != holder and not spec.clone:
+            elif node in self._being_fenced and node != holder and not spec.clone:
                 bans[node] = Ban(str(Code.NODE_BEING_FENCED()), last_resort=True)
             if spec.failback is not None and (spec.name, node) in self.eligible_since:
                 since[node] = self.eligible_since[spec.name, node]
             if node in fences and fences[node].count >= self._view.spec.fences_per_hour:
-                since[node] = NEVER  # nobody could take over from there
+                since[node] = NEVER  # A failover from this node could not fence it.
         return GroupState(
             holder=holder,
             up=self._up(spec, group),
-            problem=ails,
+            problem=problem,
             bans=bans,
             scores=scores,
             eligible_since=since,
@@ -425,47 +447,61 @@ class Placer:
         )
 
     def _unfenced(self, spec: GroupSpec, group: GroupPlan) -> tuple[NodeName, Instant]:
-        """Return the former owner that a group waits for until it is cut off, and since when that
-        one is gone; or nothing."""
+        """Return a former grantee that must be fenced before the group starts, or ("", 0).
+
+        The second element is the time at which its member record last changed.
+        """
         for grant in group.unclean if spec.fencing_required or group.stop_failed else ():
-            seen = self._view.members.get(grant.node)
-            if seen is not None and not view.is_stop_confirmed(grant, spec.name, self._view):
-                return grant.node, seen.since
+            member = self._view.members.get(grant.node)
+            if member is not None and not is_stop_confirmed(grant, spec.name, self._view):
+                return grant.node, member.since
         return "", 0
 
     def _immovable(self, spec: GroupSpec, group: GroupPlan) -> Immovable | None:
-        """Say why others have to arrange themselves with where a group is, or nothing: it neither
-        stops nor can be ended there, or nobody knows yet whether it is."""
-        file, holder = self._view.spec, group.holder
-        said = self._says(holder.node) if holder is not None else None
-        word = said.report(spec.name) if said is not None else None
-        if holder is not None and said is None and not has_ended(holder, self._view, self._now):
+        """Return why the group cannot be moved, so that other groups must adapt to it, or None."""
+        cluster, holder = self._view.spec, group.holder
+        heartbeat = self._heartbeat_of(holder.node) if holder is not None else None
+        report = heartbeat.report(spec.name) if heartbeat is not None else None
+        if (
+            holder is not None
+            and heartbeat is None
+            and not has_ended(holder, self._view, self._now)
+        ):
             return Immovable.HOLDER_UNREACHABLE
-        if holder is None or word is None or not word.stop_failed or word.epoch != holder.epoch:
+        if (
+            holder is None
+            or report is None
+            or not report.stop_failed
+            or report.epoch != holder.epoch
+        ):
             return None
-        can_be_fenced = any(holder.node in device.nodes for device in file.devices)
-        is_tied = (
+        can_be_fenced = any(holder.node in device.nodes for device in cluster.devices)
+        is_constrained = (
             spec.colocate_with
             or spec.anti_colocate_with
             or any(
-                tie.group == spec.name
-                for one in file.groups
-                for tie in (*one.colocate_with, *one.anti_colocate_with)
+                constraint.group == spec.name
+                for other in cluster.groups
+                for constraint in (*other.colocate_with, *other.anti_colocate_with)
             )
         )
-        return Immovable.STOP_FAILED if is_tied and not can_be_fenced else None
+        return Immovable.STOP_FAILED if is_constrained and not can_be_fenced else None
 
     def _up(self, spec: GroupSpec, group: GroupPlan) -> tuple[NodeName, ...]:
-        found = []
-        for node in (
-            spec.nodes if spec.clone else ([group.holder.node] if group.holder is not None else [])
-        ):
-            said = self._says(node)
-            word = said.report(spec.name) if said is not None else None
-            epoch = group.holder.epoch if group.holder is not None and not spec.clone else 0
-            if word is not None and word.up and word.epoch == epoch:
-                found.append(node)
-        return tuple(found)
+        """Return the nodes that report the group as completely started under the current epoch."""
+        if spec.clone:
+            nodes, epoch = spec.nodes, 0
+        elif group.holder is not None:
+            nodes, epoch = (group.holder.node,), group.holder.epoch
+        else:
+            return ()
+        up = []
+        for node in nodes:
+            heartbeat = self._heartbeat_of(node)
+            report = heartbeat.report(spec.name) if heartbeat is not None else None
+            if report is not None and report.up and report.epoch == epoch:
+                up.append(node)
+        return tuple(up)
 
 
 def _health_score(heartbeat: Heartbeat | None) -> int:

@@ -1,10 +1,12 @@
-"""The leader record, and the writing of plans (rules 15, 16).
+"""Acquire and resign the leader record, and write plans (rules 15, 16).
 
-Taking the record is not what keeps two nodes from being active: every plan is written under its
-version. So whoever has reason to may take it, politely.
+Safety does not depend on there being only one node that considers itself leader. Every plan write
+checks the version of the leader record, so the writes of a replaced leader fail. The delays in an
+election only reduce contention.
 """
 
 from collections.abc import Callable
+from enum import Enum, auto
 from typing import NamedTuple
 
 from msgspec.structs import replace
@@ -32,6 +34,7 @@ from hamgr.model.types import (
     Duration,
     GroupName,
     Instant,
+    Maintenance,
     MemberState,
     NodeName,
     OpKind,
@@ -40,60 +43,82 @@ from hamgr.model.types import (
 )
 
 HISTORY_KEPT = 200
-"""Plan changes that the history in ZooKeeper keeps."""
+"""The number of plan revisions whose history entries are kept in ZooKeeper."""
 SUMMARY_CHANGES_MAX = 20
-"""Of a plan that changes more groups at once, all the lines are in the history alone."""
+"""The maximum number of changes in a plan's log message. The history entry has all changes."""
 REQUESTS_KEPT = 16
-"""Answered requests that are kept for whoever asked."""
+"""The number of answered requests that are kept in ZooKeeper for clients to read."""
 ERROR_BACKOFF: Duration = 60 * SECOND
-"""For so long a node whose planning raised an error does not lead."""
+"""How long a node refrains from leading after planning has raised an exception."""
 
 
-class PendingWrite(NamedTuple):
-    """A transaction of ours that is not answered yet."""
+class _Purpose(Enum):
+    """The purpose of a transaction."""
+
+    CREATE_ROOT = auto()
+    ACQUIRE = auto()
+    RESIGN = auto()
+    WRITE_PLAN = auto()
+    ANSWER_REQUESTS = auto()
+    PRUNE_REQUEST = auto()
+
+
+class _Transaction(NamedTuple):
+    """A transaction that was sent to ZooKeeper and awaits its result."""
 
     write: int
-    kind: str
-    """root, take, vacate or plan."""
+    purpose: _Purpose
     ops: tuple[Op, ...]
     lines: tuple[str, ...] = ()
+    """The plan's changes, or the reason for acquiring the leader record."""
 
 
 class Leadership:
-    """Whether this node leads, and what it writes while it does."""
+    """Takes part in the leader election and, while this node is leader, writes the plan.
 
-    def __init__(self, view: ClusterView, number: Callable[[], int], fresh_id: str) -> None:
+    At most one transaction is awaited at a time. `next_write_id` numbers the writes.
+    `new_cluster_id` is used if this node has to create the cluster.
+    """
+
+    def __init__(
+        self, view: ClusterView, next_write_id: Callable[[], int], new_cluster_id: str
+    ) -> None:
         self._view = view
-        self._number = number
-        self._fresh_id = fresh_id
-        self._pending: PendingWrite | None = None
-        self._wanted_since: Instant | None = None
-        self._taken: list[Instant] = []
+        self._next_write_id = next_write_id
+        self._new_cluster_id = new_cluster_id
+        self._pending: _Transaction | None = None
+        self._candidate_since: Instant | None = None
+        """Since when this node has had a reason to take the leader record."""
+        self._elected_at: list[Instant] = []
+        """The times of this node's recent elections, for the rate limit in rule 15.9."""
         self._retry_at: Instant = 0
         self._wake: Instant = NEVER
         self._led_since: Instant = 0
         self._unplaced_since: dict[GroupName, Instant] = {}
         self._lease_invalid_since: Instant = NEVER
-        """Since when we have no valid lease: a leader that may not plan gives way."""
+        """Since when this node has had no valid lease. A leader without a lease must resign."""
         self._zk_lease_renewal_pending = False
-        """Our claim is being renewed: ZooKeeper takes what we write in order, and our seat has the
-        next version by then. Where writes are slow it is always so (rule 16)."""
+        """A renewal of this node's ZooKeeper lease is in flight.
+
+        ZooKeeper applies writes in order, so a plan transaction must expect the next version of the
+        member record. With slow writes a renewal is always in flight (rule 16.2).
+        """
         self._request_since: dict[str, Instant] = {}
-        self._acked: tuple[int, Instant] = (0, 0)
-        """A plan revision, and when every living node was first heard to have read it."""
+        self._read_by_all: tuple[int, Instant] = (0, 0)
+        """A plan revision, and when all live nodes were first known to have read it."""
         self._rebalancer = Rebalancer()
         self._fences = FenceCounter()
         self._bumped_at: dict[str, Instant] = {}
-        """When the round of each seat was renewed by us last."""
+        """When this node last bumped a generation, by the path of the member record."""
         self._election = Election(view)
-        self._needed_since: Instant = NEVER
+        self._required_voter_since: Instant = NEVER
         self._not_before: Instant = 0
         self._backoff_until: Instant = 0
         self._quorum_reachable_at: Instant = view.started
 
     @property
     def is_leader(self) -> bool:
-        """Tell whether the leader record, as last read, names this incarnation."""
+        """Whether the leader record, as last read, names this incarnation."""
         leader = self._view.leader
         return (
             leader is not None
@@ -103,29 +128,32 @@ class Leadership:
 
     @property
     def eligible_since(self) -> EligibleSince:
-        """Return since when each node could have each group, as far as it was asked."""
+        """Since when each node has been eligible for each group that has failback enabled."""
         return self._rebalancer.eligible_since
 
     def on_rebuild(self, now: Instant) -> None:
-        """ZooKeeper's data was written anew: leave all the time to write their seats (rule 25)."""
+        """Pause planning after a rebuild, so that all nodes can rewrite their records (rule 25)."""
         self._not_before = now + self._view.timing.failure_timeout
 
     def wake(self) -> Instant:
-        """Return when `act` may have something to do without any event."""
+        """Return when `act` must be called again even if no event occurs."""
         return NEVER if self._pending is not None else max(self._wake, self._retry_at)
 
     def record_read(self) -> None:
-        """News from ZooKeeper: what failed may be tried again."""
+        """Allow an immediate retry of a failed write, because a record has been read since."""
         self._retry_at = 0
 
     def disconnected(self) -> None:
-        """Start afresh with the next connection."""
-        self._wanted_since = None
+        """Restart the election delay, because the ZooKeeper connection was lost."""
+        self._candidate_since = None
 
     def answered(
         self, write: int, outcome: Outcome, versions: tuple[int, ...], now: Instant
     ) -> list[Effect]:
-        """Take in the answer to a transaction of ours."""
+        """Process the result of a write and return the follow-up effects.
+
+        Results of writes by other components are ignored.
+        """
         pending = self._pending
         if pending is None or pending.write != write:
             return []
@@ -138,7 +166,7 @@ class Leadership:
         for op, version in zip(pending.ops, versions, strict=True):
             if op.record is not None:
                 self._view.apply_record(op.path, op.record, version, now)
-        if pending.kind == "plan":
+        if pending.purpose is _Purpose.WRITE_PLAN:
             self._bumped_at |= {
                 op.path: now
                 for op in pending.ops
@@ -147,85 +175,93 @@ class Leadership:
             }
             return self._planned(pending)
         leader = self._view.leader
-        if pending.kind == "take" and leader is not None:
+        if pending.purpose is _Purpose.ACQUIRE and leader is not None:
             self._led_since, self._unplaced_since = now, {}
-            self._taken.append(now)
+            self._elected_at.append(now)
             return [Log(reason=Code.ELECTED(term=leader.term, cause=pending.lines[0]))]
         return []
 
-    def _planned(self, pending: PendingWrite) -> list[Effect]:
+    def _planned(self, pending: _Transaction) -> list[Effect]:
+        """Log a written plan, add its history entry and delete the oldest entry."""
         plan = next(op.record for op in pending.ops if op.path == rec.PLAN)
         assert isinstance(plan, rec.Plan)
         history = rec.History(revision=plan.revision, by=plan.by, lines=pending.lines)
         path = f"{rec.HISTORY}/{plan.revision}"
         effects: list[Effect] = [
             Log(reason=Code.PLAN_WRITTEN(revision=plan.revision, changes=plan.reason)),
-            Write(write=self._number(), ops=(Op(kind=OpKind.CREATE, path=path, record=history),)),
+            Write(
+                write=self._next_write_id(),
+                ops=(Op(kind=OpKind.CREATE, path=path, record=history),),
+            ),
         ]
         if plan.revision > HISTORY_KEPT:
             path = f"{rec.HISTORY}/{plan.revision - HISTORY_KEPT}"
             op = Op(kind=OpKind.DELETE, path=path, version=0)
-            effects.append(Write(write=self._number(), ops=(op,)))
+            effects.append(Write(write=self._next_write_id(), ops=(op,)))
         return effects
 
-    def act(self, own: OwnHeartbeat, seat: LeaseManager, now: Instant) -> list[Effect]:
-        """Return what leading, or wanting to lead, asks for now.
+    def act(self, own: OwnHeartbeat, lease_manager: LeaseManager, now: Instant) -> list[Effect]:
+        """Run one step of the election or of planning, and return its effects.
 
-        What raises here has written nothing, and each leader after us would meet the same: that
-        costs the lead for a while (rule 15), and never what is active.
+        If planning raises an exception, nothing is written and no group is stopped. The node logs
+        the error and refrains from leading for ERROR_BACKOFF (rule 15.10).
         """
         try:
-            return self._act(own, seat, now)
-        except Exception as error:  # a bug of ours, whatever its kind
+            return self._act(own, lease_manager, now)
+        except Exception as error:  # A bug in planning must not crash the agent.
             self._backoff_until = now + ERROR_BACKOFF
-            bug = Log(reason=Code.PLANNING_FAILED(detail=describe_error(error)))
-            return [bug, *self._act(own, seat, now)]
+            log = Log(reason=Code.PLANNING_FAILED(detail=describe_error(error)))
+            return [log, *self._act(own, lease_manager, now)]
 
-    def _act(self, own: OwnHeartbeat, seat: LeaseManager, now: Instant) -> list[Effect]:
-        holds = seat.is_valid(now)
+    def _act(self, own: OwnHeartbeat, lease_manager: LeaseManager, now: Instant) -> list[Effect]:
+        has_lease = lease_manager.is_valid(now)
         self._zk_lease_renewal_pending = (
-            seat.pending is not None and seat.pending.kind is WriteKind.RENEW
+            lease_manager.pending is not None and lease_manager.pending.kind is WriteKind.RENEW
         )
-        self._lease_invalid_since = NEVER if holds else min(self._lease_invalid_since, now)
+        self._lease_invalid_since = NEVER if has_lease else min(self._lease_invalid_since, now)
         self._wake = max(self._retry_at, self._not_before)
         if self._pending is not None or now < self._wake:
             return []
         self._wake = NEVER
         if self._view.zk_problem():
             return []
-        outdated = self._view.timing.failure_timeout * peer_has_newer_config(self._view, now)
-        if now < self._backoff_until or outdated:
-            self._wake = max(self._backoff_until, now + outdated)
-            vacate = self.resign_op()
-            return [] if vacate is None else self._write("vacate", (vacate,))
+        is_outdated = peer_has_newer_config(self._view, now)
+        if now < self._backoff_until or is_outdated:
+            recheck_at = now + self._view.timing.failure_timeout if is_outdated else now
+            self._wake = max(self._backoff_until, recheck_at)
+            resign = self.resign_op()
+            return [] if resign is None else self._write(_Purpose.RESIGN, (resign,))
         if self._view.records.root is None:
             return self._create_root(now)
         if self.is_leader:
-            return self._lead(own, holds, now)
-        reason = self._election.reason(own, now) if holds and self._view.is_voter else None
+            return self._lead(own, has_lease, now)
+        reason = self._election.reason(own, now) if has_lease and self._view.is_voter else None
         self._wake = min(self._wake, self._election.wake)
         if not reason:
-            self._wanted_since = None
+            self._candidate_since = None
             return []
         return self._take_when_due(reason, now)
 
     def _create_root(self, now: Instant) -> list[Effect]:
-        """Found the cluster, if nobody has been heard to know one (rule 25)."""
+        """Create the cluster if no peer has reported one within the failure timeout (rule 25.1)."""
         due = self._view.started + self._view.timing.failure_timeout
         if now < due:
             self._wake = due
             return []
-        root = rec.Root(cluster_id=self._fresh_id)
-        return self._write("root", (Op(kind=OpKind.CREATE, path=rec.ROOT, record=root),))
+        root = rec.Root(cluster_id=self._new_cluster_id)
+        return self._write(
+            _Purpose.CREATE_ROOT, (Op(kind=OpKind.CREATE, path=rec.ROOT, record=root),)
+        )
 
     def _take_when_due(self, reason: Reason, now: Instant) -> list[Effect]:
+        """Take the leader record after the delay and the rate limit of rule 15.9."""
         timing = self._view.timing
-        if self._wanted_since is None:
-            self._wanted_since = now
-        due = self._wanted_since + self._preceding_voters(now) * timing.interval
-        self._taken = [at for at in self._taken if now - at < 10 * timing.failure_timeout]
-        if len(self._taken) >= 2:
-            due = max(due, self._taken[0] + 10 * timing.failure_timeout)
+        if self._candidate_since is None:
+            self._candidate_since = now
+        due = self._candidate_since + self._preceding_voters(now) * timing.interval
+        self._elected_at = [at for at in self._elected_at if now - at < 10 * timing.failure_timeout]
+        if len(self._elected_at) >= 2:
+            due = max(due, self._elected_at[0] + 10 * timing.failure_timeout)
         if now < due:
             self._wake = due
             return []
@@ -235,29 +271,30 @@ class Leadership:
             node=view.node,
             incarnation=view.incarnation,
         )
-        lead = Op(
+        leader_op = Op(
             kind=OpKind.CREATE if leader is None else OpKind.SET,
             path=rec.LEADER,
             version=view.records.leader_version,
             record=record,
         )
-        seen = view.members.get(leader.node) if leader is not None else None
-        seat = (
-            ()
-            if leader is None or seen is None
-            else (Op(kind=OpKind.CHECK, path=rec.member_path(leader.node), version=seen.version),)
-        )
-        return self._write("take", (lead, *seat), (str(reason),))
+        ops = [leader_op]
+        if leader is not None and (member := view.members.get(leader.node)) is not None:
+            path = rec.member_path(leader.node)
+            ops.append(Op(kind=OpKind.CHECK, path=path, version=member.version))
+        return self._write(_Purpose.ACQUIRE, tuple(ops), (str(reason),))
 
     def _preceding_voters(self, now: Instant) -> int:
-        """Count the voters before us in the configuration that are heard with a valid lease."""
+        """Count the reachable voters with a lease that precede this node in the voter list."""
         node, names = self._view.node, self._view.voters.names
         before = names[: names.index(node)] if node in names else names
-        words = [self._view.detector.last_heartbeat(name, now) for name in before]
-        return sum(said is not None and not said.expired and said.generation > 0 for said in words)
+        heartbeats = [self._view.detector.last_heartbeat(name, now) for name in before]
+        return sum(
+            heartbeat is not None and not heartbeat.expired and heartbeat.generation > 0
+            for heartbeat in heartbeats
+        )
 
     def resign_op(self) -> Op | None:
-        """Return the operation that gives the record up, or None if it is not ours."""
+        """Return the operation that vacates the leader record, or None if not leader."""
         leader = self._view.leader
         if leader is None or not self.is_leader:
             return None
@@ -268,15 +305,15 @@ class Leadership:
             record=replace(leader, node="", incarnation=0),
         )
 
-    def _lead(self, own: OwnHeartbeat, holds: bool, now: Instant) -> list[Effect]:
+    def _lead(self, own: OwnHeartbeat, has_lease: bool, now: Instant) -> list[Effect]:
         view = self._view
-        late = self._lease_invalid_since + view.timing.failure_timeout
-        if now >= late or not view.is_voter or not self._has_quorum(now):
+        resign_at = self._lease_invalid_since + view.timing.failure_timeout
+        if now >= resign_at or not view.is_voter or not self._has_quorum(now):
             op = self.resign_op()
             assert op is not None
-            return self._write("vacate", (op,))
-        if not holds:
-            self._wake = min(self._wake, late)
+            return self._write(_Purpose.RESIGN, (op,))
+        if not has_lease:
+            self._wake = min(self._wake, resign_at)
             return []
         if view.plan is None:
             plan = rec.Plan(
@@ -292,23 +329,23 @@ class Leadership:
         return self._submit(draft)
 
     def _has_quorum(self, now: Instant) -> bool:
-        """Rule 15: a leader deaf to a majority for `detection` gives way."""
+        """Return False once no majority has been reachable for the failure timeout (rule 15.10)."""
         if is_majority_reachable(self._view, now):
             self._quorum_reachable_at = now
             return True
-        # is_heard has waited for detection already; this is for the moment just after the start.
+        # A new leader, or a node that has just started, needs time to receive heartbeats.
         due = max(self._quorum_reachable_at, self._led_since) + self._view.timing.failure_timeout
         self._wake = min(self._wake, due)
         return now < due
 
     def _draft(self, own: OwnHeartbeat, now: Instant) -> Draft:
+        """Compute the next plan: first apply requests and moves, then advance each group."""
         view = self._view
-        draft = Draft(view, own(now), self._led_since, now)
-        draft.unplaced_since = self._unplaced_since
+        draft = Draft(view, own(now), self._led_since, now, self._unplaced_since)
         if reconfigure.all_have_read(draft, revision=view.records.revision):
-            if self._acked[0] != view.records.revision:
-                self._acked = (view.records.revision, now)
-            draft.acked_at = self._acked[1]
+            if self._read_by_all[0] != view.records.revision:
+                self._read_by_all = (view.records.revision, now)
+            draft.mark_plan_read(self._read_by_all[1])
         for name in view.requests:
             self._request_since.setdefault(name, now)
         changes = process_requests(draft, self._request_since)
@@ -317,29 +354,32 @@ class Leadership:
         end_maintenance(draft)
         if changes.settling:
             draft.wake_at(now + view.timing.interval)
+            moves = changes.moves
         else:
-            self._rebalancer.plan_moves(draft, changes.moves)
-        bump_node = draft.bump_node = self._node_to_bump(draft, now)
+            moves = self._rebalancer.plan_moves(draft, changes.moves)
+        bump_node = self._node_to_bump(draft, now)
+        draft.mark_bumping(bump_node)
         voters_change = changes.frozen or bool(draft.plan.voters.outgoing)
         for spec in planned_groups(draft):
-            group = draft.plan.groups.get(spec.name)
-            owned = group is not None and any(grant.node == bump_node for grant in group.grants)
-            entering = group is not None and group.maintenance.value == "entering"
-            plan_group(
-                draft,
-                spec,
-                changes.moves.get(spec.name, ""),
-                voters_change or entering or bool(bump_node and owned),
+            group = draft.plan.groups.get(spec.name, rec.UNPLANNED)
+            frozen = (
+                voters_change
+                or group.maintenance is Maintenance.ENTERING
+                or any(grant.node == bump_node for grant in group.grants)
             )
+            plan_group(draft, spec, moves.get(spec.name, ""), frozen)
         if bump_node:
             reconfigure.bump_generation(draft, bump_node)
         elif not voters_change:
-            self._rebalancer.replace_successors(draft, changes.moves)
+            self._rebalancer.replace_successors(draft, moves)
         draft.declare_evicted_dead()
         return draft
 
     def _node_to_bump(self, draft: Draft, now: Instant) -> NodeName:
-        """Return the node whose round is being renewed; each once in ten `detection` (rule 19)."""
+        """Return the node whose generation is to be bumped now, or "".
+
+        A node is bumped at most once in ten failure timeouts (rule 19.7).
+        """
         pause = 10 * self._view.timing.failure_timeout
         for node in reconfigure.nodes_to_bump(draft) or [self._required_voter_due(draft, pause)]:
             due = self._bumped_at.get(rec.member_path(node), now - pause) + pause
@@ -349,22 +389,26 @@ class Leadership:
         return ""
 
     def _required_voter_due(self, draft: Draft, pause: Duration) -> NodeName:
-        """Return a scarred voter that has been needed for so long: mostly it heals before."""
+        """Return a required voter that has had a stale suspicion for `pause`, or "" (rule 19.6).
+
+        The delay gives the voter a chance to rejoin by itself, which it usually does.
+        """
         node = reconfigure.required_suspected_voter(draft)
         if not node:
-            self._needed_since = NEVER
+            self._required_voter_since = NEVER
             return ""
-        self._needed_since = min(self._needed_since, draft.now)
-        due = self._needed_since + pause
+        self._required_voter_since = min(self._required_voter_since, draft.now)
+        due = self._required_voter_since + pause
         if draft.now < due:
             draft.wake_at(due)
         return node if draft.now >= due else ""
 
     def _submit(self, draft: Draft) -> list[Effect]:
+        """Write the draft. If nothing has changed, delete an old request instead."""
         view = self._view
         extra = [
-            Op(kind=OpKind.SET, path=rec.member_path(node), version=version, record=seat)
-            for node, (seat, version) in draft.members.items()
+            Op(kind=OpKind.SET, path=rec.member_path(node), version=version, record=record)
+            for node, (record, version) in draft.members.items()
         ]
         extra += [
             Op(
@@ -386,7 +430,7 @@ class Leadership:
         ]
         if draft.plan == view.plan and not draft.members:
             if answers:
-                return self._write("answer", tuple(answers))
+                return self._write(_Purpose.ANSWER_REQUESTS, tuple(answers))
             return self._prune_requests()
         plan = replace(
             draft.plan,
@@ -408,23 +452,26 @@ class Leadership:
         self._request_since.pop(oldest, None)
         version = self._view.requests[oldest][1]
         return self._write(
-            "prune", (Op(kind=OpKind.DELETE, path=f"{rec.REQUESTS}/{oldest}", version=version),)
+            _Purpose.PRUNE_REQUEST,
+            (Op(kind=OpKind.DELETE, path=f"{rec.REQUESTS}/{oldest}", version=version),),
         )
 
     def _write_plan(
         self, plan: rec.Plan, extra: tuple[Op, ...], lines: tuple[str, ...]
     ) -> list[Effect]:
-        """Rule 16: one transaction, under the leader record's and the plan's version."""
+        """Write the plan, conditional on the versions of the leader record and plan (rule 16)."""
         view = self._view
-        lead = Op(kind=OpKind.CHECK, path=rec.LEADER, version=view.records.leader_version)
+        leader_op = Op(kind=OpKind.CHECK, path=rec.LEADER, version=view.records.leader_version)
         if view.plan is None:
             op = Op(kind=OpKind.CREATE, path=rec.PLAN, record=plan)
         else:
             op = Op(kind=OpKind.SET, path=rec.PLAN, version=view.records.plan_version, record=plan)
-        return self._write("plan", (lead, op, *extra), lines)
+        return self._write(_Purpose.WRITE_PLAN, (leader_op, op, *extra), lines)
 
-    def _write(self, kind: str, ops: tuple[Op, ...], lines: tuple[str, ...] = ()) -> list[Effect]:
-        self._pending = PendingWrite(self._number(), kind, ops, lines)
+    def _write(
+        self, purpose: _Purpose, ops: tuple[Op, ...], lines: tuple[str, ...] = ()
+    ) -> list[Effect]:
+        self._pending = _Transaction(self._next_write_id(), purpose, ops, lines)
         return [Write(write=self._pending.write, ops=ops)]
 
 

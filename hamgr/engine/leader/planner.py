@@ -1,9 +1,7 @@
-"""What the leader waits for a moment for before it decides: starts, new files, first words.
+"""Advance the holder and successor of each group by one safe step (rules 12, 16 to 19, 22).
 
-The next plan: a function of what the leader knows (rules 12, 16 to 19, 22).
-
-Each step is one change that is safe by itself; the leader writes it, sees what becomes of it, and
-asks again. A draft carries what its transaction must check beside the leader record and the plan.
+Every step is safe on its own. The leader writes the plan, observes the nodes' reactions, and plans
+again, so a new leader can continue after any step.
 """
 
 from collections.abc import Collection
@@ -36,71 +34,80 @@ from hamgr.model.types import (
 )
 
 SETTLING_INTERVALS = 20
-"""For so long at most, from when it began to lead or to go by a file."""
+"""How many heartbeat intervals to wait for reports after a leader or configuration change."""
 REPLICA_WAIT_MAX: Duration = 60 * SECOND
-"""So long a group that is nowhere waits for replicas that are being started: none is worth more."""
+"""How long a group without a holder waits for starting replicas, which may score better."""
 
 
 def must_wait(draft: Draft, spec: GroupSpec) -> bool:
-    """Tell whether a group that is nowhere cannot be given to a node yet: what it must be with is
-    nowhere either, or it, what it requires, or one that comes before it and must be apart, waits
-    for replicas (rule 18)."""
-    file = draft.view.spec
+    """Return whether a group without a holder must not be assigned yet (rule 18.5).
+
+    The group waits while a new configuration propagates, and while a colocation target has no
+    holder. It also waits for starting replicas: its own, those of its `start_after` groups, and
+    those of anti-colocated groups that are placed before it.
+    """
+    cluster = draft.view.spec
     return (
         is_config_propagating(draft)
         or any(
-            _has_no_holder(draft, one.name)
-            for one in file.colocation_targets(spec)
-            if not one.clone
+            _has_no_holder(draft, target.name)
+            for target in cluster.colocation_targets(spec)
+            if not target.clone
         )
-        or any(_awaits_replicas(draft, one) for one in (spec.name, *spec.start_after))
+        or any(_awaits_replicas(draft, name) for name in (spec.name, *spec.start_after))
         or any(
-            _awaits_replicas(draft, foe) and draft.placer.order(foe) < draft.placer.order(spec.name)
-            for foe in (file.anti_colocated.get(spec.name, ()) if spec.nodes else ())
+            _awaits_replicas(draft, other)
+            and draft.placer.order(other) < draft.placer.order(spec.name)
+            for other in (cluster.anti_colocated.get(spec.name, ()) if spec.nodes else ())
         )
     )
 
 
 def awaits_better_node(draft: Draft, spec: GroupSpec, best: NodeName) -> bool:
-    """Tell whether another node may yet prove better: a while, for who was not heard (rule 18)."""
+    """Return whether to wait briefly for a node that may be better than `best` (rule 18.5).
+
+    This applies only to a group that is promotable or has never had a holder, and only shortly
+    after a leader or configuration change.
+    """
     standby, members = draft.plan.standby, draft.view.members
-    lacking = [
+    joining = [
         node
         for node in spec.nodes
         if node not in draft.members
-        and node_ineligibility(node, draft.view, draft.says, standby)
+        and node_ineligibility(node, draft.view, draft.heartbeat_of, standby)
         not in (None, Code.NODE_STANDBY())
         and not (
             node in members and members[node].record.state in (MemberState.DEAD, MemberState.LEFT)
         )
     ]
-    has_data = any([service.promotable for service in spec.services])
+    is_promotable = any([service.promotable for service in spec.services])
     is_new = draft.plan.groups.get(spec.name, UNPLANNED).max_epoch == 0
-    first = max(spec.nodes, key=lambda node: spec.prefer.get(node, 0))
-    is_open = (lacking and (has_data or (is_new and best != first))) or (
+    preferred = max(spec.nodes, key=lambda node: spec.prefer.get(node, 0))
+    may_improve = (joining and (is_promotable or (is_new and best != preferred))) or (
         is_new and best != draft.placer.assignment(spec.name).node
     )
-    return bool(is_open) and _is_settling(draft, max(draft.led_since, draft.view.configured_at))
+    return bool(may_improve) and _is_settling(draft, max(draft.led_since, draft.view.configured_at))
 
 
 def nodes_with_starting_replica(
-    spec: GroupSpec, view: ClusterView, says: HeartbeatLookup, standby: Collection[NodeName]
+    spec: GroupSpec, view: ClusterView, heartbeat_of: HeartbeatLookup, standby: Collection[NodeName]
 ) -> list[NodeName]:
-    """Return the nodes where a group's replicas are being started, and may prove the best."""
+    """Return the otherwise eligible nodes on which a replica of the group is starting."""
     return [
         node
         for node in spec.nodes
-        if (said := says(node)) is not None
-        and (word := said.report(spec.name)) is not None
-        and word.replica_starting
-        and not node_ineligibility(node, view, says, standby)
+        if (heartbeat := heartbeat_of(node)) is not None
+        and (report := heartbeat.report(spec.name)) is not None
+        and report.replica_starting
+        and not node_ineligibility(node, view, heartbeat_of, standby)
     ]
 
 
 def is_config_propagating(draft: Draft) -> bool:
-    """Tell whether a new file may not have come to all nodes yet, which judge by the former one."""
+    """Return whether the configuration changed recently and a node still uses another one."""
     return any(
-        (said := draft.says(node.name)) is not None and said.config != draft.own.config
+        (heartbeat := draft.heartbeat_of(node.name)) is not None
+        and heartbeat.config != draft.own.config
         for node in draft.view.spec.nodes
     ) and _is_settling(draft, draft.view.configured_at)
 
@@ -115,10 +122,10 @@ def _awaits_replicas(draft: Draft, name: GroupName) -> bool:
         spec is None
         or spec.clone
         or not _has_no_holder(draft, name)
-        or not nodes_with_starting_replica(spec, draft.view, draft.says, draft.plan.standby)
+        or not nodes_with_starting_replica(spec, draft.view, draft.heartbeat_of, draft.plan.standby)
     ):
         return False
-    until = draft.unplaced_since.setdefault(name, draft.now) + REPLICA_WAIT_MAX
+    until = draft.mark_unplaced(name) + REPLICA_WAIT_MAX
     if draft.now < until:
         draft.wake_at(until)
     return draft.now < until
@@ -132,10 +139,10 @@ def _is_settling(draft: Draft, since: Instant) -> bool:
 
 
 def planned_groups(draft: Draft) -> list[GroupSpec]:
-    """Return every group that needs a right, and a stand-in for each that only the plan has.
+    """Return the non-clone groups, and a placeholder for each removed group in the plan.
 
-    Nobody can be given such a one: its rights go out like all others, and its epochs and doubts
-    are remembered in case it comes back.
+    A placeholder has no nodes, so its grants end and are not replaced. The plan keeps its epochs
+    and unclean grants in case the group is configured again (rule 17.5).
     """
     specs = [spec for spec in draft.view.spec.groups if not spec.clone]
     names = {spec.name for spec in specs}
@@ -150,10 +157,10 @@ def planned_groups(draft: Draft) -> list[GroupSpec]:
 
 
 def plan_group(draft: Draft, spec: GroupSpec, wanted: NodeName, frozen: bool) -> None:
-    """Bring one group a step further.
+    """Advance the group's entry in the draft by one step.
 
-    `wanted`: where the group shall move, or nothing. `frozen`: no heir may stand (rules 19, 22,
-    23).
+    `wanted` is the node to which the group should move, or "". If `frozen` is set, the group must
+    not have a successor (rules 19, 22, 23).
     """
     group = draft.plan.groups.get(spec.name, UNPLANNED)
     if group.maintenance in (Maintenance.ON, Maintenance.ENDING):
@@ -167,122 +174,126 @@ def plan_group(draft: Draft, spec: GroupSpec, wanted: NodeName, frozen: bool) ->
     if group.holder is None:
         group = _assign_holder(draft, spec, group)
     if group.holder is not None:
-        draft.unplaced_since.pop(spec.name, None)
+        draft.mark_placed(spec.name)
         _plan_successor(draft, spec, group, wanted, frozen)
 
 
 def _clear_unclean(draft: Draft, spec: GroupSpec, group: GroupPlan, holder: Grant) -> GroupPlan:
-    """Whoever is active has waited for its predecessors, but for one that is heard only now to be
-    stuck: that is still to be fenced."""
-    stuck = tuple(
+    """Drop the unclean grants once the holder is active, because it has waited for them.
+
+    A grant whose stop failure was reported too late for the holder is kept. Its node must still be
+    fenced.
+    """
+    unfenced = tuple(
         grant
         for grant in group.unclean
         if grant.epoch in group.stop_failed and not _has_stopped(draft, spec, grant)
     )
-    if stuck == group.unclean:
+    if unfenced == group.unclean:
         return group
     return draft.set_group(
         spec.name,
-        replace(group, unclean=stuck),
+        replace(group, unclean=unfenced),
         Code.PREDECESSORS_STOPPED(node=holder.node),
     )
 
 
 def _record_stop_failures(draft: Draft, spec: GroupSpec, group: GroupPlan) -> GroupPlan:
-    """Remember who cannot get rid of the group, for those who never heard it say so (rule 13)."""
-    late = unplanned_stop_failures(spec.name, draft.view, draft.now)
-    if late:
-        nodes = ", ".join(grant.node for grant in late)
+    """Record failed stops in the plan, for the nodes that missed the report (rule 13)."""
+    unplanned = unplanned_stop_failures(spec.name, draft.view, draft.now)
+    if unplanned:
+        nodes = ", ".join(grant.node for grant in unplanned)
         group = draft.set_group(
             spec.name,
-            replace(group, unclean=(*group.unclean, *late)),
+            replace(group, unclean=(*group.unclean, *unplanned)),
             Code.STOP_FAILURE_UNPLANNED(nodes=nodes),
         )
-    stuck = []
-    for grant in (*group.grants, *group.unclean):
-        word = draft.word(grant, spec.name)
-        if (
-            word.stop_failed and word.epoch == grant.epoch
-            if word is not None
-            else (is_stop_failed(grant, spec.name, draft.view))
-        ):
-            stuck.append(grant.epoch)
-    if tuple(stuck) == group.stop_failed:
+    grants = (*group.grants, *group.unclean)
+    failed = tuple([grant.epoch for grant in grants if _has_failed_to_stop(draft, spec, grant)])
+    if failed == group.stop_failed:
         return group
-    news = [
-        grant.epoch
-        for grant in (*group.grants, *group.unclean)
-        if (grant.epoch in stuck) is not (grant.epoch in group.stop_failed)
+    changed = [
+        grant for grant in grants if (grant.epoch in failed) != (grant.epoch in group.stop_failed)
     ]
-    nodes = ", ".join(
-        grant.node for grant in (*group.grants, *group.unclean) if grant.epoch in news
-    )
-    is_so = not any(epoch in group.stop_failed for epoch in news)
-    return draft.set_group(
-        spec.name,
-        replace(group, stop_failed=tuple(stuck)),
-        Code.STOP_FAILURE_RECORDED(nodes=nodes)
-        if is_so
-        else Code.STOP_FAILURE_CLEARED(nodes=nodes),
-    )
+    is_cleared = any(grant.epoch in group.stop_failed for grant in changed)
+    code = Code.STOP_FAILURE_CLEARED if is_cleared else Code.STOP_FAILURE_RECORDED
+    nodes = ", ".join(grant.node for grant in changed)
+    return draft.set_group(spec.name, replace(group, stop_failed=failed), code(nodes=nodes))
+
+
+def _has_failed_to_stop(draft: Draft, spec: GroupSpec, grant: Grant) -> bool:
+    """Use the grantee's current report or, if it is unreachable, the last known state."""
+    report = draft.report(grant, spec.name)
+    if report is None:
+        return is_stop_failed(grant, spec.name, draft.view)
+    return report.stop_failed and report.epoch == grant.epoch
 
 
 def _apply_confirmations(draft: Draft, spec: GroupSpec, group: GroupPlan) -> GroupPlan:
-    """Wait no longer for nodes that are down by somebody's word."""
-    gone = [grant for grant in group.unclean if grant.node in draft.confirmed_down]
-    if not gone:
+    """Drop the unclean grants of nodes that an operator has confirmed to be down."""
+    confirmed = [grant for grant in group.unclean if grant.node in draft.confirmed_down]
+    if not confirmed:
         return group
-    rest = tuple(grant for grant in group.unclean if grant not in gone)
+    remaining = tuple(grant for grant in group.unclean if grant not in confirmed)
     return draft.set_group(
         spec.name,
-        replace(group, unclean=rest),
-        draft.confirmed_down[gone[0].node],
+        replace(group, unclean=remaining),
+        draft.confirmed_down[confirmed[0].node],
     )
 
 
 def _record_takeover(draft: Draft, spec: GroupSpec, group: GroupPlan) -> GroupPlan:
-    """Rule 18: an heir, or a leaving right above the holder, that is seen active is the holder."""
-    above = group.holder.epoch if group.holder is not None else 0
+    """Make an active grant the holder if its epoch is higher than the holder's (rule 18.2)."""
+    holder_epoch = group.holder.epoch if group.holder is not None else 0
     for grant in (group.successor, *group.revoked):
-        if grant is None or grant.epoch <= above or not is_reported_active(draft, grant, spec.name):
+        if (
+            grant is None
+            or grant.epoch <= holder_epoch
+            or not is_reported_active(draft, grant, spec.name)
+        ):
             continue
-        others = tuple(one for one in group.grants if one != grant)
+        others = tuple(other for other in group.grants if other != grant)
         changed = replace(
             group, holder=grant, successor=None, handover=False, revoked=others, unclean=()
         )
         group = draft.set_group(
             spec.name, changed, Code.TOOK_OVER(node=grant.node, epoch=grant.epoch)
         )
-        above = grant.epoch
+        holder_epoch = grant.epoch
     return group
 
 
 def is_reported_active(draft: Draft, grant: Grant, group: GroupName, *, up: bool = False) -> bool:
-    """Tell whether a right's own incarnation says that it is active under it; `up`: wholly."""
+    """Return whether the grantee reports the group as active under the grant's epoch.
+
+    With `up`, the group must also have started completely.
+    """
     own = draft.own
-    mine = (grant.node, grant.incarnation) == (own.sender, own.incarnation)
-    word = own.report(group) if mine else draft.view.report(grant, group)
-    return word is not None and word.epoch == grant.epoch and (word.up or not up)
+    is_own = (grant.node, grant.incarnation) == (own.sender, own.incarnation)
+    report = own.report(group) if is_own else draft.view.report(grant, group)
+    return report is not None and report.epoch == grant.epoch and (report.up or not up)
 
 
 def _remove_ended_grants(draft: Draft, spec: GroupSpec, group: GroupPlan) -> GroupPlan:
-    """Take out of the plan what is out, and let the heir inherit (rules 17, 18)."""
-    leaving = tuple(
-        one for one in group.revoked if not draft.is_ended(one, spec.name, group.maintenance)
+    """Remove ended grants, and replace an ended holder with the successor (rules 17, 18)."""
+    revoked = tuple(
+        grant for grant in group.revoked if not draft.is_ended(grant, spec.name, group.maintenance)
     )
-    if leaving != group.revoked:
-        gone = [one for one in group.revoked if one not in leaving]
-        changed = replace(_record_unclean(draft, spec, group, gone), revoked=leaving)
-        said = all(draft.is_released(one, spec.name) for one in gone)
-        code = Code.REVOKED_RELEASED if said else Code.REVOKED_ENDED
+    if revoked != group.revoked:
+        ended = [grant for grant in group.revoked if grant not in revoked]
+        changed = replace(_record_unclean(draft, spec, group, ended), revoked=revoked)
+        all_released = all(draft.is_released(grant, spec.name) for grant in ended)
+        code = Code.REVOKED_RELEASED if all_released else Code.REVOKED_ENDED
         group = draft.set_group(
-            spec.name, changed, code(nodes=", ".join(grant.node for grant in gone))
+            spec.name, changed, code(nodes=", ".join(grant.node for grant in ended))
         )
     if group.successor is not None and draft.is_ended(
         group.successor, spec.name, group.maintenance
     ):
-        gone = [] if _successor_never_started(draft, spec, group) else [group.successor]
-        changed = replace(_record_unclean(draft, spec, group, gone), successor=None, handover=False)
+        ended = [] if _successor_never_started(draft, spec, group) else [group.successor]
+        changed = replace(
+            _record_unclean(draft, spec, group, ended), successor=None, handover=False
+        )
         group = draft.set_group(
             spec.name,
             changed,
@@ -298,9 +309,9 @@ def _remove_ended_grants(draft: Draft, spec: GroupSpec, group: GroupPlan) -> Gro
     if successor is not None and is_stranded(successor, draft.view, draft.now):
         draft.wake_at(draft.now + draft.view.timing.interval)
         return group
-    word = draft.word(successor, spec.name) if successor is not None else None
-    if (reason := reported_ineligibility(word)) and not is_last_resort(word):
-        # It does not use its right, and as the holder it would have to.
+    report = draft.report(successor, spec.name) if successor is not None else None
+    if (reason := reported_ineligibility(report)) and not is_last_resort(report):
+        # The successor will not start the group, so it must not become the holder.
         return revoke_successor(draft, spec, reason)
     changed = replace(
         _record_unclean(draft, spec, group, [holder]),
@@ -308,7 +319,7 @@ def _remove_ended_grants(draft: Draft, spec: GroupSpec, group: GroupPlan) -> Gro
         successor=None,
         handover=False,
     )
-    reason = None if group.handover else reported_ineligibility(draft.word(holder, spec.name))
+    reason = None if group.handover else reported_ineligibility(draft.report(holder, spec.name))
     if successor is None:
         change = Code.HOLDER_ENDED(node=holder.node, cause=reason)
     else:
@@ -319,8 +330,11 @@ def _remove_ended_grants(draft: Draft, spec: GroupSpec, group: GroupPlan) -> Gro
 
 
 def _successor_never_started(draft: Draft, spec: GroupSpec, group: GroupPlan) -> bool:
-    """Tell whether an heir has certainly not begun: it needs our credits, and we, the holder, have
-    not said `done`."""
+    """Return whether the successor certainly has not started the group.
+
+    This is known if the leader is the holder, has not released its grant, and provides acks without
+    which the successor has no lease.
+    """
     holder, successor, own = group.holder, group.successor, draft.own
     return (
         successor is not None
@@ -334,21 +348,24 @@ def _successor_never_started(draft: Draft, spec: GroupSpec, group: GroupPlan) ->
 
 
 def _record_unclean(
-    draft: Draft, spec: GroupSpec, group: GroupPlan, gone: list[Grant]
+    draft: Draft, spec: GroupSpec, group: GroupPlan, ended: list[Grant]
 ) -> GroupPlan:
-    """Remember who went out without a word, where that does not mean stopped (rules 13, 14)."""
-    silent = tuple(
-        one
-        for one in gone
-        if not _has_stopped(draft, spec, one)
-        and one.node not in draft.confirmed_down
-        and (spec.stop_within or spec.fencing_required or one.epoch in group.stop_failed)
+    """Keep the ended grants that lack a confirmed stop as unclean (rules 13, 14).
+
+    This is necessary only if the next holder has to wait for `stop_within` or for fencing.
+    """
+    unconfirmed = tuple(
+        grant
+        for grant in ended
+        if not _has_stopped(draft, spec, grant)
+        and grant.node not in draft.confirmed_down
+        and (spec.stop_within or spec.fencing_required or grant.epoch in group.stop_failed)
     )
-    return replace(group, unclean=(*group.unclean, *silent))
+    return replace(group, unclean=(*group.unclean, *unconfirmed))
 
 
 def _has_stopped(draft: Draft, spec: GroupSpec, grant: Grant) -> bool:
-    """Tell whether nothing of a right runs any more: by its node's word, its seat or a fence."""
+    """Return whether a release, the member record or fencing shows that the group has stopped."""
     view = draft.view
     return (
         draft.is_released(grant, spec.name)
@@ -358,25 +375,26 @@ def _has_stopped(draft: Draft, spec: GroupSpec, grant: Grant) -> bool:
 
 
 def _assign_holder(draft: Draft, spec: GroupSpec, group: GroupPlan) -> GroupPlan:
-    """Give the group to the best node that can have it; every other right is out (rule 18)."""
+    """Grant the group to the best available node once all other grants have ended (rule 18.4)."""
     if group.successor is not None or group.revoked or not spec.nodes or must_wait(draft, spec):
         return group
     assignment = draft.placer.assignment(spec.name)
-    # Who must be with another waits until it can be there: heirs are for the other's death.
+    # A dependent waits for its assigned node. Its successors apply only if its target fails over.
     others = () if draft.view.spec.is_dependent(spec) else assignment.successors
     bans = {
         node: draft_ineligibility(draft, spec, node)
         for node in (*assignment.nodes, *others)
         if _can_read_plan(draft, node) and not anti_colocated_on(draft, spec, node)
     }
-    fit = [node for node, ban in bans.items() if not ban] or [
+    eligible = [node for node, ban in bans.items() if not ban] or [
         node for node in bans if is_last_resort_node(draft, spec, node)
     ]
-    if not fit or draft.declare_dead(fit[0]):  # by this very transaction: another one's turn
+    # If this transaction declares the best node dead, the next step selects another node.
+    if not eligible or draft.declare_dead(eligible[0]):
         return group
-    if awaits_better_node(draft, spec, fit[0]):
+    if awaits_better_node(draft, spec, eligible[0]):
         return group
-    grant = _new_grant(draft, fit[0], group)
+    grant = _new_grant(draft, eligible[0], group)
     draft.check_member(grant.node)
     changed = replace(group, holder=grant, max_epoch=grant.epoch, handover=False)
     return draft.set_group(
@@ -385,41 +403,47 @@ def _assign_holder(draft: Draft, spec: GroupSpec, group: GroupPlan) -> GroupPlan
 
 
 def is_last_resort_node(draft: Draft, spec: GroupSpec, node: NodeName) -> bool:
-    """Tell whether a node can have a group only if no other can: it is never its heir."""
-    said = draft.says(node)
-    barred = node in draft.members or node_ineligibility(
-        node, draft.view, draft.says, draft.plan.standby
+    """Return whether the node may hold the group only if no other node can.
+
+    Such a node is never made the successor.
+    """
+    heartbeat = draft.heartbeat_of(node)
+    is_excluded = node in draft.members or node_ineligibility(
+        node, draft.view, draft.heartbeat_of, draft.plan.standby
     )
-    return not barred and said is not None and is_last_resort(said.report(spec.name))
+    return not is_excluded and heartbeat is not None and is_last_resort(heartbeat.report(spec.name))
 
 
 def draft_ineligibility(draft: Draft, spec: GroupSpec, node: NodeName) -> Reason | None:
-    """Say why a node cannot be given a group by this draft, or nothing if it can."""
+    """Like `ineligibility`, but also exclude a node whose member record this draft writes."""
     if node in draft.members:
         return Code.NODE_DEAD()
-    return ineligibility(node, spec, draft.view, draft.says, draft.plan.standby)
+    return ineligibility(node, spec, draft.view, draft.heartbeat_of, draft.plan.standby)
 
 
 def _can_read_plan(draft: Draft, node: NodeName) -> bool:
-    """Tell whether a node would read that it was given something (rule 18)."""
-    said = draft.says(node)
-    return said is not None and said.zk_usable
+    """Return whether the node can use ZooKeeper and would learn of a new grant (rule 18.10)."""
+    heartbeat = draft.heartbeat_of(node)
+    return heartbeat is not None and heartbeat.zk_usable
 
 
 def anti_colocated_on(draft: Draft, spec: GroupSpec, node: NodeName) -> list[GroupSpec]:
-    """Return the groups that may still run on a node, and must be apart from this one, or from one
-    that it must be with: it does not go there alone."""
-    known, found = draft.view.spec, []
-    for name in known.anti_colocated.get(spec.name, ()):
-        group, foe = draft.plan.groups.get(name, UNPLANNED), known.group(name)
-        if foe is not None and any(
+    """Return the anti-colocated groups that may still be running on the node.
+
+    If the group has none there, return those of its colocation targets, which would have to use the
+    node too.
+    """
+    cluster, occupants = draft.view.spec, []
+    for name in cluster.anti_colocated.get(spec.name, ()):
+        group, other = draft.plan.groups.get(name, UNPLANNED), cluster.group(name)
+        if other is not None and any(
             grant is not None and grant.node == node for grant in (group.holder, *group.revoked)
         ):
-            found.append(foe)
-    for target in known.colocation_targets(spec) if not found else ():
+            occupants.append(other)
+    for target in cluster.colocation_targets(spec) if not occupants else ():
         if not target.clone:
-            found += anti_colocated_on(draft, target, node)
-    return found
+            occupants += anti_colocated_on(draft, target, node)
+    return occupants
 
 
 def _new_grant(draft: Draft, node: NodeName, group: GroupPlan) -> Grant:
@@ -435,23 +459,24 @@ def _new_grant(draft: Draft, node: NodeName, group: GroupPlan) -> Grant:
 def _plan_successor(
     draft: Draft, spec: GroupSpec, group: GroupPlan, wanted: NodeName, frozen: bool
 ) -> None:
+    """Assign or revoke the successor, or start or cancel a handover (rules 12, 18)."""
     holder, successor = group.holder, group.successor
     assert holder is not None
-    # A thousand groups need no thousand answers.
-    asked = wanted or (successor is None and _may_have_successor(draft, group))
-    best = best_successor(draft, spec, holder.node, wanted) if asked and not frozen else ""
+    # Ranking is expensive with many groups, so skip it unless the result is needed.
+    needs_ranking = wanted or (successor is None and _may_have_successor(draft, group))
+    best = best_successor(draft, spec, holder.node, wanted) if needs_ranking and not frozen else ""
     if successor is None:
         if best and _may_have_successor(draft, group) and not draft.declare_dead(best):
             _assign_successor(draft, spec, group, best)
         elif _lacks_voters_for_successor(draft, group):
             _release_without_successor(draft, spec, group, wanted)
         return
-    bans = draft_ineligibility(draft, spec, successor.node) or _constraint_violation(
+    obstacle = draft_ineligibility(draft, spec, successor.node) or _constraint_violation(
         draft, spec, successor.node
     )
-    if group.handover and wanted and not bans:
+    if group.handover and wanted and not obstacle:
         return
-    # One that has begun to stop does so to the end.
+    # Cancel the handover only if the holder has not begun to stop the group.
     if (
         group.handover
         and draft.placer.assignment(spec.name).nodes
@@ -460,8 +485,8 @@ def _plan_successor(
         group = draft.set_group(
             spec.name, replace(group, handover=False), Code.HANDOVER_CANCELLED(node=holder.node)
         )
-    if frozen or bans or (wanted and best and best != successor.node):
-        reason = bans or (Code.SUCCESSORS_SUSPENDED() if frozen else Code.MOVING_TO(node=best))
+    if frozen or obstacle or (wanted and best and best != successor.node):
+        reason = obstacle or (Code.SUCCESSORS_SUSPENDED() if frozen else Code.MOVING_TO(node=best))
         revoke_successor(draft, spec, reason)
     elif (wanted == successor.node if wanted else _is_unused(draft, group, spec.name)) and (
         _may_hand_over(draft, spec, holder, successor)
@@ -476,13 +501,13 @@ def _plan_successor(
 
 
 def _is_unused(draft: Draft, group: GroupPlan, name: GroupName) -> bool:
-    """Tell whether a holder leaves its right alone, as it is not fit any more (rule 10)."""
-    word = draft.word(group.holder, name) if group.holder is not None else None
-    return word is not None and word.waiting and not word.eligible and not group.handover
+    """Return whether the holder has become ineligible before starting the group (rule 10)."""
+    report = draft.report(group.holder, name) if group.holder is not None else None
+    return report is not None and report.waiting and not report.eligible and not group.handover
 
 
 def _may_hand_over(draft: Draft, spec: GroupSpec, holder: Grant, successor: Grant) -> bool:
-    """Tell whether a group can be taken over at once, with all that must go along."""
+    """Return whether the successor could take over immediately, together with all targets."""
     return (
         _is_ready_to_take_over(draft, successor)
         and draft.has_read(holder.node)
@@ -498,16 +523,22 @@ def _may_hand_over(draft: Draft, spec: GroupSpec, holder: Grant, successor: Gran
 
 
 def unfenced_grantee_reason(draft: Draft, name: GroupName) -> Reason | None:
-    """Say which node keeps an active group from being started elsewhere, or nothing (rule 13)."""
+    """Return why an active group must not move because a failed stop is unfenced, or None.
+
+    The group could not start on the new node until the former grantee is fenced (rule 13).
+    """
     group = draft.plan.groups.get(name, UNPLANNED)
-    stuck = [grant.node for grant in group.unclean if grant.epoch in group.stop_failed]
-    if group.holder is None or not stuck or not is_reported_active(draft, group.holder, name):
-        return None  # whoever is not active yet waits, which is not for ever
-    return Code.MAY_RUN_UNFENCED(node=stuck[0])
+    unfenced = [grant.node for grant in group.unclean if grant.epoch in group.stop_failed]
+    if group.holder is None or not unfenced or not is_reported_active(draft, group.holder, name):
+        return None  # An inactive group loses nothing by moving.
+    return Code.MAY_RUN_UNFENCED(node=unfenced[0])
 
 
 def revoke_successor(draft: Draft, spec: GroupSpec, reason: Reason) -> GroupPlan:
-    """Take an heir's right back: it is leaving until its node says that it will not use it."""
+    """Revoke the successor's grant and return the group's new entry.
+
+    The grant stays in `revoked` until it has ended.
+    """
     group = draft.plan.groups[spec.name]
     successor = group.successor
     assert successor is not None
@@ -519,47 +550,57 @@ def revoke_successor(draft: Draft, spec: GroupSpec, reason: Reason) -> GroupPlan
 
 
 def _constraint_violation(draft: Draft, spec: GroupSpec, successor: NodeName) -> Reason | None:
-    """Say why an heir must not take over, by where other groups are, or nothing."""
+    """Return a reason if a takeover by the successor would violate a constraint, or None."""
     if not spec.colocate_with and spec.name not in draft.view.spec.anti_colocated:
         return None
     assignment = draft.placer.assignment(spec.name)
-    able = (
+    is_allowed = (
         successor in assignment.nodes or successor in assignment.successors
     ) and _targets_follow(draft, spec, successor)
-    return None if able else Code.NODE_CONSTRAINED()
+    return None if is_allowed else Code.NODE_CONSTRAINED()
 
 
 def _targets_follow(
     draft: Draft, spec: GroupSpec, node: NodeName, *, at_once: bool = False
 ) -> bool:
-    """Tell whether what a group must be with is on a node, or would take over there: they have one
-    heir (rule 18). One without any is no bar, unless the group is to leave `at_once`."""
+    """Return whether the node is the holder or successor of every non-clone colocation target.
+
+    A target without a successor is ignored unless the group is to move `at_once`.
+    """
     for target in draft.view.spec.colocation_targets(spec):
         group = draft.plan.groups.get(target.name)
         if target.clone or group is None:
             continue
-        owners = [grant.node for grant in (group.holder, group.successor) if grant is not None]
-        if node not in owners and (at_once or group.successor is not None):
+        grantees = [grant.node for grant in (group.holder, group.successor) if grant is not None]
+        if node not in grantees and (at_once or group.successor is not None):
             return False
     return True
 
 
 def best_successor(draft: Draft, spec: GroupSpec, holder: NodeName, wanted: NodeName) -> NodeName:
-    """Return the best heir: the wanted node if it can be, else by strength, hearing and place."""
-    fit, view = _eligible_alternatives(draft, spec, holder), draft.view
+    """Return the node that should be the successor, or "" if there is none.
+
+    If `wanted` is given, only that node is considered. Otherwise the node needs a lease that does
+    not depend on the holder, and a node with a working link to the holder is preferred.
+    """
+    eligible, view = _eligible_alternatives(draft, spec, holder), draft.view
     if wanted:
         return (
             wanted
-            if wanted in fit
+            if wanted in eligible
             and _successor_ineligibility(draft, wanted, holder) != Code.NODE_NOT_ONLINE()
             else ""
         )
-    strong = [node for node in fit if not _successor_ineligibility(draft, node, holder)]
-    return min(strong, default="", key=lambda node: is_partitioned(node, holder, view, draft.says))
+    independent = [node for node in eligible if not _successor_ineligibility(draft, node, holder)]
+    return min(
+        independent,
+        default="",
+        key=lambda node: is_partitioned(node, holder, view, draft.heartbeat_of),
+    )
 
 
 def _eligible_alternatives(draft: Draft, spec: GroupSpec, holder: NodeName) -> list[NodeName]:
-    """Return the other nodes that could have a group now, the best first."""
+    """Return the nodes other than the holder that could be granted the group now, best first."""
     return [
         node
         for node in draft.placer.ranked(spec, holder)
@@ -572,50 +613,60 @@ def _eligible_alternatives(draft: Draft, spec: GroupSpec, holder: NodeName) -> l
 
 
 def _lacks_voters_for_successor(draft: Draft, group: GroupPlan) -> bool:
-    """Tell whether a holder lives on its claim for good, since the voters that are left are no
-    majority: an heir could not act on its silence (rule 18)."""
+    """Return whether too few voters remain for a successor, and no handover is under way.
+
+    The holder then uses a ZooKeeper lease, so a successor could not take over after missed
+    heartbeats (rule 18.9).
+    """
     view = draft.view
-    left = view.remaining_voters(draft.now)
-    return not view.quorum.is_majority(left) and not group.revoked and not group.handover
+    remaining = view.remaining_voters(draft.now)
+    return not view.quorum.is_majority(remaining) and not group.revoked and not group.handover
 
 
 def _release_without_successor(
     draft: Draft, spec: GroupSpec, group: GroupPlan, wanted: NodeName
 ) -> None:
-    """Have a holder stop that shall not have its group, though nobody can be its heir: a better
-    node becomes holder after it."""
+    """Tell a holder that has no successor to stop, if the group must move and another node can run
+    it.
+
+    A later step assigns the new holder (rule 18.9).
+    """
     assert group.holder is not None
     holder = group.holder.node
-    asked = wanted if draft.placer.requested.get(spec.name) == wanted else ""  # no mere preference
-    reason = Code.MOVING_TO(node=asked) if asked else draft_ineligibility(draft, spec, holder)
+    # A mere preference does not justify the longer downtime of such a move.
+    target = wanted if draft.placer.requested.get(spec.name) == wanted else ""
+    reason = Code.MOVING_TO(node=target) if target else draft_ineligibility(draft, spec, holder)
     others = (
         _eligible_alternatives(draft, spec, holder) if reason and draft.has_read(holder) else []
     )
-    if asked in others or (others and not asked):
+    if target in others or (others and not target):
         draft.set_group(
             spec.name, replace(group, handover=True), Code.HOLDER_STOPS(node=holder, cause=reason)
         )
 
 
 def _successor_ineligibility(draft: Draft, node: NodeName, holder: NodeName) -> Reason | None:
-    return successor_ineligibility(node, holder, draft.view, draft.says, draft.now)
+    return successor_ineligibility(node, holder, draft.view, draft.heartbeat_of, draft.now)
 
 
 def _may_have_successor(draft: Draft, group: GroupPlan) -> bool:
-    """Tell whether nothing is leaving, and the holder is a `member` in its round (rule 18)."""
+    """Return whether no grant is revoked and the holder is `online` in its grant's generation."""
     holder = group.holder
-    held = draft.view.members.get(holder.node) if holder is not None else None
+    member = draft.view.members.get(holder.node) if holder is not None else None
     return (
         not group.revoked
         and holder is not None
-        and held is not None
-        and held.record.lease_id == holder.lease_id
-        and held.record.state is MemberState.ONLINE
+        and member is not None
+        and member.record.lease_id == holder.lease_id
+        and member.record.state is MemberState.ONLINE
     )
 
 
 def _assign_successor(draft: Draft, spec: GroupSpec, group: GroupPlan, node: NodeName) -> None:
-    """Rule 18: holder and heir are both `member` in the rounds named, by the transaction too."""
+    """Grant the next epoch to the node if it and the holder are both `online` (rule 18.6).
+
+    The transaction checks both member records.
+    """
     holder = group.holder
     assert holder is not None and not group.revoked
     if (
@@ -634,8 +685,8 @@ def _assign_successor(draft: Draft, spec: GroupSpec, group: GroupPlan, node: Nod
 
 
 def _is_ready_to_take_over(draft: Draft, successor: Grant) -> bool:
-    """Tell whether the heir knows that it is heir, and would be able to act on the release."""
-    heartbeat = draft.says(successor.node)
+    """Return whether the successor has read its grant and has the lease needed to use it."""
+    heartbeat = draft.heartbeat_of(successor.node)
     return (
         heartbeat is not None
         and draft.has_read(successor.node)

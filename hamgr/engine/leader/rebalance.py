@@ -1,4 +1,4 @@
-"""Groups go where their policies want them, though the nodes that have them are well."""
+"""Move groups away from healthy nodes when constraints or failback require it."""
 
 from msgspec.structs import replace
 
@@ -20,106 +20,115 @@ from hamgr.model.spec import GroupSpec
 from hamgr.model.types import Epoch, GroupName, Instant, Maintenance, NodeName
 from hamgr.placement.constraints import may_be_moved
 from hamgr.placement.explain import summary
+from hamgr.placement.model import Assignment
 
 SUCCESSOR_REPLACEMENT_TIMEOUTS = 10
-"""An heir is replaced by a node that has been a better one for so many `detection`."""
+"""For how many failure timeouts a node must rank higher before it replaces the successor."""
 
 
 class Rebalancer:
-    """Remembers since when which node could have which group: for failback alone."""
+    """Turns placement results into moves, and tracks the delays that apply to them."""
 
     def __init__(self) -> None:
         self.eligible_since: EligibleSince = {}
         self._better_since: dict[GroupName, tuple[NodeName, Instant]] = {}
-        """Which node would be a better heir of each group, and since when."""
+        """For each group, the node that would be a better successor, and since when."""
         self._compared_at: Instant = 0
         self._stops: dict[GroupName, list[Instant]] = {}
-        """When each group had to stop lately, the last time first."""
+        """The times of each group's recent forced stops, newest first."""
         self._epochs: dict[GroupName, Epoch] = {}
-        """Under which each group was held when fitness was noted last."""
-        self._up: set[tuple[NodeName, GroupName]] = set()
-        self._quiet_at: Instant = 0
-        """Where what runs everywhere is up, and until when that may be news to some only."""
+        """Each group's epoch at the last update of `eligible_since`."""
+        self._active_clones: set[tuple[NodeName, GroupName]] = set()
+        self._clones_settled_at: Instant = 0
+        """Until when more reports are expected after a change in `_active_clones`."""
 
-    def plan_moves(self, draft: Draft, moves: dict[GroupName, NodeName]) -> None:
-        """Add to `moves` whatever its policy sends to another node; have stop what can be nowhere.
+    def plan_moves(
+        self, draft: Draft, requested: dict[GroupName, NodeName]
+    ) -> dict[GroupName, NodeName]:
+        """Return the moves requested by operators together with the moves that placement needs.
 
-        `moves`: by operators. A node that cannot have its group any more releases it by itself, as
-        soon as there is an heir. One that must be with another never moves alone, though.
+        A group that must leave its node and cannot be handed over is stopped in the draft.
         """
-        on_their_way = {
+        handovers = {
             name: group.successor.node
             for name, group in draft.plan.groups.items()
             if group.handover and group.successor is not None
         }
-        moves |= _partitioned_handovers(draft, moves)
-        draft.placer.reset({**on_their_way, **moves}, self.eligible_since)
+        moves = requested | _partitioned_handovers(draft, requested)
+        draft.placer.reset(handovers | moves, self.eligible_since)
         specs = [
             spec
             for spec in draft.view.spec.groups
             if may_be_moved(draft.view.spec, spec) and not spec.clone
         ]
         if not specs:
-            return
+            return moves
         self._track_eligibility(draft, specs)
-        for spec in (
-            specs
-            if not is_config_propagating(draft) and not self._clones_are_settling(draft)
-            else ()
-        ):
-            group, assignment = (
-                draft.plan.groups.get(spec.name, UNPLANNED),
-                draft.placer.assignment(spec.name),
-            )
-            holder = group.holder.node if group.holder is not None else ""
-            if (
-                group.holder is None
-                or spec.name in moves
-                or holder in assignment.nodes
-                or (
-                    group.maintenance is not Maintenance.OFF
-                    or node_ineligibility(holder, draft.view, draft.says, standby=())
-                )
-            ):
-                continue
-            makes_room = _must_break_deadlock(draft, spec)
-            if makes_room and group.successor is not None:
-                moves[spec.name] = group.successor.node
-            elif (
-                makes_room
-                or not assignment.node
-                or is_last_resort_node(draft, spec, assignment.node)
-            ):
-                self._stop_group(draft, spec)
-            elif (
-                not draft_ineligibility(draft, spec, holder)
-                or draft.view.spec.is_dependent(spec)
-                or (draft.is_waiting(group.holder, spec.name))
-            ):
-                moves[spec.name] = assignment.node
+        if not is_config_propagating(draft) and not self._clones_are_settling(draft):
+            for spec in specs:
+                # This also computes the placement before `_rebalance` changes the draft.
+                assignment = draft.placer.assignment(spec.name)
+                if spec.name not in moves and (target := self._rebalance(draft, spec, assignment)):
+                    moves[spec.name] = target
         draft.wake_at(draft.placer.wake)
+        return moves
+
+    def _rebalance(self, draft: Draft, spec: GroupSpec, assignment: Assignment) -> NodeName:
+        """Return the node to which the leader must move the group, or "". May stop the group."""
+        group = draft.plan.groups.get(spec.name, UNPLANNED)
+        holder = group.holder
+        if (
+            holder is None
+            or holder.node in assignment.nodes
+            or group.maintenance is not Maintenance.OFF
+            or node_ineligibility(holder.node, draft.view, draft.heartbeat_of, standby=())
+        ):
+            return ""
+        breaks_deadlock = _must_break_deadlock(draft, spec)
+        if breaks_deadlock and group.successor is not None:
+            return group.successor.node
+        if (
+            breaks_deadlock
+            or not assignment.node
+            or is_last_resort_node(draft, spec, assignment.node)
+        ):
+            self._stop_group(draft, spec)
+            return ""
+        # An ineligible holder steps down by itself, unless the group is a dependent or waits.
+        steps_down = (
+            draft_ineligibility(draft, spec, holder.node)
+            and not draft.view.spec.is_dependent(spec)
+            and not draft.is_waiting(holder, spec.name)
+        )
+        return "" if steps_down else assignment.node
 
     def _clones_are_settling(self, draft: Draft) -> bool:
-        """Tell whether others may have yet to say what we know of ourselves: what runs everywhere
-        often fails on all nodes at once, and comes back likewise (rule 18)."""
+        """Return whether a clone instance started or stopped within about one heartbeat interval.
+
+        Clones often fail or recover on all nodes at once, but the reports arrive one at a time.
+        Acting on the first report would move groups needlessly.
+        """
         up = {
             (node, spec.name)
             for spec in draft.view.spec.groups
             if spec.clone
             for node in spec.nodes
-            if (said := draft.says(node)) is not None
-            and (word := said.report(spec.name)) is not None
-            and word.up
+            if (heartbeat := draft.heartbeat_of(node)) is not None
+            and (report := heartbeat.report(spec.name)) is not None
+            and report.up
         }
-        if up != self._up and draft.now >= self._quiet_at:
-            self._quiet_at = draft.now + draft.view.timing.interval * 11 // 10
-        self._up = up
-        if draft.now < self._quiet_at:
-            draft.wake_at(self._quiet_at)
-        return draft.now < self._quiet_at
+        if up != self._active_clones and draft.now >= self._clones_settled_at:
+            self._clones_settled_at = draft.now + draft.view.timing.interval * 11 // 10
+        self._active_clones = up
+        if draft.now < self._clones_settled_at:
+            draft.wake_at(self._clones_settled_at)
+        return draft.now < self._clones_settled_at
 
     def replace_successors(self, draft: Draft, moves: dict[GroupName, NodeName]) -> None:
-        """Replace an heir by one that has long been better: nothing moves for that (rule 18)."""
+        """Revoke each successor that another node has outranked for long enough (rule 18.8).
+
+        The group itself does not move.
+        """
         failure_timeout = draft.view.timing.failure_timeout
         if draft.now < self._compared_at + failure_timeout:
             if self._better_since:
@@ -128,10 +137,10 @@ class Rebalancer:
         self._compared_at = draft.now
         before, self._better_since = self._better_since, {}
         scored = {
-            word.group
-            for said in (draft.own, *draft.view.detector.reachable_heartbeats(draft.now))
-            for word in said.groups
-            if word.score or word.health
+            report.group
+            for heartbeat in (draft.own, *draft.view.detector.reachable_heartbeats(draft.now))
+            for report in heartbeat.groups
+            if report.score or report.health
         }
         for spec in planned_groups(draft):
             better = (
@@ -148,8 +157,10 @@ class Rebalancer:
             draft.wake_at(self._compared_at + failure_timeout)
 
     def _stop_group(self, draft: Draft, spec: GroupSpec) -> None:
-        """Have a group stop that can be nowhere, or not yet, or where no heir can be: its holder
-        hands over, and to nobody; not more often than holders release by themselves (rule 12)."""
+        """Tell the holder to stop the group by starting a handover without a successor.
+
+        The rate limit for stepping down also applies to these stops (rule 12).
+        """
         group, stops = draft.plan.groups[spec.name], self._stops.get(spec.name, [])
         if (
             group.holder is None
@@ -172,8 +183,11 @@ class Rebalancer:
         )
 
     def _track_eligibility(self, draft: Draft, specs: list[GroupSpec]) -> None:
-        """Since when each node could have each group, counted from the group's last move at the
-        earliest: what an operator has moved is not moved back at once."""
+        """Update `eligible_since` for the groups that have failback enabled.
+
+        A new epoch resets the times, so that a group does not fail back immediately after a
+        switchover.
+        """
         before, self.eligible_since = self.eligible_since, {}
         epochs, self._epochs = self._epochs, {}
         for spec in specs:
@@ -192,74 +206,88 @@ class Rebalancer:
 def _partitioned_handovers(
     draft: Draft, moves: dict[GroupName, NodeName]
 ) -> dict[GroupName, NodeName]:
-    """Return where groups go whose holders are to leave them, and cannot by themselves: these and
-    their heirs do not hear each other. One that must be with another never moves alone."""
-    known, found = draft.view.spec, {}
-    for said in (draft.own, *draft.view.detector.reachable_heartbeats(draft.now)):
-        for word in said.groups:
-            spec, group = known.group(word.group), draft.plan.groups.get(word.group, UNPLANNED)
+    """Return moves for ineligible holders that cannot step down by themselves.
+
+    This is the case if the holder and its successor are partitioned from each other. Dependents are
+    excluded, because they move only with their targets.
+    """
+    cluster, handovers = draft.view.spec, {}
+    for heartbeat in (draft.own, *draft.view.detector.reachable_heartbeats(draft.now)):
+        for report in heartbeat.groups:
+            spec, group = (
+                cluster.group(report.group),
+                draft.plan.groups.get(report.group, UNPLANNED),
+            )
             if (
-                word.epoch
-                and not word.eligible
-                and word.group not in moves
+                report.epoch
+                and not report.eligible
+                and report.group not in moves
                 and (
                     spec is not None
-                    and not known.is_dependent(spec)
+                    and not cluster.is_dependent(spec)
                     and group.successor is not None
                     and group.maintenance is Maintenance.OFF
-                    and is_partitioned(group.successor.node, said.sender, draft.view, draft.says)
+                    and is_partitioned(
+                        group.successor.node, heartbeat.sender, draft.view, draft.heartbeat_of
+                    )
                 )
             ):
-                found[word.group] = group.successor.node
-    return found
+                handovers[report.group] = group.successor.node
+    return handovers
 
 
 def _clone_targets_are_up(draft: Draft, spec: GroupSpec, node: NodeName) -> bool:
-    """Tell whether what runs everywhere, and this group must be with, is up there."""
-    said, known = draft.says(node), draft.view.spec
-    for target in known.colocation_targets(spec):
-        word = said.report(target.name) if said is not None else None
-        if target.clone and not (word is not None and word.up):
+    """Return whether all clones with which the group must be colocated are up on the node."""
+    heartbeat, cluster = draft.heartbeat_of(node), draft.view.spec
+    for target in cluster.colocation_targets(spec):
+        report = heartbeat.report(target.name) if heartbeat is not None else None
+        if target.clone and not (report is not None and report.up):
             return False
     return True
 
 
 def _must_break_deadlock(draft: Draft, spec: GroupSpec) -> bool:
-    """Tell whether a group has to leave its node first, so that groups that must be apart can
-    change places: each shall have a node that another one has yet to leave, and all would wait for
-    ever. It is the one of them that is decided last, and that no operator moves.
+    """Return whether the group must leave its node first to resolve a deadlock.
+
+    If anti-colocated groups swap nodes, each waits for another to leave. The group that is placed
+    last gives way, preferably a group that no operator has asked to move.
     """
-    circle = [
+    cycle = [
         spec,
         *(
-            one
-            for one in _groups_to_leave_first(draft, spec)
-            if spec in _groups_to_leave_first(draft, one)
+            other
+            for other in _groups_to_leave_first(draft, spec)
+            if spec in _groups_to_leave_first(draft, other)
         ),
     ]
     return spec in _groups_to_leave_first(draft, spec) and spec is max(
-        circle,
-        key=lambda one: (one.name not in draft.placer.requested, draft.placer.order(one.name)),
+        cycle,
+        key=lambda other: (
+            other.name not in draft.placer.requested,
+            draft.placer.order(other.name),
+        ),
     )
 
 
 def _groups_to_leave_first(draft: Draft, spec: GroupSpec) -> list[GroupSpec]:
-    """Return everyone who shall leave a node first, before a group can have its own: who must be
-    apart from it, or from one that it must be with, and those whom these wait for."""
-    found: list[GroupSpec] = []
+    """Return the groups that must leave their nodes before the group can use its assigned node.
+
+    The result includes the groups for which those groups wait in turn.
+    """
+    blockers: list[GroupSpec] = []
     queue = [spec]
     while queue:
-        waits = queue.pop()
-        target = draft.placer.assignment(waits.name).node
-        for foe in anti_colocated_on(draft, waits, target):
-            if foe not in found and target != draft.placer.assignment(foe.name).node:
-                found.append(foe)
-                queue.append(foe)
-    return found
+        waiter = queue.pop()
+        target = draft.placer.assignment(waiter.name).node
+        for other in anti_colocated_on(draft, waiter, target):
+            if other not in blockers and target != draft.placer.assignment(other.name).node:
+                blockers.append(other)
+                queue.append(other)
+    return blockers
 
 
 def _better_successor(draft: Draft, spec: GroupSpec, is_scored: bool) -> NodeName:
-    """Return who should be heir in place of one that is well, or nothing."""
+    """Return a node that ranks higher than the group's current successor, or ""."""
     group = draft.plan.groups.get(spec.name, UNPLANNED)
     holder, successor = group.holder, group.successor
     if (
@@ -278,8 +306,8 @@ def _better_successor(draft: Draft, spec: GroupSpec, is_scored: bool) -> NodeNam
         and not is_scored
         and not any(service.promotable for service in spec.services)
         and (not may_be_moved(draft.view.spec, spec))
-        and not is_partitioned(successor.node, holder.node, draft.view, draft.says)
+        and not is_partitioned(successor.node, holder.node, draft.view, draft.heartbeat_of)
     ):
-        return ""  # spares a thousand groups the question
+        return ""  # Skip the ranking in the common case, as it is slow with many groups.
     best = best_successor(draft, spec, holder.node, "")
     return best if best != successor.node else ""

@@ -1,15 +1,12 @@
-"""Changes of the protocol's own ground while it carries weight: rounds, voters, times (19, 23, 24).
+"""Change the protocol's parameters in a running cluster, and rebuild lost ZooKeeper data.
 
-Each function takes one step at a time and reads from the plan how far the change has come, so that
-a new leader can go on with it.
+Generation bumps, voter changes and timing changes (rules 19, 23, 24) take several plan revisions.
+Each function reads the progress from the plan and takes one step, so a new leader can continue the
+change.
 
-Writing ZooKeeper's data anew, when it was lost or restored from an old copy (rule 25).
-
-The newest plan that a majority of voters knows is written under a new cluster id. Everybody who is
-not heard must be vouched for as powered off: a node that read a later plan could act on it.
-
-This is an operator's act, not a decision of the engine's: it reads what one engine knows, and what
-it writes that one, like every other, learns by reading it.
+A rebuild (rule 25) runs only at an operator's request. It writes the newest plan known to a
+majority of voters under a new cluster id. The operator must confirm that all unreachable nodes are
+powered off, because such a node could be acting on a newer plan.
 """
 
 from collections.abc import Iterator
@@ -30,6 +27,8 @@ from hamgr.model.types import (
     MILLISECOND,
     Instant,
     LeaseId,
+    LeaseState,
+    Maintenance,
     MemberState,
     NodeName,
     OpKind,
@@ -48,170 +47,178 @@ class Answer(NamedTuple):
 
 
 def nodes_to_bump(draft: Draft) -> list[NodeName]:
-    """Return the active nodes that shall claim in their rounds, one after the other (19, 21)."""
-    return (
-        [draft.plan.generation_bump]
-        if draft.plan.generation_bump
-        else [
-            owner.sender
-            for owner in _holder_heartbeats(draft)
-            if owner.stale_suspicions
-            or any(
-                one.shutting_down and not any(word.epoch for word in one.groups)
-                for one in _required_ackers(draft, owner)
-            )
-        ]
-    )
+    """Return the holders that need a generation bump, or the node whose bump is in progress.
+
+    A holder needs a bump if it has a stale suspicion (rule 19.4), or if it depends on the acks of
+    an inactive voter that is shutting down (rule 21.6).
+    """
+    if draft.plan.generation_bump:
+        return [draft.plan.generation_bump]
+    return [
+        holder.sender
+        for holder in _holder_heartbeats(draft)
+        if holder.stale_suspicions
+        or any(
+            acker.shutting_down and not any(report.epoch for report in acker.groups)
+            for acker in _required_ackers(draft, holder)
+        )
+    ]
 
 
 def required_suspected_voter(draft: Draft) -> NodeName:
-    """Return an inactive scarred voter that an owner cannot do without, or nothing (rule 19).
+    """Return an inactive voter with a stale suspicion whose acks a holder needs, or "".
 
-    It may not end its own round (see `scars`), and is carried into a new one as an owner is.
+    Such a voter may not rejoin by itself, because it would stop sending acks. The leader bumps its
+    generation instead (rule 19.6).
     """
     return next(
         (
-            one.sender
-            for owner in _holder_heartbeats(draft)
-            for one in _required_ackers(draft, owner)
-            if one.stale_suspicions and one.zk_usable and not any(word.epoch for word in one.groups)
+            acker.sender
+            for holder in _holder_heartbeats(draft)
+            for acker in _required_ackers(draft, holder)
+            if acker.stale_suspicions
+            and acker.zk_usable
+            and not any(report.epoch for report in acker.groups)
         ),
         "",
     )
 
 
 def _holder_heartbeats(draft: Draft) -> Iterator[Heartbeat]:
-    """Yield what the holders in their present rounds say of themselves."""
+    """Yield the heartbeats of the holders that have a valid lease and can use ZooKeeper."""
     for node, lease_id in dict.fromkeys(
         (group.holder.node, group.holder.lease_id)
         for group in draft.plan.groups.values()
-        if group.holder and group.maintenance.value == "off"
+        if group.holder and group.maintenance is Maintenance.OFF
     ):
-        heartbeat, seen = draft.says(node), draft.view.members.get(node)
-        if heartbeat is None or seen is None or seen.record.lease_id != lease_id:
+        heartbeat, member = draft.heartbeat_of(node), draft.view.members.get(node)
+        if heartbeat is None or member is None or member.record.lease_id != lease_id:
             continue
         if heartbeat.lease_id == lease_id and heartbeat.zk_usable and not heartbeat.expired:
             yield heartbeat
 
 
-def _required_ackers(draft: Draft, owner: Heartbeat) -> Iterator[Heartbeat]:
-    """Yield what those say without whose credits an owner would have no majority."""
-    backers = {owner.sender, *owner.ackers} if owner.lease_state != "zk-lease" else set()
-    for name in owner.ackers if backers else ():
-        said = draft.says(name)
-        if said is not None and not draft.view.quorum.is_majority(backers - {name}):
-            yield said
+def _required_ackers(draft: Draft, holder: Heartbeat) -> Iterator[Heartbeat]:
+    """Yield the heartbeats of the voters without whose acks the holder would lose its lease."""
+    if holder.lease_state == LeaseState.ZK_LEASE:
+        return
+    ackers = {holder.sender, *holder.ackers}
+    for name in holder.ackers:
+        heartbeat = draft.heartbeat_of(name)
+        if heartbeat is not None and not draft.view.quorum.is_majority(ackers - {name}):
+            yield heartbeat
 
 
 def bump_generation(draft: Draft, node: NodeName) -> None:
-    """Carry a node into a new round, with no heir standing in its groups meanwhile (rule 19).
+    """Take the next step in raising the node's generation without stopping its groups (rule 19.4).
 
-    The planner withdraws the heirs of its groups; then the node may claim in its present round;
-    then seat and rights move on together, in one transaction.
+    First the planner revokes the successors of the node's groups. Then the plan permits the node to
+    acquire a ZooKeeper lease. Finally, one transaction raises the generation in the member record
+    and in the grants.
     """
-    seen, heartbeat = draft.view.members.get(node), draft.says(node)
-    owned = {
+    member, heartbeat = draft.view.members.get(node), draft.heartbeat_of(node)
+    granted = {
         name: group
         for name, group in draft.plan.groups.items()
         if any(grant.node == node for grant in group.grants)
     }
     if (
-        seen is None
-        or seen.record.state not in LIVE_STATES
+        member is None
+        or member.record.state not in LIVE_STATES
         or node in draft.members
         or (heartbeat is None or heartbeat.expired or not heartbeat.zk_usable)
     ):
         if draft.plan.generation_bump:
             draft.note(Code.BUMP_CANCELLED(node=draft.plan.generation_bump))
-            draft.plan = replace(draft.plan, generation_bump="")
+            draft.set_generation_bump("")
         return
-    if any(group.successor is not None or group.revoked for group in owned.values()):
+    if any(group.successor is not None or group.revoked for group in granted.values()):
         return
-    if seen.record.state is MemberState.ONLINE:
+    if member.record.state is MemberState.ONLINE:
         if draft.plan.generation_bump != node:
-            draft.plan = replace(draft.plan, generation_bump=node)
+            draft.set_generation_bump(node)
             draft.note(Code.BUMP_PREPARED(node=node))
         return
-    _write_new_generation(draft, node, owned)
+    _write_new_generation(draft, node, granted)
 
 
-def _write_new_generation(draft: Draft, node: NodeName, owned: dict[str, GroupPlan]) -> None:
-    seen = draft.view.members[node]
-    old = seen.record.lease_id
+def _write_new_generation(draft: Draft, node: NodeName, granted: dict[str, GroupPlan]) -> None:
+    member = draft.view.members[node]
+    old = member.record.lease_id
     new = LeaseId(old.incarnation, old.generation + 1)
     by = draft.view.node
-    seat = replace(
-        seen.record, generation=new.generation, by=by, reason=str(Code.STALE_SUSPICION())
+    record = replace(
+        member.record, generation=new.generation, by=by, reason=str(Code.STALE_SUSPICION())
     )
-    draft.members[node] = (seat, seen.version)
-    if not owned:
+    draft.write_member(node, record)
+    if not granted:
         draft.note(Code.BUMPED(node=node, generation=new.generation))
-    for name, group in owned.items():
+    for name, group in granted.items():
         holder = group.holder
         if holder is not None and (holder.node, holder.lease_id) == (node, old):
             holder = replace(holder, generation=new.generation)
         draft.set_group(
             name, replace(group, holder=holder), Code.BUMPED(node=node, generation=new.generation)
         )
-    draft.plan = replace(draft.plan, generation_bump="")
+    draft.set_generation_bump("")
 
 
 def change_voters(draft: Draft, request: Request) -> Answer:
-    """Take the next step to another set of voters (rule 23).
+    """Take the next step towards the requested voter set, and return the progress (rule 23).
 
-    First its voters credit without counting, until nobody's lease would run out with the change;
-    then, with no heir standing and nothing leaving, they count.
+    The new voters first send acks without being counted, until every node would keep its lease with
+    them. The new set takes effect once no group has a successor or a revoked grant.
     """
-    voters, coming = draft.plan.voters, request.voters
+    voters, requested = draft.plan.voters, request.voters
     if voters.outgoing:
         return Answer(RequestState.OPEN, Code.AWAIT_VOTERS_READ())
-    if set(coming) == set(voters.names):
+    if set(requested) == set(voters.names):
         return Answer(RequestState.DONE, Code.VOTERS_CHANGED(voters=", ".join(voters.names)))
-    fault = _voters_error(draft, coming)
-    if fault:
-        return Answer(RequestState.REFUSED, fault)
-    if voters.pending != coming:
-        draft.plan = replace(
-            draft.plan, voters=replace(voters, number=voters.number + 1, pending=coming)
+    error = _voters_error(draft, requested)
+    if error:
+        return Answer(RequestState.REFUSED, error)
+    if voters.pending != requested:
+        draft.set_voters(
+            replace(voters, number=voters.number + 1, pending=requested),
+            Code.VOTERS_PENDING(voters=", ".join(requested)),
         )
-        draft.note(Code.VOTERS_PENDING(voters=", ".join(coming)))
         return Answer(RequestState.OPEN, Code.AWAIT_VOTERS_READ())
     if not all_have_read(draft, voters=voters.number):
         return Answer(RequestState.OPEN, Code.AWAIT_VOTERS_READ())
-    weak = _node_without_quorum(draft, Quorum(coming))
-    if weak:
-        return Answer(RequestState.OPEN, Code.AWAIT_ACKS(node=weak, voters=", ".join(coming)))
+    at_risk = _node_without_quorum(draft, Quorum(requested))
+    if at_risk:
+        return Answer(RequestState.OPEN, Code.AWAIT_ACKS(node=at_risk, voters=", ".join(requested)))
     for name, group in draft.plan.groups.items():
         if group.successor is not None or group.revoked:
             return Answer(RequestState.OPEN, Code.AWAIT_NO_SUCCESSOR(group=name), frozen=True)
-    draft.plan = replace(
-        draft.plan, voters=Voters(number=voters.number + 1, names=coming, outgoing=voters.names)
+    draft.set_voters(
+        Voters(number=voters.number + 1, names=requested, outgoing=voters.names),
+        Code.VOTERS_CHANGING(voters=", ".join(requested)),
     )
-    draft.note(Code.VOTERS_CHANGING(voters=", ".join(coming)))
     return Answer(RequestState.OPEN, Code.AWAIT_VOTERS_READ())
 
 
-def _voters_error(draft: Draft, coming: tuple[NodeName, ...]) -> Reason | None:
+def _voters_error(draft: Draft, requested: tuple[NodeName, ...]) -> Reason | None:
     names = draft.plan.voters.names
-    if len(set(coming)) < len(coming):
+    if len(set(requested)) < len(requested):
         return Code.DUPLICATE_VOTER()
-    if len({*coming, *names}) > VOTERS_MAX:
+    if len({*requested, *names}) > VOTERS_MAX:
         return Code.TOO_MANY_VOTERS(limit=VOTERS_MAX)
-    unknown = [name for name in coming if draft.view.spec.node(name) is None]
-    if unknown or not coming:
+    unknown = [name for name in requested if draft.view.spec.node(name) is None]
+    if unknown or not requested:
         return Code.NO_SUCH_NODE(node=unknown[0]) if unknown else Code.NO_VOTERS()
     for name, group in draft.plan.groups.items():
-        if group.holder is not None and group.holder.node in {*names} - {*coming}:
+        if group.holder is not None and group.holder.node in {*names} - {*requested}:
             return Code.VOTER_IS_HOLDER(node=group.holder.node, group=name)
     return None
 
 
 def _node_without_quorum(draft: Draft, quorum: Quorum) -> NodeName:
-    """Return a living node whose credits would be no lease with these voters, or nothing."""
+    """Return a live node that would lose its lease under the given quorum, or ""."""
     for node in _live_nodes(draft):
-        heartbeat = draft.says(node)
+        heartbeat = draft.heartbeat_of(node)
         if heartbeat is not None and (
-            heartbeat.lease_state != "zk-lease"
+            heartbeat.lease_state != LeaseState.ZK_LEASE
             and not quorum.is_majority({node, *heartbeat.ackers})
         ):
             return node
@@ -219,38 +226,39 @@ def _node_without_quorum(draft: Draft, quorum: Quorum) -> NodeName:
 
 
 def cancel_voter_change(draft: Draft) -> None:
-    """Nobody asks for the coming voters any more: they leave no trace."""
+    """Remove the pending voter set, which no open request asks for any more (rule 23.3)."""
     voters = draft.plan.voters
     if voters.pending:
-        draft.plan = replace(
-            draft.plan, voters=replace(voters, number=voters.number + 1, pending=())
+        draft.set_voters(
+            replace(voters, number=voters.number + 1, pending=()),
+            Code.VOTERS_UNCHANGED(voters=", ".join(voters.names)),
         )
-        draft.note(Code.VOTERS_UNCHANGED(voters=", ".join(voters.names)))
 
 
 def finish_voter_change(draft: Draft) -> None:
-    """Forget the former voters once every holder and member has read the new ones (rule 23)."""
+    """Remove the outgoing voter set once all live nodes have read the new set (rule 23.5)."""
     voters = draft.plan.voters
     if voters.outgoing and all_have_read(draft, voters=voters.number):
-        draft.plan = replace(draft.plan, voters=replace(voters, outgoing=()))
-        draft.note(Code.VOTERS_CHANGED(voters=", ".join(voters.names)))
+        draft.set_voters(
+            replace(voters, outgoing=()), Code.VOTERS_CHANGED(voters=", ".join(voters.names))
+        )
 
 
 def change_timing(draft: Draft, request: Request) -> Answer:
-    """Take the next step from the present times to those asked for (rule 24).
+    """Take the next step towards the requested timing, and return the progress (rule 24).
 
-    Growing: detection first, read by all, then lease. Shrinking: lease first, read by all and one
-    old lease past, then detection. Detection is longer than any lease it was set beside, so it
-    bounds the old lease.
+    The failure timeout must always exceed every lease in use. It is therefore raised before the
+    lease, and lowered only after the old leases have expired. The old failure timeout is an upper
+    bound for that wait.
     """
     target, times = request.times, draft.plan.times
     if target is None:
         return Answer(RequestState.REFUSED, Code.NO_TIMING())
-    faults = [sentence for _, sentence in timing_violations(target)]
+    errors = [sentence for _, sentence in timing_violations(target)]
     if target.lease_ttl != times.lease_ttl:
-        faults.append(str(Code.LEASE_TTL_FIXED()))
-    if faults:
-        return Answer(RequestState.REFUSED, join(faults))
+        errors.append(str(Code.LEASE_TTL_FIXED()))
+    if errors:
+        return Answer(RequestState.REFUSED, join(errors))
     if times == target:
         return Answer(RequestState.DONE, _describe_timing(times))
     if not all_have_read(draft, revision=draft.view.records.revision):
@@ -260,13 +268,12 @@ def change_timing(draft: Draft, request: Request) -> Answer:
     elif (times.lease, times.interval) != (target.lease, target.interval):
         step = replace(times, lease=target.lease, interval=target.interval)
     else:
-        due = draft.acked_at + times.failure_timeout
+        due = draft.plan_read_at + times.failure_timeout
         if draft.now < due:
             draft.wake_at(due)
             return Answer(RequestState.OPEN, Code.AWAIT_OLD_LEASES())
         step = target
-    draft.plan = replace(draft.plan, times=step)
-    draft.note(_describe_timing(step))
+    draft.set_timing(step, _describe_timing(step))
     return Answer(RequestState.OPEN, Code.AWAIT_TIMING_READ())
 
 
@@ -279,30 +286,31 @@ def _describe_timing(timing: Timing) -> Reason:
 
 
 def all_have_read(draft: Draft, revision: int = 0, voters: int = 0) -> bool:
-    """Tell whether every node with a living seat is heard to have read so much."""
+    """Return whether every live node reports at least this plan revision and voter set number."""
     for node in _live_nodes(draft):
-        heartbeat = draft.says(node)
+        heartbeat = draft.heartbeat_of(node)
         if heartbeat is None or heartbeat.revision < revision or heartbeat.voters < voters:
             return False
     return True
 
 
 def _live_nodes(draft: Draft) -> list[NodeName]:
-    """Return the nodes with a living seat; one that was taken out of the file has no say."""
+    """Return the nodes that have a live member record and are still part of the cluster."""
     peers = draft.view.detector.peers
     return [
         node
-        for node, seen in draft.view.members.items()
-        if seen.record.state in LIVE_STATES and (node in peers or node == draft.own.sender)
+        for node, member in draft.view.members.items()
+        if member.record.state in LIVE_STATES and (node in peers or node == draft.own.sender)
     ]
 
 
 def rebuild_transaction(
     view: ClusterView, cluster_id: str, down: tuple[NodeName, ...]
 ) -> tuple[tuple[Op, ...], str]:
-    """Return what writes root, leader and plan anew, and a sentence; asked once nothing refuses it.
+    """Return the operations that recreate the cluster's records, and a message for the operator.
 
-    `cluster_id`: the new random id. `down`: nodes that the operator vouches for as powered off.
+    Call this only if `rebuild_refusal` returns None. `cluster_id` is a new random id. `down` lists
+    the nodes that the operator has confirmed to be powered off.
     """
     assert view.plan is not None
     plan = _rebuilt_plan(view.plan, view.node)
@@ -324,7 +332,7 @@ def rebuild_transaction(
 
 
 def rebuild_refusal(view: ClusterView, down: tuple[NodeName, ...], now: Instant) -> Reason | None:
-    """Say why a rebuild would not be safe now, or not needed, or nothing."""
+    """Return why a rebuild is unnecessary or unsafe, or None if it may proceed."""
     if not view.zk_problem():
         return Code.REBUILD_NOT_NEEDED()
     if (
@@ -335,9 +343,9 @@ def rebuild_refusal(view: ClusterView, down: tuple[NodeName, ...], now: Instant)
         return Code.REBUILD_NO_ZOOKEEPER()
     if view.plan is None:
         return Code.REBUILD_NO_PLAN()
-    peers, heard = view.detector.peers, [view.node]
+    peers, reachable = view.detector.peers, [view.node]
     for node in down:
-        # Declared dead, it would lose rights on which it may be active.
+        # Declaring a running node dead would end grants that it may still be using.
         if view.detector.is_reachable(node, now):
             return Code.NOT_DOWN(node=node, observer=view.node)
         if node not in peers:
@@ -346,11 +354,11 @@ def rebuild_refusal(view: ClusterView, down: tuple[NodeName, ...], now: Instant)
         if view.detector.is_reachable(node, now) and peer.heartbeat is not None:
             if peer.heartbeat.revision > view.plan.revision:
                 return Code.REBUILD_NEWER_PLAN(node=node)
-            heard.append(node)
+            reachable.append(node)
         elif node not in down:
             return Code.REBUILD_UNREACHABLE(node=node)
     names = view.voters.names
-    if sum(name in heard for name in names) < majority(names):
+    if sum(name in reachable for name in names) < majority(names):
         return Code.REBUILD_NO_MAJORITY()
     return None
 
@@ -377,16 +385,16 @@ def _put(path: str, view: ClusterView, record: rec.Record) -> Op:
 
 
 def _dead_member_ops(view: ClusterView, down: tuple[NodeName, ...]) -> list[Op]:
-    """Declare dead whom the operator vouches for: their rights would stand for ever else."""
+    """Return operations that mark the given nodes `dead`, so that their grants can end."""
     ops = []
     for node in dict.fromkeys(down):
         lease_id = max(view.detector.peers[node].known, LeaseId(1, 0))
-        seat = rec.MemberRecord(
+        record = rec.MemberRecord(
             incarnation=lease_id.incarnation,
             generation=lease_id.generation,
             state=MemberState.DEAD,
             by=view.node,
             reason=str(Code.CONFIRMED_BY_OPERATOR(node=node)),
         )
-        ops.append(_put(rec.member_path(node), view, seat))
+        ops.append(_put(rec.member_path(node), view, record))
     return ops

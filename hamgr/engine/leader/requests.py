@@ -1,10 +1,7 @@
-"""What operators ask of the plan as a whole, and how their requests are answered.
+"""Process operator requests, including entering and leaving maintenance (rules 12, 13, 22 to 24).
 
-Maintenance of groups, by the plan: entry, and the two ways out (rule 22).
-
-What operators asked for, turned into wishes that the planner can follow (rules 12, 22, 23, 24).
-
-A request stays open in ZooKeeper until it is done or refused, so a new leader goes on with it.
+A request stays open in ZooKeeper until it is done or refused. Its handler runs in every planning
+step and derives the progress from the plan, so a new leader can continue the request.
 """
 
 from collections.abc import Callable, Iterator
@@ -47,28 +44,31 @@ from hamgr.placement.model import Immovable
 
 
 class RequestedChanges(Struct):
-    """What the open requests and standby nodes ask of each group."""
+    """The effect of the open requests and of standby nodes on the current planning step."""
 
     since: dict[str, Instant] = field(default_factory=dict)
     """When this leader first saw each request."""
     moves: dict[GroupName, NodeName] = field(default_factory=dict)
-    """Where a group shall go."""
+    """The target node of each group that has to move."""
     waits: dict[str, Reason] = field(default_factory=dict)
-    """For each open request, what it waits for."""
+    """The condition that each open request waits for, by request id."""
     maintenance: set[GroupName] = field(default_factory=set)
-    """Groups that shall be in maintenance."""
-    abandoned: set[GroupName] = field(default_factory=set)
-    """Groups of a request for that which was refused just now."""
+    """The groups for which maintenance is requested."""
+    refused_maintenance: set[GroupName] = field(default_factory=set)
+    """The groups whose maintenance request was refused in this step."""
     voters: bool = False
-    """The voters shall change."""
+    """A change of the voter set is in progress."""
     settling: bool = False
-    """Failures are being forgotten: who had them has yet to say that it is fit."""
+    """A `clear` request is recent. Rebalancing waits until the nodes report their eligibility."""
     frozen: bool = False
-    """No heir may stand in any group: voters change."""
+    """No group may have a successor, because the voter set is about to change."""
 
 
 def requested_groups(draft: Draft, request: Request) -> list[GroupName]:
-    """Return the groups that a request is about; one that is not there is refused."""
+    """Return the group named in the request, or all groups if it names none.
+
+    If the group is not configured, refuse the request and return an empty list.
+    """
     names = [group.name for group in draft.view.spec.groups]
     if request.group and request.group not in names:
         draft.answer(request, RequestState.REFUSED, Code.NO_SUCH_GROUP(group=request.group))
@@ -79,7 +79,7 @@ def requested_groups(draft: Draft, request: Request) -> list[GroupName]:
 def wait_or_answer(
     draft: Draft, request: Request, changes: RequestedChanges, waits: list[Reason], done: Reason
 ) -> None:
-    """Answer that it is done when it waits for nothing more, unless it was answered already."""
+    """Record the first wait reason or, if there is none, complete the unanswered request."""
     if waits:
         changes.waits[request.id] = waits[0]
     elif request.id not in draft.requests:
@@ -87,16 +87,16 @@ def wait_or_answer(
 
 
 def voters_not_suspecting(draft: Draft, node: NodeName) -> list[NodeName]:
-    """Return the voters that have not accused a node which we do not hear: it may be well."""
+    """Return the reachable voters that do not suspect the node and may still be receiving it."""
     view = draft.view
-    seat = view.members.get(node)
-    if seat is None or seat.record.state not in LIVE_STATES:
+    member = view.members.get(node)
+    if member is None or member.record.state not in LIVE_STATES:
         return []
-    accusers = view.detector.suspecters(node, seat.record.lease_id, draft.now)
+    suspecters = view.detector.suspecters(node, member.record.lease_id, draft.now)
     return [
         voter
         for voter in view.voters.voting
-        if voter not in (node, *accusers) and draft.says(voter) is not None
+        if voter not in (node, *suspecters) and draft.heartbeat_of(voter) is not None
     ]
 
 
@@ -108,14 +108,15 @@ def confirmation(request: Request, node: NodeName) -> Reason:
 
 
 PROBE_WAIT_MAX: Duration = 20 * SECOND
-"""Probes that hang keep nobody in maintenance for longer: well within the patience for requests."""
+"""How long `maintenance off` waits for service probes. It must be less than REQUEST_TIMEOUT."""
 
 
 def maintenance_on(draft: Draft, request: Request, changes: RequestedChanges) -> None:
-    """Rule 22, entry: first nobody may inherit, then the record, then the holder disarms.
+    """Advance a request to enter maintenance (rule 22.1).
 
-    The record is written only for a holder that is heard to read plans. From `ending` there is no
-    way but back: what is in place at a silent owner may still run.
+    The successor is revoked first. The plan records maintenance once the holder has read that
+    change, and the holder then disarms its deadman. A group in state `ending` returns to `on`
+    directly, because it may still be running on an unreachable holder.
     """
     names = requested_groups(draft, request)
     waits = []
@@ -128,43 +129,45 @@ def maintenance_on(draft: Draft, request: Request, changes: RequestedChanges) ->
         if group.maintenance is Maintenance.OFF:
             changed = replace(group, maintenance=Maintenance.ENTERING)
             group = draft.set_group(name, changed, Code.ENTERING_MAINTENANCE())
-        reads = group.holder is None or draft.has_read(group.holder.node)
-        bare = group.successor is None and not group.revoked and not group.handover
+        holder_has_read = group.holder is None or draft.has_read(group.holder.node)
+        holder_only = group.successor is None and not group.revoked and not group.handover
         if group.maintenance is Maintenance.ENDING or (
-            group.maintenance is Maintenance.ENTERING and bare and reads
+            group.maintenance is Maintenance.ENTERING and holder_only and holder_has_read
         ):
             changed = replace(group, maintenance=Maintenance.ON)
             group = draft.set_group(name, changed, Code.IN_MAINTENANCE())
         if group.maintenance is Maintenance.ENTERING:
-            code = Code.AWAIT_HOLDER_READ if bare else Code.AWAIT_NO_SUCCESSOR
+            code = Code.AWAIT_HOLDER_READ if holder_only else Code.AWAIT_NO_SUCCESSOR
             waits.append(code(group=name))
         elif group.holder is not None and _armed(draft, group, name) is not False:
             waits.append(Code.AWAIT_DISARM(group=name))
-    down = [name for name in names if _is_inactive(draft, name)]
+    inactive = [name for name in names if _is_inactive(draft, name)]
     done = Code.GROUPS_IN_MAINTENANCE(groups=", ".join(names))
-    if down:
-        done = join([done, Code.GROUPS_INACTIVE(groups=", ".join(down))])
+    if inactive:
+        done = join([done, Code.GROUPS_INACTIVE(groups=", ".join(inactive))])
     wait_or_answer(draft, request, changes, waits, done)
 
 
 def _is_stepping_down(draft: Draft, group: GroupPlan, name: GroupName) -> bool:
-    """Tell whether a holder stops of its own accord, for an heir: withdrawing that one would leave
-    the group down for as long as maintenance lasts."""
-    heartbeat = draft.says(group.holder.node) if group.holder is not None else None
-    word = heartbeat.report(name) if heartbeat is not None else None
+    """Return whether the holder is stopping the group to hand it to the successor.
+
+    Revoking the successor now would leave the group stopped for the whole maintenance.
+    """
+    heartbeat = draft.heartbeat_of(group.holder.node) if group.holder is not None else None
+    report = heartbeat.report(name) if heartbeat is not None else None
     return (
         group.maintenance is Maintenance.OFF
         and group.successor is not None
-        and word is not None
+        and report is not None
         and heartbeat is not None
-        and not word.up
-        and not word.stop_failed
-        and (heartbeat.shutting_down or not word.eligible)
+        and not report.up
+        and not report.stop_failed
+        and (heartbeat.shutting_down or not report.eligible)
     )
 
 
 def _is_inactive(draft: Draft, name: GroupName) -> bool:
-    """Tell whether nothing of a group on one node is active, which maintenance leaves as it is."""
+    """Return whether a non-clone group is not active on any node. Maintenance will not start it."""
     spec, holder = draft.view.spec.group(name), draft.plan.groups.get(name, UNPLANNED).holder
     return (
         spec is not None
@@ -174,14 +177,14 @@ def _is_inactive(draft: Draft, name: GroupName) -> bool:
 
 
 def _armed(draft: Draft, group: GroupPlan, name: GroupName) -> bool | None:
-    """Return whether a group's holder says that its switch guards it; None if it is silent."""
-    heartbeat = draft.says(group.holder.node) if group.holder is not None else None
-    word = heartbeat.report(name) if heartbeat is not None else None
-    return word.armed if word is not None else None
+    """Return whether the holder's deadman is armed for the group, or None if unknown."""
+    heartbeat = draft.heartbeat_of(group.holder.node) if group.holder is not None else None
+    report = heartbeat.report(name) if heartbeat is not None else None
+    return report.armed if report is not None else None
 
 
 def disarmed(draft: Draft) -> list[GroupName]:
-    """Return the groups that are in maintenance, by their owners' words too."""
+    """Return the groups in maintenance whose holders have confirmed disarming the deadman."""
     return [
         name
         for name, group in draft.plan.groups.items()
@@ -190,7 +193,7 @@ def disarmed(draft: Draft) -> list[GroupName]:
 
 
 def cancel_incomplete_maintenance(draft: Draft, changes: RequestedChanges) -> None:
-    """Rule 22: what nobody asks for any more and has not entered maintenance does not enter."""
+    """Roll back an unfinished entry into maintenance that is no longer requested (rule 22.3)."""
     for name, group in draft.plan.groups.items():
         if name in changes.maintenance:
             continue
@@ -201,7 +204,7 @@ def cancel_incomplete_maintenance(draft: Draft, changes: RequestedChanges) -> No
                 Code.MAINTENANCE_CANCELLED(),
             )
         elif (
-            name in changes.abandoned
+            name in changes.refused_maintenance
             and group.maintenance is Maintenance.ON
             and (_armed(draft, group, name) is not False)
         ):
@@ -213,7 +216,11 @@ def cancel_incomplete_maintenance(draft: Draft, changes: RequestedChanges) -> No
 
 
 def maintenance_off(draft: Draft, request: Request, changes: RequestedChanges) -> None:
-    """Rule 22, exit: the owner guards it again, or is certainly down."""
+    """Advance a request to leave maintenance (rules 22.7, 22.9).
+
+    The request sets the state `ending`, and `end_maintenance` normally completes the exit. With
+    `--holder-is-down`, the request itself removes an unreachable holder.
+    """
     names = requested_groups(draft, request)
     if not _no_unexpected_instances(draft, request, changes, names):
         return
@@ -243,29 +250,32 @@ def maintenance_off(draft: Draft, request: Request, changes: RequestedChanges) -
 def _no_unexpected_instances(
     draft: Draft, request: Request, changes: RequestedChanges, names: list[GroupName]
 ) -> bool:
-    """Tell whether all who can read the request have found that nothing was started there by hand.
-    Refuse it if one has: the owner would start a second copy, and nobody knows which has the data.
+    """Return whether the probes have found no service that was started outside of hamgr.
+
+    Return False while probes are outstanding, for at most PROBE_WAIT_MAX. If a probe finds such a
+    service, refuse the request. The holder would start a second instance, and only the operator
+    knows which instance has the current data.
     """
-    kept = {
+    in_maintenance = {
         name
         for name in names
         if draft.plan.groups.get(name, UNPLANNED).maintenance is Maintenance.ON
     }
-    late = [
-        (said.sender, word)
-        for said in (draft.own, *draft.view.detector.reachable_heartbeats(draft.now))
-        for word in said.groups
-        if said.zk_usable and word.probe_pending and word.group in kept
+    waiting = [
+        (heartbeat.sender, report)
+        for heartbeat in (draft.own, *draft.view.detector.reachable_heartbeats(draft.now))
+        for report in heartbeat.groups
+        if heartbeat.zk_usable and report.probe_pending and report.group in in_maintenance
     ]
-    for node, word in late:
-        if word.reason is not None and word.reason.code in (Code.STRAY, Code.STRAY_NO_STOP):
+    for node, report in waiting:
+        if report.reason is not None and report.reason.code in (Code.STRAY, Code.STRAY_NO_STOP):
             draft.answer(
                 request,
                 RequestState.REFUSED,
-                Code.STRAY_IN_MAINTENANCE(group=word.group, node=node, cause=word.reason),
+                Code.STRAY_IN_MAINTENANCE(group=report.group, node=node, cause=report.reason),
             )
             return False
-    return not late or draft.now >= changes.since.get(request.id, draft.now) + PROBE_WAIT_MAX
+    return not waiting or draft.now >= changes.since.get(request.id, draft.now) + PROBE_WAIT_MAX
 
 
 def _maintenance_exit_wait(draft: Draft, name: GroupName, group: GroupPlan) -> Reason:
@@ -273,19 +283,26 @@ def _maintenance_exit_wait(draft: Draft, name: GroupName, group: GroupPlan) -> R
     if group.holder is None:
         return Code.AWAIT_CLUSTER()
     node = group.holder.node
-    code = Code.AWAIT_REARM if draft.says(node) is not None else Code.AWAIT_REARM_UNREACHABLE
+    code = (
+        Code.AWAIT_REARM if draft.heartbeat_of(node) is not None else Code.AWAIT_REARM_UNREACHABLE
+    )
     return code(node=node, group=name)
 
 
 def _holder_confirmed_down(draft: Draft, group: GroupPlan, request: Request) -> NodeName:
-    """Return the owner of a group that leaves maintenance if an operator says that it is down."""
+    """Return the holder if the request confirms it as down and no voter contradicts, or ""."""
     node = group.holder.node if group.holder is not None and request.confirmed else ""
-    return "" if draft.says(node) is not None or voters_not_suspecting(draft, node) else node
+    return (
+        "" if draft.heartbeat_of(node) is not None or voters_not_suspecting(draft, node) else node
+    )
 
 
 def end_maintenance(draft: Draft) -> None:
-    """Rule 22, exit: the owner guards it again and says so, or says that nothing was there, or was
-    fenced."""
+    """Complete the exit from maintenance for the groups in state `ending` (rules 22.8, 22.9).
+
+    The exit is complete when the holder has armed its deadman again, has released the grant, has
+    been fenced, or is confirmed to be down.
+    """
     for name, group in draft.plan.groups.items():
         if group.maintenance is not Maintenance.ENDING:
             continue
@@ -306,11 +323,11 @@ def end_maintenance(draft: Draft) -> None:
                 Code.LEFT_MAINTENANCE(cause=draft.confirmed_down[holder.node]),
             )
             continue
-        heartbeat, seen = draft.says(holder.node), draft.view.members.get(holder.node)
+        heartbeat, member = draft.heartbeat_of(holder.node), draft.view.members.get(holder.node)
         if (
             heartbeat is None
-            and seen is not None
-            and draft.view.is_fenced(holder.node, max(holder.lease_id, seen.record.lease_id))
+            and member is not None
+            and draft.view.is_fenced(holder.node, max(holder.lease_id, member.record.lease_id))
         ):
             draft.set_group(
                 name,
@@ -318,49 +335,55 @@ def end_maintenance(draft: Draft) -> None:
                 Code.LEFT_MAINTENANCE(cause=Code.NODE_FENCED(node=holder.node)),
             )
             continue
-        word = heartbeat.report(name) if heartbeat is not None else None
-        if heartbeat is None or word is None or seen is None or heartbeat.expired:
+        report = heartbeat.report(name) if heartbeat is not None else None
+        if heartbeat is None or report is None or member is None or heartbeat.expired:
             continue
-        # One that has not read `ending` may yet disarm for the `on` before it.
+        # A holder that has not read `ending` could still disarm in reaction to the earlier `on`.
         if not draft.has_read(holder.node):
             continue
-        if word.armed and word.epoch == holder.epoch and seen.record.lease_id == heartbeat.lease_id:
+        if (
+            report.armed
+            and report.epoch == holder.epoch
+            and member.record.lease_id == heartbeat.lease_id
+        ):
             draft.check_member(holder.node)
-            same = replace(
+            renewed = replace(
                 holder, incarnation=heartbeat.incarnation, generation=heartbeat.generation
             )
             draft.set_group(
                 name,
-                replace(group, maintenance=Maintenance.OFF, holder=same),
+                replace(group, maintenance=Maintenance.OFF, holder=renewed),
                 Code.LEFT_MAINTENANCE(cause=Code.STILL_HOLDER(node=holder.node)),
             )
 
 
 REQUEST_TIMEOUT: Duration = 30 * SECOND
-"""A request that is not done by then is refused, with what it waited for."""
+"""A request that takes longer is refused, unless it can no longer be cancelled."""
 
 
 def process_requests(draft: Draft, since: dict[str, Instant]) -> RequestedChanges:
-    """Answer what can be answered and return the wishes of the rest.
+    """Advance all open requests in the order of arrival, and return the changes that they need.
 
-    `since`: when this leader first saw each request, for its patience.
+    `since` gives the time at which this leader first saw each request, from which its timeout
+    counts.
     """
-    changes, settles = RequestedChanges(since), draft.view.timing.failure_timeout
-    opened = sorted(
+    changes = RequestedChanges(since)
+    open_requests = sorted(
         (since.get(name, draft.now), name, request)
         for name, (request, _) in draft.view.requests.items()
         if request.state == RequestState.OPEN
     )
-    for at, (seen, _, request) in enumerate(opened, 1):
+    for index, (first_seen, _, request) in enumerate(open_requests):
         handler = _HANDLERS.get(request.kind)
-        if any(_supersedes(other, request) for _, _, other in opened[at:]):
+        if any(_supersedes(later, request) for _, _, later in open_requests[index + 1 :]):
             _refuse(draft, request, changes, Code.SUPERSEDED())
         elif handler is None:
             _refuse(draft, request, changes, Code.UNSUPPORTED_REQUEST(kind=request.kind))
         else:
             handler(draft, request, changes)
-            changes.settling |= request.kind == RequestKind.CLEAR and draft.now < seen + settles
-            _enforce_timeout(draft, request, changes, seen + REQUEST_TIMEOUT)
+            is_recent = draft.now < first_seen + draft.view.timing.failure_timeout
+            changes.settling |= request.kind == RequestKind.CLEAR and is_recent
+            _enforce_timeout(draft, request, changes, first_seen + REQUEST_TIMEOUT)
     if not changes.voters:
         cancel_voter_change(draft)
     cancel_incomplete_maintenance(draft, changes)
@@ -371,62 +394,68 @@ def process_requests(draft: Draft, since: dict[str, Instant]) -> RequestedChange
 
 
 def _enforce_timeout(
-    draft: Draft, request: Request, changes: RequestedChanges, late: Instant
+    draft: Draft, request: Request, changes: RequestedChanges, deadline: Instant
 ) -> None:
-    """Refuse what is not done by then, unless it is under way and will go on."""
+    """Refuse the request at its deadline, unless it can no longer be cancelled.
+
+    A standby request is completed instead, and its answer lists the groups that could not move.
+    """
     if draft.requests.get(request.id, request).state != RequestState.OPEN or _is_under_way(
         draft, request
     ):
         return
-    if draft.now < late:
-        draft.wake_at(late)
+    if draft.now < deadline:
+        draft.wake_at(deadline)
         return
     if request.kind == RequestKind.STANDBY:
-        until = _drain_obstacle(draft, request.node)
+        obstacle = _drain_obstacle(draft, request.node)
         names = [
             name
             for name, group in draft.plan.groups.items()
             if group.holder is not None and group.holder.node == request.node
         ]
-        _complete_standby(draft, request, dict.fromkeys(names, until))
+        _complete_standby(draft, request, dict.fromkeys(names, obstacle))
     else:
-        waited = changes.waits.get(request.id, Code.AWAIT_CLUSTER())
+        wait_reason = changes.waits.get(request.id, Code.AWAIT_CLUSTER())
         _refuse(
-            draft, request, changes, Code.TIMED_OUT(seconds=REQUEST_TIMEOUT // SECOND, cause=waited)
+            draft,
+            request,
+            changes,
+            Code.TIMED_OUT(seconds=REQUEST_TIMEOUT // SECOND, cause=wait_reason),
         )
 
 
 def _drain_obstacle(draft: Draft, node: NodeName) -> Reason | None:
-    """Say what has to come about before a node can hand anything over, or nothing."""
+    """Return the condition that prevents the node from handing over its groups, or None."""
     if not is_majority_reachable(draft.view, draft.now):
         return Code.AWAIT_MAJORITY()
-    said = draft.says(node)
-    if said is None or not said.zk_usable:
+    heartbeat = draft.heartbeat_of(node)
+    if heartbeat is None or not heartbeat.zk_usable:
         return (
             Code.AWAIT_ZOOKEEPER(node=node)
-            if said is not None
+            if heartbeat is not None
             else Code.AWAIT_REACHABLE(node=node, leader=draft.own.sender)
         )
-    stuck = [
+    stop_failures = [
         name
         for name, group in draft.plan.groups.items()
         if group.holder is not None
         and group.holder.node == node
         and group.holder.epoch in group.stop_failed
     ]
-    if stuck:
-        return Code.AWAIT_STOP(node=node, groups=", ".join(stuck))
-    unsure = {
+    if stop_failures:
+        return Code.AWAIT_STOP(node=node, groups=", ".join(stop_failures))
+    unconfirmed = {
         grant.node: True
         for group in draft.plan.groups.values()
         if group.holder is not None and group.holder.node == node
         for grant in group.unclean
     }
-    return Code.AWAIT_STOP_CONFIRMED(nodes=", ".join(unsure)) if unsure else None
+    return Code.AWAIT_STOP_CONFIRMED(nodes=", ".join(unconfirmed)) if unconfirmed else None
 
 
 def _is_under_way(draft: Draft, request: Request) -> bool:
-    """Tell whether it cannot be taken back any more, however long a service takes to stop."""
+    """Return whether the request can no longer be cancelled and is exempt from the timeout."""
     if request.kind == RequestKind.VOTERS:
         return bool(draft.plan.voters.outgoing)
     if request.kind == RequestKind.STANDBY:
@@ -451,14 +480,14 @@ def _is_under_way(draft: Draft, request: Request) -> bool:
 
 
 def _is_being_fenced(draft: Draft, node: NodeName) -> bool:
-    """Tell whether somebody says that its devices are cutting a node off."""
+    """Return whether a node reports that the given node is being fenced or has a failed stop."""
     return node in nodes_being_fenced(
         (draft.own, *draft.view.detector.reachable_heartbeats(draft.now))
     )
 
 
 def _refuse(draft: Draft, request: Request, changes: RequestedChanges, reason: Reason) -> None:
-    """Answer no, and wish no more of it: what is refused is not carried out later (rule 12)."""
+    """Refuse the request and withdraw its changes, so that it has no later effect (rule 12)."""
     if request.kind == RequestKind.MAINTENANCE_ON and (entered := disarmed(draft)):
         reason = join([reason, Code.GROUPS_IN_MAINTENANCE(groups=", ".join(entered))])
     draft.answer(request, RequestState.REFUSED, reason)
@@ -469,11 +498,11 @@ def _refuse(draft: Draft, request: Request, changes: RequestedChanges, reason: R
     elif request.kind == RequestKind.MAINTENANCE_ON:
         names = {request.group} if request.group else set(draft.plan.groups)
         changes.maintenance -= names
-        changes.abandoned |= names
+        changes.refused_maintenance |= names
 
 
 def _supersedes(later: Request, earlier: Request) -> bool:
-    """Tell whether a later request of the same matter makes an earlier one void."""
+    """Return whether the later request concerns the same subject and replaces the earlier one."""
     if _SUBJECT.get(later.kind, later.kind) != _SUBJECT.get(earlier.kind, earlier.kind):
         return False
     if earlier.kind == RequestKind.SWITCHOVER:
@@ -490,6 +519,7 @@ def _supersedes(later: Request, earlier: Request) -> bool:
 
 
 def _switchover(draft: Draft, request: Request, changes: RequestedChanges) -> None:
+    """Move the group to the given node or the successor, and complete once it is up there."""
     spec = draft.view.spec.group(request.group)
     if spec is None:
         return draft.answer(request, RequestState.REFUSED, Code.NO_SUCH_GROUP(group=request.group))
@@ -507,11 +537,11 @@ def _switchover(draft: Draft, request: Request, changes: RequestedChanges) -> No
         else best_successor(draft, spec, group.holder.node, "")
     )
     if not target:
-        kept = group.maintenance is not Maintenance.OFF
+        in_maintenance = group.maintenance is not Maintenance.OFF
         return draft.answer(
             request,
             RequestState.REFUSED,
-            Code.GROUP_IN_MAINTENANCE(group=spec.name) if kept else Code.NO_OTHER_NODE(),
+            Code.GROUP_IN_MAINTENANCE(group=spec.name) if in_maintenance else Code.NO_OTHER_NODE(),
         )
     if group.holder.node == target:
         if is_reported_active(draft, group.holder, spec.name, up=True):
@@ -547,17 +577,17 @@ def _switchover(draft: Draft, request: Request, changes: RequestedChanges) -> No
             reason = join([reason, Code.NOT_UP_YET(group=spec.name, node=group.holder.node)])
         return draft.answer(request, RequestState.REFUSED, reason)
     if not request.node:
-        draft.requests[request.id] = replace(request, node=target)
+        draft.write_request(replace(request, node=target))
     changes.moves[spec.name] = target
     changes.waits[request.id] = _handover_wait(draft, spec.name, group.holder.node, target)
     return None
 
 
 def _stopped_dependents(draft: Draft, spec: GroupSpec) -> Iterator[str]:
-    """Yield what must be with a group, and cannot be where that is now."""
-    for one in draft.view.spec.groups:
-        follows = spec in draft.view.spec.colocation_targets(one)
-        decision = draft.placer.decision(one.name) if follows else None
+    """Yield an explanation for each dependent of the group that cannot run on any node."""
+    for other in draft.view.spec.groups:
+        is_dependent = spec in draft.view.spec.colocation_targets(other)
+        decision = draft.placer.decision(other.name) if is_dependent else None
         if decision is not None and not decision.assignment.nodes:
             yield headline(decision)
 
@@ -575,7 +605,7 @@ def _handover_wait(draft: Draft, name: GroupName, holder: NodeName, target: Node
 
 
 def _move_refusal(draft: Draft, spec: GroupSpec, holder: Grant, target: NodeName) -> Reason | None:
-    """Say why a group cannot be moved to a node, or nothing if it can."""
+    """Return why the group cannot be moved to the target, or None if it can."""
     if reason := _target_refusal(draft, spec, target):
         return reason
     if not (may_be_moved(draft.view.spec, spec) or spec.start_after):
@@ -599,10 +629,11 @@ def _target_refusal(draft: Draft, spec: GroupSpec, target: NodeName) -> Reason |
 
 
 def _standby(draft: Draft, request: Request, changes: RequestedChanges) -> None:
+    """Put the node in standby, and complete once every group that can leave it has moved."""
     if draft.view.spec.node(request.node) is None:
         return draft.answer(request, RequestState.REFUSED, Code.NO_SUCH_NODE(node=request.node))
     if request.node not in draft.plan.standby:
-        draft.plan = replace(draft.plan, standby=(*draft.plan.standby, request.node))
+        draft.set_standby(request.node, True)
         draft.note(Code.STANDBY_SET(node=request.node))
         changes.waits[request.id] = Code.AWAIT_DRAIN(node=request.node)
         return None
@@ -621,17 +652,17 @@ def _standby(draft: Draft, request: Request, changes: RequestedChanges) -> None:
 def _complete_standby(
     draft: Draft, request: Request, staying: dict[GroupName, Reason | None]
 ) -> None:
-    """Answer that a node is in standby, and which groups stay there, and why."""
-    reason: list[Reason | str] = [Code.NODE_IN_STANDBY(node=request.node)]
-    reason += [Code.GROUP_STAYS(group=name, cause=cause) for name, cause in staying.items()]
-    reason += [
+    """Complete a standby request. The answer lists the groups that stay or are not running."""
+    messages: list[Reason | str] = [Code.NODE_IN_STANDBY(node=request.node)]
+    messages += [Code.GROUP_STAYS(group=name, cause=cause) for name, cause in staying.items()]
+    messages += [
         Code.NOT_UP_YET(group=name, node=group.holder.node)
         for name, group in draft.plan.groups.items()
         if group.holder is not None
         and group.maintenance is Maintenance.OFF
         and not is_reported_active(draft, group.holder, name, up=True)
     ]
-    reason += [
+    messages += [
         headline(decision)
         for spec in draft.view.spec.groups
         if request.node in spec.nodes
@@ -640,21 +671,21 @@ def _complete_standby(
         and (decision := draft.placer.decision(spec.name)) is not None
     ]
     return draft.answer(
-        replace(request, remaining_groups=tuple(staying)), RequestState.DONE, join(reason)
+        replace(request, remaining_groups=tuple(staying)), RequestState.DONE, join(messages)
     )
 
 
 def _reason_to_stay(draft: Draft, name: GroupName, node: NodeName) -> Reason | None:
-    """Say why a group cannot leave a node that is in standby, or nothing if it can."""
+    """Return why the group cannot leave the standby node, or None if it can."""
     if draft.plan.groups[name].handover:
         return None
     if draft.plan.groups[name].maintenance is not Maintenance.OFF:
         return Code.IN_MAINTENANCE()
-    if still := unfenced_grantee_reason(draft, name):
-        return still
+    if unfenced := unfenced_grantee_reason(draft, name):
+        return unfenced
     spec = draft.view.spec.group(name)
     bans: dict[NodeName, Reason | str | None] = (
-        {one: draft_ineligibility(draft, spec, one) for one in spec.nodes}
+        {other: draft_ineligibility(draft, spec, other) for other in spec.nodes}
         if spec is not None
         else {}
     )
@@ -667,11 +698,13 @@ def _reason_to_stay(draft: Draft, name: GroupName, node: NodeName) -> Reason | N
         ):
             return None
         bans = {
-            one.node: one.ban.reason if one.ban is not None else one.rejection
-            for one in decision.candidates
+            candidate.node: candidate.ban.reason
+            if candidate.ban is not None
+            else candidate.rejection
+            for candidate in decision.candidates
         }
-    told = ", ".join(f"{other} ({ban})" for other, ban in bans.items() if other != node)
-    return Code.NO_OTHER_NODE(detail=told)
+    details = ", ".join(f"{other} ({ban})" for other, ban in bans.items() if other != node)
+    return Code.NO_OTHER_NODE(detail=details)
 
 
 def _resume(draft: Draft, request: Request, changes: RequestedChanges) -> None:
@@ -679,28 +712,31 @@ def _resume(draft: Draft, request: Request, changes: RequestedChanges) -> None:
         return draft.answer(request, RequestState.REFUSED, Code.NO_SUCH_NODE(node=request.node))
     moves = []
     if request.node in draft.plan.standby:
-        standby = tuple(node for node in draft.plan.standby if node != request.node)
-        draft.plan = replace(draft.plan, standby=standby)
+        draft.set_standby(request.node, False)
         draft.note(Code.STANDBY_ENDED(node=request.node))
         moves = [
-            Code.MOVES_FROM_STANDBY(group=name, node=target, holder=owner)
-            for name, (owner, target) in _groups_to_drain(draft).items()
+            Code.MOVES_FROM_STANDBY(group=name, node=target, holder=holder)
+            for name, (holder, target) in _groups_to_drain(draft).items()
             if target == request.node and draft.plan.groups[name].maintenance is Maintenance.OFF
         ]
     return draft.answer(request, RequestState.DONE, join([Code.RESUMED(node=request.node), *moves]))
 
 
 def _fence(draft: Draft, request: Request, changes: RequestedChanges) -> None:
-    """Who fences does so by the request alone (hamgr.engine.fencing): this answers it."""
+    """Validate a fence request, bind it to a generation, and report its result.
+
+    The leader does not start the operation. The responsible voter reads the request itself; see
+    `hamgr.engine.fencing`.
+    """
     view, node = draft.view, request.node
     if view.spec.node(node) is None:
         return draft.answer(request, RequestState.REFUSED, Code.NO_SUCH_NODE(node=node))
     if not any(node in device.nodes for device in view.spec.devices):
         return draft.answer(request, RequestState.REFUSED, Code.TARGET_NO_DEVICE(node=node))
-    seen = view.members.get(node)
-    if seen is None:
+    member = view.members.get(node)
+    if member is None:
         return draft.answer(request, RequestState.REFUSED, Code.TARGET_NEVER_JOINED(node=node))
-    lease_id = seen.record.lease_id
+    lease_id = member.record.lease_id
     if request.generation and view.is_fenced(
         node, LeaseId(request.incarnation, request.generation)
     ):
@@ -714,10 +750,10 @@ def _fence(draft: Draft, request: Request, changes: RequestedChanges) -> None:
                 RequestState.REFUSED,
                 Code.ALREADY_FENCED(node=node),
             )
-        draft.requests[request.id] = replace(request, generation=lease_id.generation)
-    by = first_fencing_voter(node, view, draft.now)
+        draft.write_request(replace(request, generation=lease_id.generation))
+    fencer = first_fencing_voter(node, view, draft.now)
     changes.waits[request.id] = (
-        Code.AWAIT_FENCING(node=node, fencer=by) if by else Code.AWAIT_FENCER(node=node)
+        Code.AWAIT_FENCING(node=node, fencer=fencer) if fencer else Code.AWAIT_FENCER(node=node)
     )
     return None
 
@@ -729,36 +765,40 @@ def _incarnation_mismatch(request: Request) -> Reason:
 
 
 def _down(draft: Draft, request: Request, changes: RequestedChanges) -> None:
-    """An operator vouches for a node: refused as long as anybody hears it (rule 13)."""
-    node, seen = request.node, draft.view.members.get(request.node)
+    """Apply an operator's confirmation that a node is down (rule 13).
+
+    The request is refused if the leader still receives the node, and it waits while another voter
+    may receive it.
+    """
+    node, member = request.node, draft.view.members.get(request.node)
     groups = [
         group
         for group in draft.plan.groups.values()
         if group.maintenance in (Maintenance.OFF, Maintenance.ENDING)
     ]
-    rights = [grant for group in groups for grant in group.grants if grant.node == node]
-    doubted = any(grant.node == node for group in groups for grant in group.unclean)
-    if draft.view.spec.node(node) is None and not rights and not doubted:
+    grants = [grant for group in groups for grant in group.grants if grant.node == node]
+    has_unclean = any(grant.node == node for group in groups for grant in group.unclean)
+    if draft.view.spec.node(node) is None and not grants and not has_unclean:
         return draft.answer(request, RequestState.REFUSED, Code.NO_SUCH_NODE(node=node))
-    if draft.says(node) is not None:
+    if draft.heartbeat_of(node) is not None:
         if node == draft.own.sender:
             return draft.answer(request, RequestState.REFUSED, Code.NOT_DOWN_LEADER(node=node))
         return draft.answer(
             request, RequestState.REFUSED, Code.NOT_DOWN(node=node, observer=draft.own.sender)
         )
-    if seen is not None and seen.record.incarnation > request.incarnation:
+    if member is not None and member.record.incarnation > request.incarnation:
         return draft.answer(request, RequestState.REFUSED, _incarnation_mismatch(request))
-    if hear := voters_not_suspecting(draft, node):
-        changes.waits[request.id] = Code.AWAIT_SUSPICION(voters=", ".join(hear), node=node)
+    if receivers := voters_not_suspecting(draft, node):
+        changes.waits[request.id] = Code.AWAIT_SUSPICION(voters=", ".join(receivers), node=node)
         return None
-    draft.confirmed_down[node] = confirmation(request, node)
-    if doubt := _confirm_down_without_quorum(draft, request):
-        changes.waits[request.id] = doubt
+    draft.mark_confirmed_down(node, confirmation(request, node))
+    if missing := _confirm_down_without_quorum(draft, request):
+        changes.waits[request.id] = missing
         return None
-    if rights:
+    if grants:
         changes.waits[request.id] = Code.AWAIT_GRANTS_ENDED(node=node)
         return None
-    request = replace(request, generation=seen.record.generation if seen is not None else 0)
+    request = replace(request, generation=member.record.generation if member is not None else 0)
     return draft.answer(
         request,
         RequestState.DONE,
@@ -767,22 +807,28 @@ def _down(draft: Draft, request: Request, changes: RequestedChanges) -> None:
 
 
 def _confirm_down_without_quorum(draft: Draft, request: Request) -> Reason | None:
-    """Without a majority nobody else can say that a node is dead: its seat says so by an operator's
-    word, once he has said it of every voter that is silent (rule 13). Return what is missing."""
+    """Declare the node dead on the operator's confirmation if no majority can evict it (rule 13).
+
+    All unreachable voters must have been confirmed. Return the wait reason if some are missing, and
+    otherwise None.
+    """
     view = draft.view
     if is_majority_reachable(view, draft.now):
         return None
-    silent, said = unreachable_and_confirmed_down(view, draft.now)
-    if silent <= said:
+    unreachable, confirmed = unreachable_and_confirmed_down(view, draft.now)
+    if unreachable <= confirmed:
         draft.write_dead(request.node, confirmation(request, request.node))
         return None
-    others = " and ".join(sorted(silent - said))
+    others = " and ".join(sorted(unreachable - confirmed))
     return Code.AWAIT_CONFIRMATIONS(nodes=others)
 
 
 def _groups_to_drain(draft: Draft) -> dict[GroupName, tuple[NodeName, NodeName]]:
-    """Return each group whose owner is in standby, with that owner and who can take it, if any."""
-    found = {}
+    """Return (holder, target) for each group that must leave a standby node.
+
+    The target is "" if no other node can take the group.
+    """
+    drains = {}
     for name, group in draft.plan.groups.items():
         spec, holder = draft.view.spec.group(name), group.holder
         if (
@@ -794,24 +840,25 @@ def _groups_to_drain(draft: Draft) -> dict[GroupName, tuple[NodeName, NodeName]]
             successor = group.successor.node if group.successor is not None else ""
             if draft.view.spec.has_mandatory_constraint(name) and not group.handover:
                 successor = draft.placer.assignment(name).node or successor
-            found[name] = holder.node, successor or best_successor(draft, spec, holder.node, "")
-    return found
+            drains[name] = holder.node, successor or best_successor(draft, spec, holder.node, "")
+    return drains
 
 
 def _clear(draft: Draft, request: Request, changes: RequestedChanges) -> None:
-    """Each node does it by itself as it reads the request, and says so by being fit again."""
+    """Wait until the nodes report no failures. Each node clears its own on reading the request."""
     if request.node and draft.view.spec.node(request.node) is None:
         return draft.answer(request, RequestState.REFUSED, Code.NO_SUCH_NODE(node=request.node))
     names, waits = requested_groups(draft, request), []
     for node in draft.view.spec.nodes:
-        heartbeat = draft.says(node.name) if request.node in ("", node.name) else None
-        words = [heartbeat.report(name) for name in names] if heartbeat is not None else []
-        if any(word is not None and word.failed for word in words):
+        heartbeat = draft.heartbeat_of(node.name) if request.node in ("", node.name) else None
+        reports = [heartbeat.report(name) for name in names] if heartbeat is not None else []
+        if any(report is not None and report.failed for report in reports):
             waits.append(Code.AWAIT_CLEAR(node=node.name))
     return wait_or_answer(draft, request, changes, waits, Code.CLEARED(groups=", ".join(names)))
 
 
 def _change(draft: Draft, request: Request, changes: RequestedChanges) -> None:
+    """Advance a request to change the voter set or the timing."""
     change = change_voters if request.kind == RequestKind.VOTERS else change_timing
     state, reason, frozen = change(draft, request)
     if state != RequestState.OPEN:

@@ -27,7 +27,7 @@ def stored_plan(cluster: Cluster) -> Plan:
 
 def draft_at(cluster: Cluster, fences: FenceCounter, now: Instant) -> Draft:
     engine = cluster.engines["n2"]
-    draft = Draft(engine.view, engine.heartbeats.own(cluster.now), 0, now)
+    draft = Draft(engine.view, engine.heartbeats.own(cluster.now), 0, now, {})
     fences.note(draft)
     return draft
 
