@@ -98,9 +98,9 @@ def _in_engine(
         yield f"{name} uses plan {view.records.revision} instead of {plan.revision}"
     if engine.lease_manager.state not in (LeaseState.ONLINE, LeaseState.ZK_LEASE):
         yield f"{name} is {engine.lease_manager.state.value}"
-    for rights in engine.controller.groups.values():
-        if rights.maintenance.is_changing:
-            yield f"{name} is still storing the maintenance state of {rights.name}"
+    for managed in engine.controller.groups.values():
+        if managed.maintenance.is_changing:
+            yield f"{name} is still storing the maintenance state of {managed.name}"
     sizes = list(collection_sizes(engine, name, {}))
     if not sizes:
         raise LookupError(f"found no collections in {type(engine)}; update ENGINE_PACKAGES")

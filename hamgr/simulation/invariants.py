@@ -138,8 +138,8 @@ class InvariantChecker:
     def _note_higher_epoch(self, host: Host, heartbeat: Heartbeat) -> None:
         """Require a resumed host to stop on seeing a higher epoch, despite its lease (rule 11)."""
         for report in heartbeat.groups:
-            rights = host.agent.engine.controller.groups.get(report.group) if host.agent else None
-            if rights is None or not 0 < rights.local.epoch < report.epoch:
+            managed = host.agent.engine.controller.groups.get(report.group) if host.agent else None
+            if managed is None or not 0 < managed.local.epoch < report.epoch:
                 continue
             if (
                 not self.world.stop_within[report.group]

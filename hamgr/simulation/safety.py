@@ -309,7 +309,7 @@ def _has_failed_stop(host: Host) -> bool:
     """Return whether the node reports a failed stop, which is a reason to fence it."""
     engine = host.agent.engine if host.agent is not None else None
     return engine is not None and any(
-        rights.local.stop_failure for rights in engine.controller.groups.values()
+        managed.local.stop_failure for managed in engine.controller.groups.values()
     )
 
 

@@ -162,8 +162,8 @@ class ServiceChecker:
     def _is_abandoned(self, group: GroupName, grant: Grant) -> bool:
         """Return whether the node has abandoned the grant, even if the plan still lists it."""
         agent = self._world.hosts[grant.node].agent
-        rights = agent.engine.controller.groups.get(group) if agent and agent.engine else None
-        return rights is not None and rights.grants.abandoned >= grant.epoch
+        managed = agent.engine.controller.groups.get(group) if agent and agent.engine else None
+        return managed is not None and managed.grants.abandoned >= grant.epoch
 
     def _is_excluded(self, group: GroupSpec, node: NodeName, plan: Plan | None) -> bool:
         """Return whether a colocation or anti-colocation keeps a clone off the node."""

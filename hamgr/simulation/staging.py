@@ -155,12 +155,12 @@ def _apply_ineligibility(world: PredictionWorld) -> None:
         if host is None or host.agent is None or host.agent.engine is None:
             continue
         if entry.failed:
-            rights = host.agent.engine.controller.groups.get(entry.group)
-            if rights is not None:
+            managed = host.agent.engine.controller.groups.get(entry.group)
+            if managed is not None:
                 now = host.clock.now()
                 reason = Code.TEXT(detail=entry.reason) if entry.reason else Code.RECENT_FAILURE()
-                rights.backoff.start(reason, now, is_constrained=False)
-                rights.backoff.extend(now + INELIGIBLE_FOR)
+                managed.backoff.start(reason, now, is_constrained=False)
+                managed.backoff.extend(now + INELIGIBLE_FOR)
         else:
             host.agent.post(ConditionChanged(group=entry.group, ok=False, reason=entry.reason))
     world.scheduler.run_until(world.now + SECOND)

@@ -1,8 +1,8 @@
 """Compiles the engine and the simulator with mypyc: `python -m tests.simulator.compiled`.
 
-The result is a copy of the package in build/compiled that simulates about twice as fast. Modules
-that define msgspec structs cannot be compiled. Mutants and rule coverage replace functions at run
-time, so they need the uncompiled source.
+The result is a copy of the package in build/compiled that simulates about twice as fast. mypyc
+cannot compile msgspec structs or enums with a constructor, so their modules are left out.
+Mutants and rule coverage replace functions at run time, so they need the uncompiled source.
 
 After the build, a few seeds run both compiled and uncompiled, and the results must be identical.
 """
@@ -28,8 +28,9 @@ LIBRARIES = {
         "engine.grants",
         "engine.group_report",
         "engine.lease",
+        "engine.record_cache",
+        "engine.reports",
         "engine.sender",
-        "engine.service",
         "engine.view",
         "engine.leader.election",
         "engine.leader.inputs",

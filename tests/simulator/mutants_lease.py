@@ -1,7 +1,4 @@
-"""What each mistake does to the core, in leases, seats, accusations and rights: letter and rule.
-
-Each patches from outside, until the stack ends; the engine itself has no switches.
-"""
+"""Mutants of leases, acks, suspicions and grants. mutants.py lists and runs them."""
 
 from contextlib import ExitStack
 from typing import Any
@@ -9,8 +6,7 @@ from unittest.mock import patch
 
 from msgspec.structs import replace
 
-from hamgr.engine import detector, grants, record_cache, sender
-from hamgr.engine import lease as seat
+from hamgr.engine import detector, grants, lease, record_cache, sender
 from hamgr.engine.detector import FailureDetector
 from hamgr.engine.engine import Engine
 from hamgr.engine.leader import election, inputs, planner, reconfigure
@@ -24,337 +20,341 @@ from hamgr.simulation import scenario as scenarios
 from hamgr.simulation.agent import SimulatedAgent
 
 
-def put(stack: ExitStack, owner: Any, name: str, wrong: Any) -> None:
-    """Patch, until the stack ends."""
-    stack.enter_context(patch.object(owner, name, wrong))
+def patch_attribute(stack: ExitStack, owner: Any, name: str, replacement: Any) -> None:
+    """Replace an attribute until the stack is closed. Raises AttributeError if it is missing."""
+    stack.enter_context(patch.object(owner, name, replacement))
 
 
 def evicts_on_own_suspicion(stack: ExitStack) -> None:
-    """(a) Rule 9."""
+    """A node treats its own suspicion as an eviction (rule 9)."""
 
-    def blocked(self: ClusterView, node: str, life: Any, now: int) -> tuple[str, ...]:
-        accusers = self.detector.suspecters(node, life, now)
-        return accusers if self.node in accusers else ()
+    def evicted_by(self: ClusterView, node: str, lease_id: Any, now: int) -> tuple[str, ...]:
+        suspecters = self.detector.suspecters(node, lease_id, now)
+        return suspecters if self.node in suspecters else ()
 
-    put(stack, ClusterView, "evicted_by", blocked)
+    patch_attribute(stack, ClusterView, "evicted_by", evicted_by)
 
 
 def eviction_threshold_too_low(stack: ExitStack) -> None:
-    """(b) Rule 9."""
+    """An eviction needs one suspicion too few (rule 9)."""
 
-    def blocks(voters: tuple[str, ...], node: str, accusers: Any) -> bool:
+    def evicts(voters: tuple[str, ...], node: str, suspecters: Any) -> bool:
         needed = len(voters) - detector.majority(voters)
-        return sum(voter in accusers and voter != node for voter in voters) >= needed
+        return sum(voter in suspecters and voter != node for voter in voters) >= needed
 
-    put(stack, detector, "_evicts", blocks)
+    patch_attribute(stack, detector, "_evicts", evicts)
 
 
 def successor_dropped_with_holder(stack: ExitStack) -> None:
-    """(c) Rule 18."""
-    grant = planner._remove_ended_grants
+    """The leader drops a successor that may already have taken over (rule 18)."""
+    original = planner._remove_ended_grants
 
-    def drop_out(draft: Any, spec: Any, group: GroupPlan) -> GroupPlan:
+    def remove_ended_grants(draft: Any, spec: Any, group: GroupPlan) -> GroupPlan:
         holder = group.holder
         if holder is not None and draft.is_ended(holder, spec.name, group.maintenance):
             group = replace(group, successor=None)
-        return grant(draft, spec, group)
+        return original(draft, spec, group)
 
-    put(stack, planner, "_remove_ended_grants", drop_out)
+    patch_attribute(stack, planner, "_remove_ended_grants", remove_ended_grants)
 
 
 def valid_zk_lease_ignored(stack: ExitStack) -> None:
-    """(d) Rule 17."""
+    """A node is declared dead while its ZooKeeper lease is valid (rule 17)."""
     for module in (inputs, election):
-        put(stack, module, "zk_lease_wait", lambda timing: 0)
+        patch_attribute(stack, module, "zk_lease_wait", lambda timing: 0)
 
 
 def failure_timeout_below_lease(stack: ExitStack) -> None:
-    """(g) PROTOCOL: Times."""
+    """The failure timeout is shorter than the lease."""
 
-    def times(interval: int) -> Timing:
-        grant = timing_for_interval(interval)
-        return replace(grant, lease=grant.failure_timeout, failure_timeout=grant.lease * 8 // 10)
+    def mutated_timing(interval: int) -> Timing:
+        timing = timing_for_interval(interval)
+        return replace(timing, lease=timing.failure_timeout, failure_timeout=timing.lease * 8 // 10)
 
-    put(stack, scenarios, "timing_for_interval", times)
-    put(stack, FailureDetector, "_timeout_for", lambda self, heartbeat: self.timing.failure_timeout)
-    put(stack, record_cache, "_unsafe", lambda plan: "")
+    patch_attribute(stack, scenarios, "timing_for_interval", mutated_timing)
+    patch_attribute(
+        stack, FailureDetector, "_timeout_for", lambda self, heartbeat: self.timing.failure_timeout
+    )
+    patch_attribute(stack, record_cache, "_unsafe", lambda plan: "")
 
 
 def acks_after_expiry(stack: ExitStack) -> None:
-    """(h) Rule 2."""
+    """A voter sends acks after its own lease has expired (rule 2)."""
 
-    class Holds:
-        def __init__(self, keeper: Any) -> None:
-            self._keeper = keeper
+    class AlwaysValid:
+        def __init__(self, manager: Any) -> None:
+            self._manager = manager
 
         def __getattr__(self, name: str) -> Any:
-            return (lambda now: True) if name == "is_valid" else getattr(self._keeper, name)
+            return (lambda now: True) if name == "is_valid" else getattr(self._manager, name)
 
-    grant = sender.HeartbeatBuilder.acks_heartbeat
+    original = sender.HeartbeatBuilder.acks_heartbeat
 
-    def credits(self: Any, peer: Any, now: int) -> bool:
-        keeper = self._lease_manager
-        self._lease_manager = Holds(keeper)
+    def acks_heartbeat(self: Any, peer: Any, now: int) -> bool:
+        manager = self._lease_manager
+        self._lease_manager = AlwaysValid(manager)
         try:
-            return grant(self, peer, now)
+            return original(self, peer, now)
         finally:
-            self._lease_manager = keeper
+            self._lease_manager = manager
 
-    put(stack, sender.HeartbeatBuilder, "acks_heartbeat", credits)
+    patch_attribute(stack, sender.HeartbeatBuilder, "acks_heartbeat", acks_heartbeat)
 
 
 def suspicion_withdrawn(stack: ExitStack) -> None:
-    """(i) Rule 8."""
-    grant = FailureDetector.receive
+    """A voter withdraws its suspicion when the peer is reachable again (rule 8)."""
+    original = FailureDetector.receive
 
-    def hear(self: FailureDetector, heartbeat: Any, ring: int, now: int) -> bool:
-        is_news = grant(self, heartbeat, ring, now)
-        if is_news:
+    def receive(self: FailureDetector, heartbeat: Any, ring: int, now: int) -> bool:
+        changed = original(self, heartbeat, ring, now)
+        if changed:
             self.peers[heartbeat.sender].suspected = NO_LEASE_ID
-        return is_news
+        return changed
 
-    put(stack, FailureDetector, "receive", hear)
+    patch_attribute(stack, FailureDetector, "receive", receive)
 
 
 def restarted_voter_acks_at_once(stack: ExitStack) -> None:
-    """(j) Rule 2."""
-    put(stack, FailureDetector, "may_ack", lambda self, peer, now: True)
+    """A restarted voter sends acks without waiting (rule 2)."""
+    patch_attribute(stack, FailureDetector, "may_ack", lambda self, peer, now: True)
 
 
 def ack_delay_counted_from_startup(stack: ExitStack) -> None:
-    """(bb) Rule 2: counted from the voter's own start."""
-    init, grant = FailureDetector.__init__, FailureDetector.receive
+    """The wait before the first ack starts at startup instead of first contact (rule 2)."""
+    init, original = FailureDetector.__init__, FailureDetector.receive
 
     def begin(self: Any, node: Any, incarnation: int, peers: Any, timing: Any, now: int) -> None:
         init(self, node, incarnation, peers, timing, now)
-        self.begun = now
+        self.started_at = now
 
-    def hear(self: Any, heartbeat: Any, ring: int, now: int) -> bool:
-        is_news = grant(self, heartbeat, ring, now)
-        self.peers[heartbeat.sender].first_seen_at = self.begun
-        return is_news
+    def receive(self: Any, heartbeat: Any, ring: int, now: int) -> bool:
+        changed = original(self, heartbeat, ring, now)
+        self.peers[heartbeat.sender].first_seen_at = self.started_at
+        return changed
 
-    put(stack, FailureDetector, "__init__", begin)
-    put(stack, FailureDetector, "receive", hear)
+    patch_attribute(stack, FailureDetector, "__init__", begin)
+    patch_attribute(stack, FailureDetector, "receive", receive)
 
 
 def old_suspicions_counted(stack: ExitStack) -> None:
-    """(k) Rule 9."""
-    put(stack, FailureDetector, "is_fresh", lambda self, peer, now: True)
+    """Suspicions count towards an eviction regardless of their age (rule 9)."""
+    patch_attribute(stack, FailureDetector, "is_fresh", lambda self, peer, now: True)
 
 
 def dead_voters_counted_at_once(stack: ExitStack) -> None:
-    """(l) Rule 17."""
+    """Voters that are dead or have left count as suspecting without a delay (rule 17)."""
 
     def is_gone(self: ClusterView, node: str, now: int) -> bool:
-        seen = self.members.get(node)
-        return seen is not None and seen.record.state in (MemberState.DEAD, MemberState.LEFT)
+        member = self.members.get(node)
+        return member is not None and member.record.state in (MemberState.DEAD, MemberState.LEFT)
 
-    put(stack, ClusterView, "is_gone", is_gone)
+    patch_attribute(stack, ClusterView, "is_gone", is_gone)
 
 
 def deadman_deadline_not_lowered(stack: ExitStack) -> None:
-    """(m) Rule 7."""
-    grant = Engine.handle
+    """The deadman's deadline is never moved to an earlier time (rule 7)."""
+    original = Engine.handle
 
     def handle(self: Engine, event: Any, now: int) -> list[Effect]:
-        effects = grant(self, event, now)
+        effects = original(self, event, now)
         raised = max(
             getattr(self, "_raised", 0),
-            *(one.deadline for one in effects if isinstance(one, SetDeadline)),
+            *(effect.deadline for effect in effects if isinstance(effect, SetDeadline)),
             0,
         )
         self._raised = raised  # type: ignore[attr-defined]
         return [
-            replace(one, deadline=raised) if isinstance(one, SetDeadline) else one
-            for one in effects
+            replace(effect, deadline=raised) if isinstance(effect, SetDeadline) else effect
+            for effect in effects
         ]
 
-    put(stack, Engine, "handle", handle)
+    patch_attribute(stack, Engine, "handle", handle)
 
 
 def deadman_armed_before_deadline(stack: ExitStack) -> None:
-    """Rules 4, 22: a switch that is armed without a lease acts at once."""
-    grant = Engine.handle
+    """The deadman is armed before it has a deadline, so it fires at once (rules 4 and 22)."""
+    original = Engine.handle
 
     def handle(self: Engine, event: Any, now: int) -> list[Effect]:
-        return sorted(grant(self, event, now), key=lambda one: isinstance(one, SetDeadline))
+        return sorted(
+            original(self, event, now), key=lambda effect: isinstance(effect, SetDeadline)
+        )
 
-    put(stack, Engine, "handle", handle)
+    patch_attribute(stack, Engine, "handle", handle)
 
 
 def expiry_not_final(stack: ExitStack) -> None:
-    """(n) Rule 4."""
+    """Late acks revive an expired generation (rule 4)."""
 
     def check(self: Any, now: int, effects: list[Effect]) -> None:
         held, holds = self.__dict__.get("held", False), self.lease_manager.is_valid(now)
         self.__dict__["held"] = holds
         self._send_now |= held and not holds
 
-    put(stack, Engine, "_check_lease", check)
-    put(stack, grants.GrantState, "_is_usable", lambda own, grant, view: True)
+    patch_attribute(stack, Engine, "_check_lease", check)
+    patch_attribute(stack, grants.GrantState, "_is_usable", lambda own, grant, view: True)
 
 
 def zk_lease_dated_from_reply(stack: ExitStack) -> None:
-    """(o) Rule 6."""
-    grant = seat.LeaseManager.answered
+    """A ZooKeeper lease is measured from the reply instead of the request (rule 6)."""
+    original = lease.LeaseManager.answered
 
     def answered(self: Any, write: int, outcome: Outcome, versions: Any, now: int) -> bool:
         if self.pending is not None and self.pending.write == write:
             self.pending = self.pending._replace(sent=now)
-        return grant(self, write, outcome, versions, now)
+        return original(self, write, outcome, versions, now)
 
-    put(stack, seat.LeaseManager, "answered", answered)
+    patch_attribute(stack, lease.LeaseManager, "answered", answered)
 
 
 def successor_during_zk_lease(stack: ExitStack) -> None:
-    """(p) Rule 18."""
-    grant = planner._plan_successor
+    """A successor is appointed while the holder has a ZooKeeper lease (rule 18)."""
+    original = planner._plan_successor
 
-    def care_for_heir(draft: Any, spec: Any, group: GroupPlan, wanted: str, frozen: bool) -> None:
+    def plan_successor(draft: Any, spec: Any, group: GroupPlan, wanted: str, frozen: bool) -> None:
         members = dict(draft.view.members)
-        for name, seen in members.items():
-            if seen.record.state is MemberState.ZK_LEASE:
-                draft.view.records.members[name] = seen._replace(
-                    record=replace(seen.record, state=MemberState.ONLINE)
+        for name, member in members.items():
+            if member.record.state is MemberState.ZK_LEASE:
+                draft.view.records.members[name] = member._replace(
+                    record=replace(member.record, state=MemberState.ONLINE)
                 )
         try:
-            grant(draft, spec, group, wanted, frozen)
+            original(draft, spec, group, wanted, frozen)
         finally:
             draft.view.records.members.update(members)
 
-    put(stack, planner, "_plan_successor", care_for_heir)
+    patch_attribute(stack, planner, "_plan_successor", plan_successor)
 
 
 def zk_lease_renewed_by_read(stack: ExitStack) -> None:
-    """(q) Rule 6."""
-    grant = seat.LeaseManager.on_member_record
+    """A read renews a ZooKeeper lease (rule 6)."""
+    original = lease.LeaseManager.on_member_record
 
     def on_member_record(self: Any, now: int) -> None:
-        grant(self, now)
-        seen = self.record
+        original(self, now)
+        member = self.record
         if (
-            self.state is seat.LeaseState.ZK_LEASE
-            and seen is not None
-            and (seen.state is MemberState.ZK_LEASE)
+            self.state is lease.LeaseState.ZK_LEASE
+            and member is not None
+            and (member.state is MemberState.ZK_LEASE)
         ):
             self.lease.extend_zk_lease(now + self._view.timing.zk_lease_validity)
 
-    put(stack, seat.LeaseManager, "on_member_record", on_member_record)
+    patch_attribute(stack, lease.LeaseManager, "on_member_record", on_member_record)
 
     handle = Engine.handle
 
     def handle_and_read(self: Any, event: Any, now: int) -> list[Effect]:
-        if self.lease_manager.state is seat.LeaseState.ZK_LEASE and self.view.records.connected:
+        if self.lease_manager.state is lease.LeaseState.ZK_LEASE and self.view.records.connected:
             self.lease_manager.on_member_record(now)
         return handle(self, event, now)
 
-    put(stack, Engine, "handle", handle_and_read)
+    patch_attribute(stack, Engine, "handle", handle_and_read)
 
 
 def released_before_stopped(stack: ExitStack) -> None:
-    """(r) Rule 11."""
+    """A grant is reported as released as soon as the stop begins (rule 11)."""
 
     def release_abandoned(self: Any, *_: Any) -> bool:
-        news = self.abandoned > self.released
+        changed = self.abandoned > self.released
         self.released = max(self.released, self.abandoned)
-        return bool(news)
+        return bool(changed)
 
-    put(stack, grants.GrantState, "release_abandoned", release_abandoned)
+    patch_attribute(stack, grants.GrantState, "release_abandoned", release_abandoned)
 
 
 def generation_bump_for_first_group(stack: ExitStack) -> None:
-    """(s) Rule 19."""
-    grant = reconfigure._write_new_generation
+    """A generation bump updates only the first of a node's groups (rule 19)."""
+    original = reconfigure._write_new_generation
 
-    def carry_over(draft: Any, node: str, owned: dict[str, GroupPlan]) -> None:
-        grant(draft, node, dict(list(owned.items())[:1]))
+    def write_new_generation(draft: Any, node: str, owned: dict[str, GroupPlan]) -> None:
+        original(draft, node, dict(list(owned.items())[:1]))
 
-    put(stack, reconfigure, "_write_new_generation", carry_over)
+    patch_attribute(stack, reconfigure, "_write_new_generation", write_new_generation)
 
 
 def suspicion_skips_older_generations(stack: ExitStack) -> None:
-    """(t) Rule 8."""
-    grant = sender.HeartbeatBuilder.acks_heartbeat
+    """A suspicion does not cover earlier generations (rule 8)."""
+    original = sender.HeartbeatBuilder.acks_heartbeat
 
-    def credits(self: Any, peer: Any, now: int) -> bool:
-        accused = peer.suspected
-        if peer.heartbeat is not None and accused > peer.heartbeat.lease_id:
+    def acks_heartbeat(self: Any, peer: Any, now: int) -> bool:
+        suspected = peer.suspected
+        if peer.heartbeat is not None and suspected > peer.heartbeat.lease_id:
             peer.suspected = NO_LEASE_ID
         try:
-            return grant(self, peer, now)
+            return original(self, peer, now)
         finally:
-            peer.suspected = accused
+            peer.suspected = suspected
 
-    put(stack, sender.HeartbeatBuilder, "acks_heartbeat", credits)
+    patch_attribute(stack, sender.HeartbeatBuilder, "acks_heartbeat", acks_heartbeat)
 
 
 def startup_cleanup_skipped(stack: ExitStack) -> None:
-    """(u) Rule 21."""
-    put(stack, SimulatedAgent, "_clean", lambda self: self._begin_incarnation())
+    """A new incarnation starts without removing leftover VIPs and services (rule 21)."""
+    patch_attribute(stack, SimulatedAgent, "_clean", lambda self: self._begin_incarnation())
 
 
 def old_generation_still_used(stack: ExitStack) -> None:
-    """(aa) Rule 5."""
+    """A successor uses its old grant after requesting a new generation (rule 5)."""
 
-    def has_ended(self: Any, life: Any) -> bool:
-        return bool(life.incarnation != self._view.incarnation)
+    def has_ended(self: Any, lease_id: Any) -> bool:
+        return bool(lease_id.incarnation != self._view.incarnation)
 
-    put(stack, seat.LeaseManager, "has_ended", has_ended)
-    put(
+    patch_attribute(stack, lease.LeaseManager, "has_ended", has_ended)
+    patch_attribute(
         stack,
         grants,
         "_names_own_lease",
-        lambda grant, view, keeper: (
+        lambda grant, view, manager: (
             grant.node == view.node and grant.incarnation == view.incarnation
         ),
     )
 
 
 def lease_dated_from_ack_arrival(stack: ExitStack) -> None:
-    """Words: a credit's time is the send time of the heartbeat."""
-    grant = Lease.add_ack
-    heard = Engine._receive
+    """A lease is measured from the ack's arrival instead of the heartbeat's send time."""
+    original = Lease.add_ack
+    original_receive = Engine._receive
 
-    def hear(self: Any, heartbeat: Any, ring: int, now: int, effects: Any) -> None:
+    def receive(self: Any, heartbeat: Any, ring: int, now: int, effects: Any) -> None:
         self.lease_manager.lease.__dict__["now"] = now
-        heard(self, heartbeat, ring, now, effects)
+        original_receive(self, heartbeat, ring, now, effects)
 
-    def credit(self: Any, voter: str, sent: int) -> None:
-        grant(self, voter, max(sent, self.__dict__.get("now", sent)))
+    def add_ack(self: Any, voter: str, sent: int) -> None:
+        original(self, voter, max(sent, self.__dict__.get("now", sent)))
 
-    put(stack, Engine, "_receive", hear)
-    put(stack, Lease, "add_ack", credit)
+    patch_attribute(stack, Engine, "_receive", receive)
+    patch_attribute(stack, Lease, "add_ack", add_ack)
 
 
 def unseen_peer_never_suspected(stack: ExitStack) -> None:
-    """(y) Rule 8."""
-    grant = FailureDetector.suspect_unreachable
+    """A voter never suspects a peer from which it has had no heartbeat (rule 8)."""
+    original = FailureDetector.suspect_unreachable
 
-    def accuse(self: FailureDetector, now: int) -> Any:
+    def suspect_unreachable(self: FailureDetector, now: int) -> Any:
         for peer in self.peers.values():
             if peer.heartbeat is None:
                 peer.suspect_at = now + self.timing.failure_timeout
-        return grant(self, now)
+        return original(self, now)
 
-    put(stack, FailureDetector, "suspect_unreachable", accuse)
+    patch_attribute(stack, FailureDetector, "suspect_unreachable", suspect_unreachable)
 
 
 def stale_suspicions_not_reported(stack: ExitStack) -> None:
-    """(z) Rule 19."""
-    put(stack, sender.HeartbeatBuilder, "stale_suspicions", lambda self, now: ())
+    """Stale suspicions are not reported, so they are never refuted (rule 19)."""
+    patch_attribute(stack, sender.HeartbeatBuilder, "stale_suspicions", lambda self, now: ())
 
 
 def epoch_reused(stack: ExitStack) -> None:
-    """Rule 18."""
+    """A new grant reuses the highest epoch (rule 18)."""
 
-    def new_right(draft: Any, node: str, group: GroupPlan) -> Grant:
-        life = draft.view.members[node].record.lease_id
+    def new_grant(draft: Any, node: str, group: GroupPlan) -> Grant:
+        lease_id = draft.view.members[node].record.lease_id
         return Grant(
             node=node,
-            incarnation=life.incarnation,
-            generation=life.generation,
+            incarnation=lease_id.incarnation,
+            generation=lease_id.generation,
             epoch=max(1, group.max_epoch),
         )
 
-    put(stack, planner, "_new_grant", new_right)
+    patch_attribute(stack, planner, "_new_grant", new_grant)

@@ -1,4 +1,4 @@
-"""What each mistake does to services: how they start, rest and stop."""
+"""Mutants of starting, stopping and recovering services. mutants.py lists and runs them."""
 
 from contextlib import ExitStack
 from typing import Any
@@ -9,105 +9,105 @@ from hamgr.model.effects import Effect
 from hamgr.model.reasons import Code, Reason
 from hamgr.model.spec import GroupSpec
 from hamgr.model.types import LEASED_STATES, Instant, Role
-from tests.simulator.mutants_lease import put
+from tests.simulator.mutants_lease import patch_attribute
 
 
 def services_start_in_reverse(stack: ExitStack) -> None:
-    """What comes last in a group is started first."""
+    """The services of a group start in reverse order."""
     _reversed(stack, "_advance_start")
 
 
 def services_stop_in_start_order(stack: ExitStack) -> None:
-    """What is started first is stopped first."""
+    """The services of a group stop in the order in which they start."""
     _reversed(stack, "_advance_stop")
 
 
 def _reversed(stack: ExitStack, name: str) -> None:
-    grant = getattr(group.LocalGroup, name)
+    original = getattr(group.LocalGroup, name)
 
-    def wrong(self: Any, now: Instant) -> list[Effect]:
+    def replacement(self: Any, now: Instant) -> list[Effect]:
         self.services = self.services[::-1]
-        effects: list[Effect] = grant(self, now)
+        effects: list[Effect] = original(self, now)
         self.services = self.services[::-1]
         return effects
 
-    put(stack, group.LocalGroup, name, wrong)
+    patch_attribute(stack, group.LocalGroup, name, replacement)
 
 
 def clone_recovered_out_of_order(stack: ExitStack) -> None:
-    """What fails of a group that runs everywhere is stopped under those that come after it."""
-    put(stack, LocalService, "needs_recovery", False)
+    """A failed clone service is restarted without stopping the services after it."""
+    patch_attribute(stack, LocalService, "needs_recovery", False)
 
 
 def broken_replica_is_eligible(stack: ExitStack) -> None:
-    """Nobody asks whether a node's replica works before it is named heir."""
+    """A node with a broken replica can become the successor."""
 
     def service_ineligibility(self: Any) -> None:
         return None
 
-    put(stack, eligibility.Eligibility, "service_ineligibility", service_ineligibility)
+    patch_attribute(stack, eligibility.Eligibility, "service_ineligibility", service_ineligibility)
 
 
 def expiry_stops_clones(stack: ExitStack) -> None:
-    """Without a lease nothing may rest."""
-    grant = controller.GroupController._update_mode
+    """Lease expiry stops clones and replicas, which need no grant."""
+    original = controller.GroupController._update_mode
 
-    def host(self: Any, rights: Any, *rest: Any) -> None:
-        grant(self, rights, *rest)
-        rights.local.hosting &= self._lease_manager.state in LEASED_STATES
+    def update_mode(self: Any, managed: Any, *rest: Any) -> None:
+        original(self, managed, *rest)
+        managed.local.hosting &= self._lease_manager.state in LEASED_STATES
 
-    put(stack, controller.GroupController, "_update_mode", host)
+    patch_attribute(stack, controller.GroupController, "_update_mode", update_mode)
 
 
 def services_not_probed(stack: ExitStack) -> None:
-    """A new agent takes for stopped what it has not started."""
-    grant = merge_services
+    """A new agent assumes that all services are stopped."""
+    original = merge_services
 
-    def all_known(*of: Any) -> list[LocalService]:
-        found = grant(*of)
-        for service in found:
+    def assume_stopped(*args: Any) -> list[LocalService]:
+        result = original(*args)
+        for service in result:
             if not service.is_probed:
                 service.observation = Observation.UNMONITORED
-        return found
+        return result
 
-    put(stack, group, "merge_services", all_known)
-    put(stack, LocalService, "require_probe", lambda self: None)
+    patch_attribute(stack, group, "merge_services", assume_stopped)
+    patch_attribute(stack, LocalService, "require_probe", lambda self: None)
 
 
 def start_after_ignored(stack: ExitStack) -> None:
-    """Whoever has a right starts, whatever its group requires."""
+    """A group starts before the groups in its `start_after`."""
 
     def is_up(*_: Any) -> bool:
         return True
 
-    put(stack, dependencies, "is_up", is_up)
+    patch_attribute(stack, dependencies, "is_up", is_up)
 
 
 def anti_colocation_ignored(stack: ExitStack) -> None:
-    """An heir does not look which other groups it has taken over already."""
-    grant = dependencies.start_wait_reason
+    """A successor takes over a group although it runs an anti-colocated one."""
+    original = dependencies.start_wait_reason
 
     def start_wait_reason(spec: GroupSpec, *rest: Any) -> Reason | None:
-        reason: Reason | None = grant(spec, *rest)
+        reason: Reason | None = original(spec, *rest)
         return None if reason and reason.code is Code.ANTI_COLOCATED else reason
 
-    put(stack, controller, "start_wait_reason", start_wait_reason)
+    patch_attribute(stack, controller, "start_wait_reason", start_wait_reason)
 
 
 def replica_restarted_during_stop(stack: ExitStack) -> None:
-    """A replica that had to be stopped is started again before the group is down."""
+    """A replica that had to be stopped is restarted before the group is down."""
 
     def stop_target(self: LocalService, restart: bool) -> Role:
-        rests = self.spec.promotable and not self.is_orphan and not restart
-        return Role.STARTED if rests else Role.STOPPED
+        stays_replica = self.spec.promotable and not self.is_orphan and not restart
+        return Role.STARTED if stays_replica else Role.STOPPED
 
-    put(stack, LocalService, "stop_target", stop_target)
+    patch_attribute(stack, LocalService, "stop_target", stop_target)
 
 
 def removed_service_not_stopped(stack: ExitStack) -> None:
-    """What a file names no more runs on, and nobody remembers it."""
+    """A service that is removed from the configuration keeps running."""
 
-    def in_file(*of: Any) -> list[LocalService]:
-        return [service for service in merge_services(*of) if not service.is_orphan]
+    def without_orphans(*args: Any) -> list[LocalService]:
+        return [service for service in merge_services(*args) if not service.is_orphan]
 
-    put(stack, group, "merge_services", in_file)
+    patch_attribute(stack, group, "merge_services", without_orphans)
