@@ -257,7 +257,7 @@ class Attribute(Struct, frozen=True, kw_only=True):
     name: str
     value: str
     kept: str
-    """The lifetime: "reboot", "forever", "document" (set in the configuration), or "private"
+    """The lifetime: "reboot", "forever", "config" (set in the configuration), or "private"
     (internal to hamgr, local to this node and kept until a reboot)."""
 
 

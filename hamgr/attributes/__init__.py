@@ -1,1 +1,1 @@
-"""Node attributes."""
+"""Node attributes: named values that drivers and operators set, replicated to all nodes."""

@@ -1,18 +1,16 @@
-"""Attributes travel with the heartbeats where ZooKeeper does not carry them.
+"""Replicates attributes through heartbeats when ZooKeeper is slow or unavailable.
 
-A database's primary judges its replicas in attributes of *their* nodes. An heir that did not hear
-that its copy has fallen behind would be promoted when the primary dies. So a heartbeat tells its
-receiver what ZooKeeper does not take, and, if the receiver does not read it there, all that is
-known, until it has echoed that heartbeat. It takes that over, tells it to others in the same way,
-and brings it to ZooKeeper in our place.
+A database primary records the state of its replicas in their nodes' attributes. A successor that
+missed the update saying that it lags would be promoted when the primary dies. Heartbeats therefore
+carry the updates that have not reached ZooKeeper, or all attributes if the receiver cannot use
+ZooKeeper. An update is repeated until the receiver echoes a heartbeat that contained it. The
+receiver then passes it on in the same way and writes it to ZooKeeper.
 
-The last word counts. What is "last" is told by a clock that all nodes share: each goes on by its
-own monotonic clock, and is set forward to the fastest that it hears of (as in L. Lamport, Time,
-Clocks, and the Ordering of Events in a Distributed System, 1978). So what somebody says who was cut
-off for long is as old as it is.
+The newest value wins. Timestamps come from a logical clock that advances with each node's monotonic
+clock and jumps forward to the highest time received (L. Lamport, "Time, Clocks, and the Ordering of
+Events in a Distributed System", 1978). An update made early in a long partition thus remains old.
 
-A heartbeat also says which boot of the machine its sender is in: what was set for an earlier one is
-void.
+Heartbeats also carry the sender's boot ID, which invalidates its attributes from earlier boots.
 """
 
 from collections import defaultdict
@@ -24,160 +22,162 @@ from msgspec.structs import replace
 from hamgr.attributes.records import Stamp, StampedValue
 from hamgr.attributes.replication import AttributeKey, SharedAttributes
 from hamgr.attributes.store import Lifetime
-from hamgr.model import heartbeat as room
 from hamgr.model.events import Event, HeartbeatReceived
-from hamgr.model.heartbeat import AttributeUpdate, Echo, Heartbeat
+from hamgr.model.heartbeat import BODY_MAX, AttributeUpdate, Echo, Heartbeat, size
 from hamgr.model.types import MILLISECOND, SECOND, Instant, NodeName
 from hamgr.ports import Post
 
 ZK_WRITE_GRACE = 500 * MILLISECOND
-"""ZooKeeper has so long to take a value, if both use it: it takes most within a tenth of that."""
+"""How long an update is left to ZooKeeper if both nodes can use it. Writes usually take 50 ms."""
 ECHO_AGE_MAX = SECOND
-"""An echo must not be older: a datagram that was held back says what was true then."""
+"""Heartbeats with an older echo are ignored, because they may be delayed or replayed."""
 LIST_BYTES = 2
-"""A list of more than 15 takes so many more than an empty one (msgpack)."""
+"""Additional header bytes that msgpack needs for a list of more than 15 items."""
 NEVER_SET = Stamp(0, "")
 
 
-class _Carried(NamedTuple):
-    """What a heartbeat echoed and carried."""
+class _SentUpdates(NamedTuple):
+    """The echo and the attribute updates that one outgoing heartbeat contained."""
 
     echo: Echo
-    told: list[tuple[AttributeKey, Stamp]]
+    stamps: list[tuple[AttributeKey, Stamp]]
 
 
 class _Peer:
     def __init__(self, incarnation: int = 0) -> None:
         self.incarnation = incarnation
-        self.heard: dict[AttributeKey, Stamp] = {}
-        """The newest that it surely knows of each name."""
-        self.carried: dict[Instant, _Carried] = {}
-        """Of the last heartbeats to it, by their time."""
+        self.acknowledged: dict[AttributeKey, Stamp] = {}
+        """The newest stamp of each attribute that the peer is known to have."""
+        self.sent_updates: dict[Instant, _SentUpdates] = {}
+        """Recent heartbeats to the peer that carried updates, by send time."""
         self.next = 0
-        """From where to go on with what does not fit into one heartbeat."""
-        self.is_deaf = False
-        """Whether it does not read ZooKeeper, by its last word."""
-        self.lacks: dict[AttributeKey, StampedValue] = {}
-        """What it has to know, and may not."""
-        self.asked = -1, False
-        """When that was found out: how much had changed here by then, and whether it was deaf."""
+        """Offset at which to continue if the updates do not fit into one heartbeat."""
+        self.without_zk = False
+        """Whether the peer's last heartbeat reported that it cannot use ZooKeeper."""
+        self.missing: dict[AttributeKey, StampedValue] = {}
+        """Updates that the peer may not have."""
+        self.computed_for = -1, False
+        """The values of `SharedAttributes.changes` and `without_zk` when `missing` was computed."""
 
 
 class AttributeGossip:
-    """The notes that one node sends and hears."""
+    """Adds attribute updates to outgoing heartbeats and applies those in incoming ones."""
 
     def __init__(self, node: NodeName, attributes: SharedAttributes) -> None:
         self._node, self._attributes = node, attributes
         self._peers = defaultdict[NodeName, _Peer](_Peer)
-        self._incarnation, self._now, self._lapsed = 0, 0, True
-        """This node's own, by its heartbeats."""
+        self._incarnation, self._now, self._expired = 0, 0, True
+        """The local node's state, taken from its last outgoing heartbeat."""
 
     def add(self, to: NodeName, heartbeat: Heartbeat) -> Heartbeat:
-        """Return a heartbeat with as many notes for its receiver as there is room for."""
+        """Return the heartbeat with the boot ID, the logical time, and the updates that fit."""
         self._incarnation, self._now = heartbeat.incarnation, heartbeat.sent
         time = self._attributes.time(heartbeat.sent)
         heartbeat = replace(heartbeat, boot=self._attributes.boot, time=time)
-        if heartbeat.expired and not self._lapsed:  # what we thought of others is void
+        if heartbeat.expired and not self._expired:  # scores given to peers are now unreliable
             self._attributes.discard_peer_scores()
-        self._lapsed = heartbeat.expired
+        self._expired = heartbeat.expired
         peer = self._peers[to]
-        for sent in [sent for sent in peer.carried if self._now - sent > ECHO_AGE_MAX]:
-            del peer.carried[sent]
-        if peer.asked != (asked := (self._attributes.changes, peer.is_deaf)):
-            peer.asked, peer.lacks = asked, dict(self._known(peer.is_deaf))
-        if heartbeat.echo is None or not peer.lacks:
+        for sent in [sent for sent in peer.sent_updates if self._now - sent > ECHO_AGE_MAX]:
+            del peer.sent_updates[sent]
+        if peer.computed_for != (computed_for := (self._attributes.changes, peer.without_zk)):
+            peer.computed_for, peer.missing = computed_for, dict(self._candidates(peer.without_zk))
+        if heartbeat.echo is None or not peer.missing:
             return heartbeat
-        peer.lacks = {
-            key: said
-            for key, said in peer.lacks.items()
-            if peer.heard.get(key, NEVER_SET) < said.by
+        peer.missing = {
+            key: entry
+            for key, entry in peer.missing.items()
+            if peer.acknowledged.get(key, NEVER_SET) < entry.stamp
         }
-        patience = ZK_WRITE_GRACE if heartbeat.zk_usable and not peer.is_deaf else 0
-        due = [(key, said) for key, said in peer.lacks.items() if time - said.by.time >= patience]
-        return self._with_notes(to, heartbeat, due) if due else heartbeat
+        delay = ZK_WRITE_GRACE if heartbeat.zk_usable and not peer.without_zk else 0
+        due = [
+            (key, entry) for key, entry in peer.missing.items() if time - entry.stamp.time >= delay
+        ]
+        return self._with_updates(to, heartbeat, due) if due else heartbeat
 
-    def _known(self, is_deaf: bool) -> Iterator[tuple[AttributeKey, StampedValue]]:
-        """Yield what a node does not read in ZooKeeper; what is not there, others can bring there."""
-        if not is_deaf:
+    def _candidates(self, without_zk: bool) -> Iterator[tuple[AttributeKey, StampedValue]]:
+        """Yield the values that a peer cannot get from ZooKeeper."""
+        if not without_zk:
             yield from self._attributes.unwritten().items()
             return
         for record in self._attributes.names():
-            for (lifetime, name), said in self._attributes.stored(record).said().items():
-                yield (record, lifetime, name), said
+            for (lifetime, name), entry in self._attributes.stored(record).entries().items():
+                yield (record, lifetime, name), entry
 
-    def _with_notes(
+    def _with_updates(
         self, to: NodeName, heartbeat: Heartbeat, due: list[tuple[AttributeKey, StampedValue]]
     ) -> Heartbeat:
-        peer, notes, told = (
-            self._peers[to],
-            list[AttributeUpdate](),
-            list[tuple[AttributeKey, Stamp]](),
-        )
-        left = room.BODY_MAX - room.size(heartbeat) - LIST_BYTES
+        peer = self._peers[to]
+        updates: list[AttributeUpdate] = []
+        stamps: list[tuple[AttributeKey, Stamp]] = []
+        left = BODY_MAX - size(heartbeat) - LIST_BYTES
         first = peer.next % len(due)
-        for key, said in (*due[first:], *due[:first]):
-            note = self._note(to, key, said)
-            if (left := left - room.size(note)) < 0:
+        for key, entry in (*due[first:], *due[:first]):
+            update = self._encode(to, key, entry)
+            if (left := left - size(update)) < 0:
                 break
-            notes.append(note)
-            told.append((key, said.by))
-        peer.next += len(notes) or 1  # the first may be too long for any
-        if notes and heartbeat.fragment_count == 1 and heartbeat.echo is not None:
-            # An echo of one in parts may mean another part.
-            peer.carried[heartbeat.sent] = _Carried(heartbeat.echo, told)
-        return replace(heartbeat, attribute_updates=tuple(notes))
+            updates.append(update)
+            stamps.append((key, entry.stamp))
+        peer.next += len(updates) or 1  # skip an update that is too large for any heartbeat
+        if updates and heartbeat.fragment_count == 1 and heartbeat.echo is not None:
+            # Fragmented heartbeats are excluded, because an echo does not identify the fragment.
+            peer.sent_updates[heartbeat.sent] = _SentUpdates(heartbeat.echo, stamps)
+        return replace(heartbeat, attribute_updates=tuple(updates))
 
-    def _note(self, to: NodeName, key: AttributeKey, said: StampedValue) -> AttributeUpdate:
-        whose, lifetime, name = key
+    def _encode(self, to: NodeName, key: AttributeKey, entry: StampedValue) -> AttributeUpdate:
+        record, lifetime, name = key
         return AttributeUpdate(
-            said.by.time,
-            "" if said.by.node == self._node else said.by.node,
-            "" if whose == to else whose,
+            entry.stamp.time,
+            "" if entry.stamp.node == self._node else entry.stamp.node,
+            "" if record == to else record,
             name,
-            said.value,
+            entry.value,
             lifetime is Lifetime.FOREVER,
         )
 
     def intercept(self, post: Post) -> Post:
-        """Return what looks at each heartbeat that is posted, and posts it on."""
+        """Wrap `post` so that the attributes in each received heartbeat are applied first."""
 
-        def heard(event: Event) -> None:
+        def wrapper(event: Event) -> None:
             if isinstance(event, HeartbeatReceived):
-                self._hear(event.heartbeat)
+                self._on_heartbeat(event.heartbeat)
             post(event)
 
-        return heard
+        return wrapper
 
-    def _hear(self, heartbeat: Heartbeat) -> None:
+    def _on_heartbeat(self, heartbeat: Heartbeat) -> None:
         sender, echo = heartbeat.sender, heartbeat.echo
         self._attributes.observe_time(heartbeat.time)
         self._attributes.observe_boot(sender, heartbeat.boot, heartbeat.incarnation)
-        if heartbeat.incarnation > self._peers[sender].incarnation:  # it may have forgotten
+        # a restarted peer may have lost updates
+        if heartbeat.incarnation > self._peers[sender].incarnation:
             self._peers[sender] = _Peer(heartbeat.incarnation)
         peer = self._peers[sender]
-        # What does not echo this life of ours, and just now, may be a replay.
+        # Without a recent echo of this incarnation, the heartbeat may be a replay.
         if (
             echo is None
             or echo.incarnation != self._incarnation
             or self._now - echo.sent > ECHO_AGE_MAX
         ):
             return
-        peer.is_deaf = not heartbeat.zk_usable
-        carried = peer.carried.pop(echo.sent, None)
-        # By the line above it counted there only if that was as fresh, by the same clock.
-        if carried is not None and heartbeat.sent - carried.echo.sent <= ECHO_AGE_MAX:
-            self._knows(peer, carried.told)
-        told = [self._told(sender, note) for note in heartbeat.attribute_updates]
-        self._attributes.take(sender, told)
-        self._knows(peer, [(key, said.by) for key, said in told])
+        peer.without_zk = not heartbeat.zk_usable
+        sent_updates = peer.sent_updates.pop(echo.sent, None)
+        # The peer applied those updates only if they passed the same check on its side.
+        if sent_updates is not None and heartbeat.sent - sent_updates.echo.sent <= ECHO_AGE_MAX:
+            self._acknowledge(peer, sent_updates.stamps)
+        received = [self._decode(sender, update) for update in heartbeat.attribute_updates]
+        self._attributes.receive(sender, received)
+        self._acknowledge(peer, [(key, entry.stamp) for key, entry in received])
 
-    def _told(self, sender: NodeName, note: AttributeUpdate) -> tuple[AttributeKey, StampedValue]:
-        lifetime = Lifetime.FOREVER if note.forever else Lifetime.REBOOT
+    def _decode(
+        self, sender: NodeName, update: AttributeUpdate
+    ) -> tuple[AttributeKey, StampedValue]:
+        lifetime = Lifetime.FOREVER if update.forever else Lifetime.REBOOT
         return (
-            (note.of or self._node, lifetime, note.name),
-            StampedValue(note.value, Stamp(note.time, note.by or sender)),
+            (update.of or self._node, lifetime, update.name),
+            StampedValue(update.value, Stamp(update.time, update.by or sender)),
         )
 
-    def _knows(self, peer: _Peer, told: list[tuple[AttributeKey, Stamp]]) -> None:
-        for key, by in told:
-            peer.heard[key] = max(by, peer.heard.get(key, NEVER_SET))
+    def _acknowledge(self, peer: _Peer, stamps: list[tuple[AttributeKey, Stamp]]) -> None:
+        for key, stamp in stamps:
+            peer.acknowledged[key] = max(stamp, peer.acknowledged.get(key, NEVER_SET))

@@ -1,7 +1,7 @@
-"""What a node knows of all attributes, in a file of its own: for a restart without ZooKeeper.
+"""Saves the local copy of all attributes, so that the agent can restart without ZooKeeper.
 
-It is a copy of what ZooKeeper has, and what has not come there yet; whoever finds it unreadable
-goes without. It is written behind the loop's back, once for all changes of a fifth of a second.
+The file holds the records last read from ZooKeeper and the updates not yet written there. A
+background thread writes it, batching the changes of WRITE_DELAY_S.
 """
 
 import asyncio
@@ -22,111 +22,115 @@ from hamgr.attributes.store import Lifetime
 
 log = logging.getLogger(__name__)
 
-WAIT_S = 0.2
-CLOSE_S = 2.0
+WRITE_DELAY_S = 0.2
+CLOSE_TIMEOUT_S = 2.0
 FILE = "attributes.json"
 BOOT = "boot"
-"""In the run directory, which a reboot empties: a name for this boot of the machine."""
+"""Name of the file with a random token in the run directory, which a reboot empties."""
 
 
 class Boot(NamedTuple):
-    """A boot of a node's machine."""
+    """The known boot of a node."""
 
     name: str
     incarnation: int
-    """Of the agent by which it was heard; 0: ZooKeeper had it."""
+    """The incarnation that reported this boot, or 0 if it was read from ZooKeeper."""
     time: int
-    """When that was, by the clock that all nodes share: what was set before is void."""
-    former: str = ""
-    """The boot before: an old record may still speak of it."""
+    """Logical time at which the reboot was noticed. Earlier REBOOT values are obsolete."""
+    previous: str = ""
+    """ID of the previous boot, which an outdated record may still contain."""
 
 
 class SavedAttributes(Struct, frozen=True, kw_only=True):
-    """The file."""
+    """The content of the attribute file."""
 
     boot: str = ""
-    """In which boot of this machine it was written."""
+    """The local boot ID when the file was written."""
     boots: Mapping[str, Boot] = field(default_factory=dict)
-    """The boot that each node was last known to be in."""
+    """The last known boot of each node."""
     records: Mapping[str, dict[str, Any]] = field(default_factory=dict)
-    """As they were in ZooKeeper when they were read last."""
+    """The records as last read from ZooKeeper."""
     pending: tuple[tuple[str, Lifetime, str, StampedValue], ...] = ()
-    """Record, lifetime, name and value of what has not come there yet."""
+    """Record, lifetime, name and value of each update not yet written to ZooKeeper."""
     time: int = 0
-    """By the clock that all nodes share, and how far that was ahead of this machine's."""
-    ahead: int = 0
-    marks: Mapping[str, str] = field(default_factory=dict)
-    """What hamgr keeps of this node alone, and of this boot."""
+    """The logical time."""
+    offset: int = 0
+    """The logical time minus the local monotonic time."""
+    private: Mapping[str, str] = field(default_factory=dict)
+    """The local node's private attributes."""
 
 
 class AttributeFile:
-    """Reads and writes the file of one node."""
+    """Reads and writes the attribute file in a state directory."""
 
     def __init__(self, state_dir: Path) -> None:
         self._path = state_dir / FILE
         self._thread = ThreadPoolExecutor(1, thread_name_prefix="hamgr-attributes")
-        self._due: asyncio.TimerHandle | None = None
+        self._timer: asyncio.TimerHandle | None = None
         self._collect: Callable[[], SavedAttributes] | None = None
         self._writing: Future[None] | None = None
-        """The last write that was handed over; they are done in order."""
-        self._said = ""
+        """The most recently submitted write. Writes run in order."""
+        self._last_error = ""
         self._closed = False
 
     def load(self) -> SavedAttributes:
-        """Return what was kept; nothing if there is no such file, or none that can be read."""
+        """Return the saved state, or an empty state if the file is missing or unreadable."""
         try:
             return msgspec.json.decode(self._path.read_bytes(), type=SavedAttributes)
         except FileNotFoundError:
             return SavedAttributes()
         except (OSError, msgspec.DecodeError, UnicodeDecodeError) as error:
             log.warning(
-                "%s is left aside, attributes are read from ZooKeeper alone: %s", self._path, error
+                "ignoring %s and relying on ZooKeeper for attributes: %s", self._path, error
             )
             return SavedAttributes()
 
-    def keep(self, collect: Callable[[], SavedAttributes]) -> None:
-        """Write soon what is to be kept then."""
+    def save_soon(self, collect: Callable[[], SavedAttributes]) -> None:
+        """Schedule a write. `collect` is called when the write begins, and returns the content."""
         self._collect = collect
-        if self._due is None and not self._closed:
-            self._due = asyncio.get_running_loop().call_later(WAIT_S, self._hand_over)
+        if self._timer is None and not self._closed:
+            self._timer = asyncio.get_running_loop().call_later(WRITE_DELAY_S, self._submit)
 
     async def close(self) -> None:
-        """Write what is still to be written; return when it is on disk, or after CLOSE_S."""
+        """Flush a scheduled write, waiting at most CLOSE_TIMEOUT_S for it to reach the disk."""
         self._closed = True
-        if self._due is not None:
-            self._due.cancel()
-            self._hand_over()
+        if self._timer is not None:
+            self._timer.cancel()
+            self._submit()
         if self._writing is not None:
-            await asyncio.wait((asyncio.wrap_future(self._writing),), timeout=CLOSE_S)
+            await asyncio.wait((asyncio.wrap_future(self._writing),), timeout=CLOSE_TIMEOUT_S)
         self._thread.shutdown(wait=False, cancel_futures=True)
 
-    def _hand_over(self) -> None:
+    def _submit(self) -> None:
         assert self._collect is not None
-        self._due = None
+        self._timer = None
         self._writing = self._thread.submit(self._write, msgspec.json.encode(self._collect()))
 
     def _write(self, content: bytes) -> None:
-        """A power cut leaves the old file or the new one; a full disk is told of once."""
-        new = self._path.with_name(self._path.name + ".new")
+        """Replace the file atomically. A repeated error is logged only once."""
+        temporary = self._path.with_name(self._path.name + ".new")
         try:
-            descriptor = os.open(new, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, 0o600)
+            descriptor = os.open(
+                temporary, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, 0o600
+            )
             with open(descriptor, "wb") as file:
                 file.write(content)
                 file.flush()
                 os.fsync(descriptor)
-            new.rename(self._path)
-            self._said = ""
+            temporary.rename(self._path)
+            self._last_error = ""
         except OSError as error:
-            if str(error) != self._said:
-                self._said = str(error)
-                log.error("attributes are not kept on disk: %s", error)
+            if str(error) != self._last_error:
+                self._last_error = str(error)
+                log.error("cannot save attributes to disk: %s", error)
 
 
 def boot_id(run_dir: Path, machine: str) -> str:
-    """Return a name for this boot of the node; the same until it is booted again. Raises OSError.
+    """Return an ID that stays the same until the node reboots. Raises OSError.
 
-    `machine`: the kernel's name for it. That is not enough where nodes share a kernel, and the file
-    is not where the run directory outlives a boot.
+    It combines the kernel's boot ID, `machine`, with a token in the run directory. The former does
+    not change when a container restarts, and the latter survives if the run directory is
+    persistent.
     """
     path = run_dir / BOOT
     if not path.exists():

@@ -1,12 +1,11 @@
-"""All attributes of one node, or of the cluster, as one record in ZooKeeper. Pure.
+"""The ZooKeeper record that holds all attributes of one node or of the cluster.
 
     {"format": 1, "boot": "…", "forever": {"name": "value"}, "reboot": {"name": "value"},
      "by": {"forever": {"name": [17, "n1"]}, "reboot": {"name": [4, "n2"]}}}
 
-`boot` is the boot of the node's machine to which the values under `reboot` belong; empty when other
-nodes set them, and the node itself has not looked yet. `by` tells when each was set, and by whom,
-also of the last values that were deleted: the later one counts, by whatever way it comes. Fields of
-other versions are kept.
+`boot` is the boot ID to which the values under `reboot` belong. It is empty if the writer did not
+know it. `by` holds the stamp (logical time and writer) of each value, and of recent deletions. The
+value with the later stamp wins. Unknown fields are preserved.
 """
 
 from collections.abc import Mapping
@@ -22,32 +21,33 @@ FORMAT = 1
 NAME_BYTES_MAX = 255
 VALUE_BYTES_MAX = 4 << 10
 NAMES_MAX = 1000
-"""Of a node, both lifetimes together."""
+"""Maximum number of attributes per node, counting both lifetimes."""
 RECORD_BYTES_MAX = 256 << 10
-"""Of a record: a quarter of what ZooKeeper takes at most (jute.maxbuffer, 1 MiB), since two nodes
-may each add as much while they cannot reach it."""
+"""A quarter of ZooKeeper's limit (jute.maxbuffer, 1 MiB). The margin is needed because several
+nodes may each add this much while ZooKeeper is unavailable.
+"""
 
 DELETED_MAX = 100
-"""Of so many deleted values of a lifetime it is known when that was."""
+"""Number of deletions per lifetime whose stamps are kept."""
 
 TIME_MAX = 1 << 60
-"""36 years in nanoseconds. What a record says beyond that is no time of ours."""
+"""About 36 years in nanoseconds. Later timestamps are treated as corrupt."""
 
 
 class Stamp(NamedTuple):
-    """When a value was set, and who did it: the greater one is the later."""
+    """The time and writer of an update. A greater stamp is newer."""
 
     time: int
-    """By the clock that all nodes share (see `notes`)."""
+    """Logical time (see `gossip`)."""
     node: str
 
 
 class StampedValue(NamedTuple):
-    """A value that was set."""
+    """An attribute value with the stamp of its update."""
 
     value: str | None
-    """None: it was deleted."""
-    by: Stamp
+    """None if the attribute was deleted."""
+    stamp: Stamp
 
 
 Updates = Mapping[tuple[Lifetime, str], StampedValue]
@@ -55,7 +55,7 @@ Updates = Mapping[tuple[Lifetime, str], StampedValue]
 
 
 class AttributeRecord(Struct, frozen=True, kw_only=True):
-    """What is set; an instance is never changed."""
+    """The decoded form of a record."""
 
     forever: Mapping[str, str] = field(default_factory=dict)
     reboot: Mapping[str, str] = field(default_factory=dict)
@@ -67,103 +67,102 @@ class AttributeRecord(Struct, frozen=True, kw_only=True):
         """Return the values of one lifetime by name."""
         return self.forever if lifetime is Lifetime.FOREVER else self.reboot
 
-    def said(self) -> dict[tuple[Lifetime, str], StampedValue]:
-        """Return every value, and what was deleted lately."""
-        return {
-            (lifetime, name): StampedValue(
-                self.of(lifetime).get(name), known.get(name, Stamp(0, ""))
-            )
-            for lifetime in Lifetime
-            for known in (self.by.get(lifetime, {}),)
-            for name in {**self.of(lifetime), **known}
-        }
+    def entries(self) -> dict[tuple[Lifetime, str], StampedValue]:
+        """Return all values and recent deletions, by lifetime and name."""
+        entries = {}
+        for lifetime in Lifetime:
+            values, stamps = self.of(lifetime), self.by.get(lifetime, {})
+            for name in {**values, **stamps}:
+                stamp = stamps.get(name, Stamp(0, ""))
+                entries[lifetime, name] = StampedValue(values.get(name), stamp)
+        return entries
 
     def __bool__(self) -> bool:
-        """Whether there is any value."""
+        """Return whether the record contains any value."""
         return bool(self.forever or self.reboot)
 
 
 EMPTY = AttributeRecord()
 
 
-def apply_updates(values: AttributeRecord, change: Updates) -> AttributeRecord:
-    """Return the values with what is news of this; the same instance if nothing is."""
-    news = {key: said for key, said in change.items() if is_newer(values, key, said)}
-    if not news:
-        return values
-    after = {lifetime: dict(values.of(lifetime)) for lifetime in Lifetime}
-    by = {lifetime: dict(values.by.get(lifetime, {})) for lifetime in Lifetime}
-    for (lifetime, name), said in news.items():
-        after[lifetime].pop(name, None)
-        by[lifetime][name] = said.by
-        if said.value is not None:
-            after[lifetime][name] = said.value
-    for lifetime, known in by.items():
-        deleted = [name for name in known if name not in after[lifetime]]
-        for name in sorted(deleted, key=known.__getitem__)[:-DELETED_MAX]:
-            del known[name]
-    return replace(values, forever=after[Lifetime.FOREVER], reboot=after[Lifetime.REBOOT], by=by)
+def apply_updates(record: AttributeRecord, updates: Updates) -> AttributeRecord:
+    """Return the record with all newer updates applied, or the same object if none is newer."""
+    newer = {key: entry for key, entry in updates.items() if is_newer(record, key, entry)}
+    if not newer:
+        return record
+    values = {lifetime: dict(record.of(lifetime)) for lifetime in Lifetime}
+    by = {lifetime: dict(record.by.get(lifetime, {})) for lifetime in Lifetime}
+    for (lifetime, name), entry in newer.items():
+        values[lifetime].pop(name, None)
+        by[lifetime][name] = entry.stamp
+        if entry.value is not None:
+            values[lifetime][name] = entry.value
+    for lifetime, stamps in by.items():
+        deleted = [name for name in stamps if name not in values[lifetime]]
+        for name in sorted(deleted, key=stamps.__getitem__)[:-DELETED_MAX]:
+            del stamps[name]
+    return replace(record, forever=values[Lifetime.FOREVER], reboot=values[Lifetime.REBOOT], by=by)
 
 
-def is_newer(values: AttributeRecord, key: tuple[Lifetime, str], said: StampedValue) -> bool:
-    """Tell whether this was set later than what is there."""
+def is_newer(record: AttributeRecord, key: tuple[Lifetime, str], entry: StampedValue) -> bool:
+    """Return whether an update is newer than the record's value or deletion for that key."""
     lifetime, name = key
-    there, known = values.of(lifetime), values.by.get(lifetime, {})
-    if name in known or name in there:
-        return said.by > known.get(name, Stamp(0, ""))
-    # It may have been deleted before so many others that nobody knows of that any more.
-    deleted = [by for one, by in known.items() if one not in there]
-    return len(deleted) < DELETED_MAX or said.by > min(deleted)
+    values, stamps = record.of(lifetime), record.by.get(lifetime, {})
+    if name in stamps or name in values:
+        return entry.stamp > stamps.get(name, Stamp(0, ""))
+    # The attribute may have been deleted so long ago that the stamp has been dropped.
+    deletions = [stamp for other, stamp in stamps.items() if other not in values]
+    return len(deletions) < DELETED_MAX or entry.stamp > min(deletions)
 
 
-def check_limits(name: str, value: str | None, values: AttributeRecord) -> None:
-    """Raise AttributeRefused where these values, with this one in it, are too much."""
+def check_limits(name: str, value: str | None, record: AttributeRecord) -> None:
+    """Raise InvalidAttributeError if an update, or the record containing it, is too large."""
     if not name or len(name.encode()) > NAME_BYTES_MAX:
-        raise InvalidAttributeError(f"the name of an attribute has 1 to {NAME_BYTES_MAX} bytes")
+        raise InvalidAttributeError(f"an attribute name must have 1 to {NAME_BYTES_MAX} bytes")
     if value is None:
         return
     if len(value.encode()) > VALUE_BYTES_MAX:
+        raise InvalidAttributeError(f"an attribute value can have at most {VALUE_BYTES_MAX} bytes")
+    if len(record.forever) + len(record.reboot) > NAMES_MAX:
+        raise InvalidAttributeError(f"a node can have at most {NAMES_MAX} attributes")
+    if len(encode_record(record)) > RECORD_BYTES_MAX:
         raise InvalidAttributeError(
-            f"the value of an attribute has at most {VALUE_BYTES_MAX} bytes"
-        )
-    if len(values.forever) + len(values.reboot) > NAMES_MAX:
-        raise InvalidAttributeError(f"a node has at most {NAMES_MAX} attributes")
-    if len(encode_record(values)) > RECORD_BYTES_MAX:
-        raise InvalidAttributeError(
-            f"the attributes of a node take at most {RECORD_BYTES_MAX >> 10} KiB in all"
+            f"the attributes of a node can take at most {RECORD_BYTES_MAX >> 10} KiB in total"
         )
 
 
-def encode_record(values: AttributeRecord) -> bytes:
-    """Return the record."""
+def encode_record(record: AttributeRecord) -> bytes:
+    """Return the JSON encoding of a record."""
     return msgspec.json.encode(
         {
-            **values.extra,
+            **record.extra,
             "format": FORMAT,
-            "boot": values.boot,
-            "forever": dict(sorted(values.forever.items())),
-            "reboot": dict(sorted(values.reboot.items())),
-            "by": {lifetime: dict(sorted(known.items())) for lifetime, known in values.by.items()},
+            "boot": record.boot,
+            "forever": dict(sorted(record.forever.items())),
+            "reboot": dict(sorted(record.reboot.items())),
+            "by": {
+                lifetime: dict(sorted(stamps.items())) for lifetime, stamps in record.by.items()
+            },
         }
     )
 
 
 def decode_record(data: bytes) -> AttributeRecord:
-    """Return what a record says. Raises msgspec.MsgspecError if it is none, or a newer one."""
+    """Decode a record. Raises msgspec.MsgspecError if it is invalid or has another format."""
     try:
         raw = msgspec.json.decode(data, type=dict[str, Any])
     except (RecursionError, UnicodeDecodeError) as error:
         raise msgspec.DecodeError(str(error)) from error
     if raw.pop("format", FORMAT) != FORMAT:
-        raise msgspec.ValidationError("another version of hamgr wrote it")
+        raise msgspec.ValidationError("the record was written by another version of hamgr")
     known: dict[str, Any] = {
         key: raw.pop(key) for key in ("forever", "reboot", "boot", "by") if key in raw
     }
-    values = msgspec.convert({**known, "extra": raw}, type=AttributeRecord)
+    record = msgspec.convert({**known, "extra": raw}, type=AttributeRecord)
     return replace(
-        values,
+        record,
         by={
-            lifetime: {name: by for name, by in told.items() if 0 < by.time < TIME_MAX}
-            for lifetime, told in values.by.items()
+            lifetime: {name: stamp for name, stamp in stamps.items() if 0 < stamp.time < TIME_MAX}
+            for lifetime, stamps in record.by.items()
         },
     )

@@ -1,15 +1,12 @@
-"""Attributes that all nodes of the cluster share, by records in ZooKeeper.
+"""Replicates attributes between nodes, with one ZooKeeper record per node and one for the cluster.
 
-What is asked is answered from what this node knows: the records as it read them last, and over them
-what was set here and is not in ZooKeeper yet. That is carried there by whoever follows the records
-(`adapters.zookeeper.board`), which asks what a record is to be; the newest value that this node
-knows of wins. All of it is also in a file, so a restart without ZooKeeper forgets nothing.
+Reads use the records as last read, overlaid with pending updates. The ZooKeeper adapter writes
+pending updates by calling `merged`. Both are also saved on disk, so nothing is lost in a restart
+without ZooKeeper. The value with the newest stamp wins, whether it arrives through ZooKeeper or
+through a heartbeat (see `gossip`).
 
-Each value is dated by a clock that all nodes share, and the latest counts, by whatever way it came:
-ZooKeeper, a heartbeat, or another node that had it from there.
-
-Values of a boot belong to the boot of their node's machine: the node itself removes those of an
-earlier one, and they are hidden while the node is down, as Pacemaker erases them then.
+REBOOT values belong to one boot of their node. They are discarded when the node reboots, and hidden
+while it is offline, because Pacemaker erases them in that case.
 """
 
 import logging
@@ -38,57 +35,60 @@ from hamgr.model.types import SECOND, Instant, NodeName
 log = logging.getLogger(__name__)
 
 CLUSTER_RECORD = "@cluster"
-"""The record of the cluster's own values: no node can have this name."""
+"""Name of the record with the cluster's attributes. It is not a valid node name."""
 
 AttributeKey = tuple[str, Lifetime, str]
-"""The record, lifetime and name of a value."""
+"""Identifies an attribute by record name, lifetime and attribute name."""
 
 ConfiguredAttributes = Mapping[NodeName, Mapping[str, str]]
-"""The nodes of the document, each with the attributes that it gives them."""
+"""The configured nodes, each with the attributes that the configuration gives it."""
 
 
 class SharedAttributes:
-    """Implements Attributes, and owns the records (`adapters.zookeeper.board.Owner`)."""
+    """The replicated implementation of `Attributes`."""
 
     def __init__(
-        self, node: NodeName, given: ConfiguredAttributes, boot: str, keeping: AttributeFile
+        self, node: NodeName, configured: ConfiguredAttributes, boot: str, file: AttributeFile
     ) -> None:
-        """`boot` names the boot of this machine, also to agents that were before."""
-        self._node, self._given, self.boot = node, given, boot
-        self._keeping = keeping
+        """`boot` is the local boot ID, which must not change when only the agent restarts."""
+        self._node, self._configured, self.boot = node, configured, boot
+        self._file = file
         self._listeners: list[Listener] = []
         self.publish: Callable[[str], None] = lambda record: None
-        """Called with the name of a record that is to be written."""
+        """Called with the name of a record that needs to be written to ZooKeeper."""
         self.online: Callable[[], tuple[NodeName, ...]] = lambda: (node,)
-        """Which nodes are up."""
-        self.heard: Callable[[], tuple[NodeName, ...]] = lambda: (node,)
-        """Which nodes this one hears: who is not may have booted meanwhile."""
-        kept = keeping.load()
-        same = kept.boot == boot
-        self._read = {
+        """Returns the nodes that are up."""
+        self.reachable: Callable[[], tuple[NodeName, ...]] = lambda: (node,)
+        """Returns the nodes that send heartbeats to this one. Others may have rebooted unnoticed.
+        """
+        saved = file.load()
+        same_boot = saved.boot == boot
+        self._records = {
             name: values
-            for name, raw in kept.records.items()
-            if (values := _readable(name, msgspec.json.encode(raw))) is not None
+            for name, raw in saved.records.items()
+            if (values := _decode_or_log(name, msgspec.json.encode(raw))) is not None
         }
         self._pending: dict[str, dict[tuple[Lifetime, str], StampedValue]] = {}
-        for record, lifetime, name, said in kept.pending:
-            if same or lifetime is Lifetime.FOREVER:
-                self._pending.setdefault(record, {})[lifetime, name] = said
-        self._marks = dict(kept.marks) if same else {}
-        """What is private: this node's own, of this boot."""
-        self._time, self._ahead = kept.time, kept.ahead if same else 0
-        """By the clock that all nodes share, as far as seen, and how far that is ahead of ours."""
-        self._kept_ahead = self._ahead if same else self._time
-        self._boots = dict(kept.boots)
-        if not same:
+        for record, lifetime, name, entry in saved.pending:
+            if same_boot or lifetime is Lifetime.FOREVER:
+                self._pending.setdefault(record, {})[lifetime, name] = entry
+        self._private = dict(saved.private) if same_boot else {}
+        """Attributes that are not replicated and last until a reboot."""
+        self._time = saved.time
+        """The highest logical time seen."""
+        self._offset = saved.offset if same_boot else 0
+        """The logical time minus the local monotonic time."""
+        self._saved_offset = self._offset if same_boot else self._time
+        self._boots = dict(saved.boots)
+        if not same_boot:
             self._boots[node] = Boot(boot, 0, self._time)
         self.changes = 0
-        """Counts whatever changes of what is known here."""
+        """Incremented whenever the local state changes."""
 
     # ---- Attributes
 
     def get(self, node: NodeName, name: str, lifetime: Lifetime) -> str | None:
-        """Return a value, None if there is none."""
+        """Return the value of an attribute, or None if it is not set."""
         return self._visible(node, lifetime).get(name)
 
     def set(
@@ -99,32 +99,32 @@ class SharedAttributes:
         lifetime: Lifetime,
         private: bool = False,
     ) -> None:
-        """Set a value, or delete it with None. Raises AttributeRefused with what is wrong."""
+        """Set an attribute, or delete it with None. Raises InvalidAttributeError."""
         self._check_node(node)
-        before = self._seen()
-        if private or self._is_mark(node, name, lifetime):
-            self._mark(name, value)
+        before = self._snapshot()
+        if private or self._is_private(node, name, lifetime):
+            self._set_private(name, value)
         else:
             record = _record(node)
-            stored, said = (
-                self.stored(record),
-                StampedValue(value, Stamp(self._time + 1, self._node)),
-            )
-            check_limits(name, value, apply_updates(stored, {(lifetime, name): said}))
+            stored = self.stored(record)
+            entry = StampedValue(value, Stamp(self._time + 1, self._node))
+            check_limits(name, value, apply_updates(stored, {(lifetime, name): entry}))
             if stored.of(lifetime).get(name) == value:
                 return
             self._time += 1
-            self._pending.setdefault(record, {})[lifetime, name] = said
+            self._pending.setdefault(record, {})[lifetime, name] = entry
             self.publish(record)
-        self._keep()
-        self._tell(before)
+        self._save()
+        self._notify_listeners(before)
 
     def nodes_with(self, name: str, lifetime: Lifetime) -> tuple[NodeName, ...]:
-        """Return the nodes that have a value of this name, sorted."""
-        return tuple(sorted(node for node in self._given if name in self._visible(node, lifetime)))
+        """Return the sorted names of the nodes that have this attribute."""
+        return tuple(
+            sorted(node for node in self._configured if name in self._visible(node, lifetime))
+        )
 
     def of(self, node: NodeName) -> dict[str, str]:
-        """Return every value of a node by name; where there are two, that of this boot."""
+        """Return all attributes of a node. A REBOOT value overrides a FOREVER value."""
         return {
             name: value
             for lifetime in (Lifetime.FOREVER, Lifetime.REBOOT)
@@ -132,188 +132,197 @@ class SharedAttributes:
         }
 
     def listing(self, node: NodeName) -> list[tuple[str, str, str]]:
-        """Return name, value and what it is kept by, of every value of a node or of the cluster.
+        """Return sorted (name, value, source) tuples for a node or the cluster.
 
-        Raises AttributeRefused if there is no such node.
+        The source is "config", "forever", "reboot" or "private". Raises InvalidAttributeError if
+        the node is unknown.
         """
         self._check_node(node)
         stored = self.stored(_record(node))
-        found = {
-            ("document", name): value
-            for name, value in self._given.get(node, {}).items()
+        rows = [
+            (name, value, "config")
+            for name, value in self._configured.get(node, {}).items()
             if name not in stored.forever
-        }
-        found.update({("forever", name): value for name, value in stored.forever.items()})
-        found.update(
-            {
-                ("private" if self._is_mark(node, name, Lifetime.REBOOT) else "reboot", name): value
-                for name, value in self._visible(node, Lifetime.REBOOT).items()
-            }
-        )
-        return sorted((name, value, kept) for (kept, name), value in found.items())
+        ]
+        rows += [(name, value, "forever") for name, value in stored.forever.items()]
+        rows += [
+            (name, value, "private" if self._is_private(node, name, Lifetime.REBOOT) else "reboot")
+            for name, value in self._visible(node, Lifetime.REBOOT).items()
+        ]
+        return sorted(rows)
 
     def listen(self, listener: Listener) -> None:
-        """Call this after every change of a value of this node, or of the cluster."""
+        """Call `listener` whenever a local or cluster attribute changes."""
         self._listeners.append(listener)
 
-    # ---- what heartbeats carry (`notes`)
+    # ---- Replication through heartbeats
 
     def time(self, now: Instant) -> int:
-        """Return the time by the clock that all nodes share, given that of this machine's."""
-        self._ahead = max(self._ahead, self._time - now)
-        self._time = now + self._ahead
-        if self._ahead - self._kept_ahead > SECOND:
-            self._keep()
+        """Advance the logical clock to the local monotonic time `now`, and return its value."""
+        self._offset = max(self._offset, self._time - now)
+        self._time = now + self._offset
+        if self._offset - self._saved_offset > SECOND:
+            self._save()
         return self._time
 
     def observe_time(self, time: int) -> None:
-        """Take in the time by another node's word: the fastest clock counts for all."""
+        """Move the logical clock forward to a time received from another node."""
         if time < TIME_MAX:
             self._time = max(self._time, time)
 
     def unwritten(self) -> dict[AttributeKey, StampedValue]:
-        """Return what was set, here or by others, and is not in ZooKeeper yet."""
+        """Return all updates, local or received, that are not yet in ZooKeeper."""
         return {
-            (record, *key): said
-            for record, change in self._pending.items()
-            for key, said in change.items()
+            (record, *key): entry
+            for record, updates in self._pending.items()
+            for key, entry in updates.items()
         }
 
     def unpublished(self) -> tuple[tuple[AttributeKey, StampedValue], ...]:
-        """Return what was set of other nodes, and they may not know yet."""
-        return tuple(one for one in self.unwritten().items() if one[0][0] != self._node)
+        """Return the updates to other nodes' and the cluster's attributes not yet in ZooKeeper."""
+        return tuple(
+            (key, entry) for key, entry in self.unwritten().items() if key[0] != self._node
+        )
 
     def stored(self, record: str) -> AttributeRecord:
-        """Return what this node knows of a record, with what is on its way there."""
+        """Return the local copy of a record, including pending updates."""
         return apply_updates(
-            self._settled(record, self._read.get(record, EMPTY)), self._pending.get(record, {})
+            self._in_current_boot(record, self._records.get(record, EMPTY)),
+            self._pending.get(record, {}),
         )
 
     def discard_peer_scores(self) -> None:
-        """Forget the promotion scores that other nodes were given here, and ZooKeeper has not."""
-        left = {
+        """Drop the pending promotion scores that this node has set for other nodes."""
+        remaining = {
             record: {
-                key: said
-                for key, said in change.items()
+                key: entry
+                for key, entry in updates.items()
                 if record == self._node
                 or not key[1].startswith(SCORE_PREFIX)
-                or said.by.node != self._node
+                or entry.stamp.node != self._node
             }
-            for record, change in self._pending.items()
+            for record, updates in self._pending.items()
         }
-        if left != self._pending:
-            self._pending = {record: change for record, change in left.items() if change}
-            self._keep()
+        if remaining != self._pending:
+            self._pending = {record: updates for record, updates in remaining.items() if updates}
+            self._save()
 
     def observe_boot(self, node: NodeName, boot: str, incarnation: int = 0) -> None:
-        """Take in the boot that a node is in: what was set for its last one is void."""
+        """Record a node's boot ID. If it has changed, drop the node's pending REBOOT values."""
         before = self._boots.get(node, Boot("", 0, 0))
-        if boot in ("", before.name, before.former) or 0 < incarnation < before.incarnation:
-            return  # the last is a replay
+        if boot in ("", before.name, before.previous) or 0 < incarnation < before.incarnation:
+            return  # unchanged, outdated or replayed
         self._boots[node] = Boot(
             boot, incarnation or before.incarnation, self._time if before.name else 0, before.name
         )
         if before.name:
             pending = self._pending.pop(node, {})
-            if left := {key: said for key, said in pending.items() if key[0] is Lifetime.FOREVER}:
-                self._pending[node] = left
-        self._keep()
+            if remaining := {
+                key: entry for key, entry in pending.items() if key[0] is Lifetime.FOREVER
+            }:
+                self._pending[node] = remaining
+        self._save()
 
-    def take(self, sender: NodeName, told: Iterable[tuple[AttributeKey, StampedValue]]) -> None:
-        """Take over what another node says was set, here or there, and accepted."""
-        news = [
-            ((record, lifetime, name), said)
-            for (record, lifetime, name), said in told
-            if (record in self._given or record == CLUSTER_RECORD)
-            and not (record != sender and self._is_void(record, lifetime, said))
-            and is_newer(self.stored(record), (lifetime, name), said)
+    def receive(
+        self, sender: NodeName, updates: Iterable[tuple[AttributeKey, StampedValue]]
+    ) -> None:
+        """Apply the newer of the updates in a heartbeat, and queue them for ZooKeeper."""
+        newer = [
+            ((record, lifetime, name), entry)
+            for (record, lifetime, name), entry in updates
+            if (record in self._configured or record == CLUSTER_RECORD)
+            and not (record != sender and self._is_obsolete(record, lifetime, entry))
+            and is_newer(self.stored(record), (lifetime, name), entry)
         ]
-        if not news:
+        if not newer:
             return
-        before = self._seen()
-        for (record, lifetime, name), said in news:
-            self.observe_time(said.by.time)
-            self._pending.setdefault(record, {})[lifetime, name] = said
+        before = self._snapshot()
+        for (record, lifetime, name), entry in newer:
+            self.observe_time(entry.stamp.time)
+            self._pending.setdefault(record, {})[lifetime, name] = entry
             self.publish(record)
-        self._keep()
-        self._tell(before)
+        self._save()
+        self._notify_listeners(before)
 
-    def _is_void(self, record: str, lifetime: Lifetime, said: StampedValue) -> bool:
-        """Tell whether a value was set for an earlier boot of its node's machine."""
+    def _is_obsolete(self, record: str, lifetime: Lifetime, entry: StampedValue) -> bool:
+        """Return whether a REBOOT value was set before its node's current boot."""
         boot = self._boots.get(record)
-        return lifetime is Lifetime.REBOOT and boot is not None and said.by.time <= boot.time
+        return lifetime is Lifetime.REBOOT and boot is not None and entry.stamp.time <= boot.time
 
-    # ---- the document
+    # ---- Configuration and shutdown
 
-    def configure(self, given: ConfiguredAttributes) -> None:
-        """Go by the nodes and attributes of another document."""
-        before = self._seen()
-        self._given = given
-        self._tell(before)
+    def configure(self, configured: ConfiguredAttributes) -> None:
+        """Replace the set of nodes and their configured attributes."""
+        before = self._snapshot()
+        self._configured = configured
+        self._notify_listeners(before)
 
     async def close(self) -> None:
-        """Have everything on disk."""
-        await self._keeping.close()
+        """Flush the state to disk."""
+        await self._file.close()
 
-    # ---- the records' owner
+    # ---- Replication through ZooKeeper
 
     def names(self) -> tuple[str, ...]:
-        """Return the records to look at: this node's, the cluster's, and what waits."""
-        return tuple(dict.fromkeys((self._node, CLUSTER_RECORD, *self._read, *self._pending)))
+        """Return the names of all known records, including the local node's and the cluster's."""
+        return tuple(dict.fromkeys((self._node, CLUSTER_RECORD, *self._records, *self._pending)))
 
     def read(self, name: str, data: bytes | None) -> None:
-        """Take in what a record is; None: there is none."""
-        values = _readable(name, data) if data else EMPTY
+        """Apply a record that was read from ZooKeeper. `data` is None if it does not exist."""
+        values = _decode_or_log(name, data) if data else EMPTY
         if values is None:
             return
-        before, known = self._seen(), self._read.get(name, EMPTY)
-        self._read[name] = values
-        if name not in (self._node, *self.heard()):
+        before, known = self._snapshot(), self._records.get(name, EMPTY)
+        self._records[name] = values
+        if name not in (self._node, *self.reachable()):
             self.observe_boot(name, values.boot)
-        self.observe_time(max((said.by.time for said in values.said().values()), default=0))
-        settled = self._settled(name, values)
-        mine = {**self._lost(name, known, values), **self._pending.pop(name, {})}
-        if left := {key: said for key, said in mine.items() if is_newer(settled, key, said)}:
-            self._pending[name] = left
+        self.observe_time(max((entry.stamp.time for entry in values.entries().values()), default=0))
+        current = self._in_current_boot(name, values)
+        local = {**self._restorable(name, known, values), **self._pending.pop(name, {})}
+        if remaining := {
+            key: entry for key, entry in local.items() if is_newer(current, key, entry)
+        }:
+            self._pending[name] = remaining
         if values != known:
-            self._keep()
-            self._tell(before)
+            self._save()
+            self._notify_listeners(before)
 
-    def _lost(self, name: str, known: AttributeRecord, values: AttributeRecord) -> Updates:
-        """Return what was in a record, and may be lost: ZooKeeper's data was wiped, or is an old
-        copy now. Any node can give it back."""
-        if name not in self._given and name != CLUSTER_RECORD:
+    def _restorable(self, name: str, known: AttributeRecord, values: AttributeRecord) -> Updates:
+        """Return the previously read values that must be rewritten if `values` lacks them.
+
+        This restores attributes after ZooKeeper's data was wiped or replaced by a backup.
+        """
+        if name not in self._configured and name != CLUSTER_RECORD:
             return {}
-        is_same = values.boot in ("", known.boot)
+        same_boot = values.boot in ("", known.boot)
         return {
-            key: said
-            for key, said in self._settled(name, known).said().items()
-            if key[0] is Lifetime.FOREVER or (is_same and not self._is_void(name, key[0], said))
+            key: entry
+            for key, entry in self._in_current_boot(name, known).entries().items()
+            if key[0] is Lifetime.FOREVER
+            or (same_boot and not self._is_obsolete(name, key[0], entry))
         }
 
     def merged(self, name: str, data: bytes | None) -> bytes | None:
-        """Return what a record shall be, given what it is; None: leave it."""
+        """Return the record to write, given its current content, or None to leave it unchanged."""
         try:
-            there = decode_record(data) if data else EMPTY
+            stored = decode_record(data) if data else EMPTY
         except msgspec.MsgspecError:
-            return None  # said when it was read
-        wanted = apply_updates(self._settled(name, there), self._pending.get(name, {}))
-        if wanted == there:
+            return None  # logged by read()
+        wanted = apply_updates(self._in_current_boot(name, stored), self._pending.get(name, {}))
+        if wanted == stored:
             return None
-        wanted = replace(wanted, boot=self._boot_heard(name) or wanted.boot)
+        wanted = replace(wanted, boot=self._known_boot(name) or wanted.boot)
         return encode_record(wanted)
 
-    # ----
+    # ---- Internals
 
-    def _settled(self, name: str, values: AttributeRecord) -> AttributeRecord:
-        """Return a record as it stands in the present boot of its node, as far as that is known."""
-        boot = self._boot_heard(name)
-        if (
-            not boot
-            or values.boot == boot
-            or not (values.reboot or values.by.get(Lifetime.REBOOT))
-            and (name != self._node or not values.boot)
-        ):
+    def _in_current_boot(self, name: str, values: AttributeRecord) -> AttributeRecord:
+        """Return a record without the REBOOT values of an earlier boot of its node."""
+        boot = self._known_boot(name)
+        if not boot or values.boot == boot:
+            return values
+        has_reboot_entries = values.reboot or values.by.get(Lifetime.REBOOT)
+        if not has_reboot_entries and (name != self._node or not values.boot):
             return values
         if not values.boot:
             return replace(values, boot=boot)
@@ -324,74 +333,74 @@ class SharedAttributes:
             by={lifetime: by for lifetime, by in values.by.items() if lifetime is Lifetime.FOREVER},
         )
 
-    def _boot_heard(self, name: str) -> str:
-        """Return the boot that a node is in; nothing if it may have booted unheard."""
+    def _known_boot(self, name: str) -> str:
+        """Return a node's boot ID, or "" if the node is unreachable and may have rebooted."""
         if name == self._node:
             return self.boot
-        return self._boots[name].name if name in self._boots and name in self.heard() else ""
+        return self._boots[name].name if name in self._boots and name in self.reachable() else ""
 
     def _visible(self, node: NodeName, lifetime: Lifetime) -> Mapping[str, str]:
         stored = self.stored(_record(node))
         if lifetime is Lifetime.FOREVER:
-            return {**self._given.get(node, {}), **stored.forever}
+            return {**self._configured.get(node, {}), **stored.forever}
         if node == self._node:
-            return {**stored.reboot, **self._marks}
+            return {**stored.reboot, **self._private}
         return stored.reboot if node == CLUSTER or node in self.online() else {}
 
     def _check_node(self, node: NodeName) -> None:
-        if node != CLUSTER and node not in self._given:
+        if node != CLUSTER and node not in self._configured:
             raise InvalidAttributeError(f"no node is named {node!r}")
 
-    def _is_mark(self, node: NodeName, name: str, lifetime: Lifetime) -> bool:
-        return node == self._node and lifetime is Lifetime.REBOOT and name in self._marks
+    def _is_private(self, node: NodeName, name: str, lifetime: Lifetime) -> bool:
+        return node == self._node and lifetime is Lifetime.REBOOT and name in self._private
 
-    def _mark(self, name: str, value: str | None) -> None:
+    def _set_private(self, name: str, value: str | None) -> None:
         if value is None:
-            self._marks.pop(name, None)
+            self._private.pop(name, None)
         else:
-            self._marks[name] = value
+            self._private[name] = value
 
-    def _seen(self) -> dict[tuple[NodeName, str], str]:
-        """Return what listeners hear of."""
+    def _snapshot(self) -> dict[tuple[NodeName, str], str]:
+        """Return the local and cluster attributes, which are the ones that listeners observe."""
         return {
             (node, name): value
             for node in (self._node, CLUSTER)
             for name, value in self.of(node).items()
         }
 
-    def _tell(self, before: Mapping[tuple[NodeName, str], str]) -> None:
-        """Tell of what is otherwise than before."""
-        after = self._seen()
+    def _notify_listeners(self, before: Mapping[tuple[NodeName, str], str]) -> None:
+        """Call the listeners for each difference from an earlier `_snapshot`."""
+        after = self._snapshot()
         for key in {**before, **after}:
             if before.get(key) != after.get(key):
                 for listener in self._listeners:
                     listener(*key, after.get(key))
 
-    def _keep(self) -> None:
+    def _save(self) -> None:
         self.changes += 1
-        self._kept_ahead = self._ahead
-        self._keeping.keep(
+        self._saved_offset = self._offset
+        self._file.save_soon(
             lambda: SavedAttributes(
                 boot=self.boot,
                 boots=self._boots,
-                marks=self._marks,
+                private=self._private,
                 time=self._time,
-                ahead=self._ahead,
+                offset=self._offset,
                 records={
                     name: msgspec.json.decode(encode_record(values))
-                    for name, values in self._read.items()
+                    for name, values in self._records.items()
                     if values
                 },
-                pending=tuple((*key, said) for key, said in self.unwritten().items()),
+                pending=tuple((*key, entry) for key, entry in self.unwritten().items()),
             )
         )
 
 
-def _readable(name: str, data: bytes) -> AttributeRecord | None:
+def _decode_or_log(name: str, data: bytes) -> AttributeRecord | None:
     try:
         return decode_record(data)
     except msgspec.MsgspecError as error:
-        log.error("the attributes of %s cannot be read: %s", name, error)
+        log.error("cannot decode the attribute record of %s: %s", name, error)
         return None
 
 

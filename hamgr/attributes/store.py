@@ -1,10 +1,8 @@
-"""Node attributes: values by node and name that agents leave for each other.
+"""The interface to node attributes, and an in-memory implementation.
 
-The seam: agents read and write through the protocol `Attributes`, which may be answered by this
-node alone (`LocalAttributes`, below) or by the whole cluster (`shared`). An implementation answers
-at once from what it knows, since agents wait; it may carry what is set to the other nodes later.
-It tells of every change of *this* node's values, wherever it came from: agents set
-promotion scores of other nodes too (pgsql does when it is promoted).
+Reads and writes return at once from local state, and `replication` propagates the writes
+afterwards. Any node may set the attributes of any other node. For example, the pgsql resource agent
+on a primary sets the promotion scores of its replicas.
 """
 
 from collections.abc import Callable
@@ -14,34 +12,34 @@ from typing import Protocol
 from hamgr.model.types import NodeName
 
 INFINITY = 1_000_000
-"""What INFINITY means in scores (Pacemaker Explained, "Scores"); it is also the most."""
+"""The value of INFINITY, which is also the highest score (Pacemaker Explained, "Scores")."""
 SCORE_PREFIX = "master-"
 """Pacemaker keeps the promotion score of resource NAME in the attribute master-NAME."""
 CLUSTER: NodeName = ""
-"""In place of a node's name: a value of the whole cluster (crm_attribute --type crm_config)."""
+"""Used instead of a node name for cluster-wide attributes (crm_attribute --type crm_config)."""
 
 Listener = Callable[[NodeName, str, str | None], None]
-"""Is told the node, the name and the value of an attribute that changed; None: it is gone."""
+"""Receives the node, name and new value of a changed attribute. None means deleted."""
 
 
 class InvalidAttributeError(ValueError):
-    """A value cannot be set; the message says why."""
+    """An attribute cannot be set, because the node is unknown or a size limit is exceeded."""
 
 
 class Lifetime(Enum):
     """How long a value is kept."""
 
     REBOOT = "reboot"
-    """As long as the node is in the cluster without a break."""
+    """Until the node reboots. Other nodes do not see the value while the node is offline."""
     FOREVER = "forever"
     """Until it is deleted."""
 
 
 class Attributes(Protocol):
-    """All node attributes. The two lifetimes are apart: one name may have a value in each."""
+    """The attributes of all nodes. A name can have a separate value for each lifetime."""
 
     def get(self, node: NodeName, name: str, lifetime: Lifetime) -> str | None:
-        """Return a value, None if there is none."""
+        """Return the value of an attribute, or None if it is not set."""
 
     def set(
         self,
@@ -51,29 +49,27 @@ class Attributes(Protocol):
         lifetime: Lifetime,
         private: bool = False,
     ) -> None:
-        """Set a value, or delete it with None. Raises AttributeRefused with what is wrong with it.
+        """Set an attribute, or delete it with None. Raises InvalidAttributeError.
 
-        Private ones are hamgr's own marks of this node, until a reboot: they are never written to
-        ZooKeeper, so this node alone knows them. Agents have none: what they call private, all
-        nodes share.
+        A `private` attribute belongs to the local node, lasts until a reboot, and is not
+        replicated.
         """
 
     def nodes_with(self, name: str, lifetime: Lifetime) -> tuple[NodeName, ...]:
-        """Return the nodes that have a value of this name, sorted."""
+        """Return the sorted names of the nodes that have this attribute."""
 
     def of(self, node: NodeName) -> dict[str, str]:
-        """Return every value of a node by name; where there are two, that of this boot."""
+        """Return all attributes of a node. A REBOOT value overrides a FOREVER value."""
 
     def unpublished(self) -> tuple[object, ...]:
-        """Return what was set of other nodes, and they may not know yet."""
+        """Return the updates to other nodes' and the cluster's attributes not yet in ZooKeeper."""
 
-    def listen(self, changed: Listener) -> None:
-        """Call this after every change of a value of this node, or of the cluster, in the loop's
-        thread."""
+    def listen(self, listener: Listener) -> None:
+        """Call `listener` in the event loop whenever a local or cluster attribute changes."""
 
 
 class LocalAttributes:
-    """Attributes that this node alone knows, in memory: a cluster of one, and tests."""
+    """An unreplicated, in-memory implementation of `Attributes`, for testing drivers."""
 
     def __init__(self) -> None:
         self._values: dict[Lifetime, dict[tuple[NodeName, str], str]] = {
@@ -82,7 +78,7 @@ class LocalAttributes:
         self._listeners: list[Listener] = []
 
     def get(self, node: NodeName, name: str, lifetime: Lifetime) -> str | None:
-        """Return a value, None if there is none."""
+        """Return the value of an attribute, or None if it is not set."""
         return self._values[lifetime].get((node, name))
 
     def set(
@@ -93,40 +89,40 @@ class LocalAttributes:
         lifetime: Lifetime,
         private: bool = False,
     ) -> None:
-        """Set a value, or delete it with None; nobody else knows any here."""
+        """Set an attribute, or delete it with None. `private` makes no difference here."""
         if self.get(node, name, lifetime) == value:
             return
         if value is None:
             del self._values[lifetime][node, name]
         else:
             self._values[lifetime][node, name] = value
-        for changed in self._listeners:
-            changed(node, name, value)
+        for listener in self._listeners:
+            listener(node, name, value)
 
     def nodes_with(self, name: str, lifetime: Lifetime) -> tuple[NodeName, ...]:
-        """Return the nodes that have a value of this name, sorted."""
-        return tuple(sorted(node for node, one in self._values[lifetime] if one == name))
+        """Return the sorted names of the nodes that have this attribute."""
+        return tuple(sorted(node for node, other in self._values[lifetime] if other == name))
 
     def of(self, node: NodeName) -> dict[str, str]:
-        """Return every value of a node by name; where there are two, that of this boot."""
+        """Return all attributes of a node. A REBOOT value overrides a FOREVER value."""
         return {
             name: value
             for lifetime in (Lifetime.FOREVER, Lifetime.REBOOT)
-            for (whose, name), value in self._values[lifetime].items()
-            if whose == node
+            for (owner, name), value in self._values[lifetime].items()
+            if owner == node
         }
 
     def unpublished(self) -> tuple[object, ...]:
-        """Return nothing: there is nobody else."""
+        """Return an empty tuple, because nothing is replicated."""
         return ()
 
-    def listen(self, changed: Listener) -> None:
-        """Call this after every change of a value."""
-        self._listeners.append(changed)
+    def listen(self, listener: Listener) -> None:
+        """Call `listener` whenever any attribute changes."""
+        self._listeners.append(listener)
 
 
 def parse_score(value: str) -> int:
-    """Return a score as agents write it: "100", "-INFINITY", "+INFINITY". Raises ValueError."""
+    """Parse a score such as "100" or "-INFINITY", limited to ±INFINITY. Raises ValueError."""
     sign = -1 if value.startswith("-") else 1
     digits = value.lstrip("+-").strip()
     number = INFINITY if digits.upper() in ("INFINITY", "INF") else int(digits)

@@ -19,10 +19,10 @@ from hamgr.cli.difference import (
     is_applied,
     shown,
 )
-from hamgr.cli.lacking import lacking
 from hamgr.cli.layout import printable
 from hamgr.cli.operate import NOBODY_TO_ASK, new_request_id, operator
 from hamgr.cli.options import config_option, run_dir_option
+from hamgr.cli.prerequisites import missing_prerequisites
 from hamgr.client.agent import AgentRefused
 from hamgr.client.configuration import Applied, CannotTell, Say, Through
 from hamgr.config.diff import voters
@@ -228,7 +228,8 @@ def _compared(file: Path, through: Through, in_json: bool) -> tuple[Finding, App
         if applied.source == "agent" and reading.document is not None and old is not None:
             here = next(iter(applied.digests))  # its own comes first
             found = replace(
-                found, warnings=(*found.warnings, *lacking(old, reading.document, here))
+                found,
+                warnings=(*found.warnings, *missing_prerequisites(old, reading.document, here)),
             )
         return found, applied
     except (CannotTell, AgentRefused) as error:

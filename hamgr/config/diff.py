@@ -3,7 +3,7 @@
 Besides listing differences, this module finds the changes that a running cluster must refuse.
 """
 
-from collections.abc import Container, Iterator, Mapping, Sequence
+from collections.abc import Container, Hashable, Iterator, Mapping, Sequence
 from typing import Any
 
 from msgspec import Struct
@@ -90,15 +90,17 @@ def moved_services(old: Config, new: Config) -> tuple[ConfigIssue, ...]:
     the same node: that one would be stopped while this one is started, and both are the same thing.
     """
     gone = {
-        thing: (group.nodes, name, service.name)
+        identity: (group.nodes, name, service.name)
         for name, group in old.group.items()
         for service in removed_services(group, new.group.get(name))
-        if (thing := _thing(service)) and _is_one(thing, old) and _is_one(thing, new)
+        if (identity := _identity(service))
+        and _is_unique(identity, old)
+        and _is_unique(identity, new)
     }
     errors = []
     for name, group in new.group.items():
         for service in removed_services(group, old.group.get(name)):
-            nodes, owner, before = gone.get(_thing(service), ((), "", ""))
+            nodes, owner, before = gone.get(_identity(service), ((), "", ""))
             if not {*nodes}.isdisjoint(group.nodes):
                 errors.append(
                     _error(
@@ -113,47 +115,45 @@ def moved_services(old: Config, new: Config) -> tuple[ConfigIssue, ...]:
     return tuple(errors)
 
 
-def _thing(service: Service) -> object:
-    """Return what tells one thing that runs from another, by what starts it; nothing if there is
-    none. Two of an agent without parameters may be two."""
-    if service.unit:
-        return service.unit
-    if service.agent:
-        return (service.agent, *sorted(service.parameters.items())) if service.parameters else ""
-    return service.start or service.promote
+def _identity(service: Service) -> Hashable | None:
+    """Return what identifies the resource that a service manages, or None if nothing does."""
+    identity = service.driver_class.identity(service.settings)
+    return None if identity is None else (service.driver, identity)
 
 
-def _is_one(thing: object, document: Config) -> bool:
-    """Tell whether a document starts it once at most: a script of several tells none of them."""
-    return (
-        sum(
-            _thing(service) == thing
-            for group in document.group.values()
-            for service in group.service
-        )
-        <= 1
-    )
+def _is_unique(identity: Hashable, config: Config) -> bool:
+    """Return whether at most one service has this identity. A shared script identifies nothing."""
+    services = (service for group in config.group.values() for service in group.service)
+    return sum(_identity(service) == identity for service in services) <= 1
 
 
 def _other_kind(name: GroupName, old: Group, new: Group) -> Iterator[ConfigIssue]:
-    """Yield what would run on, or start, by other rules than those by which it was started."""
+    """Yield an error for each change of a group that its running services could not follow."""
     if old.mode != new.mode:
         yield _error(
             ("group", name, "mode"),
-            f'cannot become "{new.mode}" while it runs; give '
-            "the new group another name: this one is stopped first, in order",
+            f'cannot be changed to "{new.mode}" for an existing group; give the group another '
+            "name, so that hamgr stops the old group and starts the new one",
         )
     known = {service.name: service for service in old.service}
     for service in new.service:
-        before = known.get(service.name, service)
-        for key in ("driver", "unit", "agent", "promotable"):
-            if getattr(before, key) != getattr(service, key):
-                yield _error(
-                    ("group", name, "service", service.name, key),
-                    "cannot change under the same name, since what runs was started by "
-                    f"the other one; call the new one otherwise than {service.name}: "
-                    "that is stopped then, and the new one started",
-                )
+        for key in _changed_immutable_keys(known.get(service.name, service), service):
+            yield _error(
+                ("group", name, "service", service.name, key),
+                "cannot be changed for an existing service; give the service another name than "
+                f"{service.name}, so that hamgr stops the old service and starts the new one",
+            )
+
+
+def _changed_immutable_keys(old: Service, new: Service) -> Iterator[str]:
+    if old.driver != new.driver:
+        yield "driver"
+    else:
+        for key in new.driver_class.immutable_keys:
+            if getattr(old.settings, key) != getattr(new.settings, key):
+                yield key
+    if old.promotable != new.promotable:
+        yield "promotable"
 
 
 _RESTART_REMEDY = (

@@ -6,8 +6,9 @@ from types import MappingProxyType
 from msgspec import Struct
 
 from hamgr.config.diff import removed_services, voters
-from hamgr.config.schema import COMMANDS, Config, Group, Service
+from hamgr.config.schema import Config, Group, Service
 from hamgr.config.specs import group_spec
+from hamgr.drivers.settings import ACTIONS
 from hamgr.engine.attribute_rules import unmet_attribute_rule
 from hamgr.model.records import GroupPlan, Plan
 from hamgr.model.timing import Timing
@@ -305,21 +306,17 @@ def _services(name: GroupName, old: Group, new: Group, here: str) -> Iterator[Co
 
 
 def _service(who: str, old: Service, new: Service) -> Iterator[Consequence]:
-    if old.parameters != new.parameters:
-        yield _effect(
-            "services",
-            f"{who} is not restarted; its changed parameters are used at once "
-            "if its agent finds it with them, else from its next start on",
-        )
-    if any(getattr(old, key) != getattr(new, key) for key in COMMANDS):
-        yield _effect(
-            "services",
-            f"{who}: the changed command is used from its next action on; the "
-            "service is not restarted",
-        )
+    if old.driver == new.driver:
+        for sentence in new.driver_class.describe_change(old.settings, new.settings):
+            yield _effect("services", f"{who}: {sentence}")
     if old.monitor != new.monitor:
         yield _effect("services", f"{who}: the changed monitor is used at once")
-    counted = (*(f"{action}_timeout" for action in COMMANDS), "restarts", "window", "on_failure")
+    counted = (
+        *(f"{action}_timeout" for action in ACTIONS),
+        "max_restarts",
+        "restart_window",
+        "on_failure",
+    )
     changed = [key for key in counted if getattr(old, key) != getattr(new, key)]
     if changed:
         yield _effect(

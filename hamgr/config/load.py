@@ -56,12 +56,14 @@ def _plain(value: object, defaults: bool) -> Any:
         case Command() if len(value) == 1 and shlex.split(value[0]) == [value[0]]:
             return value[0]
         case Struct():
-            return {
+            table = {
                 info.encode_name: _plain(item, defaults)
                 for info in structs.fields(value)
                 if (item := getattr(value, info.name)) is not None
                 and (defaults or item != _default(info))
             }
+            inlined = table.pop(getattr(value, "INLINE", ""), {})
+            return table | inlined
         case Plugs() if not any(value.values()):
             return [*value]
         case dict():

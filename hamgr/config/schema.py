@@ -4,13 +4,16 @@ docs/reference/configuration.md is generated from the docstrings in this module,
 written for operators. Run `make docs` after changing them.
 """
 
-from typing import Annotated, ClassVar
+from typing import TYPE_CHECKING, Annotated, Any, ClassVar
 
 from msgspec import Meta, Struct, field
 
+from hamgr.drivers import registry
+from hamgr.drivers.settings import Monitor
 from hamgr.model.spec import MANDATORY
 from hamgr.model.timing import Timing, timing_for_interval
 from hamgr.model.types import MILLISECOND, SECOND, DeviceName, GroupName, NodeName
+from hamgr.options.issues import Issues, KeyPath, closest_match
 from hamgr.options.values import (
     Address,
     Command,
@@ -23,8 +26,8 @@ from hamgr.options.values import (
     TimeSpan,
 )
 
-COMMANDS = ("start", "promote", "demote", "stop")
-"""What a service may be told, in the order of its life."""
+if TYPE_CHECKING:
+    from hamgr.drivers.base import DriverClass
 
 
 class Cluster(Struct, frozen=True, kw_only=True):
@@ -188,45 +191,95 @@ class Vip(Struct, frozen=True, kw_only=True):
     """Interface for the VIP. The default is the interface with an address in the same subnet."""
 
 
-class Monitor(Struct, frozen=True, kw_only=True):
-    """monitor: what tells whether a service works, and how often it is asked."""
-
-    command: Annotated[Command | None, Meta(examples=['"/usr/local/lib/app/check"'])] = None
-    interval: TimeSpan = TimeSpan(2 * SECOND)
-    timeout: TimeSpan = TimeSpan(5 * SECOND)
-
-
 class Service(Struct, frozen=True, kw_only=True):
-    """[[group.NAME.service]]: one service of the group, started in the order of the file."""
+    """One service of a group. The table also contains the keys of the service's driver."""
+
+    INLINE: ClassVar[str] = "settings"
 
     name: Annotated[str, Meta(examples=['"app"'])]
-    driver: str = "hook"
+    """Name of the service, unique within its group."""
+    driver: str = registry.DEFAULT_DRIVER
+    """The driver that manages the service: a built-in one, or one from an installed package."""
     promotable: bool = False
-    start: Command | None = None
-    stop: Command | None = None
-    promote: Command | None = None
-    demote: Command | None = None
-    unit: str = ""
-    agent: str = ""
-    parameters: dict[str, str] = field(default_factory=dict)
-    notify: bool | None = None
-    """None: whether it is promotable."""
-    check_level: int = 0
+    """Run a replica on every node of the group, and promote the replica on the holder."""
+    settings: Any
+    """The driver's own keys, as an instance of its `settings_type`. None only during the
+    validation of a service whose driver cannot be loaded."""
     monitor: Monitor | None = None
+    """Periodic health check. The default depends on the driver."""
     start_timeout: TimeSpan = TimeSpan(30 * SECOND)
+    """Maximum duration of a start."""
     stop_timeout: TimeSpan = TimeSpan(30 * SECOND)
+    """Maximum duration of a stop."""
     promote_timeout: TimeSpan = TimeSpan(30 * SECOND)
+    """Maximum duration of a promotion."""
     demote_timeout: TimeSpan = TimeSpan(30 * SECOND)
-    restarts: int = 3
-    window: TimeSpan = TimeSpan(60 * SECOND)
+    """Maximum duration of a demotion."""
+    max_restarts: int = 3
+    """How often a failed service is restarted on the same node within `restart_window` before
+    `on_failure` applies."""
+    restart_window: TimeSpan = TimeSpan(60 * SECOND)
+    """Period in which failures count towards `max_restarts`."""
     on_failure: str = "move"
+    """Reaction when `max_restarts` is exceeded. `"move"` moves the group to another node, `"block"`
+    leaves it for the operator to repair, and `"fence"` fences the node. `"ignore"` only reports
+    failures and never restarts the service."""
+
+    @property
+    def driver_class(self) -> "DriverClass":
+        """The class that implements `driver`."""
+        return registry.load(self.driver)
 
     @property
     def actions(self) -> tuple[str, ...]:
-        """Return what its driver can do with it, beside looking at it."""
-        if self.driver == "hook":
-            return tuple(action for action in COMMANDS if getattr(self, action))
-        return COMMANDS if self.promotable else ("start", "stop")
+        """The state-changing actions that the service supports, in lifecycle order."""
+        if self.settings is None:
+            return ()
+        return self.driver_class.actions(self.settings, self.promotable)
+
+    @classmethod
+    def inline_type(
+        cls, table: dict[str, Any], path: KeyPath, issues: Issues
+    ) -> type[Struct] | None:
+        """Return the settings struct of the driver that a service table names.
+
+        Rejects keys that belong to another driver. Returns None if the driver is unusable.
+        """
+        common = cls.__struct_encode_fields__
+        name = _driver_name(table)
+        if not isinstance(name, str):
+            return None  # reported when the key is converted
+        try:
+            driver = registry.load(name)
+        except registry.DriverLoadError as error:
+            issues.reject((*path, "driver"), str(error))
+            return None
+        keys = registry.setting_keys(driver)
+        if reserved := [key for key in keys if key in common]:
+            issues.reject(
+                (*path, "driver"),
+                f'driver "{name}" redefines the reserved key {reserved[0]}; upgrade its package',
+            )
+            return None
+        for key in table:
+            if key not in (*common, *keys) and (owner := registry.builtin_with_key(key)):
+                issues.reject(
+                    (*path, key),
+                    f'is for driver = "{owner}", but this service uses "{name}"; remove the key '
+                    "or change the driver",
+                )
+        return driver.settings_type
+
+
+def _driver_name(table: dict[str, Any]) -> object:
+    """Return the driver of a service table, even if the key `driver` is misspelled."""
+    if "driver" in table:
+        return table["driver"]
+    for key, value in table.items():
+        is_driver = closest_match(key, Service.__struct_encode_fields__) == "driver"
+        if is_driver and value in registry.names():
+            return value
+    return registry.DEFAULT_DRIVER
 
 
 class Constraint(Struct, frozen=True, kw_only=True):

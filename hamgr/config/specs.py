@@ -1,12 +1,12 @@
-"""Conversion of groups, services and fence devices to the specifications that the engine uses."""
+"""Conversion of the configuration to the specifications that the engine and the drivers use."""
 
-from hamgr.config.schema import Config, Fence, Group, Monitor, Service
+from typing import Any
+
+from hamgr.config.schema import Config, Fence, Group, Service
+from hamgr.drivers.settings import DriversConfig, Monitor, ServiceConfig
 from hamgr.model.spec import Constraint, DeviceSpec, GroupSpec, ServiceSpec
-from hamgr.model.types import SECOND, DeviceName, GroupName, NodeName, OnFailure
-from hamgr.options.values import TimeSpan
-
-OCF_MONITOR = Monitor(interval=TimeSpan(10 * SECOND), timeout=TimeSpan(20 * SECOND))
-"""What most agents advise, and Pacemaker's tools write: nothing else notices that one has ended."""
+from hamgr.model.types import DeviceName, GroupName, NodeName, OnFailure
+from hamgr.options.issues import KeyPath
 
 
 def server_nodes(document: Config) -> tuple[NodeName, ...]:
@@ -55,20 +55,56 @@ def device_spec(name: DeviceName, fence: Fence) -> DeviceSpec:
     )
 
 
+def drivers_config(config: Config) -> DriversConfig:
+    """Return the part of a configuration that the service drivers need."""
+    return DriversConfig(
+        cluster=config.cluster.name,
+        services=service_configs(config),
+        node_attributes={name: node.attributes for name, node in config.node.items()},
+    )
+
+
+def service_configs(config: Config) -> tuple[ServiceConfig[Any], ...]:
+    """Return every service of a configuration as its driver sees it."""
+    return tuple(
+        service_config(name, group, service)
+        for name, group in config.group.items()
+        for service in group.service
+    )
+
+
+def service_config(
+    name: GroupName, group: Group, service: Service, path: KeyPath = ()
+) -> ServiceConfig[Any]:
+    """Return a service of the group `name` as its driver sees it."""
+    return ServiceConfig(
+        group=name,
+        name=service.name,
+        driver=service.driver,
+        settings=service.settings,
+        nodes=group.nodes,
+        promotable=service.promotable,
+        clone=group.mode == "clone",
+        monitor=service.monitor,
+        timeouts={action: int(getattr(service, f"{action}_timeout")) for action in service.actions},
+        path=path,
+    )
+
+
 def _service_spec(service: Service) -> ServiceSpec:
-    monitor = service.monitor or (OCF_MONITOR if service.driver == "ocf" else None)
+    monitor = service.monitor or service.driver_class.default_monitor
     return ServiceSpec(
         name=service.name,
         actions=service.actions,
         promotable=service.promotable,
-        has_status=service.driver != "hook",
+        has_status=service.driver_class.has_status,
         start_timeout=int(service.start_timeout),
         stop_timeout=int(service.stop_timeout),
         promote_timeout=int(service.promote_timeout),
         demote_timeout=int(service.demote_timeout),
         monitor_interval=int(monitor.interval) if monitor is not None else 0,
         monitor_timeout=int((monitor or Monitor()).timeout),
-        max_restarts=service.restarts,
-        restart_window=int(service.window),
+        max_restarts=service.max_restarts,
+        restart_window=int(service.restart_window),
         on_failure=OnFailure(service.on_failure),
     )

@@ -12,17 +12,11 @@ from datetime import UTC, datetime, timedelta
 
 import msgspec
 
-from hamgr.config.schema import (
-    COMMANDS,
-    Config,
-    Fence,
-    Group,
-    Monitor,
-    Service,
-    Vip,
-    WatchdogSettings,
-)
-from hamgr.config.specs import group_spec
+from hamgr.config.schema import Config, Fence, Group, Service, Vip, WatchdogSettings
+from hamgr.config.specs import group_spec, service_config
+from hamgr.drivers import registry
+from hamgr.drivers.settings import ACTIONS as SERVICE_ACTIONS
+from hamgr.drivers.settings import Monitor
 from hamgr.engine.attribute_rules import COMPARISONS, parse_number
 from hamgr.model.heartbeat import BODY_MAX, REASON_MAX, ROOM_MIN, VOTERS_MAX, fixed_bytes
 from hamgr.model.records import Grant, GroupPlan, Plan, Voters
@@ -163,17 +157,7 @@ def _zookeeper_key(name: str) -> KeyPath:
     return ("zookeeper", name)
 
 
-DRIVERS = {"hook": "", "systemd": "", "ocf": ""}
 ON_FAILURE = {"move": "", "block": "", "fence": "", "ignore": ""}
-_OWN: dict[str, tuple[str, ...]] = {
-    "hook": COMMANDS,
-    "systemd": ("unit",),
-    "ocf": ("agent", "parameters", "notify", "check_level"),
-}
-"""Keys that say what a driver works with; those of the others say nothing to it."""
-_AGENT = re.compile(r"ocf:[\w.-]+:[\w.-]+")
-_UNIT = re.compile(r"[\w.@:\\-]+\.(service|socket|timer|target|path|mount)")
-_DOWN = {"start": "stop", "promote": "demote"}
 
 
 def choice(possible: dict[str, str], value: str, path: KeyPath, issues: Issues) -> None:
@@ -189,122 +173,49 @@ def choice(possible: dict[str, str], value: str, path: KeyPath, issues: Issues) 
 
 
 def check_services(group: Group, path: KeyPath, issues: Issues) -> None:
-    """Note everything that is wrong with the services of a group."""
+    """Check the keys that all services have, whatever their driver."""
     names: set[str] = set()
     for here, service in issues.items((*path, "service"), group.service):
         if service.name and service.name in names:
             issues.error(
                 (*here, "name"),
-                f'"{service.name}" is the name of another service of this group; give each its own',
+                f'another service of this group is already named "{service.name}"; rename one',
             )
         names.add(service.name)
-        choice(DRIVERS, service.driver, (*here, "driver"), issues)
         choice(ON_FAILURE, service.on_failure, (*here, "on_failure"), issues)
-        if service.driver in _OWN:
-            _keys(service, here, issues)
-            _CHECKS[service.driver](service, here, issues)
+        if service.settings is not None:
+            _driver_capabilities(service, here, issues)
         _limits(service, here, issues)
     if group.mode != "clone":
         _stop_within(group, path, issues)
 
 
-def _keys(service: Service, path: KeyPath, issues: Issues) -> None:
-    """Keys of another driver are there by mistake."""
-    for driver, keys in _OWN.items():
-        for key in keys if driver != service.driver else ():
-            if (given := getattr(service, key)) or given is False:
-                issues.error(
-                    (*path, key),
-                    f'is for driver = "{driver}", and this service has '
-                    f'"{service.driver}"; remove it, or change the driver',
-                )
+def _driver_capabilities(service: Service, path: KeyPath, issues: Issues) -> None:
+    driver = service.driver_class
+    if service.promotable and not driver.supports_promotion:
+        issues.error(
+            (*path, "promotable"),
+            f'driver "{service.driver}" does not support promotion; use a group with '
+            'mode = "clone", or another driver',
+        )
     monitor = service.monitor
-    if service.driver != "hook" and monitor is not None and monitor.command:
+    if monitor is not None and monitor.command and not driver.accepts_monitor_command:
         issues.error(
             (*path, "monitor"),
-            f'driver = "{service.driver}" looks by itself; write monitor without a command',
+            f'driver "{service.driver}" has its own health check; remove the monitor\'s command',
         )
-
-
-def _hook(service: Service, path: KeyPath, issues: Issues) -> None:
-    if any(issues.rejected((*path, key)) for key in (*COMMANDS, "monitor")):
-        return
-    for up, down in _DOWN.items():
-        if getattr(service, up) and not getattr(service, down):
-            issues.error(
-                (*path, down),
-                f"is missing; what {up} starts must be stopped "
-                f"before another node may start it: write {down} = ...",
-            )
-    if (
-        service.monitor is not None
-        and not service.monitor.command
-        and (not issues.rejected((*path, "monitor", "command")))
-    ):
-        issues.error(
-            (*path, "monitor", "command"), 'is missing; write command = "/usr/local/lib/app/check"'
-        )
-    if service.promotable and not (service.start and service.promote):
-        issues.error(
-            (*path, "promotable"),
-            "has replicas that are started on every node, and "
-            "promoted on one: write start, stop, promote and demote",
-        )
-    if not (service.actions or service.monitor):
-        issues.error(path, "does nothing; write start and stop, promote and demote, or monitor")
-
-
-def _systemd(service: Service, path: KeyPath, issues: Issues) -> None:
-    if not service.unit:
-        issues.error((*path, "unit"), 'is missing; write unit = "nginx.service"')
-    elif not _UNIT.fullmatch(service.unit):
-        issues.error(
-            (*path, "unit"),
-            f'"{service.unit}" is no name of a unit; write it in full, such as "nginx.service"',
-        )
-    if service.promotable:
-        issues.error(
-            (*path, "promotable"),
-            "is not possible: units are not promoted; use a "
-            'group with mode = "clone", or another driver',
-        )
-
-
-def _ocf(service: Service, path: KeyPath, issues: Issues) -> None:
-    if not service.agent:
-        issues.error((*path, "agent"), 'is missing; write agent = "ocf:heartbeat:nginx"')
-    elif not _AGENT.fullmatch(service.agent):
-        issues.error(
-            (*path, "agent"),
-            f'"{service.agent}" is no agent; write class, provider '
-            'and type, such as "ocf:heartbeat:nginx"',
-        )
-    if service.notify and not service.promotable:
-        issues.error(
-            (*path, "notify"),
-            "is for replicas, and this service has none; remove it, or write promotable = true",
-        )
-    if service.check_level < 0:
-        issues.error(
-            (*path, "check_level"),
-            f"{service.check_level} is negative; write 0, or a "
-            "level that the agent's documentation names, such as 10",
-        )
-
-
-_CHECKS = {"hook": _hook, "systemd": _systemd, "ocf": _ocf}
 
 
 def _limits(service: Service, path: KeyPath, issues: Issues) -> None:
-    for key in (*(f"{action}_timeout" for action in COMMANDS), "window"):
+    for key in (*(f"{action}_timeout" for action in SERVICE_ACTIONS), "restart_window"):
         _positive(service, key, path, issues)
     if service.monitor is not None:
         for key in ("interval", "timeout"):
             _positive(service.monitor, key, (*path, "monitor"), issues)
-    if service.restarts < 0:
+    if service.max_restarts < 0:
         issues.error(
-            (*path, "restarts"),
-            f"{service.restarts} is negative; write 0 to move the group at the first failure",
+            (*path, "max_restarts"),
+            f"{service.max_restarts} is negative; write 0 to move the group at the first failure",
         )
 
 
@@ -580,46 +491,20 @@ def check_groups(document: Config, issues: Issues) -> None:
                     "choose an unused address",
                 )
             taken.setdefault(vip.address.ip, f"a VIP of group {name}")
-    _instances(document, issues)
-    _units(document, issues)
+    _driver_settings(document, issues)
     _plan_size(document, issues)
 
 
-def _instances(document: Config, issues: Issues) -> None:
-    """Resource agents call their files and attributes by group and service together: `instance`
-    of the driver."""
-    owners: dict[str, str] = {}
-    for name, group in document.group.items():
-        for here, service in issues.items(("group", name, "service"), group.service):
-            if service.driver != "ocf":
-                continue
-            called = f"{name}-{service.name}"
-            if called in owners:
-                issues.error(
-                    (*here, "name"),
-                    f'"{service.name}" in group {name} is {called} to '
-                    f"resource agents, and so is {owners[called]}: they would take "
-                    "each other's files for their own; call it otherwise",
-                )
-            owners.setdefault(called, f'"{service.name}" in group {name}')
-
-
-def _units(document: Config, issues: Issues) -> None:
-    """A unit that two groups have on one node is stopped with the one, under the other."""
-    owners: dict[str, list[tuple[str, str, Group]]] = {}
-    for name, group in document.group.items():
-        for here, service in issues.items(("group", name, "service"), group.service):
-            others = owners.setdefault(service.unit, []) if service.unit else []
-            for owner, called, other in others:
-                if not {*other.nodes}.isdisjoint(group.nodes):
-                    issues.error(
-                        (*here, "unit"),
-                        f"{service.unit} is {called} of group {owner} "
-                        "already, and would be stopped with the one under the other; "
-                        "name it once",
-                    )
-                    break
-            others.append((name, service.name, group))
+def _driver_settings(config: Config, issues: Issues) -> None:
+    """Let each driver validate all of its services."""
+    services = (
+        service_config(name, group, service, path)
+        for name, group in config.group.items()
+        for path, service in issues.items(("group", name, "service"), group.service)
+        if service.settings is not None
+    )
+    for driver, configs in registry.by_driver(services).items():
+        registry.load(driver).validate(configs, issues)
 
 
 def check_policies(document: Config, issues: Issues) -> None:

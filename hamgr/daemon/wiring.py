@@ -21,21 +21,23 @@ from hamgr.adapters.watchdog import KernelWatchdog
 from hamgr.adapters.watchdog.feeder import Settings
 from hamgr.adapters.zookeeper import ZooKeeper, deadline_for
 from hamgr.attributes.gossip import AttributeGossip
-from hamgr.attributes.persistence import boot_id
+from hamgr.attributes.persistence import AttributeFile, boot_id
 from hamgr.attributes.replication import SharedAttributes
 from hamgr.config.diff import missing_maintenance_items
 from hamgr.config.keys import read_keys, sign_config
 from hamgr.config.load import digest, read
 from hamgr.config.schema import Config, Group
+from hamgr.config.specs import drivers_config
 from hamgr.config.wiring import configured_devices, fence_device_digests, zookeeper_access
 from hamgr.daemon.reload import LoadedConfig, NodeState, check_config, rings, vips
 from hamgr.daemon.startup import StartupConfig
-from hamgr.drivers.ocf.peers import ClusterTopology, single_node_topology
-from hamgr.drivers.registry import Drivers, picture, shared_attributes
+from hamgr.drivers.manager import DriverManager
 from hamgr.engine.cleanup import kill_delay
 from hamgr.engine.engine import Engine
+from hamgr.engine.inspect import cluster_topology
 from hamgr.model.codec import HeartbeatCodec
 from hamgr.model.records import ConfigRecord, Plan
+from hamgr.model.topology import ClusterTopology, single_node_topology
 from hamgr.model.types import SECOND, Duration, GroupName, Instant
 from hamgr.options.issues import ConfigIssue
 from hamgr.options.secrets import SecretFileError
@@ -125,9 +127,9 @@ class Adapters:
         def topology() -> ClusterTopology:
             if (engine := current_engine()) is None:
                 return single_node_topology(self._node)
-            return picture(engine, time.monotonic_ns())
+            return cluster_topology(engine, time.monotonic_ns())
 
-        self.drivers.see(topology)
+        self.drivers.set_topology_source(topology)
 
     def sign(self, record: ConfigRecord) -> ConfigRecord:
         """Return the record signed with the first key in the key file. Raises OSError."""
@@ -157,7 +159,7 @@ class Adapters:
             )
         except ValueError as error:  # The deadman's limit on groups or VIPs is exceeded.
             raise OSError(str(error)) from error
-        self.drivers.configure(merged)
+        self.drivers.configure(drivers_config(merged))
         await self.drivers.start()
         self.devices.configure((*configured_devices(self.config), *configured_devices(new)))
         await self.devices.start()
@@ -182,7 +184,7 @@ class Adapters:
         """Reduce the adapters to the current configuration. Raises OSError."""
         config = self.config
         await self._configure_addresses(config.group, config)
-        self.drivers.configure(config)
+        self.drivers.configure(drivers_config(config))
         self.devices.configure(configured_devices(config))
         self._merged = config
         self.deadman.configure(tuple(config.group))
@@ -329,17 +331,24 @@ def create_store(startup: StartupConfig) -> DirectoryStore:
 
 def create_attributes(startup: StartupConfig) -> SharedAttributes:
     """Return the node attributes, initialized from the configuration and the state directory."""
-    attributes = shared_attributes(
-        startup.node, startup.config, boot_id(startup.run_dir, this_boot()), startup.state_dir
+    attributes = SharedAttributes(
+        startup.node,
+        drivers_config(startup.config).node_attributes,
+        boot_id(startup.run_dir, this_boot()),
+        AttributeFile(startup.state_dir),
     )
     # Values that are set before the first heartbeat need a timestamp too.
     attributes.time(time.monotonic_ns())
     return attributes
 
 
-def create_drivers(startup: StartupConfig, post: Post, attributes: SharedAttributes) -> Drivers:
+def create_drivers(
+    startup: StartupConfig, post: Post, attributes: SharedAttributes
+) -> DriverManager:
     """Return the drivers for the services of the current and former configurations."""
-    return Drivers(startup.node, startup.merged, post, attributes, startup.state_dir)
+    return DriverManager(
+        startup.node, drivers_config(startup.merged), post, attributes, startup.state_dir
+    )
 
 
 def create_addresses(

@@ -4,6 +4,7 @@ from msgspec import Struct, field
 
 from hamgr.config.schema import Config
 from hamgr.control import AgentStatus
+from hamgr.drivers.settings import Diagnosis
 from hamgr.model.types import GroupName, NodeName, ServiceName
 
 
@@ -157,42 +158,23 @@ class Units(Struct, frozen=True, kw_only=True):
     enabled: dict[str, str]
 
 
-class ServiceUnit(Struct, frozen=True, kw_only=True):
-    """The systemd unit of one service of this node's groups."""
+class ServiceCheck(Struct, frozen=True, kw_only=True):
+    """What a driver found when it checked one service on this node."""
 
     group: GroupName
     service: ServiceName
-    unit: str
-    load: str
-    """LoadState (org.freedesktop.systemd1(5)); empty: systemd does not know it."""
-    state: str = ""
-    """UnitFileState: enabled, disabled, static and so on."""
-    wanted_by: tuple[str, ...] = ()
-    """Units that have it started when they start, or keep it running: by Wants=, Requires=,
-    BindsTo=, Upholds=, or the links that `systemctl enable` makes."""
-    triggered_by: tuple[str, ...] = ()
-    """Enabled sockets, timers and paths that start it."""
+    driver: str
+    diagnoses: tuple[Diagnosis, ...] = ()
+    error: str = ""
+    """Why the driver could not run its checks, or "" if it ran them."""
 
 
-class ServiceUnits(Struct, frozen=True, kw_only=True):
-    """The units of all services whose driver is "systemd"."""
+class DriverChecks(Struct, frozen=True, kw_only=True):
+    """The drivers' checks of all services that may run on this node."""
 
-    units: tuple[ServiceUnit, ...] = ()
-
-
-class OwnCommands(Struct, frozen=True, kw_only=True):
-    """The commands of one service whose driver is "hook"."""
-
-    group: GroupName
-    service: ServiceName
-    faults: dict[str, str] = field(default_factory=dict)
-    """By the key that names it: why a command cannot be run on this node."""
-
-
-class HookCommands(Struct, frozen=True, kw_only=True):
-    """The commands of all services of this node's groups whose driver is "hook"."""
-
-    services: tuple[OwnCommands, ...] = ()
+    services: tuple[ServiceCheck, ...] = ()
+    plugin_errors: tuple[str, ...] = ()
+    """A message for each installed third-party driver that cannot be used."""
 
 
 class Misfit(Struct, frozen=True, kw_only=True):
@@ -203,21 +185,6 @@ class Misfit(Struct, frozen=True, kw_only=True):
     text: str
     severe: bool = True
     """The service cannot work like this."""
-
-
-class ServiceAgent(Struct, frozen=True, kw_only=True):
-    """The resource agent of one service of this node's groups."""
-
-    group: GroupName
-    service: ServiceName
-    agent: str
-    misfits: tuple[Misfit, ...] = ()
-
-
-class ResourceAgents(Struct, frozen=True, kw_only=True):
-    """The resource agents of all services whose driver is "ocf", by their own meta-data."""
-
-    services: tuple[ServiceAgent, ...] = ()
 
 
 class FenceDevice(Struct, frozen=True, kw_only=True):
@@ -304,9 +271,7 @@ class Facts(Struct, frozen=True, kw_only=True):
     wall_clocks: WallClocks | Missing
     managers: Managers | Missing
     units: Units | Missing
-    service_units: ServiceUnits | Missing
-    hook_commands: HookCommands | Missing
-    resource_agents: ResourceAgents | Missing
+    drivers: DriverChecks | Missing
     fence_devices: FenceDevices | Missing
     home: AgentUnit | Missing
     disk: Disk | Missing

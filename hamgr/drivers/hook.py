@@ -1,142 +1,182 @@
-"""The driver "hook": a service whose actions are commands. Implements the port Services.
+"""The `hook` driver, which runs an operator-supplied command for each action.
 
-The commands are run by a small process beside the agent (see `runs` and `runner`).
-
-A command gets its facts as HAMGR_CLUSTER, NODE, GROUP, SERVICE, ACTION, ROLE (active or standby:
-what the service is, or becomes), EPOCH (the fencing token), FROM and TO (nodes, if known),
-REASON, PLANNED (0 or 1) and DEADLINE (seconds that it has). Its exit status 0 means done. Its
-last words on stdout and stderr are reported. What it leaves running should not keep writing
-there: it would be ended by SIGPIPE when the agent ends.
-
-A probe runs the monitor: if that is content, the service is started. Whether it is promoted, and
-what a discontented monitor has found, nobody can tell. A monitor may print `score=NUMBER` as a line
-of its own: how well this node would do as the active one.
+Exit status 0 means success. A probe runs the monitor command. Its success shows that the service is
+started, but the driver cannot detect the role, nor distinguish a stopped service from a failed one.
+See docs/reference/drivers/hook.md.
 """
 
 import asyncio
+import os
 import re
-from collections.abc import Mapping
+from collections.abc import Hashable, Iterator, Sequence
 from functools import partial
-from pathlib import Path
-from typing import NamedTuple
 
-from hamgr.adapters.process.client import STARTING_ACTIONS, CommandResult, CommandRunner
+from msgspec import Struct
+
+from hamgr.adapters.process.client import STARTING_ACTIONS, CommandResult
+from hamgr.drivers.base import ActionResult, Driver, DriverContext
+from hamgr.drivers.settings import ACTIONS, Diagnosis, ServiceConfig
 from hamgr.model.effects import RunService
-from hamgr.model.events import ServiceAnswered, ServiceScored
-from hamgr.model.types import SECOND, GroupName, NodeName, ObservedState, ServiceName
-from hamgr.ports import Post
+from hamgr.model.events import ServiceScored
+from hamgr.model.types import SECOND, ObservedState
+from hamgr.options.issues import Issues
+from hamgr.options.values import Command
 
-_ROLES = {"promote": "active", "demote": "standby", "stop": "standby"}
+SHEBANG_BYTES_MAX = 256
+"""Length of a script's first line that the kernel reads (execve(2))."""
+_CHECKS = ("probe", "monitor")
+_COUNTERPARTS = {"start": "stop", "promote": "demote"}
 _SCORE = re.compile(r"(?:^|/ )score=(-?\d{1,9})(?: /|$)")
+"""Matches the line `score=NUMBER` in `CommandResult.summary`, which joins lines with " / "."""
 
 
-class Action(NamedTuple):
-    """One action of one service of one group."""
+class HookSettings(Struct, frozen=True, kw_only=True):
+    """Keys of a service with `driver = "hook"`."""
 
-    group: GroupName
-    service: ServiceName
-    action: str
-    """start, stop, promote, demote or monitor."""
+    start: Command | None = None
+    """Command that starts the service, or its replica if it is promotable. Requires `stop`."""
+    stop: Command | None = None
+    """Command that stops the service. It must also succeed if the service is not running."""
+    promote: Command | None = None
+    """Command that makes this node's instance the active one. Requires `demote`."""
+    demote: Command | None = None
+    """Command that reverses `promote`. It must also succeed if the service is not promoted."""
 
 
-class HookDriver:
-    """Runs the commands of every service whose driver is "hook"."""
+HookService = ServiceConfig[HookSettings]
 
-    def __init__(
-        self,
-        cluster: str,
-        node: NodeName,
-        commands: Mapping[Action, tuple[str, ...]],
-        post: Post,
-        home: Path | None = None,
-    ) -> None:
-        """An action that has no command succeeds at once. home: see Runs."""
-        self._cluster = cluster
-        self._node = node
-        self._commands = dict(commands)
-        self._post = post
-        self._runs = CommandRunner(home)
-        self._numbers: dict[int, int] = {}
-        """By run of a RunService: the number of its command."""
 
-    def configure(self, commands: Mapping[Action, tuple[str, ...]]) -> None:
-        """Use these commands from the next action on. Start anew if there were none before."""
-        self._commands = dict(commands)
+class HookDriver(Driver[HookSettings]):
+    """Runs the configured commands. An action without a command succeeds immediately."""
 
-    async def start(self) -> None:
-        """Start the runner, if there is any command. Raises OSError if it cannot."""
-        if self._commands:
-            self._runs.open()
+    settings_type = HookSettings
+    supports_promotion = True
+    accepts_monitor_command = True
+    has_status = False
+
+    @classmethod
+    def actions(cls, settings: HookSettings, promotable: bool) -> tuple[str, ...]:
+        """Return the actions that have a command."""
+        return tuple(action for action in ACTIONS if getattr(settings, action))
+
+    @classmethod
+    def validate(cls, services: Sequence[HookService], issues: Issues) -> None:
+        """Report incomplete sets of commands."""
+        for service in services:
+            if not any(issues.rejected((*service.path, key)) for key in (*ACTIONS, "monitor")):
+                _validate_commands(service, issues)
+
+    @classmethod
+    def identity(cls, settings: HookSettings) -> Hashable | None:
+        """Identify a service by the command that starts or promotes it."""
+        return settings.start or settings.promote
+
+    @classmethod
+    def describe_change(cls, old: HookSettings, new: HookSettings) -> Iterator[str]:
+        """Explain when changed commands take effect."""
+        if old != new:
+            yield "the changed command is used from the next action; the service is not restarted"
+
+    @classmethod
+    def missing_prerequisites(cls, services: Sequence[HookService]) -> Iterator[Diagnosis]:
+        """Yield a diagnosis for each command that cannot be executed on this machine."""
+        for service in services:
+            for action in (*ACTIONS, "monitor"):
+                command = _command(service, action)
+                if command and (error := _executable_error(command[0])):
+                    yield Diagnosis(
+                        service.key,
+                        "monitor.command" if action == "monitor" else action,
+                        error,
+                        "install the program on this node and make it executable, or change the "
+                        "command in the configuration",
+                    )
+
+    def __init__(self, context: DriverContext) -> None:
+        super().__init__(context)
+        self._commands: dict[int, int] = {}
+        """The runner's command number for each action in progress, by `RunService.run`."""
 
     def run(self, effect: RunService) -> None:
-        """Start the action; exactly one ServiceAnswered follows."""
-        action = "monitor" if effect.action == "probe" else effect.action
-        command = self._commands.get(Action(effect.group, effect.service, action))
+        """Start the command of an action."""
+        service = self.services.get((effect.group, effect.service))
+        command = None if service is None else _command(service, effect.action)
         if command is None:
-            asyncio.get_running_loop().call_soon(
-                self._answer, effect, True, "", ObservedState.UNKNOWN
-            )
+            asyncio.get_running_loop().call_soon(self.finish, effect, ActionResult(True))
             return
-        self._numbers[effect.run] = self._runs.start(
+        self._commands[effect.run] = self.context.runner.start(
             command,
-            action_environment(self._cluster, self._node, effect),
+            self.context.environment(effect),
             effect.timeout / SECOND,
-            partial(self._ended, effect),
+            partial(self._on_exit, effect),
             group=effect.group if effect.action in STARTING_ACTIONS else "",
         )
 
     def cancel(self, run: int) -> None:
-        """Kill a run that is going on, with all of its process group."""
-        if run in self._numbers:
-            self._runs.cancel(self._numbers[run])
+        """Kill the command of an action, including its process group."""
+        if run in self._commands:
+            self.context.runner.cancel(self._commands[run])
 
-    async def close(self) -> None:
-        """Kill whatever still runs; it is answered for as failed."""
-        await self._runs.close()
+    def _on_exit(self, effect: RunService, result: CommandResult) -> None:
+        del self._commands[effect.run]
+        state = ObservedState.UNKNOWN
+        if effect.action not in _CHECKS:
+            if result.is_absent:
+                state = ObservedState.ABSENT
+        elif result.ok:
+            state = ObservedState.STARTED
+            self._post_score(effect, result.summary)
+        ok = result.ok or effect.action == "probe"
+        self.finish(effect, ActionResult(ok, state, result.reason))
 
-    def _ended(self, effect: RunService, ended: CommandResult) -> None:
-        del self._numbers[effect.run]
-        absent = ended.is_absent and effect.action not in ("probe", "monitor")
-        self._answer(effect, ended.ok, ended.reason, ObservedState.ABSENT if absent else None)
-
-    def _answer(
-        self, effect: RunService, ok: bool, reason: str, found: ObservedState | None = None
-    ) -> None:
-        looks = effect.action in ("probe", "monitor")
-        if found is None:
-            found = ObservedState.STARTED if ok and looks else ObservedState.UNKNOWN
-        # First: whoever hears that a replica was looked at may promote the best one at once.
-        if ok and looks and (score := _SCORE.search(reason)) is not None:
-            self._post(
-                ServiceScored(group=effect.group, service=effect.service, score=int(score.group(1)))
+    def _post_score(self, effect: RunService, output: str) -> None:
+        # Not kept for replay: only a later monitor run can show that the score is still valid.
+        if match := _SCORE.search(output):
+            self.context.post(
+                ServiceScored(group=effect.group, service=effect.service, score=int(match[1]))
             )
-        self._post(
-            ServiceAnswered(
-                run=effect.run,
-                group=effect.group,
-                service=effect.service,
-                action=effect.action,
-                ok=ok or effect.action == "probe",
-                reason=reason,
-                found=found,
+
+
+def _command(service: HookService, action: str) -> Command | None:
+    if action in _CHECKS:
+        return None if service.monitor is None else service.monitor.command
+    command: Command | None = getattr(service.settings, action)
+    return command
+
+
+def _validate_commands(service: HookService, issues: Issues) -> None:
+    settings, path = service.settings, service.path
+    for action, counterpart in _COUNTERPARTS.items():
+        if getattr(settings, action) and not getattr(settings, counterpart):
+            issues.error(
+                (*path, counterpart),
+                f"is missing; hamgr must undo {action} before another node takes over, so "
+                f"write {counterpart} = ...",
             )
+    if service.monitor is not None and not service.monitor.command:
+        issues.error(
+            (*path, "monitor", "command"), 'is missing; write command = "/usr/local/lib/app/check"'
         )
+    if service.promotable and not (settings.start and settings.promote):
+        issues.error(
+            (*path, "promotable"),
+            "a promotable service is started on every node and promoted on one; "
+            "write start, stop, promote and demote",
+        )
+    if not (HookDriver.actions(settings, service.promotable) or service.monitor):
+        issues.error(path, "has no commands; write start and stop, promote and demote, or monitor")
 
 
-def action_environment(cluster: str, node: NodeName, effect: RunService) -> dict[str, str]:
-    """Return what a command is told of its action, as environment."""
-    found = {
-        "CLUSTER": cluster,
-        "NODE": node,
-        "GROUP": effect.group,
-        "SERVICE": effect.service,
-        "ACTION": effect.action.replace("probe", "monitor"),
-        "ROLE": _ROLES.get(effect.action, "active" if effect.active else "standby"),
-        "EPOCH": str(effect.epoch),
-        "FROM": effect.origin,
-        "TO": effect.target,
-        "REASON": effect.reason,
-        "PLANNED": str(int(effect.planned)),
-        "DEADLINE": f"{effect.timeout / SECOND:g}",
-    }
-    return {f"HAMGR_{name}": value.replace("\0", "") for name, value in found.items()}
+def _executable_error(program: str) -> str:
+    """Return why the program at this absolute path cannot be executed, or "" if it can."""
+    if not os.path.isfile(program):
+        return f"{program} does not exist"
+    if not os.access(program, os.X_OK):
+        return f"{program} is not executable"
+    with open(program, "rb") as file:
+        first_line = file.readline(SHEBANG_BYTES_MAX)
+    shebang = first_line[2:].split() if first_line.startswith(b"#!") else []
+    if shebang and not os.path.exists(shebang[0]):
+        interpreter = shebang[0].decode(errors="replace")
+        return f"{program} needs the interpreter {interpreter}, which does not exist"
+    return ""

@@ -36,6 +36,7 @@ from hamgr.model.heartbeat import GroupReport, Heartbeat
 from hamgr.model.reasons import Code, Reason, text
 from hamgr.model.records import UNPLANNED, Grant, GroupPlan, Leader, MemberRecord, Plan, Request
 from hamgr.model.spec import ClusterSpec
+from hamgr.model.topology import ClusterTopology, ServiceLocations
 from hamgr.model.types import (
     SECOND,
     Duration,
@@ -44,6 +45,7 @@ from hamgr.model.types import (
     Instant,
     LeaseId,
     Maintenance,
+    MemberState,
     NodeName,
     ServiceName,
 )
@@ -699,3 +701,83 @@ def rebuild_operations(
 ) -> tuple[tuple[Op, ...], str]:
     """Return the transaction that rebuilds the ZooKeeper data, and a one-line summary of it."""
     return rebuild_transaction(engine.view, cluster_id, down)
+
+
+def cluster_topology(engine: Engine, now: Instant) -> ClusterTopology:
+    """Return the nodes and service locations as this engine sees them, for service drivers."""
+    view = engine.view
+    nodes = tuple(node.name for node in view.spec.nodes)
+    return ClusterTopology(
+        nodes=nodes,
+        quorate=engine.lease_manager.is_valid(now),
+        online=tuple(node for node in nodes if _is_online(view, node, now)),
+        reachable=tuple(node for node in nodes if view.detector.is_reachable(node, now)),
+        locate=lambda group, service: _service_locations(engine, group, service, now),
+    )
+
+
+def _is_online(view: ClusterView, node: NodeName, now: Instant) -> bool:
+    """Return whether a node is reachable, or is still a member that has not been evicted or fenced.
+
+    A single broken link must not make the primary look offline, or its replicas would elect
+    another primary.
+    """
+    if view.detector.is_reachable(node, now):
+        return True
+    seen = view.members.get(node)
+    return (
+        seen is not None
+        and seen.record.state in (MemberState.ZK_LEASE, MemberState.ONLINE)
+        and not view.evicted_by(node, seen.record.lease_id, now)
+        and not view.is_fenced(node, seen.record.lease_id)
+    )
+
+
+def _service_locations(
+    engine: Engine, name: GroupName, service: ServiceName, now: Instant
+) -> ServiceLocations:
+    """Return where a service runs, from heartbeats and, for unreachable nodes, from the plan."""
+    view = engine.view
+    group = view.spec.group(name)
+    if group is None:
+        return ServiceLocations()
+    spec = next((spec for spec in group.services if spec.name == service), None)
+    if spec is None:
+        return ServiceLocations()
+    holder = view.planned.get(name, UNPLANNED).holder
+    active, passive = list[NodeName](), list[NodeName]()
+    for node in group.nodes:
+        if not _is_online(view, node, now):
+            continue
+        epoch, eligible = _epoch_and_eligibility(engine, node, name, now)
+        if epoch and holder is not None and node == holder.node:
+            active.append(node)
+        elif eligible:
+            passive.append(node)
+    return ServiceLocations(
+        max_instances=len(group.nodes),
+        promoted=tuple(active) if spec.promotable else (),
+        unpromoted=tuple(passive if spec.promotable or group.clone else active),
+    )
+
+
+def _epoch_and_eligibility(
+    engine: Engine, node: NodeName, group: GroupName, now: Instant
+) -> tuple[Epoch, bool]:
+    """Return the epoch under which a node runs a group (0 if none), and whether it is eligible."""
+    view = engine.view
+    if node == engine.node:
+        managed = engine.controller.groups.get(group)
+        return (
+            (0, True)
+            if managed is None
+            else (managed.local.epoch, managed.eligibility.is_eligible(now))
+        )
+    heartbeat = view.detector.last_heartbeat(node, now)
+    if heartbeat is not None:
+        report = heartbeat.report(group)
+        return (0, True) if report is None else (report.epoch, report.eligible)
+    holder = view.planned.get(group, UNPLANNED).holder
+    if holder is not None and holder.node == node and not view.has_released(holder, group):
+        return holder.epoch, True
+    return 0, True

@@ -5,6 +5,10 @@ substitutes its default, or an empty value, so that the rest of the file can sti
 
 A struct with the class variable SHORTHAND can also be written as a single value. SHORTHAND names
 the field that receives that value.
+
+A struct with the class variable INLINE has a field of that name whose keys are written in the
+struct's own table. Its class method `inline_type(table, path, issues)` returns the struct type of
+that field, or None after reporting an error. In that case the field is None.
 """
 
 import json
@@ -90,12 +94,35 @@ def _named(kind: Any, raw: dict[str, Any], path: KeyPath, issues: Issues) -> dic
 
 
 def _struct(kind: type[Struct], raw: dict[str, Any], path: KeyPath, issues: Issues) -> Any:
-    hints = get_type_hints(kind, include_extras=True)
-    raw = _known_keys(raw, [info.encode_name for info in fields(kind)], path, issues)
-    given = {info.name: _field(info, hints[info.name], raw, path, issues) for info in fields(kind)}
-    if REJECTED in given.values():
+    if hasattr(kind, "INLINE"):
+        return _struct_with_inline(kind, raw, path, issues)
+    raw = _known_keys(raw, list(kind.__struct_encode_fields__), path, issues)
+    given = _fields(kind, raw, path, issues)
+    return REJECTED if REJECTED in given.values() else kind(**given)
+
+
+def _struct_with_inline(kind: Any, raw: dict[str, Any], path: KeyPath, issues: Issues) -> Any:
+    own_keys = [key for key in kind.__struct_encode_fields__ if key != kind.INLINE]
+    inline = kind.inline_type(raw, path, issues)
+    if inline is None:
+        given = _fields(kind, raw, path, issues)
+        return REJECTED if REJECTED in given.values() else kind(**given, **{kind.INLINE: None})
+    raw = {key: value for key, value in raw.items() if not issues.rejected((*path, key))}
+    raw = _known_keys(raw, [*own_keys, *inline.__struct_encode_fields__], path, issues)
+    given, inlined = _fields(kind, raw, path, issues), _fields(inline, raw, path, issues)
+    if REJECTED in (*given.values(), *inlined.values()):
         return REJECTED
-    return kind(**given)
+    return kind(**given, **{kind.INLINE: inline(**inlined)})
+
+
+def _fields(kind: Any, raw: dict[str, Any], path: KeyPath, issues: Issues) -> dict[str, Any]:
+    """Convert all fields of a struct except its INLINE field. Return their values by name."""
+    hints = get_type_hints(kind, include_extras=True)
+    return {
+        info.name: _field(info, hints[info.name], raw, path, issues)
+        for info in fields(kind)
+        if info.name != getattr(kind, "INLINE", None)
+    }
 
 
 def _field(info: FieldInfo, kind: Any, raw: dict[str, Any], path: KeyPath, issues: Issues) -> Any:

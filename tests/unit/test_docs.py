@@ -17,7 +17,7 @@ from hamgr.cli.main import main
 from hamgr.config import schema
 from hamgr.config.load import digest, parse
 from hamgr.doctor.registry import CHECKS, name_of
-from hamgr.drivers.hook import action_environment
+from hamgr.drivers.base import action_environment
 from hamgr.engine.fencing import HINDERS
 from hamgr.lab import own, secured
 from hamgr.model.effects import RunService

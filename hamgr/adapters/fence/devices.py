@@ -176,8 +176,8 @@ class Devices:
             device.environment(effect),
             effect.timeout / SECOND,
             partial(self._ended, request, tuple(secrets.values())),
-            to_read=device.to_read(effect, secrets),
-            whole=True,
+            stdin=device.to_read(effect, secrets),
+            kill_children=True,
         )
 
     def _ended(self, request: _Request, secrets: tuple[str, ...], ended: CommandResult) -> None:
@@ -199,4 +199,4 @@ class Devices:
 def _power(ended: CommandResult) -> Power:
     if ended.ok:
         return Power.ON
-    return Power.OFF if ended.code == OFF and not ended.ending else Power.UNKNOWN
+    return Power.OFF if ended.code == OFF and not ended.abort_reason else Power.UNKNOWN

@@ -20,10 +20,10 @@ NOT_INSTALLED = "install its package (Debian: fence-agents)"
 
 def summarize(ended: CommandResult, secrets: Iterable[str], *, well: bool) -> str:
     """Return the last meaningful output line, preceded by the exit status unless `well`."""
-    line = last_line(masked(ended.tail, tuple(secrets)))
+    line = last_line(masked(ended.output, tuple(secrets)))
     if ended.exec_failed:
         return f"{line}; {NOT_INSTALLED}" if "/fence_" in line else line
-    return line if well else ": ".join(filter(None, (ended.how, line)))
+    return line if well else ": ".join(filter(None, (ended.status, line)))
 
 
 def last_line(text: str) -> str:

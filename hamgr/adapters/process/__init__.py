@@ -1,1 +1,1 @@
-"""The drivers of services, one a file or folder: each implements the port Services."""
+"""Running commands outside the agent's process, and locating control groups."""

@@ -1,7 +1,6 @@
-"""Commands that run in the small process beside the agent (see `runner`), seen from the agent.
+"""The agent's interface to the command runner process (see `runner`).
 
-Neither forking nor a command that hangs in exec costs the loop anything. The process is started
-before it is needed, and again if it has died; then what it ran counts as failed.
+If the runner dies, its commands count as failed, and the next command starts a new runner.
 """
 
 import asyncio
@@ -23,59 +22,59 @@ from hamgr.model.types import GroupName
 log = logging.getLogger(__name__)
 
 REPLY_TIMEOUT_S = 2 * runner.GRACE_S + 2.0
-"""How long after a command's timeout its answer may take, before the runner counts as hung."""
+"""How long after a command's timeout the runner's reply is overdue."""
 SUMMARY_CHARS_MAX = 300
-"""Characters of a command's output that are told."""
+"""Maximum length of `CommandResult.summary`."""
 STARTING_ACTIONS = ("start", "promote")
-"""The actions that leave something running."""
+"""Actions whose commands may leave processes running, and so run in the group's control group."""
 _ABSENT = tuple(map(os.strerror, (errno.ENOENT, errno.ENOTDIR, errno.EACCES, errno.ENOEXEC)))
 SUMMARY_LINES_MAX = 4
-"""Lines of a command's output that are told."""
+"""Maximum number of output lines in `CommandResult.summary`."""
 
 
 class CommandResult(NamedTuple):
-    """How a command ended."""
+    """The outcome of a command."""
 
     code: int | None
-    """Exit status; less than 0: the signal that ended it; None: it was lost, or still runs."""
-    ending: str = ""
-    """Why it was ended, or lost; empty if it ended by itself."""
-    tail: str = ""
-    """The end of what it wrote."""
+    """The exit status, the negated number of a fatal signal, or None if the outcome is unknown."""
+    abort_reason: str = ""
+    """The reason why hamgr aborted or lost the command, or "" if it exited by itself."""
+    output: str = ""
+    """The last part of its combined stdout and stderr."""
 
     @property
     def ok(self) -> bool:
-        """Whether it ended by itself, and well."""
-        return self.code == 0 and not self.ending
+        """Whether the command exited by itself with status 0."""
+        return self.code == 0 and not self.abort_reason
 
     @property
     def exec_failed(self) -> bool:
-        """Whether there was no such command, or none that can be run."""
-        return self.code == runner.NOT_STARTED and self.tail.startswith(runner.EXEC_FAILED_PREFIX)
+        """Whether the program could not be executed."""
+        return self.code == runner.NOT_STARTED and self.output.startswith(runner.EXEC_FAILED_PREFIX)
 
     @property
     def is_absent(self) -> bool:
-        """Whether it was not there to be run, and will not be in a moment."""
-        return self.exec_failed and self.tail.endswith(_ABSENT)
+        """Whether the program is missing or not executable, so that a retry is pointless."""
+        return self.exec_failed and self.output.endswith(_ABSENT)
 
     @property
     def summary(self) -> str:
-        """Its last lines, on one line."""
-        lines = map(str.strip, self.tail.split("\n")[-SUMMARY_LINES_MAX:])
+        """The last lines of output, joined with " / "."""
+        lines = map(str.strip, self.output.split("\n")[-SUMMARY_LINES_MAX:])
         return " / ".join(filter(None, lines))[-SUMMARY_CHARS_MAX:]
 
     @property
     def reason(self) -> str:
-        """Return how it went, in words: "exit status 3: no such table"."""
+        """The status followed by the summary, such as "exit status 3: no such table"."""
         if self.ok or self.exec_failed:
             return self.summary
-        return ": ".join(filter(None, (self.how, self.summary)))
+        return ": ".join(filter(None, (self.status, self.summary)))
 
     @property
-    def how(self) -> str:
-        """Return what ended it, in words."""
-        if self.ending or self.code is None:
-            return self.ending
+    def status(self) -> str:
+        """How the command ended, such as "exit status 3" or "killed by SIGTERM"."""
+        if self.abort_reason or self.code is None:
+            return self.abort_reason
         if self.code < 0:
             return f"killed by {signal_name(-self.code)}"
         return f"exit status {self.code}"
@@ -93,23 +92,23 @@ ResultCallback = Callable[[CommandResult], None]
 
 
 def cgroup_name(group: GroupName) -> str:
-    """Return the name of the control group that holds what is started for a group's services."""
+    """Return the name of the control group for the processes of a group's services."""
     return f"group-{group}"
 
 
 class CommandRunner:
-    """Starts commands, and says of each how it ended: exactly once, in the loop's thread."""
+    """Runs commands and reports the result of each exactly once, in the event loop's thread."""
 
-    def __init__(self, home: Path | None = None) -> None:
-        """home is the control group below which services have theirs; without, they have none."""
-        self.home = home
+    def __init__(self, cgroup_parent: Path | None = None) -> None:
+        """The groups' control groups are created in `cgroup_parent`. With None, none are used."""
+        self.cgroup_parent = cgroup_parent
         self.process: subprocess.Popen[bytes] | None = None
-        self._numbers = 0
+        self._last_number = 0
         self._running: dict[int, tuple[ResultCallback, asyncio.TimerHandle]] = {}
         self._socket: socket.socket | None = None
 
     def open(self) -> None:
-        """Start the process, if it does not run. Raises OSError if it cannot."""
+        """Start the runner process unless it is running. Raises OSError."""
         if self._socket is None:
             self._open()
 
@@ -120,62 +119,68 @@ class CommandRunner:
         timeout_s: float,
         done: ResultCallback,
         *,
-        to_read: str = "",
-        whole: bool = False,
+        stdin: str = "",
+        kill_children: bool = False,
         group: GroupName = "",
+        reported_timeout_s: float | None = None,
     ) -> int:
-        """Start a command, and return its number; `done` is called later, never from here.
+        """Start a command and return its number for `cancel`. `done` is always called later.
 
-        to_read is for its standard input. whole: nothing that it starts outlives it. group: whose
-        service it starts, so that this belongs to that group; for no other action, or what stops a
-        service would be killed with it.
+        With `kill_children`, the command's process group is killed when the command exits. With
+        `group`, the command runs in that group's control group. Pass `group` only for
+        STARTING_ACTIONS, or killing the service would also kill its stop command.
+        `reported_timeout_s` replaces `timeout_s` in the timeout message, for a command that gets
+        only part of a configured timeout.
         """
-        self._numbers += 1
+        self._last_number += 1
         loop = asyncio.get_running_loop()
         try:
-            self._ask(
+            self._send(
                 {
-                    "run": self._numbers,
+                    "run": self._last_number,
                     "argv": argv,
                     "timeout": timeout_s,
+                    "reported_timeout": reported_timeout_s or timeout_s,
                     "env": env,
-                    "input": to_read,
-                    "whole": whole,
-                    "cgroup": str(self.home / cgroup_name(group)) if self.home and group else "",
+                    "stdin": stdin,
+                    "kill_children": kill_children,
+                    "cgroup": str(self.cgroup_parent / cgroup_name(group))
+                    if self.cgroup_parent and group
+                    else "",
                 }
             )
         except OSError as error:
             loop.call_soon(
                 done, CommandResult(None, f"{runner.EXEC_FAILED_PREFIX}{argv[0]}: {error}")
             )
-            return self._numbers
-        timer = loop.call_later(timeout_s + REPLY_TIMEOUT_S, self._overdue, self._numbers)
-        self._running[self._numbers] = (done, timer)
-        return self._numbers
+            return self._last_number
+        timer = loop.call_later(timeout_s + REPLY_TIMEOUT_S, self._overdue, self._last_number)
+        self._running[self._last_number] = (done, timer)
+        return self._last_number
 
     def cancel(self, number: int) -> None:
-        """Kill a command that still runs, with all of its process group."""
+        """Kill a command and its process group, if it is still running."""
         if number in self._running:
             try:
-                self._ask({"cancel": number})
+                self._send({"cancel": number})
             except OSError as error:
-                self._lost(f"the runner of commands does not listen: {error}")
+                self._abandon(f"cannot reach the command runner: {error}")
 
     async def close(self) -> None:
-        """Kill whatever still runs; it has ended when this returns."""
+        """Fail all running commands, and wait until the runner has killed them and exited."""
         process = self.process
-        self._lost("the agent ends")
+        self._abandon("the agent is stopping")
         if process is not None:
-            await asyncio.to_thread(_gone, process)
+            await asyncio.to_thread(_wait_or_kill, process)
 
-    def _ask(self, request: Mapping[str, object]) -> None:
+    def _send(self, request: Mapping[str, object]) -> None:
         self.open()
         assert self._socket is not None
         self._socket.send(json.dumps(request).encode())
 
     def _open(self) -> None:
         if self.process is not None:
-            self.process.poll()  # the one that died, to be reaped
+            self.process.poll()  # reap the previous runner
         ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         try:
             with theirs:
@@ -190,9 +195,9 @@ class CommandRunner:
             ours.close()
             raise
         self._socket = ours
-        asyncio.get_running_loop().add_reader(ours.fileno(), self._read_answer)
+        asyncio.get_running_loop().add_reader(ours.fileno(), self._read_reply)
 
-    def _read_answer(self) -> None:
+    def _read_reply(self) -> None:
         assert self._socket is not None
         try:
             packet = self._socket.recv(runner.PACKET_MAX)
@@ -201,22 +206,22 @@ class CommandRunner:
         except OSError:
             packet = b""
         if not packet:
-            self._lost("the runner of commands died")
+            self._abandon("the command runner died")
             return
-        answer = json.loads(packet)
-        done, timer = self._running.pop(answer["run"])
+        reply = json.loads(packet)
+        done, timer = self._running.pop(reply["run"])
         timer.cancel()
-        done(CommandResult(answer["code"], answer["ending"], answer["tail"]))
+        done(CommandResult(reply["code"], reply["abort_reason"], reply["output"]))
 
     def _overdue(self, number: int) -> None:
-        """Wait once more: if it was we who stood still, the answer has yet to be read."""
+        """Wait one more period: if the agent itself was stalled, the reply may just be unread."""
         timer = asyncio.get_running_loop().call_later(
-            REPLY_TIMEOUT_S, self._lost, "the runner of commands hangs"
+            REPLY_TIMEOUT_S, self._abandon, "the command runner does not respond"
         )
         self._running[number] = (self._running[number][0], timer)
 
-    def _lost(self, reason: str) -> None:
-        """Give the runner up, which makes it kill what it runs; the next run starts another."""
+    def _abandon(self, reason: str) -> None:
+        """Fail all commands and close the socket, which makes the runner kill them and exit."""
         if self._socket is not None:
             asyncio.get_running_loop().remove_reader(self._socket.fileno())
             self._socket.close()
@@ -226,10 +231,10 @@ class CommandRunner:
             timer.cancel()
             done(CommandResult(None, reason))
         if lost:
-            log.warning("%d commands are given up: %s", len(lost), reason)
+            log.warning("aborted %d running commands: %s", len(lost), reason)
 
 
-def _gone(process: "subprocess.Popen[bytes]") -> None:
+def _wait_or_kill(process: "subprocess.Popen[bytes]") -> None:
     try:
         process.wait(runner.GRACE_S)
     except subprocess.TimeoutExpired:

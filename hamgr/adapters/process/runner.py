@@ -1,26 +1,19 @@
-"""Runs hooks in a small process of its own, beside the agent: standard library only.
+"""A small helper process that runs commands for the agent. It uses only the standard library.
 
-Why a process: the agent is large, has its memory locked and runs with real-time priority. Forking
-it costs time in its loop, and a command on a file system that hangs would hold the loop in
-exec until the lease is lost. This process is small, ordinary and forks for itself; and when the
-agent dies, it sees the end of their socket and kills what still runs.
+The agent is large, memory-locked and runs at real-time priority. Forking it would delay its event
+loop, and an exec on a hung file system could block it until its lease expires. When the agent dies,
+the runner sees the socket close and kills the commands that are still running.
 
-Requests and answers are JSON objects, one a packet:
+Each packet is one JSON object. `CommandRunner.start` and `CommandResult` describe the fields:
 
-    {"run": 7, "argv": ["/bin/x"], "env": {"A": "b"}, "timeout": 5.0}      {"cancel": 7}
-    {"run": 7, "code": 3, "ending": "", "tail": "no such table\n"}
+    request  {"run": 7, "argv": ["/bin/x"], "env": {}, "timeout": 5.0, "reported_timeout": 5.0,
+              "stdin": "", "kill_children": false, "cgroup": ""}
+    request  {"cancel": 7}
+    reply    {"run": 7, "code": 3, "abort_reason": "", "output": "no such table"}
 
-A request may also have "input", which the command reads from its standard input (else that is
-empty), "whole": true, if nothing that the command started may outlive it, and "cgroup", the
-directory of the control group to run in.
-
-"code" is the exit status, less than 0 the signal that ended it, null if nothing could; "ending" is
-why it was ended from here, empty if it ended by itself; "tail" is the end of its output. What that
-means is for others to say (`runs`).
-
-Each hook leads a session and process group of its own. On timeout or cancellation the group gets
-SIGTERM, and SIGKILL when the hook has ended or a grace period is over. A hook that ends by itself
-may leave processes behind, unless the request says "whole": services are started that way.
+Each command gets its own session and process group. On timeout or cancellation, the process group
+receives SIGTERM, and then SIGKILL once the command has exited or GRACE_S has passed. A command that
+exits by itself may leave daemons behind, unless "kill_children" is set.
 """
 
 import contextlib
@@ -35,73 +28,74 @@ import time
 from typing import Any
 
 GRACE_S = 1.0
-"""Between SIGTERM and SIGKILL, and again until a process that SIGKILL cannot end is given up."""
+"""Time from SIGTERM to SIGKILL, and from SIGKILL until an unkillable process is reported."""
 TAIL_MAX = 4096
-"""Bytes of output kept of each hook, the last ones."""
+"""Number of trailing output bytes kept for each command."""
 PIPE_SIZE = 64 * 1024
-"""Bytes that a pipe holds (pipe(7)): all that a hook can have left to read when it ends."""
+"""Capacity of a pipe (pipe(7)), and thus the most output that can be unread at exit."""
 PACKET_MAX = 256 * 1024
-"""Bytes. More than a socket takes at once, so no packet is cut."""
+"""Larger than any packet that the socket accepts, so that no packet is truncated."""
 NOT_STARTED = 127
-"""Exit status of a child that could not become the hook, as of a shell."""
+"""Exit status of a child whose exec failed, as in a shell."""
 EXEC_FAILED_PREFIX = "cannot run "
-"""How the last words of such a child begin: a command may also exit with this status itself."""
+"""Prefix of that child's output. It distinguishes the failure from a command that exits with 127.
+"""
 _SOFT_LIMITS = {
     resource.RLIMIT_RTPRIO: 0,
     resource.RLIMIT_MEMLOCK: 8 << 20,
     resource.RLIMIT_NOFILE: 1024,
 }
-"""At most; what the agent has more of, it has for itself."""
+"""Upper bounds on the soft limits of commands. The agent's higher limits are not passed on."""
 _OWN_SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP)
-"""Ignored here: the agent says when to end, also while it shuts down and still needs hooks."""
+"""Signals that the runner ignores, because the agent still needs it during a shutdown."""
 
 
 class Child:
-    """One hook, from its start until it is answered for."""
+    """A running command."""
 
     def __init__(
-        self, number: int, timeout_s: float, pid: int, output: int, whole: bool = False
+        self, number: int, timeout_s: float, pid: int, output: int, kill_children: bool = False
     ) -> None:
-        """Watch a child that has been started already."""
+        """Track a child that has been forked. `output` is the read end of its output pipe."""
         self.number = number
-        self.whole = whole
+        self.kill_children = kill_children
         self.pid = pid
         self.process = os.pidfd_open(pid)
         self.output: int | None = output
         self.tail = b""
-        self.ending = ""
-        """Why it is being ended, if it is."""
-        self.step_at = time.monotonic() + timeout_s
-        """When the next step is due: SIGTERM, SIGKILL, giving up."""
+        self.abort_reason = ""
+        """The reason for terminating the command, or "" if it is not being terminated."""
+        self.deadline = time.monotonic() + timeout_s
+        """Monotonic time of the next call of `escalate`."""
         self.killed = False
-        self._timeout_s = timeout_s
+        self.reported_timeout_s = timeout_s
 
-    def step(self) -> bool:
-        """Take the next step; return whether the last one was taken and nothing helped."""
-        self.step_at = time.monotonic() + GRACE_S
+    def escalate(self) -> bool:
+        """Send SIGTERM on the first call and SIGKILL on the next. Return True if both failed."""
+        self.deadline = time.monotonic() + GRACE_S
         if self.killed:
             return True
-        if self.ending:
+        if self.abort_reason:
             self.kill()
         else:
-            self.end(f"no answer in {self._timeout_s:g} s")
+            self.terminate(f"no answer in {self.reported_timeout_s:g} s")
         return False
 
-    def end(self, reason: str) -> None:
-        """Ask the whole group to end."""
-        if not self.ending:
-            self.ending = reason
-            self.step_at = time.monotonic() + GRACE_S
+    def terminate(self, reason: str) -> None:
+        """Send SIGTERM to the process group, unless the command is already being terminated."""
+        if not self.abort_reason:
+            self.abort_reason = reason
+            self.deadline = time.monotonic() + GRACE_S
             self._signal(signal.SIGTERM)
 
     def kill(self) -> None:
-        """End the whole group. Its leader is not reaped yet, so the number is still its own."""
+        """Send SIGKILL to the process group. Call this before reaping, which frees the ID."""
         self.killed = True
         self._signal(signal.SIGKILL)
 
     def reap(self) -> int:
-        """Return its exit status, or less than 0 the signal. The hook must have ended."""
-        if self.ending or self.whole:
+        """Reap the exited command. Return its exit status, or the negated signal number."""
+        if self.abort_reason or self.kill_children:
             self.kill()
         _, status = os.waitpid(self.pid, 0)
         os.close(self.process)
@@ -109,7 +103,7 @@ class Child:
         return os.waitstatus_to_exitcode(status)
 
     def drain(self) -> bool:
-        """Read what there is of its output, a pipe full at most; return whether more can come."""
+        """Read up to one pipe buffer of output. Return False at the end of the stream."""
         if self.output is None:
             return False
         try:
@@ -125,86 +119,88 @@ class Child:
 
 
 class RunnerProcess:
-    """Serves one agent, until it hangs up."""
+    """The main loop of the runner."""
 
     def __init__(self, agent: socket.socket) -> None:
-        """The socket is of type SOCK_SEQPACKET."""
+        """`agent` is a SOCK_SEQPACKET socket that is connected to the agent."""
         self._agent = agent
         self._selector = selectors.DefaultSelector()
         self._selector.register(agent, selectors.EVENT_READ, self._read_request)
-        self._runs: dict[int, Child] = {}
+        self._children: dict[int, Child] = {}
         self._serving = True
 
     def serve(self) -> None:
-        """Serve until the agent hangs up; then kill whatever still runs."""
+        """Handle requests until the agent disconnects, then kill all running commands."""
         while self._serving:
-            soonest = min((run.step_at for run in self._runs.values()), default=None)
+            soonest = min((child.deadline for child in self._children.values()), default=None)
             wait = None if soonest is None else max(0.0, soonest - time.monotonic())
             for key, _ in self._selector.select(wait):
                 key.data()
             now = time.monotonic()
-            for run in [run for run in self._runs.values() if run.step_at <= now]:
-                if run.step():
-                    run.ending += "; still there after SIGKILL"
-                    self._answer(run, None)
-        for run in self._runs.values():
-            run.kill()
+            for child in [child for child in self._children.values() if child.deadline <= now]:
+                if child.escalate():
+                    child.abort_reason += "; the process survived SIGKILL"
+                    self._reply(child, None)
+        for child in self._children.values():
+            child.kill()
 
     def _read_request(self) -> None:
         try:
             packet = self._agent.recv(PACKET_MAX)
-        except ConnectionResetError:  # it was killed, and had not read every answer
+        except ConnectionResetError:  # the agent was killed with replies unread
             packet = b""
         if not packet:
             self._serving = False
             return
         request = json.loads(packet)
         if "cancel" in request:
-            if run := self._runs.get(request["cancel"]):
-                run.end("cancelled")
+            if child := self._children.get(request["cancel"]):
+                child.terminate("cancelled")
         else:
             self._start(request)
 
     def _start(self, request: dict[str, Any]) -> None:
         output, theirs = os.pipe2(os.O_CLOEXEC | os.O_NONBLOCK)
         os.set_blocking(theirs, True)
-        to_read = _readable(request.get("input", ""))
+        stdin = _stdin_descriptor(request["stdin"])
         pid = os.fork()
         if pid == 0:
-            _join(request.get("cgroup", ""))
-            _become(request["argv"], {**_inherited(), **request["env"]}, to_read, theirs)
+            _join_cgroup(request["cgroup"])
+            _exec(request["argv"], {**_inherited_environment(), **request["env"]}, stdin, theirs)
         os.close(theirs)
-        os.close(to_read)
-        run = Child(request["run"], request["timeout"], pid, output, request.get("whole", False))
-        self._runs[run.number] = run
-        self._selector.register(run.process, selectors.EVENT_READ, lambda: self._ended(run))
-        self._selector.register(output, selectors.EVENT_READ, lambda: self._drain(run))
+        os.close(stdin)
+        child = Child(request["run"], request["timeout"], pid, output, request["kill_children"])
+        child.reported_timeout_s = request["reported_timeout"]
+        self._children[child.number] = child
+        self._selector.register(child.process, selectors.EVENT_READ, lambda: self._on_exit(child))
+        self._selector.register(output, selectors.EVENT_READ, lambda: self._drain(child))
 
-    def _ended(self, run: Child) -> None:
-        self._selector.unregister(run.process)
-        self._answer(run, run.reap())
+    def _on_exit(self, child: Child) -> None:
+        self._selector.unregister(child.process)
+        self._reply(child, child.reap())
 
-    def _drain(self, run: Child) -> None:
-        """Go on reading after the hook has ended: what it left behind may still be writing."""
-        if run.output is not None and not run.drain():
-            self._selector.unregister(run.output)
-            os.close(run.output)
-            run.output = None
+    def _drain(self, child: Child) -> None:
+        """Read output, even after the command has exited: a daemon may still write to the pipe."""
+        if child.output is not None and not child.drain():
+            self._selector.unregister(child.output)
+            os.close(child.output)
+            child.output = None
 
-    def _answer(self, run: Child, code: int | None) -> None:
-        if self._runs.pop(run.number, None) is not None:
-            answer = {
-                "run": run.number,
+    def _reply(self, child: Child, code: int | None) -> None:
+        if self._children.pop(child.number, None) is not None:
+            reply = {
+                "run": child.number,
                 "code": code,
-                "ending": run.ending,
-                "tail": run.tail.decode(errors="replace"),
+                "abort_reason": child.abort_reason,
+                "output": child.tail.decode(errors="replace"),
             }
-            with contextlib.suppress(ConnectionError):  # the agent is gone: serve() will see it
-                self._agent.send(json.dumps(answer).encode())
+            # serve() will notice that the agent has gone
+            with contextlib.suppress(ConnectionError):
+                self._agent.send(json.dumps(reply).encode())
 
 
-def _inherited() -> dict[str, str]:
-    """Return the environment without what systemd gave to the agent alone."""
+def _inherited_environment() -> dict[str, str]:
+    """Return the runner's environment without the variables that are meant only for the agent."""
     private = (
         "NOTIFY_SOCKET",
         "WATCHDOG_",
@@ -220,9 +216,11 @@ def _inherited() -> dict[str, str]:
     return {name: value for name, value in os.environ.items() if not name.startswith(private)}
 
 
-def _readable(text: str) -> int:
-    """Return what a command reads this from: memory without a name, so nobody else does, and no
-    command that reads slowly holds up the others."""
+def _stdin_descriptor(text: str) -> int:
+    """Return a file descriptor from which a command can read `text`.
+
+    A memfd keeps secrets off the file system and, unlike a pipe, never blocks the runner.
+    """
     if not text:
         return os.open(os.devnull, os.O_RDONLY | os.O_CLOEXEC)
     file = os.memfd_create("input", os.MFD_CLOEXEC)
@@ -231,11 +229,10 @@ def _readable(text: str) -> int:
     return file
 
 
-def _join(cgroup: str) -> None:
-    """Put this forked child into a control group, which is made if it is missing.
+def _join_cgroup(cgroup: str) -> None:
+    """Move the forked child into a control group, creating it if necessary.
 
-    Where that cannot be, the hook runs all the same: that the dead-man's switch could end what it
-    starts is worth less than the service.
+    Errors are ignored: running the service matters more than the deadman's ability to kill it.
     """
     if cgroup:
         with contextlib.suppress(OSError):
@@ -244,18 +241,18 @@ def _join(cgroup: str) -> None:
                 members.write("0")
 
 
-def _become(argv: list[str], env: dict[str, str], to_read: int, output: int) -> None:
-    """Turn this forked child into the hook. Never returns."""
+def _exec(argv: list[str], env: dict[str, str], stdin: int, output: int) -> None:
+    """Execute the command in the forked child. Never returns."""
     try:
         os.setsid()
-        os.dup2(to_read, 0)
+        os.dup2(stdin, 0)
         os.dup2(output, 1)
         os.dup2(output, 2)
         os.closerange(3, os.sysconf("SC_OPEN_MAX"))
         for number in signal.valid_signals() - {signal.SIGKILL, signal.SIGSTOP}:
             signal.signal(number, signal.SIG_DFL)
         with contextlib.suppress(OSError), open("/proc/self/oom_score_adj", "w") as adjust:
-            adjust.write("0")  # the agent and this runner may be spared, a hook is not
+            adjust.write("0")  # do not inherit the agent's protection from the OOM killer
         os.execvpe(argv[0], argv, env)
     except OSError as error:
         os.write(2, f"{EXEC_FAILED_PREFIX}{argv[0]}: {error.strerror}".encode())
@@ -265,20 +262,19 @@ def _become(argv: list[str], env: dict[str, str], to_read: int, output: int) -> 
         os._exit(NOT_STARTED)
 
 
-def _settle_down() -> None:
-    """Give up what was inherited from the agent or its unit, so that a hook is run as an ordinary
-    service is (systemd.exec(5), systemd-system.conf(5)).
+def _reset_inherited_state() -> None:
+    """Reset the scheduling, limits and signals inherited from the agent to a service's defaults.
 
-    Locked memory is not inherited (mlockall(2)). Hard limits stay: a command that needs more than
-    is usual may ask for it.
+    Sources: systemd.exec(5) and systemd-system.conf(5). Hard limits are kept, so that a command can
+    raise its soft limits. Memory locks are not inherited (mlockall(2)).
     """
     os.sched_setscheduler(0, os.SCHED_OTHER, os.sched_param(0))
     if os.getpriority(os.PRIO_PROCESS, 0) < 0:
         os.setpriority(os.PRIO_PROCESS, 0, 0)
-    for limit, most in _SOFT_LIMITS.items():
+    for limit, maximum in _SOFT_LIMITS.items():
         soft, hard = resource.getrlimit(limit)
-        if soft == resource.RLIM_INFINITY or soft > most:
-            resource.setrlimit(limit, (most, hard))
+        if soft == resource.RLIM_INFINITY or soft > maximum:
+            resource.setrlimit(limit, (maximum, hard))
     for number in _OWN_SIGNALS:
         signal.signal(number, signal.SIG_IGN)
     signal.pthread_sigmask(signal.SIG_SETMASK, ())
@@ -287,5 +283,5 @@ def _settle_down() -> None:
 
 
 if __name__ == "__main__":
-    _settle_down()
+    _reset_inherited_state()
     RunnerProcess(socket.socket(fileno=int(sys.argv[1]))).serve()

@@ -1,7 +1,7 @@
 """Collection of all facts. Each is collected separately, so one failure affects no other."""
 
 import os
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from pathlib import Path
 from typing import TypeVar
 
@@ -17,25 +17,15 @@ from hamgr.config.load import (
 )
 from hamgr.control import AgentStatus
 from hamgr.doctor.collect import (
-    agents,
     clocks,
-    commands,
     fencing,
     machine,
     network,
+    services,
     watchdog,
     zookeeper,
 )
-from hamgr.doctor.facts import (
-    ConfigFile,
-    Facts,
-    KeyFile,
-    LocalNode,
-    Missing,
-    ResourceAgents,
-    WallClocks,
-)
-from hamgr.drivers import registry
+from hamgr.doctor.facts import ConfigFile, Facts, KeyFile, LocalNode, Missing, WallClocks
 from hamgr.model.codec import fingerprint
 from hamgr.options.secrets import SecretFileError
 
@@ -64,14 +54,7 @@ def collect_facts(config: Path, agent: AgentStatus | Missing) -> Facts:
         wall_clocks=_with(here, _wall_clocks, matters=False),
         managers=_had(machine.managers),
         units=_had(machine.units, matters=False),
-        service_units=_with(
-            here, lambda there: machine.service_units(_ours(there, registry.units(there.document)))
-        ),
-        hook_commands=_with(
-            here,
-            lambda there: commands.hook_commands(_ours(there, registry.services(there.document))),
-        ),
-        resource_agents=_with(here, _resource_agents),
+        drivers=_with(here, lambda there: services.check_services(there.document, there.node)),
         fence_devices=_with(here, lambda there: fencing.fence_devices(there.document, there.node)),
         home=agent
         if isinstance(agent, Missing)
@@ -106,19 +89,6 @@ def _key(path: str) -> KeyFile:
         return KeyFile(path=path, keys=tuple(map(fingerprint, read_keys(path))))
     except SecretFileError as error:
         return KeyFile(path=path, fault=str(error).removeprefix(f"{path}: "))
-
-
-def _resource_agents(here: LocalNode) -> ResourceAgents:
-    document = here.document
-    return agents.resource_agents(
-        registry.services(document), _ours(here, registry.agents(document))
-    )
-
-
-def _ours(here: LocalNode, found: Mapping[registry.Key, T]) -> dict[registry.Key, T]:
-    """Return what is of groups that may run on this node: the others need nothing here."""
-    groups = here.document.group
-    return {key: one for key, one in found.items() if here.node in groups[key[0]].nodes}
 
 
 def _wall_clocks(here: LocalNode) -> WallClocks:

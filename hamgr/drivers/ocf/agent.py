@@ -1,60 +1,95 @@
-"""Which resource agent a service uses, and how: what its driver is configured with."""
+"""The settings of an OCF service, and the resource agent that they describe."""
 
 import re
 from collections.abc import Mapping
 from pathlib import Path
+from typing import Annotated
 
-from msgspec import Struct, field
+from msgspec import Meta, Struct, field
 
+from hamgr.drivers.settings import Monitor, ServiceConfig
 from hamgr.model.types import SECOND, Duration, GroupName, ServiceName
+from hamgr.options.values import TimeSpan
 
 OCF_ROOT = Path("/usr/lib/ocf")
-_NAME = re.compile(r"ocf:(?P<provider>[A-Za-z0-9][\w.-]*):(?P<type>[A-Za-z0-9][\w.-]*)")
+DEFAULT_MONITOR = Monitor(interval=TimeSpan(10 * SECOND), timeout=TimeSpan(20 * SECOND))
+"""The values that most resource agents advise. Only a monitor detects that a service has died."""
+_NAME = re.compile(r"ocf:[A-Za-z0-9][\w.-]*:[A-Za-z0-9][\w.-]*")
+
+
+class OcfSettings(Struct, frozen=True, kw_only=True):
+    """Keys of a service with `driver = "ocf"`."""
+
+    agent: Annotated[str, Meta(examples=['"ocf:heartbeat:nginx"'])]
+    """The resource agent, as `ocf:PROVIDER:TYPE`. Cannot be changed for an existing service."""
+    parameters: dict[str, str] = field(default_factory=dict)
+    """Parameters of the resource agent, which receives them as `OCF_RESKEY_*` variables."""
+    notify: bool | None = None
+    """Whether the resource agent's `notify` action is called when replicas change their role.
+    Requires `promotable`, and is on by default for promotable services."""
+    check_level: int = 0
+    """`OCF_CHECK_LEVEL` for monitors. See the resource agent's documentation for its levels."""
+
+
+OcfService = ServiceConfig[OcfSettings]
 
 
 class ResourceAgent(Struct, frozen=True, kw_only=True):
-    """One service's resource agent."""
+    """A resource agent together with the options that one service uses it with."""
 
     name: str
-    """ocf:PROVIDER:TYPE, as of crm(8) and pcs(8): "ocf:heartbeat:pgsql"."""
+    """`ocf:PROVIDER:TYPE`, as in crm(8) and pcs(8)."""
     parameters: Mapping[str, str] = field(default_factory=dict)
     promotable: bool = False
-    """Runs on every node of its group, promoted on the active one."""
-    everywhere: bool = False
-    """Runs on every node of its group, the same on each."""
+    clone: bool = False
+    """Whether the service belongs to a clone group."""
     notify: bool = False
-    """Is told before and after what becomes of its replicas (action notify)."""
     interval: Duration = 10 * SECOND
-    """Between two monitors, as agents are told it; they tell a probe by an interval of 0."""
+    """Monitor interval. Resource agents distinguish a monitor from a probe by a nonzero value."""
     check_level: int = 0
-    """OCF_CHECK_LEVEL of monitors: how thorough they are, by the agent's documentation."""
 
     @property
     def provider(self) -> str:
-        """The second part of the name."""
+        """The PROVIDER part of the name."""
         return self.name.split(":")[1]
 
     @property
     def type(self) -> str:
-        """The third part of the name."""
+        """The TYPE part of the name."""
         return self.name.split(":")[2]
 
     def path(self, root: Path = OCF_ROOT) -> Path:
-        """Return the program (Pacemaker Administration: Location of Custom Scripts)."""
+        """Return the executable (Pacemaker Administration, "Location of Custom Scripts")."""
         return root / "resource.d" / self.provider / self.type
 
 
+def resource_agent(service: OcfService) -> ResourceAgent:
+    """Return the resource agent of a service, with all defaults resolved."""
+    settings = service.settings
+    return ResourceAgent(
+        name=settings.agent,
+        parameters=settings.parameters,
+        promotable=service.promotable,
+        clone=service.clone,
+        notify=service.promotable and settings.notify is not False,
+        interval=int((service.monitor or DEFAULT_MONITOR).interval),
+        check_level=settings.check_level,
+    )
+
+
 def name_error(name: str) -> str:
-    """Return what is wrong with an agent's name, in words; empty if nothing."""
+    """Return an error message if `name` is not a valid resource agent name, otherwise ""."""
     if _NAME.fullmatch(name):
         return ""
-    return f'{name!r} names no resource agent: write "ocf:PROVIDER:TYPE", as "ocf:heartbeat:nginx"'
+    return (
+        f'"{name}" is not a resource agent name; write "ocf:PROVIDER:TYPE", such as '
+        '"ocf:heartbeat:nginx"'
+    )
 
 
 def instance_name(group: GroupName, service: ServiceName) -> str:
-    """Return OCF_RESOURCE_INSTANCE: the name by which agents call their files and attributes.
+    """Return OCF_RESOURCE_INSTANCE, from which resource agents derive file and attribute names.
 
-    One name for the whole cluster, of characters that agents use in file names, shell variables'
-    values and names of containers; no colon, since agents cut there (clone numbers).
+    The name contains no colon, because resource agents strip a ":N" suffix as a clone number.
     """
     return f"{group}-{service}"

@@ -1,4 +1,4 @@
-"""Asks the agents that are installed for their meta-data, each once. Blocks: never in the loop."""
+"""Reads and caches the metadata of installed resource agents. Its calls block."""
 
 import subprocess
 from difflib import get_close_matches
@@ -7,24 +7,24 @@ from pathlib import Path
 from hamgr.drivers.ocf.agent import OCF_ROOT, ResourceAgent, name_error
 from hamgr.drivers.ocf.metadata import AgentMetadata, MetadataError, parse
 
-WITHIN_S = 20.0
-"""Agents advise 5 s for this; some ask the tools that they drive, on a machine that starts up."""
+TIMEOUT_S = 20.0
+"""Resource agents advise 5 s for meta-data, but some call slow tools to compute their defaults."""
 _PATH = "/usr/sbin:/usr/bin:/sbin:/bin"
 
 
 class AgentUnknownError(Exception):
-    """An agent is not installed, or does not say what it is; says why, and the remedy."""
+    """A resource agent is not installed, or does not print valid metadata."""
 
 
 class AgentCatalogue:
-    """The agents below one OCF_ROOT."""
+    """The resource agents installed under one OCF_ROOT."""
 
-    def __init__(self, root: Path = OCF_ROOT, within_s: float = WITHIN_S) -> None:
-        self._root, self._within_s = root, within_s
-        self._asked: dict[tuple[Path, int], AgentMetadata] = {}
+    def __init__(self, root: Path = OCF_ROOT, timeout_s: float = TIMEOUT_S) -> None:
+        self._root, self._timeout_s = root, timeout_s
+        self._cache: dict[tuple[Path, int], AgentMetadata] = {}
 
     def names(self) -> tuple[str, ...]:
-        """Return the names of all agents that are installed, sorted."""
+        """Return the sorted names of all installed resource agents."""
         files = (
             path
             for path in (self._root / "resource.d").glob("*/*")
@@ -33,44 +33,44 @@ class AgentCatalogue:
         return tuple(sorted(f"ocf:{path.parent.name}:{path.name}" for path in files))
 
     def metadata(self, name: str) -> AgentMetadata:
-        """Return an agent's meta-data. Raises AgentUnknownError."""
-        if fault := name_error(name):
-            raise AgentUnknownError(fault)
+        """Return the metadata of a resource agent. Raises AgentUnknownError."""
+        if message := name_error(name):
+            raise AgentUnknownError(message)
         agent = ResourceAgent(name=name)
         path = agent.path(self._root)
         try:
             key = (path, path.stat().st_mtime_ns)
-            if key not in self._asked:
-                self._asked[key] = parse(self._ask(agent, path))
+            if key not in self._cache:
+                self._cache[key] = parse(self._run_metadata(agent, path))
         except OSError as error:
             raise AgentUnknownError(
                 f"{name} is not installed here: {path}: {error.strerror}; {self._remedy(name)}"
             ) from error
-        except (MetadataError, subprocess.TimeoutExpired) as error:
-            reason = (
-                f"it does not answer in {self._within_s:g} s"
-                if isinstance(error, subprocess.TimeoutExpired)
-                else error
-            )
-            raise AgentUnknownError(f"{name} does not say what it takes: {reason}") from error
-        return self._asked[key]
+        except subprocess.TimeoutExpired as error:
+            raise AgentUnknownError(
+                f"cannot read the metadata of {name}: no answer in {self._timeout_s:g} s"
+            ) from error
+        except MetadataError as error:
+            raise AgentUnknownError(f"cannot read the metadata of {name}: {error}") from error
+        return self._cache[key]
 
     def _remedy(self, name: str) -> str:
-        if close := get_close_matches(name, self.names(), 1, 0.9):
-            return f"did you mean {close[0]}?"
+        if matches := get_close_matches(name, self.names(), 1, 0.9):
+            return f"did you mean {matches[0]}?"
         return "install its package (Debian: resource-agents, pacemaker-resource-agents)"
 
-    def _ask(self, agent: ResourceAgent, path: Path) -> str:
-        """An agent that fails may still have printed what is asked for, so its status is nothing.
+    def _run_metadata(self, agent: ResourceAgent, path: Path) -> str:
+        """Return the output of the meta-data action.
 
-        Its own environment, since what agents print depends on it (defaults of parameters).
+        The exit status is ignored, because some agents fail after printing valid metadata. The
+        environment is fixed, because agents derive parameter defaults from it.
         """
-        done = subprocess.run(
+        process = subprocess.run(
             [path, "meta-data"],
             check=False,
             stdin=subprocess.DEVNULL,
             capture_output=True,
-            timeout=self._within_s,
+            timeout=self._timeout_s,
             cwd="/",
             env={
                 "PATH": _PATH,
@@ -82,4 +82,4 @@ class AgentCatalogue:
                 "OCF_RESOURCE_PROVIDER": agent.provider,
             },
         )
-        return done.stdout.decode(errors="replace")
+        return process.stdout.decode(errors="replace")

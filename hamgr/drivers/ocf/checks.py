@@ -1,119 +1,185 @@
-"""Checks a service's parameters and timeouts against the meta-data of its agent. Pure."""
+"""Checks of OCF services: of their settings alone, and against the resource agent's metadata."""
 
 import re
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from difflib import get_close_matches
 from typing import NamedTuple
 
-from hamgr.drivers.ocf.agent import ResourceAgent
+from hamgr.drivers.ocf.agent import (
+    OcfService,
+    ResourceAgent,
+    instance_name,
+    name_error,
+    resource_agent,
+)
+from hamgr.drivers.ocf.catalogue import AgentCatalogue, AgentUnknownError
 from hamgr.drivers.ocf.metadata import AgentMetadata, Parameter
+from hamgr.drivers.settings import Diagnosis, ServiceKey
 from hamgr.model.types import SECOND, Duration
+from hamgr.options.issues import Issues
 
 _BOOLEAN = frozenset({"yes", "true", "1", "ja", "on", "no", "false", "0", "off"})
-"""What ocf_is_true of ocf-shellfuncs knows, and its opposites, in small letters."""
+"""The values that ocf_is_true of ocf-shellfuncs accepts, and their opposites, in lower case."""
 _INTEGER = re.compile(r"[+-]?\d+")
 _SECONDS = re.compile(r"\d+\s*(s|sec|ms|m|min|h)?", re.IGNORECASE)
-_COMMON = frozenset({"trace_ra", "trace_dir", "trace_file", "OCF_CHECK_LEVEL"})
-"""Read by ocf-shellfuncs on behalf of every agent, and in no meta-data."""
+_COMMON_PARAMETERS = frozenset({"trace_ra", "trace_dir", "trace_file", "OCF_CHECK_LEVEL"})
+"""Parameters that ocf-shellfuncs reads for every resource agent. No metadata lists them."""
 
 
 class Mismatch(NamedTuple):
-    """What is wrong, or likely not meant, and the remedy."""
+    """A difference between a service's configuration and its resource agent's metadata."""
 
     key: str
-    """Of the service's table: "parameters.configfile"."""
+    """Key in the service table, such as "parameters.configfile"."""
     text: str
 
 
 class CheckResult(NamedTuple):
-    """All that was found."""
+    """The mismatches of one service. With any error, the service cannot work."""
 
-    faults: tuple[Mismatch, ...]
-    """The service cannot work like this."""
+    errors: tuple[Mismatch, ...]
     warnings: tuple[Mismatch, ...]
+
+
+def validate(services: Sequence[OcfService], issues: Issues) -> None:
+    """Report the errors that can be detected without running a resource agent."""
+    instances: dict[str, OcfService] = {}
+    for service in services:
+        settings, path = service.settings, service.path
+        if error := name_error(settings.agent):
+            issues.error((*path, "agent"), error)
+        if settings.notify and not service.promotable:
+            issues.error(
+                (*path, "notify"),
+                "applies only to promotable services; remove it, or write promotable = true",
+            )
+        if settings.check_level < 0:
+            issues.error(
+                (*path, "check_level"),
+                f"{settings.check_level} is negative; write 0, or a level from the resource "
+                "agent's documentation, such as 10",
+            )
+        instance = instance_name(*service.key)
+        other = instances.setdefault(instance, service)
+        if other is not service:
+            issues.error(
+                (*path, "name"),
+                f'the OCF instance name {instance} is already used by service "{other.name}" of '
+                f"group {other.group}, so both would use the same state files; rename one of them",
+            )
+
+
+def diagnose(services: Sequence[OcfService], catalogue: AgentCatalogue) -> Iterator[Diagnosis]:
+    """Check services against the installed resource agents. Blocks while it runs them."""
+    installed: dict[ServiceKey, tuple[ResourceAgent, AgentMetadata]] = {}
+    for service in services:
+        agent = resource_agent(service)
+        try:
+            metadata = catalogue.metadata(agent.name)
+        except AgentUnknownError as error:
+            yield _diagnosis(service.key, Mismatch("agent", str(error)))
+            continue
+        installed[service.key] = agent, metadata
+        timeouts = dict(service.timeouts)
+        if service.monitor is not None:
+            timeouts["monitor"] = int(service.monitor.timeout)
+        result = check(agent, metadata, timeouts)
+        for mismatch in result.errors:
+            yield _diagnosis(service.key, mismatch)
+        for mismatch in result.warnings:
+            yield _diagnosis(service.key, mismatch, is_error=False)
+    for key, mismatch in uniqueness_conflicts(installed):
+        yield _diagnosis(key, mismatch)
 
 
 def check(
     agent: ResourceAgent, metadata: AgentMetadata, timeouts: Mapping[str, Duration]
 ) -> CheckResult:
-    """Check one service; `timeouts` by action, for those that are configured."""
-    return CheckResult(
-        (
-            *_unknown(agent, metadata),
-            *_missing(agent, metadata),
-            *_mistyped(agent, metadata),
-            *_roles(agent, metadata),
-        ),
-        (*_deprecated(agent, metadata), *_hasty(agent, metadata, timeouts)),
+    """Compare one service with its agent's metadata. `timeouts` maps actions to nanoseconds."""
+    errors = (
+        *_unknown_parameters(agent, metadata),
+        *_missing_parameters(agent, metadata),
+        *_invalid_values(agent, metadata),
+        *_missing_actions(agent, metadata),
     )
+    warnings = (*_deprecations(agent, metadata), *_short_timeouts(agent, metadata, timeouts))
+    return CheckResult(errors, warnings)
 
 
-def clashes(services: Mapping[str, tuple[ResourceAgent, AgentMetadata]]) -> Iterator[Mismatch]:
-    """Yield, of services by name, those that have all values of a unique group in common.
+def uniqueness_conflicts(
+    services: Mapping[ServiceKey, tuple[ResourceAgent, AgentMetadata]],
+) -> Iterator[tuple[ServiceKey, Mismatch]]:
+    """Yield each service that repeats all values of a `unique-group` of an earlier service.
 
-    Source: OCF resource agent API 1.1, `unique-group`: two services must differ in one of them.
+    Source: OCF resource agent API 1.1.
     """
-    taken: dict[tuple[object, ...], str] = {}
-    for service, (agent, metadata) in services.items():
-        for group in dict.fromkeys(one.unique_group for one in metadata.parameters):
-            names = [one.name for one in metadata.parameters if group == one.unique_group]
+    users: dict[tuple[object, ...], ServiceKey] = {}
+    for key, (agent, metadata) in services.items():
+        unique_groups: dict[str, list[str]] = {}
+        for parameter in metadata.parameters:
+            if parameter.unique_group:
+                unique_groups.setdefault(parameter.unique_group, []).append(parameter.name)
+        for names in unique_groups.values():
             values = tuple((name, agent.parameters.get(name)) for name in names)
-            if not group or all(value is None for _, value in values):
+            if all(value is None for _, value in values):
                 continue
-            other = taken.setdefault((agent.name, values), service)
-            if other != service:
-                yield Mismatch(
-                    f"{service}.{_key(names[0])}",
-                    f"{other} has the same "
-                    f"{' and '.join(names)}: only one of them can run, change one",
+            other = users.setdefault((agent.name, values), key)
+            if other != key:
+                text = (
+                    f"service {other[1]} of group {other[0]} has the same {' and '.join(names)}, "
+                    "but the resource agent requires unique values"
                 )
+                yield key, Mismatch(_key(names[0]), text)
 
 
-def _key(name: str) -> str:
-    return f"parameters.{name}"
+def _diagnosis(service: ServiceKey, mismatch: Mismatch, *, is_error: bool = True) -> Diagnosis:
+    if mismatch.key == "agent":
+        remedy = "install or repair the resource agent on this node, or configure another one"
+    else:
+        remedy = f"change {mismatch.key} of this service and run `hamgr config apply`"
+    return Diagnosis(service, mismatch.key, mismatch.text, remedy, is_error)
 
 
-def _unknown(agent: ResourceAgent, metadata: AgentMetadata) -> Iterator[Mismatch]:
+def _key(parameter: str) -> str:
+    return f"parameters.{parameter}"
+
+
+def _unknown_parameters(agent: ResourceAgent, metadata: AgentMetadata) -> Iterator[Mismatch]:
     known = [parameter.name for parameter in metadata.parameters]
     for name in agent.parameters:
-        if name not in known and name not in _COMMON:
-            close = get_close_matches(name, known, 1)
-            remedy = (
-                f"did you mean {close[0]}?"
-                if close
-                else f"it takes {', '.join(sorted(known))}"
-                if known
-                else "it takes none"
-            )
-            yield Mismatch(_key(name), f"{agent.name} has no such parameter: {remedy}")
+        if name in known or name in _COMMON_PARAMETERS:
+            continue
+        if matches := get_close_matches(name, known, 1):
+            hint = f"did you mean {matches[0]}?"
+        else:
+            hint = f"it accepts {', '.join(sorted(known)) or 'no parameters'}"
+        yield Mismatch(_key(name), f"{agent.name} has no such parameter: {hint}")
 
 
-def _missing(agent: ResourceAgent, metadata: AgentMetadata) -> Iterator[Mismatch]:
-    """A required one that has a default may be left out: agents fill it in (pgsql, nfsserver)."""
+def _missing_parameters(agent: ResourceAgent, metadata: AgentMetadata) -> Iterator[Mismatch]:
     for parameter in metadata.parameters:
+        # Agents such as pgsql and nfsserver mark parameters as required but supply a default.
         if (
             parameter.required
             and not parameter.default
             and not agent.parameters.get(parameter.name)
         ):
-            about = f" ({parameter.about})" if parameter.about else ""
-            yield Mismatch(
-                _key(parameter.name), f"{agent.name} needs this parameter{about}: add it"
-            )
+            summary = f" ({parameter.summary})" if parameter.summary else ""
+            yield Mismatch(_key(parameter.name), f"{agent.name} requires this parameter{summary}")
 
 
-def _mistyped(agent: ResourceAgent, metadata: AgentMetadata) -> Iterator[Mismatch]:
+def _invalid_values(agent: ResourceAgent, metadata: AgentMetadata) -> Iterator[Mismatch]:
     for name, value in agent.parameters.items():
         parameter = metadata.parameter(name)
-        if parameter is not None and value and (wanted := _wanted(parameter, value)):
-            yield Mismatch(_key(name), f"{value!r} is not {wanted}, which {agent.name} takes here")
+        if parameter is not None and value and (expected := _unmet_type(parameter, value)):
+            yield Mismatch(_key(name), f"{value!r} is invalid: {agent.name} expects {expected}")
 
 
-def _wanted(parameter: Parameter, value: str) -> str:
-    """Return what the value should be, in words; empty if it is that."""
+def _unmet_type(parameter: Parameter, value: str) -> str:
+    """Return a description of the parameter's type if the value is not of it, otherwise ""."""
     match parameter.type:
         case "integer" if not _INTEGER.fullmatch(value):
-            return "a whole number"
+            return "an integer"
         case "boolean" if value.lower() not in _BOOLEAN:
             return "true or false"
         case "second" if not _SECONDS.fullmatch(value):
@@ -123,39 +189,34 @@ def _wanted(parameter: Parameter, value: str) -> str:
     return ""
 
 
-def _roles(agent: ResourceAgent, metadata: AgentMetadata) -> Iterator[Mismatch]:
+def _missing_actions(agent: ResourceAgent, metadata: AgentMetadata) -> Iterator[Mismatch]:
     if agent.promotable and not metadata.promotable:
         yield Mismatch(
-            "promotable", f"{agent.name} has no actions promote and demote: leave promotable out"
+            "promotable", f"{agent.name} does not support promote and demote; remove promotable"
         )
-    if agent.notify and not metadata.offers("notify"):
-        yield Mismatch("notify", f"{agent.name} has no action notify: leave notify out")
+    if agent.notify and not metadata.supports("notify"):
+        yield Mismatch("notify", f"{agent.name} does not support notify; write notify = false")
 
 
-def _deprecated(agent: ResourceAgent, metadata: AgentMetadata) -> Iterator[Mismatch]:
+def _deprecations(agent: ResourceAgent, metadata: AgentMetadata) -> Iterator[Mismatch]:
+    advice = "see its documentation for a replacement"
     if metadata.deprecated:
-        yield Mismatch(
-            "agent",
-            f"{agent.name} calls itself deprecated: see its documentation for what replaces it",
-        )
+        yield Mismatch("agent", f"{agent.name} is deprecated; {advice}")
     for parameter in metadata.parameters:
         if parameter.deprecated and parameter.name in agent.parameters:
             yield Mismatch(
-                _key(parameter.name),
-                f"{agent.name} calls this parameter deprecated: see "
-                "its documentation for what replaces it",
+                _key(parameter.name), f"this parameter of {agent.name} is deprecated; {advice}"
             )
 
 
-def _hasty(
+def _short_timeouts(
     agent: ResourceAgent, metadata: AgentMetadata, timeouts: Mapping[str, Duration]
 ) -> Iterator[Mismatch]:
     for action, timeout in timeouts.items():
         advised = metadata.advised_timeout(action)
         if timeout < advised:
             yield Mismatch(
-                action,
-                f"a timeout of {timeout / SECOND:g} s is less than the "
-                f"{advised / SECOND:g} s that {agent.name} advises: make it "
-                "longer, or be sure that this is enough",
+                "monitor.timeout" if action == "monitor" else f"{action}_timeout",
+                f"the timeout of {timeout / SECOND:g} s is shorter than the "
+                f"{advised / SECOND:g} s that {agent.name} advises",
             )

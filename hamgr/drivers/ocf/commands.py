@@ -1,8 +1,7 @@
-"""What the shims answer: the commands of Pacemaker that resource agents call, served by hamgr.
+"""Emulates the Pacemaker commands that resource agents call, such as crm_attribute.
 
-Served is what the agents of Debian 12 use, spelt as Pacemaker 2.1.5 spells it (its tools' --help
-and output); everything else is an error in words, never a silent success. Exit statuses are those
-of Pacemaker's crm_exit_t.
+Only the options that the resource agents of Debian 12 use are supported. Syntax, output and exit
+statuses (crm_exit_t) match Pacemaker 2.1.5. Anything else fails with an error message.
 """
 
 import re
@@ -22,14 +21,15 @@ from hamgr.drivers.ocf import options
 from hamgr.drivers.ocf.agent import instance_name
 from hamgr.drivers.ocf.crm_mon import Agents, xml
 from hamgr.drivers.ocf.environment import FEATURE_SET
-from hamgr.drivers.ocf.peers import ClusterTopology, node_id
+from hamgr.model.topology import ClusterTopology
 from hamgr.model.types import NodeName
 
 OK, UNSUPPORTED, USAGE, NO_SUCH = 0, 3, 64, 105
 """CRM_EX_OK, _UNIMPLEMENT_FEATURE, _USAGE, _NOSUCH."""
 VERSION = "2.1.5"
-"""Version of Pacemaker that is answered for: ocf_local_nodename asks crm_node above 1.1.8 only,
-and takes `uname -n` otherwise, which need not be the node's name."""
+"""The Pacemaker version to report. ocf_local_nodename uses crm_node only above version 1.1.8, and
+otherwise `uname -n`, which may differ from the node name.
+"""
 
 ATTRIBUTE = options.table(
     "name=,n,attr-name node=,N,uname,U lifetime=,l type=,t update=,v,attr-value "
@@ -50,7 +50,7 @@ _NVPAIR = re.compile(r"//nvpair\[@name=(['\"])(?P<name>[^'\"]+)\1\]$")
 
 
 class CommandOutput(NamedTuple):
-    """What a command prints, and its exit status."""
+    """The exit status, stdout and stderr of a command."""
 
     code: int = OK
     out: str = ""
@@ -58,147 +58,150 @@ class CommandOutput(NamedTuple):
 
 
 class Invocation(NamedTuple):
-    """A command's options: the last of each counts, as in GLib."""
+    """The parsed options of a command. As in GLib, the last value of a repeated option wins."""
 
-    given: dict[str, str]
+    options_by_key: dict[str, str]
     resource: str
-    """OCF_RESOURCE_INSTANCE of whoever asks."""
+    """OCF_RESOURCE_INSTANCE of the calling resource agent."""
 
     def has(self, key: str) -> bool:
-        """Whether an option was given."""
-        return key in self.given
+        """Return whether an option was given."""
+        return key in self.options_by_key
 
     def get(self, key: str, default: str = "") -> str:
-        """Return an option's value."""
-        return self.given.get(key, default)
+        """Return the value of an option, or `default` if it was not given."""
+        return self.options_by_key.get(key, default)
 
 
 class CommandHandler:
-    """Answers for one node."""
+    """Executes emulated commands against the local attributes and cluster topology."""
 
     def __init__(
         self,
         node: NodeName,
         attributes: Attributes,
-        peers: Callable[[], ClusterTopology],
+        topology: Callable[[], ClusterTopology],
         agents: Callable[[], Agents],
     ) -> None:
         self._node, self._attributes = node, attributes
-        self._peers, self._agents = peers, agents
+        self._topology, self._agents = topology, agents
         self.commands: dict[str, Callable[[tuple[str, ...], str], CommandOutput]] = {
-            "crm_attribute": self._serve(ATTRIBUTE, self._crm_attribute),
-            "crm_master": self._serve(ATTRIBUTE, self._crm_master),
-            "attrd_updater": self._serve(UPDATER, self._attrd_updater),
-            "crm_node": self._serve(NODE, self._crm_node),
-            "crm_mon": self._serve(MON, self._crm_mon),
-            "crm_resource": self._serve(RESOURCE, self._crm_resource),
-            "cibadmin": self._serve(CIBADMIN, self._cibadmin),
-            "pacemakerd": self._serve(options.table("version,$"), self._pacemakerd),
-            **{name: self._refuse(instead) for name, instead in _REFUSED.items()},
+            "crm_attribute": self._with_options(ATTRIBUTE, self._crm_attribute),
+            "crm_master": self._with_options(ATTRIBUTE, self._crm_master),
+            "attrd_updater": self._with_options(UPDATER, self._attrd_updater),
+            "crm_node": self._with_options(NODE, self._crm_node),
+            "crm_mon": self._with_options(MON, self._crm_mon),
+            "crm_resource": self._with_options(RESOURCE, self._crm_resource),
+            "cibadmin": self._with_options(CIBADMIN, self._cibadmin),
+            "pacemakerd": self._with_options(options.table("version,$"), self._pacemakerd),
+            **{name: self._unsupported(message) for name, message in _UNSUPPORTED.items()},
         }
 
-    def answer(self, resource: str, name: str, arguments: tuple[str, ...]) -> CommandOutput:
-        """Answer one command; whatever is wrong with it is said in words."""
+    def execute(self, resource: str, name: str, arguments: tuple[str, ...]) -> CommandOutput:
+        """Execute a command on behalf of the OCF instance `resource`. Errors go to stderr."""
         if name not in self.commands:
-            return CommandOutput(USAGE, "", f"{name}: hamgr serves no such command\n")
+            return CommandOutput(USAGE, "", f"{name}: hamgr does not emulate this command\n")
         try:
             code, out, err = self.commands[name](arguments, resource)
         except options.UsageError as error:
-            code, out, err = USAGE, "", f"{error}: hamgr serves no such option"
+            code, out, err = USAGE, "", f"{error} (in hamgr's emulation of this command)"
         except InvalidAttributeError as error:
             code, out, err = USAGE, "", str(error)
         return CommandOutput(code, out, f"{name}: {err}\n" if err else "")
 
-    def _serve(
-        self, known: options.Table, served: Callable[[Invocation], CommandOutput]
+    def _with_options(
+        self, known: options.Table, handler: Callable[[Invocation], CommandOutput]
     ) -> Callable[[tuple[str, ...], str], CommandOutput]:
-        def answer(arguments: tuple[str, ...], resource: str) -> CommandOutput:
-            asked = Invocation(
-                {one.key: one.value for one in options.read(known, arguments)}, resource
+        def execute(arguments: tuple[str, ...], resource: str) -> CommandOutput:
+            call = Invocation(
+                {option.key: option.value for option in options.read(known, arguments)}, resource
             )
-            if asked.has("version") and served != self._pacemakerd:
-                return self._pacemakerd(asked)
-            return served(asked)
+            if call.has("version") and handler != self._pacemakerd:
+                return self._pacemakerd(call)
+            return handler(call)
 
-        return answer
+        return execute
 
-    def _refuse(self, instead: str) -> Callable[[tuple[str, ...], str], CommandOutput]:
-        return lambda arguments, resource: CommandOutput(UNSUPPORTED, "", instead)
+    def _unsupported(self, message: str) -> Callable[[tuple[str, ...], str], CommandOutput]:
+        return lambda arguments, resource: CommandOutput(UNSUPPORTED, "", message)
 
-    def _crm_master(self, asked: Invocation) -> CommandOutput:
-        """Is `crm_attribute --promotion`, with the resource as an option of its own."""
-        promotion = asked.get("resource") or asked.resource
+    def _crm_master(self, call: Invocation) -> CommandOutput:
+        """Translate crm_master to `crm_attribute --promotion RESOURCE`."""
+        promotion = call.get("resource") or call.resource
         return self._crm_attribute(
-            Invocation({**asked.given, "promotion": promotion}, asked.resource)
+            Invocation({**call.options_by_key, "promotion": promotion}, call.resource)
         )
 
-    def _crm_attribute(self, asked: Invocation) -> CommandOutput:
-        name = _attribute_name(asked)
-        if not name or asked.has("pattern") or asked.has("utilization"):
+    def _crm_attribute(self, call: Invocation) -> CommandOutput:
+        name = _attribute_name(call)
+        if not name or call.has("pattern") or call.has("utilization"):
             return CommandOutput(
                 USAGE,
                 "",
-                "hamgr serves --name and --promotion only: it has no "
-                "patterns, and places by no utilization",
+                "hamgr supports only --name and --promotion, not --pattern or --utilization",
             )
-        lifetime, node = self._scope(asked)
-        if name == "standby" and asked.has("update"):
-            return CommandOutput(
-                UNSUPPORTED, "", "no agent can put a node in standby; use `hamgr standby NODE`"
-            )
-        if asked.has("update"):
-            self._attributes.set(node, name, asked.get("update"), lifetime)
-        elif asked.has("delete"):
+        lifetime, node = self._scope(call)
+        if name == "standby" and call.has("update"):
+            return CommandOutput(UNSUPPORTED, "", _UNSUPPORTED["crm_standby"])
+        if call.has("update"):
+            self._attributes.set(node, name, call.get("update"), lifetime)
+        elif call.has("delete"):
             self._attributes.set(node, name, None, lifetime)
         else:
-            return self._value(asked, node, name, lifetime)
+            return self._value(call, node, name, lifetime)
         return CommandOutput()
 
-    def _scope(self, asked: Invocation) -> tuple[Lifetime, NodeName]:
-        """Return where a value lives, as crm_attribute chooses: promotion scores until a reboot,
-        what names neither a node nor a lifetime in the options of the cluster."""
-        kind, lifetime = asked.get("type"), asked.get("lifetime")
-        node = asked.get("node") or self._node
-        if kind == "status" or (not lifetime and asked.has("promotion")):
+    def _scope(self, call: Invocation) -> tuple[Lifetime, NodeName]:
+        """Return the lifetime and node that crm_attribute would choose.
+
+        Promotion scores last until a reboot by default. Without a node and a lifetime, the
+        attribute belongs to the cluster.
+        """
+        kind, lifetime = call.get("type"), call.get("lifetime")
+        node = call.get("node") or self._node
+        if kind == "status" or (not lifetime and call.has("promotion")):
             return Lifetime.REBOOT, node
         if lifetime in ("reboot", "status"):
             return Lifetime.REBOOT, node
-        if kind == "nodes" or lifetime or (not kind and asked.has("node")):
+        if kind == "nodes" or lifetime or (not kind and call.has("node")):
             return Lifetime.FOREVER, node
         return Lifetime.FOREVER, CLUSTER
 
     def _value(
-        self, asked: Invocation, node: NodeName, name: str, lifetime: Lifetime
+        self, call: Invocation, node: NodeName, name: str, lifetime: Lifetime
     ) -> CommandOutput:
         value = self._attributes.get(node, name, lifetime)
-        if value is None and not asked.has("default"):
+        if value is None and not call.has("default"):
             return CommandOutput(
                 NO_SUCH, "", "Error performing operation: No such device or address"
             )
-        shown = asked.get("default") if value is None else value
-        scope = {CLUSTER: "crm_config"}.get(
-            node, "status" if lifetime is Lifetime.REBOOT else "nodes"
-        )
-        quiet = asked.has("quiet")
+        text = call.get("default") if value is None else value
+        if node == CLUSTER:
+            scope = "crm_config"
+        else:
+            scope = "status" if lifetime is Lifetime.REBOOT else "nodes"
+        quiet = call.has("quiet")
         return CommandOutput(
-            OK, f"{shown}\n" if quiet else f"scope={scope}  name={name} value={shown}\n"
+            OK, f"{text}\n" if quiet else f"scope={scope}  name={name} value={text}\n"
         )
 
-    def _attrd_updater(self, asked: Invocation) -> CommandOutput:
-        """Values are set at once: a --delay has no effect. So has --private, which keeps a value
-        out of Pacemaker's information base, but not from the other nodes."""
-        name, node = asked.get("name"), asked.get("node") or self._node
+    def _attrd_updater(self, call: Invocation) -> CommandOutput:
+        """Emulate attrd_updater, ignoring --delay and --private.
+
+        In Pacemaker, --private only keeps a value out of the CIB. Other nodes still see it.
+        """
+        name, node = call.get("name"), call.get("node") or self._node
         if not name:
-            return CommandOutput(USAGE, "", "--name is needed")
-        if asked.has("query"):
+            return CommandOutput(USAGE, "", "--name is required")
+        if call.has("query"):
             nodes = (
-                self._attributes.nodes_with(name, Lifetime.REBOOT) if asked.has("all") else (node,)
+                self._attributes.nodes_with(name, Lifetime.REBOOT) if call.has("all") else (node,)
             )
             return self._values(name, nodes)
-        if not asked.has("update") and not asked.has("delete"):
-            return CommandOutput(USAGE, "", "one of --update, --delete and --query is needed")
+        if not call.has("update") and not call.has("delete"):
+            return CommandOutput(USAGE, "", "one of --update, --delete and --query is required")
         self._attributes.set(
-            node, name, None if asked.has("delete") else asked.get("update"), Lifetime.REBOOT
+            node, name, None if call.has("delete") else call.get("update"), Lifetime.REBOOT
         )
         return CommandOutput()
 
@@ -215,64 +218,67 @@ class CommandHandler:
             )
         return CommandOutput(OK, "".join(lines))
 
-    def _crm_node(self, asked: Invocation) -> CommandOutput:
-        """Of several questions, the last is answered: `crm_node -l -p` gives the partition."""
-        peers, question = self._peers(), next(reversed(asked.given), "")
-        match question:
+    def _crm_node(self, call: Invocation) -> CommandOutput:
+        """Emulate crm_node. The last option wins, so `crm_node -l -p` prints the partition."""
+        topology, query = self._topology(), next(reversed(call.options_by_key), "")
+        match query:
             case "name":
                 return CommandOutput(OK, f"{self._node}\n")
             case "list":
                 return CommandOutput(
                     OK,
                     "".join(
-                        f"{node_id(peers, node)} {node} "
-                        f"{'member' if node in peers.online else 'lost'}\n"
-                        for node in peers.nodes
+                        f"{topology.node_id(node)} {node} "
+                        f"{'member' if node in topology.online else 'lost'}\n"
+                        for node in topology.nodes
                     ),
                 )
             case "partition":
-                return CommandOutput(OK, " ".join(peers.online) + "\n")
+                return CommandOutput(OK, " ".join(topology.online) + "\n")
             case "quorum":
-                return CommandOutput(OK, f"{int(peers.quorate)}\n")
+                return CommandOutput(OK, f"{int(topology.quorate)}\n")
             case "cluster-id":
-                return CommandOutput(OK, f"{node_id(peers, self._node)}\n")
+                return CommandOutput(OK, f"{topology.node_id(self._node)}\n")
             case "name-for-id":
-                named = {str(node_id(peers, node)): node for node in peers.nodes}
-                if node := named.get(asked.get(question)):
+                nodes_by_id = {str(topology.node_id(node)): node for node in topology.nodes}
+                if node := nodes_by_id.get(call.get(query)):
                     return CommandOutput(OK, f"{node}\n")
-                return CommandOutput(NO_SUCH, "", f"no node has the id {asked.get(question)}")
-        return CommandOutput(USAGE, "", "one of -n, -l, -p, -q, -i and -N is needed")
+                return CommandOutput(NO_SUCH, "", f"no node has the id {call.get(query)}")
+        return CommandOutput(USAGE, "", "one of -n, -l, -p, -q, -i and -N is required")
 
-    def _crm_mon(self, asked: Invocation) -> CommandOutput:
-        if not asked.has("as-xml") and asked.get("output-as") != "xml":
+    def _crm_mon(self, call: Invocation) -> CommandOutput:
+        if not call.has("as-xml") and call.get("output-as") != "xml":
             return CommandOutput(
-                UNSUPPORTED, "", "hamgr prints XML only; people use `hamgr status`"
+                UNSUPPORTED, "", "hamgr supports only XML output; use `hamgr status` instead"
             )
-        return CommandOutput(OK, xml(self._peers(), self._agents(), "crm_mon -1 --output-as=xml"))
+        return CommandOutput(
+            OK, xml(self._topology(), self._agents(), "crm_mon -1 --output-as=xml")
+        )
 
-    def _crm_resource(self, asked: Invocation) -> CommandOutput:
-        name = asked.get("resource") or asked.resource
-        if asked.has("ban"):
-            # pgsql bans a node whose data is newer than the new primary's, and tries for a day.
-            node = asked.get("node") or self._node
+    def _crm_resource(self, call: Invocation) -> CommandOutput:
+        name = call.get("resource") or call.resource
+        if call.has("ban"):
+            # The pgsql agent bans a node whose data is ahead of the new primary, and retries for a
+            # day if the command fails.
+            node = call.get("node") or self._node
             self._attributes.set(node, SCORE_PREFIX + name, f"-{INFINITY}", Lifetime.REBOOT)
             return CommandOutput()
-        if asked.has("locate"):
-            return self._located(name, asked.has("quiet"))
-        return CommandOutput(UNSUPPORTED, "", "hamgr serves --locate and --ban only")
+        if call.has("locate"):
+            return self._locate(name, call.has("quiet"))
+        return CommandOutput(UNSUPPORTED, "", "hamgr supports only --locate and --ban")
 
-    def _located(self, name: str, quiet: bool) -> CommandOutput:
-        replicas = next(
+    def _locate(self, name: str, quiet: bool) -> CommandOutput:
+        locations = next(
             (
-                self._peers().of(*key)
+                self._topology().locate(*key)
                 for key in self._agents()
                 if instance_name(*key) == name.partition(":")[0]
             ),
             None,
         )
-        if replicas is None:
+        if locations is None:
             return CommandOutput(NO_SUCH, "", f"resource {name} is not known")
-        if not replicas.active:
+        if not locations.active:
             return CommandOutput(OK, "", f"resource {name} is NOT running")
         return CommandOutput(
             OK,
@@ -280,24 +286,23 @@ class CommandHandler:
                 f"{node}\n"
                 if quiet
                 else f"resource {name} is running on: {node} "
-                f"{'Promoted' if node in replicas.promoted else ''}\n"
-                for node in replicas.active
+                f"{'Promoted' if node in locations.promoted else ''}\n"
+                for node in locations.active
             ),
         )
 
-    def _cibadmin(self, asked: Invocation) -> CommandOutput:
-        """Of the information base, rabbitmq-cluster asks for one attribute of every node."""
-        match = _NVPAIR.search(asked.get("xpath"))
+    def _cibadmin(self, call: Invocation) -> CommandOutput:
+        """Emulate the query with which rabbitmq-cluster reads one attribute of all nodes."""
+        match = _NVPAIR.search(call.get("xpath"))
         if match is None:
             return CommandOutput(
                 UNSUPPORTED,
                 "",
-                "hamgr has no cluster information base; it serves "
-                "--query --xpath \"...//nvpair[@name='NAME']\" only",
+                "hamgr has no CIB and supports only --query --xpath \"...//nvpair[@name='NAME']\"",
             )
-        name, online = match["name"], self._peers().online
+        name, online = match["name"], self._topology().online
         nodes = self._attributes.nodes_with(name, Lifetime.REBOOT)
-        if "@crmd='online'" in asked.get("xpath"):
+        if "@crmd='online'" in call.get("xpath"):
             nodes = tuple(node for node in nodes if node in online)
         values = [self._attributes.get(node, name, Lifetime.REBOOT) or "" for node in nodes]
         lines = [
@@ -311,26 +316,26 @@ class CommandHandler:
             )
         return CommandOutput(OK, "<xpath-query>\n" + "".join(lines) + "</xpath-query>\n")
 
-    def _pacemakerd(self, asked: Invocation) -> CommandOutput:
-        if not asked.has("version"):
-            return CommandOutput(UNSUPPORTED, "", "hamgr runs instead of Pacemaker")
+    def _pacemakerd(self, call: Invocation) -> CommandOutput:
+        if not call.has("version"):
+            return CommandOutput(UNSUPPORTED, "", "hamgr supports only --version")
         return CommandOutput(
-            OK, f"Pacemaker {VERSION}\n(answered by hamgr, with feature set {FEATURE_SET})\n"
+            OK, f"Pacemaker {VERSION}\n(emulated by hamgr, with feature set {FEATURE_SET})\n"
         )
 
 
-_REFUSED = {
-    "crm_failcount": "hamgr counts failures itself; see `hamgr status`",
-    "crm_simulate": "hamgr answers no simulations; see `hamgr simulate`",
-    "crm_standby": "no agent can put a node in standby; use `hamgr standby NODE`",
-    "crm_ticket": "hamgr knows no tickets",
-    "stonith_admin": "no agent can fence a node: hamgr does, as its groups are configured",
+_UNSUPPORTED = {
+    "crm_failcount": "not supported; `hamgr status` shows failure counts",
+    "crm_simulate": "not supported; use `hamgr simulate`",
+    "crm_standby": "resource agents cannot put a node in standby; use `hamgr standby NODE`",
+    "crm_ticket": "hamgr does not support tickets",
+    "stonith_admin": "resource agents cannot fence nodes; configure fencing in hamgr instead",
 }
 
 
-def _attribute_name(asked: Invocation) -> str:
-    """Return the attribute that is meant: for promotion scores, of the resource that asks."""
-    if asked.has("promotion"):
-        resource = asked.get("promotion") or asked.resource
+def _attribute_name(call: Invocation) -> str:
+    """Return the attribute to access. With --promotion, it is the resource's score attribute."""
+    if call.has("promotion"):
+        resource = call.get("promotion") or call.resource
         return SCORE_PREFIX + resource.partition(":")[0] if resource else ""
-    return asked.get("name")
+    return call.get("name")

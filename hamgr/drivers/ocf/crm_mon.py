@@ -1,33 +1,33 @@
-"""What crm_mon prints as XML, as far as resource agents look at it. Pure.
+"""Builds the subset of crm_mon's XML output that resource agents read.
 
-Source: Pacemaker's crm_mon.rng and the output of crm_mon 2.1.5. Agents read it by regular
-expressions that want all of an element on one line, and its attributes in this order (pgsql,
-redis, galera), or by xmllint (galera, rabbitmq-cluster).
+Source: Pacemaker's crm_mon.rng and the output of crm_mon 2.1.5. The pgsql, redis and galera agents
+parse it with regular expressions, so each element must stay on one line with its attributes in this
+order.
 """
 
 from collections.abc import Iterator, Mapping
 from xml.sax.saxutils import quoteattr
 
 from hamgr.drivers.ocf.agent import ResourceAgent, instance_name
-from hamgr.drivers.ocf.peers import ClusterTopology, ServiceLocations, node_id
+from hamgr.model.topology import ClusterTopology, ServiceLocations
 from hamgr.model.types import GroupName, NodeName, ServiceName
 
 Agents = Mapping[tuple[GroupName, ServiceName], ResourceAgent]
 
 
-def xml(peers: ClusterTopology, agents: Agents, command: str) -> str:
-    """Return the document for `--output-as=xml`, and, with other words around it, `--as-xml`."""
+def xml(topology: ClusterTopology, agents: Agents, command: str) -> str:
+    """Return the XML for `--output-as=xml`. It is also used for the older `--as-xml`."""
     return "\n".join(
         (
             f'<pacemaker-result api-version="2.25" request={quoteattr(command)}>',
             "  <summary>",
-            f'    <current_dc present="true" with_quorum="{_bool(peers.quorate)}"/>',
+            f'    <current_dc present="true" with_quorum="{_bool(topology.quorate)}"/>',
             "  </summary>",
             "  <nodes>",
-            *(_node(peers, name) for name in peers.nodes),
+            *(_node(topology, name) for name in topology.nodes),
             "  </nodes>",
             "  <resources>",
-            *_resources(peers, agents),
+            *_resources(topology, agents),
             "  </resources>",
             '  <status code="0" message="OK"/>',
             "</pacemaker-result>",
@@ -36,38 +36,38 @@ def xml(peers: ClusterTopology, agents: Agents, command: str) -> str:
     )
 
 
-def _node(peers: ClusterTopology, name: NodeName) -> str:
-    online = name in peers.online
+def _node(topology: ClusterTopology, name: NodeName) -> str:
+    online = name in topology.online
     return (
-        f'    <node name={quoteattr(name)} id="{node_id(peers, name)}" '
+        f'    <node name={quoteattr(name)} id="{topology.node_id(name)}" '
         f'online="{_bool(online)}" standby="false" standby_onfail="false" '
         'maintenance="false" pending="false" unclean="false" '
         f'shutdown="false" expected_up="{_bool(online)}" is_dc="false" type="member"/>'
     )
 
 
-def _resources(peers: ClusterTopology, agents: Agents) -> Iterator[str]:
+def _resources(topology: ClusterTopology, agents: Agents) -> Iterator[str]:
     for (group, service), agent in agents.items():
-        name, replicas = instance_name(group, service), peers.of(group, service)
+        name, locations = instance_name(group, service), topology.locate(group, service)
         if agent.promotable:
             yield f'    <clone id={quoteattr(name + "-clone")} multi_state="true" unique="false">'
-        yield from _replicas(name, agent, peers, replicas)
+        yield from _instances(name, agent, topology, locations)
         if agent.promotable:
             yield "    </clone>"
 
 
-def _replicas(
-    name: str, agent: ResourceAgent, peers: ClusterTopology, replicas: ServiceLocations
+def _instances(
+    name: str, agent: ResourceAgent, topology: ClusterTopology, locations: ServiceLocations
 ) -> Iterator[str]:
-    lower = "Unpromoted" if agent.promotable else "Started"
+    unpromoted_role = "Unpromoted" if agent.promotable else "Started"
     roles = [
-        *((node, "Promoted") for node in replicas.promoted),
-        *((node, lower) for node in replicas.unpromoted),
+        *((node, "Promoted") for node in locations.promoted),
+        *((node, unpromoted_role) for node in locations.unpromoted),
     ]
     for node, role in roles:
         yield (
             f'{_resource(name, agent, role)} nodes_running_on="1">'
-            f'<node name={quoteattr(node)} id="{node_id(peers, node)}" cached="true"/>'
+            f'<node name={quoteattr(node)} id="{topology.node_id(node)}" cached="true"/>'
             "</resource>"
         )
     if not roles:

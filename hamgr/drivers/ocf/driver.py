@@ -1,37 +1,45 @@
-"""The driver "ocf": a service whose actions an OCF resource agent carries out. Port Services.
+"""Runs the actions of OCF resource agents.
 
-Agents are run by the small process beside the agent (see `runs`), in the environment that
-Pacemaker would give them, with its commands (crm_attribute and the like) answered by hamgr (see
-`shims`); what hooks are told (HAMGR_EPOCH and so on) they are told besides. Promotion scores that
-agents set are posted as ServiceScored.
+Resource agents get the environment that Pacemaker would give them, plus the HAMGR_* variables.
+Pacemaker commands that they call, such as crm_attribute, are emulated (see `shims`). Promotion
+scores that they set are posted as ServiceScored.
 
-A promotable service with `notify` is told of its own changes before and after them, in order and
-within the action's timeout, as Pacemaker does it: a start only after, a stop only before, since
-what does not run is not told anything. Of what became of the other nodes' replicas it is told
-afterwards (`tell`, see `telling`); of a promotion also what Pacemaker tells before it, since agents
-count on having heard both.
+A promotable service with `notify` is notified before and after its own actions, within the action's
+timeout. As in Pacemaker, a stopped instance gets no notification, so there is none before a start
+or after a stop. Promotions and demotions on other nodes are notified only once they are complete
+(see `notifications`). For a promotion, the driver then sends both the pre- and the
+post-notification, because resource agents rely on both.
 """
 
 import asyncio
 import logging
-import re
-from collections.abc import Callable, Mapping
+from collections.abc import Hashable, Iterator, Mapping, Sequence
 from functools import partial
 from pathlib import Path
 
 from msgspec.structs import replace
 
-from hamgr.adapters.process.client import STARTING_ACTIONS, CommandResult, CommandRunner
-from hamgr.attributes.store import (
-    CLUSTER,
-    INFINITY,
-    SCORE_PREFIX,
-    Attributes,
-    Lifetime,
-    parse_score,
+from hamgr.adapters.process.client import STARTING_ACTIONS, CommandResult
+from hamgr.attributes.store import CLUSTER, INFINITY, SCORE_PREFIX, Lifetime, parse_score
+from hamgr.drivers.base import (
+    AGENT_STOPPING,
+    CANCELLED,
+    ActionResult,
+    Driver,
+    DriverContext,
+    internal_error,
 )
-from hamgr.drivers.hook import action_environment
-from hamgr.drivers.ocf.agent import OCF_ROOT, ResourceAgent, instance_name
+from hamgr.drivers.ocf import checks
+from hamgr.drivers.ocf.agent import (
+    DEFAULT_MONITOR,
+    OCF_ROOT,
+    OcfService,
+    OcfSettings,
+    ResourceAgent,
+    instance_name,
+    resource_agent,
+)
+from hamgr.drivers.ocf.catalogue import AgentCatalogue
 from hamgr.drivers.ocf.commands import CommandHandler
 from hamgr.drivers.ocf.environment import RSCTMP, AgentCall, NodePaths, environment
 from hamgr.drivers.ocf.notifications import (
@@ -40,326 +48,345 @@ from hamgr.drivers.ocf.notifications import (
     NotificationMarkers,
     NotificationQueue,
 )
-from hamgr.drivers.ocf.peers import ClusterTopology, ServiceLocations, single_node_topology
-from hamgr.drivers.ocf.results import Verdict, interpret
+from hamgr.drivers.ocf.results import AgentResult, interpret
 from hamgr.drivers.ocf.shims import ShimServer
 from hamgr.drivers.ocf.started import StartParameters
+from hamgr.drivers.settings import Diagnosis, ServiceKey
 from hamgr.model.effects import NotifyReplicas, RunService
-from hamgr.model.events import AttributeChanged, ServiceAnswered, ServiceScored
-from hamgr.model.types import SECOND, GroupName, NodeName, ObservedState, ServiceName
-from hamgr.ports import Post
+from hamgr.model.topology import ClusterTopology, ServiceLocations
+from hamgr.model.types import SECOND, NodeName, ObservedState
+from hamgr.options.issues import Issues
 
 log = logging.getLogger(__name__)
 
-Key = tuple[GroupName, ServiceName]
-_TOLD_BEFORE, _TOLD_AFTER = ("stop", "promote", "demote"), ("start", "promote", "demote")
-_BECOMES = {
+PREEMPT_AFTER_S = 2.0
+"""How long a state-changing action waits for a running notification before killing it. A probe or
+monitor waits for half of its timeout instead, because it is less urgent than the notification."""
+_PRE_NOTIFIED = ("stop", "promote", "demote")
+_POST_NOTIFIED = ("start", "promote", "demote")
+_STATE_AFTER = {
     "start": ObservedState.STARTED,
     "demote": ObservedState.STARTED,
     "promote": ObservedState.PROMOTED,
     "stop": ObservedState.STOPPED,
 }
-PREEMPT_AFTER_S = 2.0
-"""How long an action that changes something waits for a notification of others. One that only looks
-has half of its time for that, since what a notification began is better brought to its end."""
+_RUNNING = (ObservedState.STARTED, ObservedState.PROMOTED)
 
 
-class OcfDriver:
-    """Runs the resource agents of every service whose driver is "ocf"."""
+class OcfDriver(Driver[OcfSettings]):
+    """Manages services through their OCF resource agents."""
 
-    def __init__(
-        self,
-        cluster: str,
-        node: NodeName,
-        agents: Mapping[Key, ResourceAgent],
-        post: Post,
-        *,
-        directory: Path,
-        attributes: Attributes,
-        root: Path = OCF_ROOT,
-        home: Path | None = None,
-    ) -> None:
-        """`directory` is for the commands and their socket: on a file system with programs.
+    settings_type = OcfSettings
+    immutable_keys = ("agent",)
+    default_monitor = DEFAULT_MONITOR
+    supports_promotion = True
 
-        home: see Runs.
-        """
-        self._cluster, self._node, self._post = cluster, node, post
-        self._agents = dict(agents)
-        self._attributes = attributes
-        self._look: Callable[[], ClusterTopology] = lambda: single_node_topology(node)
-        self._here: dict[Key, ObservedState] = {}
-        """What this node's own actions found last: newer than what others say of it."""
-        self._unable: dict[Key, str] = {}
-        """What cannot run here, by the last probe, and why."""
+    @classmethod
+    def validate(cls, services: Sequence[OcfService], issues: Issues) -> None:
+        """Report invalid settings, and services whose instance names collide."""
+        checks.validate(services, issues)
+
+    @classmethod
+    def identity(cls, settings: OcfSettings) -> Hashable | None:
+        """Identify a service by its agent and parameters. Without parameters it has no identity."""
+        if not settings.parameters:
+            return None
+        return (settings.agent, *sorted(settings.parameters.items()))
+
+    @classmethod
+    def describe_change(cls, old: OcfSettings, new: OcfSettings) -> Iterator[str]:
+        """Explain when changed parameters take effect."""
+        if old.parameters != new.parameters:
+            yield (
+                "the service is not restarted; the changed parameters apply at once if the "
+                "resource agent finds the running service with them, otherwise from the next start"
+            )
+
+    @classmethod
+    def missing_prerequisites(cls, services: Sequence[OcfService]) -> Iterator[Diagnosis]:
+        """Yield the errors of `diagnose`, without its warnings."""
+        return (diagnosis for diagnosis in cls.diagnose(services) if diagnosis.is_error)
+
+    @classmethod
+    def diagnose(cls, services: Sequence[OcfService]) -> Iterator[Diagnosis]:
+        """Compare each service with the metadata of the installed resource agent."""
+        return checks.diagnose(services, AgentCatalogue())
+
+    def __init__(self, context: DriverContext, *, root: Path = OCF_ROOT) -> None:
+        """`context.state_dir` receives the emulated commands and must not be mounted noexec."""
+        super().__init__(context)
+        self._node, self._attributes = context.node, context.attributes
+        self._agents: dict[ServiceKey, ResourceAgent] = {}
+        self._local_states: dict[ServiceKey, ObservedState] = {}
+        """The result of the last local action, which is more recent than the cluster topology."""
+        self._cannot_run: dict[ServiceKey, str] = {}
+        """Services that cannot run on this node according to their last probe, with the reason."""
         self._tasks: dict[int, asyncio.Task[None]] = {}
-        self._numbers: dict[int, int] = {}
-        """By run of a RunService: the number of the command that runs for it."""
-        self._given_up: dict[int, str] = {}
-        """By run: why no further command may be started for it."""
-        self._marks = NotificationMarkers(node, attributes)
-        self._started = StartParameters(directory)
-        self._in_vain: dict[str, Mapping[str, str]] = {}
-        """With which new parameters a service was looked for that runs by others. A monitor does
-        not do so again: some agents take that for a probe, and say what is so at a start."""
-        self._telling = NotificationQueue(self._tell_replica, self._end_telling, self._marks.ready)
-        self._told: dict[Key, int] = {}
-        """By service: the number of the notification of others that runs for it."""
-        self._runs = CommandRunner(home)
-        self._shims = ShimServer(
-            directory,
-            CommandHandler(node, attributes, self._picture, lambda: self._agents),
-            attributes.unpublished,
+        self._commands: dict[int, int] = {}
+        """The runner's command number for each action in progress, by `RunService.run`."""
+        self._aborted: dict[int, str] = {}
+        """Aborted actions, which must not start further commands, with the reason."""
+        self._start_parameters = StartParameters(context.state_dir)
+        self._unmatched_parameters: dict[str, Mapping[str, str]] = {}
+        """New parameters with which a probe did not find the running instance. Monitors do not
+        repeat that probe, because some resource agents reset their state when they are probed."""
+        self._markers = NotificationMarkers(self._node, self._attributes)
+        self._notifications = NotificationQueue(
+            self._notify_remote_change, self._kill_notification, self._markers.is_ready
         )
-        self._place = NodePaths(node, self._shims.commands, self._shims.socket, root)
-        attributes.listen(self._attribute_changed)
+        self._notification_commands: dict[ServiceKey, int] = {}
+        """The runner's command number for each running notification about another node."""
+        handler = CommandHandler(self._node, self._attributes, self._topology, lambda: self._agents)
+        self._shims = ShimServer(context.state_dir, handler, self._attributes.unpublished)
+        self._paths = NodePaths(self._node, self._shims.commands, self._shims.socket, root)
+        self._attributes.listen(self._on_attribute_changed)
 
-    def configure(self, agents: Mapping[Key, ResourceAgent]) -> None:
-        """Use these agents from the next action on. Start anew if there were none before.
+    def configure(self, services: Sequence[OcfService]) -> None:
+        """Replace the services.
 
-        What runs, and is found only with its former parameters, goes by those until it is stopped.
+        A running instance that only its old parameters can find keeps them until it is stopped.
         """
-        self._agents = dict(agents)
-
-    def see(self, look: Callable[[], ClusterTopology]) -> None:
-        """Ask this for a picture of the cluster whenever agents are told of it, or ask."""
-        self._look = look
-
-    def retell(self) -> None:
-        """Post again what a new engine does not know: promotion scores and attributes."""
-        for key in self._agents:
-            self._post_score(key)
-        for name, value in self._attributes.of(self._node).items():
-            self._post(AttributeChanged(name=name, value=value))
+        super().configure(services)
+        self._agents = {service.key: resource_agent(service) for service in services}
 
     async def start(self) -> None:
-        """Start the runner and the shims, if there is any agent. Raises OSError if it cannot."""
-        if self._agents:
-            _make_rsctmp()
+        """Install the emulated commands and start the command runner. Raises OSError."""
+        if self.services:
+            _create_rsctmp()
             await self._shims.start()
-            self._runs.open()
+        await super().start()
 
     def run(self, effect: RunService) -> None:
-        """Start the action; exactly one ServiceAnswered follows."""
+        """Start an action and its notifications."""
         agent = self._agents.get((effect.group, effect.service))
         if agent is None:
-            asyncio.get_running_loop().call_soon(
-                self._answer, effect, Verdict(False, reason="no resource agent is configured")
-            )
+            result = ActionResult(False, reason="no resource agent is configured")
+            asyncio.get_running_loop().call_soon(self.finish, effect, result)
             return
-        self._tasks[effect.run] = asyncio.create_task(self._carry_out(effect, agent))
+        self._tasks[effect.run] = asyncio.create_task(self._run_and_finish(effect, agent))
 
     def cancel(self, run: int) -> None:
-        """Kill a run that is going on, with all of its process group."""
+        """Kill the current command of an action, including its process group, and skip the rest."""
         if run in self._tasks:
-            self._given_up[run] = "cancelled"
-        if run in self._numbers:
-            self._runs.cancel(self._numbers[run])
+            self._aborted[run] = CANCELLED
+        if run in self._commands:
+            self.context.runner.cancel(self._commands[run])
 
-    def tell(self, effect: NotifyReplicas) -> None:
-        """Tell the group's replicas here what became of another node's; nothing follows."""
-        for key, agent in self._agents.items():
+    def notify(self, effect: NotifyReplicas) -> None:
+        """Queue a notification for each local replica of the group that has not received it."""
+        for (group, name), agent in self._agents.items():
             if (
-                key[0] == effect.group
+                group == effect.group
                 and agent.promotable
                 and agent.notify
-                and not self._marks.knows(key, effect)
+                and not self._markers.is_notified((group, name), effect)
             ):
-                self._telling.add(key, effect)
+                self._notifications.add((group, name), effect)
+
+    def replay_scores(self) -> None:
+        """Post the score of every service, computed from the current attributes."""
+        for key in self._agents:
+            self._post_score(key)
 
     async def close(self) -> None:
-        """Kill whatever still runs; it is answered for as failed."""
-        self._given_up = dict.fromkeys(self._tasks, "the agent ends")
-        self._telling.shut()
-        await self._runs.close()
-        await self._telling.ended()
+        """Kill all running commands, report their actions as failed, and stop the shim server."""
+        self._aborted = dict.fromkeys(self._tasks, AGENT_STOPPING)
+        self._notifications.close()
+        await super().close()
+        await self._notifications.wait_idle()
         await asyncio.gather(*self._tasks.values())
         await self._shims.close()
 
-    async def _carry_out(self, effect: RunService, agent: ResourceAgent) -> None:
-        """Run one action and answer, whatever happens: the engine waits for it."""
-        key = (effect.group, effect.service)
+    # ---- Actions
+
+    async def _run_and_finish(self, effect: RunService, agent: ResourceAgent) -> None:
         try:
-            judged = await self._act(effect, agent)
-            self._note(effect, judged)
-        except Exception as error:
-            # No lease depends on this service: it must not end the agent.
-            log.exception("%s of %s of group %s", effect.action, effect.service, effect.group)
-            judged = Verdict(False, reason=f"the driver has failed: {error!r}")
-        self._telling.go_on(key)
+            outcome = await self._run_action(effect, agent)
+            self._record_result(effect, outcome)
+            result = ActionResult(outcome.ok, outcome.state, outcome.reason)
+        except Exception as error:  # a driver bug must fail the action, not the agent
+            result = internal_error(effect, error)
+        self._notifications.resume((effect.group, effect.service))
         del self._tasks[effect.run]
-        self._given_up.pop(effect.run, None)
-        self._answer(effect, judged)
+        self._aborted.pop(effect.run, None)
+        self.finish(effect, result)
 
-    async def _act(self, effect: RunService, agent: ResourceAgent) -> Verdict:
-        """Run one action, and what is told before and after it."""
-        deadline = asyncio.get_running_loop().time() + effect.timeout / SECOND
-        half = effect.timeout / SECOND / 2
-        looks, key = effect.action in ("probe", "monitor"), (effect.group, effect.service)
-        await self._telling.make_way(key, half if looks else min(half, PREEMPT_AFTER_S), looks)
+    async def _run_action(self, effect: RunService, agent: ResourceAgent) -> AgentResult:
+        """Run one action together with its pre- and post-notifications."""
+        key = (effect.group, effect.service)
+        instance = instance_name(*key)
+        timeout_s = effect.timeout / SECOND
+        deadline = asyncio.get_running_loop().time() + timeout_s
+        is_check = effect.action in ("probe", "monitor")
+        wait_s = timeout_s / 2 if is_check else min(timeout_s / 2, PREEMPT_AFTER_S)
+        await self._notifications.pause(key, wait_s, requeue=is_check)
+
         if effect.action == "start":
-            await self._started.note(instance_name(*key), agent.parameters)
+            await self._start_parameters.save(instance, agent.parameters)
         else:
-            agent = await self._as_started(effect, agent, deadline)
+            agent = await self._with_effective_parameters(effect, agent, deadline)
         if effect.action == "promote":
-            self._telling.forget(key)
+            self._notifications.discard(key)
         elif effect.action == "start" and agent.promotable:
-            self._marks.started(key, self._picture().of(*key).promoted)
-        told = agent.promotable and agent.notify
-        if told and effect.action in _TOLD_BEFORE:
-            await self._notify(effect, agent, "pre", deadline)
-        ended = await self._call(effect, self._call_of(effect, agent), deadline)
-        judged = interpret(effect.action, ended, agent.promotable, effect.active)
-        if told and judged.ok and effect.action in _TOLD_AFTER:
-            await self._notify(effect, agent, "post", deadline)
-        if told and judged.ok and effect.action == "promote":
-            self._marks.promoted(key, effect.epoch)
-        if judged.ok and effect.action == "stop":
-            await self._started.note(instance_name(*key), None)
-        return judged
+            self._markers.record_start(key, self._topology().locate(*key).promoted)
 
-    async def _as_started(
+        notifies = agent.promotable and agent.notify
+        if notifies and effect.action in _PRE_NOTIFIED:
+            await self._notify_local_change(effect, agent, "pre", deadline)
+        # In OCF, a probe is a monitor with an interval of 0.
+        action = "monitor" if is_check else effect.action
+        interval = agent.interval if effect.action == "monitor" else 0
+        call = AgentCall(agent, instance, action, effect.timeout, interval)
+        command = await self._call(effect, call, deadline)
+        result = interpret(effect.action, command, agent.promotable, effect.active)
+
+        if result.ok and notifies and effect.action in _POST_NOTIFIED:
+            await self._notify_local_change(effect, agent, "post", deadline)
+        if result.ok and notifies and effect.action == "promote":
+            self._markers.record_promotion(key, effect.epoch)
+        if result.ok and effect.action == "stop":
+            await self._start_parameters.save(instance, None)
+        return result
+
+    async def _with_effective_parameters(
         self, effect: RunService, agent: ResourceAgent, deadline: float
     ) -> ResourceAgent:
-        """Return an agent with the parameters that find what runs: they may have changed since.
+        """Return the agent with the parameters that find the running instance.
 
-        The former ones are forgotten only if others find it, or if it is certainly stopped.
+        The parameters may have changed since the start. The old ones are dropped only if the new
+        ones find the instance, or if the instance is certainly stopped.
         """
-        name = instance_name(effect.group, effect.service)
-        former = self._started.get(name)
-        if former is None or former == agent.parameters:
+        instance = instance_name(effect.group, effect.service)
+        old_parameters = self._start_parameters.get(instance)
+        if old_parameters is None or old_parameters == agent.parameters:
             return agent
-        before, found = replace(agent, parameters=former), list[ObservedState]()
-        if effect.action == "monitor" and self._in_vain.get(name) == agent.parameters:
-            return before
-        for one in (agent, before):
-            ended = await self._call(
-                effect, AgentCall(one, name, "monitor", effect.timeout), deadline
-            )
-            found.append(interpret("probe", ended, agent.promotable, effect.active).found)
-        if (
-            found[0] not in (ObservedState.STARTED, ObservedState.PROMOTED)
-            and found[1] is not ObservedState.STOPPED
-        ):
-            self._in_vain[name] = agent.parameters
-            return before
-        await self._started.note(
-            name, agent.parameters if found[0] is not ObservedState.STOPPED else None
+        old_agent = replace(agent, parameters=old_parameters)
+        unmatched = self._unmatched_parameters.get(instance)
+        if effect.action == "monitor" and unmatched == agent.parameters:
+            return old_agent
+
+        async def probe(variant: ResourceAgent) -> ObservedState:
+            call = AgentCall(variant, instance, "monitor", effect.timeout)
+            command = await self._call(effect, call, deadline)
+            return interpret("probe", command, agent.promotable, effect.active).state
+
+        new_state, old_state = await probe(agent), await probe(old_agent)
+        if new_state not in _RUNNING and old_state is not ObservedState.STOPPED:
+            self._unmatched_parameters[instance] = agent.parameters
+            return old_agent
+        await self._start_parameters.save(
+            instance, None if new_state is ObservedState.STOPPED else agent.parameters
         )
         return agent
 
-    def _call_of(self, effect: RunService, agent: ResourceAgent) -> AgentCall:
-        """hamgr's probe is a monitor that does not recur."""
-        action = "monitor" if effect.action == "probe" else effect.action
-        return AgentCall(
-            agent,
-            instance_name(effect.group, effect.service),
-            action,
-            effect.timeout,
-            agent.interval if effect.action == "monitor" else 0,
+    async def _call(self, effect: RunService, call: AgentCall, deadline: float) -> CommandResult:
+        """Call the resource agent as part of an action, unless the action has been aborted."""
+        if effect.run in self._aborted:
+            return CommandResult(None, self._aborted[effect.run])
+        topology = self._topology()
+        locations = topology.locate(effect.group, effect.service)
+        self._commands[effect.run], finished = self._spawn(
+            effect, call, deadline, topology, locations
         )
+        try:
+            return await finished
+        finally:
+            del self._commands[effect.run]
 
-    async def _notify(
-        self, effect: RunService, agent: ResourceAgent, kind: str, deadline: float
+    def _spawn(
+        self,
+        effect: RunService,
+        call: AgentCall,
+        deadline: float,
+        topology: ClusterTopology,
+        locations: ServiceLocations,
+    ) -> "tuple[int, asyncio.Future[CommandResult]]":
+        """Start the resource agent. Return the command number and a future for its result."""
+        loop = asyncio.get_running_loop()
+        finished: asyncio.Future[CommandResult] = loop.create_future()
+        number = self.context.runner.start(
+            (str(call.agent.path(self._paths.root)), call.action),
+            self.context.environment(effect) | environment(call, self._paths, topology, locations),
+            max(0.0, round(deadline - loop.time(), 2)),
+            partial(_resolve, finished),
+            group=effect.group if call.action in STARTING_ACTIONS else "",
+            reported_timeout_s=call.timeout / SECOND,
+        )
+        return number, finished
+
+    # ---- Notifications
+
+    async def _notify_local_change(
+        self, effect: RunService, agent: ResourceAgent, phase: str, deadline: float
     ) -> None:
-        """Tell the agent. Before the action, half of the time is left to the action itself.
+        """Send the "pre" or "post" notification of a local action.
 
-        That it fails changes nothing, as with Pacemaker: it must not, says the API.
+        A pre-notification may use half of the remaining time. As in Pacemaker, a failed
+        notification does not affect the action.
         """
         now = asyncio.get_running_loop().time()
-        until = now + (deadline - now) / 2 if kind == "pre" else deadline
+        until = now + (deadline - now) / 2 if phase == "pre" else deadline
         call = AgentCall(
             agent,
             instance_name(effect.group, effect.service),
             "notify",
             round((until - now) * SECOND),
-            notify=(kind, effect.action),
+            notify=(phase, effect.action),
         )
-        ended = await self._call(effect, call, until)
-        if not ended.ok:
+        result = await self._call(effect, call, until)
+        if not result.ok:
             log.warning(
-                "%s of group %s was not told of %s (%s): %s",
+                "%s-%s notification of service %s in group %s failed: %s",
+                phase,
+                effect.action,
                 effect.service,
                 effect.group,
-                effect.action,
-                kind,
-                ended.reason,
+                result.reason,
             )
 
-    async def _call(self, effect: RunService, call: AgentCall, deadline: float) -> CommandResult:
-        if effect.run in self._given_up:
-            return CommandResult(None, self._given_up[effect.run])
-        peers = self._picture()
-        self._numbers[effect.run], ended = self._start(
-            effect, call, deadline, peers, peers.of(effect.group, effect.service)
-        )
-        try:
-            how = await ended
-        finally:
-            del self._numbers[effect.run]
-        # The runner knows only what was left of the timeout: people look for the one of the file.
-        return how._replace(
-            ending=re.sub(r"(?<=^no answer in )\S+", f"{call.timeout / SECOND:g}", how.ending)
-        )
-
-    def _start(
-        self,
-        effect: RunService,
-        call: AgentCall,
-        deadline: float,
-        peers: ClusterTopology,
-        replicas: ServiceLocations,
-    ) -> "tuple[int, asyncio.Future[CommandResult]]":
-        loop = asyncio.get_running_loop()
-        ended: asyncio.Future[CommandResult] = loop.create_future()
-        number = self._runs.start(
-            (str(call.agent.path(self._place.root)), call.action),
-            {
-                **action_environment(self._cluster, self._node, effect),
-                **environment(call, self._place, peers, replicas),
-            },
-            max(0.0, round(deadline - loop.time(), 2)),
-            partial(_settle, ended),
-            group=effect.group if call.action in STARTING_ACTIONS else "",
-        )
-        return number, ended
-
-    async def _tell_replica(self, key: Key, effect: NotifyReplicas) -> None:
-        """Tell one service here of another node's; only if it runs, and as a replica."""
+    async def _notify_remote_change(self, key: ServiceKey, effect: NotifyReplicas) -> None:
+        """Notify a service of a promotion or demotion elsewhere, if it runs here as a replica."""
         agent = self._agents.get(key)
-        if agent is None or self._here.get(key) is not ObservedState.STARTED:
+        if agent is None or self._local_states.get(key) is not ObservedState.STARTED:
             return
-        until = asyncio.get_running_loop().time() + NOTIFY_TIMEOUT_S
-        for kind in ("pre", "post") if effect.action == "promote" else ("post",):
-            self._told[key], ended = self._start_telling(key, agent, effect, kind, until)
-            end = await ended
-            if not end.ok:
+        deadline = asyncio.get_running_loop().time() + NOTIFY_TIMEOUT_S
+        for phase in ("pre", "post") if effect.action == "promote" else ("post",):
+            self._notification_commands[key], finished = self._spawn_notification(
+                key, agent, effect, phase, deadline
+            )
+            result = await finished
+            if not result.ok:
                 log.warning(
-                    "%s of group %s was not told of the %s on %s: %s",
+                    "service %s in group %s could not be notified of the %s on %s: %s",
                     key[1],
                     key[0],
                     effect.action,
                     effect.node,
-                    end.reason,
+                    result.reason,
                 )
-            if self._told.pop(key, None) is None or end.ending:
+            preempted = self._notification_commands.pop(key, None) is None
+            if preempted or result.abort_reason:
                 return
-            if end.ok and kind == "post":
-                self._marks.told(key, effect)
+            if result.ok and phase == "post":
+                self._markers.record_notification(key, effect)
 
-    def _start_telling(
-        self, key: Key, agent: ResourceAgent, effect: NotifyReplicas, kind: str, until: float
+    def _spawn_notification(
+        self,
+        key: ServiceKey,
+        agent: ResourceAgent,
+        effect: NotifyReplicas,
+        phase: str,
+        deadline: float,
     ) -> "tuple[int, asyncio.Future[CommandResult]]":
-        """The lists of replicas are as they were before the change, as with Pacemaker."""
-        was = ObservedState.STARTED if effect.action == "promote" else ObservedState.PROMOTED
         call = AgentCall(
             agent,
             instance_name(*key),
             "notify",
             round(NOTIFY_TIMEOUT_S * SECOND),
-            notify=(kind, effect.action),
+            notify=(phase, effect.action),
             subject=effect.node,
         )
-        as_action = RunService(
+        action = RunService(
             run=0,
             group=key[0],
             service=key[1],
@@ -369,110 +396,95 @@ class OcfDriver:
             timeout=call.timeout,
             target=effect.node,
         )
-        peers = self._picture()
-        return self._start(as_action, call, until, peers, _with(peers.of(*key), effect.node, was))
-
-    def _end_telling(self, key: Key) -> None:
-        if key in self._told:
-            self._runs.cancel(self._told.pop(key))
-
-    def _note(self, effect: RunService, judged: Verdict) -> None:
-        """Keep what is known of this node from its own actions."""
-        key = (effect.group, effect.service)
-        found = judged.found
-        if judged.ok and found is ObservedState.UNKNOWN:
-            found = _BECOMES.get(effect.action, ObservedState.UNKNOWN)
-        if found not in (ObservedState.UNKNOWN, ObservedState.ABSENT):
-            self._here[key] = found
-        if judged.ok and (
-            effect.action == "probe" or found in (ObservedState.STARTED, ObservedState.PROMOTED)
-        ):
-            self._note_ability(key, judged)  # a service before it may have brought what was missing
-
-    def _note_ability(self, key: Key, judged: Verdict) -> None:
-        before = self._unable.pop(key, "")
-        if judged.unable:
-            self._unable[key] = judged.reason
-        if before != self._unable.get(key, ""):
-            self._post_score(key)
-
-    def _picture(self) -> ClusterTopology:
-        """The cluster, with this node as its own actions found it."""
-        peers = self._look()
-        return replace(
-            peers, of=lambda *key: _with(peers.of(*key), self._node, self._here.get(key))
+        # As in Pacemaker, the lists of instances describe the state before the change.
+        previous_state = (
+            ObservedState.STARTED if effect.action == "promote" else ObservedState.PROMOTED
         )
+        topology = self._topology()
+        locations = _with_state(topology.locate(*key), effect.node, previous_state)
+        return self._spawn(action, call, deadline, topology, locations)
 
-    def _attribute_changed(self, node: NodeName, name: str, value: str | None) -> None:
-        for key in self._agents if node == CLUSTER else ():
-            if name == instance_name(*key) + PROMOTED:
-                self._telling.news(key)
-        if node != self._node:
-            return
-        if not name.startswith(SCORE_PREFIX):
-            self._post(AttributeChanged(name=name, value=value))
-        for key in self._agents:
-            if name == SCORE_PREFIX + instance_name(*key):
+    def _kill_notification(self, key: ServiceKey) -> None:
+        if key in self._notification_commands:
+            self.context.runner.cancel(self._notification_commands.pop(key))
+
+    # ---- Local state and scores
+
+    def _record_result(self, effect: RunService, result: AgentResult) -> None:
+        key = (effect.group, effect.service)
+        state = result.state
+        if result.ok and state is ObservedState.UNKNOWN:
+            state = _STATE_AFTER.get(effect.action, ObservedState.UNKNOWN)
+        if state not in (ObservedState.UNKNOWN, ObservedState.ABSENT):
+            self._local_states[key] = state
+        # A successful start overrides a failed probe: an earlier service of the group may have
+        # provided what was missing.
+        if result.ok and (effect.action == "probe" or state in _RUNNING):
+            previous = self._cannot_run.pop(key, "")
+            if result.cannot_run:
+                self._cannot_run[key] = result.reason
+            if previous != self._cannot_run.get(key, ""):
                 self._post_score(key)
 
-    def _post_score(self, key: Key) -> None:
-        """Post how well this node would do: what cannot run here at all overrides its score.
+    def _topology(self) -> ClusterTopology:
+        """Return the cluster topology, corrected by the results of local actions."""
+        topology = self.context.topology()
+        return replace(
+            topology,
+            locate=lambda *key: _with_state(
+                topology.locate(*key), self._node, self._local_states.get(key)
+            ),
+        )
 
-        Pacemaker promotes no replica that has no score: its priority for that is -1 then.
-        """
-        agent = self._agents.get(key)
-        if agent is None:
-            return
-        points, reason = self._score(key, agent)
-        self._post(ServiceScored(group=key[0], service=key[1], score=points, reason=reason))
+    def _on_attribute_changed(self, node: NodeName, name: str, value: str | None) -> None:
+        for key in self._agents:
+            if node == CLUSTER and name == instance_name(*key) + PROMOTED:
+                self._notifications.recheck(key)
+            elif node == self._node and name == SCORE_PREFIX + instance_name(*key):
+                self._post_score(key)
 
-    def _score(self, key: Key, agent: ResourceAgent) -> tuple[int, str]:
-        if key in self._unable:
-            return -INFINITY, self._unable[key]
+    def _post_score(self, key: ServiceKey) -> None:
+        if key in self._agents:
+            self.report_score(key, *self._score(key))
+
+    def _score(self, key: ServiceKey) -> tuple[int, str]:
+        """Return this node's score for a service, and the reason if the number needs one."""
+        if key in self._cannot_run:
+            return -INFINITY, self._cannot_run[key]
         name = SCORE_PREFIX + instance_name(*key)
         values = (self._attributes.get(self._node, name, lifetime) for lifetime in Lifetime)
         value = next((value for value in values if value is not None), None)
+        if value is None and self._agents[key].promotable:
+            # Pacemaker does not promote a replica without a score either.
+            return -1, "the resource agent has not set a promotion score"
         if value is None:
-            return (-1, "its agent has set none") if agent.promotable else (0, "")
+            return 0, ""
         try:
             return parse_score(value), ""
         except ValueError:
-            return -INFINITY, f"promotion score {value!r} is no number"
-
-    def _answer(self, effect: RunService, judged: Verdict) -> None:
-        self._post(
-            ServiceAnswered(
-                run=effect.run,
-                group=effect.group,
-                service=effect.service,
-                action=effect.action,
-                ok=judged.ok,
-                reason=judged.reason,
-                found=judged.found,
-            )
-        )
+            return -INFINITY, f"promotion score {value!r} is not a number"
 
 
-def _make_rsctmp() -> None:
-    """Agents take it for given. Debian's resource-agents makes it at each boot, too."""
+def _create_rsctmp() -> None:
+    """Create HA_RSCTMP, which resource agents assume to exist. It is on a tmpfs."""
     Path(RSCTMP).mkdir(mode=0o1755, parents=True, exist_ok=True)
 
 
-def _settle(future: "asyncio.Future[CommandResult]", ended: CommandResult) -> None:
+def _resolve(future: "asyncio.Future[CommandResult]", result: CommandResult) -> None:
     if not future.done():
-        future.set_result(ended)
+        future.set_result(result)
 
 
-def _with(
-    replicas: ServiceLocations, node: NodeName, found: ObservedState | None
+def _with_state(
+    locations: ServiceLocations, node: NodeName, state: ObservedState | None
 ) -> ServiceLocations:
-    """Return where a service runs, with one node as it was found."""
-    if found is None:
-        return replicas
-    promoted = tuple(one for one in replicas.promoted if one != node)
-    unpromoted = tuple(one for one in replicas.unpromoted if one != node)
-    if found is ObservedState.PROMOTED:
+    """Return `locations` with one node set to the given state. None leaves them unchanged."""
+    if state is None:
+        return locations
+    promoted = tuple(other for other in locations.promoted if other != node)
+    unpromoted = tuple(other for other in locations.unpromoted if other != node)
+    if state is ObservedState.PROMOTED:
         promoted = (*promoted, node)
-    elif found in (ObservedState.STARTED, ObservedState.FAILED):
+    elif state in (ObservedState.STARTED, ObservedState.FAILED):
         unpromoted = (*unpromoted, node)
-    return replace(replicas, promoted=promoted, unpromoted=unpromoted)
+    return replace(locations, promoted=promoted, unpromoted=unpromoted)

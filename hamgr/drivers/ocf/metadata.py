@@ -1,8 +1,8 @@
-"""What an OCF resource agent says of itself: its meta-data, from XML text to typed structs.
+"""Parses the XML metadata of an OCF resource agent.
 
-Sources: the OCF resource agent API 1.1 (ra-api.rng) and 1.0 (ra-api-1.dtd), and what the agents of
-Debian 12 really print. Of 1.0 are understood: `unique` for `unique-group`, the roles Master and
-Slave for Promoted and Unpromoted, `<version>` absent, times that are plain seconds.
+Sources: the OCF resource agent API 1.1 (ra-api.rng) and 1.0 (ra-api-1.dtd), and the output of the
+agents in Debian 12. The 1.0 forms are accepted as well: `unique`, the roles Master and Slave, a
+missing `<version>`, and durations without a unit.
 """
 
 import re
@@ -32,48 +32,48 @@ _UNITS: dict[str, Duration] = {
 
 
 class MetadataError(ValueError):
-    """The text is no meta-data of a resource agent; says why."""
+    """The text is not valid resource agent metadata."""
 
 
 class Parameter(Struct, frozen=True, kw_only=True):
-    """One parameter that an agent takes, as OCF_RESKEY_name."""
+    """A parameter of a resource agent, which is passed as OCF_RESKEY_<name>."""
 
     name: str
     type: str
-    """string, integer, boolean, second or select, in small letters."""
+    """One of string, integer, boolean, second and select."""
     default: str | None = None
-    """As the agent prints it, which may depend on the machine; None: it has none."""
+    """The default value, which may depend on the machine, or None if there is none."""
     required: bool = False
     unique_group: str = ""
-    """Services that share all values of a group cannot both run; empty: it is in none."""
+    """Two services must not agree in all parameters of a unique group. "" means no group."""
     reloadable: bool = False
     deprecated: bool = False
     options: tuple[str, ...] = ()
-    """select: the values that there are."""
-    about: str = ""
-    """In a few words."""
+    """The allowed values of a parameter of type select."""
+    summary: str = ""
+    """The short description."""
     explanation: str = ""
 
 
 class Operation(Struct, frozen=True, kw_only=True):
-    """One action that an agent offers, with what it advises for it."""
+    """An action that a resource agent supports, with its advised settings."""
 
     name: str
     timeout: Duration = 0
-    """At least; 0: it advises nothing."""
+    """The advised minimum timeout, or 0 if none is advised."""
     interval: Duration = 0
     role: str = ""
-    """Promoted, Unpromoted, or empty: whatever role it has."""
+    """"Promoted", "Unpromoted", or "" if the entry applies to any role."""
     depth: int = 0
-    """OCF_CHECK_LEVEL of a monitor: how thorough it is."""
+    """The OCF_CHECK_LEVEL of a monitor."""
 
 
 class AgentMetadata(Struct, frozen=True, kw_only=True):
-    """All that an agent says of itself."""
+    """The metadata of a resource agent."""
 
     name: str
     version: str = ""
-    about: str = ""
+    summary: str = ""
     explanation: str = ""
     deprecated: bool = False
     parameters: tuple[Parameter, ...] = ()
@@ -81,42 +81,42 @@ class AgentMetadata(Struct, frozen=True, kw_only=True):
 
     @property
     def promotable(self) -> bool:
-        """Whether it can have replicas of which some are promoted."""
-        return self.offers("promote") and self.offers("demote")
+        """Whether the resource agent supports both promote and demote."""
+        return self.supports("promote") and self.supports("demote")
 
-    def offers(self, action: str) -> bool:
-        """Whether it has this action."""
+    def supports(self, action: str) -> bool:
+        """Return whether the resource agent lists this action."""
         return any(operation.name == action for operation in self.operations)
 
     def parameter(self, name: str) -> Parameter | None:
-        """Return the parameter of this name."""
-        return next((one for one in self.parameters if one.name == name), None)
+        """Return the parameter with this name, or None."""
+        return next((parameter for parameter in self.parameters if parameter.name == name), None)
 
     def advised_timeout(self, action: str) -> Duration:
-        """Return the longest timeout that it advises for an action; 0 if none."""
-        return max((one.timeout for one in self.operations if one.name == action), default=0)
+        """Return the longest timeout advised for an action in nanoseconds, or 0 if there is none."""
+        return max((entry.timeout for entry in self.operations if entry.name == action), default=0)
 
 
 def parse(text: str) -> AgentMetadata:
-    """Return what meta-data says, whatever is printed around it. Raises MetadataError."""
+    """Parse the output of the meta-data action. Raises MetadataError."""
     root = _root(text)
     if not (name := root.get("name", "").strip()):
-        raise MetadataError("its meta-data names no agent")
+        raise MetadataError("the resource-agent element has no name")
     return AgentMetadata(
         name=name,
         version=_version(root),
-        about=_text(root, "shortdesc"),
+        summary=_text(root, "shortdesc"),
         explanation=_text(root, "longdesc"),
         deprecated=root.find("deprecated") is not None,
         parameters=_parameters(root),
         operations=tuple(
-            _operation(one) for one in root.iterfind("actions/action") if one.get("name")
+            _operation(action) for action in root.iterfind("actions/action") if action.get("name")
         ),
     )
 
 
 def duration(text: str) -> Duration:
-    """Return a time of meta-data: "20s", "20", "500ms", "2min"; 0 if it is none."""
+    """Convert a duration such as "20s", "20" or "2min" to nanoseconds. Return 0 if invalid."""
     match = _TIME.fullmatch(text.lower())
     if match is None or match[2] not in _UNITS:
         return 0
@@ -124,35 +124,35 @@ def duration(text: str) -> Duration:
 
 
 def _root(text: str) -> Element:
-    """Agents may print warnings before and after the document: only the document is read."""
+    """Return the root element, ignoring any warnings that the agent prints around it."""
     begin, end = text.find(f"<{ROOT_TAG}"), text.rfind(f"</{ROOT_TAG}>")
     if begin < 0 or end < begin:
-        raise MetadataError("it prints no meta-data (no element resource-agent)")
+        raise MetadataError("the output contains no resource-agent element")
     try:
         return ElementTree.fromstring(text[begin:end] + f"</{ROOT_TAG}>")
     except ElementTree.ParseError as error:
-        raise MetadataError(f"its meta-data is no XML: {error}") from error
+        raise MetadataError(f"the output is not valid XML: {error}") from error
 
 
 def _version(root: Element) -> str:
-    """The agent's own version is an attribute in 1.0 and in 1.1; <version> is the API's in 1.1."""
+    """Return the agent's version attribute, or else the API version from `<version>`."""
     return root.get("version") or _text(root, "version")
 
 
 def _text(element: Element, tag: str) -> str:
-    """Return the text of a child, in English if there are several, on lines as it was written."""
-    found = element.findall(tag)
-    english = [one for one in found if one.get("lang", "en").lower().startswith("en")]
-    return "".join((english or found)[0].itertext()).strip() if found else ""
+    """Return the text of a child element, preferring English, or "" if there is none."""
+    children = element.findall(tag)
+    english = [child for child in children if child.get("lang", "en").lower().startswith("en")]
+    return "".join((english or children)[0].itertext()).strip() if children else ""
 
 
 def _parameters(root: Element) -> tuple[Parameter, ...]:
-    """Of a name that is given twice, the first counts: that is what agents read."""
-    found: dict[str, Parameter] = {}
+    """Return the parameters. If a name occurs twice, the first definition wins."""
+    parameters: dict[str, Parameter] = {}
     for element in root.iterfind("parameters/parameter"):
         if name := element.get("name", "").strip():
-            found.setdefault(name, _parameter(name, element))
-    return tuple(found.values())
+            parameters.setdefault(name, _parameter(name, element))
+    return tuple(parameters.values())
 
 
 def _parameter(name: str, element: Element) -> Parameter:
@@ -166,14 +166,14 @@ def _parameter(name: str, element: Element) -> Parameter:
         unique_group=_unique_group(name, element),
         reloadable=_true(element.get("reloadable")),
         deprecated=element.find("deprecated") is not None,
-        options=tuple(one.get("value", "") for one in content.iterfind("option")),
-        about=_text(element, "shortdesc"),
+        options=tuple(option.get("value", "") for option in content.iterfind("option")),
+        summary=_text(element, "shortdesc"),
         explanation=_text(element, "longdesc"),
     )
 
 
 def _unique_group(name: str, element: Element) -> str:
-    """`unique` of API 1.0 means a group of its own; there it also meant that it cannot reload."""
+    """Return the unique group. `unique` of API 1.0 is a group with only this parameter."""
     return element.get("unique-group") or (name if _true(element.get("unique")) else "")
 
 

@@ -1,23 +1,16 @@
-"""How far notifications have come: what drivers leave for each other beside what agents do.
+"""Delivers notifications about promotions and demotions on other nodes to local replicas.
 
-    NAME-promoted  of the cluster: the epoch of the last promotion, written after what the primary's
-                   agent left for its replicas (NAME_REPL_INFO of mysql), in the same record; so
-                   whoever reads it has read that, too
-    NAME-told      of this node, private: the epoch of the last promotion that its replica knows of
+Resource agents assume that no two actions of a resource overlap, and a notification is an action.
+Notifications are therefore queued per service. A regular action waits a limited time for a running
+notification and then kills it. A queued notification is dropped when one with a later epoch arrives.
 
-Agents need to be told of a promotion once: mysql's, told of the same primary twice, stops its
-replication. It knows a primary that it was told of when it was started (notify_promoted_uname).
+A new primary may publish attributes that its replicas need, such as NAME_REPL_INFO of the mysql
+agent. These travel through ZooKeeper, which is slower than the heartbeat that announces the
+promotion. The notification therefore waits for them for up to READY_TIMEOUT_S. If it has to be sent
+without them, it is repeated when they arrive.
 
-Notifications of what became of other nodes' replicas: beside the actions, never during one.
-
-Agents count on it that no two actions of a resource run at once, and a notification is one. So for
-each service they wait their turn, and an action that comes meanwhile waits for the one under way,
-but only so long; then that is ended, and begun anew after an action that only looked. A
-notification that a later right has overtaken is left out.
-
-A promotion is told of when what the primary left for its replicas has come, too: heartbeats are
-faster than ZooKeeper, and without ZooKeeper it is told all the same after a while, and once more
-when that has come.
+Otherwise each promotion is notified only once, because the mysql agent stops replication when it is
+notified of the same primary twice.
 """
 
 import asyncio
@@ -28,56 +21,69 @@ from typing import NamedTuple
 
 from hamgr.attributes.store import CLUSTER, Attributes, InvalidAttributeError, Lifetime
 from hamgr.drivers.ocf.agent import instance_name
+from hamgr.drivers.settings import ServiceKey
 from hamgr.model.effects import NotifyReplicas
-from hamgr.model.types import Epoch, GroupName, NodeName, ServiceName
+from hamgr.model.types import Epoch, NodeName
 
 log = logging.getLogger(__name__)
 
-Key = tuple[GroupName, ServiceName]
-PROMOTED, NOTIFIED = "-promoted", "-told"
+PROMOTED = "-promoted"
+"""Suffix of the cluster attribute that holds the epoch of the last promotion. It is written after
+the primary's own attributes and to the same record, so a node that sees it has those as well."""
+NOTIFIED = "-notified"
+"""Suffix of the private attribute that holds the epoch of the last promotion notified locally."""
+QUEUE_LENGTH_MAX = 4
+"""Notifications queued per service. Older ones are obsolete."""
+NOTIFY_TIMEOUT_S = 90.0
+"""Timeout of a notification. Most resource agents advise this value."""
+READY_TIMEOUT_S = 10.0
+"""How long a notification waits for the primary's attributes. ZooKeeper needs 1 to 4 s to recover
+if one of its servers died together with the old primary."""
 
 
 class NotificationMarkers:
-    """The marks of one node's services."""
+    """Records in attributes which promotions are complete and which were notified locally."""
 
     def __init__(self, node: NodeName, attributes: Attributes) -> None:
         self._node, self._attributes = node, attributes
-        self._began: dict[Key, tuple[NodeName, ...]] = {}
-        """By service: the primaries that it was told of as it was started."""
+        self._primaries_at_start: dict[ServiceKey, tuple[NodeName, ...]] = {}
+        """Primaries that each replica learned of at its start, through notify_promoted_uname."""
 
-    def promoted(self, key: Key, epoch: Epoch) -> None:
-        """A service was promoted here."""
-        self._began.pop(key, None)
+    def record_promotion(self, key: ServiceKey, epoch: Epoch) -> None:
+        """Publish that the service was promoted on this node."""
+        self._primaries_at_start.pop(key, None)
         self._set(CLUSTER, instance_name(*key) + PROMOTED, str(epoch), Lifetime.FOREVER)
 
-    def started(self, key: Key, primaries: tuple[NodeName, ...]) -> None:
-        """A service is started here, and told of these primaries."""
-        self._began[key] = primaries
+    def record_start(self, key: ServiceKey, primaries: tuple[NodeName, ...]) -> None:
+        """Record that a local replica is starting, with these primaries in its environment."""
+        self._primaries_at_start[key] = primaries
         self._set(self._node, instance_name(*key) + NOTIFIED, None, Lifetime.REBOOT)
 
-    def told(self, key: Key, effect: NotifyReplicas) -> None:
-        """A service here was told of a promotion, or demotion."""
-        self._began.pop(key, None)
+    def record_notification(self, key: ServiceKey, effect: NotifyReplicas) -> None:
+        """Record that the local replica has received a notification."""
+        self._primaries_at_start.pop(key, None)
         if effect.action == "promote":
-            self._set(
-                self._node, instance_name(*key) + NOTIFIED, str(effect.epoch), Lifetime.REBOOT
-            )
+            name = instance_name(*key) + NOTIFIED
+            self._set(self._node, name, str(effect.epoch), Lifetime.REBOOT)
 
-    def knows(self, key: Key, effect: NotifyReplicas) -> bool:
-        """Whether a service here knows of this already."""
+    def is_notified(self, key: ServiceKey, effect: NotifyReplicas) -> bool:
+        """Return whether the local replica already knows of this promotion. False for a demotion.
+
+        A promotion that the replica learned of at its start is recorded as notified.
+        """
         if effect.action != "promote":
             return False
-        if effect.node in self._began.get(key, ()):
-            self.told(key, effect)
-        return effect.epoch <= self._epoch(
-            self._node, instance_name(*key) + NOTIFIED, Lifetime.REBOOT
-        )
+        if effect.node in self._primaries_at_start.get(key, ()):
+            self.record_notification(key, effect)
+        name = instance_name(*key) + NOTIFIED
+        return effect.epoch <= self._epoch(self._node, name, Lifetime.REBOOT)
 
-    def ready(self, key: Key, effect: NotifyReplicas) -> bool:
-        """Whether what the primary left for its replicas has come."""
-        return effect.action != "promote" or effect.epoch <= self._epoch(
-            CLUSTER, instance_name(*key) + PROMOTED, Lifetime.FOREVER
-        )
+    def is_ready(self, key: ServiceKey, effect: NotifyReplicas) -> bool:
+        """Return whether the new primary's attributes have arrived. True for a demotion."""
+        if effect.action != "promote":
+            return True
+        name = instance_name(*key) + PROMOTED
+        return effect.epoch <= self._epoch(CLUSTER, name, Lifetime.FOREVER)
 
     def _epoch(self, node: NodeName, name: str, lifetime: Lifetime) -> Epoch:
         value = self._attributes.get(node, name, lifetime) or ""
@@ -87,131 +93,117 @@ class NotificationMarkers:
         try:
             self._attributes.set(node, name, value, lifetime, private=node == self._node)
         except InvalidAttributeError as error:
-            log.warning("%s is not set: %s", name, error)
+            log.warning("cannot set attribute %s: %s", name, error)
 
 
-WAITING_MAX = 4
-"""Of a service: what is older than these says nothing any more (promote, demote, by turns)."""
-NOTIFY_TIMEOUT_S = 90.0
-"""How long it may take until a service has been told: what most agents advise for notify."""
-READY_S = 10.0
-"""How long the primary's own words are waited for: longer than ZooKeeper is away when one of its
-servers has died with the old primary (1 to 4 s)."""
-
-
-class _Told(NamedTuple):
+class _Notification(NamedTuple):
     effect: NotifyReplicas
-    since: float
+    queued_at: float
 
 
 class NotificationQueue:
-    """Runs the notifications of every service, one at a time."""
+    """Runs the notifications of each service one at a time, between its regular actions."""
 
     def __init__(
         self,
-        tell: Callable[[Key, NotifyReplicas], Coroutine[None, None, None]],
-        end: Callable[[Key], None],
-        ready: Callable[[Key, NotifyReplicas], bool],
+        deliver: Callable[[ServiceKey, NotifyReplicas], Coroutine[None, None, None]],
+        kill: Callable[[ServiceKey], None],
+        is_ready: Callable[[ServiceKey, NotifyReplicas], bool],
     ) -> None:
-        """`tell` runs one to its end, and `end` has the one under way end now.
+        """`deliver` runs a notification, and `kill` aborts the running one.
 
-        `ready`: what the primary left for its replicas has come.
+        `is_ready` returns whether the primary's attributes have arrived.
         """
-        self._tell, self._end, self._ready = tell, end, ready
-        self._waiting: defaultdict[Key, deque[_Told]] = defaultdict(
-            lambda: deque(maxlen=WAITING_MAX)
+        self._deliver, self._kill, self._is_ready = deliver, kill, is_ready
+        self._queues: defaultdict[ServiceKey, deque[_Notification]] = defaultdict(
+            lambda: deque(maxlen=QUEUE_LENGTH_MAX)
         )
-        self._running: dict[Key, asyncio.Task[None]] = {}
-        self._last: dict[Key, _Told] = {}
-        """By service: what was begun last."""
-        self._late: dict[Key, NotifyReplicas] = {}
-        """By service: what was told without the primary's own words."""
-        self._timers: dict[Key, asyncio.TimerHandle] = {}
-        self._acting: Counter[Key] = Counter()
+        self._running: dict[ServiceKey, asyncio.Task[None]] = {}
+        self._last_started: dict[ServiceKey, _Notification] = {}
+        self._premature: dict[ServiceKey, NotifyReplicas] = {}
+        """Notifications that were sent before the primary's attributes had arrived."""
+        self._timers: dict[ServiceKey, asyncio.TimerHandle] = {}
+        self._pauses: Counter[ServiceKey] = Counter()
         self._closed = False
 
-    def add(self, key: Key, effect: NotifyReplicas) -> None:
-        """Tell a service, when its turn has come."""
-        waiting = self._waiting[key]
-        for old in [
-            old
-            for old in waiting
-            if old.effect.epoch < effect.epoch and old.effect.action == effect.action
-        ]:
-            waiting.remove(old)
-        waiting.append(_Told(effect, _now()))
-        self._next(key)
+    def add(self, key: ServiceKey, effect: NotifyReplicas) -> None:
+        """Queue a notification, and drop queued ones of the same action with an earlier epoch."""
+        queue = self._queues[key]
+        for queued in list(queue):
+            if queued.effect.epoch < effect.epoch and queued.effect.action == effect.action:
+                queue.remove(queued)
+        queue.append(_Notification(effect, _now()))
+        self._start_next(key)
 
-    def news(self, key: Key) -> None:
-        """What a primary left for its replicas may have come."""
-        late = self._late.get(key)
-        if late is not None and self._ready(key, late):
-            self.add(key, self._late.pop(key))
-        self._next(key)
+    def recheck(self, key: ServiceKey) -> None:
+        """Send or repeat a notification if the primary's attributes have now arrived."""
+        premature = self._premature.get(key)
+        if premature is not None and self._is_ready(key, premature):
+            self.add(key, self._premature.pop(key))
+        self._start_next(key)
 
-    def forget(self, key: Key) -> None:
-        """Tell nothing of what was before: the service itself is promoted."""
-        self._waiting[key].clear()
-        self._late.pop(key, None)
+    def discard(self, key: ServiceKey) -> None:
+        """Drop all pending notifications of a service, because it is being promoted locally."""
+        self._queues[key].clear()
+        self._premature.pop(key, None)
 
-    async def make_way(self, key: Key, within_s: float, looks: bool) -> None:
-        """An action of the service is about to run: return when nothing else does.
+    async def pause(self, key: ServiceKey, wait_s: float, *, requeue: bool) -> None:
+        """Hold back notifications until `resume`, and return once none is running.
 
-        What is told just now may take that long to end; then it is ended. Call `go_on` afterwards.
-        `looks`: the action changes nothing.
+        A running notification is killed after `wait_s`. With `requeue`, it is sent again later.
         """
-        self._acting[key] += 1
+        self._pauses[key] += 1
         running = self._running.get(key)
         if running is None:
             return
-        await asyncio.wait((running,), timeout=within_s)
+        await asyncio.wait((running,), timeout=wait_s)
         if running.done():
             return
-        cut = self._last[key]
-        if looks and _now() < cut.since + NOTIFY_TIMEOUT_S:
-            self._waiting[key].appendleft(cut)
-        self._end(key)
+        interrupted = self._last_started[key]
+        if requeue and _now() < interrupted.queued_at + NOTIFY_TIMEOUT_S:
+            self._queues[key].appendleft(interrupted)
+        self._kill(key)
         await asyncio.wait((running,))
 
-    def go_on(self, key: Key) -> None:
-        """The action is over."""
-        self._acting[key] -= 1
-        self._next(key)
+    def resume(self, key: ServiceKey) -> None:
+        """Undo one call of `pause`."""
+        self._pauses[key] -= 1
+        self._start_next(key)
 
-    def shut(self) -> None:
-        """Tell nothing more but what is under way."""
+    def close(self) -> None:
+        """Start no further notifications."""
         self._closed = True
         for timer in self._timers.values():
             timer.cancel()
 
-    async def ended(self) -> None:
-        """Return when nothing is told any more."""
+    async def wait_idle(self) -> None:
+        """Wait until the running notifications have ended."""
         if self._running:
             await asyncio.wait(tuple(self._running.values()))
 
-    def _next(self, key: Key) -> None:
-        if self._closed or self._acting[key] or key in self._running or not self._waiting[key]:
+    def _start_next(self, key: ServiceKey) -> None:
+        if self._closed or self._pauses[key] or key in self._running or not self._queues[key]:
             return
-        first = self._waiting[key][0]
-        ready = self._ready(key, first.effect)
-        if not ready and _now() < first.since + READY_S:
+        first = self._queues[key][0]
+        ready = self._is_ready(key, first.effect)
+        if not ready and _now() < first.queued_at + READY_TIMEOUT_S:
             if key in self._timers:
                 self._timers[key].cancel()
             self._timers[key] = asyncio.get_running_loop().call_at(
-                first.since + READY_S, self._next, key
+                first.queued_at + READY_TIMEOUT_S, self._start_next, key
             )
             return
-        self._late.pop(key, None)
+        self._premature.pop(key, None)
         if not ready:
-            self._late[key] = first.effect
-        self._last[key] = self._waiting[key].popleft()
-        task = asyncio.create_task(self._tell(key, first.effect))
+            self._premature[key] = first.effect
+        self._last_started[key] = self._queues[key].popleft()
+        task = asyncio.create_task(self._deliver(key, first.effect))
         self._running[key] = task
-        task.add_done_callback(lambda _: self._told(key))
+        task.add_done_callback(lambda _: self._on_delivered(key))
 
-    def _told(self, key: Key) -> None:
+    def _on_delivered(self, key: ServiceKey) -> None:
         del self._running[key]
-        self._next(key)
+        self._start_next(key)
 
 
 def _now() -> float:

@@ -1,75 +1,83 @@
-"""The options of Pacemaker's commands, read as GLib reads them (GOptionContext). Pure."""
+"""Parses the options of Pacemaker's commands with the rules of GLib's GOptionContext.
+
+argparse is unsuitable, because it rejects values that begin with a hyphen, as in `-v -INFINITY`.
+"""
 
 from collections.abc import Iterator, Mapping
 from typing import NamedTuple
 
 
 class UsageError(ValueError):
-    """An option is unknown, or lacks its value; says which."""
+    """An option is unknown, or its value is missing."""
 
 
 class Option(NamedTuple):
-    """One option, under whichever of its names it was given."""
+    """A parsed option. `key` is its canonical name, whichever alias was used."""
 
     key: str
     value: str = ""
 
 
 Table = Mapping[str, tuple[str, str]]
-"""By name without hyphens: the key, and whether a value follows ("=", "?": may follow, "": not)."""
+"""Maps each option name, without hyphens, to its key and kind. The kind is "=" if a value is
+required, "?" if it is optional, and "" for a flag.
+"""
 
 
 def table(text: str) -> Table:
-    """Return a table from "name=,n delete,D promotion?,p": key, kind and further names of each."""
-    found = {}
-    for word in text.split():
-        first, *others = word.split(",")
+    """Build a Table from a specification such as "name=,n delete,D promotion?,p".
+
+    Each entry consists of the key, its kind, and its comma-separated aliases.
+    """
+    entries = {}
+    for entry in text.split():
+        first, *aliases = entry.split(",")
         key = first.rstrip("=?")
-        found.update(dict.fromkeys((key, *others), (key, first[len(key) :])))
-    return found
+        entries.update(dict.fromkeys((key, *aliases), (key, first[len(key) :])))
+    return entries
 
 
 def read(known: Table, arguments: tuple[str, ...]) -> Iterator[Option]:
-    """Yield the options in their order; other words are yielded with an empty key."""
+    """Yield the options in order, and positional arguments with an empty key. Raises UsageError."""
     rest = list(arguments)
     while rest:
-        word = rest.pop(0)
-        if word.startswith("--") and word != "--":
-            yield _long(known, word, rest)
-        elif word.startswith("-") and word not in ("-", "--"):
-            yield from _short(known, word[1:], rest)
-        elif word != "--":
-            yield Option("", word)
+        argument = rest.pop(0)
+        if argument.startswith("--") and argument != "--":
+            yield _long(known, argument, rest)
+        elif argument.startswith("-") and argument not in ("-", "--"):
+            yield from _short(known, argument[1:], rest)
+        elif argument != "--":
+            yield Option("", argument)
 
 
-def _long(known: Table, word: str, rest: list[str]) -> Option:
-    name, given, value = word[2:].partition("=")
+def _long(known: Table, argument: str, rest: list[str]) -> Option:
+    name, separator, value = argument[2:].partition("=")
     key, kind = _find(known, name, f"--{name}")
-    if given:
+    if separator:
         return Option(key, value)
     return _with_value(key, kind, f"--{name}", rest)
 
 
 def _short(known: Table, letters: str, rest: list[str]) -> Iterator[Option]:
-    """Several letters may share a hyphen; a value follows its letter at once, or as a word."""
-    for place, letter in enumerate(letters):
+    """Parse a bundle of short options. A value is either attached or the next argument."""
+    for index, letter in enumerate(letters):
         key, kind = _find(known, letter, f"-{letter}")
-        if kind and letters[place + 1 :]:
-            yield Option(key, letters[place + 1 :])
+        if kind and letters[index + 1 :]:
+            yield Option(key, letters[index + 1 :])
             return
         yield _with_value(key, kind, f"-{letter}", rest)
 
 
-def _find(known: Table, name: str, shown: str) -> tuple[str, str]:
+def _find(known: Table, name: str, spelling: str) -> tuple[str, str]:
     if name not in known:
-        raise UsageError(f"unknown option {shown}")
+        raise UsageError(f"unknown option {spelling}")
     return known[name]
 
 
-def _with_value(key: str, kind: str, shown: str, rest: list[str]) -> Option:
+def _with_value(key: str, kind: str, spelling: str, rest: list[str]) -> Option:
     if kind == "=":
         if not rest:
-            raise UsageError(f"option {shown} needs a value")
+            raise UsageError(f"option {spelling} needs a value")
         return Option(key, rest.pop(0))
     if kind == "?" and rest and not rest[0].startswith("-"):
         return Option(key, rest.pop(0))

@@ -1,7 +1,6 @@
-"""What the end of an agent's action means: done or not, in which state, and why in words. Pure.
+"""Interprets the exit status of a resource agent.
 
-Source: Pacemaker Administration, "OCF Return Codes" and the exceptions below them; the OCF
-resource agent API 1.1, section 3.5.
+Sources: Pacemaker Administration, "OCF Return Codes"; OCF resource agent API 1.1, section 3.5.
 """
 
 from typing import NamedTuple
@@ -16,122 +15,79 @@ DEGRADED, DEGRADED_PROMOTED = 190, 191
 DESCRIPTIONS = {
     OK: "running",
     GENERIC: "failed",
-    ARGS: "cannot work with these parameters here",
-    UNIMPLEMENTED: "the agent does not know this action",
-    PERM: "not permitted here",
-    INSTALLED: "not installed here",
-    CONFIGURED: "wrongly configured",
+    ARGS: "invalid parameters on this node",
+    UNIMPLEMENTED: "action not implemented by the resource agent",
+    PERM: "insufficient privileges",
+    INSTALLED: "not installed",
+    CONFIGURED: "not configured correctly",
     NOT_RUNNING: "not running",
     PROMOTED: "promoted",
     FAILED_PROMOTED: "failed while promoted",
-    DEGRADED: "runs, but degraded",
+    DEGRADED: "running, but degraded",
     DEGRADED_PROMOTED: "promoted, but degraded",
 }
-_FOUND = {
+_STATES = {
     OK: ObservedState.STARTED,
     DEGRADED: ObservedState.STARTED,
     PROMOTED: ObservedState.PROMOTED,
     DEGRADED_PROMOTED: ObservedState.PROMOTED,
     NOT_RUNNING: ObservedState.STOPPED,
 }
-_CANNOT_RUN_HERE = frozenset({INSTALLED, ARGS})
-"""What says this when it is probed does not run (pcmk_xe_mask_probe_failure of Pacemaker)."""
-_NOT_HERE = frozenset({ARGS, UNIMPLEMENTED, PERM, INSTALLED, CONFIGURED})
-"""After these a start or promotion is not tried again on this node, and what then says it to a stop
-as well need not be stopped: Pacemaker's hard errors, and its fatal one, CONFIGURED, after which it
-tries no other node either."""
-_FINE_BUT = frozenset({DEGRADED, DEGRADED_PROMOTED})
-"""Statuses that are fine, and yet worth a word."""
-_DONE = {
+_CANNOT_RUN = frozenset({INSTALLED, ARGS})
+"""Probe results that imply a stopped service (Pacemaker's pcmk_xe_mask_probe_failure)."""
+_HARD_ERRORS = frozenset({ARGS, UNIMPLEMENTED, PERM, INSTALLED, CONFIGURED})
+"""Errors after which a start or promotion is not retried on this node. These are Pacemaker's hard
+errors plus CONFIGURED, which Pacemaker treats as fatal on all nodes."""
+_DEGRADED = frozenset({DEGRADED, DEGRADED_PROMOTED})
+_SUCCESS = {
     "start": {OK, DEGRADED},
     "promote": {OK, DEGRADED, PROMOTED, DEGRADED_PROMOTED},
     "demote": {OK, DEGRADED, NOT_RUNNING},
     "stop": {OK, NOT_RUNNING},
 }
-"""A degraded success is a success. What does not run is certainly not promoted."""
+"""Exit statuses that count as success. A service that is not running counts as demoted."""
 
 
-class Verdict(NamedTuple):
-    """How an action ended."""
+class AgentResult(NamedTuple):
+    """The meaning of a resource agent's exit status for one action."""
 
     ok: bool
-    found: ObservedState = ObservedState.UNKNOWN
+    state: ObservedState = ObservedState.UNKNOWN
     reason: str = ""
-    unable: bool = False
-    """probe: nothing runs here, and nothing can."""
+    cannot_run: bool = False
+    """Set by a probe that found that the service cannot run on this node."""
 
 
-def interpret(action: str, ended: CommandResult, promotable: bool, active: bool) -> Verdict:
-    """Judge an action's end; `action` is hamgr's, with probe and monitor apart."""
-    if ended.exec_failed:
-        # Pacemaker's executor says the same of an agent that is not there.
-        ended = CommandResult(INSTALLED, "", ended.tail)
-    if ended.ending or ended.code is None or ended.code < 0:
-        return Verdict(False, reason=_told(ended.how, ended))
-    match action:
-        case "probe":
-            return _probed(ended.code, ended, promotable)
-        case "monitor":
-            return _monitored(ended.code, ended, promotable, active)
-    ok = ended.code in _DONE[action]
-    found = ObservedState.ABSENT if ended.code in _NOT_HERE else ObservedState.UNKNOWN
-    return Verdict(ok, found, _told("" if ended.code == OK else describe_code(ended.code), ended))
+def interpret(action: str, result: CommandResult, promotable: bool, active: bool) -> AgentResult:
+    """Interpret the result of an action. `active` is whether this node should be the holder."""
+    if result.exec_failed:
+        # Pacemaker's executor also reports a missing resource agent as "not installed".
+        result = CommandResult(INSTALLED, "", result.output)
+    if result.abort_reason or result.code is None or result.code < 0:
+        return AgentResult(False, reason=_with_output(result.status, result))
+    code = result.code
+    if action == "probe":
+        return _interpret_probe(code, result, promotable)
+    if action == "monitor":
+        return _interpret_monitor(code, result, promotable, active)
+    return AgentResult(
+        code in _SUCCESS[action],
+        ObservedState.ABSENT if code in _HARD_ERRORS else ObservedState.UNKNOWN,
+        _with_output("" if code == OK else describe_code(code), result),
+    )
 
 
 def describe_code(code: int) -> str:
-    """Return an exit status in words, with its number."""
-    return (
-        f"{DESCRIPTIONS[code]} (exit status {code})"
-        if code in DESCRIPTIONS
-        else f"exit status {code}"
-    )
-
-
-def _probed(code: int, ended: CommandResult, promotable: bool) -> Verdict:
-    if code in _CANNOT_RUN_HERE:
-        return Verdict(True, ObservedState.STOPPED, _told(describe_code(code), ended), unable=True)
-    found = _found(code, promotable)
-    quiet = code in (OK, NOT_RUNNING, PROMOTED)
-    return Verdict(
-        found is not ObservedState.FAILED, found, "" if quiet else _told(describe_code(code), ended)
-    )
-
-
-def _monitored(code: int, ended: CommandResult, promotable: bool, active: bool) -> Verdict:
-    if code == UNIMPLEMENTED:
-        # Pacemaker: a recurring action that is not implemented causes no recovery.
-        return Verdict(True, ObservedState.UNKNOWN, _told(describe_code(code), ended))
-    found = _found(code, promotable)
-    wanted = ObservedState.PROMOTED if promotable and active else ObservedState.STARTED
-    if found is wanted:
-        return Verdict(True, found, _told(describe_code(code), ended) if code in _FINE_BUT else "")
-    return Verdict(False, found, _told(_wrong(found, code), ended))
-
-
-def _wrong(found: ObservedState, code: int) -> str:
-    match found:
-        case ObservedState.STARTED:
-            return "runs, but is not promoted"
-        case ObservedState.PROMOTED:
-            return "is promoted, and should not be"
-    return describe_code(code)
-
-
-def _found(code: int, promotable: bool) -> ObservedState:
-    found = _FOUND.get(code, ObservedState.FAILED)
-    return ObservedState.STARTED if found is ObservedState.PROMOTED and not promotable else found
-
-
-def _told(how: str, ended: CommandResult) -> str:
-    """Add to what happened what the agent says of it, or else its last lines."""
-    return ": ".join(filter(None, (how, error_summary(ended.tail) or ended.summary)))
+    """Return the meaning and number of an exit status, such as "not running (exit status 7)"."""
+    if code in DESCRIPTIONS:
+        return f"{DESCRIPTIONS[code]} (exit status {code})"
+    return f"exit status {code}"
 
 
 def error_summary(output: str) -> str:
-    """Return the last lines in which an agent says what is wrong, each once; empty if in none.
+    """Return the last distinct error lines of a resource agent's output, or "" if it has none.
 
-    Agents give the reason for a failure in a line with a prefix (ocf_exit_reason), and log errors
-    to stderr; what they log for information only is left out where there is one of those.
+    Error lines come from ocf_exit_reason and from `ocf_log err`.
     """
     lines = [
         line.removeprefix(REASON_PREFIX).removeprefix("ERROR:").strip()
@@ -139,3 +95,39 @@ def error_summary(output: str) -> str:
         if line.startswith((REASON_PREFIX, "ERROR:"))
     ]
     return " / ".join(dict.fromkeys(filter(None, lines[-SUMMARY_LINES_MAX:])))[-SUMMARY_CHARS_MAX:]
+
+
+def _interpret_probe(code: int, result: CommandResult, promotable: bool) -> AgentResult:
+    reason = _with_output(describe_code(code), result)
+    if code in _CANNOT_RUN:
+        return AgentResult(True, ObservedState.STOPPED, reason, cannot_run=True)
+    state = _state(code, promotable)
+    is_normal = code in (OK, NOT_RUNNING, PROMOTED)
+    return AgentResult(state is not ObservedState.FAILED, state, "" if is_normal else reason)
+
+
+def _interpret_monitor(
+    code: int, result: CommandResult, promotable: bool, active: bool
+) -> AgentResult:
+    reason = _with_output(describe_code(code), result)
+    if code == UNIMPLEMENTED:
+        # As in Pacemaker, an unimplemented recurring action causes no recovery.
+        return AgentResult(True, ObservedState.UNKNOWN, reason)
+    state = _state(code, promotable)
+    if state is (ObservedState.PROMOTED if promotable and active else ObservedState.STARTED):
+        return AgentResult(True, state, reason if code in _DEGRADED else "")
+    if state is ObservedState.STARTED:
+        reason = _with_output("running, but not promoted", result)
+    elif state is ObservedState.PROMOTED:
+        reason = _with_output("promoted, but should be a replica", result)
+    return AgentResult(False, state, reason)
+
+
+def _state(code: int, promotable: bool) -> ObservedState:
+    state = _STATES.get(code, ObservedState.FAILED)
+    return ObservedState.STARTED if state is ObservedState.PROMOTED and not promotable else state
+
+
+def _with_output(status: str, result: CommandResult) -> str:
+    """Append the resource agent's error lines, or else its last lines of output, to a status."""
+    return ": ".join(filter(None, (status, error_summary(result.output) or result.summary)))

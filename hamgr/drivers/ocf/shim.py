@@ -1,11 +1,9 @@
-"""What agents call as crm_attribute, crm_node and the like: asks the agent of hamgr, and repeats.
+"""The program that resource agents run as crm_attribute, crm_node and so on.
 
-Standard library only, and little of it: agents wait for this several times in each action. The
-module `_socket` instead of `socket` halves the time that it takes. It is copied to a directory of
-its own, under each command's name; it knows its name, nothing more.
-
-    instance NUL name NUL argument NUL ... (end of stream)
-    exit status LF length of stdout LF stdout stderr
+It forwards its name and arguments to the hamgr agent and prints the reply. Resource agents call it
+several times per action, so it must start quickly: importing `_socket` instead of `socket` halves
+its run time. The request is `INSTANCE NUL COMMAND NUL ARGUMENT NUL ...` up to the end of the
+stream. The reply is `STATUS LF STDOUT_LENGTH LF STDOUT STDERR`.
 """
 
 import _socket
@@ -13,36 +11,36 @@ import os
 import sys
 
 UNREACHABLE = 102
-"""Exit status CRM_EX_DISCONNECT of Pacemaker: no connection to the cluster. Agents try again."""
-_PATIENCE_S = 20.0
-"""How long an answer may take: hamgr answers at once, or is being stopped."""
+"""Pacemaker's exit status CRM_EX_DISCONNECT. Resource agents retry when they get it."""
+_TIMEOUT_S = 20.0
+"""The hamgr agent normally replies at once, unless it is being stopped."""
 
 
 def main() -> int:
-    """Ask, print the answer, and return the exit status."""
+    """Forward the command, print its output, and return its exit status."""
     name = os.path.basename(sys.argv[0])
-    words = [os.environ.get("OCF_RESOURCE_INSTANCE", ""), name, *sys.argv[1:]]
+    fields = [os.environ.get("OCF_RESOURCE_INSTANCE", ""), name, *sys.argv[1:]]
     try:
-        answer = _ask(os.environ["HAMGR_SHIM_SOCKET"], "\0".join(words).encode())
-        code, length, rest = answer.split(b"\n", 2)
+        reply = _exchange(os.environ["HAMGR_SHIM_SOCKET"], "\0".join(fields).encode())
+        code, length, rest = reply.split(b"\n", 2)
     except (OSError, ValueError, KeyError) as error:
-        sys.stderr.write(f"{name}: hamgr does not answer: {error!r}\n")
+        sys.stderr.write(f"{name}: cannot reach the hamgr agent: {error!r}\n")
         return UNREACHABLE
     sys.stdout.buffer.write(rest[: int(length)])
     sys.stderr.buffer.write(rest[int(length) :])
     return int(code)
 
 
-def _ask(path: str, question: bytes) -> bytes:
-    hamgr = _socket.socket(_socket.AF_UNIX, _socket.SOCK_STREAM)
-    hamgr.settimeout(_PATIENCE_S)
-    hamgr.connect(path)
-    hamgr.sendall(question)
-    hamgr.shutdown(_socket.SHUT_WR)
-    answer = b""
-    while part := hamgr.recv(65536):
-        answer += part
-    return answer
+def _exchange(path: str, request: bytes) -> bytes:
+    connection = _socket.socket(_socket.AF_UNIX, _socket.SOCK_STREAM)
+    connection.settimeout(_TIMEOUT_S)
+    connection.connect(path)
+    connection.sendall(request)
+    connection.shutdown(_socket.SHUT_WR)
+    reply = b""
+    while part := connection.recv(65536):
+        reply += part
+    return reply
 
 
 if __name__ == "__main__":

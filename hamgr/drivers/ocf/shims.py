@@ -1,8 +1,7 @@
-"""The directory of commands that agents find as HA_SBIN_DIR, and the socket that answers them.
+"""Installs the emulated Pacemaker commands, and serves their requests on a Unix socket.
 
-The directory is made anew at each start, so it is always of the version that runs. It must lie on
-a file system from which programs can be run: on many Debian machines /run is not such a one
-(noexec). Socket and directory are root's alone.
+The command directory is recreated at each start, so that it matches the running version. It cannot
+be under /run, which Debian often mounts noexec. Only root can access the directory and the socket.
 """
 
 import asyncio
@@ -18,30 +17,34 @@ from hamgr.drivers.ocf.commands import USAGE, CommandHandler, CommandOutput
 
 COMMANDS, SOCKET = "bin", "shims.sock"
 REQUEST_BYTES_MAX = 64 << 10
-"""Bytes of a question: values that agents leave for each other are short."""
 REQUEST_TIMEOUT_S = 5.0
-"""How long a shim may take to ask, and to take its answer; then it is cut off."""
-PUBLISH_WAIT_S, LOOK_S = 0.5, 0.01
-"""For so long at most an agent waits until others can know what it says of them: a database lets
-commits go that one replica lacks as soon as it has said so. And how often that is looked at."""
+"""Time that a shim has to send its request and read the reply before it is disconnected."""
+PUBLISH_WAIT_S = 0.5
+"""How long a command that sets another node's attribute waits for the value to reach ZooKeeper.
+As soon as the command returns, a primary may acknowledge commits that the affected replica lacks."""
+POLL_INTERVAL_S = 0.01
 
 log = logging.getLogger(__name__)
 
 
 class ShimServer:
-    """Serves the shims of one node."""
+    """The socket server to which the emulated commands forward their arguments."""
 
-    def __init__(self, directory: Path, desk: CommandHandler, owed: Callable[[], object]) -> None:
-        """owed: what was set of other nodes, and they may not know yet."""
+    def __init__(
+        self, directory: Path, handler: CommandHandler, unpublished: Callable[[], object]
+    ) -> None:
+        """`unpublished` returns the attribute updates for other nodes that are not yet in
+        ZooKeeper.
+        """
         self.commands, self.socket = directory / COMMANDS, directory / SOCKET
-        self._desk, self._owed = desk, owed
+        self._handler, self._unpublished = handler, unpublished
         self._server: asyncio.Server | None = None
 
     async def start(self) -> None:
-        """Make the commands, and listen. Raises OSError, also if they could not be run."""
+        """Install the commands and start listening. Raises OSError."""
         if self._server is not None:
             return
-        install(self.commands, self._desk.commands)
+        install(self.commands, self._handler.commands)
         self.socket.unlink(missing_ok=True)
         before = os.umask(0o177)
         try:
@@ -59,52 +62,52 @@ class ShimServer:
     async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         try:
             async with asyncio.timeout(REQUEST_TIMEOUT_S):
-                question = await _question(reader)
-                before = self._owed()
-                answer = self._answer(question)
-                if self._owed() != before:
-                    await self._until_told()
-                writer.write(_encoded(answer))
+                request = await _read_request(reader)
+                before = self._unpublished()
+                output = self._execute(request)
+                if self._unpublished() != before:
+                    await self._wait_published()
+                writer.write(_encode_reply(output))
                 await writer.drain()
         except (OSError, TimeoutError) as error:
-            log.info("a command of a resource agent is gone: %r", error)
+            log.info("lost the connection to an emulated Pacemaker command: %r", error)
         except Exception:
-            # Whatever is wrong here, no lease depends on it: it must not end the agent.
-            log.exception("a command of a resource agent could not be answered")
+            # A bug here must fail the command, not the agent.
+            log.exception("internal error in an emulated Pacemaker command")
         finally:
             writer.close()
 
-    async def _until_told(self) -> None:
-        for _ in range(round(PUBLISH_WAIT_S / LOOK_S)):
-            if not self._owed():
+    async def _wait_published(self) -> None:
+        for _ in range(round(PUBLISH_WAIT_S / POLL_INTERVAL_S)):
+            if not self._unpublished():
                 return
-            await asyncio.sleep(LOOK_S)
+            await asyncio.sleep(POLL_INTERVAL_S)
 
-    def _answer(self, question: bytes) -> CommandOutput:
-        if len(question) > REQUEST_BYTES_MAX:
-            return CommandOutput(USAGE, "", f"a command has at most {REQUEST_BYTES_MAX} bytes\n")
-        resource, *words = question.decode(errors="replace").split("\0")
-        return self._desk.answer(resource, "".join(words[:1]), tuple(words[1:]))
-
-
-async def _question(reader: asyncio.StreamReader) -> bytes:
-    """Return what is asked, a byte more than is allowed at most."""
-    question = b""
-    while len(question) <= REQUEST_BYTES_MAX and (part := await reader.read(REQUEST_BYTES_MAX)):
-        question += part
-    return question
+    def _execute(self, request: bytes) -> CommandOutput:
+        if len(request) > REQUEST_BYTES_MAX:
+            return CommandOutput(USAGE, "", f"the arguments exceed {REQUEST_BYTES_MAX} bytes\n")
+        resource, *arguments = request.decode(errors="replace").split("\0")
+        return self._handler.execute(resource, "".join(arguments[:1]), tuple(arguments[1:]))
 
 
-def _encoded(answer: CommandOutput) -> bytes:
-    out = answer.out.encode()
-    return f"{answer.code}\n{len(out)}\n".encode() + out + answer.err.encode()
+async def _read_request(reader: asyncio.StreamReader) -> bytes:
+    """Read a request. Stop reading once it exceeds REQUEST_BYTES_MAX."""
+    request = b""
+    while len(request) <= REQUEST_BYTES_MAX and (part := await reader.read(REQUEST_BYTES_MAX)):
+        request += part
+    return request
+
+
+def _encode_reply(output: CommandOutput) -> bytes:
+    out = output.out.encode()
+    return f"{output.code}\n{len(out)}\n".encode() + out + output.err.encode()
 
 
 def install(directory: Path, names: Iterable[str]) -> None:
-    """Make a directory that holds a command of each name, and nothing else. Raises OSError.
+    """Recreate `directory` with one command for each name. Raises OSError.
 
-    The program is started without site packages and by the interpreter itself instead of the
-    virtual environment's link to it: either doubles the time that each call takes.
+    The shebang names the real interpreter and disables site packages. Using the virtual environment
+    would double the time of each call.
     """
     shutil.rmtree(directory, ignore_errors=True)
     directory.mkdir(parents=True, mode=0o700)
@@ -113,6 +116,6 @@ def install(directory: Path, names: Iterable[str]) -> None:
     program.write_text(f"#!{interpreter} -IS\n{Path(shim.__file__).read_text()}")
     program.chmod(0o700)
     if not os.access(program, os.X_OK):
-        raise PermissionError(f"no program can be run from {directory}: it is mounted noexec")
+        raise PermissionError(f"cannot execute programs in {directory}: it is mounted noexec")
     for name in names:
         (directory / name).symlink_to(program.name)

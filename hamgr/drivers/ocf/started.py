@@ -1,8 +1,8 @@
-"""With which parameters each service was started here: others may not find what runs.
+"""Remembers the parameters with which each OCF service was started on this node.
 
-A document may give a resource agent another pid file, or data directory, while it runs. Asked with
-those, the agent would say that it is stopped; it would be started a second time, and the first one
-never stopped. Kept in a file, so that a restart of hamgr's agent does not forget it.
+A new configuration may change the PID file or data directory of a running service. With the new
+parameters, the resource agent would report it as stopped, and hamgr would start a second instance
+without ever stopping the first. The parameters are saved in a file to survive an agent restart.
 """
 
 import asyncio
@@ -20,36 +20,38 @@ Parameters = Mapping[str, str]
 
 
 class StartParameters:
-    """The parameters of what was started here, by the name that agents know a service by."""
+    """The start parameters of the running services, by OCF instance name."""
 
     def __init__(self, directory: Path) -> None:
         self._path = directory / FILE
-        self._known: dict[str, Parameters] = {}
+        self._parameters: dict[str, Parameters] = {}
         try:
-            self._known = msgspec.json.decode(self._path.read_bytes(), type=dict[str, Parameters])
+            self._parameters = msgspec.json.decode(
+                self._path.read_bytes(), type=dict[str, Parameters]
+            )
         except FileNotFoundError:
             pass
         except (OSError, msgspec.DecodeError, UnicodeDecodeError) as error:
-            log.warning("%s is left aside: %s", self._path, error)
+            log.warning("ignoring %s, which cannot be read: %s", self._path, error)
 
     def get(self, name: str) -> Parameters | None:
-        """Return the parameters of a service; None if it was not started, or is stopped."""
-        return self._known.get(name)
+        """Return the start parameters of an instance, or None if it is not recorded as started."""
+        return self._parameters.get(name)
 
-    async def note(self, name: str, parameters: Parameters | None) -> None:
-        """Keep with which parameters a service is started, or (None) that it is stopped."""
-        if self._known.get(name) == parameters:
+    async def save(self, name: str, parameters: Parameters | None) -> None:
+        """Record the parameters with which an instance starts, or with None that it has stopped."""
+        if self._parameters.get(name) == parameters:
             return
-        self._known = {key: known for key, known in self._known.items() if key != name}
+        self._parameters = {key: saved for key, saved in self._parameters.items() if key != name}
         if parameters is not None:
-            self._known[name] = parameters
-        await asyncio.to_thread(self._write, msgspec.json.encode(self._known))
+            self._parameters[name] = parameters
+        await asyncio.to_thread(self._write, msgspec.json.encode(self._parameters))
 
     def _write(self, content: bytes) -> None:
-        new = self._path.with_name(f"{FILE}.{os.getpid()}")
+        temporary = self._path.with_name(f"{FILE}.{os.getpid()}")
         try:
-            new.touch(mode=0o600)
-            new.write_bytes(content)
-            new.rename(self._path)
+            temporary.touch(mode=0o600)
+            temporary.write_bytes(content)
+            temporary.rename(self._path)
         except OSError as error:
-            log.error("with which parameters services were started is not kept: %s", error)
+            log.error("cannot save the start parameters of OCF services: %s", error)

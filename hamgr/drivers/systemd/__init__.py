@@ -1,10 +1,4 @@
-"""The driver "systemd": a service whose actions are those of a systemd unit, over D-Bus.
+"""The `systemd` driver, which controls units through systemd's D-Bus API.
 
-`units` carries actions out and tells what changes, `watched` is what is known of one unit, `states`
-puts systemd's states into words, `guard` keeps systemd from acting on its own, `manager` is
-systemd as it is reached over the system bus, `bus` the connection.
+Only `bus` and `manager` import dbus-fast. The driver loads them when it first connects.
 """
-
-from hamgr.drivers.systemd.units import SystemdDriver
-
-__all__ = ["SystemdDriver"]

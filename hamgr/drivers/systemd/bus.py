@@ -1,13 +1,10 @@
-"""A connection to systemd over the system bus, made again whenever it is lost.
+"""A connection to systemd on the system bus that reconnects automatically.
 
-D-Bus is spoken by dbus-fast: it works in an asyncio loop without a thread and without ever
-blocking it (connecting included, since version 5), is typed, has wheels and no dependency, and is
-maintained for Home Assistant. jeepney is smaller, but untyped and hardly maintained; sdbus binds
-the C library, whose calls block.
+dbus-fast is used because it never blocks the event loop, even while connecting (since version 5),
+needs no thread, and is typed. jeepney is untyped, and sdbus makes blocking calls.
 
-A call is answered, refused or lost: `Lost` says that the connection broke first, and that nobody
-knows what became of the call. Whoever holds state that rests on signals must look at everything
-anew after each connection, since signals are lost with it: `came` is called for that.
+Signals are lost while the connection is down. State derived from them must be read again in the
+`on_connect` callback.
 """
 
 import asyncio
@@ -15,29 +12,28 @@ import logging
 import os
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
-from pathlib import Path
 from typing import Any
 
 from dbus_fast import Message, MessageFlag, MessageType
 from dbus_fast.aio import MessageBus
 from dbus_fast.errors import DBusFastError
 
+from hamgr.drivers.systemd.diagnostics import BOOTED
 from hamgr.drivers.systemd.errors import CallFailedError, ConnectionLostError
 
 log = logging.getLogger(__name__)
 
-BOOTED = Path("/run/systemd/system")
-"""There if, and only if, systemd is the service manager (sd_booted(3))."""
 SYSTEMD, MANAGER_PATH = "org.freedesktop.systemd1", "/org/freedesktop/systemd1"
 MANAGER = "org.freedesktop.systemd1.Manager"
 PROPERTIES = "org.freedesktop.DBus.Properties"
 DAEMON, DAEMON_PATH = "org.freedesktop.DBus", "/org/freedesktop/DBus"
 RETRY_MIN_S, RETRY_MAX_S = 0.05, 1.0
-"""Seconds between attempts to connect, doubled each time. One that fails costs 0.1 ms."""
-CONNECT_S, SETTLE_S = 5.0, 30.0
-"""Seconds for greeting the bus, and for all that `came` asks: systemd answers nothing while it
-reloads, which takes seconds on a large machine."""
-_GONE = frozenset(
+"""Bounds of the reconnection delay, which doubles after each failed attempt."""
+CONNECT_TIMEOUT_S, SETUP_TIMEOUT_S = 5.0, 30.0
+"""Timeouts for connecting and for `on_connect`. The second is long because systemd does not reply
+during a reload, which takes seconds on a large machine.
+"""
+_UNREACHABLE_ERRORS = frozenset(
     f"org.freedesktop.DBus.Error.{name}"
     for name in (
         "Disconnected",
@@ -48,67 +44,69 @@ _GONE = frozenset(
         "Timeout",
     )
 )
-"""Errors that the bus gives in systemd's place (D-Bus specification, and dbus-protocol.h)."""
+"""Errors that the bus daemon returns when it cannot reach systemd (dbus-protocol.h)."""
 
 
 class Bus:
-    """Stays connected to systemd from `start` to `close`."""
+    """Maintains the connection to systemd between `start` and `close`."""
 
     def __init__(
         self,
         address: str,
-        heard: Callable[[Message], None],
-        came: Callable[[], Awaitable[None]],
-        lost: Callable[[ConnectionLostError], None],
+        on_signal: Callable[[Message], None],
+        on_connect: Callable[[], Awaitable[None]],
+        on_lost: Callable[[ConnectionLostError], None],
     ) -> None:
-        """address is a D-Bus address, "" that of the system bus (DBUS_SYSTEM_BUS_ADDRESS, or where
-        the D-Bus specification has it); heard is called for each signal, came
-        on each connection, before it counts as there, and lost when it is over."""
+        """`address` is a D-Bus address, or "" for the system bus.
+
+        `on_signal` receives each signal. `on_connect` runs on each new connection before
+        `wait_connected` returns. `on_lost` runs when a connection or an attempt has ended.
+        """
         self._address = (
             address
             or os.environ.get("DBUS_SYSTEM_BUS_ADDRESS")
             or "unix:path=/run/dbus/system_bus_socket"
         )
-        self._heard, self._came, self._lost = heard, came, lost
+        self._on_signal, self._on_connect, self._on_lost = on_signal, on_connect, on_lost
         self._bus: MessageBus | None = None
         self._task: asyncio.Task[None] | None = None
-        self._tried = asyncio.Event()
-        self._there, self._owned = asyncio.Event(), asyncio.Event()
-        self._why = ""
-        """Why the connection was broken, if by us."""
-        self.trouble = ""
-        """In words, why systemd cannot be reached; empty while it can."""
+        self._attempted = asyncio.Event()
+        self._ready, self._systemd_on_bus = asyncio.Event(), asyncio.Event()
+        self._close_reason = ""
+        """The reason to report when the current connection ends."""
+        self.error = ""
+        """The reason why systemd is unreachable, or "" while it is reachable."""
         self.absent = False
-        """There is no bus at all, so that waiting for it would be in vain."""
+        """Whether the bus socket does not exist, in which case calls fail without waiting."""
 
     async def start(self) -> None:
-        """Begin to connect; return when that has been tried once, or takes long."""
+        """Start connecting. Return after the first attempt, or after CONNECT_TIMEOUT_S."""
         if self._task is None:
-            self._task = asyncio.get_running_loop().create_task(self._keep())
+            self._task = asyncio.get_running_loop().create_task(self._maintain())
         with suppress(TimeoutError):
-            async with asyncio.timeout(CONNECT_S):
-                await self._tried.wait()
+            async with asyncio.timeout(CONNECT_TIMEOUT_S):
+                await self._attempted.wait()
 
     async def close(self) -> None:
-        """Disconnect for good."""
+        """Disconnect and stop reconnecting."""
         bus = self._bus
         if self._task is not None:
             self._task.cancel()
             with suppress(asyncio.CancelledError):
                 await self._task
         if bus is not None:
-            await _gone(bus)
+            await _wait_closed(bus)
 
-    async def there(self) -> None:
-        """Wait until systemd can be reached. Raises Refused if there is no bus at all."""
+    async def wait_connected(self) -> None:
+        """Wait until systemd is reachable. Raises CallFailedError if there is no system bus."""
         if self.absent:
-            raise CallFailedError(self.trouble)
-        await self._there.wait()
+            raise CallFailedError(self.error)
+        await self._ready.wait()
 
-    def drop(self, reason: str) -> None:
-        """Break the connection, so that everything is begun anew."""
+    def reconnect(self, reason: str) -> None:
+        """Drop the current connection, so that a new one is made."""
         if self._bus is not None and self._bus.connected:
-            self._why = reason
+            self._close_reason = reason
             self._bus.disconnect()
 
     async def call(
@@ -118,14 +116,14 @@ class Bus:
         *body: object,
         path: str = MANAGER_PATH,
         interface: str = MANAGER,
-        to: str = SYSTEMD,
+        destination: str = SYSTEMD,
     ) -> list[Any]:
-        """Call a method; return what it answers. Raises Refused and Lost."""
+        """Call a method and return the reply body. Raises CallFailedError, ConnectionLostError."""
         bus = self._connected()
         try:
             reply = await bus.call(
                 Message(
-                    destination=to,
+                    destination=destination,
                     path=path,
                     interface=interface,
                     member=member,
@@ -135,18 +133,18 @@ class Bus:
                 )
             )
         except (OSError, EOFError, DBusFastError) as error:
-            raise ConnectionLostError("the system bus hung up") from error
+            raise ConnectionLostError("the system bus closed the connection") from error
         assert reply is not None
         if reply.message_type is not MessageType.ERROR:
             return list(reply.body)
         text = str(reply.body[0]) if reply.body else str(reply.error_name)
-        if reply.error_name in _GONE:
-            self.drop(f"systemd is not on the system bus: {text}")
-            raise ConnectionLostError(self._why)
+        if reply.error_name in _UNREACHABLE_ERRORS:
+            self.reconnect(f"systemd is not on the system bus: {text}")
+            raise ConnectionLostError(self._close_reason)
         raise CallFailedError(text.rstrip("."), str(reply.error_name))
 
     def send(self, member: str, signature: str, *body: object) -> None:
-        """Call a method of the manager whose answer nobody waits for; lost if nobody is there."""
+        """Call a Manager method without waiting for a reply. Does nothing while disconnected."""
         if self._bus is not None and self._bus.connected:
             self._bus.send(
                 Message(
@@ -161,28 +159,30 @@ class Bus:
             )
 
     async def match(self, rule: str, on: bool = True) -> None:
-        """Have signals delivered from now on, or no more. Raises Lost."""
-        await self._ask_daemon("AddMatch" if on else "RemoveMatch", f"type='signal',{rule}")
+        """Add a match rule for signals, or remove it. Raises ConnectionLostError."""
+        await self._call_daemon("AddMatch" if on else "RemoveMatch", f"type='signal',{rule}")
 
-    async def _ask_daemon(self, member: str, argument: str) -> list[Any]:
-        return await self.call(member, "s", argument, path=DAEMON_PATH, interface=DAEMON, to=DAEMON)
+    async def _call_daemon(self, member: str, argument: str) -> list[Any]:
+        return await self.call(
+            member, "s", argument, path=DAEMON_PATH, interface=DAEMON, destination=DAEMON
+        )
 
     def _connected(self) -> MessageBus:
-        # A message to a connection that is over would be answered by nobody, ever.
+        # A call on a closed connection would wait forever.
         if self._bus is None or not self._bus.connected:
-            raise ConnectionLostError(self.trouble or "the connection to the system bus broke")
+            raise ConnectionLostError(self.error or "the connection to the system bus broke")
         return self._bus
 
-    async def _keep(self) -> None:
+    async def _maintain(self) -> None:
         delay = RETRY_MIN_S
         while True:
             try:
                 self._bus = await self._connect()
-                async with asyncio.timeout(SETTLE_S):
-                    await self._settle()
-                self._say("", absent=False)
+                async with asyncio.timeout(SETUP_TIMEOUT_S):
+                    await self._set_up()
+                self._set_error("", absent=False)
                 delay = RETRY_MIN_S
-                await self._stay(self._bus)
+                await self._serve(self._bus)
             except (
                 OSError,
                 EOFError,
@@ -190,75 +190,75 @@ class Bus:
                 ConnectionLostError,
                 CallFailedError,
             ) as error:
-                self._say(self._words(error), absent=isinstance(error, FileNotFoundError))
+                self._set_error(self._describe(error), absent=isinstance(error, FileNotFoundError))
             finally:
-                self._over()
+                self._tear_down()
             await asyncio.sleep(delay)
             delay = min(2 * delay, RETRY_MAX_S)
 
     async def _connect(self) -> MessageBus:
-        async with asyncio.timeout(CONNECT_S):
+        async with asyncio.timeout(CONNECT_TIMEOUT_S):
             return await MessageBus(self._address).connect()
 
-    async def _settle(self) -> None:
+    async def _set_up(self) -> None:
         assert self._bus is not None
-        self._owned = asyncio.Event()
-        self._bus.add_message_handler(self._take)
+        self._systemd_on_bus = asyncio.Event()
+        self._bus.add_message_handler(self._on_message)
         await self.match(f"sender='{DAEMON}',member='NameOwnerChanged',arg0='{SYSTEMD}'")
-        # A bus that has just been started is there before systemd has come to it.
-        if not (await self._ask_daemon("NameHasOwner", SYSTEMD))[0]:
-            await self._owned.wait()
-        await self._came()
+        # A newly started bus accepts connections before systemd has connected to it.
+        if not (await self._call_daemon("NameHasOwner", SYSTEMD))[0]:
+            await self._systemd_on_bus.wait()
+        await self._on_connect()
 
-    async def _stay(self, bus: MessageBus) -> None:
-        self._why = "the system bus hung up"
-        self._there.set()
-        await _gone(bus)
-        raise ConnectionLostError(self._why)
+    async def _serve(self, bus: MessageBus) -> None:
+        self._close_reason = "the system bus closed the connection"
+        self._ready.set()
+        await _wait_closed(bus)
+        raise ConnectionLostError(self._close_reason)
 
-    def _take(self, message: Message) -> None:
+    def _on_message(self, message: Message) -> None:
         if message.message_type is not MessageType.SIGNAL:
             return
         if message.member == "NameOwnerChanged" and message.sender == DAEMON:
             _, old, new = message.body
             if old:  # signals may have been lost
-                self.drop("systemd has executed itself anew" if new else "systemd has left the bus")
-            self._owned.set()
+                self.reconnect("systemd was re-executed" if new else "systemd has left the bus")
+            self._systemd_on_bus.set()
             return
-        self._heard(message)
+        self._on_signal(message)
 
-    def _over(self) -> None:
-        self._there.clear()
-        self.drop("")
+    def _tear_down(self) -> None:
+        self._ready.clear()
+        self.reconnect("")
         self._bus = None
-        self._lost(ConnectionLostError(self.trouble))
-        self._tried.set()
+        self._on_lost(ConnectionLostError(self.error))
+        self._attempted.set()
 
-    def _say(self, trouble: str, *, absent: bool) -> None:
-        if trouble and not self.trouble:
-            log.warning("systemd cannot be reached: %s; hamgr tries again until it can", trouble)
-        elif self.trouble and not trouble:
-            log.info("systemd can be reached again")
-        self.trouble, self.absent = trouble, absent
-        self._tried.set()
+    def _set_error(self, error_text: str, *, absent: bool) -> None:
+        if error_text and not self.error:
+            log.warning("cannot reach systemd: %s; retrying in the background", error_text)
+        elif self.error and not error_text:
+            log.info("systemd is reachable again")
+        self.error, self.absent = error_text, absent
+        self._attempted.set()
 
-    def _words(self, error: Exception) -> str:
+    def _describe(self, error: Exception) -> str:
         where = self._address.removeprefix("unix:path=")
         if isinstance(error, FileNotFoundError):
             return f"no system bus at {where}: " + (
-                "the package dbus is missing, or dbus.socket is stopped"
+                "the dbus package is not installed, or dbus.socket is stopped"
                 if BOOTED.is_dir()
-                else "systemd does not run here"
+                else "systemd is not running on this machine"
             )
         if isinstance(error, ConnectionRefusedError):
-            return f"nobody answers at {where}: the system bus is stopped"
+            return f"connection refused at {where}: the system bus is stopped"
         if isinstance(error, TimeoutError):
-            return f"the system bus at {where}, or systemd on it, does not answer"
+            return f"timed out waiting for the system bus at {where}, or for systemd"
         return str(error)
 
 
-async def _gone(bus: MessageBus) -> None:
-    """Wait until a connection is over, however it ends."""
+async def _wait_closed(bus: MessageBus) -> None:
+    """Wait until a connection has closed, ignoring errors."""
     with suppress(EOFError, OSError, DBusFastError):
-        # Shielded: who is cancelled here would cancel the future for all others.
+        # The future is shared, so cancelling one waiter must not cancel it.
         await asyncio.shield(bus.wait_for_disconnect())  # type: ignore[no-untyped-call]

@@ -1,23 +1,17 @@
-"""Keeps systemd from acting on its own on units that are hamgr's: one drop-in for each.
+"""Drop-in files that keep systemd from restarting or stopping managed units by itself.
 
-Pacemaker does the same, with the same two lines (50-pacemaker.conf):
+Like Pacemaker's 50-pacemaker.conf, each drop-in has two settings. `Restart=no` leaves recovery to
+hamgr. `Before=hamgr.service` makes systemd keep the unit running at shutdown until the agent has
+handed it over and stopped it.
 
-- `Before=` the agent's unit: at shutdown units stop in the reverse order, so systemd leaves this
-  one alone until the agent has ended, which hands over and stops it itself. Without it systemd
-  would stop the unit under the agent, which would see it fail.
-- `Restart=no`: who restarts it, how often, and when the group moves instead, is decided in one
-  place; and a unit whose agent has died does not come back by itself.
+The ordering can deadlock: while systemd stops the agent, it delays the unit's stop job until the
+agent has exited, but the agent waits for that job (observed with systemd 252). If only the agent is
+being stopped, the driver therefore removes all drop-ins and reloads systemd before the first stop.
+During a system shutdown the ordering must remain, so the driver queues its stop jobs with the mode
+ignore-dependencies.
 
-The order has a price: while systemd stops the agent, it has the stop of such a unit wait for the
-agent's end, and the agent waits for that stop (seen with systemd 252, until TimeoutStopSec=). So
-under a stop of the agent alone all drop-ins go before the first stop, and systemd reads its files
-anew (Pacemaker does that for each stop, whenever it is). At shutdown the order must stay for the
-other units, and each stop is queued to ignore it: what else depends on the unit is stopped by the
-shutdown itself.
-
-Files here lie in memory: /run is a tmpfs (file-hierarchy(7)), so reading and writing them does not
-hold the loop up. What an operator sets in /etc in a drop-in whose name sorts after ours overrides
-it (systemd.unit(5)).
+The files are on a tmpfs, so accessing them does not block the event loop. An operator can override
+them with a drop-in whose name sorts later (systemd.unit(5)).
 """
 
 import logging
@@ -28,33 +22,33 @@ log = logging.getLogger(__name__)
 
 DIRECTORY = Path("/run/systemd/system")
 FILE = "50-hamgr.conf"
-AGENT = "hamgr.service"
-"""The unit that the agent runs in."""
+AGENT_UNIT = "hamgr.service"
 
 
 class DropIns:
-    """The drop-ins."""
+    """Writes and removes the drop-ins of managed units."""
 
     def __init__(self, directory: Path) -> None:
-        """directory is where systemd reads units that live until the next boot."""
+        """`directory` is systemd's runtime unit directory."""
         self._directory = directory
 
     def path(self, unit: str) -> Path:
-        """Return the file of a unit."""
+        """Return the path of a unit's drop-in."""
         return self._directory / f"{unit}.d" / FILE
 
-    def put(self, unit: str) -> bool:
-        """Write the drop-in of a unit, if it is not there; return whether it is there now."""
+    def install(self, unit: str) -> bool:
+        """Write a unit's drop-in unless it is up to date. Return False if writing failed."""
         path, text = self.path(unit), _text(unit)
         try:
             if not path.exists() or path.read_text() != text:
                 path.parent.mkdir(mode=0o755, exist_ok=True)
-                path.parent.chmod(0o755)  # whatever the umask: systemd complains of hidden files
+                # systemd warns about unit files that are not world-readable
+                path.parent.chmod(0o755)
                 path.write_text(text)
                 path.chmod(0o644)
         except OSError as error:
             log.warning(
-                "%s has no drop-in of hamgr, so systemd may restart it, and stop it at "
+                "cannot write the drop-in for %s, so systemd may restart the unit, or stop it at "
                 "shutdown before hamgr does: %s",
                 unit,
                 error,
@@ -62,21 +56,21 @@ class DropIns:
             return False
         return True
 
-    def take(self, unit: str) -> bool:
-        """Remove the drop-in of a unit; return whether there was one."""
+    def remove(self, unit: str) -> bool:
+        """Remove a unit's drop-in. Return whether a file was removed."""
         path = self.path(unit)
         try:
             path.unlink()
         except FileNotFoundError:
             return False
         except OSError as error:
-            log.warning("the drop-in of %s cannot be removed: %s", unit, error)
+            log.warning("cannot remove the drop-in for %s: %s", unit, error)
             return False
-        with suppress(OSError):  # others may have drop-ins there too
+        with suppress(OSError):  # the directory may contain other drop-ins
             path.parent.rmdir()
         return True
 
 
 def _text(unit: str) -> str:
-    text = f"# hamgr starts and stops this unit\n[Unit]\nBefore={AGENT}\n"
+    text = f"# hamgr starts and stops this unit\n[Unit]\nBefore={AGENT_UNIT}\n"
     return f"{text}\n[Service]\nRestart=no\n" if unit.endswith(".service") else text

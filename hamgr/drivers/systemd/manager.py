@@ -1,6 +1,6 @@
-"""systemd as it is reached over the system bus: looks, jobs and their results, signals of units.
+"""A client for the parts of systemd's D-Bus API that the driver uses.
 
-Methods, signals and properties are those of org.freedesktop.systemd1(5).
+Source: org.freedesktop.systemd1(5).
 """
 
 import asyncio
@@ -20,10 +20,10 @@ SERVICE = "org.freedesktop.systemd1.Service"
 
 
 class UnitStatus(NamedTuple):
-    """One unit, as ListUnitsByNames has it."""
+    """One entry of the reply to ListUnitsByNames."""
 
     name: str
-    """Its first name, whatever alias was asked for."""
+    """The unit's primary name, even if it was queried by an alias."""
     description: str
     load: str
     """LoadState: loaded, not-found, masked, bad-setting, error, …"""
@@ -33,130 +33,132 @@ class UnitStatus(NamedTuple):
     """SubState."""
     following: str
     path: str
-    """Its object on the bus."""
+    """The unit's D-Bus object path."""
     job: int
-    """The job that is queued for it or runs; 0: none."""
+    """ID of the queued or running job, or 0."""
     job_type: str
-    """start, stop, restart, …; empty without a job."""
+    """The type of the job, such as start or stop, or ""."""
     job_path: str
 
     @property
-    def words(self) -> str:
-        """Its state as people know it from systemctl."""
+    def summary(self) -> str:
+        """The state in the style of systemctl, such as "active (running)"."""
         state = f"{self.active} ({self.sub})"
         return state if self.load == "loaded" else f"{self.load}, {state}"
 
     @property
-    def at_rest(self) -> bool:
-        """Whether systemd runs nothing of it, nor is about to."""
+    def is_idle(self) -> bool:
+        """Whether the unit is inactive or failed, and has no job."""
         return self.active in ("inactive", "failed") and not self.job
 
     @property
-    def being_stopped(self) -> bool:
-        """Whether a job of its own stops it."""
+    def is_stopping(self) -> bool:
+        """Whether the unit has a stop or restart job."""
         return self.job_type in ("stop", "restart")
 
 
-class Manager:
-    """systemd: its units and their jobs."""
+class SystemdClient:
+    """Queries units and runs jobs. All coroutines raise CallFailedError and ConnectionLostError."""
 
     def __init__(
         self,
         address: str,
         *,
-        changed: Callable[[str, Mapping[str, Any]], None],
-        came: Callable[[], Awaitable[None]],
+        on_properties: Callable[[str, Mapping[str, Any]], None],
+        on_connect: Callable[[], Awaitable[None]],
     ) -> None:
-        """changed is called with the path of a unit that is followed, and what changed of it; came
-        on each connection, when nothing is followed yet."""
-        self.bus = Bus(address, self._heard, self._begin, self._lost)
-        self._changed, self._came = changed, came
+        """`on_properties` receives the object path and changed properties of a subscribed unit.
+
+        `on_connect` runs on each new connection, which has no subscriptions yet.
+        """
+        self.bus = Bus(address, self._on_signal, self._set_up, self._on_lost)
+        self._on_properties, self._on_connect = on_properties, on_connect
         self._waiting = 0
         self._jobs: dict[str, asyncio.Future[str]] = {}
 
-    async def look(self, unit: str) -> UnitStatus:
-        """Return the state of a unit, which is loaded for it. Raises Refused and Lost."""
-        [listed] = await self.bus.call("ListUnitsByNames", "as", [unit])
-        if not listed:
-            raise CallFailedError(f"{unit} is no name of a unit")
-        return UnitStatus(*listed[0])
+    async def status(self, unit: str) -> UnitStatus:
+        """Return the status of a unit. systemd loads the unit if necessary."""
+        [entries] = await self.bus.call("ListUnitsByNames", "as", [unit])
+        if not entries:
+            raise CallFailedError(f"{unit} is not a valid unit name")
+        return UnitStatus(*entries[0])
 
-    async def details(self, seen: UnitStatus) -> dict[str, Any]:
-        """Return those properties that a look does not have. Raises Refused and Lost."""
+    async def properties(self, status: UnitStatus) -> dict[str, Any]:
+        """Return the properties that `WatchedUnit` needs, querying those missing from `status`."""
         wanted = {"InvocationID": UNIT}
-        if seen.name.endswith(".service"):
+        if status.name.endswith(".service"):
             wanted |= dict.fromkeys(
                 ("Result", "ExecMainCode", "ExecMainStatus", "NRestarts", "Slice"), SERVICE
             )
         return {
-            "ActiveState": seen.active,
-            "SubState": seen.sub,
-            "Job": (seen.job, ""),
+            "ActiveState": status.active,
+            "SubState": status.sub,
+            "Job": (status.job, ""),
             **{
-                name: await self.get(seen.path, interface, name)
+                name: await self.get(status.path, interface, name)
                 for name, interface in wanted.items()
             },
         }
 
     async def get(self, path: str, interface: str, name: str) -> Any:
-        """Return one property. Raises Refused and Lost."""
+        """Return the value of one property."""
         [variant] = await self.bus.call(
             "Get", "ss", interface, name, path=path, interface=PROPERTIES
         )
         return variant.value
 
-    async def follow(self, seen: UnitStatus, on: bool = True) -> None:
-        """Have the signals of a unit delivered, or no more. Raises Refused and Lost."""
+    async def subscribe(self, status: UnitStatus, on: bool = True) -> None:
+        """Subscribe to the property changes and job results of a unit, or unsubscribe."""
         await self.bus.match(
-            f"sender='{SYSTEMD}',path='{seen.path}',interface='{PROPERTIES}',"
+            f"sender='{SYSTEMD}',path='{status.path}',interface='{PROPERTIES}',"
             "member='PropertiesChanged'",
             on,
         )
-        await self.bus.match(f"sender='{SYSTEMD}',member='JobRemoved',arg2='{seen.name}'", on)
+        await self.bus.match(f"sender='{SYSTEMD}',member='JobRemoved',arg2='{status.name}'", on)
 
-    async def do(self, method: str, unit: str, queued: Callable[[int], None], mode: str) -> str:
-        """Call StartUnit or StopUnit and return the result of the job; queued is told its number.
+    async def run_job(
+        self, method: str, unit: str, queued: Callable[[int], None], mode: str
+    ) -> str:
+        """Call StartUnit or StopUnit, wait for the job, and return its result, such as "done".
 
-        A start that is cancelled takes its job along, also one that is not queued yet: it would
-        start the unit behind our back. A stop that is cancelled goes on. Raises Refused and Lost.
+        `queued` receives the job ID. If the caller is cancelled, a start job is cancelled too, so
+        that the unit does not start unnoticed. A stop job continues.
         """
-        with self._listening():
+        with self._collecting_results():
             call = asyncio.ensure_future(self.bus.call(method, "ss", unit, mode))
             try:
                 [path] = await asyncio.shield(call)
-                queued(_number(path))
+                queued(_job_id(path))
                 return await self._jobs.setdefault(path, asyncio.get_running_loop().create_future())
             except asyncio.CancelledError:
-                call.add_done_callback(partial(self._given_up, method))
+                call.add_done_callback(partial(self._cancel_start_job, method))
                 raise
 
     async def processes(self, unit: str) -> list[str]:
-        """Return what lives in the control group of a unit, as "PID COMMAND". Raises Refused and
-        Lost."""
+        """Return the processes in a unit's control group, each as "PID COMMAND"."""
         try:
-            [listed] = await self.bus.call("GetUnitProcesses", "s", unit)
+            [entries] = await self.bus.call("GetUnitProcesses", "s", unit)
         except CallFailedError as error:
-            if error.name == NO_SUCH_UNIT:  # unloaded, as systemd does only without processes
+            if error.name == NO_SUCH_UNIT:  # systemd unloads only units without processes
                 return []
             raise
-        return [f"{pid} {command}" for _, pid, command in listed]
+        return [f"{pid} {command}" for _, pid, command in entries]
 
     async def shutting_down(self) -> bool:
-        """Tell whether the machine is. Raises Refused and Lost."""
+        """Return whether the machine is shutting down."""
         return bool(await self.get(MANAGER_PATH, MANAGER, "SystemState") == "stopping")
 
     async def reload(self) -> None:
-        """Have systemd read all its unit files anew; it answers when it has. Raises Refused and
-        Lost."""
+        """Make systemd reload its unit files, and wait until it has finished."""
         await self.bus.call("Reload")
 
-    def _given_up(self, method: str, call: "asyncio.Future[list[Any]]") -> None:
+    def _cancel_start_job(self, method: str, call: "asyncio.Future[list[Any]]") -> None:
         if not call.cancelled() and call.exception() is None and method == "StartUnit":
-            self.bus.send("CancelJob", "u", _number(call.result()[0]))
+            self.bus.send("CancelJob", "u", _job_id(call.result()[0]))
 
     @contextmanager
-    def _listening(self) -> Iterator[None]:
-        """Note the results of jobs: one may come before the answer that says which job it is."""
+    def _collecting_results(self) -> Iterator[None]:
+        """Collect all job results meanwhile, because JobRemoved can arrive before the job's path."""
         self._waiting += 1
         try:
             yield
@@ -165,28 +167,28 @@ class Manager:
             if not self._waiting:
                 self._jobs.clear()
 
-    async def _begin(self) -> None:
+    async def _set_up(self) -> None:
         await self.bus.call("Subscribe")
-        await self._came()
+        await self._on_connect()
 
-    def _lost(self, reason: ConnectionLostError) -> None:
+    def _on_lost(self, reason: ConnectionLostError) -> None:
         jobs, self._jobs = self._jobs, {}
         for job in jobs.values():
             if not job.done():
                 job.set_exception(reason)
 
-    def _heard(self, signal: Message) -> None:
+    def _on_signal(self, signal: Message) -> None:
         if signal.member == "JobRemoved" and self._waiting:
             _, path, _, result = signal.body
             job = self._jobs.setdefault(path, asyncio.get_running_loop().create_future())
             if not job.done():
                 job.set_result(result)
         elif signal.member == "PropertiesChanged" and signal.path:
-            self._changed(
+            self._on_properties(
                 signal.path, {name: variant.value for name, variant in signal.body[1].items()}
             )
 
 
-def _number(path: str) -> int:
-    """Return the number of a job, with which its path ends."""
+def _job_id(path: str) -> int:
+    """Return the job ID, which is the last component of a job's object path."""
     return int(path.rpartition("/")[2])

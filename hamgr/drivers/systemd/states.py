@@ -1,7 +1,7 @@
-"""systemd's states and results, as hamgr has them and in words. Pure.
+"""Translates systemd's unit states and results to service states and messages.
 
-The names are those of org.freedesktop.systemd1(5), which says what a job's result means; that of a
-unit's is in systemd.exec(5), $SERVICE_RESULT.
+Sources: org.freedesktop.systemd1(5) for job results; systemd.exec(5), $SERVICE_RESULT, for unit
+results.
 """
 
 from typing import NamedTuple
@@ -9,56 +9,57 @@ from typing import NamedTuple
 from hamgr.adapters.process.client import signal_name
 from hamgr.model.types import ObservedState
 
-_FOUND = {
+_STATES = {
     "active": ObservedState.STARTED,
     "reloading": ObservedState.STARTED,
     "refreshing": ObservedState.STARTED,
     "inactive": ObservedState.STOPPED,
 }
-"""By ActiveState. A unit serves while it reloads. All others (failed, activating, deactivating,
-maintenance) have something running or left that does not work."""
+"""Maps ActiveState to a service state. All other values, including the transitional ones, count as
+failed: processes may exist, but the service does not work.
+"""
 JOBS = {
-    "canceled": "its job was cancelled",
-    "timeout": "its job timed out (JobTimeoutSec=)",
-    "failed": "it failed",
-    "dependency": "a unit that it requires failed",
-    "skipped": "it was skipped",
-    "invalid": "it cannot be done with this unit",
+    "canceled": "the job was cancelled",
+    "timeout": "the job timed out (JobTimeoutSec=)",
+    "failed": "the unit failed",
+    "dependency": "a required unit failed",
+    "skipped": "the job was skipped",
+    "invalid": "the job is not applicable to this unit",
     "assert": "an assertion of the unit was not met (Assert…=)",
-    "unsupported": "this machine does not support such a unit",
+    "unsupported": "this machine does not support the unit type",
     "collected": "the unit was unloaded",
-    "once": "it may be started once in a boot, and has been",
+    "once": "the unit can be started only once per boot",
 }
-"""By the result in JobRemoved, all but "done"."""
+"""Messages for the results in JobRemoved, except "done"."""
 _RESULTS = {
-    "protocol": "it did not tell systemd what its Type= promises",
-    "timeout": "timeout: it took longer than its unit allows (TimeoutStartSec=, TimeoutStopSec=)",
-    "watchdog": "its watchdog was not fed in time (WatchdogSec=)",
-    "exec-condition": "its ExecCondition= said no",
-    "oom-kill": "killed since memory was out",
-    "start-limit-hit": "started too often in a short time (StartLimitBurst=)",
-    "resources": "systemd could not set it up: see its journal",
+    "protocol": "the service did not follow the startup protocol of its Type=",
+    "timeout": "timeout of the unit exceeded (TimeoutStartSec=, TimeoutStopSec=)",
+    "watchdog": "the service's watchdog expired (WatchdogSec=)",
+    "exec-condition": "ExecCondition= was not met",
+    "oom-kill": "killed by the out-of-memory killer",
+    "start-limit-hit": "start rate limit reached (StartLimitBurst=)",
+    "resources": "systemd could not set up the unit; see the journal",
 }
-_PROGRAM = {
-    200: "its directory cannot be entered",
-    203: "its program cannot be executed",
-    216: "its group is unknown",
-    217: "its user is unknown",
-    226: "its namespaces cannot be made",
+_SYSTEMD_EXIT_STATUSES = {
+    200: "cannot change to the working directory",
+    203: "the program cannot be executed",
+    216: "unknown group",
+    217: "unknown user",
+    226: "cannot set up namespaces",
 }
-"""Exit statuses that systemd itself gives (systemd.exec(5), process exit codes)."""
+"""Exit statuses set by systemd itself (systemd.exec(5), "Process Exit Codes")."""
 CLD_EXITED, CLD_KILLED, CLD_DUMPED = 1, 2, 3
 """ExecMainCode (sigaction(2))."""
 
 _BY_PROCESS = {"exit-code": (CLD_EXITED,), "signal": (CLD_KILLED,), "core-dump": (CLD_DUMPED,)}
-"""Results that some process of the unit has caused, and how the main one ends if it was that."""
+"""Unit results caused by a process, with the ExecMainCode that shows it was the main process."""
 
 
 class ExitInfo(NamedTuple):
-    """How the main process of a service ended, and what systemd thinks of it."""
+    """How the main process of a service exited, and the resulting unit result."""
 
     result: str = "success"
-    """Result of the unit."""
+    """The unit's Result property."""
     code: int = 0
     """ExecMainCode: 0, or one of CLD_*."""
     status: int = 0
@@ -66,32 +67,32 @@ class ExitInfo(NamedTuple):
 
 
 def service_state(active: str) -> ObservedState:
-    """Return what an ActiveState comes to."""
-    return _FOUND.get(active, ObservedState.FAILED)
+    """Return the service state that corresponds to an ActiveState."""
+    return _STATES.get(active, ObservedState.FAILED)
 
 
-def describe_exit(end: ExitInfo) -> str:
-    """Say how the main process ended; nothing if it did not, or there was none."""
-    if end.code == CLD_EXITED:
-        reason = _PROGRAM.get(end.status)
-        return f"exit status {end.status}" + (f": {reason}" if reason else "")
-    if end.code in (CLD_KILLED, CLD_DUMPED):
-        core = ", with a core dump" if end.code == CLD_DUMPED else ""
-        return f"killed by {signal_name(end.status)}{core}"
+def describe_exit(info: ExitInfo) -> str:
+    """Describe how the main process exited. Return "" if it has not exited."""
+    if info.code == CLD_EXITED:
+        reason = _SYSTEMD_EXIT_STATUSES.get(info.status)
+        return f"exit status {info.status}" + (f": {reason}" if reason else "")
+    if info.code in (CLD_KILLED, CLD_DUMPED):
+        core = ", with a core dump" if info.code == CLD_DUMPED else ""
+        return f"killed by {signal_name(info.status)}{core}"
     return ""
 
 
-def describe_failure(end: ExitInfo) -> str:
-    """Say why a unit failed; nothing if it did not."""
-    if end.result == "success":
+def describe_failure(info: ExitInfo) -> str:
+    """Describe why a unit failed. Return "" if it has not failed."""
+    if info.result == "success":
         return ""
-    if end.result in _BY_PROCESS:
-        if end.code in _BY_PROCESS[end.result] and end.status:
-            return describe_exit(end)
-        return "a command like ExecStartPre= failed"
-    return _RESULTS.get(end.result, end.result)
+    if info.result in _BY_PROCESS:
+        if info.code in _BY_PROCESS[info.result] and info.status:
+            return describe_exit(info)
+        return "a control command such as ExecStartPre= failed"
+    return _RESULTS.get(info.result, info.result)
 
 
 def describe_job_result(result: str) -> str:
-    """Say what became of a job that was not done."""
+    """Describe the result of a job that did not succeed."""
     return JOBS.get(result, result)

@@ -1,9 +1,8 @@
-"""What is known of one unit, and when it has changed without our doing. Pure.
+"""Tracks the state of one unit from systemd's signals, and detects changes not caused by hamgr.
 
-systemd sends the properties of a unit in two signals, those of its type first, whenever one of them
-has changed (org.freedesktop.systemd1(5)). While a job is queued or runs, the property Job names it:
-what somebody else's job does to a unit is judged when the job has ended, so that a stop and a
-restart are one change each; what happens without one is judged at once.
+systemd announces each change with two PropertiesChanged signals: first for the unit type's
+interface, then for the Unit interface (org.freedesktop.systemd1(5)). While a job is pending, the
+evaluation is deferred until the job ends, so that an external restart counts as one change.
 """
 
 from collections.abc import Mapping
@@ -15,138 +14,143 @@ from hamgr.model.types import ObservedState
 
 
 class UnitChange(NamedTuple):
-    """In which state a unit is now, and why."""
+    """The new state of a unit, and the cause of the change."""
 
-    found: ObservedState
+    state: ObservedState
     reason: str
 
 
 class WatchedUnit:
-    """One unit, by its signals."""
+    """The last known properties of a unit, and the state last reported to the engine."""
 
     def __init__(self, name: str) -> None:
         self.name = name
         self.path = ""
-        """Its object on the bus, under its first name; empty until it was looked at."""
-        self.heard = 0
-        """Signals so far: whoever looks at the unit knows by it whether one came in between."""
-        self.ours = 0
-        """Actions of ours that are going on, which account for every change."""
-        self.our_job = 0
-        """The newest job that we queued."""
-        self.unheard = False
-        """Whether signals may have been missed since the last judgement."""
+        """D-Bus object path of the unit, or "" until the driver has subscribed to it."""
+        self.signals = 0
+        """Number of signals received. A query is stale if this changed while it was running."""
+        self.own_actions = 0
+        """Number of starts and stops by hamgr in progress. They suppress change events."""
+        self.own_job = 0
+        """ID of the last job that hamgr queued."""
+        self.missed_signals = False
+        """Whether the connection was interrupted since the last report."""
         self.invocation = b""
-        """Names one start of it; another one since means that it was started again."""
+        """InvocationID, which changes with every start."""
         self.condition_met = True
-        """Whether the newest start found its conditions met."""
+        """ConditionResult of the last start."""
         self.slice = ""
-        """The unit that its control group is below."""
         self._active = ""
         self._sub = ""
         self._restarts = 0
-        self._end = ExitInfo()
+        self._exit = ExitInfo()
         self._job = 0
-        self._touched = 0
-        """The newest job that anybody queued since the last judgement."""
-        self._told: tuple[ObservedState, bytes] | None = None
-        self._restarts_told = 0
+        self._last_job = 0
+        """ID of the newest job since the last report, whether hamgr queued it or not."""
+        self._reported: tuple[ObservedState, bytes] | None = None
+        """State and InvocationID at the last report."""
+        self._reported_restarts = 0
 
     @property
     def control_group(self) -> str:
-        """Where systemd keeps its processes, below that of all units; empty: nowhere.
+        """The unit's control group relative to systemd's root, or "" if it has none.
 
-        A slice is below those whose names its own begins with (systemd.slice(5)).
+        Dashes in a slice name denote nesting: a-b.slice is inside a.slice (systemd.slice(5)).
         """
-        words = [word for word in self.slice.removesuffix(".slice").split("-") if word]
-        above = [f"{'-'.join(words[:length])}.slice" for length in range(1, len(words) + 1)]
-        return "/".join((*above, self.name)) if self.slice else ""
+        parts = [part for part in self.slice.removesuffix(".slice").split("-") if part]
+        slices = [f"{'-'.join(parts[:length])}.slice" for length in range(1, len(parts) + 1)]
+        return "/".join((*slices, self.name)) if self.slice else ""
 
     @property
     def known(self) -> bool:
-        """Whether its state was ever looked at."""
-        return self._told is not None
+        """Whether the state has been read at least once."""
+        return self._reported is not None
 
     @property
-    def found(self) -> ObservedState:
-        """What its state comes to."""
+    def state(self) -> ObservedState:
+        """The service state that corresponds to the unit's ActiveState."""
         return states.service_state(self._active)
 
     @property
-    def state(self) -> str:
-        """Its state in words."""
-        return f"it is {self._active} ({self._sub})" if self._active else "nothing is known of it"
+    def description(self) -> str:
+        """A sentence with the unit's ActiveState and SubState."""
+        if not self._active:
+            return "the state of the unit is unknown"
+        return f"the unit is {self._active} ({self._sub})"
 
     @property
     def failure(self) -> str:
-        """Why it failed; empty if it did not."""
-        return states.describe_failure(self._end)
+        """The reason why the unit failed, or "" if it did not fail."""
+        return states.describe_failure(self._exit)
 
-    def queued(self, job: int) -> None:
-        """Note that this job is ours."""
-        self.our_job = job
+    def record_own_job(self, job: int) -> None:
+        """Record the ID of a job that hamgr has queued."""
+        self.own_job = job
 
-    def take(self, properties: Mapping[str, Any]) -> None:
-        """Take over what a signal says, or a look."""
+    def update(self, properties: Mapping[str, Any]) -> None:
+        """Store the properties from a signal or a query. Missing properties keep their values."""
         self._active = properties.get("ActiveState", self._active)
         self._sub = properties.get("SubState", self._sub)
         self.invocation = bytes(properties.get("InvocationID", self.invocation))
         self.condition_met = properties.get("ConditionResult", self.condition_met)
         self.slice = properties.get("Slice", self.slice)
         self._restarts = properties.get("NRestarts", self._restarts)
-        self._end = ExitInfo(
-            properties.get("Result", self._end.result),
-            properties.get("ExecMainCode", self._end.code),
-            properties.get("ExecMainStatus", self._end.status),
+        self._exit = ExitInfo(
+            properties.get("Result", self._exit.result),
+            properties.get("ExecMainCode", self._exit.code),
+            properties.get("ExecMainStatus", self._exit.status),
         )
         self._job = properties.get("Job", (self._job,))[0]
-        self._touched = self._job or self._touched
+        self._last_job = self._job or self._last_job
 
-    def settle(self) -> None:
-        """What is known by now has been told, or answered."""
-        self._told = self.found, self.invocation
-        self._restarts_told = self._restarts
-        self._touched = 0
-        self.unheard = False
+    def mark_reported(self) -> None:
+        """Make the current state the baseline for detecting the next change."""
+        self._reported = self.state, self.invocation
+        self._reported_restarts = self._restarts
+        self._last_job = 0
+        self.missed_signals = False
 
-    def change(self) -> UnitChange | None:
-        """Return what has to be told, once."""
-        if self._told is None or self.ours or self._job:
+    def pop_change(self) -> UnitChange | None:
+        """Return the change since the last report, if any, and mark it as reported.
+
+        Returns None while a job or an action of hamgr is in progress.
+        """
+        if self._reported is None or self.own_actions or self._job:
             return None
-        reason = self._reason() if self._differs() else ""
-        self.settle()
-        return UnitChange(self.found, reason) if reason else None
+        reason = self._change_reason() if self._has_changed() else ""
+        self.mark_reported()
+        return UnitChange(self.state, reason) if reason else None
 
-    def _differs(self) -> bool:
-        assert self._told is not None
-        found, invocation = self._told
-        if self.found is ObservedState.STARTED:
-            return found is not ObservedState.STARTED or invocation != self.invocation
-        return found is not self.found
+    def _has_changed(self) -> bool:
+        assert self._reported is not None
+        state, invocation = self._reported
+        if self.state is ObservedState.STARTED:
+            return state is not ObservedState.STARTED or invocation != self.invocation
+        return state is not self.state
 
-    def _reason(self) -> str:
-        if self.found is ObservedState.STARTED:
-            return self._started()
-        if self.found is ObservedState.STOPPED:
-            if self.unheard:
-                return "stopped while hamgr could not hear of it"
-            if self._touched:
-                return f"stopped by {self._whose()}"
-            ended = states.describe_exit(self._end)
-            return f"it ended by itself: {ended}" if ended else "it ended by itself"
-        reason = self.failure or self.state
-        return f"{reason}, in a job of {self._whose()}" if self._touched else reason
+    def _change_reason(self) -> str:
+        if self.state is ObservedState.STARTED:
+            return self._start_reason()
+        if self.state is ObservedState.STOPPED:
+            if self.missed_signals:
+                return "stopped while hamgr was disconnected from systemd"
+            if self._last_job:
+                return f"stopped by {self._job_origin()}"
+            details = states.describe_exit(self._exit)
+            return f"the unit exited: {details}" if details else "the unit exited"
+        reason = self.failure or self.description
+        return f"{reason}, during {self._job_origin()}" if self._last_job else reason
 
-    def _started(self) -> str:
-        assert self._told is not None
-        again = "restarted" if self._told[0] is ObservedState.STARTED else "started"
-        if self._restarts > self._restarts_told:
-            return f"{again} by systemd (Restart=)"
-        if self._touched:
-            return f"{again} by {self._whose()}"
-        return f"{again} while hamgr could not hear of it"
+    def _start_reason(self) -> str:
+        assert self._reported is not None
+        verb = "restarted" if self._reported[0] is ObservedState.STARTED else "started"
+        if self._restarts > self._reported_restarts:
+            return f"{verb} by systemd (Restart=)"
+        if self._last_job:
+            return f"{verb} by {self._job_origin()}"
+        return f"{verb} while hamgr was disconnected from systemd"
 
-    def _whose(self) -> str:
-        return (
-            "hamgr, later than it could wait" if self._touched == self.our_job else "somebody else"
-        )
+    def _job_origin(self) -> str:
+        if self._last_job == self.own_job:
+            return "a job that hamgr had stopped waiting for"
+        return "a job from outside hamgr"

@@ -15,8 +15,9 @@ from pathlib import Path
 
 import pytest
 
-from hamgr.attributes.store import Lifetime
-from hamgr.drivers.ocf import ClusterTopology, LocalAttributes, ResourceAgent, ServiceLocations
+from hamgr.attributes.store import Lifetime, LocalAttributes
+from hamgr.drivers.ocf.agent import ResourceAgent
+from hamgr.model.topology import ClusterTopology, ServiceLocations
 from hamgr.model.types import ObservedState
 from tests.integration.ocf.ocf_service import INSTANCE, Service, serve, service
 from tests.support.netns import PATIENCE_S, eventually
@@ -152,14 +153,14 @@ def picture(*, promoted: tuple[str, ...], unpromoted: tuple[str, ...]) -> Cluste
     return ClusterTopology(
         nodes=("n1", "n2"),
         online=online,
-        of=lambda *_: ServiceLocations(promoted=promoted, unpromoted=unpromoted),
+        locate=lambda *_: ServiceLocations(promoted=promoted, unpromoted=unpromoted),
     )
 
 
 async def becomes_primary(n1: Service) -> None:
     """Alone, it starts as a standby, finds that nobody has newer data, and is promoted."""
     assert (await n1.run("start")).ok
-    n1.driver.see(lambda: picture(promoted=(), unpromoted=("n1",)))
+    n1.set_topology(lambda: picture(promoted=(), unpromoted=("n1",)))
     await until(n1, f"master-{INSTANCE}", "1000")
     assert n1.scores[-1].score == 1000
     told = await n1.run("promote")
@@ -202,13 +203,13 @@ def test_postgresql_replicates_and_its_replica_takes_over(folder: Path) -> None:
             configured(other)
             assert (await n2.run("start")).ok
             both = picture(promoted=("n1",), unpromoted=("n2",))
-            n1.driver.see(lambda: both)
-            n2.driver.see(lambda: both)
+            n1.set_topology(lambda: both)
+            n2.set_topology(lambda: both)
             await until(n1, f"{INSTANCE}-data-status", "STREAMING|ASYNC", "n2")
             assert n2.scores[-1].score == 100, "the primary says that its replica may follow"
             assert await n2.found("monitor", active=False) == (True, ObservedState.STARTED)
             await gone(int((data / "data" / "postmaster.pid").read_text().split()[0]))
-            n2.driver.see(lambda: picture(promoted=(), unpromoted=("n2",)))
+            n2.set_topology(lambda: picture(promoted=(), unpromoted=("n2",)))
             await until(n2, f"master-{INSTANCE}", "1000", "n2")
             told = await n2.run("promote")
             assert told.ok, told

@@ -80,7 +80,7 @@ def text(folder: Path) -> str:
             group("db", "n1 n3 n2", f'vips = ["10.77.1.101/24"]\n{_OTHER}{required}'),
             hook("db", "dbs"),
             group("web", "n2 n1 n3", f'vips = ["10.77.1.102/24"]\n{_NOW}'),
-            web.replace(LIMITS, LIMITS.replace("restarts = 1", "restarts = 0")),
+            web.replace(LIMITS, LIMITS.replace("max_restarts = 1", "max_restarts = 0")),
         )
     )
 

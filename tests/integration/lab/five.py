@@ -21,7 +21,7 @@ LONG_S = 30.0
 FIVE = ("disk", "data", "queue", "cache", "work")
 REPLICAS = ("data", "queue")
 """Promotable: they are started on every node."""
-LIMITS = 'restarts = 1\nwindow = "10s"\nstart_timeout = "2s"\npromote_timeout = "2s"\n'
+LIMITS = 'max_restarts = 1\nrestart_window = "10s"\nstart_timeout = "2s"\npromote_timeout = "2s"\n'
 DOWN_LIMITS = 'demote_timeout = "2s"\nstop_timeout = "2s"\n'
 MONITOR = 'monitor = { command = "{hook}", interval = "300ms" }\n'
 START = 'start = "{hook}"\nstop = "{hook}"\n'
@@ -53,7 +53,7 @@ def unit(group: str, name: str) -> str:
     """Return a service that is a unit, of the same name."""
     return (
         f'[[group.{group}.service]]\nname = "{name}"\ndriver = "systemd"\n'
-        f'unit = "{name}.service"\nrestarts = 1\nwindow = "10s"\n'
+        f'unit = "{name}.service"\nmax_restarts = 1\nrestart_window = "10s"\n'
         'start_timeout = "2s"\nstop_timeout = "2s"\n'
     )
 

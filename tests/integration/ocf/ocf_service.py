@@ -6,20 +6,45 @@ async with service(folder, Agent(name="ocf:heartbeat:Dummy")) as dummy:
 
 import asyncio
 import subprocess
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from contextlib import asynccontextmanager
 from pathlib import Path
 
-from hamgr.drivers.ocf import LocalAttributes, OcfDriver, ResourceAgent
-from hamgr.drivers.ocf.agent import OCF_ROOT
+from hamgr.attributes.store import LocalAttributes
+from hamgr.drivers.manager import forward_attribute_changes
+from hamgr.drivers.ocf.agent import OCF_ROOT, OcfService, OcfSettings, ResourceAgent
+from hamgr.drivers.ocf.driver import OcfDriver
+from hamgr.drivers.settings import Monitor, ServiceConfig, ServiceKey
 from hamgr.model.effects import RunService
 from hamgr.model.events import AttributeChanged, Event, ServiceAnswered, ServiceScored
+from hamgr.model.topology import ClusterTopology, single_node_topology
 from hamgr.model.types import SECOND, ObservedState
+from hamgr.options.values import TimeSpan
+from tests.support.drivers import driver_context
 from tests.support.netns import PATIENCE_S
 
 LONG = 60 * SECOND
 GROUP, SERVICE, NODE = "crm", "app", "n1"
 INSTANCE = f"{GROUP}-{SERVICE}"
+
+
+def ocf_service(key: ServiceKey, agent: ResourceAgent) -> OcfService:
+    """Return the configuration of a service that uses this resource agent."""
+    settings = OcfSettings(
+        agent=agent.name,
+        parameters=dict(agent.parameters),
+        notify=agent.notify,
+        check_level=agent.check_level,
+    )
+    return ServiceConfig(
+        group=key[0],
+        name=key[1],
+        driver="ocf",
+        settings=settings,
+        promotable=agent.promotable,
+        clone=agent.clone,
+        monitor=Monitor(interval=TimeSpan(agent.interval)),
+    )
 
 
 class Service:
@@ -37,17 +62,28 @@ class Service:
         self.answers: asyncio.Queue[ServiceAnswered] = asyncio.Queue()
         self.scores: list[ServiceScored] = []
         self.commands = folder / "ocf" / "bin"
-        self.driver = OcfDriver(
-            "test",
-            node,
-            {(GROUP, SERVICE): agent},
+        self._topology = lambda: single_node_topology(node)
+        context = driver_context(
             self._posted,
-            directory=folder / "ocf",
+            cluster="test",
+            node=node,
             attributes=self.attributes,
-            root=root,
+            topology=lambda: self._topology(),  # noqa: PLW0108 (rebound by set_topology)
+            state_dir=folder / "ocf",
         )
+        self.driver = OcfDriver(context, root=root)
+        self.configure({(GROUP, SERVICE): agent})
+        forward_attribute_changes(node, self.attributes, self._posted)
         self._runs = 0
         self.changed: list[AttributeChanged] = []
+
+    def configure(self, agents: Mapping[ServiceKey, ResourceAgent]) -> None:
+        """Replace the driver's services."""
+        self.driver.configure([ocf_service(key, agent) for key, agent in agents.items()])
+
+    def set_topology(self, topology: Callable[[], ClusterTopology]) -> None:
+        """Set the driver's view of the cluster."""
+        self._topology = topology
 
     def start(self, action: str, timeout: int = LONG, active: bool = True) -> int:
         """Start an action, and return the number of its run."""

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from hamgr.drivers.ocf import ResourceAgent
+from hamgr.drivers.ocf.agent import ResourceAgent
 from hamgr.model.types import SECOND, ObservedState
 from tests.integration.ocf.ocf_service import Service, serve
 from tests.support.netns import Segment, eventually
@@ -85,7 +85,7 @@ def test_a_file_system_for_one_node_is_not_mounted_everywhere(tmp_path: Path) ->
         tmp_path,
         ResourceAgent(
             name="ocf:heartbeat:Filesystem",
-            everywhere=True,
+            clone=True,
             parameters={
                 "device": f"{tmp_path}/disk",
                 "directory": f"{tmp_path}/mnt",

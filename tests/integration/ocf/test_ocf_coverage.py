@@ -5,10 +5,11 @@ from pathlib import Path
 
 import pytest
 
-from hamgr.drivers.ocf import LocalAttributes, commands
+from hamgr.attributes.store import LocalAttributes
+from hamgr.drivers.ocf import commands
 from hamgr.drivers.ocf.agent import OCF_ROOT
 from hamgr.drivers.ocf.commands import CommandHandler
-from hamgr.drivers.ocf.peers import single_node_topology
+from hamgr.model.topology import single_node_topology
 
 pytestmark = pytest.mark.real
 

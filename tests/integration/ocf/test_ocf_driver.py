@@ -8,9 +8,10 @@ from msgspec.structs import replace
 
 from hamgr.adapters.process.client import CommandResult
 from hamgr.attributes.store import Lifetime
-from hamgr.drivers.ocf import ClusterTopology, ResourceAgent, ServiceLocations
+from hamgr.config.specs import service_configs
+from hamgr.drivers.ocf.agent import ResourceAgent, resource_agent
 from hamgr.drivers.ocf.results import interpret
-from hamgr.drivers.registry import agents
+from hamgr.model.topology import ClusterTopology, ServiceLocations
 from hamgr.model.types import MILLISECOND, SECOND, ObservedState
 from tests.integration.ocf.ocf_service import GROUP, NODE, SERVICE, Service, serve, write_agent
 from tests.unit.config.files import reading
@@ -131,7 +132,7 @@ def environment(
 
     async def then(thing: Service) -> None:
         if peers is not None:
-            thing.driver.see(lambda: peers)
+            thing.set_topology(lambda: peers)
         await thing.run(action, 20 * SECOND)
         lines = (tmp_path / "env").read_text().splitlines()
         found.update(line.split("=", 1) for line in lines if "=" in line)
@@ -190,7 +191,7 @@ def test_a_promotable_one_counts_the_nodes_of_its_group(tmp_path: Path) -> None:
     peers = ClusterTopology(
         nodes=("n1", "n2", "n3", "n4"),
         online=("n1", "n2", "n3", "n4"),
-        of=lambda *_: ServiceLocations(possible=2),
+        locate=lambda *_: ServiceLocations(max_instances=2),
     )
     found = environment(tmp_path, PROMOTABLE, "start", peers)
     assert found["OCF_RESKEY_CRM_meta_clone_max"] == "2"
@@ -206,8 +207,8 @@ def test_an_action_looks_at_its_own_service_alone(tmp_path: Path) -> None:
         return ServiceLocations()
 
     async def then(thing: Service) -> None:
-        thing.driver.configure({(GROUP, SERVICE): PROMOTABLE, (GROUP, "other"): PROMOTABLE})
-        thing.driver.see(lambda: ClusterTopology(nodes=("n1",), online=("n1",), of=of))
+        thing.configure({(GROUP, SERVICE): PROMOTABLE, (GROUP, "other"): PROMOTABLE})
+        thing.set_topology(lambda: ClusterTopology(nodes=("n1",), online=("n1",), locate=of))
         assert (await thing.run("start")).ok
 
     serve(tmp_path, PROMOTABLE, then, write_agent(tmp_path, "exit 0"))
@@ -218,7 +219,7 @@ def test_a_promotable_one_is_told_of_all_replicas(tmp_path: Path) -> None:
     peers = ClusterTopology(
         nodes=("n1", "n2", "n3"),
         online=("n1", "n2"),
-        of=lambda *_: ServiceLocations(promoted=("n2",)),
+        locate=lambda *_: ServiceLocations(promoted=("n2",)),
     )
     found = environment(tmp_path, PROMOTABLE, "start", peers)
     meta = {name.removeprefix("OCF_RESKEY_CRM_meta_"): value for name, value in found.items()}
@@ -239,7 +240,7 @@ def test_a_promotable_one_is_told_of_all_replicas(tmp_path: Path) -> None:
 
 def test_one_that_runs_everywhere_is_told_so(tmp_path: Path) -> None:
     peers = ClusterTopology(
-        nodes=("n1", "n2", "n3"), online=("n1", "n2"), of=lambda *_: ServiceLocations()
+        nodes=("n1", "n2", "n3"), online=("n1", "n2"), locate=lambda *_: ServiceLocations()
     )
     found = environment(tmp_path, replace(THING, clone=True), "start", peers)
     meta = {name.removeprefix("OCF_RESKEY_CRM_meta_"): value for name, value in found.items()}
@@ -384,7 +385,7 @@ def test_closing_kills_what_runs_and_starts_nothing_more(tmp_path: Path) -> None
         pid = int(await written(tmp_path / "pid"))
         await thing.driver.close()
         told = await thing.answer()
-        assert (told.ok, told.reason) == (False, "the agent ends")
+        assert (told.ok, told.reason) == (False, "the agent is stopping")
         await dies(pid)
         assert thing.answers.empty() and not (tmp_path / "done").exists()
 
@@ -448,7 +449,7 @@ def test_an_agent_that_is_not_there_is_stopped_and_cannot_run(tmp_path: Path) ->
 
 def test_what_has_no_agent_is_answered_for(tmp_path: Path) -> None:
     async def then(thing: Service) -> None:
-        thing.driver.configure({})
+        thing.configure({})
         told = await thing.run("start")
         assert (told.ok, told.reason) == (False, "no resource agent is configured")
 
@@ -516,5 +517,5 @@ def test_the_document_says_whether_it_is_told_and_how_thorough_it_is(
 ) -> None:
     read = reading((HOOK, f'driver = "ocf"\nagent = "ocf:heartbeat:pgsql"\n{keys}'))
     assert read.document is not None, read.faults
-    [agent] = agents(read.document).values()
+    [agent] = map(resource_agent, service_configs(read.document))
     assert (agent.notify, agent.check_level) == (notify, level)

@@ -9,8 +9,9 @@ from xml.etree import ElementTree
 import pytest
 
 from hamgr.attributes.store import Lifetime, LocalAttributes, parse_score
-from hamgr.drivers.ocf import ClusterTopology, ResourceAgent, ServiceLocations
+from hamgr.drivers.ocf.agent import ResourceAgent
 from hamgr.drivers.ocf.options import Option, UsageError, read, table
+from hamgr.model.topology import ClusterTopology, ServiceLocations
 from tests.integration.ocf.ocf_service import GROUP, SERVICE, Service, serve, write_agent
 
 pytestmark = pytest.mark.real
@@ -18,14 +19,14 @@ pytestmark = pytest.mark.real
 PEERS = ClusterTopology(
     nodes=("n1", "n2", "n3"),
     online=("n1", "n2"),
-    of=lambda *_: ServiceLocations(promoted=("n2",), unpromoted=("n1",)),
+    locate=lambda *_: ServiceLocations(promoted=("n2",), unpromoted=("n1",)),
 )
 NOSUCH = "crm_attribute: Error performing operation: No such device or address\n"
 
 
 def asked(tmp_path: Path, then: Callable[[Service], Awaitable[None]]) -> None:
     async def story(thing: Service) -> None:
-        thing.driver.see(lambda: PEERS)
+        thing.set_topology(lambda: PEERS)
         await then(thing)
 
     serve(

@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from hamgr.drivers.ocf import ResourceAgent
+from hamgr.drivers.ocf.agent import ResourceAgent
 from hamgr.model.types import ObservedState
 from tests.integration.ocf.ocf_service import GROUP, SERVICE, Service, serve, write_agent
 
@@ -35,7 +35,7 @@ def test_what_only_its_former_parameters_find_goes_by_them_until_it_is_stopped(
     async def changes(service: Service) -> None:
         assert (await service.run("start")).ok
         if not restarted:
-            service.driver.configure({KEY: thing(new)})
+            service.configure({KEY: thing(new)})
             await goes_on(service)
 
     async def goes_on(service: Service) -> None:
@@ -60,7 +60,7 @@ def test_it_is_looked_for_with_new_parameters_once_and_not_at_each_monitor(tmp_p
 
     async def then(service: Service) -> None:
         assert (await service.run("start")).ok
-        service.driver.configure({KEY: thing(tmp_path / "new")})
+        service.configure({KEY: thing(tmp_path / "new")})
         assert await service.found("monitor") == (True, ObservedState.STARTED)
         known = len(log.read_text().splitlines())
         assert await service.found("monitor") == (True, ObservedState.STARTED)
@@ -75,7 +75,7 @@ def test_parameters_with_which_the_agent_fails_take_nothing_from_what_runs(tmp_p
 
     async def then(service: Service) -> None:
         assert (await service.run("start")).ok
-        service.driver.configure({KEY: thing(tmp_path / "new", "none")})
+        service.configure({KEY: thing(tmp_path / "new", "none")})
         assert await service.found("monitor") == (True, ObservedState.STARTED)
         assert (await service.run("stop")).ok
         assert not old.exists()
@@ -88,11 +88,11 @@ def test_others_are_used_at_once_and_what_has_gone_is_forgotten(tmp_path: Path) 
 
     async def then(service: Service) -> None:
         assert (await service.run("start")).ok
-        service.driver.configure({KEY: thing(file, "blue")})
+        service.configure({KEY: thing(file, "blue")})
         assert await service.found("monitor") == (True, ObservedState.STARTED)
         assert file.read_text() == "blue\n"
         file.unlink()
-        service.driver.configure({KEY: thing(new)})
+        service.configure({KEY: thing(new)})
         assert await service.found("monitor") == (False, ObservedState.STOPPED)
         file.touch()  # somebody else's
         assert await service.found() == (True, ObservedState.STOPPED)

@@ -7,8 +7,10 @@ from pathlib import Path
 import pytest
 
 from hamgr.attributes.store import CLUSTER, Lifetime
-from hamgr.drivers.ocf import ClusterTopology, ResourceAgent, ServiceLocations, notifications
+from hamgr.drivers.ocf import notifications
+from hamgr.drivers.ocf.agent import ResourceAgent
 from hamgr.model.effects import NotifyReplicas
+from hamgr.model.topology import ClusterTopology, ServiceLocations
 from hamgr.model.types import SECOND
 from tests.integration.ocf import ocf_service
 from tests.integration.ocf.ocf_service import GROUP, INSTANCE, SERVICE, Service, write_agent
@@ -50,11 +52,11 @@ def promoted(thing: Service, epoch: int) -> None:
 
 
 def see(thing: Service) -> None:
-    thing.driver.see(
+    thing.set_topology(
         lambda: ClusterTopology(
             nodes=("n1", "n2", "n3"),
             online=("n1", "n2", "n3"),
-            of=lambda *_: ServiceLocations(promoted=("n2",), unpromoted=("n1", "n3")),
+            locate=lambda *_: ServiceLocations(promoted=("n2",), unpromoted=("n1", "n3")),
         )
     )
 
@@ -83,9 +85,9 @@ def test_a_replica_learns_who_was_promoted_and_who_demoted(tmp_path: Path) -> No
     async def then(thing: Service) -> None:
         assert (await thing.run("start")).ok
         see(thing)
-        thing.driver.tell(told(group="other"))
-        thing.driver.tell(told("n3", "demote", 4))
-        thing.driver.tell(told("n2", "promote", 5))
+        thing.driver.notify(told(group="other"))
+        thing.driver.notify(told("n3", "demote", 4))
+        thing.driver.notify(told("n2", "promote", 5))
         assert (await lines(tmp_path / "calls", 4))[1:] == [
             "notify post-demote on /n3 was n2 n3/n1 4",
             "notify pre-promote onn2/  was  /n3 n1 n2 5",
@@ -111,7 +113,7 @@ def test_what_does_not_rest_here_or_asks_for_nothing_is_told_nothing(
     async def then(thing: Service) -> None:
         for action in before:
             assert (await thing.run(action)).ok
-        thing.driver.tell(told())
+        thing.driver.notify(told())
         assert (await thing.run("monitor")).found is not None
         assert "n2" not in (tmp_path / "calls").read_text()
 
@@ -140,7 +142,7 @@ def test_it_waits_for_an_action_that_runs(tmp_path: Path) -> None:
         hold.touch()
         thing.start("monitor", active=False)
         await lines(tmp_path / "calls", 3)
-        thing.driver.tell(told())
+        thing.driver.notify(told())
         await asyncio.sleep(0)
         hold.unlink()
         assert (await thing.answer()).ok
@@ -160,7 +162,7 @@ def test_an_action_that_looks_waits_for_it(tmp_path: Path) -> None:
     async def then(thing: Service) -> None:
         assert (await thing.run("start")).ok
         hold.touch()
-        thing.driver.tell(told())
+        thing.driver.notify(told())
         await lines(tmp_path / "calls", 3)
         thing.start("monitor", active=False)
         await asyncio.sleep(0)
@@ -182,9 +184,7 @@ def test_an_action_that_would_wait_too_long_ends_it(
 ) -> None:
     async def then(thing: Service) -> None:
         await held_up(thing, tmp_path)
-        thing.driver.configure(
-            {(GROUP, SERVICE): ResourceAgent(name="ocf:test:thing", promotable=True)}
-        )
+        thing.configure({(GROUP, SERVICE): ResourceAgent(name="ocf:test:thing", promotable=True)})
         assert (await thing.run(action, 4 * SECOND, active=False)).ok
         assert (await lines(tmp_path / "calls", 6))[2:] == [
             "notify begins",
@@ -232,7 +232,7 @@ def test_that_it_fails_to_hear_of_what_was_before_keeps_nothing_from_it(
 ) -> None:
     async def then(thing: Service) -> None:
         assert (await thing.run("start")).ok
-        thing.driver.tell(told())
+        thing.driver.notify(told())
         assert await lines(tmp_path / "calls", 2) == ["pre", "post"]
         assert "was not told of the promote on n2: exit status 1: cannot say" in caplog.text
         await knows(thing, 5)
@@ -244,7 +244,7 @@ def test_what_makes_way_in_between_does_not_go_on(tmp_path: Path) -> None:
     async def then(thing: Service) -> None:
         (tmp_path / "hold").touch()
         assert (await thing.run("start")).ok
-        thing.driver.tell(told())
+        thing.driver.notify(told())
         await lines(tmp_path / "calls", 1)
         assert (await thing.run("stop", SECOND, active=False)).ok
         assert (tmp_path / "calls").read_text() == "pre\n"
@@ -257,7 +257,7 @@ async def held_up(thing: Service, folder: Path) -> None:
     """Start it, and have a notification that does not end by itself."""
     assert (await thing.run("start")).ok
     (folder / "hold-notify").touch()
-    thing.driver.tell(told())
+    thing.driver.notify(told())
     await lines(folder / "calls", 3)
 
 
@@ -265,7 +265,7 @@ def test_a_promotion_is_told_of_when_the_primary_s_own_words_have_come(tmp_path:
     async def then(thing: Service) -> None:
         promoted(thing, 4)
         assert (await thing.run("start")).ok
-        thing.driver.tell(told())
+        thing.driver.notify(told())
         assert (await thing.run("monitor", active=False)).ok
         promoted(thing, 5)
         assert (await lines(tmp_path / "calls", 6))[2:] == [
@@ -286,12 +286,12 @@ def test_without_them_it_is_told_of_in_a_while_and_again_when_they_come(
     async def then(thing: Service) -> None:
         promoted(thing, 4)
         assert (await thing.run("start")).ok
-        thing.driver.tell(told())
+        thing.driver.notify(told())
         await lines(tmp_path / "calls", 4)
         promoted(thing, 5)
         await lines(tmp_path / "calls", 6)
         promoted(thing, 6)
-        thing.driver.tell(told())
+        thing.driver.notify(told())
         assert (await thing.run("monitor", active=False)).ok
         assert (tmp_path / "calls").read_text().count("notify begins") == 2
 
@@ -304,13 +304,13 @@ def test_it_is_not_told_twice_nor_of_a_primary_that_its_start_knew(tmp_path: Pat
     async def then(thing: Service) -> None:
         see(thing)
         assert (await thing.run("start")).ok
-        thing.driver.tell(told("n2", epoch=5))
-        thing.driver.tell(told("n3", epoch=6))
+        thing.driver.notify(told("n2", epoch=5))
+        thing.driver.notify(told("n3", epoch=6))
         await knows(thing, 6)
-        thing.driver.tell(told("n3", epoch=6))
-        thing.driver.tell(told("n2", epoch=5))
+        thing.driver.notify(told("n3", epoch=6))
+        thing.driver.notify(told("n2", epoch=5))
         assert (await thing.run("monitor", active=False)).ok
-        thing.driver.tell(told("n2", epoch=7))
+        thing.driver.notify(told("n2", epoch=7))
         calls = await lines(tmp_path / "calls", 6)
         assert [(call.split()[0], call.split()[-1]) for call in calls] == [
             ("start", "42"),
@@ -340,7 +340,7 @@ def test_what_a_later_right_has_overtaken_is_left_out(tmp_path: Path) -> None:
         thing.start("start")
         await written(tmp_path / "calls")
         for epoch, node in enumerate(("n2", "n3", "n2", "n3"), 5):
-            thing.driver.tell(told(node, "promote", epoch))
+            thing.driver.notify(told(node, "promote", epoch))
         hold.unlink()
         assert (await thing.answer()).ok
         await lines(tmp_path / "calls", 4)
@@ -355,8 +355,8 @@ def test_closing_ends_it(tmp_path: Path) -> None:
     async def then(thing: Service) -> None:
         assert (await thing.run("start")).ok
         (tmp_path / "hold-notify").touch()
-        thing.driver.tell(told())
-        thing.driver.tell(told(action="demote"))
+        thing.driver.notify(told())
+        thing.driver.notify(told(action="demote"))
         await lines(tmp_path / "calls", 3)
 
     serve(tmp_path, PROMOTABLE, then, write_agent(tmp_path, TURNS.format(tmp_path)))

@@ -7,6 +7,7 @@ import pytest
 from hamgr.adapters.process import cgroup
 from hamgr.model.types import MILLISECOND, ObservedState
 from tests.integration.systemd.units import SHORT, Driver, booted, driven, install
+from tests.support.drivers import systemd_services
 
 pytestmark = pytest.mark.real
 
@@ -166,7 +167,7 @@ def test_a_unit_whose_file_is_gone_can_still_be_stopped(node):
 )
 def test_other_types_of_units_are_started_and_stopped_too(node, unit, text):
     async def then(one: Driver) -> None:
-        one.units.configure({("g", unit): unit})
+        one.units.configure(systemd_services({("g", unit): unit}))
         await one.units.start()
         guard = (node.inside / f"run/systemd/system/{unit}.d/50-hamgr.conf").read_text()
         assert "Before=hamgr.service" in guard and "Restart" not in guard
@@ -280,7 +281,7 @@ def test_closing_answers_for_what_runs(node):
             pass
         await one.units.close()
         told = await one.answer()
-        assert (told.ok, told.reason) == (False, "the agent ends")
+        assert (told.ok, told.reason) == (False, "the agent is stopping")
         assert "hangs.service" not in await one.ctl("list-jobs")
         await one.ctl("stop", "hangs.service")
 

@@ -2,7 +2,8 @@
 
 import pytest
 
-from hamgr.doctor.collect import machine
+from hamgr.drivers.systemd import diagnostics
+from hamgr.drivers.systemd.diagnostics import query_unit
 from hamgr.model.types import ObservedState
 from tests.integration.systemd.systemd_node import ROOT, SystemdNode, skip_unless_it_runs
 from tests.integration.systemd.units import Driver, driven, drop_in, install
@@ -70,8 +71,10 @@ def test_systemd_leaves_units_to_the_agent_until_that_has_ended(node):
 
 def test_who_starts_a_unit_at_boot_is_found(node, monkeypatch):
     """What the doctor asks systemctl, answered by a real one."""
-    monkeypatch.setattr(machine, "SYSTEMD", node.inside / "run/systemd/system")
-    monkeypatch.setattr(machine, "_said", lambda *argv: node.do(*argv, check=False))
+    monkeypatch.setattr(diagnostics, "BOOTED", node.inside / "run/systemd/system")
+    monkeypatch.setattr(
+        diagnostics, "_systemctl", lambda *argv: node.do("systemctl", *argv, check=False)
+    )
     units = node.root / "etc/systemd/system"
     with (units / "mine.service").open("a") as file:
         file.write("[Install]\nWantedBy=basic.target\n")
@@ -84,8 +87,7 @@ def test_who_starts_a_unit_at_boot_is_found(node, monkeypatch):
     node.do("systemctl", "enable", "mine.service", "other.socket")
     node.do("systemctl", "start", "foreign.service")
     names = ("mine", "other", "held", "free", "missing")
-    found = machine.service_units({("g", name): f"{name}.service" for name in names})
-    assert [(one.load, one.state, one.wanted_by, one.triggered_by) for one in found.units] == [
+    assert [query_unit(f"{name}.service")[1:] for name in names] == [
         ("loaded", "enabled", ("basic.target",), ()),
         ("loaded", "static", (), ("other.socket",)),
         ("loaded", "static", ("foreign.service",), ()),

@@ -16,6 +16,7 @@ from tests.integration.systemd.units import (
     stopped,
     told,
 )
+from tests.support.drivers import systemd_services
 
 pytestmark = pytest.mark.real
 
@@ -182,7 +183,9 @@ def test_what_hamgr_does_itself_is_answered_and_not_told_of(node):
 
 def test_every_service_of_a_unit_is_told(node):
     async def then(one: Driver) -> None:
-        one.units.configure({("g", "a"): "simple.service", ("h", "b"): "simple.service"})
+        one.units.configure(
+            systemd_services({("g", "a"): "simple.service", ("h", "b"): "simple.service"})
+        )
         await started(one, "a")
         await kill(one, "simple")
         changes = [await one.change(), await one.change()]
@@ -251,7 +254,7 @@ def test_a_unit_that_is_loaded_already_is_guarded_too(node):
 def test_a_unit_that_is_no_longer_ours_is_left_alone(node):
     async def then(one: Driver) -> None:
         await started(one, "always")
-        one.units.configure({("g", "simple"): "simple.service"})
+        one.units.configure(systemd_services({("g", "simple"): "simple.service"}))
         await one.units.start()
         await asyncio.gather(*one.units._releases)
         assert not drop_in(node, "always").exists() and drop_in(node, "simple").exists()

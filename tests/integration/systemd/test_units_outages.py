@@ -6,7 +6,6 @@ import signal
 
 import pytest
 
-from hamgr.drivers.systemd import SystemdDriver
 from hamgr.model.effects import RunService
 from hamgr.model.events import Event, ServiceAnswered
 from hamgr.model.types import SECOND, ObservedState
@@ -23,6 +22,7 @@ from tests.integration.systemd.units import (
     stopped,
     told,
 )
+from tests.support.drivers import systemd_driver
 
 pytestmark = pytest.mark.real
 
@@ -188,7 +188,7 @@ def test_what_a_unit_did_before_the_first_connection_is_no_change(node, tmp_path
     async def story() -> None:
         bus = tmp_path / "bus"
         told: asyncio.Queue[Event] = asyncio.Queue()
-        units = SystemdDriver(
+        units = systemd_driver(
             {("g", "simple"): "simple.service"},
             told.put_nowait,
             directory=tmp_path,
@@ -221,7 +221,7 @@ def test_what_a_unit_did_before_the_first_connection_is_no_change(node, tmp_path
 def test_the_bus_is_where_the_environment_says(tmp_path, monkeypatch):
     async def story() -> None:
         told: asyncio.Queue[Event] = asyncio.Queue()
-        units = SystemdDriver({("g", "app"): "app.service"}, told.put_nowait, directory=tmp_path)
+        units = systemd_driver({("g", "app"): "app.service"}, told.put_nowait, directory=tmp_path)
         await units.start()
         units.run(
             RunService(run=1, group="g", service="app", action="probe", epoch=1, timeout=SECOND)

@@ -5,11 +5,11 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mappin
 from contextlib import asynccontextmanager, contextmanager
 from pathlib import Path
 
-from hamgr.drivers.systemd import SystemdDriver
 from hamgr.model.effects import RunService
 from hamgr.model.events import Event, ServiceAnswered, ServiceChanged
 from hamgr.model.types import MILLISECOND, SECOND, Duration, ObservedState
 from tests.integration.systemd.systemd_node import SystemdNode, skip_unless_it_runs
+from tests.support.drivers import systemd_driver
 
 LONG = 60 * SECOND
 SHORT = 300 * MILLISECOND
@@ -72,7 +72,7 @@ class Driver:
         self.node = node
         self.answers: asyncio.Queue[ServiceAnswered] = asyncio.Queue()
         self.changes: asyncio.Queue[ServiceChanged] = asyncio.Queue()
-        self.units = SystemdDriver(
+        self.units = systemd_driver(
             named(*units),
             self._post,
             address=f"unix:path={node.inside}/run/dbus/system_bus_socket",

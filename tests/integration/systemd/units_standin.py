@@ -10,10 +10,11 @@ import signal
 import sys
 
 from hamgr.adapters.systemd import Notifier, log_handler
-from hamgr.drivers.systemd import SystemdDriver
+from hamgr.drivers.systemd.driver import SystemdDriver
 from hamgr.model.effects import RunService
 from hamgr.model.events import Event
 from hamgr.model.types import SECOND
+from tests.support.drivers import systemd_driver
 
 logger = logging.getLogger("standin")
 
@@ -21,7 +22,7 @@ logger = logging.getLogger("standin")
 async def agent() -> None:
     notifier, told, over = Notifier(), asyncio.Queue[Event](), asyncio.Event()
     asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, over.set)
-    units = SystemdDriver({("g", "app"): "app.service"}, told.put_nowait)
+    units = systemd_driver({("g", "app"): "app.service"}, told.put_nowait)
     await units.start()
     await act(units, told, "start")
     notifier.tell("READY=1")

@@ -389,7 +389,7 @@ def test_a_runner_that_dies_is_started_again() -> None:
         assert process is not None
         os.kill(process.pid, 9)
         answer = await devices.answer(run)
-        assert not answer.ok and answer.reason == "the runner of commands died"
+        assert not answer.ok and answer.reason == "the command runner died"
         devices.devices.configure([scripted("exit 0")])
         assert (await devices.ask()).ok
 

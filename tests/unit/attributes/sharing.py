@@ -41,7 +41,7 @@ class Node(SharedAttributes):
         self.name, self.disk = name, disk or Disk()
         super().__init__(name, given, f"{name}.{boot}", self.disk)  # type: ignore[arg-type]
         self.up = set(GIVEN)
-        self.online = self.heard = lambda: tuple(sorted(self.up))
+        self.online = self.reachable = lambda: tuple(sorted(self.up))
         self.asked: list[str] = []
         self.publish = self.asked.append
         name_ = name

@@ -13,7 +13,7 @@ from hamgr.attributes.records import DELETED_MAX, TIME_MAX, decode_record
 from hamgr.attributes.replication import CLUSTER_RECORD, SharedAttributes
 from hamgr.attributes.store import CLUSTER, InvalidAttributeError
 from hamgr.drivers.ocf.commands import CommandHandler
-from hamgr.drivers.ocf.peers import single_node_topology
+from hamgr.model.topology import single_node_topology
 from tests.unit.attributes.sharing import FOREVER, GIVEN, REBOOT, Node, Records
 
 

@@ -119,11 +119,9 @@ def test_what_a_changed_service_lacks_here_is_warned_of(asked: Asked, text: str)
     former = text.replace("/usr/local/lib/", "/opt/")
     found = asked(document=former, digest=digest(document(former)))
     assert found.exit_code == 1, found.output
-    assert "cannot be started on n2: " in found.output, found.output
-    assert "counts as failed on n2: monitor.command: " in found.output, found.output
-    assert "is not there; `hamgr doctor` says so of each node once it is applied (warning)" in (
-        found.output
-    )
+    assert "cannot run on n2: promote: " in found.output, found.output
+    assert "cannot run on n2: monitor.command: " in found.output, found.output
+    assert "does not exist; after applying, run `hamgr doctor` on every node" in (found.output)
 
 
 @pytest.mark.parametrize("clears", ["", "n3"])

@@ -12,7 +12,7 @@ from hamgr.cli.main import main
 from hamgr.client.agent import AgentDown, AgentRefused
 
 SET = (
-    {"name": "disk", "value": "ssd", "kept": "document"},
+    {"name": "disk", "value": "ssd", "kept": "config"},
     {"name": "master-db", "value": "100\x1b[2J", "kept": "reboot"},
 )
 
@@ -47,7 +47,7 @@ def run(*words: str) -> tuple[int, str, str]:
     [
         (
             ["n1"],
-            "NAME       VALUE    KEPT\ndisk       ssd      document\n"
+            "NAME       VALUE    KEPT\ndisk       ssd      config\n"
             "master-db  100\N{REPLACEMENT CHARACTER}[2J  reboot\n",
         ),
         (["n1", "disk"], "ssd\n"),

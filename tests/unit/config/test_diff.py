@@ -456,7 +456,7 @@ def test_merged_config_includes_items_of_the_former_config() -> None:
         "10.0.0.99/24",
         "10.0.0.100/24",
     ]
-    assert [(item.name, item.demote) for item in merged.group["crm"].service] == [
+    assert [(item.name, item.settings.demote) for item in merged.group["crm"].service] == [
         ("db", ("/bin/newer",)),
         ("app", ("/bin/b",)),
     ]

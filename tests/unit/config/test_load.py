@@ -37,7 +37,7 @@ def test_values_have_their_types() -> None:
         (ip_interface("2001:db8::9/64"), "x"),
     ]
     service = found.group["crm"].service[0]
-    assert service.promote == ("/usr/local/lib/crm/promote",)
+    assert service.settings.promote == ("/usr/local/lib/crm/promote",)
     assert service.monitor is not None
     assert service.monitor.interval == 2 * SECOND
 
@@ -118,7 +118,7 @@ def test_spec_contains_the_settings_that_the_engine_needs() -> None:
             ('"/usr/local/lib/crm/check"', '"/bin/a", interval = "7s", timeout = "6s"'),
             (
                 "[[group.crm.service]]\n",
-                '[[group.crm.service]]\nrestarts = 9\nwindow = "8s"\n'
+                '[[group.crm.service]]\nmax_restarts = 9\nrestart_window = "8s"\n'
                 'promote_timeout = "5s"\ndemote_timeout = "4s"\n',
             ),
         )

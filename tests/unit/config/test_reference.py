@@ -101,7 +101,7 @@ def test_what_the_sample_writes_out_are_the_defaults_where_it_says_so() -> None:
     assert tree["heartbeat"]["interval"] == str(schema.HeartbeatSettings().interval)
     service = tree["group"]["crm"]["service"][0]
     defaults = {info.name: str(info.default) for info in structs.fields(schema.Service)}
-    for key in ("promote_timeout", "demote_timeout", "restarts", "window"):
+    for key in ("promote_timeout", "demote_timeout", "max_restarts", "restart_window"):
         assert str(service[key]) == defaults[key]
 
 

@@ -25,8 +25,8 @@ SERVICE = [
     (PROMOTE, 'promote = "/bin/a \'b"', 26, "group.crm.service[0].promote", "not closed"),
     (PROMOTE, "promote = []", 26, "group.crm.service[0].promote", "is empty"),
     (PROMOTE, 'promote = ["/bin/a", 1]', 26, "group.crm.service[0].promote", "list of strings"),
+    (DEMOTE, "", 24, "group.crm.service[0].demote", "is missing; hamgr must undo promote"),
     (PROMOTE, 'promote = "/bin/a \\u0000"', 26, "group.crm.service[0].promote", "null byte"),
-    (DEMOTE, "", 24, "group.crm.service[0].demote", "is missing; what promote starts"),
     (HOOK, 'driver = "systemd"', 24, "group.crm.service[0].unit", 'write unit = "nginx.service"'),
     (HOOK, 'driver = "systemd"\nunit = "nginx"', 27, "group.crm.service[0].unit", "in full"),
     (
@@ -34,16 +34,16 @@ SERVICE = [
         'driver = "systemd"\nunit = "a.service"\npromotable = true',
         28,
         "group.crm.service[0].promotable",
-        "units are not promoted",
+        "does not support promotion",
     ),
-    (HOOK, 'driver = "ocf"\nagent = "nginx"', 27, "group.crm.service[0].agent", "provider"),
+    (HOOK, 'driver = "ocf"\nagent = "nginx"', 27, "group.crm.service[0].agent", "PROVIDER"),
     (HOOK, 'driver = "ocf"', 24, "group.crm.service[0].agent", 'write agent = "ocf:'),
     (
         HOOK,
         'driver = "ocf"\nagent = "ocf:heartbeat:nginx"\nnotify = true',
         28,
         "group.crm.service[0].notify",
-        "this service has none",
+        "only to promotable services",
     ),
     (
         HOOK,
@@ -96,8 +96,14 @@ SERVICE = [
         'write "move"',
     ),
     (MONITOR, MONITOR + '\ndriver = "magic"', 29, "group.crm.service[0].driver", 'write "hook"'),
-    (MONITOR, MONITOR + "\nrestarts = -1", 29, "group.crm.service[0].restarts", "write 0"),
-    (MONITOR, MONITOR + '\nwindow = "0s"', 29, "group.crm.service[0].window", "more than 0"),
+    (MONITOR, MONITOR + "\nmax_restarts = -1", 29, "group.crm.service[0].max_restarts", "write 0"),
+    (
+        MONITOR,
+        MONITOR + '\nrestart_window = "0s"',
+        29,
+        "group.crm.service[0].restart_window",
+        "more than 0",
+    ),
     (
         MONITOR,
         MONITOR + '\npromote_timeout = "0s"',
@@ -124,7 +130,7 @@ SERVICE = [
         MONITOR + '\n[[group.crm.service]]\nname = "other"',
         29,
         "group.crm.service[1]",
-        "does nothing",
+        "has no commands",
     ),
 ]
 OTHER = MONITOR + '\n[group.web]\nnodes = ["n2"]\nvips = ["10.0.0.101/24"]\n'
@@ -198,7 +204,7 @@ def test_a_unit_belongs_to_one_group_of_a_node() -> None:
     two = GOOD + unit.format("crm") + '\n[group.two]\nnodes = ["n2"]\n' + unit.format("two")
     (error,) = parse(two).errors
     assert error.key == "group.two.service[0].unit"
-    assert "nginx.service is web of group crm already" in error.text
+    assert "nginx.service is already used by service web of group crm" in error.text
     apart = changed((NODES, 'nodes = ["n1"]')) + two.removeprefix(GOOD)
     assert not parse(apart).errors, "no node has both"
 
@@ -261,4 +267,4 @@ def test_services_with_the_same_ocf_instance_name_are_an_error() -> None:
     assert faulty("b-c", "d") == []
     (error,) = faulty("b-c", "c")
     assert error[1] == "group.a-b.service[0].name"
-    assert f"{instance_name('a-b', 'c')} to resource agents" in error[2]
+    assert f"instance name {instance_name('a-b', 'c')}" in error[2]

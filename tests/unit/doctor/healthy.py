@@ -11,29 +11,25 @@ from hamgr.doctor.facts import (
     Clock,
     ConfigFile,
     Disk,
+    DriverChecks,
     Ensemble,
     Facts,
     FenceDevice,
     FenceDevices,
-    HookCommands,
     KeyFile,
     Link,
     LocalNode,
     Managers,
-    Misfit,
     Network,
-    OwnCommands,
-    ResourceAgents,
     Server,
-    ServiceAgent,
-    ServiceUnit,
-    ServiceUnits,
+    ServiceCheck,
     Units,
     VipInterface,
     WallClocks,
     WatchdogDevice,
 )
 from hamgr.doctor.network import UNROUTED_ADDRESS
+from hamgr.drivers.settings import Diagnosis
 from tests.unit.config.files import GOOD, changed
 from tests.unit.status import cluster
 
@@ -125,25 +121,16 @@ def ensemble(*servers: Server) -> Ensemble:
     return Ensemble(servers=(*servers, *rest[len(servers) :]))
 
 
-def service_unit(**changes: Any) -> ServiceUnit:
-    return ServiceUnit(
-        **{
-            "group": "crm",
-            "service": "app",
-            "unit": "app.service",
-            "load": "loaded",
-            "state": "disabled",
-            **changes,
-        }
-    )
+def service_check(**changes: Any) -> dict[str, Any]:
+    check = ServiceCheck(group="crm", service="app", driver="hook", **changes)
+    return {"drivers": DriverChecks(services=(check,))}
 
 
-def resource_agents(*misfits: Misfit) -> ResourceAgents:
-    return ResourceAgents(
-        services=(
-            ServiceAgent(group="crm", service="web", agent="ocf:heartbeat:nginx", misfits=misfits),
-        )
+def diagnosis(*, is_error: bool) -> dict[str, Any]:
+    problem = Diagnosis(
+        ("crm", "app"), "start", "/srv/start does not exist", "install it", is_error
     )
+    return service_check(diagnoses=(problem,))
 
 
 def fence_devices(**changes: Any) -> FenceDevices:
@@ -156,24 +143,8 @@ def fence_devices(**changes: Any) -> FenceDevices:
     )
 
 
-def misfit(key: str, text: str, *, severe: bool = True) -> dict[str, Any]:
-    return {"resource_agents": resource_agents(Misfit(key=key, text=text, severe=severe))}
-
-
 def device(**changes: Any) -> dict[str, Any]:
     return {"fence_devices": fence_devices(**changes)}
-
-
-def units(**changes: Any) -> dict[str, Any]:
-    return {"service_units": ServiceUnits(units=(service_unit(**changes),))}
-
-
-def commands(**faults: str) -> dict[str, Any]:
-    return {
-        "hook_commands": HookCommands(
-            services=(OwnCommands(group="crm", service="app", faults=faults),)
-        )
-    }
 
 
 def watchdog(**changes: Any) -> WatchdogDevice:
@@ -206,9 +177,7 @@ def facts(**changes: Any) -> Facts:
         clock=Clock(slew=0.00002, synchronised=True),
         wall_clocks=WallClocks(ahead={"n1": 0.01, "n3": -0.02}),
         managers=Managers(),
-        service_units=ServiceUnits(units=(service_unit(),)),
-        **commands(),
-        resource_agents=resource_agents(),
+        **service_check(),
         fence_devices=fence_devices(),
         units=Units(enabled={"hamgr.service": "enabled"}),
         home=AgentUnit(unit="hamgr.service"),

@@ -3,14 +3,7 @@
 import pytest
 
 from hamgr.doctor.facts import Units
-from tests.unit.doctor.test_checks import found, units
-
-
-def test_a_service_whose_unit_is_enabled_is_disabled_and_goes_on() -> None:
-    (one,) = found(
-        units(state="enabled", wanted_by=("multi-user.target",)), "started by hamgr alone"
-    )
-    assert one.remedy.startswith("`systemctl disable app.service`")
+from tests.unit.doctor.test_checks import found
 
 
 def test_a_masked_unit_is_unmasked_first() -> None:

@@ -14,12 +14,21 @@ import pytest
 
 from hamgr.adapters.process import cgroup
 from hamgr.adapters.process import client as runs
-from hamgr.drivers.hook import Action, HookDriver
+from hamgr.drivers.hook import HookDriver, HookService, HookSettings
+from hamgr.drivers.settings import Monitor, ServiceConfig
 from hamgr.model.effects import RunService
 from hamgr.model.events import Event, ServiceAnswered, ServiceScored
 from hamgr.model.types import MILLISECOND, SECOND
+from hamgr.options.values import Command
+from tests.support.drivers import driver_context
 
 LONG = 60 * SECOND
+
+
+def hook_service(name: str, monitor: Monitor | None = None, **commands: Command) -> HookService:
+    return ServiceConfig(
+        group="g", name=name, driver="hook", settings=HookSettings(**commands), monitor=monitor
+    )
 
 
 class Driver:
@@ -28,12 +37,13 @@ class Driver:
     def __init__(self, script: str | tuple[str, ...], home: Path | None = None) -> None:
         argv = ("/bin/sh", "-c", script) if isinstance(script, str) else script
         self.told: asyncio.Queue[Event] = asyncio.Queue()
-        self.hooks = HookDriver(
-            "crm",
-            "n1",
-            {Action("g", "app", "promote"): argv, Action("g", "db", "monitor"): argv},
-            self.told.put_nowait,
-            home,
+        self.command = Command(argv)
+        self.hooks = HookDriver(driver_context(self.told.put_nowait, cgroup_parent=home))
+        self.hooks.configure(
+            [
+                hook_service("app", promote=self.command),
+                hook_service("db", Monitor(command=self.command)),
+            ]
         )
         self._runs = 0
 
@@ -116,8 +126,7 @@ def test_what_a_hook_starts_is_in_the_control_group_of_its_group(tmp_path: Path)
         """What stops a service is not in there: it would be killed with it."""
         async with driver("cat /proc/self/cgroup", home) as with_hook:
             assert f"0::/{home.name}/group-g" in (await with_hook.run()).reason.split(" / ")
-            command, _ = with_hook.hooks._commands.values()
-            with_hook.hooks.configure({Action("g", "app", "stop"): command})
+            with_hook.hooks.configure([hook_service("app", stop=with_hook.command)])
             assert home.name not in (await with_hook.run("stop")).reason
 
     try:
@@ -370,7 +379,7 @@ def test_closing_kills_what_runs(tmp_path: Path) -> None:
         driver.start()
         pids = [int(await written(tmp_path / name)) for name in ("child", "grandchild")]
         await driver.hooks.close()
-        assert (await driver.answer()).reason == "the agent ends"
+        assert (await driver.answer()).reason == "the agent is stopping"
         for pid in pids:
             await dies(pid)
 
@@ -403,10 +412,10 @@ asyncio.run(main())
 def test_a_runner_that_dies_fails_its_hooks_and_is_replaced() -> None:
     async def then(driver: Driver) -> None:
         driver.start()
-        assert driver.hooks._runs.process is not None
-        driver.hooks._runs.process.kill()
+        assert driver.hooks.context.runner.process is not None
+        driver.hooks.context.runner.process.kill()
         told = await driver.answer()
-        assert (told.ok, told.reason) == (False, "the runner of commands died")
+        assert (told.ok, told.reason) == (False, "the command runner died")
         assert (await driver.run(within=100 * MILLISECOND)).reason == "no answer in 0.1 s"
 
     hooked("sleep 5", then)
@@ -431,11 +440,11 @@ def test_sigterm_to_everybody_leaves_hooks_possible() -> None:
     """systemd may signal a whole unit, and the agent still has to demote."""
 
     async def then(driver: Driver) -> None:
-        assert driver.hooks._runs.process is not None
+        assert driver.hooks.context.runner.process is not None
         assert (await driver.run()).ok
-        driver.hooks._runs.process.send_signal(signal.SIGTERM)
+        driver.hooks.context.runner.process.send_signal(signal.SIGTERM)
         assert (await driver.run()).ok
-        assert driver.hooks._runs.process.poll() is None
+        assert driver.hooks.context.runner.process.poll() is None
 
     hooked("exit 0", then)
 

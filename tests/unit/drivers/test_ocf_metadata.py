@@ -4,7 +4,9 @@ from pathlib import Path
 
 import pytest
 
-from hamgr.drivers.ocf import AgentCatalogue, AgentUnknownError, ResourceAgent, check, clashes
+from hamgr.drivers.ocf.agent import ResourceAgent
+from hamgr.drivers.ocf.catalogue import AgentCatalogue, AgentUnknownError
+from hamgr.drivers.ocf.checks import check, uniqueness_conflicts
 from hamgr.drivers.ocf.metadata import AgentMetadata, MetadataError, duration, parse
 from hamgr.model.types import MILLISECOND, SECOND
 from tests.integration.ocf.ocf_service import write_agent
@@ -206,19 +208,19 @@ def test_short_timeouts_and_deprecated_things_are_warned_of() -> None:
 def test_services_that_are_in_each_others_way_are_told() -> None:
     def services(*places: tuple[str, str]) -> dict[str, tuple[ResourceAgent, AgentMetadata]]:
         return {
-            f"s{number}": (
+            ("g", f"s{number}"): (
                 ResourceAgent(name="ocf:test:new", parameters={"mode": mode, "wait": wait}),
                 parse(NEW),
             )
             for number, (mode, wait) in enumerate(places)
         }
 
-    assert list(clashes(services(("fast", "1"), ("fast", "2"), ("safe", "1")))) == []
-    assert [
-        f"{one.key}: {one.text}" for one in clashes(services(("fast", "1"), ("fast", "1")))
-    ] == ["s1.parameters.mode: s0 has the same mode and wait: only one of them can run, change one"]
+    assert list(uniqueness_conflicts(services(("fast", "1"), ("fast", "2"), ("safe", "1")))) == []
+    [(key, conflict)] = uniqueness_conflicts(services(("fast", "1"), ("fast", "1")))
+    assert (key, conflict.key) == (("g", "s1"), "parameters.mode")
+    assert "s0 of group g has the same mode and wait" in conflict.text
     nothing = (ResourceAgent(name="ocf:test:new"), parse(NEW))
-    assert list(clashes({"a": nothing, "b": nothing})) == []
+    assert list(uniqueness_conflicts({("g", "a"): nothing, ("g", "b"): nothing})) == []
 
 
 # ---- who is asked

@@ -2,7 +2,7 @@
 
 import pytest
 
-from hamgr.drivers.registry import picture
+from hamgr.engine.inspect import cluster_topology
 from tests.unit.engine.test_scripts import ScriptRunner
 
 
@@ -10,8 +10,8 @@ def told(story: ScriptRunner, node: str) -> tuple[str, str]:
     """Return what the agents of a node are told of its database."""
     cluster = story.cluster
     assert cluster is not None
-    peers = picture(cluster.engines[node], cluster.now)
-    replicas = peers.of("crm", "pg")
+    peers = cluster_topology(cluster.engines[node], cluster.now)
+    replicas = peers.locate("crm", "pg")
     promoted, resting = " ".join(replicas.promoted), " ".join(replicas.unpromoted)
     return " ".join(peers.online), f"{promoted} / {resting}"
 

@@ -8,13 +8,13 @@ from typing import Any
 import pytest
 from dbus_fast import Message, MessageType
 
-from hamgr.drivers.systemd import SystemdDriver
 from hamgr.drivers.systemd.bus import DAEMON, DAEMON_PATH, SYSTEMD, Bus
 from hamgr.drivers.systemd.errors import CallFailedError
-from hamgr.drivers.systemd.manager import Manager, UnitStatus
+from hamgr.drivers.systemd.manager import SystemdClient, UnitStatus
 from hamgr.model.effects import RunService
 from hamgr.model.events import Event, ServiceAnswered
 from hamgr.model.types import SECOND, ObservedState
+from tests.support.drivers import systemd_driver
 
 PATH = "/org/freedesktop/systemd1/unit/app_2eservice"
 FAILED = {"ActiveState": "failed", "SubState": "failed", "Job": (0, "/")}
@@ -25,18 +25,20 @@ class Slow:
 
     def __init__(self, fails: Callable[[], None]) -> None:
         self.bus = self
-        self.trouble = ""
+        self.error = ""
         self._fails = fails
         self._answers = ["inactive", "active", "failed"]
 
-    async def there(self) -> None:
+    async def wait_connected(self) -> None:
         pass
 
-    async def do(self, method: str, unit: str, queued: Callable[[int], None], mode: str) -> str:
+    async def run_job(
+        self, method: str, unit: str, queued: Callable[[int], None], mode: str
+    ) -> str:
         queued(1)
         return "done"
 
-    async def look(self, unit: str) -> UnitStatus:
+    async def status(self, unit: str) -> UnitStatus:
         state = self._answers.pop(0)
         if state == "active":
             self._fails()
@@ -47,14 +49,14 @@ def test_a_failure_that_overtakes_the_look_after_a_start_is_seen(tmp_path: Path)
     told: list[Event] = []
 
     async def story() -> None:
-        units = SystemdDriver({("g", "app"): "app.service"}, told.append, directory=tmp_path)
-        units._watched["app.service"].path = PATH
-        manager: Any = Slow(lambda: units._changed(PATH, FAILED))
-        units._manager = manager
+        units = systemd_driver({("g", "app"): "app.service"}, told.append, directory=tmp_path)
+        units._units["app.service"].path = PATH
+        manager: Any = Slow(lambda: units._on_properties(PATH, FAILED))
+        units._client = manager
         units.run(
             RunService(run=1, group="g", service="app", action="start", epoch=1, timeout=SECOND)
         )
-        await asyncio.gather(*units._runs.values())
+        await asyncio.gather(*units._tasks.values())
         await asyncio.sleep(0)
 
     asyncio.run(story())
@@ -106,7 +108,7 @@ def test_who_may_not_see_processes_does_not_take_them_for_none(
     async def refused(*_: object) -> list[object]:
         raise CallFailedError("Access denied", name)
 
-    manager = Manager("", changed=print, came=asyncio.Event().wait)
+    manager = SystemdClient("", changed=print, came=asyncio.Event().wait)
     monkeypatch.setattr(manager.bus, "call", refused)
     try:
         assert asyncio.run(manager.processes("app.service")) == told

@@ -1,0 +1,337 @@
+"""The interface between hamgr and a service driver.
+
+A driver is a subclass of `Driver`, usually of `AsyncDriver`. Its class attributes and class methods
+describe its configuration, and are also used by the CLI. The agent creates one instance per driver,
+which handles all services that use it.
+
+Instance methods run in the agent's event loop and must never block: a stall of a few hundred
+milliseconds costs the node its lease. Run blocking work, including database client libraries, in a
+child process with `DriverContext.runner`, and import such libraries only in that process.
+"""
+
+import asyncio
+import logging
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Hashable, Iterable, Sequence
+from dataclasses import dataclass
+from functools import partial
+from pathlib import Path
+from typing import Any, ClassVar, Generic, NamedTuple
+
+from msgspec import Struct
+
+from hamgr.adapters.process import cgroup
+from hamgr.adapters.process.client import (
+    STARTING_ACTIONS,
+    CommandResult,
+    CommandRunner,
+    cgroup_name,
+)
+from hamgr.attributes.store import Attributes
+from hamgr.drivers.settings import ACTIONS, Diagnosis, Monitor, ServiceConfig, ServiceKey, SettingsT
+from hamgr.model.effects import NotifyReplicas, RunService
+from hamgr.model.events import ServiceAnswered, ServiceScored
+from hamgr.model.topology import ClusterTopology
+from hamgr.model.types import SECOND, GroupName, NodeName, ObservedState
+from hamgr.options.issues import Issues
+from hamgr.ports import Post
+
+log = logging.getLogger(__name__)
+
+CANCELLED = "cancelled"
+AGENT_STOPPING = "the agent is stopping"
+"""Reasons reported for an action that `Driver.cancel` or `Driver.close` aborted."""
+
+_ROLES = {"promote": "active", "demote": "passive", "stop": "passive"}
+
+
+class ActionResult(NamedTuple):
+    """The outcome of one action."""
+
+    ok: bool
+    """For `probe`: whether the state could be determined. Otherwise: whether it succeeded."""
+    state: ObservedState = ObservedState.UNKNOWN
+    """The state in which the action found or left the service."""
+    reason: str = ""
+    """Explanation for logs and `hamgr status`."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class DriverContext:
+    """The facilities of the agent that a driver instance may use."""
+
+    cluster: str
+    node: NodeName
+    post: Post
+    """Sends an event to the engine, for example `ServiceChanged` when a service has crashed."""
+    attributes: Attributes
+    """Node and cluster attributes, replicated to all nodes."""
+    topology: Callable[[], ClusterTopology]
+    """Returns the current nodes and the locations of primaries and replicas."""
+    runner: CommandRunner
+    """Runs commands outside the agent's process. Each driver has its own."""
+    state_dir: Path
+    """Persistent directory reserved for this driver. The driver creates it if needed."""
+
+    def environment(self, effect: RunService) -> dict[str, str]:
+        """Return the HAMGR_* variables that describe an action to a command."""
+        return action_environment(self.cluster, self.node, effect)
+
+    async def run_command(
+        self, effect: RunService, argv: Sequence[str], *, stdin: str = ""
+    ) -> CommandResult:
+        """Run a command as part of an action, with the action's timeout and environment.
+
+        Commands of `start` and `promote` run in the group's control group, so that hamgr can kill
+        their descendants if the service does not stop in time. If the calling task is cancelled,
+        the command is killed before CancelledError is raised.
+        """
+        finished: asyncio.Future[CommandResult] = asyncio.get_running_loop().create_future()
+        number = self.runner.start(
+            argv,
+            self.environment(effect),
+            effect.timeout / SECOND,
+            finished.set_result,
+            stdin=stdin,
+            group=effect.group if effect.action in STARTING_ACTIONS else "",
+        )
+        try:
+            return await asyncio.shield(finished)
+        except asyncio.CancelledError:
+            self.runner.cancel(number)
+            await asyncio.shield(finished)
+            raise
+
+
+class Driver(ABC, Generic[SettingsT]):
+    """Base class of all service drivers. Subclasses must implement `run` and `cancel`."""
+
+    settings_type: ClassVar[type[Struct]]
+    """Struct whose fields are the driver's keys in the service table."""
+    immutable_keys: ClassVar[tuple[str, ...]] = ()
+    """Settings that `hamgr config apply` refuses to change for an existing service."""
+    default_monitor: ClassVar[Monitor | None] = None
+    """Monitor for services that configure none. With None, they are not polled."""
+    supports_promotion: ClassVar[bool] = False
+    """Whether services may set `promotable = true`."""
+    accepts_monitor_command: ClassVar[bool] = False
+    """Whether services may set `monitor.command`."""
+    has_status: ClassVar[bool] = True
+    """Whether `probe` reliably distinguishes a stopped service from a running one. If it does not,
+    hamgr stops the service as a precaution whenever its state is unknown."""
+
+    # ---- Configuration and diagnostics
+
+    @classmethod
+    def actions(cls, settings: SettingsT, promotable: bool) -> tuple[str, ...]:
+        """Return the subset of ACTIONS that a service supports."""
+        return ACTIONS if promotable else ("start", "stop")
+
+    @classmethod
+    def validate(cls, services: Sequence[ServiceConfig[SettingsT]], issues: Issues) -> None:
+        """Report configuration errors in the services that use this driver.
+
+        Keys and types have been checked already. Report an error with
+        `issues.error((*service.path, key), message)`. The result must not depend on the machine.
+        """
+
+    @classmethod
+    def identity(cls, settings: SettingsT) -> Hashable | None:
+        """Return a value that identifies the managed resource, or None if there is none.
+
+        `hamgr config apply` uses it to refuse moving a resource to another service in one step,
+        which would stop and start the same resource concurrently.
+        """
+        return None
+
+    @classmethod
+    def describe_change(cls, old: SettingsT, new: SettingsT) -> Iterable[str]:
+        """Return sentences for `hamgr config diff` on when changed settings take effect."""
+        if old != new:
+            yield "the new settings apply from the next action; the service is not restarted"
+
+    @classmethod
+    def missing_prerequisites(
+        cls, services: Sequence[ServiceConfig[SettingsT]]
+    ) -> Iterable[Diagnosis]:
+        """Return the problems that prevent these services from working on this machine.
+
+        `hamgr config apply` shows them for new and changed services. May block and raise OSError.
+        """
+        return ()
+
+    @classmethod
+    def diagnose(cls, services: Sequence[ServiceConfig[SettingsT]]) -> Iterable[Diagnosis]:
+        """Return the errors and warnings for `hamgr doctor`. May block and raise OSError."""
+        return cls.missing_prerequisites(services)
+
+    # ---- Inside the agent
+
+    def __init__(self, context: DriverContext) -> None:
+        self.context = context
+        self.services: dict[ServiceKey, ServiceConfig[SettingsT]] = {}
+        self._scores: dict[ServiceKey, ServiceScored] = {}
+
+    def configure(self, services: Sequence[ServiceConfig[SettingsT]]) -> None:
+        """Replace the driver's services. The change applies from the next action."""
+        self.services = {service.key: service for service in services}
+        self._scores = {key: score for key, score in self._scores.items() if key in self.services}
+
+    async def start(self) -> None:
+        """Prepare to run actions. Called again after services were added. Raises OSError.
+
+        The default starts the command runner now, so that a failover does not wait for it.
+        """
+        if self.services:
+            self.context.runner.open()
+
+    @abstractmethod
+    def run(self, effect: RunService) -> None:
+        """Begin an action. Call `finish` exactly once for it, but not before returning."""
+
+    @abstractmethod
+    def cancel(self, run: int) -> None:
+        """Abort the action with this `RunService.run` number, if it is still in progress."""
+
+    def notify(self, effect: NotifyReplicas) -> None:
+        """Handle the promotion or demotion of a group on another node. Delivery is best effort."""
+
+    def replay_scores(self) -> None:
+        """Post the current scores again. Called when the agent has replaced its engine."""
+        for score in self._scores.values():
+            self.context.post(score)
+
+    def control_groups(self, group: GroupName) -> list[str]:
+        """Return the control groups that contain the processes of a group's services.
+
+        Paths are relative to the cgroup2 mount point. hamgr kills these control groups if the
+        services do not stop within `stop_within`.
+        """
+        if any(service.group == group for service in self.services.values()):
+            return [f"{cgroup.current()}/{cgroup_name(group)}".lstrip("/")]
+        return []
+
+    async def close(self) -> None:
+        """Abort all actions in progress and release resources. Services keep running."""
+        await self.context.runner.close()
+
+    def finish(self, effect: RunService, result: ActionResult) -> None:
+        """Report the result of an action to the engine."""
+        self.context.post(
+            ServiceAnswered(
+                run=effect.run,
+                group=effect.group,
+                service=effect.service,
+                action=effect.action,
+                ok=result.ok,
+                reason=result.reason,
+                found=result.state,
+            )
+        )
+
+    def report_score(self, service: ServiceKey, score: int, reason: str = "") -> None:
+        """Report how suitable this node is for a service, and remember it for `replay_scores`.
+
+        Higher is better, and a negative score makes the node ineligible. Report a score before
+        finishing the action that determined it, because the result may trigger a promotion.
+        """
+        group, name = service
+        self._scores[service] = ServiceScored(group=group, service=name, score=score, reason=reason)
+        self.context.post(self._scores[service])
+
+
+class AsyncDriver(Driver[SettingsT]):
+    """A driver that implements its actions in one coroutine, `execute`.
+
+    This class enforces timeouts, handles cancellation, and turns exceptions into failed actions.
+    """
+
+    def __init__(self, context: DriverContext) -> None:
+        super().__init__(context)
+        self._tasks: dict[int, asyncio.Task[ActionResult]] = {}
+        self._abort_reasons: dict[int, str] = {}
+
+    @abstractmethod
+    async def execute(self, service: ServiceConfig[SettingsT], effect: RunService) -> ActionResult:
+        """Perform `effect.action`: probe, monitor, or one of the service's `actions`."""
+
+    def describe_timeout(self, effect: RunService) -> str:
+        """Return details to append to the reason of an action that timed out, if there are any."""
+        return ""
+
+    def run(self, effect: RunService) -> None:
+        """Run `execute` in a task and report its result."""
+        task = asyncio.get_running_loop().create_task(self._execute_with_timeout(effect))
+        self._tasks[effect.run] = task
+        task.add_done_callback(partial(self._on_done, effect))
+
+    def cancel(self, run: int) -> None:
+        """Cancel the task of an action. The action is reported as failed."""
+        self._abort(run, CANCELLED)
+
+    async def close(self) -> None:
+        """Cancel all actions, wait until they have ended, and stop the command runner."""
+        for run in self._tasks:
+            self._abort(run, AGENT_STOPPING)
+        await asyncio.gather(super().close(), *self._tasks.values(), return_exceptions=True)
+
+    async def _execute_with_timeout(self, effect: RunService) -> ActionResult:
+        service = self.services.get((effect.group, effect.service))
+        if service is None:
+            return ActionResult(False, reason="the service is not configured")
+        seconds = effect.timeout / SECOND
+        try:
+            async with asyncio.timeout(seconds):
+                return await self.execute(service, effect)
+        except TimeoutError:
+            parts = (f"no answer in {seconds:g} s", self.describe_timeout(effect))
+            return ActionResult(False, reason=": ".join(filter(None, parts)))
+
+    def _abort(self, run: int, reason: str) -> None:
+        if run in self._tasks:
+            self._abort_reasons[run] = reason
+            self._tasks[run].cancel()
+
+    def _on_done(self, effect: RunService, task: "asyncio.Task[ActionResult]") -> None:
+        del self._tasks[effect.run]
+        abort_reason = self._abort_reasons.pop(effect.run, CANCELLED)
+        if task.cancelled():
+            self.finish(effect, ActionResult(False, reason=abort_reason))
+        elif error := task.exception():
+            self.finish(effect, internal_error(effect, error))
+        else:
+            self.finish(effect, task.result())
+
+
+DriverClass = type[Driver[Any]]
+
+
+def internal_error(effect: RunService, error: BaseException) -> ActionResult:
+    """Log an unexpected exception of a driver, and return the result of the failed action."""
+    log.error(
+        "internal driver error during %s of service %s in group %s",
+        effect.action,
+        effect.service,
+        effect.group,
+        exc_info=error,
+    )
+    return ActionResult(False, reason=f"internal driver error: {error!r}")
+
+
+def action_environment(cluster: str, node: NodeName, effect: RunService) -> dict[str, str]:
+    """Return the HAMGR_* variables of an action, as listed in docs/reference/drivers/hook.md."""
+    variables = {
+        "CLUSTER": cluster,
+        "NODE": node,
+        "GROUP": effect.group,
+        "SERVICE": effect.service,
+        "ACTION": "monitor" if effect.action == "probe" else effect.action,
+        "ROLE": _ROLES.get(effect.action, "active" if effect.active else "passive"),
+        "EPOCH": str(effect.epoch),
+        "FROM": effect.origin,
+        "TO": effect.target,
+        "REASON": effect.reason,
+        "PLANNED": str(int(effect.planned)),
+        "DEADLINE": f"{effect.timeout / SECOND:g}",
+    }
+    return {f"HAMGR_{name}": value.replace("\0", "") for name, value in variables.items()}

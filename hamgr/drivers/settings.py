@@ -1,0 +1,81 @@
+"""The part of the configuration that drivers receive, and the problems that they report in it.
+
+`hamgr.config` imports this module, so it must stay cheap to import (no asyncio).
+"""
+
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from typing import Annotated, Any, Generic, NamedTuple, TypeVar
+
+from msgspec import Meta, Struct
+
+from hamgr.model.types import SECOND, Duration, GroupName, NodeName, ServiceName
+from hamgr.options.issues import KeyPath
+from hamgr.options.values import Command, TimeSpan
+
+ACTIONS = ("start", "promote", "demote", "stop")
+"""The actions that change the state of a service, in lifecycle order."""
+
+ServiceKey = tuple[GroupName, ServiceName]
+SettingsT = TypeVar("SettingsT", bound=Struct)
+
+
+class Monitor(Struct, frozen=True, kw_only=True):
+    """The `monitor` table of a service: its periodic health check."""
+
+    command: Annotated[Command | None, Meta(examples=['"/usr/local/lib/app/check"'])] = None
+    """Command that exits with status 0 if the service is healthy. Required by the `hook` driver.
+    The `systemd` and `ocf` drivers have their own check and reject this key."""
+    interval: TimeSpan = TimeSpan(2 * SECOND)
+    """Time between two checks."""
+    timeout: TimeSpan = TimeSpan(5 * SECOND)
+    """Maximum duration of a check. A check that takes longer counts as failed."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class ServiceConfig(Generic[SettingsT]):
+    """The configuration of one service, as its driver sees it."""
+
+    group: GroupName
+    name: ServiceName
+    driver: str
+    settings: SettingsT
+    """The driver's own keys."""
+    nodes: tuple[NodeName, ...] = ()
+    """Nodes on which the group may run."""
+    promotable: bool = False
+    clone: bool = False
+    """Whether the group runs on all of its nodes at once."""
+    monitor: Monitor | None = None
+    """The configured `monitor` table, or None if the driver's default applies."""
+    timeouts: Mapping[str, Duration] = field(default_factory=dict)
+    """Timeout in nanoseconds for each action that the service supports."""
+    path: KeyPath = ()
+    """Location of the service's table in the configuration file. Set only during validation."""
+
+    @property
+    def key(self) -> ServiceKey:
+        """The group and service names, which identify the service in the cluster."""
+        return self.group, self.name
+
+
+@dataclass(frozen=True, kw_only=True)
+class DriversConfig:
+    """Everything that `DriverManager` needs from the configuration."""
+
+    cluster: str
+    services: tuple[ServiceConfig[Any], ...]
+    node_attributes: Mapping[NodeName, Mapping[str, str]]
+    """The statically configured attributes of every node."""
+
+
+class Diagnosis(NamedTuple):
+    """A problem that a driver found with a service on the local node."""
+
+    service: ServiceKey
+    key: str
+    """The configuration key concerned, relative to the service's table."""
+    message: str
+    remedy: str
+    is_error: bool = True
+    """True if the service cannot work on this node, False for a warning."""

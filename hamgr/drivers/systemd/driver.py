@@ -1,0 +1,444 @@
+"""Starts and stops systemd units, and reports state changes that hamgr did not cause."""
+
+import asyncio
+import logging
+import re
+from collections.abc import Awaitable, Callable, Hashable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, nullcontext
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated, Any
+
+from msgspec import Meta, Struct
+
+from hamgr.adapters.process import cgroup
+from hamgr.drivers.base import ActionResult, AsyncDriver, DriverContext
+from hamgr.drivers.settings import Diagnosis, ServiceConfig
+from hamgr.drivers.systemd import states
+from hamgr.drivers.systemd.diagnostics import diagnose_unit, query_unit
+from hamgr.drivers.systemd.dropin import AGENT_UNIT, DIRECTORY, FILE, DropIns
+from hamgr.drivers.systemd.errors import CallFailedError, ConnectionLostError
+from hamgr.drivers.systemd.watched import WatchedUnit
+from hamgr.model.effects import RunService
+from hamgr.model.events import ServiceChanged
+from hamgr.model.types import GroupName, ObservedState
+from hamgr.options.issues import Issues
+
+if TYPE_CHECKING:
+    from hamgr.drivers.systemd.manager import SystemdClient, UnitStatus
+
+log = logging.getLogger(__name__)
+
+RETRY_DELAY_S = 0.05
+"""Delay before an action is retried after the D-Bus connection broke."""
+WATCH_TIMEOUT_S = 10.0
+"""How long a reconfiguration waits for subscriptions to new units."""
+JOB_MODE = "replace"
+"""A new job replaces conflicting ones (org.freedesktop.systemd1(5), StartUnit)."""
+UNIT_INTERFACE = "org.freedesktop.systemd1.Unit"
+_CHANGING_ACTIONS = ("start", "stop")
+_UNIT_NAME = re.compile(r"[\w.@:\\-]+\.(service|socket|timer|target|path|mount)")
+
+_Handler = Callable[[RunService, WatchedUnit], Awaitable[ActionResult]]
+
+
+class SystemdSettings(Struct, frozen=True, kw_only=True):
+    """Keys of a service with `driver = "systemd"`."""
+
+    unit: Annotated[str, Meta(examples=['"nginx.service"'])]
+    """Full name of the unit, including its suffix. Cannot be changed for an existing service."""
+
+
+SystemdService = ServiceConfig[SystemdSettings]
+
+
+class SystemdDriver(AsyncDriver[SystemdSettings]):
+    """Manages one unit per service. systemd signals failures, so no monitor is needed."""
+
+    settings_type = SystemdSettings
+    immutable_keys = ("unit",)
+
+    @classmethod
+    def validate(cls, services: Sequence[SystemdService], issues: Issues) -> None:
+        """Report invalid unit names, and units that two services use on the same node."""
+        users: dict[str, list[SystemdService]] = {}
+        for service in services:
+            unit, path = service.settings.unit, (*service.path, "unit")
+            if not _UNIT_NAME.fullmatch(unit):
+                issues.error(
+                    path,
+                    f'"{unit}" is not a valid unit name; write it in full, such as "nginx.service"',
+                )
+                continue
+            for other in users.setdefault(unit, []):
+                if not set(other.nodes).isdisjoint(service.nodes):
+                    issues.error(
+                        path,
+                        f"{unit} is already used by service {other.name} of group {other.group}, "
+                        "and stopping either service would stop both; use the unit only once",
+                    )
+                    break
+            users[unit].append(service)
+
+    @classmethod
+    def identity(cls, settings: SystemdSettings) -> Hashable | None:
+        """Identify a service by its unit."""
+        return settings.unit
+
+    @classmethod
+    def diagnose(cls, services: Sequence[SystemdService]) -> Iterator[Diagnosis]:
+        """Check that each unit exists and that systemd does not start it by itself."""
+        for service in services:
+            yield from diagnose_unit(service.key, query_unit(service.settings.unit))
+
+    def __init__(
+        self, context: DriverContext, *, address: str = "", directory: Path = DIRECTORY
+    ) -> None:
+        """`address` is a D-Bus address ("" for the system bus). Drop-ins go into `directory`."""
+        super().__init__(context)
+        self._address = address
+        self._units: dict[str, WatchedUnit] = {}
+        self._dropins = DropIns(directory)
+        self._dropins_removed = False
+        self._client: SystemdClient | None = None
+        self._releases: set[asyncio.Task[None]] = set()
+        self._watch_lock, self._removal_lock = asyncio.Lock(), asyncio.Lock()
+        self._runtime_dir = directory.parent
+        self._cgroup_root: str | None = None
+        """The control group that contains all units, or None if it is unknown."""
+        self._handlers: dict[str, _Handler] = {
+            "start": self._start,
+            "stop": self._stop,
+            "monitor": self._monitor,
+            "probe": self._probe,
+        }
+
+    def configure(self, services: Sequence[SystemdService]) -> None:
+        """Replace the services, and release the units that are no longer used."""
+        super().configure(services)
+        names = [service.settings.unit for service in services]
+        removed = [unit for name, unit in self._units.items() if name not in names]
+        self._units = {name: self._units.get(name) or WatchedUnit(name) for name in names}
+        if removed:
+            task = asyncio.get_running_loop().create_task(self._release(removed))
+            self._releases.add(task)
+            task.add_done_callback(self._releases.discard)
+
+    def control_groups(self, group: GroupName) -> list[str]:
+        """Return the control groups of a group's units, as far as they are known."""
+        if self._cgroup_root is None:
+            return []
+        paths = (
+            self._units[service.settings.unit].control_group
+            for service in self.services.values()
+            if service.group == group
+        )
+        return [f"{self._cgroup_root}/{path}".lstrip("/") for path in paths if path]
+
+    async def start(self) -> None:
+        """Connect to systemd, install the drop-ins and subscribe to all units.
+
+        If systemd is unreachable, log a warning and keep retrying in the background.
+        """
+        if not self.services:
+            return
+        if self._client is None:
+            # Imported here so that only an agent with systemd services loads dbus-fast.
+            from hamgr.drivers.systemd.manager import SystemdClient
+
+            self._client = SystemdClient(
+                self._address, on_properties=self._on_properties, on_connect=self._on_connect
+            )
+            await self._client.bus.start()
+            return
+        try:
+            async with asyncio.timeout(WATCH_TIMEOUT_S):
+                await self._watch_new_units()
+        except (ConnectionLostError, CallFailedError, TimeoutError):
+            # Reconnecting logs the reason and subscribes to all units again.
+            self._client.bus.reconnect("subscribing to the new units failed")
+
+    async def close(self) -> None:
+        """Abort all actions and disconnect. Units that still run keep their drop-ins."""
+        await super().close()
+        await asyncio.gather(*self._releases, return_exceptions=True)
+        for unit in self._units.values():
+            if unit.known and unit.state is ObservedState.STOPPED:
+                self._dropins.remove(unit.name)
+        if self._client is not None:
+            await self._client.bus.close()
+
+    # ---- Actions
+
+    async def execute(self, service: SystemdService, effect: RunService) -> ActionResult:
+        """Perform an action. A cancelled start loses its job, but a cancelled stop continues."""
+        handler = self._handlers.get(effect.action)
+        if self._client is None:
+            return ActionResult(False, reason="the systemd driver has not been started")
+        if handler is None:
+            return ActionResult(
+                False, reason=f"the systemd driver does not support the action {effect.action}"
+            )
+        unit = self._units[service.settings.unit]
+        try:
+            with self._changing(unit) if effect.action in _CHANGING_ACTIONS else nullcontext():
+                return await self._with_retries(handler, effect, unit)
+        except CallFailedError as error:
+            return ActionResult(False, reason=str(error))
+
+    def describe_timeout(self, effect: RunService) -> str:
+        """Return the connection error if there is one, otherwise the state of the unit."""
+        if self._systemd.bus.error:
+            return self._systemd.bus.error
+        service = self.services.get((effect.group, effect.service))
+        if service is not None and effect.action in _CHANGING_ACTIONS:
+            return self._units[service.settings.unit].description
+        return "systemd does not answer"
+
+    async def _with_retries(
+        self, handler: _Handler, effect: RunService, unit: WatchedUnit
+    ) -> ActionResult:
+        """Repeat an action after a lost connection. systemd merges the new job with the old one."""
+        while True:
+            await self._systemd.bus.wait_connected()
+            try:
+                return await handler(effect, unit)
+            except ConnectionLostError:
+                await asyncio.sleep(RETRY_DELAY_S)
+
+    async def _start(self, effect: RunService, unit: WatchedUnit) -> ActionResult:
+        status = await self._refresh(unit)
+        if status.load != "loaded":
+            return ActionResult(False, ObservedState.ABSENT, f"{unit.name} is {status.load}")
+        previous_invocation = unit.invocation
+        result = await self._systemd.run_job("StartUnit", unit.name, unit.record_own_job, JOB_MODE)
+        status = await self._refresh(unit)
+        state = states.service_state(status.active)
+        if state is ObservedState.STARTED:
+            return ActionResult(True, state)
+        attempted = unit.invocation != previous_invocation
+        return ActionResult(False, state, _start_failure(status, unit, result, attempted))
+
+    async def _stop(self, effect: RunService, unit: WatchedUnit) -> ActionResult:
+        status = await self._refresh(unit)
+        if status.load == "loaded" or not status.is_idle:
+            mode = await self._prepare_stop()
+            await self._systemd.run_job("StopUnit", unit.name, unit.record_own_job, mode)
+        processes = await self._systemd.processes(unit.name)
+        status = await self._refresh(unit)
+        if not status.is_idle:
+            job = f", with a {status.job_type} job" if status.job else ""
+            reason = f"the unit is still {status.summary}{job}"
+            return ActionResult(False, states.service_state(status.active), reason)
+        if processes:
+            return ActionResult(False, ObservedState.FAILED, _describe_leftovers(status, processes))
+        return ActionResult(True, ObservedState.STOPPED)
+
+    async def _monitor(self, effect: RunService, unit: WatchedUnit) -> ActionResult:
+        status = await self._refresh(unit)
+        state = states.service_state(status.active)
+        if state is ObservedState.STARTED:
+            return ActionResult(True, state)
+        return ActionResult(not effect.active, state, _join(status.summary, unit.failure))
+
+    async def _probe(self, effect: RunService, unit: WatchedUnit) -> ActionResult:
+        processes = await self._systemd.processes(unit.name)
+        status = await self._refresh(unit)
+        if processes and status.is_idle:
+            return ActionResult(True, ObservedState.FAILED, _describe_leftovers(status, processes))
+        state = states.service_state(status.active)
+        return ActionResult(True, state, "" if state is ObservedState.STARTED else status.summary)
+
+    # ---- Unit state
+
+    async def _refresh(self, unit: WatchedUnit) -> "UnitStatus":
+        """Query a unit's status. Repeat the query if a signal arrived during it."""
+        while True:
+            signals = unit.signals
+            status = await self._systemd.status(unit.name)
+            if status.path != unit.path:  # after a reload, an alias may name another unit
+                await self._watch(unit)
+            elif signals == unit.signals:
+                unit.update(
+                    {
+                        "ActiveState": status.active,
+                        "SubState": status.sub,
+                        "Job": (status.job, status.job_path),
+                    }
+                )
+                return status
+
+    async def _watch(self, unit: WatchedUnit) -> None:
+        """Subscribe to the signals of a unit, then read its current properties."""
+        status = await self._systemd.status(unit.name)
+        await self._systemd.subscribe(status)
+        unit.path = status.path
+        while True:
+            signals = unit.signals
+            properties = await self._systemd.properties(await self._systemd.status(unit.name))
+            if signals == unit.signals:
+                break
+        unit.update(properties)
+        if not unit.known:
+            unit.mark_reported()
+        self._report_change(unit)
+
+    def _on_properties(self, path: str, properties: Mapping[str, Any]) -> None:
+        for unit in self._units.values():
+            if unit.path == path:
+                unit.signals += 1
+                unit.update(properties)
+                if "ActiveState" in properties:  # the second signal of a pair completes the update
+                    self._report_change(unit)
+
+    def _report_change(self, unit: WatchedUnit) -> None:
+        change = unit.pop_change()
+        if change is None:
+            return
+        for service in self.services.values():
+            if service.settings.unit == unit.name:
+                self.context.post(
+                    ServiceChanged(
+                        group=service.group,
+                        service=service.name,
+                        found=change.state,
+                        reason=change.reason,
+                    )
+                )
+
+    @contextmanager
+    def _changing(self, unit: WatchedUnit) -> Iterator[None]:
+        """Suppress change events during a start or stop, whose result reports the final state."""
+        unit.own_actions += 1
+        try:
+            yield
+        finally:
+            unit.own_actions -= 1
+            if unit.known:
+                unit.mark_reported()
+
+    # ---- Connection and drop-ins
+
+    @property
+    def _systemd(self) -> "SystemdClient":
+        assert self._client is not None
+        return self._client
+
+    async def _on_connect(self) -> None:
+        for unit in self._units.values():
+            unit.path, unit.missed_signals = "", True
+        try:
+            self._cgroup_root = cgroup.systemd_root(self._runtime_dir)
+        except OSError as error:
+            self._cgroup_root = None
+            log.warning(
+                "cannot locate the control groups of systemd units, so a unit that does not stop "
+                "within stop_within will not be killed: %s",
+                error,
+            )
+        await self._watch_new_units()
+
+    async def _watch_new_units(self) -> None:
+        """Install drop-ins for, and subscribe to, the units that are not watched yet.
+
+        Raises CallFailedError and ConnectionLostError.
+        """
+        async with self._watch_lock:
+            new = [unit for unit in self._units.values() if not unit.path]
+            if new and not (await self._systemd.status(AGENT_UNIT)).is_stopping:
+                await self._install_dropins([unit.name for unit in new])
+            for unit in new:
+                try:
+                    await self._watch(unit)
+                except CallFailedError as error:
+                    log.warning("cannot watch unit %s: %s", unit.name, error)
+
+    async def _install_dropins(self, units: list[str]) -> None:
+        """Write drop-ins, and reload systemd if it has loaded a unit without its drop-in.
+
+        NeedDaemonReload cannot be used, because systemd 252 overlooks a new drop-in directory.
+        """
+        self._dropins_removed = False
+        installed = [unit for unit in units if self._dropins.install(unit)]
+        if any([await self._dropin_loaded(unit) is False for unit in installed]):
+            try:
+                await self._systemd.reload()
+            except CallFailedError as error:
+                log.warning("systemd refused to reload, so hamgr's drop-ins are unused: %s", error)
+
+    async def _dropin_loaded(self, unit: str) -> bool | None:
+        """Return whether systemd has loaded a unit's drop-in, or None if there is no such unit."""
+        try:
+            status = await self._systemd.status(unit)
+        except CallFailedError:  # logged by _watch_new_units
+            return None
+        if status.load != "loaded":
+            return None
+        paths = await self._systemd.get(status.path, UNIT_INTERFACE, "DropInPaths")
+        return any(path.endswith(f"/{unit}.d/{FILE}") for path in paths)
+
+    async def _prepare_stop(self) -> str:
+        """Ensure that a stop job will not wait for the agent's unit, and return its job mode.
+
+        See `dropin` for the deadlock that this avoids.
+        """
+        if not (await self._systemd.status(AGENT_UNIT)).is_stopping:
+            return JOB_MODE
+        if await self._systemd.shutting_down():
+            return "ignore-dependencies"
+        await self._remove_dropins()
+        return JOB_MODE
+
+    async def _remove_dropins(self) -> None:
+        async with self._removal_lock:
+            if not self._dropins_removed:
+                for name in self._units:
+                    self._dropins.remove(name)
+                if any([await self._dropin_loaded(name) for name in self._units]):
+                    await self._systemd.reload()
+                self._dropins_removed = True
+
+    async def _release(self, units: list[WatchedUnit]) -> None:
+        """Remove the drop-ins and subscriptions of units that are no longer configured."""
+        removed = [unit.name for unit in units if self._dropins.remove(unit.name)]
+        if self._client is None:
+            return
+        try:
+            for unit in units:
+                if unit.path:
+                    await self._systemd.subscribe(await self._systemd.status(unit.name), on=False)
+            if any([await self._dropin_loaded(name) for name in removed]):
+                await self._systemd.reload()
+        except (ConnectionLostError, CallFailedError) as error:
+            log.warning(
+                "hamgr's drop-in for %s stays in effect until `systemctl daemon-reload`: %s",
+                ", ".join(removed),
+                error,
+            )
+
+
+def _start_failure(status: "UnitStatus", unit: WatchedUnit, result: str, attempted: bool) -> str:
+    """Return why a unit is not active after a start job that ended with `result`."""
+    if result == "failed" and not attempted:
+        # In systemd 252, the unit's Result may still belong to the previous start.
+        return "systemd refused to start the unit: start rate limit reached (StartLimitBurst=)"
+    if result == "failed":
+        return _join(states.describe_job_result(result), unit.failure)
+    if result != "done":
+        return states.describe_job_result(result)
+    if status.active != "inactive":
+        return _join(f"the unit is {status.summary}", unit.failure)
+    if not unit.condition_met:
+        return "a condition of the unit is not met (Condition…=)"
+    return "the unit exited right after starting; a oneshot unit needs RemainAfterExit=yes"
+
+
+def _describe_leftovers(status: "UnitStatus", processes: list[str]) -> str:
+    more = f" and {len(processes) - 1} more" if len(processes) > 1 else ""
+    return (
+        f"the unit is {status.summary}, but its control group still contains process "
+        f"{processes[0]}{more} (check KillMode= and SendSIGKILL=)"
+    )
+
+
+def _join(*parts: str) -> str:
+    return ": ".join(filter(None, parts))

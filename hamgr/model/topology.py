@@ -1,0 +1,54 @@
+"""The read-only view of the cluster that service drivers receive.
+
+`engine.inspect.cluster_topology` builds it from the state of the local engine.
+"""
+
+from collections.abc import Callable
+
+from msgspec import Struct
+
+from hamgr.model.types import GroupName, NodeName, ServiceName
+
+
+class ServiceLocations(Struct, frozen=True, kw_only=True):
+    """The nodes on which a service runs, listed in the order of the group's nodes."""
+
+    promoted: tuple[NodeName, ...] = ()
+    """Nodes on which the service is the primary."""
+    unpromoted: tuple[NodeName, ...] = ()
+    """Nodes that run a replica, or an instance of a service that is not promotable."""
+    max_instances: int = 0
+    """Number of nodes in the group, or 0 if the group is unknown."""
+
+    @property
+    def active(self) -> tuple[NodeName, ...]:
+        """All nodes on which the service runs, the primary first."""
+        return (*self.promoted, *self.unpromoted)
+
+
+def _nowhere(group: GroupName, service: ServiceName) -> ServiceLocations:
+    return ServiceLocations()
+
+
+class ClusterTopology(Struct, frozen=True, kw_only=True):
+    """The nodes of the cluster and the location of each service, as the local node sees them."""
+
+    nodes: tuple[NodeName, ...]
+    """All configured nodes, in configuration order."""
+    online: tuple[NodeName, ...]
+    """Nodes that are up, including members that only other nodes can reach."""
+    reachable: tuple[NodeName, ...] = ()
+    """Nodes from which the local node receives heartbeats."""
+    quorate: bool = True
+    """Whether the local node has a valid lease. This corresponds to quorum in Pacemaker."""
+    locate: Callable[[GroupName, ServiceName], ServiceLocations] = _nowhere
+    """Returns where a service runs. Computed on demand, because most callers need one service."""
+
+    def node_id(self, node: NodeName) -> int:
+        """Return the 1-based position of a node in `nodes`, or 0 if the node is unknown."""
+        return self.nodes.index(node) + 1 if node in self.nodes else 0
+
+
+def single_node_topology(node: NodeName) -> ClusterTopology:
+    """Return the topology to use while no engine runs: only the local node is known."""
+    return ClusterTopology(nodes=(node,), online=(node,))
