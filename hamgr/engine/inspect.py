@@ -290,11 +290,12 @@ def explain_group(engine: Engine, group: GroupName, node: NodeName, now: Instant
         return Explanation(lines=(str(Code.PLAN_NOT_READ(node=engine.node)),))
     plan = effective_plan(view, heartbeat_of, now)
     placer = Placer(view, lambda: plan, heartbeat_of, now)
-    placer.requested = {
+    handovers = {
         name: entry.successor.node
         for name, entry in (plan.groups.items() if plan is not None else ())
         if entry.handover and entry.successor is not None
     }
+    placer.reset(handovers, {})
     decision = _decision(engine, placer, group, now)
     if decision is None:
         return Explanation(lines=(str(Code.NO_SUCH_GROUP(group=group)),))
@@ -440,11 +441,12 @@ def _decision(engine: Engine, placer: Placer, group: GroupName, now: Instant) ->
     that the delay has passed. If the group would then have moved, they assume that it has not.
     """
     if not engine.leadership.is_leader:
-        placer.eligible_since = _eligible_long_enough(engine, now)
+        placer.reset(placer.requested, _eligible_long_enough(engine, now))
         decision = placer.decision(group)
         if decision is None or decision.holder in decision.assignment.nodes:
             return decision
-    placer.eligible_since = engine.leadership.eligible_since if engine.leadership.is_leader else {}
+    eligible_since = engine.leadership.eligible_since if engine.leadership.is_leader else {}
+    placer.reset(placer.requested, eligible_since)
     return placer.decision(group)
 
 

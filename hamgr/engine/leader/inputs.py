@@ -420,8 +420,7 @@ class Placer:
             if report is not None and report.score > 0:
                 scores[node] = report.score
             if reason:
-                # An ineligible holder steps down by itself, but only for an eligible node (rule
-                # 12).
+                # An ineligible holder steps down by itself, but only for an eligible node.
                 bans[node] = Ban(
                     str(reason),
                     last_resort=is_last_resort(report),
