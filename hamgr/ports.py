@@ -18,7 +18,15 @@ from hamgr.model.events import Event
 from hamgr.model.heartbeat import Heartbeat
 from hamgr.model.records import ConfigRecord, Plan
 from hamgr.model.spec import ClusterSpec
-from hamgr.model.types import DeviceName, Duration, Epoch, GroupName, Instant, NodeName
+from hamgr.model.types import (
+    DeviceName,
+    Duration,
+    Epoch,
+    GroupName,
+    Instant,
+    NodeName,
+    ProbeMode,
+)
 
 Post = Callable[[Event], None]
 """Delivers an event to the engine. Must be called in the event loop's thread."""
@@ -75,7 +83,7 @@ class Addresses(Protocol):
     def announce_again(self) -> None:
         """Announce all held VIPs again, in case another host announced them during a stall."""
 
-    def add(self, group: GroupName, epoch: Epoch, probe: str) -> None:
+    def add(self, group: GroupName, epoch: Epoch, probe: ProbeMode) -> None:
         """Add and announce a group's VIPs. AddressesAdded follows."""
 
     def remove(self, group: GroupName, epoch: Epoch) -> None:

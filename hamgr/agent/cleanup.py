@@ -14,7 +14,16 @@ from hamgr.engine.cleanup import cleanup_actions, is_clean, kill_delay, target_r
 from hamgr.model.effects import RunService
 from hamgr.model.events import ServiceAnswered
 from hamgr.model.spec import ClusterSpec, GroupSpec, ServiceSpec
-from hamgr.model.types import SECOND, Duration, GroupName, Instant, NodeName, ObservedState, Role
+from hamgr.model.types import (
+    SECOND,
+    Duration,
+    GroupName,
+    Instant,
+    NodeName,
+    ObservedState,
+    Role,
+    ServiceAction,
+)
 from hamgr.ports import Addresses, Services, Store
 
 FEED_INTERVAL_S = 0.2
@@ -116,7 +125,7 @@ class Cleanup:
         """Bring a service down to `target`. Returns the error, or "" on success."""
         if service.has_status:
             # Probe first, because some resource agents stop a replica when asked to demote it.
-            probe = await self._run_action(group, service, "probe")
+            probe = await self._run_action(group, service, ServiceAction.PROBE)
             if probe.ok and is_clean(probe.found, target):
                 return ""
         error = ""  # Only the last action counts: a stop makes up for a failed demote.
@@ -131,7 +140,7 @@ class Cleanup:
         return error
 
     async def _run_action(
-        self, group: GroupName, service: ServiceSpec, action: str
+        self, group: GroupName, service: ServiceSpec, action: ServiceAction
     ) -> ServiceAnswered:
         number, result = self._calls.register()
         self._services.run(

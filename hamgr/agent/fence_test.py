@@ -31,7 +31,16 @@ from hamgr.model.events import DeviceAnswered
 from hamgr.model.heartbeat import Heartbeat
 from hamgr.model.records import Request
 from hamgr.model.spec import ClusterSpec, DeviceSpec
-from hamgr.model.types import SECOND, GroupName, Instant, Maintenance, MemberState, NodeName, Power
+from hamgr.model.types import (
+    SECOND,
+    DeviceAction,
+    GroupName,
+    Instant,
+    Maintenance,
+    MemberState,
+    NodeName,
+    Power,
+)
 from hamgr.ports import FenceDevices, FenceTestHistory, FenceTestRecord
 
 Progress = Callable[[str], None]
@@ -113,9 +122,9 @@ class FenceTester:
         state, power, detail = "unknown", Power.UNKNOWN, f"no response within {within_s:g} s"
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(within_s):
-                result = await self._run_action(node, device, "monitor", within_s)
+                result = await self._run_action(node, device, DeviceAction.MONITOR, within_s)
                 if result.ok and device.has_status:
-                    result = await self._run_action(node, device, "status", within_s)
+                    result = await self._run_action(node, device, DeviceAction.STATUS, within_s)
                 power = result.power
                 is_reachable = was_reachable and self._is_reachable(node)
                 state, detail = _evaluate(node, device, result, is_reachable)
@@ -131,7 +140,7 @@ class FenceTester:
         )
 
     async def _run_action(
-        self, node: NodeName, device: DeviceSpec, action: str, within_s: float
+        self, node: NodeName, device: DeviceSpec, action: DeviceAction, within_s: float
     ) -> DeviceAnswered:
         number, result = self._calls.register()
         self._devices.run(

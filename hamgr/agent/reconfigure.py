@@ -42,7 +42,7 @@ from hamgr.engine.inspect import config_state
 from hamgr.model.effects import Op
 from hamgr.model.events import ConfigurationApplied, Event, RecordRead
 from hamgr.model.records import CONFIG, ConfigRecord
-from hamgr.model.types import SECOND, Instant, Outcome
+from hamgr.model.types import SECOND, Instant, OpKind, Outcome
 from hamgr.ports import ConfigRefusedError, Configurator, Coordinator, NodeConfig, Post, RefusalCode
 
 logger = logging.getLogger("hamgr.configuration")
@@ -274,15 +274,15 @@ class ConfigManager:
             return
         await self._calls.write(
             self._coordinator,
-            Op(kind="create", path=CONFIG, record=record)
+            Op(kind=OpKind.CREATE, path=CONFIG, record=record)
             if version < 0
-            else Op(kind="set", path=CONFIG, record=record, version=version),
+            else Op(kind=OpKind.SET, path=CONFIG, record=record, version=version),
         )
 
     async def _write(self, record: ConfigRecord) -> Outcome:
         """Replace the record, on the condition that it is unchanged since it was last read."""
         assert self._last_read is not None
-        op = Op(kind="set", path=CONFIG, record=record, version=self._last_read.version)
+        op = Op(kind=OpKind.SET, path=CONFIG, record=record, version=self._last_read.version)
         return await self._calls.write(self._coordinator, op)
 
     async def _sign(self, record: ConfigRecord) -> ConfigRecord:

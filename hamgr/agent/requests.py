@@ -17,7 +17,7 @@ from hamgr.model.records import (
     bind_to_incarnation,
     member_path,
 )
-from hamgr.model.types import Outcome
+from hamgr.model.types import OpKind, Outcome
 from hamgr.ports import Coordinator
 
 RETRY_S = 0.2
@@ -102,5 +102,5 @@ class RequestSubmitter:
 
     async def _create(self, request: Request) -> Outcome:
         record = bind_to_incarnation(request, self._members.get(member_path(request.node)))
-        op = Op(kind="create", path=f"{REQUESTS}/{request.id}", record=record)
+        op = Op(kind=OpKind.CREATE, path=f"{REQUESTS}/{request.id}", record=record)
         return await self._calls.write(self._coordinator, op)

@@ -14,6 +14,7 @@ from hamgr.cli.layout import printable, table
 from hamgr.client.agent import AgentDown, AgentRefused, decode, stream
 from hamgr.control import FenceTestResult
 from hamgr.model.records import Request
+from hamgr.model.types import RequestKind
 from hamgr.status.formatting import format_duration
 
 SCHEMA = 1
@@ -50,7 +51,7 @@ def run(
                 as_json,
             )
         request = Request(
-            id=operate.new_request_id(), kind="fence", node=node, by=operate.operator()
+            id=operate.new_request_id(), kind=RequestKind.FENCE, node=node, by=operate.operator()
         )
     order = {
         "do": "fence-test",

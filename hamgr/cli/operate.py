@@ -17,6 +17,7 @@ from hamgr.cli.layout import printable
 from hamgr.cli.options import config_option, run_dir_option
 from hamgr.client.agent import AgentDown, AgentRefused, stream
 from hamgr.model.records import Request
+from hamgr.model.types import RequestKind
 from hamgr.status.formatting import format_duration
 
 SCHEMA = 1
@@ -67,7 +68,7 @@ def switchover(group: str, target: str, **how: Any) -> None:
     asks = somebody_sits_here() and not how["yes"]
     beware = _warnings(group, target, how["run_dir"]) if asks else ""
     _operate(
-        Request(id=new_request_id(), kind="switchover", group=group, node=target),
+        Request(id=new_request_id(), kind=RequestKind.SWITCHOVER, group=group, node=target),
         f"{group} is stopped where it runs and started "
         f"{f'on {target}' if target else 'on its heir'}.{beware}",
         **how,
@@ -107,7 +108,7 @@ def standby(node: str, **how: Any) -> None:
     maintenance, still run there: do not switch it off.
     """
     _operate(
-        Request(id=new_request_id(), kind="standby", node=node),
+        Request(id=new_request_id(), kind=RequestKind.STANDBY, node=node),
         f"Every group that runs on {node} is moved to another node, if one can have it.",
         **how,
     )
@@ -118,7 +119,7 @@ def standby(node: str, **how: Any) -> None:
 @_options
 def resume(node: str, **how: Any) -> None:
     """Let NODE run groups again."""
-    _operate(Request(id=new_request_id(), kind="resume", node=node), "", **how)
+    _operate(Request(id=new_request_id(), kind=RequestKind.RESUME, node=node), "", **how)
 
 
 @click.command()
@@ -147,7 +148,11 @@ def fence(node: str, confirm: bool, test: bool, cycle: bool, **how: Any) -> None
 
         fence_test.run(node, cycle, **how)
     _operate(
-        Request(id=new_request_id(), kind="down" if confirm else "fence", node=node),
+        Request(
+            id=new_request_id(),
+            kind=RequestKind.CONFIRM_DOWN if confirm else RequestKind.FENCE,
+            node=node,
+        ),
         f"If anything of {node} still runs, in spite of your word, its groups will run twice, "
         "and their data may be lost. Look at its power, not at its network."
         if confirm
@@ -169,7 +174,9 @@ def clear(group: str, node: str, **how: Any) -> None:
     What waits for that is tried again: a service that is blocked, a node that the group left for
     its failures, a replica that did not start.
     """
-    _operate(Request(id=new_request_id(), kind="clear", group=group, node=node), "", **how)
+    _operate(
+        Request(id=new_request_id(), kind=RequestKind.CLEAR, group=group, node=node), "", **how
+    )
 
 
 @click.command()

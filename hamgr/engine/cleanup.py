@@ -5,9 +5,14 @@ in maintenance are exempt. The agent, the simulator and the scenario tests share
 """
 
 from hamgr.model.spec import ClusterSpec, GroupSpec, ServiceSpec
-from hamgr.model.types import Duration, ObservedState, Role
+from hamgr.model.types import (
+    Duration,
+    ObservedState,
+    Role,
+    ServiceAction,
+)
 
-_CLEANUP_ACTIONS = ("probe", "demote", "stop")
+_CLEANUP_ACTIONS = (ServiceAction.PROBE, ServiceAction.DEMOTE, ServiceAction.STOP)
 
 
 def target_role(group: GroupSpec, service: ServiceSpec, *, is_orphan: bool = False) -> Role | None:
@@ -30,9 +35,13 @@ def is_clean(state: ObservedState | None, target: Role) -> bool:
     )
 
 
-def cleanup_actions(service: ServiceSpec, target: Role) -> tuple[str, ...]:
+def cleanup_actions(service: ServiceSpec, target: Role) -> tuple[ServiceAction, ...]:
     """Return the actions, in order, that bring a service from any role down to `target`."""
-    wanted = ("demote",) if target is Role.STARTED else ("demote", "stop")
+    wanted = (
+        (ServiceAction.DEMOTE,)
+        if target is Role.STARTED
+        else (ServiceAction.DEMOTE, ServiceAction.STOP)
+    )
     return tuple(action for action in wanted if action in service.actions)
 
 
@@ -66,7 +75,10 @@ def max_service_time(spec: ClusterSpec) -> Duration:
         sum(
             service.timeout(action)
             for service in group.services
-            for action in (*service.actions, *(("probe",) if service.has_status else ()))
+            for action in (
+                *service.actions,
+                *((ServiceAction.PROBE,) if service.has_status else ()),
+            )
             if action in _CLEANUP_ACTIONS
         )
         for group in spec.groups
@@ -75,6 +87,6 @@ def max_service_time(spec: ClusterSpec) -> Duration:
         service.timeout(action)
         for group in spec.groups
         for service in group.services
-        for action in (*service.actions, "monitor")
+        for action in (*service.actions, ServiceAction.MONITOR)
     )
     return max((*group_times, *action_times), default=0)

@@ -252,7 +252,7 @@ class GroupController:
             case ev.ConditionChanged():
                 return self._condition_changed(group, event)
             case ev.AddressesDisturbed():
-                code = Code.ADDRESS_CONFLICT if event.what == "rival" else Code.ADDRESS_RESTORED
+                code = Code.ADDRESS_CONFLICT if event.what == "conflict" else Code.ADDRESS_RESTORED
                 return [self._log(group, code(detail=event.detail))]
             case ev.MaintenanceSaved():
                 self._changed = True

@@ -48,6 +48,7 @@ from hamgr.model.types import (
     MILLISECOND,
     NEVER,
     SECOND,
+    DeviceAction,
     DeviceName,
     Duration,
     Epoch,
@@ -58,6 +59,8 @@ from hamgr.model.types import (
     MemberState,
     NodeName,
     Power,
+    RequestKind,
+    RequestState,
 )
 
 POWER_ON_TAKEOVER_DELAY: Duration = 5 * SECOND
@@ -68,7 +71,7 @@ class DeviceCommand(NamedTuple):
     """What a device is to do."""
 
     device: DeviceSpec
-    action: str
+    action: DeviceAction
     attempt: int
     """Of the job, or of switching a node on again; NEVER: at nothing but a guess, and only once."""
 
@@ -107,11 +110,11 @@ class PowerOn:
             return None
         node, (device, action, attempt) = self._pending.pop(event.run)
         effects: list[Effect] = []
-        if action != "on":
-            if action == "off" and event.ok and device.reboot:
-                effects = self._on(node, DeviceCommand(device, "on", 1))
+        if action != DeviceAction.ON:
+            if action == DeviceAction.OFF and event.ok and device.reboot:
+                effects = self._on(node, DeviceCommand(device, DeviceAction.ON, 1))
         elif not event.ok and attempt <= device.retries:
-            effects = self._on(node, DeviceCommand(device, "on", attempt + 1))
+            effects = self._on(node, DeviceCommand(device, DeviceAction.ON, attempt + 1))
         elif not event.ok and attempt != NEVER:
             effects = [self._failed(node, device, event.reason)]
         return self._forget_if_done(node, effects)
@@ -154,7 +157,7 @@ class PowerOn:
                     node,
                     forgotten[node].lease_id,
                     {},
-                    [DeviceCommand(device, "on", 1) for device in devices],
+                    [DeviceCommand(device, DeviceAction.ON, 1) for device in devices],
                 )
         return effects
 
@@ -166,7 +169,13 @@ class PowerOn:
         run = self._run()
         self._pending[run] = node, order
         return [
-            RunDevice(run=run, device=device.name, node=node, action="on", timeout=device.timeout)
+            RunDevice(
+                run=run,
+                device=device.name,
+                node=node,
+                action=DeviceAction.ON,
+                timeout=device.timeout,
+            )
         ]
 
     def _failed(self, node: NodeName, device: DeviceSpec, reason: str | Reason) -> Log:
@@ -515,12 +524,12 @@ class Fencing:
         told = self._report(
             Code.FENCING(peer=node, cause=reason, devices=" and ".join(one.name for one in chosen))
         )
-        return [told, *(self._send_command(node, job, one, "off") for one in chosen)]
+        return [told, *(self._send_command(node, job, one, DeviceAction.OFF) for one in chosen)]
 
     def _send_command(
-        self, node: NodeName, job: FenceJob, device: DeviceSpec, action: str
+        self, node: NodeName, job: FenceJob, device: DeviceSpec, action: DeviceAction
     ) -> Effect:
-        first = action == "off" and device.name not in job.failures
+        first = action == DeviceAction.OFF and device.name not in job.failures
         run = self._run()
         job.pending[run] = DeviceCommand(device, action, job.attempt)
         return RunDevice(
@@ -554,18 +563,18 @@ class Fencing:
         device, action, attempt = order
         if event.cancelled:
             return (
-                [self._send_command(node, job, device, "off")]
+                [self._send_command(node, job, device, DeviceAction.OFF)]
                 if job.wanted
                 else self._finish_cancelled(node, job)
             )
-        if action == "off":
+        if action == DeviceAction.OFF:
             job.powered_off[device.name] = (
                 device,
                 event.ok or job.powered_off.get(device.name, (device, False))[1],
             )
             if event.ok and device.has_status:
-                return [self._send_command(node, job, device, "status")]
-        if event.ok and (action == "off" or event.power is Power.OFF):
+                return [self._send_command(node, job, device, DeviceAction.STATUS)]
+        if event.ok and (action == DeviceAction.OFF or event.power is Power.OFF):
             return self._device_confirmed(node, job, device)
         if not job.wanted:
             return self._finish_cancelled(node, job)
@@ -577,7 +586,7 @@ class Fencing:
             reason = Code.DEVICE(device=device.name, detail=event.reason)
         job.failures[device.name] = job.failures.get(device.name, 0) + 1
         if job.failures[device.name] <= device.retries:
-            return [self._send_command(node, job, device, "off")]
+            return [self._send_command(node, job, device, DeviceAction.OFF)]
         return self._next_level(node, job, now, reason)
 
     def _device_confirmed(self, node: NodeName, job: FenceJob, device: DeviceSpec) -> list[Effect]:
@@ -595,7 +604,9 @@ class Fencing:
     def _cancel_commands(self, job: FenceJob) -> list[Effect]:
         """Have devices not begin what they have yet to begin; each answers all the same."""
         return [
-            CancelDevice(run=run) for run, order in job.pending.items() if order.action == "off"
+            CancelDevice(run=run)
+            for run, order in job.pending.items()
+            if order.action == DeviceAction.OFF
         ]
 
     def _finish_cancelled(self, node: NodeName, job: FenceJob) -> list[Effect]:
@@ -610,7 +621,7 @@ class Fencing:
             lease_id,
             job.pending,
             [
-                DeviceCommand(device, "on", 1 if is_cut else NEVER)
+                DeviceCommand(device, DeviceAction.ON, 1 if is_cut else NEVER)
                 for device, is_cut in job.powered_off.values()
                 if device.reboot
             ],
@@ -835,8 +846,8 @@ def _request_for_operator(intents: FenceIntents, view: ClusterView, now: Instant
     ordered = [
         request.node
         for request, _ in view.requests.values()
-        if request.kind == "fence"
-        and request.state == "open"
+        if request.kind == RequestKind.FENCE
+        and request.state == RequestState.OPEN
         and request.generation
         and request.node in view.members
         and view.members[request.node].record.incarnation <= request.incarnation

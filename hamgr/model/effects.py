@@ -5,7 +5,19 @@ from msgspec import Struct
 from hamgr.model.heartbeat import Heartbeat
 from hamgr.model.reasons import Reason
 from hamgr.model.records import Record
-from hamgr.model.types import DeviceName, Duration, Epoch, GroupName, Instant, NodeName, ServiceName
+from hamgr.model.types import (
+    DeviceAction,
+    DeviceName,
+    Duration,
+    Epoch,
+    GroupName,
+    Instant,
+    NodeName,
+    OpKind,
+    ProbeMode,
+    ServiceAction,
+    ServiceName,
+)
 
 
 class SendHeartbeat(Struct, frozen=True, kw_only=True):
@@ -18,8 +30,7 @@ class SendHeartbeat(Struct, frozen=True, kw_only=True):
 class Op(Struct, frozen=True, kw_only=True):
     """An operation in a ZooKeeper transaction."""
 
-    kind: str
-    """check, set, create or delete."""
+    kind: OpKind
     path: str
     version: int = -1
     """The version that the record must have. A `create` operation ignores it."""
@@ -80,7 +91,7 @@ class AddAddresses(Struct, frozen=True, kw_only=True):
 
     group: GroupName
     epoch: Epoch
-    probe: str = "before"
+    probe: ProbeMode = ProbeMode.BEFORE
     """When to probe for an address conflict."""
 
 
@@ -116,7 +127,7 @@ class RunService(Struct, frozen=True, kw_only=True):
     run: int
     group: GroupName
     service: ServiceName
-    action: str
+    action: ServiceAction
     epoch: Epoch
     """The epoch in use, or 0 if the group is not active on this node."""
     timeout: Duration
@@ -140,7 +151,7 @@ class NotifyReplicas(Struct, frozen=True, kw_only=True):
 
     group: GroupName
     node: NodeName
-    action: str
+    action: ServiceAction
     """The action that has completed on `node`: promote or demote."""
     epoch: Epoch
 
@@ -151,7 +162,7 @@ class RunDevice(Struct, frozen=True, kw_only=True):
     run: int
     device: DeviceName
     node: NodeName
-    action: str
+    action: DeviceAction
     timeout: Duration
     delay: Duration = 0
     delay_max: Duration = 0

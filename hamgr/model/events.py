@@ -1,11 +1,22 @@
 """Events: the inputs of the engine, including the results of its effects."""
 
+from typing import Literal
+
 from msgspec import Struct
 
 from hamgr.model.heartbeat import Heartbeat
 from hamgr.model.records import Record
 from hamgr.model.spec import ClusterSpec
-from hamgr.model.types import Duration, Epoch, GroupName, ObservedState, Outcome, Power, ServiceName
+from hamgr.model.types import (
+    Duration,
+    Epoch,
+    GroupName,
+    ObservedState,
+    Outcome,
+    Power,
+    ServiceAction,
+    ServiceName,
+)
 
 
 class Tick(Struct, frozen=True, kw_only=True):
@@ -79,7 +90,7 @@ class AddressesDisturbed(Struct, frozen=True, kw_only=True):
     """Another program removed a VIP, which was added again, or another host answers for a VIP."""
 
     group: GroupName
-    what: str
+    what: Literal["conflict", "removed"]
     detail: str = ""
 
 
@@ -97,7 +108,7 @@ class ServiceAnswered(Struct, frozen=True, kw_only=True):
     run: int
     group: GroupName
     service: ServiceName
-    action: str
+    action: ServiceAction
     ok: bool
     reason: str = ""
     """The cause of a failure as text, for example "exit status 3"."""

@@ -71,7 +71,7 @@ class Reason(Struct, frozen=True, array_like=True):
         code = self.code
         if code is Code.UNKNOWN or len(self.values) != len(code.fields):
             return f"{self.name}: {', '.join(map(str, self.values))}".removesuffix(": ")
-        return code.template.format_map(self.fields).removesuffix(": ")
+        return code.template.format_map(self.fields).removesuffix(": ").replace(" ();", ";")
 
 
 def text(reason: Reason | None) -> str:
@@ -110,8 +110,9 @@ class Code(Enum):
     """The catalogue: each code has a message template and a severity (INFO unless given).
 
     By convention, the field `cause` holds a nested reason and `detail` holds free text from a
-    service, a device or an operator. If a template ends in ": {field}" and that field is empty,
-    the colon is omitted. Templates must be unique, or `Enum` would treat the codes as aliases.
+    service, a device or an operator. An empty field is dropped with its punctuation if the
+    template ends in ": {field}" or contains " ({field});". Templates must be unique, or `Enum`
+    would treat the codes as aliases.
     """
 
     def __init__(self, template: str, severity: Severity = INFO) -> None:
@@ -169,8 +170,8 @@ class Code(Enum):
     START_DELAYED = "start delayed: {cause}"
     START_FAILED = "failed to start {resource}: {detail}", ERROR
     STOP_FAILED = (
-        "failed to stop {resource}; the group cannot start elsewhere until it has stopped: "
-        "{detail}",
+        "failed to stop {resource} ({detail}); the group cannot start on another node until it has "
+        "stopped",
         ERROR,
     )
     STOP_RETRIED = "failed to stop {resource}, will retry: {detail}", ERROR
@@ -180,14 +181,14 @@ class Code(Enum):
         WARNING,
     )
     BLOCKED = (
-        "service {service} exceeded its restart limit and will not be restarted or stopped; "
-        "repair it, then run `hamgr clear`",
+        "service {service} exceeded its restart limit and is blocked; repair it, then run "
+        "`hamgr clear`",
         ERROR,
     )
     SERVICE_STATE = "service {service} is {state}"
     UNEXPECTED_INSTANCE = (
-        "stopping service {service}, which is running although the group is not active on this "
-        "node: {detail}",
+        "service {service} is running although the group is not active on this node ({detail}); "
+        "stopping it",
         WARNING,
     )
     ADDRESS_CONFLICT = "address conflict, another host answers for a VIP: {detail}", WARNING
@@ -208,7 +209,7 @@ class Code(Enum):
     FENCING = "fencing {peer} with {devices}: {cause}", WARNING
     FENCED = "fenced {peer} (confirmed by {devices})", WARNING
     FENCE_FAILED = (
-        "failed to fence {peer}, will retry; groups that wait for it stay down: {cause}",
+        "failed to fence {peer} ({cause}); will retry, and groups that wait for it stay down",
         ERROR,
     )
     FENCE_NO_DEVICE = (
@@ -296,9 +297,7 @@ class Code(Enum):
     ORPHAN = "service {service} was removed from the configuration but failed to stop: {detail}"
     ORPHAN_BLOCKS = "{waiting} cannot start until the removed service {service} stops: {detail}"
     STRAY = "service {service} is {state} although the group is not active on the node"
-    STRAY_NO_STOP = (
-        "service {service} failed to stop although the group is not active on the node: {detail}"
-    )
+    STRAY_NO_STOP = "service {service} must not run on the node but failed to stop: {detail}"
     SLOW = "service {service} has been {state} for more than {seconds} s"
     SLOW_VIPS = "{action} the VIPs has taken more than {seconds} s"
     IN_TRANSITION = "the group is starting or stopping"
@@ -368,7 +367,7 @@ class Code(Enum):
     # Causes of those changes.
     BETTER_SUCCESSOR = "{node} is a better successor"
     MOVING_TO = "the group is moving to {node}"
-    SUCCESSORS_SUSPENDED = "not allowed during maintenance, a voter change or a generation bump"
+    SUCCESSORS_SUSPENDED = "successors are suspended for maintenance, a voter change or a rejoin"
     REQUESTED_BY = "requested by {operator}"
     NOT_RUNNING = "the group was not running"
     STILL_HOLDER = "{node} remains the holder"

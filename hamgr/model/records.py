@@ -191,6 +191,7 @@ class Request(BaseRecord, frozen=True, kw_only=True):
 
     id: str
     kind: str
+    """A `RequestKind`. It is a string so that the leader can decode and refuse newer kinds."""
     group: GroupName = ""
     node: NodeName = ""
     """The target of the request. An empty `group` means all groups (maintenance). An empty `node`
@@ -205,7 +206,7 @@ class Request(BaseRecord, frozen=True, kw_only=True):
     confirmed: bool = False
     """For `maintenance-off`: the operator confirms that the holder is down."""
     by: str = ""
-    state: str = RequestState.OPEN
+    state: RequestState = RequestState.OPEN
     remaining_groups: tuple[GroupName, ...] = ()
     """For a completed `standby` request: the groups that still run on the node."""
     reason: str = ""

@@ -108,6 +108,8 @@ class ServiceAction(StrEnum):
     DEMOTE = "demote"
     STOP = "stop"
     MONITOR = "monitor"
+    NOTIFY = "notify"
+    """Tell a replica about an action of another instance. Only drivers issue this action."""
 
 
 class DeviceAction(StrEnum):

@@ -4,7 +4,15 @@ import random
 from collections.abc import Callable
 
 from hamgr.model.events import AddressesAdded, AddressesDisturbed, AddressesRemoved, Event
-from hamgr.model.types import MICROSECOND, MILLISECOND, Duration, Epoch, GroupName, Instant
+from hamgr.model.types import (
+    MICROSECOND,
+    MILLISECOND,
+    Duration,
+    Epoch,
+    GroupName,
+    Instant,
+    ProbeMode,
+)
 from hamgr.simulation.clock import Scheduler
 from hamgr.simulation.kernel import Kernel
 
@@ -41,10 +49,10 @@ class SimulatedAddresses:
         """Return whether the group's VIPs are being added."""
         return group in self._adding
 
-    def add(self, group: GroupName, epoch: Epoch, probe: str) -> None:
+    def add(self, group: GroupName, epoch: Epoch, probe: ProbeMode) -> None:
         """Add the group's VIPs after a random delay and post the result."""
         self._adding[group] = epoch
-        takes = PROBE_TIME if probe == "before" else NETLINK_TIME
+        takes = PROBE_TIME if probe == ProbeMode.BEFORE else NETLINK_TIME
         self._later(group, takes, self._finish_add, group, epoch)
 
     def remove(self, group: GroupName, epoch: Epoch) -> None:

@@ -6,7 +6,7 @@ from msgspec.structs import replace
 
 from hamgr.model.effects import Op
 from hamgr.model.records import LEADER, REQUESTS, Leader, Request, bind_to_incarnation, member_path
-from hamgr.model.types import GroupName, NodeName, Outcome
+from hamgr.model.types import GroupName, NodeName, OpKind, Outcome
 from hamgr.simulation.cluster import SimulatedCluster
 from hamgr.simulation.scenario import Fault
 
@@ -58,7 +58,7 @@ class FaultContext:
         )
         details = (record.kind, record.group, record.node, ",".join(record.voters))
         return self.write(
-            Op(kind="create", path=f"{REQUESTS}/{name}", record=record),
+            Op(kind=OpKind.CREATE, path=f"{REQUESTS}/{name}", record=record),
             "requests " + " ".join(filter(None, details)),
         )
 

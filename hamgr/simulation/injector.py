@@ -5,7 +5,7 @@ injected, so a scenario keeps its meaning when other faults are removed to shrin
 """
 
 from hamgr.model.records import MemberRecord, Request, member_path
-from hamgr.model.types import MILLISECOND, SECOND, GroupName, Maintenance, NodeName
+from hamgr.model.types import MILLISECOND, SECOND, GroupName, Maintenance, NodeName, RequestKind
 from hamgr.simulation.availability import AvailabilityChecker
 from hamgr.simulation.cluster import SimulatedCluster
 from hamgr.simulation.fault_context import FaultContext, Undo
@@ -134,16 +134,16 @@ class FaultInjector(FaultContext):
         if (
             plan is not None
             and node in plan.standby
-            and not self.submit(Request(id="", kind="resume", node=node))
+            and not self.submit(Request(id="", kind=RequestKind.RESUME, node=node))
         ):
             self.world.scheduler.after(ELECTION_OVER, self._resume, node)
 
     def _confirm_down(self, node: NodeName) -> None:
-        if not self.submit(Request(id="", kind="down", node=node)):
+        if not self.submit(Request(id="", kind=RequestKind.CONFIRM_DOWN, node=node)):
             self.world.scheduler.after(ELECTION_OVER, self._confirm_down, node)
 
     def _clear(self, group: GroupName) -> None:
-        if not self.submit(Request(id="", kind="clear", group=group)):
+        if not self.submit(Request(id="", kind=RequestKind.CLEAR, group=group)):
             self.world.scheduler.after(ELECTION_OVER, self._clear, group)
 
     def _end_maintenance(self, group: GroupName) -> None:
@@ -153,7 +153,9 @@ class FaultInjector(FaultContext):
             planned is not None
             and planned.maintenance is not Maintenance.OFF
             and not (
-                self.submit(Request(id="", kind="maintenance-off", group=group, confirmed=True))
+                self.submit(
+                    Request(id="", kind=RequestKind.MAINTENANCE_OFF, group=group, confirmed=True)
+                )
             )
         ):
             self.world.scheduler.after(ELECTION_OVER, self._end_maintenance, group)

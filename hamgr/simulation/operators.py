@@ -8,7 +8,14 @@ from hamgr.model.effects import Op
 from hamgr.model.records import CONFIG, ConfigRecord, Request
 from hamgr.model.spec import ClusterSpec, GroupSpec
 from hamgr.model.timing import timing_for_interval
-from hamgr.model.types import MILLISECOND, SECOND, Maintenance, NodeName
+from hamgr.model.types import (
+    MILLISECOND,
+    SECOND,
+    Maintenance,
+    NodeName,
+    OpKind,
+    RequestKind,
+)
 from hamgr.simulation.documents import document
 from hamgr.simulation.fault_context import FaultContext, Inject, Undo
 from hamgr.simulation.scenario import Fault, group_of_kind
@@ -37,15 +44,15 @@ def confirm_down(context: FaultContext, fault: Fault, target: NodeName, peer: No
     """Confirm manually that the first powered-off host is down."""
     down = [name for name, host in context.world.hosts.items() if not host.powered]
     if down:
-        context.submit(Request(id="", kind="down", node=down[0]))
+        context.submit(Request(id="", kind=RequestKind.CONFIRM_DOWN, node=down[0]))
 
 
 def drain(context: FaultContext, fault: Fault, target: NodeName, peer: NodeName) -> Undo:
     """Put the target into standby. The undo function resumes it."""
-    context.submit(Request(id="", kind="standby", node=target))
+    context.submit(Request(id="", kind=RequestKind.STANDBY, node=target))
 
     def undo() -> None:
-        context.submit(Request(id="", kind="resume", node=target))
+        context.submit(Request(id="", kind=RequestKind.RESUME, node=target))
 
     return undo
 
@@ -55,10 +62,10 @@ def change_voters(context: FaultContext, fault: Fault, target: NodeName, peer: N
     names = context.world.spec.voters
     others = _without(names, target) if target in names else (*names[1:], target)
     if len(others) > 1:
-        context.submit(Request(id="", kind="voters", voters=others))
+        context.submit(Request(id="", kind=RequestKind.VOTERS, voters=others))
 
     def undo() -> None:
-        context.submit(Request(id="", kind="voters", voters=names))
+        context.submit(Request(id="", kind=RequestKind.VOTERS, voters=names))
 
     return undo
 
@@ -66,7 +73,7 @@ def change_voters(context: FaultContext, fault: Fault, target: NodeName, peer: N
 def change_timing(context: FaultContext, fault: Fault, target: NodeName, peer: NodeName) -> None:
     """Request a different heartbeat interval (rule 24)."""
     interval = INTERVALS[int(fault.amount) % len(INTERVALS)] * MILLISECOND
-    context.submit(Request(id="", kind="times", times=timing_for_interval(interval)))
+    context.submit(Request(id="", kind=RequestKind.TIMING, times=timing_for_interval(interval)))
 
 
 def configure(context: FaultContext, fault: Fault, target: NodeName, peer: NodeName) -> Undo:
@@ -137,7 +144,7 @@ def apply(context: FaultContext, spec: ClusterSpec) -> None:
     ]
     before = context.world.spec
     if spec != before and all(spec.group(name) == before.group(name) for name in maintained):
-        kind, version = ("create", -1) if stored is None else ("set", stored.version)
+        kind, version = (OpKind.CREATE, -1) if stored is None else (OpKind.SET, stored.version)
         context.write(
             Op(kind=kind, path=CONFIG, version=version, record=document(spec, revision)),
             f"applies configuration #{revision}",

@@ -36,7 +36,9 @@ from hamgr.model.types import (
     Maintenance,
     MemberState,
     NodeName,
+    OpKind,
     Outcome,
+    RequestKind,
 )
 from hamgr.simulation.faults import KINDS
 from hamgr.simulation.fixed_delays import PredictionWorld
@@ -124,11 +126,11 @@ def _seed(world: PredictionWorld) -> None:
         revision=1, by=SETUP, voters=state.plan.voters, times=state.plan.times, standby=names
     )
     ops = [
-        Op(kind="create", path=ROOT, record=Root(cluster_id=SETUP)),
-        Op(kind="create", path=PLAN, record=empty),
+        Op(kind=OpKind.CREATE, path=ROOT, record=Root(cluster_id=SETUP)),
+        Op(kind=OpKind.CREATE, path=PLAN, record=empty),
     ]
     ops += [
-        Op(kind="create", path=member_path(node), record=member)
+        Op(kind=OpKind.CREATE, path=member_path(node), record=member)
         for node, member in state.members.items()
         if node in names and node not in _joining(state)
     ]
@@ -209,7 +211,7 @@ def _write_plan(world: PredictionWorld) -> None:
         standby=(),
     )
     stored = world.ensemble.tree
-    ops = [Op(kind="set", path=PLAN, version=stored[PLAN].version, record=plan)]
+    ops = [Op(kind=OpKind.SET, path=PLAN, version=stored[PLAN].version, record=plan)]
     leader = stored.get(LEADER)
     if state.leader in views and leader is not None and isinstance(leader.record, Leader):
         record = replace(
@@ -218,12 +220,12 @@ def _write_plan(world: PredictionWorld) -> None:
             term=leader.record.term + 1,
             incarnation=views[state.leader].incarnation,
         )
-        ops.append(Op(kind="set", path=LEADER, version=leader.version, record=record))
+        ops.append(Op(kind=OpKind.SET, path=LEADER, version=leader.version, record=record))
     _put(world, *ops)
     _put(
         world,
         Op(
-            kind="set",
+            kind=OpKind.SET,
             path=PLAN,
             version=world.ensemble.tree[PLAN].version,
             record=replace(plan, revision=plan.revision + 1, standby=state.plan.standby),
@@ -252,7 +254,7 @@ def _enter_maintenance(world: PredictionWorld) -> None:
         if group.maintenance in (Maintenance.ON, Maintenance.ENTERING)
     ]
     for name in wanted:
-        world.injector.submit(Request(id="", kind="maintenance-on", group=name))
+        world.injector.submit(Request(id="", kind=RequestKind.MAINTENANCE_ON, group=name))
     wait(
         world,
         lambda: all(_maintenance(world, name) is Maintenance.ON for name in wanted),

@@ -10,7 +10,7 @@ from hamgr.adapters.zookeeper import ZooKeeper
 from hamgr.model.effects import Op, Write
 from hamgr.model.events import Event, RecordRead, WriteAnswered, ZooKeeperChanged
 from hamgr.model.records import Leader, MemberRecord, Record
-from hamgr.model.types import MemberState, Outcome
+from hamgr.model.types import MemberState, OpKind, Outcome
 from tests.support.zookeeper import Server, ensemble
 
 TIMEOUT_S = 60
@@ -118,11 +118,11 @@ async def announced(node: Node, names: list[str]) -> None:
 
 
 def create(path: str, record: Record) -> Op:
-    return Op(kind="create", path=path, record=record)
+    return Op(kind=OpKind.CREATE, path=path, record=record)
 
 
 def lead(term: int, version: int) -> Op:
-    return Op(kind="set", path="leader", version=version, record=Leader(term=term))
+    return Op(kind=OpKind.SET, path="leader", version=version, record=Leader(term=term))
 
 
 SEAT = MemberRecord(incarnation=1, generation=1, state=MemberState.ZK_LEASE, by="n1")

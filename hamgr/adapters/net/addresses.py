@@ -28,7 +28,13 @@ from hamgr.adapters.net.netlink import Monitor, Presence
 from hamgr.adapters.net.vip import Nic, Place, Vip
 from hamgr.adapters.runtime.periodic import Errand
 from hamgr.model.events import AddressesAdded, AddressesDisturbed, AddressesRemoved
-from hamgr.model.types import NEVER, Epoch, GroupName, Instant
+from hamgr.model.types import (
+    NEVER,
+    Epoch,
+    GroupName,
+    Instant,
+    ProbeMode,
+)
 from hamgr.ports import Post
 
 
@@ -187,7 +193,7 @@ class Guard:
         if group is not None:
             self._post(
                 AddressesDisturbed(
-                    group=group, what="rival", detail=f"{mac.hex(':')} answers for {vip.address}"
+                    group=group, what="conflict", detail=f"{mac.hex(':')} answers for {vip.address}"
                 )
             )
 
@@ -383,7 +389,7 @@ class Addresses:
         """Add and renew nothing after this instant: the lease deadline, as the switch has it."""
         self._deadline = deadline
 
-    def add(self, group: GroupName, epoch: Epoch, probe: str) -> None:
+    def add(self, group: GroupName, epoch: Epoch, probe: ProbeMode) -> None:
         """Add and announce; AddressesClaimed follows. probe: before, beside or none."""
         claimed = self._groups[group]
         claimed.epoch = epoch
@@ -392,7 +398,7 @@ class Addresses:
             and claimed.state is not State.HELD
             and any([self._lan.ask(vip) for vip in claimed.vips])
         )
-        if asked and probe == "before":
+        if asked and probe == ProbeMode.BEFORE:
             claimed.enter(State.PROBING)
             claimed.timers.append(
                 asyncio.get_running_loop().call_later(PROBE_S, self._take, claimed)

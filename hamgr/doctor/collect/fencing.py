@@ -10,7 +10,13 @@ from hamgr.config.wiring import CredentialUnavailableError, configured_devices
 from hamgr.doctor.facts import FenceDevice, FenceDevices, Misfit
 from hamgr.model.effects import RunDevice
 from hamgr.model.events import DeviceAnswered, Event
-from hamgr.model.types import SECOND, Duration, NodeName, Power
+from hamgr.model.types import (
+    SECOND,
+    DeviceAction,
+    Duration,
+    NodeName,
+    Power,
+)
 
 QUERY_TIMEOUT: Duration = 20 * SECOND
 """Upper limit for each query, because an operator is waiting for the result."""
@@ -78,10 +84,14 @@ def _validate(device: Device, node: NodeName, catalogue: Catalogue) -> FenceDevi
 async def _answers(queryable: list[Device], fences: Mapping[str, Fence]) -> dict[str, Answers]:
     asked: dict[int, RunDevice] = {}
     for device in queryable:
-        actions = ("monitor", "status") if fences[device.name].status else ("monitor",)
+        actions = (
+            (DeviceAction.MONITOR, DeviceAction.STATUS)
+            if fences[device.name].status
+            else (DeviceAction.MONITOR,)
+        )
         timeout = min(int(fences[device.name].timeout), QUERY_TIMEOUT)
         for action in actions:
-            for node in list(device.plugs)[:1] if action == "monitor" else device.plugs:
+            for node in list(device.plugs)[:1] if action == DeviceAction.MONITOR else device.plugs:
                 asked[len(asked)] = RunDevice(
                     run=len(asked), device=device.name, node=node, action=action, timeout=timeout
                 )

@@ -54,7 +54,12 @@ from hamgr.drivers.ocf.started import StartParameters
 from hamgr.drivers.settings import Diagnosis, ServiceKey
 from hamgr.model.effects import NotifyReplicas, RunService
 from hamgr.model.topology import ClusterTopology, ServiceLocations
-from hamgr.model.types import SECOND, NodeName, ObservedState
+from hamgr.model.types import (
+    SECOND,
+    NodeName,
+    ObservedState,
+    ServiceAction,
+)
 from hamgr.options.issues import Issues
 
 log = logging.getLogger(__name__)
@@ -390,7 +395,7 @@ class OcfDriver(Driver[OcfSettings]):
             run=0,
             group=key[0],
             service=key[1],
-            action="notify",
+            action=ServiceAction.NOTIFY,
             active=False,
             epoch=effect.epoch,
             timeout=call.timeout,

@@ -25,6 +25,7 @@ from hamgr.model.types import (
     MemberState,
     NodeName,
     RequestKind,
+    RequestState,
 )
 
 LIVE_STATES = (MemberState.ZK_LEASE, MemberState.ONLINE)
@@ -163,7 +164,7 @@ class Draft:
         )
         return changed
 
-    def answer(self, request: Request, state: str, reason: Reason) -> None:
+    def answer(self, request: Request, state: RequestState, reason: Reason) -> None:
         """Write the final state of an operator's request and its reason."""
         self.write_request(replace(request, state=state, reason=str(reason)))
 

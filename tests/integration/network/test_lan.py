@@ -66,9 +66,9 @@ def test_a_probe_can_be_cut_short(lan):
 def test_beside_the_claim_a_conflict_is_reported_and_answered(lan, vip):
     squat(lan, "b", vip)
     a = VipHost(lan, "a", g=[vip])
-    a.tell("add", "g", 1, "beside")
+    a.tell("add", "g", 1, "concurrent")
     a.event("AddressesAdded", ok=True)
-    rival = a.event("AddressesDisturbed", group="g", what="rival")
+    rival = a.event("AddressesDisturbed", group="g", what="conflict")
     assert lan.mac("b") in rival["detail"] and lan.has("a", vip[0])
 
 
@@ -76,7 +76,7 @@ def test_without_a_probe_a_silent_rival_is_found_by_the_next_announcement(lan, v
     squat(lan, "b", vip)
     a = VipHost(lan, "a", g=[vip])
     a.claim(probe="none")
-    rival = a.event("AddressesDisturbed", group="g", what="rival")
+    rival = a.event("AddressesDisturbed", group="g", what="conflict")
     assert lan.mac("b") in rival["detail"]
 
 
@@ -107,7 +107,7 @@ def test_the_client_stays_with_the_holder_whatever_a_rival_announces(lan):
     a = quiet_holder(lan)
     b = VipHost(lan, "b", g=[V4, V6])
     b.claim()
-    assert [a.event("AddressesDisturbed")["what"] for _ in range(2)] == ["rival", "rival"]
+    assert [a.event("AddressesDisturbed")["what"] for _ in range(2)] == ["conflict", "conflict"]
     os.kill(b.process.pid, signal.SIGKILL)
     found_again(lan)
 
@@ -132,7 +132,7 @@ def test_two_rivals_make_no_storm(lan):
     b.claim()
     time.sleep(3)  # what is counted is what two rivals say in so long
     assert received(lan) - before < 200
-    assert {a.event("AddressesDisturbed")["what"] for _ in range(2)} == {"rival"}
+    assert {a.event("AddressesDisturbed")["what"] for _ in range(2)} == {"conflict"}
 
 
 def received(lan: Segment) -> int:
@@ -150,7 +150,7 @@ def second_interface(lan: Segment) -> None:
 def test_a_rival_through_ones_own_second_interface_is_none(lan):
     second_interface(lan)
     a = VipHost(lan, "a", g=[V4])
-    a.tell("add", "g", 1, "beside")
+    a.tell("add", "g", 1, "concurrent")
     a.event("AddressesAdded", ok=True)
     assert a.silent(within_s=1.5)
 

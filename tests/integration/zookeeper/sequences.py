@@ -17,7 +17,7 @@ from hamgr.model.records import (
     Request,
     Root,
 )
-from hamgr.model.types import MemberState
+from hamgr.model.types import MemberState, RequestKind
 
 NAMES = ("n1", "n2", "n3")
 PATHS = (
@@ -156,5 +156,5 @@ def record_for(path: str, rng: random.Random) -> Record:
     if folder == "members":
         return MemberRecord(incarnation=1, generation=number, state=MemberState.ZK_LEASE, by=name)
     if folder == "requests":
-        return Request(id=name, kind="standby", node=f"n{number}")
+        return Request(id=name, kind=RequestKind.STANDBY, node=f"n{number}")
     return History(revision=1, by="n1", lines=(f"{number}",))

@@ -94,8 +94,8 @@ TABLE: list[tuple[Effect, list[tuple[Any, ...]]]] = [
     (ArmDeadman(group="crm"), [("deadman.arm", "crm"), ("watchdog.arm", "crm")]),
     (DisarmDeadman(group="crm"), [("deadman.disarm", "crm"), ("watchdog.disarm", "crm")]),
     (
-        AddAddresses(group="crm", epoch=2, probe="beside"),
-        [("addresses.add", "crm", 2, "beside")],
+        AddAddresses(group="crm", epoch=2, probe="concurrent"),
+        [("addresses.add", "crm", 2, "concurrent")],
     ),
     (RemoveAddresses(group="crm", epoch=2), [("addresses.remove", "crm", 2)]),
     (PinAddresses(group="crm"), [("addresses.pin", "crm")]),

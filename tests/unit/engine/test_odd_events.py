@@ -272,7 +272,7 @@ others = st.one_of(
     st.just(Tick()),
     st.builds(LoopDelayed, lateness=numbers),
     st.builds(ZooKeeperChanged, connected=st.booleans()),
-    st.builds(AddressesDisturbed, group=groups, what=st.sampled_from(("rival", "removed", "?"))),
+    st.builds(AddressesDisturbed, group=groups, what=st.sampled_from(("conflict", "removed"))),
     st.builds(ConditionChanged, group=groups, ok=st.booleans(), reason=words),
     st.builds(StopRequested, reason=words),
     st.builds(ConfigurationApplied, spec=files, digest=words),

@@ -260,7 +260,8 @@ class ScriptRunner:
         plan = self._cluster.tree[PLAN][0]
         assert isinstance(plan, Plan)
         lines = [
-            f"revision {plan.revision}, voters {plan.voters.number}: {' '.join(plan.voters.names)}"
+            f"revision {plan.revision}, voter set {plan.voters.number}: "
+            + " ".join(plan.voters.names)
         ]
         for name, group in plan.groups.items():
             grants = {"holder": group.holder, "successor": group.successor}
@@ -324,9 +325,9 @@ class ScriptRunner:
     def _show_services(self) -> list[str]:
         cluster = self._cluster
         return [
-            f"{node}: {view.name} "
-            + ", ".join(
-                f"{service.name} {service.state}"
+            f"{node}: {view.name}"
+            + ",".join(
+                f" {service.name} {service.state}"
                 + (f" (failures: {service.failures})" if service.failures else "")
                 for service in view.services
             )

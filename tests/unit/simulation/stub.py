@@ -4,7 +4,7 @@ from typing import Any
 
 from hamgr.model.effects import AddAddresses, ArmDeadman, Effect, RunService, SetDeadline
 from hamgr.model.events import Event
-from hamgr.model.types import NEVER, SECOND, Instant
+from hamgr.model.types import NEVER, SECOND, Instant, ProbeMode, ServiceAction
 from hamgr.simulation.scenario import Scenario
 from hamgr.simulation.world import World
 
@@ -60,7 +60,7 @@ def make_active(world: World, node: str, lease: int = SECOND) -> None:
         node,
         SetDeadline(deadline=until, serial=1, confirm=True),
         ArmDeadman(group="g1"),
-        AddAddresses(group="g1", epoch=1, probe="none"),
+        AddAddresses(group="g1", epoch=1, probe=ProbeMode.NONE),
     )
     world.scheduler.run_until(world.now + SECOND // 100)
     assert world.hosts[node].kernel.has("g1")
@@ -68,4 +68,6 @@ def make_active(world: World, node: str, lease: int = SECOND) -> None:
 
 def promote(run: int = 1) -> RunService:
     """Return the effect that promotes the service of g1."""
-    return RunService(run=run, group="g1", service="db", action="promote", epoch=1, timeout=SECOND)
+    return RunService(
+        run=run, group="g1", service="db", action=ServiceAction.PROMOTE, epoch=1, timeout=SECOND
+    )
