@@ -10,7 +10,14 @@ from msgspec import Meta, Struct, field
 
 from hamgr.drivers import registry
 from hamgr.drivers.settings import Monitor
-from hamgr.model.spec import MANDATORY
+from hamgr.model.spec import (
+    CLUSTER_DEFAULTS,
+    DEVICE_DEFAULTS,
+    GROUP_DEFAULTS,
+    MANDATORY,
+    NODE_DEFAULTS,
+    SERVICE_DEFAULTS,
+)
 from hamgr.model.timing import Timing, timing_for_interval
 from hamgr.model.types import MILLISECOND, SECOND, DeviceName, GroupName, NodeName
 from hamgr.options.issues import Issues, KeyPath, closest_match
@@ -48,7 +55,7 @@ class HeartbeatSettings(Struct, frozen=True, kw_only=True):
     such as a stalled virtual machine. Normally, set only `interval`.
     """
 
-    interval: TimeSpan = TimeSpan(100 * MILLISECOND)
+    interval: TimeSpan = TimeSpan(CLUSTER_DEFAULTS.timing.interval)
     """Time between two heartbeats to the same node, from 5 ms to 10 s."""
     lease: TimeSpan | None = None
     """Time for which the acknowledgements of a majority allow a node to run groups. When the lease
@@ -119,11 +126,11 @@ class Node(Struct, frozen=True, kw_only=True):
     addresses: Annotated[tuple[Address, ...], Meta(examples=['["10.0.0.11", "10.1.0.11"]'])]
     """One IP address per ring. The first addresses of all nodes form ring 1, the second addresses
     ring 2, and so on. A node is reachable if any ring works. Host names are not accepted."""
-    witness: bool = False
+    witness: bool = NODE_DEFAULTS.witness
     """The node votes and can be the leader, but runs no group."""
-    voter: bool = True
+    voter: bool = NODE_DEFAULTS.voter
     """The node counts towards the majority. A cluster can have at most seven voters."""
-    standby_after_fencing: bool = False
+    standby_after_fencing: bool = NODE_DEFAULTS.standby_after_fencing
     """After it has been fenced, the node rejoins in standby and runs no group until
     `hamgr resume`."""
     attributes: dict[str, str] = field(default_factory=dict)
@@ -134,10 +141,10 @@ class Node(Struct, frozen=True, kw_only=True):
 class FencingSettings(Struct, frozen=True, kw_only=True):
     """Settings that apply to all fence devices."""
 
-    max_per_hour: int = 3
+    max_per_hour: int = CLUSTER_DEFAULTS.fences_per_hour
     """Maximum number of automatic fence actions per node and hour. This limit stops a fencing
     loop. `hamgr fence NODE` is exempt."""
-    priority_delay: TimeSpan = TimeSpan(0)
+    priority_delay: TimeSpan = TimeSpan(CLUSTER_DEFAULTS.priority_delay)
     """In a cluster with two voters, the time for which the node whose groups have the lower total
     `priority` waits before it takes over. The other node therefore wins after a partition."""
     test_interval: LongTimeSpan = LongTimeSpan(30 * 24 * 3600 * SECOND)
@@ -160,21 +167,21 @@ class Fence(Struct, frozen=True, kw_only=True):
     secrets: dict[str, str] = field(default_factory=dict)
     """Options whose values are secret. Each names a file that only root can read, or a systemd
     credential as `"credential:NAME"`: `{ password = "/etc/hamgr/ipmi.password" }`."""
-    level: int = 1
+    level: int = DEVICE_DEFAULTS.level
     """Fencing level, from 1. All of a node's devices at one level must succeed. If one fails, hamgr
     tries the next level."""
-    timeout: TimeSpan = TimeSpan(60 * SECOND)
+    timeout: TimeSpan = TimeSpan(DEVICE_DEFAULTS.timeout)
     """Time limit for each action of the device."""
-    retries: int = 1
+    retries: int = DEVICE_DEFAULTS.retries
     """Number of retries of a failed action."""
-    delay: TimeSpan = TimeSpan(0)
+    delay: TimeSpan = TimeSpan(DEVICE_DEFAULTS.delay)
     """Fixed delay before fencing. It decides the winner when two nodes fence each other."""
-    delay_max: TimeSpan = TimeSpan(0)
+    delay_max: TimeSpan = TimeSpan(DEVICE_DEFAULTS.delay_max)
     """Maximum random delay, added to `delay`."""
     action: str = "reboot"
     """`"reboot"` powers the node on again after it has been confirmed off. `"off"` leaves it
     off."""
-    status: bool = True
+    status: bool = DEVICE_DEFAULTS.has_status
     """The device can report the power state. If so, fencing succeeds only when it reports off."""
 
 
@@ -200,27 +207,27 @@ class Service(Struct, frozen=True, kw_only=True):
     """Name of the service, unique within its group."""
     driver: str = registry.DEFAULT_DRIVER
     """The driver that manages the service: a built-in one, or one from an installed package."""
-    promotable: bool = False
+    promotable: bool = SERVICE_DEFAULTS.promotable
     """Run a replica on every node of the group, and promote the replica on the holder."""
     settings: Any
     """The driver's own keys, as an instance of its `settings_type`. None only during the
     validation of a service whose driver cannot be loaded."""
     monitor: Monitor | None = None
     """Periodic health check. The default depends on the driver."""
-    start_timeout: TimeSpan = TimeSpan(30 * SECOND)
+    start_timeout: TimeSpan = TimeSpan(SERVICE_DEFAULTS.start_timeout)
     """Maximum duration of a start."""
-    stop_timeout: TimeSpan = TimeSpan(30 * SECOND)
+    stop_timeout: TimeSpan = TimeSpan(SERVICE_DEFAULTS.stop_timeout)
     """Maximum duration of a stop."""
-    promote_timeout: TimeSpan = TimeSpan(30 * SECOND)
+    promote_timeout: TimeSpan = TimeSpan(SERVICE_DEFAULTS.promote_timeout)
     """Maximum duration of a promotion."""
-    demote_timeout: TimeSpan = TimeSpan(30 * SECOND)
+    demote_timeout: TimeSpan = TimeSpan(SERVICE_DEFAULTS.demote_timeout)
     """Maximum duration of a demotion."""
-    max_restarts: int = 3
+    max_restarts: int = SERVICE_DEFAULTS.max_restarts
     """How often a failed service is restarted on the same node within `restart_window` before
     `on_failure` applies."""
-    restart_window: TimeSpan = TimeSpan(60 * SECOND)
+    restart_window: TimeSpan = TimeSpan(SERVICE_DEFAULTS.restart_window)
     """Period in which failures count towards `max_restarts`."""
-    on_failure: str = "move"
+    on_failure: str = SERVICE_DEFAULTS.on_failure.value
     """Reaction when `max_restarts` is exceeded. `"move"` moves the group to another node, `"block"`
     leaves it for the operator to repair, and `"fence"` fences the node. `"ignore"` only reports
     failures and never restarts the service."""
@@ -310,7 +317,7 @@ class Group(Struct, frozen=True, kw_only=True):
     fencing: str = "lease"
     """`"lease"` starts the group elsewhere once the failed holder's lease has expired. `"required"`
     also waits until the holder has been fenced, and needs a fence device for each node."""
-    stop_within: TimeSpan = TimeSpan(0)
+    stop_within: TimeSpan = TimeSpan(GROUP_DEFAULTS.stop_within)
     """Time that the services have to stop after the lease expires. The successor waits this long,
     and the deadman kills remaining processes after 90% of it. With `"0s"`, a service can briefly
     run on two nodes. Set it for every service that writes shared data."""
@@ -319,12 +326,12 @@ class Group(Struct, frozen=True, kw_only=True):
     numeric comparison such as `">= 100"`. If no node qualifies, an active group stays in place."""
     prefer: dict[NodeName, Preference] = field(default_factory=dict)
     """Score of each node, such as `{ n1 = 100, n2 = "never" }`. Other nodes score 0."""
-    stickiness: int = 0
+    stickiness: int = GROUP_DEFAULTS.stickiness
     """Score added to the node on which the group is running."""
     failback: str = "never"
     """`"after 5m"` moves the group to a node with a higher score once that node has been eligible
     for the given time. `"never"` leaves the group in place."""
-    priority: int = 0
+    priority: int = GROUP_DEFAULTS.priority
     """If anti-colocated groups cannot all run, the groups with the higher priority run."""
     colocate_with: tuple[Constraint, ...] = ()
     """Groups on whose node this group must run. See [Constraint](#constraint)."""

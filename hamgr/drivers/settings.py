@@ -9,6 +9,7 @@ from typing import Annotated, Any, Generic, NamedTuple, TypeVar
 
 from msgspec import Meta, Struct
 
+from hamgr.model.spec import SERVICE_DEFAULTS
 from hamgr.model.types import SECOND, Duration, GroupName, NodeName, ServiceName
 from hamgr.options.issues import KeyPath
 from hamgr.options.values import Command, TimeSpan
@@ -28,7 +29,7 @@ class Monitor(Struct, frozen=True, kw_only=True):
     The `systemd` and `ocf` drivers have their own check and reject this key."""
     interval: TimeSpan = TimeSpan(2 * SECOND)
     """Time between two checks."""
-    timeout: TimeSpan = TimeSpan(5 * SECOND)
+    timeout: TimeSpan = TimeSpan(SERVICE_DEFAULTS.monitor_timeout)
     """Maximum duration of a check. A check that takes longer counts as failed."""
 
 

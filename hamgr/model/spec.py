@@ -235,3 +235,12 @@ class ClusterSpec(Struct, frozen=True, kw_only=True, dict=True):
                 linked.setdefault(group.name, {})[other] = None
                 linked.setdefault(other, {})[group.name] = None
         return {name: tuple(others) for name, others in linked.items()}
+
+
+# The configuration schema reads its defaults from these instances, so that each default is declared
+# only once, on the spec's field.
+CLUSTER_DEFAULTS = ClusterSpec(name="", nodes=())
+NODE_DEFAULTS = NodeSpec(name="")
+GROUP_DEFAULTS = GroupSpec(name="", nodes=())
+SERVICE_DEFAULTS = ServiceSpec(name="")
+DEVICE_DEFAULTS = DeviceSpec(name="", nodes=())
