@@ -76,7 +76,7 @@ def requires_cluster_restart(old: Config, new: Config) -> tuple[ConfigIssue, ...
 
 
 def immutable_key_changes(old: Config, new: Config) -> tuple[ConfigIssue, ...]:
-    """Return what would take the name of something of another kind, which may still run."""
+    """Return an error for each key that cannot change under the same group or service name."""
     return tuple(
         error
         for name in old.group
@@ -86,8 +86,10 @@ def immutable_key_changes(old: Config, new: Config) -> tuple[ConfigIssue, ...]:
 
 
 def moved_services(old: Config, new: Config) -> tuple[ConfigIssue, ...]:
-    """Return the services that take the place of another one, in its group or in one that may be on
-    the same node: that one would be stopped while this one is started, and both are the same thing.
+    """Return an error for each service that is renamed, or moved between groups on a shared node.
+
+    Both definitions manage the same resource, so stopping the old one would race with starting the
+    new one.
     """
     gone = {
         identity: (group.nodes, name, service.name)
@@ -106,9 +108,9 @@ def moved_services(old: Config, new: Config) -> tuple[ConfigIssue, ...]:
                     _error(
                         ("group", name, "service", service.name),
                         (
-                            f"is {before} of group {owner} until now, which would be stopped while this "
-                            "one is started; take it out there, apply that, and add it here once it has "
-                            "stopped"
+                            f"is currently service {before} of group {owner}, which would be "
+                            "stopped while this one starts; remove it there and apply that "
+                            "change, then add it here after it has stopped"
                         ),
                     )
                 )

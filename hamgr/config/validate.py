@@ -7,7 +7,7 @@ they run only on a node.
 
 import re
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from datetime import UTC, datetime, timedelta
 
 import msgspec
@@ -157,19 +157,14 @@ def _zookeeper_key(name: str) -> KeyPath:
     return ("zookeeper", name)
 
 
-ON_FAILURE = {"move": "", "block": "", "fence": "", "ignore": ""}
+ON_FAILURE = ("move", "block", "fence", "ignore")
 
 
-def choice(possible: dict[str, str], value: str, path: KeyPath, issues: Issues) -> None:
-    """Note a value that is not possible. `possible`: nothing, or why not and what to do instead."""
-    refusal = possible.get(value)
-    if refusal is None:
-        usable = [f'"{word}"' for word, reason in possible.items() if not reason]
-        issues.error(
-            path, f'"{value}" is not possible in this version; write {" or ".join(usable)}'
-        )
-    elif refusal:
-        issues.error(path, f'"{value}": {refusal}')
+def choice(allowed: Sequence[str], value: str, path: KeyPath, issues: Issues) -> None:
+    """Record an error unless `value` is one of `allowed`."""
+    if value not in allowed:
+        choices = " or ".join(f'"{choice}"' for choice in allowed)
+        issues.error(path, f'"{value}" is not valid; write {choices}')
 
 
 def check_services(group: Group, path: KeyPath, issues: Issues) -> None:
@@ -225,20 +220,19 @@ def _positive(table: Service | Monitor, key: str, path: KeyPath, issues: Issues)
 
 
 def _stop_within(group: Group, path: KeyPath, issues: Issues) -> None:
-    """Rule 14: how long a service may still be stopping is for its operator to say."""
+    """Warn if a group with services does not say how long they may take to stop (rule 14)."""
     path = (*path, "stop_within")
     stopped = [service.name for service in group.service if service.actions]
     if stopped and group.fencing != "required" and not issues.is_set(path):
         issues.warn(
             path,
-            f"is missing, so {', '.join(stopped)} may be started on another node "
-            "while one that lost its lease is still stopping it; write the time by which "
-            'it has certainly stopped, such as stop_within = "30s" (the other node waits '
-            'so long), or "0s", which says that two may overlap for that time',
+            f"is not set, so another node may start {', '.join(stopped)} while the old holder "
+            'is still stopping; set the longest stop time, such as stop_within = "30s", or '
+            '"0s" to accept the overlap',
         )
 
 
-ACTIONS = {"reboot": "", "off": ""}
+ACTIONS = ("reboot", "off")
 PER_HOUR_MIN = 1
 _FENCE_AGENT = re.compile(r"fence_\w+")
 _KEY = re.compile(r"\w[\w-]*")
@@ -459,9 +453,9 @@ PLAN_BYTES_MAX = 1_000_000
 is for the other operations of the transaction.
 """
 
-_CHOICES: dict[str, dict[str, str]] = {
-    "mode": {"active-passive": "", "clone": ""},
-    "fencing": {"lease": "", "required": ""},
+_CHOICES = {
+    "mode": ("active-passive", "clone"),
+    "fencing": ("lease", "required"),
 }
 
 

@@ -85,16 +85,16 @@ def test_without_an_agent_the_rest_is_checked(lab: Lab) -> None:
         assert found(told, "fault") == set()
         assert {check for check, _ in found(told, "unknown")} == {
             "configuration in use",
-            "agent answers",
+            "agent running",
             "key in use",
-            "key everywhere",
+            "key on all nodes",
             "voters",
             "rings",
             "loss",
-            "fence devices are wired",
+            "fence device wiring",
             "connected",
             "real time",
-            "switch",
+            "deadman",
         }
         assert ("servers", "10.77.1.11:2181") in found(told, "ok")
         code, told = doctor(lab)

@@ -1,4 +1,4 @@
-"""Fence devices as the shell of an agent would ask them.
+"""Helpers that drive the fence adapter as the agent does.
 
 async with asked(Device(name="ipmi", agent="fence_ipmilan", plugs={"n1": ""})) as devices:
     assert (await devices.ask("off")).ok
@@ -21,7 +21,7 @@ LONG = 60 * SECOND
 
 @dataclass(frozen=True)
 class Told:
-    """A secret that is in no file."""
+    """A secret with a fixed value."""
 
     text: str
 
@@ -30,12 +30,12 @@ class Told:
 
 
 class Asked:
-    """The adapter with some devices, and everything that it posts."""
+    """The fence adapter, with all events that it has posted."""
 
     def __init__(self, *devices: Device) -> None:
         self.devices = Devices(devices, self._posted)
         self.answers: list[DeviceAnswered] = []
-        self._news = asyncio.Event()
+        self._changed = asyncio.Event()
         self._runs = 0
 
     def start(
@@ -47,7 +47,7 @@ class Asked:
         delay: int = 0,
         delay_max: int = 0,
     ) -> int:
-        """Ask a device, and return the number of the run."""
+        """Start an action and return its run number."""
         self._runs += 1
         self.devices.run(
             RunDevice(
@@ -63,29 +63,29 @@ class Asked:
         return self._runs
 
     async def answer(self, run: int) -> DeviceAnswered:
-        """Wait for the answer to a run, of which there must be but one."""
+        """Wait for the single answer to a run."""
         async with asyncio.timeout(PATIENCE_S):
-            while not (found := [one for one in self.answers if one.run == run]):
-                self._news.clear()
-                await self._news.wait()
+            while not (found := [item for item in self.answers if item.run == run]):
+                self._changed.clear()
+                await self._changed.wait()
         assert len(found) == 1
         return found[0]
 
     async def ask(
         self, action: str = "off", node: str = "n1", device: str = "d", within: int = LONG
     ) -> DeviceAnswered:
-        """Ask a device, and return its answer."""
+        """Run an action and return its answer."""
         return await self.answer(self.start(action, node, device, within))
 
     def _posted(self, event: Event) -> None:
         assert isinstance(event, DeviceAnswered)
         self.answers.append(event)
-        self._news.set()
+        self._changed.set()
 
 
 @asynccontextmanager
 async def asked(*devices: Device) -> AsyncIterator[Asked]:
-    """Start the adapter with these, and close it afterwards."""
+    """Start the adapter with these devices, and close it afterwards."""
     with_devices = Asked(*devices)
     try:
         await with_devices.devices.start()
@@ -95,27 +95,27 @@ async def asked(*devices: Device) -> AsyncIterator[Asked]:
 
 
 def story(then: Callable[[Asked], Awaitable[None]], *devices: Device) -> None:
-    """Run a story with these devices."""
+    """Run the coroutine function `then` against an adapter with these devices."""
 
-    async def told() -> None:
+    async def run_actions() -> None:
         async with asked(*devices) as with_devices:
             await then(with_devices)
 
-    asyncio.run(told())
+    asyncio.run(run_actions())
 
 
 def once(device: Device, action: str = "off", timeout: int = LONG) -> DeviceAnswered:
-    """Ask once, and return the answer."""
+    """Run one action on a new adapter and return its answer."""
 
-    async def told() -> DeviceAnswered:
+    async def run_actions() -> DeviceAnswered:
         async with asked(device) as with_device:
             return await with_device.ask(action, within=timeout)
 
-    return asyncio.run(told())
+    return asyncio.run(run_actions())
 
 
 def scripted(script: str, **changes: object) -> Device:
-    """A device that is a shell script; it finds its action in $HAMGR_FENCE_ACTION."""
+    """Return a device that runs a shell script, with the action in $HAMGR_FENCE_ACTION."""
     return Device(
         **{
             "name": "d",
@@ -136,7 +136,7 @@ async def written(path: Path) -> str:
 
 
 async def dies(pid: int) -> None:
-    """Wait until a process is dead."""
+    """Wait until a process has exited."""
     async with asyncio.timeout(PATIENCE_S):
         while True:
             if not running(pid):
@@ -145,7 +145,7 @@ async def dies(pid: int) -> None:
 
 
 def running(pid: int) -> bool:
-    """A zombie that nobody has reaped yet is dead."""
+    """Return whether a process is running. A zombie counts as exited."""
     try:
         return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0] not in "ZX"
     except FileNotFoundError:

@@ -1,4 +1,4 @@
-"""Fence devices of one's own, and what the adapter does with those that lie, hang or talk."""
+"""The fence adapter with custom commands, including ones that fail, hang or print secrets."""
 
 import asyncio
 import os
@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from hamgr.adapters.fence.devices import GIVEN_UP
+from hamgr.adapters.fence.devices import ABORTED
 from hamgr.adapters.fence.output import MASK
 from hamgr.model.events import DeviceAnswered
 from hamgr.model.types import MILLISECOND, SECOND, Power
@@ -15,7 +15,7 @@ from tests.unit.adapters.fencing import Asked, Told, dies, once, running, script
 SECRET = "tr0ub4dor \\&3'"
 
 
-# ---- what a device says
+# Results
 
 
 @pytest.mark.parametrize(
@@ -33,7 +33,7 @@ SECRET = "tr0ub4dor \\&3'"
         ("status", 127, False, Power.UNKNOWN),
     ],
 )
-def test_exit_statuses_mean_what_the_api_says(
+def test_exit_statuses_follow_the_fence_agent_api(
     action: str, code: int, ok: bool, power: Power
 ) -> None:
     answer = once(scripted(f"exit {code}"), action)
@@ -54,11 +54,11 @@ def test_exit_statuses_mean_what_the_api_says(
         ("exit 1", "exit status 1"),
     ],
 )
-def test_the_last_line_that_says_something_is_told(script: str, reason: str) -> None:
+def test_reason_is_the_last_meaningful_output_line(script: str, reason: str) -> None:
     assert once(scripted(script), "status").reason == reason
 
 
-def test_what_is_not_there_says_what_to_do() -> None:
+def test_missing_program_is_reported_with_a_remedy() -> None:
     device = scripted("", command=(), agent="fence_of_nobody")
     assert once(device).reason == (
         "cannot run /usr/sbin/fence_of_nobody: No such file or directory; "
@@ -66,7 +66,7 @@ def test_what_is_not_there_says_what_to_do() -> None:
     )
 
 
-def test_an_unknown_device_or_node_is_answered_for() -> None:
+def test_unknown_device_or_node_gets_a_failed_answer() -> None:
     async def then(devices: Asked) -> None:
         assert (await devices.ask(device="gone")).reason == (
             "no such fence device is configured on this node"
@@ -77,19 +77,21 @@ def test_an_unknown_device_or_node_is_answered_for() -> None:
     story(then, scripted("exit 0"))
 
 
-# ---- what a device is told
+# Input
 
 
-def test_a_command_reads_its_options_and_finds_its_facts(tmp_path: Path) -> None:
+def test_command_receives_options_on_stdin_and_the_action_in_its_environment(
+    tmp_path: Path,
+) -> None:
     device = scripted(
         f"env > {tmp_path}/env; cat > {tmp_path}/told",
         options={"ip": "10.0.0.9"},
         secrets={"password": Told(SECRET)},
     )
     assert once(device, "status").ok
-    told = (tmp_path / "told").read_text().splitlines()
-    assert told[0] == "action=status"
-    assert sorted(told[1:]) == [
+    run_actions = (tmp_path / "told").read_text().splitlines()
+    assert run_actions[0] == "action=status"
+    assert sorted(run_actions[1:]) == [
         "ip=10.0.0.9",
         "nodename=n1",
         f"password={SECRET}",
@@ -110,12 +112,12 @@ def test_a_command_reads_its_options_and_finds_its_facts(tmp_path: Path) -> None
     }
 
 
-def test_a_device_with_one_plug_is_told_none(tmp_path: Path) -> None:
+def test_device_without_plugs_receives_no_plug_option(tmp_path: Path) -> None:
     assert once(scripted(f"cat > {tmp_path}/told", plugs={"n1": ""})).ok
     assert (tmp_path / "told").read_text() == "action=off\nnodename=n1\n"
 
 
-# ---- secrets
+# Secrets
 
 
 @pytest.mark.parametrize(
@@ -138,7 +140,7 @@ def test_a_secret_in_an_error_is_hidden(form: str) -> None:
     )
 
 
-def test_a_secret_that_the_kept_output_cuts_in_two_is_hidden() -> None:
+def test_secret_at_the_start_of_truncated_output_is_hidden() -> None:
     script = (
         "PW=$(sed -n 's/^password=//p'); printf '%s' \"$PW\"; head -c 4090 /dev/zero | "
         "tr '\\0' a; exit 1"
@@ -147,14 +149,14 @@ def test_a_secret_that_the_kept_output_cuts_in_two_is_hidden() -> None:
     assert answer.reason == "exit status 1: " + "a" * 300
 
 
-def test_no_secret_stands_on_a_command_line_or_in_an_environment(tmp_path: Path) -> None:
+def test_no_secret_appears_in_arguments_or_environment(tmp_path: Path) -> None:
     script = f"cat /proc/$$/cmdline /proc/$$/environ > {tmp_path}/seen; cat > {tmp_path}/told"
     assert once(scripted(script, secrets={"password": Told(SECRET)})).ok
     assert SECRET in (tmp_path / "told").read_text()
     assert SECRET not in (tmp_path / "seen").read_text()
 
 
-def test_a_secret_is_known_before_it_is_needed(tmp_path: Path) -> None:
+def test_secrets_are_cached_before_they_are_needed(tmp_path: Path) -> None:
     file = tmp_path / "password"
     file.write_text("first")
     device = scripted(f"cat >> {tmp_path}/told", secrets={"password": file.read_text})
@@ -167,8 +169,8 @@ def test_a_secret_is_known_before_it_is_needed(tmp_path: Path) -> None:
         file.write_text("second")
         assert devices.devices.read_secrets() == ()
         assert (await devices.ask()).ok
-        told = (tmp_path / "told").read_text().splitlines()
-        assert [line for line in told if line.startswith("password")] == [
+        run_actions = (tmp_path / "told").read_text().splitlines()
+        assert [line for line in run_actions if line.startswith("password")] == [
             "password=first",
             "password=first",
             "password=second",
@@ -191,10 +193,10 @@ def test_a_secret_that_could_not_be_read_is_tried_again_when_it_is_needed(tmp_pa
     story(then, device)
 
 
-# ---- time
+# Timeouts and delays
 
 
-def test_one_that_hangs_is_killed_with_all_that_it_started(tmp_path: Path) -> None:
+def test_hung_command_is_killed_with_its_children(tmp_path: Path) -> None:
     device = scripted(f"trap '' TERM; sleep 1000 & echo $! > {tmp_path}/child; wait; wait")
 
     async def then(devices: Asked) -> None:
@@ -206,15 +208,15 @@ def test_one_that_hangs_is_killed_with_all_that_it_started(tmp_path: Path) -> No
     story(then, device)
 
 
-def test_success_that_comes_too_late_is_none() -> None:
-    """It says so after it was told to end: whether it was heard in time nobody knows."""
+def test_success_after_the_timeout_is_a_failure() -> None:
+    """The command exits with 0 after it has been signalled, so its result is unreliable."""
     for action in ("off", "status"):
         answer = once(scripted("trap 'exit 0' TERM; sleep 1000 & wait"), action, SECOND // 2)
         assert (answer.ok, answer.power) == (False, Power.UNKNOWN)
         assert answer.reason.startswith("no answer in 0.5 s")
 
 
-def test_what_it_leaves_behind_switches_nothing_later(tmp_path: Path) -> None:
+def test_background_children_are_killed_when_the_command_exits(tmp_path: Path) -> None:
     device = scripted(f"sleep 1000 & echo $! > {tmp_path}/child")
 
     async def then(devices: Asked) -> None:
@@ -240,7 +242,7 @@ def test_the_delay_is_not_part_of_the_timeout(tmp_path: Path) -> None:
     story(then, device)
 
 
-def test_a_delay_is_chosen_anew_each_time(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_random_delay_is_drawn_for_each_action(monkeypatch: pytest.MonkeyPatch) -> None:
     drawn: list[tuple[int, int]] = []
 
     def draw(low: int, high: int) -> int:
@@ -257,11 +259,11 @@ def test_a_delay_is_chosen_anew_each_time(monkeypatch: pytest.MonkeyPatch) -> No
     assert drawn == [(0, SECOND), (0, SECOND)]
 
 
-# ---- one after the other
+# Queueing
 
 
-def test_one_device_is_asked_one_thing_at_a_time(tmp_path: Path) -> None:
-    """The first waits until it is told to go on, the others for it; each in its turn."""
+def test_device_runs_one_action_at_a_time(tmp_path: Path) -> None:
+    """The first action blocks until it is released, and the others follow in order."""
     device = scripted(
         f'echo "+$HAMGR_FENCE_NODE" >> {tmp_path}/log; '
         f"while [ $HAMGR_FENCE_ACTION = off -a ! -e {tmp_path}/go ]; do sleep 0.02; "
@@ -294,13 +296,13 @@ def test_a_delay_keeps_no_other_node_waiting() -> None:
         ((_, timer),) = devices.devices._delayed.values()
         devices.devices.abort_all()
         assert timer.cancelled()
-        assert (await devices.answer(delayed)).reason == GIVEN_UP
+        assert (await devices.answer(delayed)).reason == ABORTED
 
     story(then, scripted("exit 0"))
 
 
-def test_only_what_has_not_begun_is_called_off(tmp_path: Path) -> None:
-    """What waits for its delay or for its device is not done; what runs goes on."""
+def test_only_actions_that_have_not_started_can_be_cancelled(tmp_path: Path) -> None:
+    """Delayed and queued actions are cancelled. A running action continues."""
     device = scripted(
         f'echo "$HAMGR_FENCE_NODE" >> {tmp_path}/log; '
         f"while [ ! -e {tmp_path}/go ]; do sleep 0.02; done"
@@ -323,7 +325,7 @@ def test_only_what_has_not_begun_is_called_off(tmp_path: Path) -> None:
     story(then, device)
 
 
-def test_what_is_given_up_is_answered_for_once(tmp_path: Path) -> None:
+def test_each_aborted_action_is_answered_once(tmp_path: Path) -> None:
     device = scripted(
         f"[ $HAMGR_FENCE_ACTION = status ] || {{ echo $$ >> {tmp_path}/pid; sleep 1000; }}"
     )
@@ -346,8 +348,8 @@ def test_what_is_given_up_is_answered_for_once(tmp_path: Path) -> None:
     story(then, device)
 
 
-def test_the_end_of_the_adapter_ends_what_runs(tmp_path: Path) -> None:
-    async def told() -> tuple[list[DeviceAnswered], int]:
+def test_closing_the_adapter_kills_running_commands(tmp_path: Path) -> None:
+    async def run_actions() -> tuple[list[DeviceAnswered], int]:
         devices = Asked(scripted(f"echo $$ > {tmp_path}/pid; sleep 1000"))
         await devices.devices.start()
         devices.start("off", "n1")
@@ -356,13 +358,13 @@ def test_the_end_of_the_adapter_ends_what_runs(tmp_path: Path) -> None:
         await devices.devices.close()
         return devices.answers, pid
 
-    answers, pid = asyncio.run(told())
+    answers, pid = asyncio.run(run_actions())
     assert sorted(answer.run for answer in answers) == [1, 2]
     assert not any(answer.ok for answer in answers)
     assert not running(pid)
 
 
-def test_another_configuration_counts_from_the_next_action_on(tmp_path: Path) -> None:
+def test_new_settings_apply_from_the_next_action(tmp_path: Path) -> None:
     async def then(devices: Asked) -> None:
         assert (await devices.ask()).ok
         devices.devices.configure([scripted("exit 1"), scripted("exit 0", name="new")])

@@ -38,9 +38,9 @@ NOTE  clock rate: clock: the wall clock is not synchronised: no
 fault: 1 fault, 1 note, """
 
 
-def run(monkeypatch: pytest.MonkeyPatch, found: Facts, *words: str) -> Result:
+def run(monkeypatch: pytest.MonkeyPatch, found: Facts, *fragment: str) -> Result:
     monkeypatch.setattr("hamgr.doctor.collect.gather.around", lambda config, agent: found)
-    return CliRunner().invoke(main, ["doctor", *words])
+    return CliRunner().invoke(main, ["doctor", *fragment])
 
 
 def test_the_text_has_the_worst_first_each_with_its_remedy() -> None:

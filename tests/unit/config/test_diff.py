@@ -384,7 +384,7 @@ DB = FILE[FILE.index("[[group") :]
 def test_a_service_is_not_stopped_and_started_at_once(new: str, moved: str) -> None:
     errors = moved_services(OLD, document(new))
     assert [error.key for error in errors] == [moved] * bool(moved)
-    assert all("is db of group crm until now" in error.text for error in errors)
+    assert all("service db of group crm" in error.text for error in errors)
 
 
 def test_one_ring_may_change_while_the_other_stays() -> None:

@@ -1,4 +1,4 @@
-"""Facts of a node with which nothing is wrong, and ways to change them: n2 of tests.unit.status.cluster."""
+"""Facts of a healthy node (n2 of tests.unit.status.cluster), with helpers that vary them."""
 
 from typing import Any
 
@@ -39,14 +39,14 @@ SERVERS = ("10.0.0.11:2181", "10.0.0.12:2181", "10.0.0.13:2181")
 
 
 def here(*changes: tuple[str, str]) -> LocalNode:
-    """n2, by a file with these changes."""
+    """Return node n2 with these replacements applied to its configuration file."""
     document = parse(changed(*changes) if changes else GOOD).document
     assert document is not None
     return LocalNode(node="n2", document=document, digest=agent().process.config_digest)
 
 
 def agent(**changes: Any) -> AgentStatus:
-    """An agent on n2 that hears everybody; changes to its answer."""
+    """Return the status of an agent on n2 that reaches all nodes, with `changes` applied."""
     status = cluster.status(
         counters={
             "rings_last_minute": {
@@ -59,7 +59,7 @@ def agent(**changes: Any) -> AgentStatus:
 
 
 def process(**changes: Any) -> AgentStatus:
-    """The same with another process."""
+    """Return that agent status with `changes` applied to its process information."""
     return replace(agent(), process=replace(agent().process, **changes))
 
 
@@ -71,7 +71,7 @@ def link(name: str, *addresses: str, **changes: Any) -> Link:
 
 
 def network(**changes: Any) -> Network:
-    """Two rings on two interfaces, each in a subnet of its own."""
+    """Return two rings on two interfaces, each in its own subnet."""
     links = (link("lo", "127.0.0.1/8"), link(NET, "10.0.0.12/24"), link(RING2, "10.1.0.12/24"))
     sources = {
         UNROUTED_ADDRESS: "10.0.0.12",
@@ -89,7 +89,7 @@ def network(**changes: Any) -> Network:
 
 
 def shared(**settings: int) -> Network:
-    """Both interfaces on one network, with these settings on the one that has VIPs."""
+    """Return two interfaces in one subnet, with these sysctl settings on the VIP's interface."""
     return network(
         links=(
             link(NET, "10.0.0.12/24", "10.0.0.100/32", settings=settings),
@@ -99,7 +99,7 @@ def shared(**settings: int) -> Network:
 
 
 def server(name: str = SERVERS[0], mode: str = "follower", **changes: Any) -> Server:
-    """A server that answers every word."""
+    """Return a server that answers every four-letter command."""
     answers = {
         "srvr": {"Mode": mode, "Latency min/avg/max": "0/2.5/40"},
         "mntr": {
@@ -110,13 +110,13 @@ def server(name: str = SERVERS[0], mode: str = "follower", **changes: Any) -> Se
         },
         "conf": {"minSessionTimeout": "1000", "maxSessionTimeout": "10000"},
     }
-    for word, values in changes.pop("answers", {}).items():
-        answers[word] = {**answers[word], **values}
+    for command, values in changes.pop("answers", {}).items():
+        answers[command] = {**answers[command], **values}
     return Server(**{"name": name, "answer_ms": 2.0, "answers": answers, **changes})
 
 
 def ensemble(*servers: Server) -> Ensemble:
-    """Three servers, of which these come first."""
+    """Return an ensemble of three servers that begins with the given ones."""
     rest = (server(SERVERS[0], "leader"), server(SERVERS[1]), server(SERVERS[2]))
     return Ensemble(servers=(*servers, *rest[len(servers) :]))
 
@@ -148,7 +148,7 @@ def device(**changes: Any) -> dict[str, Any]:
 
 
 def watchdog(**changes: Any) -> WatchdogDevice:
-    """The chip of a board, held by the agent."""
+    """Return a hardware watchdog that the agent holds."""
     return replace(
         WatchdogDevice(
             device="/dev/watchdog",
@@ -166,7 +166,7 @@ def watchdog(**changes: Any) -> WatchdogDevice:
 
 
 def facts(**changes: Any) -> Facts:
-    """Return the facts with some of them exchanged."""
+    """Return the healthy facts with some of them replaced."""
     good = Facts(
         config=ConfigFile(path="/etc/hamgr/hamgr.toml"),
         here=here(),

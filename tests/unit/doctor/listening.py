@@ -1,4 +1,4 @@
-"""A server on loopback, one connection after the other."""
+"""A sequential TCP server on loopback."""
 
 import socket
 import threading
@@ -10,7 +10,7 @@ HOST = "127.0.0.1"
 
 @contextmanager
 def listening(talk: Callable[[socket.socket], object]) -> Iterator[int]:
-    """Have each connection talked to, and then closed; yield the port."""
+    """Pass each connection to `talk` and then close it. Yield the port."""
     listener = socket.create_server((HOST, 0))
 
     def serve() -> None:

@@ -1,4 +1,4 @@
-"""Every check finds what it is there for, and nothing on a healthy node."""
+"""Each check detects its problems, and reports none on a healthy node."""
 
 import inspect
 from typing import Any
@@ -93,7 +93,7 @@ OWN_SUBNET = {f"10.{ring}.0.{host}": f"10.{ring}.0.12" for ring in (0, 1) for ho
 ASTRAY = {**OWN_SUBNET, "10.1.0.11": "10.0.0.12"}
 
 CASES: list[tuple[str, dict[str, Any], Severity, str, str]] = [
-    # check, what is changed, how bad, where, words
+    # check, changed facts, severity, location, part of the description
     ("services", diagnosis(is_error=True), FAULT, "crm: app", "start: /srv/start does not exist"),
     ("services", diagnosis(is_error=False), WARNING, "crm: app", "start: /srv/start"),
     (
@@ -125,7 +125,7 @@ CASES: list[tuple[str, dict[str, Any], Severity, str, str]] = [
         "the agent goes by another configuration than the file",
     ),
     (
-        "agent answers",
+        "agent running",
         {"agent": replace(process(reason="cannot remove leftovers"), snapshot=None)},
         FAULT,
         "n2",
@@ -139,7 +139,7 @@ CASES: list[tuple[str, dict[str, Any], Severity, str, str]] = [
         "cannot use the configuration that is applied, and goes on with the one before",
     ),
     (
-        "agent answers",
+        "agent running",
         {"agent": view(peers=(peer("n1", config="fedc"), peer("n3")))},
         FAULT,
         "n1",
@@ -167,21 +167,21 @@ CASES: list[tuple[str, dict[str, Any], Severity, str, str]] = [
         f"has key {NEW}, and the agent uses key {KEY}",
     ),
     (
-        "key everywhere",
+        "key on all nodes",
         {"agent": agent(counters={"dropped_last_minute": {"key.n3": 120}})},
         FAULT,
         "n3",
         "120 of its heartbeats in the last minute were signed with a key that this node",
     ),
     (
-        "key everywhere",
+        "key on all nodes",
         {"agent": keys((NEW, KEY), (NEW, KEY), (KEY,))},
         FAULT,
         "n3",
         f"lacks key {NEW}, which signs on n2, n1",
     ),
     (
-        "key everywhere",
+        "key on all nodes",
         {"agent": keys((KEY, NEW), (KEY,), (KEY,))},
         NOTE,
         "every node",
@@ -573,7 +573,7 @@ CASES: list[tuple[str, dict[str, Any], Severity, str, str]] = [
         "no real-time priority: ordinary (Operation not permitted)",
     ),
     ("real time", {"agent": process(memory_locked=False)}, WARNING, "agent", "not locked"),
-    ("watchdog", {"watchdog": watchdog(there=False)}, FAULT, "/dev/watchdog", "is not there"),
+    ("watchdog", {"watchdog": watchdog(exists=False)}, FAULT, "/dev/watchdog", "is not there"),
     ("watchdog", {"watchdog": watchdog(nowayout=True)}, FAULT, "/dev/watchdog", "nowayout"),
     (
         "watchdog",
@@ -596,7 +596,7 @@ CASES: list[tuple[str, dict[str, Any], Severity, str, str]] = [
                 holder="",
                 holder_pid=0,
                 ours=False,
-                counts=False,
+                is_running=False,
                 open_error="cannot be opened: Device or resource busy",
             )
         },
@@ -619,12 +619,12 @@ CASES: list[tuple[str, dict[str, Any], Severity, str, str]] = [
         "not one whose kernel does",
     ),
     ("watchdog", {"watchdog": WatchdogDevice(device="")}, NOTE, "watchdog", "none is configured"),
-    ("switch", {"agent": process(deadman_alive=False)}, FAULT, "switch", "no dead-man's switch"),
+    ("deadman", {"agent": process(deadman_alive=False)}, FAULT, "deadman", "no dead-man's switch"),
     (
-        "switch",
+        "deadman",
         {"agent": process(deadman_shares_cgroup=True)},
         WARNING,
-        "switch",
+        "deadman",
         "runs in the control group of hamgr.service",
     ),
     (
@@ -649,50 +649,50 @@ CASES: list[tuple[str, dict[str, Any], Severity, str, str]] = [
         "is enabled-runtime: after a reboot it does not start",
     ),
     (
-        "fence devices fit",
+        "fence device settings",
         device(misfits=(Misfit(key="options.ipp", text="no such option"),)),
         FAULT,
         "ipmi-n1",
         "options.ipp: no such option",
     ),
     (
-        "fence devices fit",
+        "fence device settings",
         device(secrets=("password: /etc/x: cannot be read",)),
         FAULT,
         "ipmi-n1",
         "password: /etc/x: cannot be read",
     ),
     (
-        "fence devices answer",
+        "fence device status",
         device(refusal="Connection timed out"),
         FAULT,
         "ipmi-n1",
         "does not answer this node: Connection timed out",
     ),
     (
-        "fence devices answer",
+        "fence device status",
         device(powers={}, status_errors={"n1": "no such plug"}),
         FAULT,
         "ipmi-n1",
         "does not tell whether n1 is on: no such plug",
     ),
-    ("fence devices answer", device(asked=False), UNKNOWN, "ipmi-n1", "was not asked"),
+    ("fence device status", device(asked=False), UNKNOWN, "ipmi-n1", "was not asked"),
     (
-        "fence devices fit",
+        "fence device settings",
         device(asked=False, unseen=("password: %d/x: the agent's",)),
         UNKNOWN,
         "ipmi-n1",
         "password: %d/x",
     ),
     (
-        "fence devices are wired",
+        "fence device wiring",
         device(powers={"n1": "off"}),
         FAULT,
         "ipmi-n1",
         "says that n1 is off, and its heartbeats are heard",
     ),
     (
-        "fence devices are wired",
+        "fence device wiring",
         device(powers={"n2": "off"}),
         FAULT,
         "ipmi-n1",
@@ -715,20 +715,22 @@ def found(changes: dict[str, Any], check: str) -> list[Finding]:
 
 
 @pytest.mark.parametrize(
-    ("check", "changes", "severity", "where", "words"),
+    ("check", "changes", "severity", "where", "fragment"),
     CASES,
     ids=[f"{case[0]}: {case[4][:40]}" for case in CASES],
 )
-def test_what_is_wrong_is_found_with_its_place_and_remedy(
-    check: str, changes: dict[str, Any], severity: Severity, where: str, words: str
+def test_problem_is_reported_with_location_and_remedy(
+    check: str, changes: dict[str, Any], severity: Severity, where: str, fragment: str
 ) -> None:
     bad = [one for one in found(changes, check) if one.severity is not OK]
     matching = [
-        one for one in bad if one.severity is severity and one.where == where and words in one.what
+        one
+        for one in bad
+        if one.severity is severity and one.where == where and fragment in one.what
     ]
     assert matching, f"not among {bad}"
     assert matching[0].remedy or severity is NOTE
-    assert verdict(bad) is severity, "nothing worse is said of it"
+    assert verdict(bad) is severity, "no finding may be more severe"
 
 
 def test_on_a_healthy_node_everything_is_ok() -> None:
@@ -736,7 +738,7 @@ def test_on_a_healthy_node_everything_is_ok() -> None:
 
 
 @pytest.mark.parametrize("check", CHECKS, ids=name_of)
-def test_every_check_has_a_good_and_a_bad_case_and_says_what_it_is_for(
+def test_every_check_has_a_docstring_and_a_good_and_a_bad_case(
     check: registry.Check,
 ) -> None:
     assert name_of(check) in {case[0] for case in CASES}
@@ -785,9 +787,9 @@ def test_every_check_has_a_good_and_a_bad_case_and_says_what_it_is_for(
         "no services",
     ],
 )
-def test_what_is_well_is_not_complained_of(changes: dict[str, Any]) -> None:
+def test_harmless_variations_are_not_reported(changes: dict[str, Any]) -> None:
     checks = {
-        "switch",
+        "deadman",
         "managed elsewhere",
         "arp",
         "leader",
@@ -796,14 +798,14 @@ def test_what_is_well_is_not_complained_of(changes: dict[str, Any]) -> None:
         "connected",
         "units enabled",
         "services",
-        "fence devices answer",
+        "fence device status",
     }
     assert [
         one for one in examine(facts(**changes)) if one.check in checks and one.severity is not OK
     ] == []
 
 
-def test_in_a_large_cluster_nodes_without_a_vote_need_not_hear_each_other() -> None:
+def test_non_voters_in_a_large_cluster_need_not_reach_each_other() -> None:
     nodes = tuple(
         msgspec.structs.replace(cluster.SPEC.nodes[0], name=f"n{n}", voter=n > 3)
         for n in range(1, 10)
@@ -824,16 +826,16 @@ def test_in_a_large_cluster_nodes_without_a_vote_need_not_hear_each_other() -> N
             "agent",
             {
                 "configuration in use",
-                "agent answers",
+                "agent running",
                 "key in use",
-                "key everywhere",
+                "key on all nodes",
                 "voters",
                 "rings",
                 "loss",
                 "connected",
                 "real time",
-                "switch",
-                "fence devices are wired",
+                "deadman",
+                "fence device wiring",
             },
         ),
         (
@@ -853,7 +855,7 @@ def test_in_a_large_cluster_nodes_without_a_vote_need_not_hear_each_other() -> N
         ("clock", {"clock rate"}),
     ],
 )
-def test_what_cannot_be_known_is_said_and_the_rest_is_checked(
+def test_missing_fact_is_reported_and_other_checks_still_run(
     missing: str, checks: set[str]
 ) -> None:
     findings = examine(facts(**{missing: Missing("nobody answers")}))
@@ -866,7 +868,7 @@ def test_what_cannot_be_known_is_said_and_the_rest_is_checked(
     assert verdict(findings) is UNKNOWN
 
 
-def test_what_is_only_good_to_know_is_no_gap() -> None:
+def test_missing_informational_fact_is_only_a_note() -> None:
     findings = examine(facts(units=Missing("no systemd", matters=False)))
     assert [(one.check, one.what) for one in findings if one.severity is NOTE] == [
         ("units enabled", "not checked: no systemd")
@@ -874,7 +876,7 @@ def test_what_is_only_good_to_know_is_no_gap() -> None:
     assert verdict(findings) is NOTE
 
 
-def test_the_verdict_is_the_worst_and_a_gap_is_worse_than_a_warning() -> None:
+def test_verdict_is_the_highest_severity_and_unknown_outranks_warning() -> None:
     assert verdict([]) is OK
     assert verdict([ok("a", "b"), warning("a", "b", "c"), unknown("a", "b")]) is UNKNOWN
     assert (
@@ -890,10 +892,10 @@ def test_the_verdict_is_the_worst_and_a_gap_is_worse_than_a_warning() -> None:
         ("reverse path", {"rp_filter": 1}, "`sysctl net.ipv4.conf.bond0/20.rp_filter=2`"),
     ],
 )
-def test_a_remedy_for_a_vlan_is_one_that_sysctl_takes(
+def test_sysctl_remedy_for_a_vlan_uses_a_slash(
     check: str, settings: dict[str, int], remedy: str
 ) -> None:
-    """A dot in the name of an interface is a slash there (sysctl(8))."""
+    """sysctl(8) writes a dot in an interface name as a slash."""
     vlan = network(
         links=(link("bond0.20", "10.0.0.12/24", settings=settings), link(RING2, "10.1.0.12/24")),
         vips=(VipInterface(address="10.0.0.100/24", interface="bond0.20"),),

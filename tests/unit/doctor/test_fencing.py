@@ -1,4 +1,4 @@
-"""What the doctor finds out of fence devices, by asking them, and that it switches nothing."""
+"""The doctor's queries to fence devices, which must never change a power state."""
 
 from pathlib import Path
 
@@ -10,7 +10,6 @@ from hamgr.config.schema import Config
 from hamgr.doctor.collect.fencing import fence_devices
 from hamgr.doctor.facts import FenceDevice
 from hamgr.options import secrets
-from tests.integration.fencing.test_fence_agents import needs_agents
 from tests.unit.config.files import GOOD
 
 DEVICE = """
@@ -39,7 +38,7 @@ def document(*devices: str) -> Config:
 
 
 def device(tmp_path: Path, script: str, name: str = "pdu", more: str = "") -> str:
-    """A command that notes what it is asked, and then is the script."""
+    """Return the TOML of a device whose command logs its action and then runs `script`."""
     program = tmp_path / name
     program.write_text(
         f"#!/bin/sh\necho $HAMGR_FENCE_ACTION $HAMGR_FENCE_PLUG >> {program}.log\n{script}\n"
@@ -56,7 +55,7 @@ def seen(*devices: str, catalogue: Catalogue | None = None) -> tuple[FenceDevice
     return fence_devices(document(*devices), "n3", catalogue).devices
 
 
-def test_each_device_is_asked_what_switches_nothing(tmp_path: Path) -> None:
+def test_devices_receive_only_monitor_and_status(tmp_path: Path) -> None:
     (one,) = seen(
         device(
             tmp_path, '[ "$HAMGR_FENCE_ACTION $HAMGR_FENCE_PLUG" = "status 4" ] && exit 2; exit 0'
@@ -66,19 +65,19 @@ def test_each_device_is_asked_what_switches_nothing(tmp_path: Path) -> None:
     assert asked(tmp_path) == ["monitor 3", "status 3", "status 4"]
 
 
-def test_one_that_cannot_tell_is_not_asked_for_it(tmp_path: Path) -> None:
+def test_device_without_status_support_gets_no_status_query(tmp_path: Path) -> None:
     (one,) = seen(device(tmp_path, "exit 0", more="status = false"))
     assert (one.powers, one.status_errors, one.refusal) == ({}, {}, "")
     assert asked(tmp_path) == ["monitor 3"]
 
 
-def test_what_it_says_when_it_fails_is_told(tmp_path: Path) -> None:
+def test_error_output_of_a_device_is_reported(tmp_path: Path) -> None:
     (one,) = seen(device(tmp_path, "echo no route >&2; exit 1"))
     assert one.refusal == "exit status 1: no route"
     assert one.status_errors == dict.fromkeys(("n1", "n2"), "exit status 1: no route")
 
 
-def test_all_are_asked_although_one_hangs(tmp_path: Path) -> None:
+def test_hung_device_does_not_block_the_others(tmp_path: Path) -> None:
     quick, slow = seen(
         device(tmp_path, "exec sleep 1000", name="slow", more='timeout = "500ms"'),
         device(tmp_path, "exit 0", name="quick"),
@@ -87,7 +86,7 @@ def test_all_are_asked_although_one_hangs(tmp_path: Path) -> None:
     assert quick.powers == {"n1": "on", "n2": "on"}
 
 
-def test_a_secret_that_cannot_be_read_is_told_and_nobody_asked(tmp_path: Path) -> None:
+def test_device_with_an_unreadable_secret_is_reported_and_not_queried(tmp_path: Path) -> None:
     secret = f'secrets = {{ password = "{tmp_path}/none" }}'
     (one,) = seen(device(tmp_path, "exit 0", more=secret))
     assert not one.asked and f"{tmp_path}/none: cannot be read" in one.secrets[0]
@@ -108,18 +107,18 @@ def test_a_credential_that_only_the_agent_has_is_no_fault(
     (tmp_path / "ipmi").write_text("secret")
     (tmp_path / "ipmi").chmod(0o400)
     (one,) = seen(pdu)
-    assert (one.asked, one.unseen) == (True, ()), "while the agent runs, root sees them"
+    assert (one.asked, one.unseen) == (True, ()), "root can read them while the agent runs"
 
 
-def test_what_cuts_off_this_node_alone_is_not_asked_from_here(tmp_path: Path) -> None:
-    """Its board often shares a port with it, and is not to be reached from here."""
+def test_device_that_fences_only_this_node_is_not_queried(tmp_path: Path) -> None:
+    """A BMC that shares a port with its host is often unreachable from that host."""
     board = device(tmp_path, "exit 1").replace('n1 = "3", n2 = "4"', 'n3 = ""')
     (one,) = seen(board)
     assert (one.own, one.asked, one.refusal) == (True, False, "")
     assert not (tmp_path / "pdu.log").exists()
 
 
-def test_an_agent_is_asked_what_it_takes(tmp_path: Path) -> None:
+def test_settings_are_checked_against_the_agents_metadata(tmp_path: Path) -> None:
     agent = tmp_path / "fence_thing"
     agent.write_text(AGENT)
     agent.chmod(0o755)
@@ -148,25 +147,5 @@ done
 """
 
 
-@needs_agents
-def test_a_plug_that_the_device_does_not_know_is_told_with_those_that_it_knows(
-    tmp_path: Path,
-) -> None:
-    """Debian's fence_virsh, unchanged, with a host of our own at the other end."""
-    ssh = tmp_path / "ssh"
-    ssh.write_text(SSH)
-    ssh.chmod(0o755)
-    (tmp_path / "key").touch()
-    virsh = f"""
-[fence.virsh]
-agent = "fence_virsh"
-nodes = {{ n1 = "vm-n1", n2 = "n2" }}
-options = {{ ip = "a", username = "b", identity_file = "{tmp_path}/key", ssh_path = "{ssh}" }}
-"""
-    (one,) = seen(virsh)
-    assert (one.refusal, one.powers) == ("", {"n1": "on"})
-    assert one.status_errors["n2"].endswith("; n2 is not among what it knows: vm-n1, vm-n2")
-
-
-def test_without_devices_there_is_nothing_to_see() -> None:
+def test_no_devices_give_no_facts() -> None:
     assert seen() == ()

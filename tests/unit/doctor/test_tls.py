@@ -1,4 +1,4 @@
-"""What the doctor says of ZooKeeper servers that it asks by TLS, and that do not get on with it."""
+"""The doctor's findings about TLS connections to ZooKeeper servers."""
 
 import socket
 import ssl
@@ -31,7 +31,7 @@ def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 def serving(context: ssl.SSLContext | None) -> AbstractContextManager[int]:
-    """A server that answers each word the same; without a context it speaks no TLS."""
+    """Run a server that gives one answer to every command. Without a context, it uses no TLS."""
 
     def talk(plain: socket.socket) -> None:
         with context.wrap_socket(plain, server_side=True) if context else plain as sock:
@@ -41,7 +41,7 @@ def serving(context: ssl.SSLContext | None) -> AbstractContextManager[int]:
     return listening(talk)
 
 
-def told_by(
+def query(
     folder: Path, certificate: str = "server", client: str = "client", plain: bool = False
 ) -> Server:
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
@@ -61,13 +61,13 @@ def told_by(
     return server
 
 
-def test_who_gets_on_is_heard(folder: Path) -> None:
-    server = told_by(folder)
+def test_server_with_matching_certificates_answers(folder: Path) -> None:
+    server = query(folder)
     assert (server.fault, server.refusal, server.value("srvr", "Mode")) == ("", "", "follower")
 
 
 @pytest.mark.parametrize(
-    ("how", "words"),
+    ("how", "fragment"),
     [
         (
             {"certificate": "elsewhere"},
@@ -78,27 +78,27 @@ def test_who_gets_on_is_heard(folder: Path) -> None:
     ],
     ids=["its name", "ours", "none"],
 )
-def test_who_does_not_is_told_with_what_to_mend(
-    folder: Path, how: dict[str, str], words: str
+def test_tls_failure_names_the_certificate_to_correct(
+    folder: Path, how: dict[str, str], fragment: str
 ) -> None:
-    """That is no matter of firewalls."""
-    server = told_by(folder, **how)  # type: ignore[arg-type]
-    assert words in server.refusal
+    """A TLS failure must not be attributed to a firewall."""
+    server = query(folder, **how)  # type: ignore[arg-type]
+    assert fragment in server.refusal
     (found,) = checks.servers(Ensemble(servers=(server,)))
     assert found.severity is Severity.FAULT and found.what == server.refusal
     assert "docs/zookeeper.md" in found.remedy and "firewall" not in found.remedy
 
 
 @pytest.mark.parametrize("ended", [ConnectionResetError, BrokenPipeError, ssl.SSLEOFError])
-def test_a_refusal_that_is_lost_on_the_way_is_not_taken_for_another(
+def test_lost_tls_alert_is_still_reported_as_a_rejected_certificate(
     folder: Path, monkeypatch: pytest.MonkeyPatch, ended: type[OSError]
 ) -> None:
-    """A server that closes at once after it has said so may overtake its words."""
+    """If a server closes right after sending an alert, the reset can arrive first."""
 
     def recv(sock: ssl.SSLSocket, size: int) -> bytes:
         raise ended
 
     monkeypatch.setattr(ssl.SSLSocket, "recv", recv)
     assert "closes the connection before it answers: it does not accept this node's " in (
-        told_by(folder).refusal
+        query(folder).refusal
     )

@@ -1,4 +1,4 @@
-"""What is said of units of systemd that are enabled, masked or missing."""
+"""Remedies for systemd units that are enabled, masked or missing."""
 
 import pytest
 

@@ -1,5 +1,4 @@
-"""Who has the watchdog device open: by a FIFO, which has no driver that could say more; and what
-its driver grants."""
+"""Watchdog facts and findings. A FIFO stands in for the device."""
 
 import os
 from pathlib import Path
@@ -28,19 +27,19 @@ def test_none_is_configured() -> None:
     assert watchdog(WatchdogSettings(), NOBODY) == WatchdogDevice(device="")
 
 
-def test_it_is_not_there(tmp_path: Path) -> None:
+def test_missing_device_is_reported(tmp_path: Path) -> None:
     path = str(tmp_path / "dog")
     assert watchdog(WatchdogSettings(device=path), NOBODY) == WatchdogDevice(
         device=path, exists=False
     )
 
 
-def test_nobody_has_it_open(device: str) -> None:
+def test_unused_device_has_no_holder(device: str) -> None:
     seen = watchdog(WatchdogSettings(device=device), NOBODY)
     assert (seen.holder, seen.ours, seen.timeout_s, seen.is_running) == ("", False, 10, False)
 
 
-def test_who_has_it_open_is_named(device: str) -> None:
+def test_process_that_holds_the_device_is_named(device: str) -> None:
     held = os.open(device, os.O_RDWR)
     try:
         seen = watchdog(WatchdogSettings(device=device), NOBODY)
@@ -51,18 +50,18 @@ def test_who_has_it_open_is_named(device: str) -> None:
 
 
 @pytest.mark.parametrize(
-    ("limits", "words"),
+    ("limits", "fragment"),
     [
         ({"shortest_s": 11}, "takes no timeout below 11 s, and is to have 10"),
         ({"longest_s": 9}, "takes no timeout above 9 s, and is to have 10"),
     ],
 )
-def test_a_timeout_that_is_not_granted_is_a_fault(limits: dict[str, int], words: str) -> None:
+def test_a_timeout_that_is_not_granted_is_a_fault(limits: dict[str, int], fragment: str) -> None:
     (finding,) = check(healthy.watchdog(**limits))
-    assert (finding.severity, finding.what) == (Severity.FAULT, words)
+    assert (finding.severity, finding.what) == (Severity.FAULT, fragment)
 
 
-def test_one_that_nobody_needs_now_is_well() -> None:
+def test_closed_device_on_an_idle_node_is_ok() -> None:
     seen = healthy.watchdog(holder="", holder_pid=0, ours=False, is_running=False)
     (finding,) = check(seen)
     assert finding.severity is Severity.OK and "closed, since nothing is active" in finding.what

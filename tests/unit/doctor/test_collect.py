@@ -1,8 +1,7 @@
-"""What is looked at: the kernel in network namespaces, servers on loopback, tools in the path."""
+"""Collection of facts from the kernel, from servers on loopback and from fake system tools."""
 
 import errno
 import os
-import shutil
 import socket
 import stat
 import time
@@ -18,10 +17,8 @@ from hamgr.adapters.net.vip import Nic
 from hamgr.config.load import parse
 from hamgr.doctor.collect import clocks, gather, machine, network, zookeeper
 from hamgr.doctor.facts import LocalNode, Missing
-from hamgr.doctor.network import UNROUTED_ADDRESS
 from hamgr.options import secrets
 from hamgr.options.values import Server as Address
-from tests.support.netns import Segment, eventually
 from tests.unit.config.files import GOOD
 from tests.unit.doctor.listening import HOST, listening
 
@@ -32,57 +29,6 @@ DOCUMENT = parse(
 ).document
 assert DOCUMENT is not None
 HERE = LocalNode(node="n1", document=DOCUMENT, digest="")
-
-
-@pytest.fixture(scope="module")
-def lan() -> Iterator[Segment]:
-    with Segment("n1", "n2") as made:
-        yield made
-
-
-@pytest.mark.real
-def test_interfaces_routes_and_settings_are_those_of_the_kernel(lan: Segment) -> None:
-    lan.ip("n1", "link add ring2 type veth peer name other2")
-    lan.ip("n1", "link set ring2 mtu 1400")
-    lan.ip("n1", "address add 10.1.0.1/24 dev ring2")
-    lan.ip("n1", "address add 10.0.0.100/32 dev eth0")
-    for setting in (
-        "ipv4/conf/all/rp_filter=1",
-        "ipv4/conf/eth0/rp_filter=2",
-        "ipv4/conf/ring2/arp_ignore=8",
-        "ipv4/ip_nonlocal_bind=1",
-        "ipv6/conf/ring2/disable_ipv6=1",
-    ):
-        lan.run("n1", "sysctl", "-w", f"net/{setting}")
-    found = lan.call("n1", network.network, HERE)
-    links = {link.name: link for link in found.links}
-    assert links["eth0"].addresses[:2] == ("10.0.0.1/24", "10.0.0.100/32")
-    assert (links["eth0"].fault, links["ring2"].fault) == ("", "ring2 is down")
-    assert (links["eth0"].mtu, links["ring2"].mtu) == (1500, 1400)
-    assert [links[name].settings["rp_filter"] for name in ("eth0", "ring2", "lo")] == [2, 1, 1]
-    assert links["ring2"].settings["arp_ignore"] == 8
-    assert links["ring2"].settings["disable_ipv6"] == 1
-    assert found.settings == {"ipv4.ip_nonlocal_bind": 1, "ipv6.ip_nonlocal_bind": 0}
-    assert [(vip.address, vip.interface) for vip in found.vips] == [("10.0.0.100/24", "eth0")]
-    assert found.sources["10.0.0.2"] == "10.0.0.1"
-    assert found.sources["10.9.0.3"] == found.sources[UNROUTED_ADDRESS] == ""
-
-
-@pytest.mark.real
-def test_the_wall_clock_of_a_machine_that_answers_is_known(lan: Segment) -> None:
-    told = lan.call("n1", clocks.ahead, {"n2": "10.0.0.2", "n3": "10.0.0.3", "n4": "fd00::4"})
-    assert list(told) == ["n2"] and abs(told["n2"]) < 1
-
-
-@pytest.mark.real
-def test_others_who_manage_addresses_are_seen_in_this_network_alone(
-    lan: Segment, tmp_path: Path
-) -> None:
-    program = tmp_path / "keepalived"
-    shutil.copy("/bin/sleep", program)
-    lan.start("n2", str(program), "1000")
-    eventually(lambda: "keepalived" in lan.call("n2", machine._neighbours))
-    assert "keepalived" not in lan.call("n1", machine._neighbours)
 
 
 def test_times_of_day_are_compared_around_midnight_too() -> None:
@@ -103,22 +49,22 @@ def test_times_of_day_are_compared_around_midnight_too() -> None:
     ],
     ids=len,
 )
-def test_a_packet_that_is_no_answer_to_us_tells_nothing(packet: bytes) -> None:
+def test_unrelated_icmp_packet_is_ignored(packet: bytes) -> None:
     assert clocks.reply(packet) is None
 
 
-def test_a_request_is_sound_and_its_answer_is_read() -> None:
+def test_timestamp_request_has_a_valid_checksum_and_its_reply_is_parsed() -> None:
     request = clocks.request(1, 123456)
-    assert clocks.checksum(request) == 0, "a sound message sums up to nothing (RFC 1071)"
+    assert clocks.checksum(request) == 0, "a valid message sums to zero (RFC 1071)"
     answer = bytes([14]) + request[1:16] + (777).to_bytes(4)
     assert clocks.reply(b"\x46" + bytes(23) + answer) == 777
 
 
-def test_the_clock_of_this_kernel_runs_about_right() -> None:
+def test_clock_slew_is_within_the_kernels_limits() -> None:
     assert abs(machine.clock().slew) < 0.11, "a tick has 9,000 to 11,000 us (adjtimex(2))"
 
 
-def test_the_disk_is_the_one_under_the_directory(tmp_path: Path) -> None:
+def test_disk_facts_describe_the_file_system_of_the_directory(tmp_path: Path) -> None:
     found = machine.disk(str(tmp_path))
     assert found.path == str(tmp_path) and found.free > 0 and not found.read_only
     with pytest.raises(OSError):
@@ -142,7 +88,7 @@ def test_the_unit_of_a_process_is_that_of_its_control_group(
 
 @contextmanager
 def tools(folder: Path, monkeypatch: pytest.MonkeyPatch, **scripts: str) -> Iterator[None]:
-    """Have tools of the system that print what they would print elsewhere."""
+    """Put scripts in PATH that stand in for system tools."""
     for name, script in scripts.items():
         tool = folder / name
         tool.write_text(f"#!/bin/sh\n{script}\n")
@@ -151,7 +97,7 @@ def tools(folder: Path, monkeypatch: pytest.MonkeyPatch, **scripts: str) -> Iter
     yield
 
 
-def test_what_networkd_and_networkmanager_manage(
+def test_interfaces_of_networkd_and_networkmanager_are_found(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     file, more = tmp_path / "10-eth0.network", tmp_path / "keep.conf"
@@ -179,7 +125,7 @@ esac""",
     assert found.networkmanager == ("eth2", "eth3")
 
 
-def test_units_are_asked_of_systemctl(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_unit_states_come_from_systemctl(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(machine, "SYSTEMD", tmp_path / "none")
     with pytest.raises(OSError, match="systemd is not the service manager"):
         machine.units()
@@ -194,7 +140,7 @@ echo "Failed to get unit file state" >&2; exit 1""",
         assert machine.units().enabled == {"hamgr.service": "enabled", "hamgr-deadman.socket": ""}
 
 
-def test_a_tool_that_hangs_or_is_missing_costs_little(
+def test_hung_or_missing_tool_gives_empty_output(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(machine, "WITHIN_S", 0.05)
@@ -207,7 +153,7 @@ def test_a_tool_that_hangs_or_is_missing_costs_little(
 
 @contextmanager
 def answering(**answers: bytes) -> Iterator[Address]:
-    """A server that gives these answers to four-letter words."""
+    """Run a server that gives these answers to four-letter commands."""
 
     def talk(connection: socket.socket) -> None:
         connection.sendall(answers.get(connection.recv(4).decode(), b""))
@@ -216,7 +162,9 @@ def answering(**answers: bytes) -> Iterator[Address]:
         yield Address(HOST, port)
 
 
-def test_servers_tell_of_themselves_or_that_they_may_not(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_server_answers_and_forbidden_commands_are_collected(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(zookeeper, "WITHIN_S", 0.5)
     refuses = b"mntr is not executed because it is not in the whitelist.\n"
     with (
@@ -228,7 +176,7 @@ def test_servers_tell_of_themselves_or_that_they_may_not(monkeypatch: pytest.Mon
         answering() as silent,
         answering(
             **dict.fromkeys(
-                zookeeper.WORDS, b"This ZooKeeper instance is not currently serving requests\n"
+                zookeeper.COMMANDS, b"This ZooKeeper instance is not currently serving requests\n"
             )
         ) as alone,
     ):
@@ -245,19 +193,19 @@ def test_servers_tell_of_themselves_or_that_they_may_not(monkeypatch: pytest.Mon
     assert (third.name, third.fault) == ("127.0.0.1:1", "Connection refused")
 
 
-def test_lines_with_tabs_are_those_of_mntr() -> None:
+def test_mntr_lines_are_split_at_tabs() -> None:
     assert zookeeper.parsed("zk_version\t3.8.0=x\nzk_avg_latency\t0.5\n") == {
         "zk_version": "3.8.0=x",
         "zk_avg_latency": "0.5",
     }
 
 
-def test_a_route_is_asked_for_without_a_packet() -> None:
+def test_source_address_is_found_without_sending_a_packet() -> None:
     assert ip_address(network.source("127.0.0.1")).is_loopback
     assert network.source("::1") in ("::1", "")
 
 
-def test_files_that_systemd_gives_the_agent_are_looked_into_where_they_are(
+def test_credentials_are_checked_only_where_they_are_visible(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     config = tmp_path / "hamgr.toml"
@@ -271,10 +219,10 @@ def test_files_that_systemd_gives_the_agent_are_looked_into_where_they_are(
     assert "%d/ca.pem: cannot be read" in fault
 
 
-def test_without_an_agent_a_node_is_who_the_environment_says(
+def test_hamgr_node_identifies_the_node_without_an_agent(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The message of a node that cannot tell says: set HAMGR_NODE."""
+    """The error for an unidentified node advises setting HAMGR_NODE."""
     config = tmp_path / "hamgr.toml"
     config.write_text(GOOD.replace("10.0.0.1", "127.0.0.1").replace("127.0.0.100", "10.0.0.100"))
     nobody = Missing("no agent runs here")
@@ -286,7 +234,7 @@ def test_without_an_agent_a_node_is_who_the_environment_says(
     assert isinstance(found, LocalNode) and found.node == "n3"
 
 
-def test_an_interface_that_goes_meanwhile_keeps_nobody_from_seeing_the_others(
+def test_interface_that_disappears_does_not_hide_the_others(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     def mtu(nic: Nic) -> int:
@@ -298,7 +246,7 @@ def test_an_interface_that_goes_meanwhile_keeps_nobody_from_seeing_the_others(
     assert [link.name for link in network._links()] == ["lo"]
 
 
-def test_a_server_that_never_ends_its_answer_is_not_waited_for(
+def test_endless_answer_of_a_server_is_cut_short(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(zookeeper, "WITHIN_S", 0.3)

@@ -1,0 +1,26 @@
+"""The doctor's queries to Debian's fence agents."""
+
+from pathlib import Path
+
+from tests.integration.fencing.test_fence_agents import needs_agents
+from tests.unit.doctor.test_fencing import SSH, seen
+
+
+@needs_agents
+def test_unknown_plug_is_reported_with_the_devices_plugs(
+    tmp_path: Path,
+) -> None:
+    """Uses Debian's unmodified fence_virsh against a fake hypervisor."""
+    ssh = tmp_path / "ssh"
+    ssh.write_text(SSH)
+    ssh.chmod(0o755)
+    (tmp_path / "key").touch()
+    virsh = f"""
+[fence.virsh]
+agent = "fence_virsh"
+nodes = {{ n1 = "vm-n1", n2 = "n2" }}
+options = {{ ip = "a", username = "b", identity_file = "{tmp_path}/key", ssh_path = "{ssh}" }}
+"""
+    (one,) = seen(virsh)
+    assert (one.refusal, one.powers) == ("", {"n1": "on"})
+    assert one.status_errors["n2"].endswith("; n2 is not among what it knows: vm-n1, vm-n2")

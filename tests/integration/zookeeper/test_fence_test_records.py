@@ -1,0 +1,63 @@
+"""Fence test records in a real ZooKeeper."""
+
+import asyncio
+import uuid
+from collections.abc import Iterator
+
+import pytest
+from msgspec.structs import replace
+
+from hamgr.adapters.fence import FenceTestRecords
+from hamgr.ports import FenceTestRecord
+from tests.support.coordinator import TIMEOUT_S, Node
+from tests.support.zookeeper import Server, ensemble
+from tests.unit.adapters.test_fence_tested import CYCLE, TEST
+
+
+@pytest.fixture(scope="module")
+def server() -> Iterator[Server]:
+    with ensemble() as (item,):
+        yield item
+
+
+class Follower(FenceTestRecords):
+    """A node's fence test records, connected to ZooKeeper."""
+
+    def __init__(self, name: str, server: Server, cluster: str) -> None:
+        super().__init__({"n1": "a", "n2": "a"})
+        self.record_read = asyncio.Event()
+        self.node = Node(cluster, [server.host], name, fence_tests=self)
+        self.publish = self.node.zk.fence_tests_changed
+
+    def read(self, name: str, data: bytes | None) -> None:
+        """Process a record and wake the waiting test."""
+        super().read(name, data)
+        self.record_read.set()
+
+    async def knows(self, node: str, test: FenceTestRecord) -> None:
+        """Wait until `test` is the last known test of `node`."""
+        async with asyncio.timeout(TIMEOUT_S):
+            while self.last().get(node) != test:
+                self.record_read.clear()
+                await self.record_read.wait()
+
+
+def test_every_node_knows_of_a_success(server: Server) -> None:
+    async def story() -> None:
+        cluster = uuid.uuid4().hex
+        item, other = (Follower(name, server, cluster) for name in ("n1", "n2"))
+        try:
+            await item.node.zk.start()
+            await item.node.change(up=True)
+            assert await item.passed("n2", CYCLE)
+            await other.node.zk.start()
+            await other.knows("n2", CYCLE)
+            assert await other.passed("n2", TEST)
+            await item.knows("n2", replace(TEST, cycle_at=CYCLE.at))
+            fields = (await item.node.zk.tree.fence_tests())["n2"]
+            assert (fields["format"], fields["by"]) == (1, "n2")
+        finally:
+            for follower in (item, other):
+                await follower.node.zk.close(1.0)
+
+    asyncio.run(story())
