@@ -1,5 +1,4 @@
-"""A machine for a real agent: ZooKeeper, address, hooks and switch are real, in a network
-namespace; the service manager alone is a stand-in."""
+"""Fixtures that run a real agent and ZooKeeper in a network namespace. Only systemd is faked."""
 
 from collections.abc import Iterator
 from pathlib import Path
@@ -19,7 +18,7 @@ def lan(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Segment]:
 @pytest.fixture
 def machine(lan: Segment, tmp_path: Path) -> Iterator[Machine]:
     made = Machine(lan, tmp_path)
-    # A cluster of its own for each test: one ZooKeeper serves them all.
+    # The tests share one ZooKeeper server, so each uses its own cluster name.
     text = made.config.read_text().replace('"solo"', f'"{tmp_path.name[-32:]}"')
     made.config.write_text(text)
     try:

@@ -1,4 +1,4 @@
-"""A real agent on a machine of its own (a network namespace), with a real ZooKeeper beside it."""
+"""Runs a real agent and a real ZooKeeper server in a network namespace."""
 
 import contextlib
 import os
@@ -48,7 +48,7 @@ except OSError as error:
 
 
 class Machine:
-    """One node, the only one of its cluster: what it holds, it holds by its own vote."""
+    """The node of a single-node cluster, which forms a quorum by itself."""
 
     def __init__(self, lan: Segment, folder: Path) -> None:
         self.lan, self.folder = lan, folder
@@ -58,33 +58,33 @@ class Machine:
         key = folder / "key"
         key.write_text("00" * 32 + "\n")
         key.chmod(0o600)
-        self.demote_does("exit 0")
-        self.told = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)
-        self.told.settimeout(PATIENCE_S)
-        self.told.bind(str(folder / "notify"))
-        self.heard: list[str] = []
+        self.set_demote_script("exit 0")
+        self.notify_socket = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)
+        self.notify_socket.settimeout(PATIENCE_S)
+        self.notify_socket.bind(str(folder / "notify"))
+        self.notifications: list[str] = []
         self.inside: tuple[str, ...] = ()
-        """What comes before the agent's command line: it enters a namespace, for instance."""
+        """A prefix for the agent's command line, for example to enter a mount namespace."""
         self.agent: subprocess.Popen[Any] | None = None
         self._server: subprocess.Popen[Any] | None = None
 
     @property
     def cluster(self) -> str:
-        """The name of its cluster."""
+        """The cluster name."""
         return self.config.read_text().split('"')[1]
 
-    def demote_does(self, what: str) -> None:
+    def set_demote_script(self, what: str) -> None:
         script = self.folder / "demote"
         script.write_text(f"#!/bin/sh\necho demote >> {self.folder}/hooks\n{what}\n")
         script.chmod(0o755)
 
     def hooks(self) -> list[str]:
-        """What the hooks did, in their order."""
+        """Return the lines that the hooks have logged, in order."""
         log = self.folder / "hooks"
         return log.read_text().splitlines() if log.exists() else []
 
     def start(self, patch: str = "", **environment: str) -> subprocess.Popen[Any]:
-        """Start the agent; patch is Python that runs in it first, to plant a bug."""
+        """Start the agent. `patch` is Python code that runs first, for example to inject a bug."""
         code = f"{patch}\nfrom hamgr.cli.main import main\nmain()"
         self.agent = self.lan.start(
             "n1",
@@ -121,45 +121,45 @@ class Machine:
         )
 
     def apply(self, *options: str) -> subprocess.CompletedProcess[str]:
-        """Apply the file as it is now."""
+        """Run `hamgr config apply` with the current file."""
         return self.hamgr(
             "config", "apply", str(self.config), "--yes", *options, "--run-dir", str(self.run_dir)
         )
 
     def until_applied(self, revision: int) -> None:
-        """Wait until the agent goes by this revision, and has forgotten the one before."""
+        """Wait until the agent uses this configuration revision."""
         eventually(lambda: self.status()["process"]["config_revision"] == revision)
 
-    def forget_what_is_applied(self) -> None:
-        """As on a new disk: the file counts again at the next start."""
+    def delete_saved_config(self) -> None:
+        """Delete the saved configuration, so that the next start uses the file."""
         (self.state_dir / "configuration.json").unlink(missing_ok=True)
 
     def enter_maintenance(self) -> None:
-        """Have everything in maintenance, and wait until its addresses have no end."""
+        """Put all groups into maintenance and wait until the VIP is pinned."""
         done = self.hamgr("maintenance", "on", "--yes", "--run-dir", str(self.run_dir))
         assert done.returncode == 0, done.stdout + done.stderr
         eventually(lambda: self.status()["addresses"][0]["lifetime_s"] is None)
 
     def declare_dead(self) -> None:
-        """Write into the seat what a leader writes that does not hear the node."""
+        """Mark the member record as dead, as a leader does for an evicted node."""
         self.lan.call("n1", _declare_dead, self.cluster)
 
-    def until_told(self, wanted: str) -> None:
-        """Wait until the service manager is told something that begins so."""
-        while not any(line.startswith(wanted) for line in self.heard):
+    def wait_for_notification(self, wanted: str) -> None:
+        """Wait for an sd_notify message that starts with `wanted`."""
+        while not any(line.startswith(wanted) for line in self.notifications):
             try:
-                self.heard += self.told.recv(4096).decode().splitlines()
+                self.notifications += self.notify_socket.recv(4096).decode().splitlines()
             except TimeoutError:
-                raise AssertionError(f"{wanted} was not told; {self.log()}") from None
+                raise AssertionError(f"no notification {wanted}; {self.log()}") from None
 
-    def forget_what_was_told(self) -> None:
-        """Begin to listen now: what the service manager was told before does not count."""
-        self.heard.clear()
-        self.told.setblocking(False)
+    def clear_notifications(self) -> None:
+        """Discard all sd_notify messages received so far."""
+        self.notifications.clear()
+        self.notify_socket.setblocking(False)
         with contextlib.suppress(BlockingIOError):
             while True:
-                self.told.recv(4096)
-        self.told.settimeout(PATIENCE_S)
+                self.notify_socket.recv(4096)
+        self.notify_socket.settimeout(PATIENCE_S)
 
     def until_active(self) -> None:
         eventually(lambda: self.has_vip() and self.phase() == "active")
@@ -168,7 +168,9 @@ class Machine:
         return self.lan.has("n1", VIP)
 
     def serve_a_client(self) -> Callable[[], str]:
-        """Have a connection to the VIP, both ends here; return what waits for the server's word."""
+        """Open a local TCP connection to the VIP. Returns a function that waits for the server's
+        error.
+        """
         self._server = self.lan.start(
             "n1", sys.executable, "-uc", SERVER, stdout=subprocess.PIPE, text=True
         )
@@ -177,7 +179,7 @@ class Machine:
         return self._server.stdout.readline
 
     def connections(self) -> int:
-        """How many TCP connections the kernel has whose own end is the VIP."""
+        """Return the number of established TCP connections whose local address is the VIP."""
         return len(
             self.lan.run("n1", "ss", "-Htn", "state", "established", "src", VIP).splitlines()
         )
@@ -193,7 +195,7 @@ class Machine:
         return ""
 
     def ends(self) -> int:
-        """Wait for the agent's end and return its exit status."""
+        """Wait for the agent to exit and return its exit status."""
         assert self.agent is not None
         return int(self.agent.wait(PATIENCE_S))
 
@@ -203,7 +205,7 @@ class Machine:
         return self.ends()
 
     def kill_all(self) -> None:
-        """Kill the agent and its switch at one blow, so that the address is left behind."""
+        """Kill the agent and its children, including the deadman, so that the VIP remains."""
         assert self.agent is not None
         children = Path(f"/proc/{self.agent.pid}/task/{self.agent.pid}/children").read_text()
         for pid in (*map(int, children.split()), self.agent.pid):
@@ -211,13 +213,13 @@ class Machine:
         self.agent.wait()
 
     def sockets(self) -> int:
-        """How many sockets the agent has open."""
+        """Return the number of sockets that the agent has open."""
         assert self.agent is not None
-        found = 0
+        count = 0
         for descriptor in Path(f"/proc/{self.agent.pid}/fd").iterdir():
-            with contextlib.suppress(FileNotFoundError):  # a file that it has closed by now
-                found += os.readlink(descriptor).startswith("socket:")
-        return found
+            with contextlib.suppress(FileNotFoundError):  # It was closed in the meantime.
+                count += os.readlink(descriptor).startswith("socket:")
+        return count
 
     def log(self) -> str:
         path = self.folder / "log"
@@ -229,12 +231,12 @@ class Machine:
         if self._server is not None:
             self._server.kill()
             self._server.wait()
-        self.told.close()
+        self.notify_socket.close()
 
 
 @contextlib.contextmanager
 def zookeeper(lan: Segment, machine: str, folder: Path) -> Iterator[None]:
-    """Run one ZooKeeper server on a machine's loopback."""
+    """Run a ZooKeeper server on the loopback interface of a namespace."""
     folder.mkdir()
     config = folder / "zoo.cfg"
     config.write_text(
@@ -259,9 +261,12 @@ def zookeeper(lan: Segment, machine: str, folder: Path) -> Iterator[None]:
 
 
 def _serves() -> bool:
-    with contextlib.suppress(OSError), socket.create_connection(("127.0.0.1", 2181), 1) as asked:
-        asked.sendall(b"ruok")
-        return asked.recv(4) == b"imok"
+    with (
+        contextlib.suppress(OSError),
+        socket.create_connection(("127.0.0.1", 2181), 1) as connection,
+    ):
+        connection.sendall(b"ruok")
+        return connection.recv(4) == b"imok"
     return False
 
 
@@ -278,7 +283,7 @@ def _declare_dead(cluster: str) -> None:
         dead = json.dumps({**json.loads(data), "state": "dead", "by": "test"}).encode()
         try:
             zk.set(path, dead, stat.version)
-        except Exception as error:  # the owner wrote it meanwhile: BadVersionError
+        except Exception as error:  # BadVersionError: the agent wrote the record first.
             if type(error).__name__ != "BadVersionError":
                 raise
             continue

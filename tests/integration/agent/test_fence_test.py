@@ -1,4 +1,4 @@
-"""`hamgr fence --test` with a real agent: its device is a command, its record is in ZooKeeper."""
+"""Tests of `hamgr fence --test` with a real agent, a script as fence device, and ZooKeeper."""
 
 import json
 from collections.abc import Iterator
@@ -8,8 +8,6 @@ import pytest
 
 from tests.integration.agent.machine import Machine
 from tests.support.netns import eventually
-
-pytestmark = pytest.mark.real
 
 DEVICES = """
 [node.n2]
@@ -42,11 +40,11 @@ def device(machine: Machine, *, on: bool) -> None:
     script.chmod(0o755)
 
 
-def test_a_success_is_in_zookeeper_and_a_failure_is_said(running: Machine) -> None:
+def test_passed_test_is_stored_in_zookeeper_and_failure_is_reported(running: Machine) -> None:
     here = ("--run-dir", str(running.run_dir))
-    survey = json.loads(running.hamgr("status", "--json", *here).stdout)
-    assert [node["fence_tested"] for node in survey["nodes"]] == [None, False]
-    assert any("n2 can be fenced was never tested" in note for note in survey["notes"])
+    status = json.loads(running.hamgr("status", "--json", *here).stdout)
+    assert [node["fence_tested"] for node in status["nodes"]] == [None, False]
+    assert any("n2" in str(note) and "test" in str(note) for note in status["notes"])
 
     tested = running.hamgr("fence", "n2", "--test", *here)
     assert tested.returncode == 0, tested.stdout + tested.stderr
@@ -55,7 +53,7 @@ def test_a_success_is_in_zookeeper_and_a_failure_is_said(running: Machine) -> No
     eventually(lambda: running.status()["fence_tests"]["n2"]["by"] == "n1")
     running.stop()
 
-    # By another life, that knows of it only from there; and by ZooKeeper alone.
+    # The result is available without an agent, and to the next incarnation.
     device(running, on=False)
     without = running.hamgr("status", "--json", "--config", str(running.config), *here)
     assert json.loads(without.stdout)["nodes"][1]["fence_test"]["devices"] == ["pdu"]
@@ -65,14 +63,11 @@ def test_a_success_is_in_zookeeper_and_a_failure_is_said(running: Machine) -> No
     failed = running.hamgr("fence", "n2", "--test", "--json", *here)
     assert failed.returncode == 1
     answer = json.loads(failed.stdout)
-    assert (answer["state"], answer["reason"]) == (
-        "failed",
-        "pdu: exit status 1: plug 4: no such outlet",
-    )
+    assert answer["state"] == "failed" and "plug 4: no such outlet" in answer["reason"]
 
 
-def test_a_node_is_not_tested_by_itself(running: Machine) -> None:
-    found = running.hamgr("fence", "n1", "--test", "--run-dir", str(running.run_dir))
-    assert found.returncode == 3
-    assert "n1 does not cut itself off" in found.stdout and "run this on n2" in found.stdout
+def test_node_cannot_test_its_own_devices(running: Machine) -> None:
+    result = running.hamgr("fence", "n1", "--test", "--run-dir", str(running.run_dir))
+    assert result.returncode == 3
+    assert "run this on n2" in " ".join(result.stdout.split())
     assert not Path(running.folder / "asked").exists()

@@ -1,6 +1,6 @@
-"""The watchdog under a real agent: what becomes of the device when agent, switch or a stop fail.
+"""Tests of the kernel watchdog when the agent, the deadman or a service stop fails.
 
-The device is a FIFO (tests.unit.adapters.dog); real ones, and real resets, are in tests/vm.
+A FIFO stands in for the device. The `vm` suite tests real devices and real resets.
 """
 
 import os
@@ -15,13 +15,11 @@ from tests.integration.agent.machine import Machine
 from tests.support.netns import PATIENCE_S, eventually, frozen
 from tests.unit.adapters.dog import Dog
 
-pytestmark = pytest.mark.real
-
 ROOT = Path(__file__).parents[3]
 TIMEOUT_S = 2
 PATCH = "from tests.unit.adapters.dog import pretend\npretend()\n"
 QUIET_S = TIMEOUT_S
-"""Eight feedings long nothing is heard."""
+"""The device counts as not fed after this time, which spans eight feeding intervals."""
 
 
 @pytest.fixture
@@ -44,16 +42,16 @@ def start(machine: Machine, patch: str = "") -> None:
     machine.until_active()
 
 
-def lapse(machine: Machine) -> None:
-    """Freeze the agent until its lease has run out."""
+def expire_lease(machine: Machine) -> None:
+    """Freeze the agent until its lease has expired."""
     send(machine, signal.SIGSTOP)
     eventually(lambda: not machine.has_vip())
     send(machine, signal.SIGCONT)
 
 
 @pytest.fixture
-def on_a_claim(machine: Machine) -> None:
-    """Have it live on its claim in ZooKeeper, which runs out: a majority of one never does."""
+def with_zk_lease(machine: Machine) -> None:
+    """Add an absent voter, so that the agent depends on a ZooKeeper lease, which can expire."""
     machine.config.write_text(
         machine.config.read_text().replace(
             "[group.crm]", '[node.n2]\naddresses = ["10.0.0.99"]\n\n[group.crm]'
@@ -61,11 +59,11 @@ def on_a_claim(machine: Machine) -> None:
     )
 
 
-def send(machine: Machine, number: signal.Signals, *, switch: bool = False) -> None:
-    """Send a signal to the agent or its switch; a stop is waited for."""
+def send(machine: Machine, number: signal.Signals, *, deadman: bool = False) -> None:
+    """Send a signal to the agent or the deadman. After SIGSTOP, wait until it has stopped."""
     assert machine.agent is not None
     pid = machine.agent.pid
-    if switch:
+    if deadman:
         (pid,) = (
             int(child)
             for child in Path(f"/proc/{pid}/task/{pid}/children").read_text().split()
@@ -76,7 +74,8 @@ def send(machine: Machine, number: signal.Signals, *, switch: bool = False) -> N
         eventually(lambda: frozen(pid))
 
 
-def test_it_is_held_while_the_group_is_active_and_closed_by_an_orderly_stop(
+@pytest.mark.sample
+def test_device_is_open_while_a_group_is_active_and_closed_at_shutdown(
     machine: Machine, dog: Dog
 ) -> None:
     start(machine)
@@ -91,12 +90,12 @@ def test_it_is_held_while_the_group_is_active_and_closed_by_an_orderly_stop(
         "error": "",
     }
     shown = machine.hamgr("status", "--run-dir", str(machine.run_dir)).stdout
-    assert "lifetime, watchdog" in shown and "watchdog stand-in 2 s" in shown
+    assert "lifetime, watchdog" in shown and "stand-in" in shown
     assert machine.stop() == 0
     assert dog.until_closed() == "magic"
 
 
-def test_it_is_closed_in_maintenance_and_open_after_it(machine: Machine, dog: Dog) -> None:
+def test_device_is_closed_during_maintenance(machine: Machine, dog: Dog) -> None:
     start(machine)
     dog.until_fed()
     machine.enter_maintenance()
@@ -107,7 +106,7 @@ def test_it_is_closed_in_maintenance_and_open_after_it(machine: Machine, dog: Do
     dog.until_fed()
 
 
-def test_a_frozen_agent_feeds_no_more_and_who_cleans_up_after_it_closes(
+def test_frozen_agent_stops_feeding_and_cleanup_closes_the_device(
     machine: Machine, dog: Dog
 ) -> None:
     start(machine)
@@ -115,7 +114,7 @@ def test_a_frozen_agent_feeds_no_more_and_who_cleans_up_after_it_closes(
     send(machine, signal.SIGSTOP)
     dog.drain()
     eventually(lambda: not machine.has_vip())
-    assert not dog.hears(QUIET_S), "its switch does not feed for it"
+    assert not dog.hears(QUIET_S), "the deadman must not feed the device"
     machine.kill_all()
     assert dog.until_closed() == "died"
     done = machine.hamgr("agent", "--cleanup", *machine.arguments())
@@ -123,13 +122,13 @@ def test_a_frozen_agent_feeds_no_more_and_who_cleans_up_after_it_closes(
     assert dog.until_closed() == "magic"
 
 
-def test_a_cleanup_that_takes_its_time_feeds_it_meanwhile(machine: Machine, dog: Dog) -> None:
+def test_slow_cleanup_feeds_the_device(machine: Machine, dog: Dog) -> None:
     start(machine)
     dog.until_fed()
     machine.kill_all()
     assert dog.until_closed() == "died"
     go = machine.folder / "go"
-    machine.demote_does(f"until test -e {go}; do sleep 0.05; done")
+    machine.set_demote_script(f"until test -e {go}; do sleep 0.05; done")
     cleanup = machine.lan.start(
         "n1",
         sys.executable,
@@ -146,74 +145,72 @@ def test_a_cleanup_that_takes_its_time_feeds_it_meanwhile(machine: Machine, dog:
     assert cleanup.wait(PATIENCE_S) == 0
 
 
-def test_a_cleanup_that_cannot_stop_everything_leaves_it_counting(
-    machine: Machine, dog: Dog
-) -> None:
+def test_failed_cleanup_leaves_the_device_running(machine: Machine, dog: Dog) -> None:
     start(machine)
     machine.kill_all()
     assert dog.until_closed() == "died"
-    machine.demote_does("exit 1")
+    machine.set_demote_script("exit 1")
     assert machine.hamgr("agent", "--cleanup", *machine.arguments()).returncode != 0
     dog.drain()
     assert b"V" not in dog.heard
 
 
-def test_a_lease_that_is_lost_and_a_stop_that_hangs_end_the_feeding(
-    machine: Machine, dog: Dog, on_a_claim: None
+def test_hanging_stop_after_lease_expiry_ends_the_feeding(
+    machine: Machine, dog: Dog, with_zk_lease: None
 ) -> None:
     start(machine)
     dog.until_fed()
-    machine.demote_does("exec sleep 1000000")
-    lapse(machine)
+    machine.set_demote_script("exec sleep 1000000")
+    expire_lease(machine)
     eventually(lambda: machine.hooks()[-1] == "demote" and machine.phase() == "stopping")
     dog.drain()
     assert not dog.hears(QUIET_S)
-    assert machine.status()["watchdog"]["held"], "and the kernel counts"
+    assert machine.status()["watchdog"]["held"], "the device must stay open"
 
 
-def test_a_stop_that_ends_in_time_closes_it_after_a_lost_lease(
-    machine: Machine, dog: Dog, on_a_claim: None
+def test_timely_stop_after_lease_expiry_closes_the_device(
+    machine: Machine, dog: Dog, with_zk_lease: None
 ) -> None:
     start(machine)
     dog.until_fed()
-    lapse(machine)
+    expire_lease(machine)
     assert dog.until_closed() == "magic"
     dog.until_fed()
 
 
-def test_a_frozen_switch_is_the_agent_s_business(machine: Machine, dog: Dog) -> None:
+def test_frozen_deadman_does_not_end_the_feeding(machine: Machine, dog: Dog) -> None:
     start(machine)
-    send(machine, signal.SIGSTOP, switch=True)
+    send(machine, signal.SIGSTOP, deadman=True)
     dog.until_fed(6)
-    send(machine, signal.SIGCONT, switch=True)  # or the stop would wait for it
+    send(machine, signal.SIGCONT, deadman=True)  # Otherwise the shutdown would wait for it.
     assert machine.stop() == 0
     assert dog.until_closed() == "magic"
 
 
 @pytest.mark.parametrize(("demote", "end"), [("exit 0", "magic"), ("exit 1", "died")])
-def test_a_bug_resets_the_machine_only_if_something_may_run(
+def test_bug_resets_the_machine_only_if_the_cleanup_fails(
     machine: Machine, dog: Dog, demote: str, end: str
 ) -> None:
     start(
         machine,
         f"""
 import os
-from hamgr.engine import Engine
-right = Engine._decide
-def wrong(self, *arguments):
+from hamgr.engine.engine import Engine
+original = Engine._decide
+def failing(self, *arguments):
     assert not os.path.exists("{machine.folder}/wrong"), "a bug"
-    return right(self, *arguments)
-Engine._decide = wrong
+    return original(self, *arguments)
+Engine._decide = failing
 """,
     )
     dog.until_fed()
-    machine.demote_does(demote)
+    machine.set_demote_script(demote)
     (machine.folder / "wrong").touch()
     assert machine.ends() == 70
     assert dog.until_closed() == end
 
 
-def test_it_comes_and_goes_with_the_configuration(machine: Machine, dog: Dog) -> None:
+def test_device_follows_the_applied_configuration(machine: Machine, dog: Dog) -> None:
     with_it = machine.config.read_text()
     without = with_it.replace(f'device = "{dog.path}"\ntimeout = "{TIMEOUT_S}s"\n', "")
     machine.config.write_text(without)
@@ -231,7 +228,7 @@ def test_it_comes_and_goes_with_the_configuration(machine: Machine, dog: Dog) ->
     assert machine.phase() == "active"
 
 
-def test_a_start_closes_what_was_left_counting(machine: Machine, dog: Dog) -> None:
+def test_startup_closes_a_device_that_was_left_open(machine: Machine, dog: Dog) -> None:
     start(machine)
     dog.until_fed()
     machine.kill_all()

@@ -126,7 +126,7 @@ class Guest:
         """Have the shell try a command again and again until it succeeds."""
         return self.run(f"until {command}; do sleep 0.2; done", within_s)
 
-    def until_told(self, event: str, within_s: float) -> dict[str, Any]:
+    def wait_for_notification(self, event: str, within_s: float) -> dict[str, Any]:
         """Wait for an event of the monitor that has not been waited for; return it."""
         seen = len(self.events)
         deadline = time.monotonic() + within_s

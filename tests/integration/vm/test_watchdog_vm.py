@@ -52,7 +52,7 @@ def nodes(made_of, server, tmp_path):
 
 def reset(node: Node) -> str:
     """Wait until the machine is reset by its watchdog, and has booted again; return its boot id."""
-    node.guest.until_told("RESET", RESET_S)
+    node.guest.wait_for_notification("RESET", RESET_S)
     node.say("the machine is reset")
     return node.booted()
 
@@ -98,14 +98,14 @@ def test_hardware(nodes) -> None:
     node.say("hamgr status says:\n" + node.status())
     node.signal("STOP", switch=True)
     node.until_without_address()
-    assert node.guest.until_told("WATCHDOG", RESET_S)["data"] == {"action": "reset"}
+    assert node.guest.wait_for_notification("WATCHDOG", RESET_S)["data"] == {"action": "reset"}
     second = reset(node)
     assert second != boot
 
     node.start()
     node.guest.send("echo c >/proc/sysrq-trigger")
     node.say("the kernel crashes, and is set to halt then")
-    assert node.guest.until_told("WATCHDOG", RESET_S)["data"] == {"action": "reset"}
+    assert node.guest.wait_for_notification("WATCHDOG", RESET_S)["data"] == {"action": "reset"}
     assert reset(node) not in (boot, second)
 
 
@@ -119,5 +119,5 @@ def test_a_stop_that_hangs_after_the_lease_was_lost(nodes, server) -> None:
     node.say("ZooKeeper is killed, and with it goes the lease; the service will not stop")
     node.guest.until("grep -q 'lease ran out' /run/log")
     node.say("the lease is lost")
-    assert node.guest.until_told("WATCHDOG", RESET_S)["data"] == {"action": "reset"}
+    assert node.guest.wait_for_notification("WATCHDOG", RESET_S)["data"] == {"action": "reset"}
     assert reset(node) != boot

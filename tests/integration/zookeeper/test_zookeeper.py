@@ -325,15 +325,15 @@ async def test_the_session_record_tells_the_macs_that_the_node_has_now(server: S
         async def told() -> object:
             return (await n1.zk.tree.sessions()).get("n1", {}).get("macs")
 
-        async def until_told(wanted: list[str]) -> None:
+        async def wait_for_notification(wanted: list[str]) -> None:
             async with asyncio.timeout(TIMEOUT_S):
                 while await told() != wanted:
                     pass
 
-        await until_told([])
+        await wait_for_notification([])
         macs.append("02:00:00:00:00:01")
         n1.zk.announce_again()
-        await until_told(["02:00:00:00:00:01"])
+        await wait_for_notification(["02:00:00:00:00:01"])
         session = n1.zk._current()
         path = n1.zk.tree.at("sessions/n1")
         before = await session.submit(lambda zk: zk.exists_async(path))

@@ -1,4 +1,4 @@
-"""The control socket, over a real socket; only what lies behind it is a stand-in."""
+"""Tests of the control server over a real socket, with fake command handlers."""
 
 import asyncio
 import json
@@ -13,9 +13,12 @@ import pytest
 from hamgr.agent import control as module
 from hamgr.agent.control import CLIENTS_MAX, LINE_BYTES_MAX, ControlHandlers, ControlServer
 from hamgr.control import (
+    SOCKET,
     AgentStatus,
     Attribute,
     AttributesCommand,
+    CommandError,
+    ErrorCode,
     FenceTestCommand,
     FenceTestResult,
     ProcessStatus,
@@ -23,6 +26,7 @@ from hamgr.control import (
 from hamgr.engine.inspect import Explanation
 from hamgr.model.records import ConfigRecord, Request
 from hamgr.model.spec import ClusterSpec, NodeSpec
+from hamgr.ports import ReloadCode, ReloadNote
 
 STATUS = AgentStatus(
     process=ProcessStatus(pid=1, version="0", started_ago_s=1.0, phase="running"),
@@ -31,73 +35,75 @@ STATUS = AgentStatus(
     rings={},
     snapshot=None,
 )
-ORDER = {"do": "request", "request": {"id": "7", "kind": "switchover", "group": "crm"}}
+REQUEST = {"do": "request", "request": {"id": "7", "kind": "switchover", "group": "crm"}}
 
 
-async def reloads() -> tuple[str, ...]:
-    return ("hamgr.toml has not changed",)
+async def fake_reload() -> tuple[ReloadNote, ...]:
+    return (ReloadNote(ReloadCode.FILE_MATCHES, "no change"),)
 
 
-async def leads(request: Request, progress: Callable[[str], None], within: float) -> Request | None:
-    progress("before the leader")
+async def fake_request(
+    request: Request, progress: Callable[[str], None], within: float
+) -> Request | None:
+    progress("submitted")
     await asyncio.sleep(0)
     return Request(id=request.id, kind=request.kind, state="done", reason="n2 took over")
 
 
-async def applies(config: ConfigRecord, progress: Callable[[str], None]) -> ConfigRecord:
+async def fake_apply(config: ConfigRecord, progress: Callable[[str], None]) -> ConfigRecord:
     if not config.document:
-        raise ConnectionError("this node cannot use it")
-    progress("every node takes it over")
+        raise CommandError(ErrorCode.CONFIG_REFUSED, "empty configuration")
+    progress("stored")
     return config
 
 
-async def rebuilds(down: tuple[str, ...], progress: Callable[[str], None]) -> str:
+async def fake_rebuild(down: tuple[str, ...], progress: Callable[[str], None]) -> str:
     if not down:
-        raise ConnectionError("n3 is not heard")
-    progress("ZooKeeper is asked")
-    return "plan 7 is written anew"
+        raise CommandError(ErrorCode.NOT_ALLOWED, "n3 is unreachable")
+    progress("writing")
+    return "rebuilt plan 7"
 
 
-async def fences_on_trial(
-    ask: FenceTestCommand, within_s: float, progress: Callable[[str], None]
+async def fake_fence_test(
+    command: FenceTestCommand, within_s: float, progress: Callable[[str], None]
 ) -> FenceTestResult:
-    if ask.node == "n1":
-        raise ConnectionError("n1 does not cut itself off")
+    if command.node == "n1":
+        raise CommandError(ErrorCode.INVALID_ARGUMENT, "n1 cannot test itself")
     progress("ipmi: n2 is on")
     return FenceTestResult(
-        node=ask.node, by="n1", state="passed", reason=f"{within_s:g} s", devices=()
+        node=command.node, by="n1", state="passed", reason=f"{within_s:g} s", devices=()
     )
 
 
-def attributes(ask: AttributesCommand) -> tuple[Attribute, ...]:
-    if ask.node != "n1":
-        raise ValueError(f"no node is named {ask.node!r}")
-    value = "old" if ask.value is None else ask.value
-    return (Attribute(name="disk", value=value, kept="reboot" if ask.reboot else "forever"),)
+def attributes(command: AttributesCommand) -> tuple[Attribute, ...]:
+    if command.node != "n1":
+        raise ValueError(f"no node is named {command.node!r}")
+    value = "old" if command.value is None else command.value
+    return (Attribute(name="disk", value=value, kept="reboot" if command.reboot else "forever"),)
 
 
-def desk(**parts: Any) -> ControlHandlers:
+def handlers(**overrides: Any) -> ControlHandlers:
     return ControlHandlers(
         **{
             "explain": lambda group, node: Explanation(lines=(group, node)),
             "status": lambda: STATUS,
-            "ask": leads,
+            "request": fake_request,
             "stop": lambda reason: None,
-            "reload": reloads,
+            "reload": fake_reload,
             "recorder": lambda count: [{"at": 1}] * count,
             "configuration": dict,
-            "apply": applies,
-            "rebuild": rebuilds,
+            "apply": fake_apply,
+            "rebuild": fake_rebuild,
             "attributes": attributes,
-            "fence_test": fences_on_trial,
-            **parts,
+            "fence_test": fake_fence_test,
+            **overrides,
         }
     )
 
 
 class Client:
     def __init__(self, run_dir: Path) -> None:
-        self._path = run_dir / module.SOCKET
+        self._path = run_dir / SOCKET
 
     async def __aenter__(self) -> "Client":
         self.reader, self.writer = await asyncio.open_unix_connection(self._path, limit=1 << 24)
@@ -114,23 +120,23 @@ class Client:
         answer: dict[str, Any] = json.loads(await self.reader.readline())
         return answer
 
-    async def ask(self, line: bytes | dict[str, Any]) -> dict[str, Any]:
+    async def call(self, line: bytes | dict[str, Any]) -> dict[str, Any]:
         await self.send(line)
         return await self.answer()
 
 
-def served(
+def run_with_server(
     run_dir: Path,
-    story: Callable[[ControlServer], Awaitable[None]],
-    take_s: float = module.TAKE_S,
-    **parts: Any,
+    scenario: Callable[[ControlServer], Awaitable[None]],
+    write_timeout_s: float = module.WRITE_TIMEOUT_S,
+    **overrides: Any,
 ) -> None:
     async def run() -> None:
-        control = ControlServer(run_dir, desk(**parts), take_s)
+        control = ControlServer(run_dir, handlers(**overrides), write_timeout_s)
         await control.start()
         try:
             async with asyncio.timeout(30):
-                await story(control)
+                await scenario(control)
         finally:
             await control.close()
 
@@ -138,139 +144,142 @@ def served(
 
 
 def test_status(tmp_path: Path) -> None:
-    async def story(control: ControlServer) -> None:
+    async def scenario(control: ControlServer) -> None:
         async with Client(tmp_path) as client:
-            answer = await client.ask({"do": "status"})
-            assert answer["status"]["schema"] == 1
+            answer = await client.call({"do": "status"})
+            assert answer["status"]["schema"] == 2
             assert answer["status"]["process"]["phase"] == "running"
 
-    served(tmp_path, story)
+    run_with_server(tmp_path, scenario)
 
 
-def test_only_root_may_ask(tmp_path: Path) -> None:
-    async def story(control: ControlServer) -> None:
-        assert stat.S_IMODE((tmp_path / module.SOCKET).stat().st_mode) == 0o600
+def test_socket_is_private_and_removed_on_close(tmp_path: Path) -> None:
+    async def scenario(control: ControlServer) -> None:
+        assert stat.S_IMODE((tmp_path / SOCKET).stat().st_mode) == 0o600
 
-    served(tmp_path, story)
-    assert not (tmp_path / module.SOCKET).exists()
+    run_with_server(tmp_path, scenario)
+    assert not (tmp_path / SOCKET).exists()
 
 
-def test_a_socket_left_by_a_killed_agent_is_no_obstacle(tmp_path: Path) -> None:
-    (tmp_path / module.SOCKET).touch()
+def test_stale_socket_is_replaced(tmp_path: Path) -> None:
+    (tmp_path / SOCKET).touch()
 
-    async def story(control: ControlServer) -> None:
+    async def scenario(control: ControlServer) -> None:
         async with Client(tmp_path) as client:
-            assert "status" in await client.ask({"do": "status"})
+            assert "status" in await client.call({"do": "status"})
 
-    served(tmp_path, story)
+    run_with_server(tmp_path, scenario)
 
 
-def test_watch_goes_on_until_the_client_goes(tmp_path: Path) -> None:
-    async def story(control: ControlServer) -> None:
+def test_watch_sends_the_status_repeatedly(tmp_path: Path) -> None:
+    async def scenario(control: ControlServer) -> None:
         async with Client(tmp_path) as client:
             await client.send({"do": "watch", "every_ms": 1})
             for _ in range(3):
                 assert "status" in await client.answer()
 
-    served(tmp_path, story)
+    run_with_server(tmp_path, scenario)
 
 
-def test_a_request_is_followed_to_its_end(tmp_path: Path) -> None:
-    async def story(control: ControlServer) -> None:
+def test_request_sends_progress_and_result(tmp_path: Path) -> None:
+    async def scenario(control: ControlServer) -> None:
         async with Client(tmp_path) as client:
-            assert await client.ask(ORDER) == {"progress": "before the leader"}
+            assert await client.call(REQUEST) == {"progress": "submitted"}
             answer = (await client.answer())["answer"]
             assert (answer["state"], answer["reason"]) == ("done", "n2 took over")
 
-    served(tmp_path, story)
+    run_with_server(tmp_path, scenario)
 
 
-def test_a_request_without_zookeeper_says_so(tmp_path: Path) -> None:
+def test_failed_request_returns_a_code_and_keeps_the_connection(tmp_path: Path) -> None:
     async def down(*_: Any) -> Request | None:
-        raise ConnectionError("ZooKeeper did not take the request")
+        raise CommandError(ErrorCode.ZOOKEEPER_UNAVAILABLE, "not connected")
 
-    async def story(control: ControlServer) -> None:
+    async def scenario(control: ControlServer) -> None:
         async with Client(tmp_path) as client:
-            assert await client.ask(ORDER) == {"error": "ZooKeeper did not take the request"}
-            assert "status" in await client.ask({"do": "status"}), "the client may go on"
+            assert await client.call(REQUEST) == {
+                "error": "not connected",
+                "code": "zookeeper-unavailable",
+            }
+            assert "status" in await client.call({"do": "status"}), "the connection stays usable"
 
-    served(tmp_path, story, ask=down)
+    run_with_server(tmp_path, scenario, request=down)
 
 
-def test_a_test_of_fence_devices_is_followed_or_refused_in_words(tmp_path: Path) -> None:
-    async def story(control: ControlServer) -> None:
+def test_fence_test_returns_a_result_or_an_error(tmp_path: Path) -> None:
+    async def scenario(control: ControlServer) -> None:
         async with Client(tmp_path) as client:
-            order = {"do": "fence-test", "node": "n2", "within_s": 1e9}
-            assert await client.ask(order) == {"progress": "ipmi: n2 is on"}
+            command = {"do": "fence-test", "node": "n2", "within_s": 1e9}
+            assert await client.call(command) == {"progress": "ipmi: n2 is on"}
             answer = (await client.answer())["answer"]
             assert (answer["state"], answer["by"], answer["reason"]) == (
                 "passed",
                 "n1",
                 f"{module.WITHIN_S_MAX:g} s",
             )
-            assert await client.ask({**order, "node": "n1"}) == {
-                "error": "n1 does not cut itself off"
+            assert await client.call({**command, "node": "n1"}) == {
+                "error": "n1 cannot test itself",
+                "code": "invalid-argument",
             }
 
-    served(tmp_path, story)
+    run_with_server(tmp_path, scenario)
 
 
-def test_a_rebuild_is_followed_or_refused_in_words(tmp_path: Path) -> None:
-    async def story(control: ControlServer) -> None:
+def test_rebuild_returns_a_summary_or_an_error(tmp_path: Path) -> None:
+    async def scenario(control: ControlServer) -> None:
         async with Client(tmp_path) as client:
-            assert await client.ask({"do": "rebuild", "down": ["n3"]}) == {
-                "progress": "ZooKeeper is asked"
-            }
-            assert await client.answer() == {"answer": "plan 7 is written anew"}
-            assert await client.ask({"do": "rebuild"}) == {"error": "n3 is not heard"}
+            assert await client.call({"do": "rebuild", "down": ["n3"]}) == {"progress": "writing"}
+            assert await client.answer() == {"answer": "rebuilt plan 7"}
+            assert (await client.call({"do": "rebuild"}))["code"] == ErrorCode.NOT_ALLOWED
 
-    served(tmp_path, story)
+    run_with_server(tmp_path, scenario)
 
 
 def test_stop(tmp_path: Path) -> None:
-    words: list[str] = []
+    reasons: list[str] = []
 
-    async def story(control: ControlServer) -> None:
+    async def scenario(control: ControlServer) -> None:
         async with Client(tmp_path) as client:
-            assert await client.ask({"do": "stop", "reason": "maintenance"}) == {"stopping": True}
+            assert await client.call({"do": "stop", "reason": "maintenance"}) == {"stopping": True}
 
-    served(tmp_path, story, stop=words.append)
-    assert words == ["maintenance"]
+    run_with_server(tmp_path, scenario, stop=reasons.append)
+    assert reasons == ["maintenance"]
 
 
-def test_a_reload_is_answered_in_words_when_it_is_done(tmp_path: Path) -> None:
-    async def story(control: ControlServer) -> None:
+def test_reload_returns_notes_with_codes(tmp_path: Path) -> None:
+    async def scenario(control: ControlServer) -> None:
         async with Client(tmp_path) as client:
-            assert await client.ask({"do": "reload"}) == {
-                "reloaded": ["hamgr.toml has not changed"]
+            assert await client.call({"do": "reload"}) == {
+                "reloaded": [{"code": "file-matches", "text": "no change"}]
             }
 
-    served(tmp_path, story)
+    run_with_server(tmp_path, scenario)
 
 
-def test_attributes_are_shown_set_or_refused_in_words(tmp_path: Path) -> None:
-    async def story(control: ControlServer) -> None:
+def test_attributes_are_listed_set_or_refused(tmp_path: Path) -> None:
+    async def scenario(control: ControlServer) -> None:
         async with Client(tmp_path) as client:
             disk = {"name": "disk", "value": "old", "kept": "forever"}
-            assert await client.ask({"do": "attributes", "node": "n1"}) == {"attributes": [disk]}
-            assert await client.ask(
+            assert await client.call({"do": "attributes", "node": "n1"}) == {"attributes": [disk]}
+            assert await client.call(
                 {"do": "attributes", "node": "n1", "name": "disk", "value": "new", "reboot": True}
             ) == {"attributes": [{"name": "disk", "value": "new", "kept": "reboot"}]}
-            assert await client.ask({"do": "attributes", "node": "n9"}) == {
-                "error": "no node is named 'n9'"
+            assert await client.call({"do": "attributes", "node": "n9"}) == {
+                "error": "no node is named 'n9'",
+                "code": "invalid-argument",
             }
 
-    served(tmp_path, story)
+    run_with_server(tmp_path, scenario)
 
 
-def test_the_recorder_s_tail(tmp_path: Path) -> None:
-    async def story(control: ControlServer) -> None:
+def test_recorder_returns_the_newest_entries(tmp_path: Path) -> None:
+    async def scenario(control: ControlServer) -> None:
         async with Client(tmp_path) as client:
-            assert await client.ask({"do": "recorder", "count": 2}) == {
+            assert await client.call({"do": "recorder", "count": 2}) == {
                 "entries": [{"at": 1}, {"at": 1}]
             }
 
-    served(tmp_path, story)
+    run_with_server(tmp_path, scenario)
 
 
 @pytest.mark.parametrize(
@@ -286,43 +295,43 @@ def test_the_recorder_s_tail(tmp_path: Path) -> None:
         b'{"do": "watch", "every_ms": "x"}',
     ],
 )
-def test_what_is_no_request_is_answered_in_words(tmp_path: Path, line: bytes) -> None:
-    async def story(control: ControlServer) -> None:
+def test_malformed_command_returns_an_error(tmp_path: Path, line: bytes) -> None:
+    async def scenario(control: ControlServer) -> None:
         async with Client(tmp_path) as client:
-            assert (await client.ask(line))["error"].startswith("not a request: ")
-            assert "status" in await client.ask({"do": "status"}), "the client may go on"
+            assert (await client.call(line))["code"] == ErrorCode.BAD_COMMAND
+            assert "status" in await client.call({"do": "status"}), "the connection stays usable"
 
-    served(tmp_path, story)
+    run_with_server(tmp_path, scenario)
 
 
-def test_a_line_without_an_end_is_refused(tmp_path: Path) -> None:
-    async def story(control: ControlServer) -> None:
+def test_overlong_line_closes_the_connection(tmp_path: Path) -> None:
+    async def scenario(control: ControlServer) -> None:
         async with Client(tmp_path) as client:
-            answer = await client.ask(b"x" * (LINE_BYTES_MAX + 1))
-            assert answer == {"error": f"a request has at most {LINE_BYTES_MAX} bytes"}
+            answer = await client.call(b"x" * (LINE_BYTES_MAX + 1))
+            assert answer["code"] == ErrorCode.BAD_COMMAND
             assert await client.reader.read() == b""
 
-    served(tmp_path, story)
+    run_with_server(tmp_path, scenario)
 
 
-def test_too_many_clients_are_turned_away(tmp_path: Path) -> None:
-    async def story(control: ControlServer) -> None:
+def test_client_limit_is_enforced(tmp_path: Path) -> None:
+    async def scenario(control: ControlServer) -> None:
         clients = [await Client(tmp_path).__aenter__() for _ in range(CLIENTS_MAX)]
         for client in clients:
-            assert "status" in await client.ask({"do": "status"})
+            assert "status" in await client.call({"do": "status"})
         async with Client(tmp_path) as late:
-            assert "clients are connected already" in (await late.answer())["error"]
+            assert (await late.answer())["code"] == ErrorCode.TOO_MANY_CLIENTS
         for client in clients:
             await client.__aexit__()
 
-    served(tmp_path, story)
+    run_with_server(tmp_path, scenario)
 
 
-def test_a_client_that_takes_no_answer_is_cut_off(tmp_path: Path) -> None:
-    async def story(control: ControlServer) -> None:
-        cut_off = asyncio.Event()
+def test_client_that_does_not_read_is_disconnected(tmp_path: Path) -> None:
+    async def scenario(control: ControlServer) -> None:
+        disconnected = asyncio.Event()
         watcher = logging.Handler()
-        watcher.emit = lambda record: cut_off.set()  # type: ignore[method-assign]
+        watcher.emit = lambda record: disconnected.set()  # type: ignore[method-assign]
         logger = logging.getLogger("hamgr.control")
         logger.addHandler(watcher)
         logger.setLevel(logging.DEBUG)
@@ -330,12 +339,12 @@ def test_a_client_that_takes_no_answer_is_cut_off(tmp_path: Path) -> None:
             async with Client(tmp_path) as slow, Client(tmp_path) as other:
                 slow.writer.transport.pause_reading()  # type: ignore[attr-defined]
                 await slow.send({"do": "recorder", "count": 200_000})
-                assert "status" in await other.ask({"do": "status"}), "others are served meanwhile"
-                await cut_off.wait()
+                assert "status" in await other.call({"do": "status"}), "others are served meanwhile"
+                await disconnected.wait()
                 slow.writer.transport.resume_reading()  # type: ignore[attr-defined]
                 assert not (await slow.reader.read()).endswith(b"\n"), "the whole answer arrived"
         finally:
             logger.removeHandler(watcher)
             logger.setLevel(logging.NOTSET)
 
-    served(tmp_path, story, take_s=0.05)
+    run_with_server(tmp_path, scenario, write_timeout_s=0.05)

@@ -1,4 +1,4 @@
-"""The disk thread: order, retries, and a loop that is never held up."""
+"""Tests of the disk worker: order of jobs, retries, and isolation from the event loop."""
 
 import asyncio
 import threading
@@ -8,11 +8,11 @@ import pytest
 from hamgr.agent.disk import DiskWorker
 
 
-def test_jobs_run_in_their_order_and_report_in_the_loop_s_thread() -> None:
+def test_jobs_run_in_order_and_complete_in_the_loop_thread() -> None:
     done: list[tuple[int, bool]] = []
     main = threading.current_thread()
 
-    async def story() -> None:
+    async def scenario() -> None:
         disk = DiskWorker()
         disk.start()
         for number in range(5):
@@ -24,11 +24,11 @@ def test_jobs_run_in_their_order_and_report_in_the_loop_s_thread() -> None:
         await disk.call("wait for the rest", lambda: None)
         await disk.close(1)
 
-    asyncio.run(story())
+    asyncio.run(scenario())
     assert done == [(number, True) for number in range(5)]
 
 
-def test_a_job_that_fails_is_tried_again_before_the_next(caplog: pytest.LogCaptureFixture) -> None:
+def test_failed_job_is_retried_before_the_next_job(caplog: pytest.LogCaptureFixture) -> None:
     ran: list[str] = []
 
     def fails_twice() -> None:
@@ -36,25 +36,25 @@ def test_a_job_that_fails_is_tried_again_before_the_next(caplog: pytest.LogCaptu
         if len(ran) < 3:
             raise OSError(28, "No space left on device")
 
-    async def story() -> None:
+    async def scenario() -> None:
         disk = DiskWorker(retry_s=0.001)
         disk.start()
-        disk.submit("keep the maintenance of crm", fails_twice)
+        disk.submit("save the maintenance state of crm", fails_twice)
         await disk.call("go on", lambda: ran.append("second"))
         await disk.close(1)
 
-    asyncio.run(story())
+    asyncio.run(scenario())
     assert ran == ["first", "first", "first", "second"]
     assert [record.message for record in caplog.records] == [
-        "cannot keep the maintenance of crm: [Errno 28] No space left on device"
+        "cannot save the maintenance state of crm: [Errno 28] No space left on device"
     ]
 
 
-def test_what_is_not_worth_a_retry_does_not_hold_up_the_next() -> None:
+def test_failed_job_without_retry_does_not_delay_the_next_job() -> None:
     def fails() -> None:
         raise OSError("full")
 
-    async def story() -> str:
+    async def scenario() -> str:
         disk = DiskWorker(retry_s=3600)
         disk.start()
         disk.submit("write the flight recorder", fails, retry=False)
@@ -62,27 +62,27 @@ def test_what_is_not_worth_a_retry_does_not_hold_up_the_next() -> None:
         await disk.close(1)
         return result
 
-    assert asyncio.run(story()) == "done"
+    assert asyncio.run(scenario()) == "done"
 
 
-def test_a_call_raises_what_the_disk_says() -> None:
+def test_call_propagates_os_errors() -> None:
     def fails() -> None:
         raise OSError("full")
 
-    async def story() -> None:
+    async def scenario() -> None:
         disk = DiskWorker()
         disk.start()
         with pytest.raises(OSError, match="full"):
             await disk.call("keep the incarnation", fails)
         await disk.close(1)
 
-    asyncio.run(story())
+    asyncio.run(scenario())
 
 
-def test_the_loop_runs_on_while_the_disk_hangs() -> None:
+def test_hanging_disk_does_not_block_the_event_loop() -> None:
     hangs = threading.Event()
 
-    async def story() -> bool:
+    async def scenario() -> bool:
         disk = DiskWorker()
         disk.start()
         disk.submit("hang", lambda: hangs.wait(10) and None)
@@ -94,4 +94,4 @@ def test_the_loop_runs_on_while_the_disk_hangs() -> None:
         await disk.close(1)
         return still_hanging
 
-    assert asyncio.run(story())
+    assert asyncio.run(scenario())

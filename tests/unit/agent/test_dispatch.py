@@ -1,5 +1,4 @@
-"""Each effect reaches the one port that it is for. The ports are stand-ins that note their calls;
-what the real ones do is tested with each of them."""
+"""Tests that each effect reaches the correct port, using fake ports that record their calls."""
 
 import asyncio
 from collections.abc import Callable
@@ -8,7 +7,7 @@ from typing import Any, get_args
 import pytest
 
 from hamgr.agent.disk import DiskWorker
-from hamgr.agent.dispatch import Dispatcher, Ports
+from hamgr.agent.dispatch import Dispatcher
 from hamgr.model.effects import (
     AddAddresses,
     ArmDeadman,
@@ -36,8 +35,9 @@ from hamgr.model.events import DeadlineSet, Event, MaintenanceSaved, ServiceAnsw
 from hamgr.model.heartbeat import Heartbeat
 from hamgr.model.reasons import Code
 from hamgr.model.types import Outcome
+from hamgr.ports import Ports
 
-BEAT = Heartbeat(
+HEARTBEAT = Heartbeat(
     cluster="",
     sender="n1",
     incarnation=1,
@@ -54,11 +54,11 @@ BEAT = Heartbeat(
     echo=None,
 )
 WRITE = Write(write=4, ops=())
-CUT_OFF = RunDevice(run=5, device="ipmi", node="n2", action="off", timeout=1)
+POWER_OFF = RunDevice(run=5, device="ipmi", node="n2", action="off", timeout=1)
 RUN = RunService(run=5, group="crm", service="app", action="promote", epoch=2, timeout=1)
 
 
-class Port:
+class FakePort:
     def __init__(self, calls: list[tuple[Any, ...]], name: str) -> None:
         self._calls, self._name = calls, name
 
@@ -66,21 +66,21 @@ class Port:
         return lambda *arguments: self._calls.append((f"{self._name}.{method}", *arguments))
 
 
-class Bench:
+class Harness:
     def __init__(self) -> None:
         self.calls: list[tuple[Any, ...]] = []
         self.posted: list[Event] = []
         self.ended: list[Effect] = []
         self.disk = DiskWorker()
-        ports: Any = {name: Port(self.calls, name) for name in Ports.__dataclass_fields__}
+        ports: Any = {name: FakePort(self.calls, name) for name in Ports.__dataclass_fields__}
         self.dispatch = Dispatcher(
             Ports(**ports), self.disk, self.posted.append, ended=self.ended.append
         )
 
 
-TOLD = NotifyReplicas(group="crm", node="n2", action="promote", epoch=3)
+NOTIFY = NotifyReplicas(group="crm", node="n2", action="promote", epoch=3)
 TABLE: list[tuple[Effect, list[tuple[Any, ...]]]] = [
-    (SendHeartbeat(to="n2", heartbeat=BEAT), [("transport.send", "n2", BEAT)]),
+    (SendHeartbeat(to="n2", heartbeat=HEARTBEAT), [("transport.send", "n2", HEARTBEAT)]),
     (WRITE, [("coordinator.write", WRITE)]),
     (Read(paths=("plan",)), [("coordinator.read", ("plan",))]),
     (
@@ -102,62 +102,62 @@ TABLE: list[tuple[Effect, list[tuple[Any, ...]]]] = [
     (UnpinAddresses(group="crm", epoch=2), [("addresses.unpin", "crm", 2)]),
     (RUN, [("services.run", RUN)]),
     (CancelService(run=5), [("services.cancel", 5)]),
-    (TOLD, [("services.tell", TOLD)]),
+    (NOTIFY, [("services.tell", NOTIFY)]),
     (SaveClusterState(cluster_id="5f3a", revision=7), [("store.save_revision", "5f3a", 7)]),
     (SaveMaintenance(group="crm", epoch=2, on=True), [("store.save_maintenance", "crm", 2, True)]),
     (Log(reason=Code.ZK_LEASE_ACQUIRED(generation=2), node="n1"), []),
-    (CUT_OFF, [("devices.run", CUT_OFF)]),
+    (POWER_OFF, [("devices.run", POWER_OFF)]),
     (CancelDevice(run=5), [("devices.cancel", 5)]),
     (BeginNewIncarnation(incarnation_above=3), []),
     (Exit(), []),
 ]
 
 
-def performed(bench: Bench, *effects: Effect) -> None:
-    async def story() -> None:
-        bench.disk.start()
+def perform_all(harness: Harness, *effects: Effect) -> None:
+    async def scenario() -> None:
+        harness.disk.start()
         for effect in effects:
-            bench.dispatch.perform(effect)
-        await bench.disk.call("wait for the rest", lambda: None)
-        await bench.disk.close(1)
+            harness.dispatch.perform(effect)
+        await harness.disk.call("wait for the rest", lambda: None)
+        await harness.disk.close(1)
 
-    asyncio.run(story())
+    asyncio.run(scenario())
 
 
 @pytest.mark.parametrize(
     ("effect", "calls"), TABLE, ids=[type(effect).__name__ for effect, _ in TABLE]
 )
-def test_the_port(effect: Effect, calls: list[tuple[Any, ...]]) -> None:
-    bench = Bench()
-    performed(bench, effect)
-    assert bench.calls == calls
+def test_effect_calls_its_port(effect: Effect, calls: list[tuple[Any, ...]]) -> None:
+    harness = Harness()
+    perform_all(harness, effect)
+    assert harness.calls == calls
 
 
-def test_the_table_knows_every_effect() -> None:
+def test_table_covers_every_effect() -> None:
     assert {type(effect) for effect, _ in TABLE} == set(get_args(Effect))
 
 
 def test_maintenance_is_confirmed_when_it_is_on_disk() -> None:
-    bench = Bench()
-    performed(bench, SaveMaintenance(group="crm", epoch=2, on=True))
-    assert bench.posted == [MaintenanceSaved(group="crm", on=True)]
+    harness = Harness()
+    perform_all(harness, SaveMaintenance(group="crm", epoch=2, on=True))
+    assert harness.posted == [MaintenanceSaved(group="crm", on=True)]
 
 
-def test_the_end_of_a_life_is_passed_on() -> None:
-    bench = Bench()
-    performed(bench, BeginNewIncarnation(incarnation_above=3), Exit())
-    assert bench.ended == [BeginNewIncarnation(incarnation_above=3), Exit()]
+def test_end_of_incarnation_is_forwarded() -> None:
+    harness = Harness()
+    perform_all(harness, BeginNewIncarnation(incarnation_above=3), Exit())
+    assert harness.ended == [BeginNewIncarnation(incarnation_above=3), Exit()]
 
 
-def test_a_life_is_over_when_all_that_it_asked_for_is_answered() -> None:
-    bench = Bench()
-    outstanding, emptied = bench.dispatch.outstanding, []
+def test_outstanding_empties_when_all_results_have_arrived() -> None:
+    harness = Harness()
+    outstanding, emptied = harness.dispatch.outstanding, []
     outstanding.emptied = lambda: emptied.append(True)
-    performed(
-        bench,
+    perform_all(
+        harness,
         WRITE,
         RUN,
-        CUT_OFF,
+        POWER_OFF,
         SetDeadline(deadline=1, serial=6, confirm=True),
         SetDeadline(deadline=1, serial=7),
     )
@@ -168,13 +168,15 @@ def test_a_life_is_over_when_all_that_it_asked_for_is_answered() -> None:
     )
     for answer in answers:
         assert outstanding and not emptied
-        outstanding.answered(answer)
+        outstanding.note_result(answer)
     assert not outstanding and emptied == [True]
 
 
-def test_a_report_is_one_line_with_its_facts(caplog: pytest.LogCaptureFixture) -> None:
+def test_log_effect_writes_one_line_with_structured_fields(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
     with caplog.at_level("INFO"):
-        performed(Bench(), Log(reason=Code.ACTIVE(epoch=3), group="crm", node="n1"))
+        perform_all(Harness(), Log(reason=Code.ACTIVE(epoch=3), group="crm", node="n1"))
     (line,) = caplog.records
-    assert line.getMessage() == "crm: n1: active under epoch 3"
+    assert line.getMessage() == f"crm: n1: {Code.ACTIVE(epoch=3)}"
     assert (line.reason, line.facts) == ("ACTIVE", {"epoch": 3})  # type: ignore[attr-defined]

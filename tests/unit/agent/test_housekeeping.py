@@ -1,77 +1,95 @@
-"""When garbage is collected, the watchdog fed, and the recorder written: never at a bad moment."""
+"""Tests of when garbage is collected, systemd is notified and the recorder is flushed."""
 
 import asyncio
 from pathlib import Path
+from typing import Any, cast
 
 from hypothesis import given
 from hypothesis import strategies as st
 
 from hamgr.agent.disk import DiskWorker
-from hamgr.agent.housekeeping import COLLECTION, OVERDUE, QUIET, ROOM, Housekeeping
+from hamgr.agent.housekeeping import (
+    GC_HEADROOM,
+    GC_INTERVAL,
+    GC_INTERVAL_MAX,
+    QUIET_PERIOD,
+    Housekeeping,
+)
 from hamgr.agent.recorder import Recorder, read
 from hamgr.model.effects import Effect, Log, RunService, SetDeadline, Write
 from hamgr.model.events import StopRequested, Tick
 from hamgr.model.reasons import Code
 from hamgr.model.types import MILLISECOND, NEVER, SECOND, Instant
 
-ACCUSED = Log(reason=Code.SUSPECTED(peer="n2"))
+SUSPECTED = Log(reason=Code.SUSPECTED(peer="n2"))
 
 
-class House:
-    def __init__(self, directory: Path = Path(), watchdog: int = 0) -> None:
+class Harness:
+    """A Housekeeping object with a manual clock. The harness also acts as its runtime."""
+
+    def __init__(self, watchdog: int = 0) -> None:
         self.now: Instant = 1_000 * SECOND
+        self.systemd_watchdog = watchdog
         self.collected: list[Instant] = []
-        self.told: list[str] = []
-        self.woken: list[Instant] = []
-        self.line = "member in round 1"
-        self.recorder, self.disk = Recorder(directory), DiskWorker()
-        self.house = Housekeeping(
-            self.recorder,
-            self.disk,
-            collect=lambda: self.collected.append(self.now),
-            awake=self.woken.append,
-            notify=self.told.append,
-            status=lambda now: self.line,
-            watchdog=watchdog,
-            stop_takes=300 * SECOND,
+        self.notifications: list[str] = []
+        self.line = "online"
+        self.housekeeping = self.create(Recorder(Path()), DiskWorker())
+        self.housekeeping.flush = lambda now: None  # type: ignore[method-assign]
+
+    def create(self, recorder: Recorder, disk: DiskWorker) -> Housekeeping:
+        return Housekeeping(
+            recorder,
+            disk,
+            cast(Any, self),
+            status_line=lambda now: self.line,
+            max_stop_time=lambda: 300 * SECOND,
         )
-        self.house.flush = lambda now: None  # type: ignore[method-assign]
 
-    def tick(self, after: int, *effects: Effect, room: int = 100 * MILLISECOND) -> None:
-        """Let time pass, then an event with these effects, then the idle moment after it."""
+    def notify(self, message: str) -> None:
+        self.notifications.append(message)
+
+    def collect_garbage(self) -> None:
+        self.collected.append(self.now)
+
+    def on_idle(self, now: Instant) -> None:
+        pass
+
+    def tick(self, after: int, *effects: Effect, headroom: int = 100 * MILLISECOND) -> None:
+        """Advance the clock, record an event with these effects, and run the idle tasks."""
         self.now += after
-        self.house.record(self.now, Tick(), list(effects))
-        self.house.idle(self.now, self.now + room)
+        self.housekeeping.record(self.now, Tick(), list(effects))
+        self.housekeeping.idle(self.now, self.now + headroom)
 
 
-def test_garbage_is_collected_every_so_often_in_the_steady_state() -> None:
-    house = House()
+def test_garbage_is_collected_periodically_in_the_steady_state() -> None:
+    harness = Harness()
     for _ in range(400):
-        house.tick(100 * MILLISECOND, SetDeadline(deadline=1, serial=1), Write(write=1, ops=()))
+        harness.tick(100 * MILLISECOND, SetDeadline(deadline=1, serial=1), Write(write=1, ops=()))
     gaps = [
-        later - sooner for sooner, later in zip(house.collected, house.collected[1:], strict=False)
+        later - sooner
+        for sooner, later in zip(harness.collected, harness.collected[1:], strict=False)
     ]
     assert len(gaps) >= 3
-    assert set(gaps) == {COLLECTION}
+    assert set(gaps) == {GC_INTERVAL}
 
 
-def test_monitors_that_run_all_the_time_are_the_steady_state() -> None:
-    """Garbage was never collected beside them, nor systemd told who is active."""
-    house, monitor = (
-        House(),
+def test_monitors_do_not_end_the_steady_state() -> None:
+    """Frequent monitors must not suppress garbage collection or the status line."""
+    harness, monitor = (
+        Harness(),
         RunService(run=1, group="crm", service="db", action="monitor", epoch=1, timeout=SECOND),
     )
-    for _ in range(4 * COLLECTION // (200 * MILLISECOND)):
-        house.tick(200 * MILLISECOND, monitor)
-    assert len(house.collected) == 4
-    assert house.told == ["STATUS=member in round 1"]
+    for _ in range(4 * GC_INTERVAL // (200 * MILLISECOND)):
+        harness.tick(200 * MILLISECOND, monitor)
+    assert len(harness.collected) == 4
+    assert harness.notifications == ["STATUS=online"]
 
 
-def test_garbage_is_collected_also_where_something_is_always_due() -> None:
-    house = House()
-    for _ in range(2 * OVERDUE // (200 * MILLISECOND)):
-        house.tick(200 * MILLISECOND, room=ROOM // 2)
-    assert 2 <= len(house.collected) <= 3
+def test_garbage_is_eventually_collected_without_headroom() -> None:
+    harness = Harness()
+    for _ in range(2 * GC_INTERVAL_MAX // (200 * MILLISECOND)):
+        harness.tick(200 * MILLISECOND, headroom=GC_HEADROOM // 2)
+    assert 2 <= len(harness.collected) <= 3
 
 
 @given(
@@ -79,84 +97,79 @@ def test_garbage_is_collected_also_where_something_is_always_due() -> None:
         st.tuples(st.integers(1, 2 * SECOND), st.booleans(), st.integers(0, SECOND)), max_size=60
     )
 )
-def test_never_between_the_evidence_and_what_follows(moments: list[tuple[int, bool, int]]) -> None:
-    house = House()
-    stirred: list[Instant] = []
-    rooms: dict[Instant, int] = {}
-    for after, stirs, room in moments:
-        house.tick(after, *([ACCUSED] if stirs else []), room=room)
-        rooms[house.now] = room
-        if stirs:
-            stirred.append(house.now)
-    for moment in house.collected:
-        assert all(not moment - QUIET < at <= moment for at in stirred)
+def test_garbage_is_never_collected_shortly_after_a_change(
+    moments: list[tuple[int, bool, int]],
+) -> None:
+    harness = Harness()
+    changes: list[Instant] = []
+    headrooms: dict[Instant, int] = {}
+    for after, is_change, headroom in moments:
+        harness.tick(after, *([SUSPECTED] if is_change else []), headroom=headroom)
+        headrooms[harness.now] = headroom
+        if is_change:
+            changes.append(harness.now)
+    for moment in harness.collected:
+        assert all(not moment - QUIET_PERIOD < at <= moment for at in changes)
         assert (
-            rooms[moment] >= ROOM
-            or moment - max((at for at in house.collected if at < moment), default=-NEVER)
-            >= OVERDUE
+            headrooms[moment] >= GC_HEADROOM
+            or moment - max((at for at in harness.collected if at < moment), default=-NEVER)
+            >= GC_INTERVAL_MAX
         )
 
 
-def test_the_watchdog_is_fed_four_times_within_its_time() -> None:
-    house = House(watchdog=2 * SECOND)
+def test_watchdog_is_fed_four_times_per_timeout() -> None:
+    harness = Harness(watchdog=2 * SECOND)
     for _ in range(40):
-        house.tick(100 * MILLISECOND, ACCUSED)
-    assert house.told.count("WATCHDOG=1") == 8
+        harness.tick(100 * MILLISECOND, SUSPECTED)
+    assert harness.notifications.count("WATCHDOG=1") == 8
 
 
-def test_without_ticks_the_watchdog_starves() -> None:
-    house = House(watchdog=2 * SECOND)
+def test_watchdog_is_fed_only_when_the_engine_is_idle() -> None:
+    harness = Harness(watchdog=2 * SECOND)
     for _ in range(40):
-        house.house.record(house.now, Tick(), [])
-    assert house.told == []
+        harness.housekeeping.record(harness.now, Tick(), [])
+    assert harness.notifications == []
 
 
 def test_without_a_watchdog_nothing_is_fed() -> None:
-    house = House()
-    house.tick(100 * MILLISECOND)
-    assert "WATCHDOG=1" not in house.told
+    harness = Harness()
+    harness.tick(100 * MILLISECOND)
+    assert "WATCHDOG=1" not in harness.notifications
 
 
-def test_a_stop_is_given_the_time_that_its_services_may_take_and_no_more() -> None:
-    """systemd would kill it at TimeoutStopSec, in the middle of a demote (sd_notify(3))."""
-    house = House()
-    house.tick(10 * SECOND)
-    assert house.told == ["STATUS=member in round 1"]
-    house.house.record(house.now, StopRequested(reason="asked to"), [])
+def test_stop_timeout_is_extended_only_for_the_service_timeouts() -> None:
+    """Without the extension, systemd would kill the agent at TimeoutStopSec during a demote."""
+    harness = Harness()
+    harness.tick(10 * SECOND)
+    assert harness.notifications == ["STATUS=online"]
+    harness.housekeeping.record(harness.now, StopRequested(reason="SIGTERM"), [])
     for _ in range(600):
-        house.tick(SECOND)
-    extensions = [line for line in house.told if line == "EXTEND_TIMEOUT_USEC=10000000"]
+        harness.tick(SECOND)
+    extensions = [line for line in harness.notifications if line == "EXTEND_TIMEOUT_USEC=10000000"]
     assert len(extensions) == 60
 
 
-def test_the_status_is_told_when_it_changes() -> None:
-    house = House()
-    for line in ("member in round 1", "member in round 1", "lapsed in round 1"):
-        house.line = line
-        house.tick(2 * SECOND)
-    assert house.told == ["STATUS=member in round 1", "STATUS=lapsed in round 1"]
+def test_status_line_is_sent_only_when_it_changes() -> None:
+    harness = Harness()
+    for line in ("online", "online", "expired"):
+        harness.line = line
+        harness.tick(2 * SECOND)
+    assert harness.notifications == ["STATUS=online", "STATUS=expired"]
 
 
-def test_the_recorder_is_flushed_once_at_a_time_and_loses_nothing(tmp_path: Path) -> None:
+def test_overlapping_flushes_lose_no_entries(tmp_path: Path) -> None:
     recorder, disk = Recorder(tmp_path), DiskWorker()
     recorder.open()
-    house = Housekeeping(
-        recorder,
-        disk,
-        collect=lambda: None,
-        awake=lambda now: None,
-        notify=lambda line: None,
-        status=lambda now: "",
-    )
+    housekeeping = Harness().create(recorder, disk)
 
-    async def story() -> None:
+    async def scenario() -> None:
         disk.start()
         for second in range(5):
-            house.record(second * SECOND, Tick(), [])
-            house.idle(second * SECOND, second * SECOND)
-        await disk.call("wait for the rest", lambda: None)
-        house.flush(6 * SECOND)
+            housekeeping.record(second * SECOND, Tick(), [])
+            housekeeping.idle(second * SECOND, second * SECOND)
+        await disk.call("wait for the queued jobs", lambda: None)
+        housekeeping.flush(6 * SECOND)
         await disk.close(1)
 
-    asyncio.run(story())
+    asyncio.run(scenario())
     assert [entry.at for entry in read(tmp_path)] == [second * SECOND for second in range(5)]

@@ -1,9 +1,8 @@
-"""The loop by itself: order, lateness, timers. Clock and engine are stand-ins, so that a stall is a
-number and not a sleep."""
+"""Tests of the engine loop with a fake clock and engine: event order, lateness and timers."""
 
 from collections.abc import Callable
 
-from hamgr.agent.loop import LATE, EngineLoop
+from hamgr.agent.loop import LATENESS_THRESHOLD, EngineLoop
 from hamgr.engine.inspect import Snapshot
 from hamgr.model.effects import Effect, Read
 from hamgr.model.events import (
@@ -30,12 +29,12 @@ class Timer:
 
 
 class World:
-    """A clock that is set by hand, the timers, and an engine that notes what it is told."""
+    """A manual clock, a timer factory, and a fake engine that records its events."""
 
     def __init__(self) -> None:
         self.now: Instant = 1_000 * MILLISECOND
-        self.told: list[tuple[Event, Instant]] = []
-        self.answers: dict[type[Event], list[Effect]] = {}
+        self.handled: list[tuple[Event, Instant]] = []
+        self.effects_by_event: dict[type[Event], list[Effect]] = {}
         self.next: Callable[[Instant], Instant] = lambda now: now + 100 * MILLISECOND
         self.done: list[Effect] = []
         self.on_effect: Callable[[Effect], None] = lambda effect: None
@@ -52,10 +51,10 @@ class World:
         )
 
     def handle(self, event: Event, now: Instant) -> list[Effect]:
-        self.told.append((event, now))
+        self.handled.append((event, now))
         if isinstance(event, Tick):
             self.due = self.next(now)
-        return self.answers.get(type(event), [])
+        return self.effects_by_event.get(type(event), [])
 
     def deadline(self) -> Instant:
         return self.due
@@ -76,64 +75,64 @@ class World:
         return timer
 
     def wake(self, at: Instant) -> None:
-        """Let the armed timer fire at that instant."""
+        """Fire the armed timer at the given instant."""
         timer = self.armed()
         timer.cancelled = True
         self.now = at
         timer.callback()
 
     def events(self) -> list[str]:
-        return [type(event).__name__ for event, _ in self.told]
+        return [type(event).__name__ for event, _ in self.handled]
 
 
 def effect(name: str) -> Read:
     return Read(paths=(name,))
 
 
-def begun() -> World:
+def started() -> World:
     world = World()
     world.loop.begin(world)
-    world.told.clear()
+    world.handled.clear()
     return world
 
 
 def test_the_first_event_is_a_tick() -> None:
     world = World()
     world.loop.begin(world)
-    assert world.told == [(Tick(), world.now)]
+    assert world.handled == [(Tick(), world.now)]
 
 
-def test_the_timer_is_armed_for_the_engine_s_deadline() -> None:
-    world = begun()
+def test_timer_is_armed_for_the_engine_deadline() -> None:
+    world = started()
     assert world.armed().at == world.due
 
 
-def test_a_timer_that_fires_early_waits_on() -> None:
-    world = begun()
+def test_timer_that_fires_early_is_rearmed() -> None:
+    world = started()
     due = world.due
     world.wake(due - 1)
-    assert world.told == []
+    assert world.handled == []
     assert world.armed().at == due
     world.wake(due)
-    assert world.told == [(Tick(), due)]
+    assert world.handled == [(Tick(), due)]
 
 
 def test_only_one_timer_is_armed_at_a_time() -> None:
-    world = begun()
+    world = started()
     for number in range(5):
         world.due = world.now + (number + 2) * MILLISECOND
         world.loop.post(StopRequested())
     assert world.armed().at == world.now + 6 * MILLISECOND
 
 
-def test_effects_are_carried_out_before_what_they_post_is_handled() -> None:
-    world = begun()
-    world.answers = {StopRequested: [effect("a"), effect("b")], DeadlineSet: [effect("c")]}
+def test_events_posted_by_effects_wait_for_the_remaining_effects() -> None:
+    world = started()
+    world.effects_by_event = {StopRequested: [effect("a"), effect("b")], DeadlineSet: [effect("c")]}
 
     def post_at_once(done: Effect) -> None:
         if done == effect("a"):
             world.loop.post(DeadlineSet(serial=1))
-            assert world.events() == ["StopRequested"], "handled in the middle of another's effects"
+            assert world.events() == ["StopRequested"], "the event was handled between two effects"
 
     world.on_effect = post_at_once
     world.loop.post(StopRequested())
@@ -142,17 +141,17 @@ def test_effects_are_carried_out_before_what_they_post_is_handled() -> None:
 
 
 def test_an_event_is_handled_before_post_returns() -> None:
-    world = begun()
+    world = started()
     world.loop.post(StopRequested())
     assert world.events() == ["StopRequested"]
 
 
-def test_a_late_loop_tells_so_before_anything_received() -> None:
-    world = begun()
+def test_lateness_is_reported_before_received_events() -> None:
+    world = started()
     late = world.due + 40 * MILLISECOND
     world.now = late
     world.loop.post(StopRequested())  # asyncio runs readers before timers
-    assert world.told == [
+    assert world.handled == [
         (LoopDelayed(lateness=40 * MILLISECOND), late),
         (Tick(), late),
         (StopRequested(), late),
@@ -160,15 +159,15 @@ def test_a_late_loop_tells_so_before_anything_received() -> None:
     assert world.loop.worst_lateness == 40 * MILLISECOND
 
 
-def test_lateness_below_the_threshold_is_not_worth_a_word() -> None:
-    world = begun()
-    world.wake(world.due + LATE)
+def test_lateness_below_the_threshold_is_not_reported() -> None:
+    world = started()
+    world.wake(world.due + LATENESS_THRESHOLD)
     assert world.events() == ["Tick"]
 
 
 def test_slow_effects_count_as_lateness() -> None:
-    world = begun()
-    world.answers = {StopRequested: [effect("slow")]}
+    world = started()
+    world.effects_by_event = {StopRequested: [effect("slow")]}
     due = world.due
 
     def stall(done: Effect) -> None:
@@ -176,19 +175,19 @@ def test_slow_effects_count_as_lateness() -> None:
 
     world.on_effect = stall
     world.loop.post(StopRequested())
-    assert world.told[1][0] == LoopDelayed(lateness=300 * MILLISECOND)
+    assert world.handled[1][0] == LoopDelayed(lateness=300 * MILLISECOND)
 
 
-def test_a_deadline_in_the_past_does_not_hold_the_loop_up() -> None:
+def test_past_deadline_does_not_cause_a_busy_loop() -> None:
     world = World()
     world.next = lambda now: now - 1
     world.loop.begin(world)
-    assert world.events() == ["Tick"], "a second tick without leaving the loop to others"
+    assert world.events() == ["Tick"], "the loop ticked twice without yielding"
     assert world.armed().at > world.now
 
 
-def test_a_bug_of_the_engine_ends_the_feeding_once() -> None:
-    world = begun()
+def test_engine_exception_stops_the_loop_and_is_reported_once() -> None:
+    world = started()
     bug = AssertionError("two holders")
 
     def raises(event: Event, now: Instant) -> list[Effect]:
@@ -202,9 +201,9 @@ def test_a_bug_of_the_engine_ends_the_feeding_once() -> None:
     assert all(timer.cancelled for timer in world.timers)
 
 
-def test_an_effect_that_raises_is_a_bug_too() -> None:
-    world = begun()
-    world.answers = {StopRequested: [effect("a"), effect("b")]}
+def test_effect_exception_stops_the_loop() -> None:
+    world = started()
+    world.effects_by_event = {StopRequested: [effect("a"), effect("b")]}
 
     def raises(done: Effect) -> None:
         raise KeyError("no such group")
@@ -212,11 +211,11 @@ def test_an_effect_that_raises_is_a_bug_too() -> None:
     world.on_effect = raises
     world.loop.post(StopRequested())
     assert len(world.errors) == 1
-    assert world.done == [effect("a")], "nothing goes on after a bug"
+    assert world.done == [effect("a")], "no further effect may run after an exception"
 
 
-def test_the_next_engine_is_told_what_is_known() -> None:
-    world = begun()
+def test_next_engine_receives_the_cached_state() -> None:
+    world = started()
     facts: list[Event] = [
         ConditionChanged(group="crm", ok=False),
         ZooKeeperChanged(connected=True),
@@ -229,31 +228,31 @@ def test_the_next_engine_is_told_what_is_known() -> None:
     world.loop.end()
     between = RecordRead(path="plan", record=None, version=9)
     world.loop.post(between)
-    world.told.clear()
+    world.handled.clear()
     world.loop.begin(world)
-    assert [event for event, _ in world.told] == [Tick(), facts[0], facts[1], facts[4], between]
+    assert [event for event, _ in world.handled] == [Tick(), facts[0], facts[1], facts[4], between]
 
 
-def test_requests_that_are_gone_are_forgotten() -> None:
-    world = begun()
+def test_deleted_requests_are_dropped_from_the_cache() -> None:
+    world = started()
     world.loop.post(RecordRead(path="requests/1", record=Request(id="1", kind="clear"), version=0))
     world.loop.post(RecordRead(path="requests/1", record=None, version=-1))
-    assert world.loop.known.events() == []
+    assert world.loop.replay.events() == []
 
 
-def test_records_of_a_lost_connection_are_not_told_again() -> None:
-    world = begun()
+def test_records_of_a_lost_connection_are_not_replayed() -> None:
+    world = started()
     world.loop.post(ZooKeeperChanged(connected=True))
     world.loop.post(RecordRead(path="plan", record=None, version=9))
     world.loop.post(ZooKeeperChanged(connected=False))
     world.loop.end()
-    world.told.clear()
+    world.handled.clear()
     world.loop.begin(world)
     assert world.events() == ["Tick", "ZooKeeperChanged"]
 
 
-def test_what_is_intercepted_does_not_reach_the_engine() -> None:
-    world = begun()
+def test_intercepted_events_do_not_reach_the_engine() -> None:
+    world = started()
     seen: list[Event] = []
 
     def own(event: Event) -> bool:
@@ -265,11 +264,11 @@ def test_what_is_intercepted_does_not_reach_the_engine() -> None:
     world.loop.post(mine)
     world.loop.post(theirs)
     assert seen == [mine, theirs]
-    assert [event for event, _ in world.told] == [theirs]
+    assert [event for event, _ in world.handled] == [theirs]
 
 
-def test_everything_handled_is_recorded_in_its_order() -> None:
-    world = begun()
+def test_events_are_recorded_in_order() -> None:
+    world = started()
     world.now = world.due + 40 * MILLISECOND
     world.loop.post(StopRequested())
     assert [type(event).__name__ for event in world.recorded[-3:]] == [
@@ -279,14 +278,14 @@ def test_everything_handled_is_recorded_in_its_order() -> None:
     ]
 
 
-def test_housekeeping_comes_when_the_engine_has_nothing_left_to_do() -> None:
-    world = begun()
+def test_idle_callback_runs_when_the_queue_is_empty() -> None:
+    world = started()
     calls: list[tuple[Instant, list[str]]] = []
     world.loop.idle = lambda now, due: calls.append((due, world.events()))
-    world.answers = {StopRequested: [effect("a")]}
+    world.effects_by_event = {StopRequested: [effect("a")]}
     world.on_effect = lambda done: world.loop.post(DeadlineSet(serial=1))
     world.loop.post(StopRequested())
-    assert calls == [(world.due, ["StopRequested", "DeadlineSet"])], "not between the two"
+    assert calls == [(world.due, ["StopRequested", "DeadlineSet"])], "only after both events"
     at = world.due
     world.wake(at)
     assert calls[1:] == [(at + 100 * MILLISECOND, ["StopRequested", "DeadlineSet", "Tick"])]

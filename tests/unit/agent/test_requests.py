@@ -1,4 +1,4 @@
-"""An operator's request reaches the leader although the server that took it died."""
+"""Tests of submitting operator requests when ZooKeeper writes fail or time out."""
 
 import asyncio
 
@@ -6,72 +6,78 @@ import pytest
 
 from hamgr.agent import requests
 from hamgr.agent.calls import PendingCalls
-from hamgr.agent.requests import RequestSubmitter
+from hamgr.agent.requests import SUBMITTED, RequestSubmitter
+from hamgr.control import CommandError, ErrorCode
 from hamgr.model.effects import Write
 from hamgr.model.events import RecordRead, WriteAnswered
 from hamgr.model.records import Request
 from hamgr.model.types import Outcome
 
-ORDER = Request(id="r1", kind="down", node="n2")
+REQUEST = Request(id="r1", kind="down", node="n2")
 
 
-class Server:
-    """Answers writes with these outcomes, one after the other."""
+class FakeCoordinator:
+    """Answers successive writes with the given outcomes."""
 
-    trouble = ""
+    access_error = ""
 
-    def __init__(self, answers: PendingCalls, *outcomes: Outcome) -> None:
-        self.answers, self.outcomes, self.written = answers, list(outcomes), list[Write]()
+    def __init__(self, calls: PendingCalls, *outcomes: Outcome) -> None:
+        self.calls, self.outcomes, self.written = calls, list(outcomes), list[Write]()
 
     def write(self, effect: Write) -> None:
         self.written.append(effect)
         outcome = self.outcomes.pop(0)
         asyncio.get_running_loop().call_soon(
-            self.answers.take, WriteAnswered(write=effect.write, outcome=outcome)
+            self.calls.resolve, WriteAnswered(write=effect.write, outcome=outcome)
         )
 
 
-def ask(*outcomes: Outcome, within_s: float = 5.0) -> tuple[Request | None, Server, list[str]]:
-    """Return the answer to a request that the leader carries out as soon as it is there."""
+def submit(
+    *outcomes: Outcome, within_s: float = 5.0
+) -> tuple[Request | None, FakeCoordinator, list[str]]:
+    """Submit a request that the leader completes at once. Returns the result and what happened."""
 
-    async def story() -> tuple[Request | None, Server, list[str]]:
-        answers, told = PendingCalls(), list[str]()
-        server = Server(answers, *outcomes)
-        asked = RequestSubmitter(answers, server)  # type: ignore[arg-type]
+    async def scenario() -> tuple[Request | None, FakeCoordinator, list[str]]:
+        calls, progress = PendingCalls(), list[str]()
+        coordinator = FakeCoordinator(calls, *outcomes)
+        submitter = RequestSubmitter(calls, coordinator)  # type: ignore[arg-type]
 
-        def say(text: str) -> None:
-            told.append(text)
-            if text == "the request is before the leader":
+        def on_progress(text: str) -> None:
+            progress.append(text)
+            if text == SUBMITTED:
                 done = Request(id="r1", kind="down", node="n2", state="done")
-                asked.read(RecordRead(path="requests/r1", version=1, record=done))
+                submitter.observe(RecordRead(path="requests/r1", version=1, record=done))
 
-        return await asked.ask(ORDER, say, within_s), server, told
+        return await submitter.submit(REQUEST, on_progress, within_s), coordinator, progress
 
-    return asyncio.run(story())
+    return asyncio.run(scenario())
 
 
 @pytest.fixture(autouse=True)
-def at_once(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(requests, "AGAIN_S", 0.0)
+def no_retry_delay(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(requests, "RETRY_S", 0.0)
 
 
-def test_a_request_whose_answer_was_lost_is_made_again_until_it_is_there() -> None:
-    answer, server, told = ask(Outcome.UNKNOWN, Outcome.REFUSED, Outcome.UNKNOWN, Outcome.CONFLICT)
+def test_write_with_unknown_outcome_is_repeated_until_zookeeper_responds() -> None:
+    answer, coordinator, progress = submit(
+        Outcome.UNKNOWN, Outcome.REFUSED, Outcome.UNKNOWN, Outcome.CONFLICT
+    )
     assert answer is not None and answer.state == "done"
-    assert {write.ops[0].path for write in server.written} == {"requests/r1"}
-    assert told == [
-        "ZooKeeper did not answer, and is asked again",
-        "the request is before the leader",
+    assert {write.ops[0].path for write in coordinator.written} == {"requests/r1"}
+    assert progress == [
+        "ZooKeeper did not respond; retrying",
+        SUBMITTED,
     ]
 
 
 @pytest.mark.parametrize(
     ("outcome", "reason"),
     [
-        (Outcome.REFUSED, "this node is not connected to it"),
-        (Outcome.CONFLICT, "the cluster has no data there yet"),
+        (Outcome.REFUSED, "this node is not connected"),
+        (Outcome.CONFLICT, "the cluster has not been initialized yet"),
     ],
 )
-def test_what_was_never_taken_is_an_error(outcome: Outcome, reason: str) -> None:
-    with pytest.raises(ConnectionError, match=f"ZooKeeper did not take the request: {reason}"):
-        ask(outcome)
+def test_rejected_write_raises_an_error(outcome: Outcome, reason: str) -> None:
+    with pytest.raises(CommandError, match=reason) as caught:
+        submit(outcome)
+    assert caught.value.code is ErrorCode.ZOOKEEPER_UNAVAILABLE

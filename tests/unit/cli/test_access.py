@@ -74,7 +74,7 @@ def test_cleaning_up_needs_no_zookeeper(
     monkeypatch.setattr("hamgr.cli.agent.cleanup", cleaned.append)
     found = run("agent", "--config", file, "--node", "n1", "--cleanup")
     assert found.exit_code == 0
-    assert [place.document for place in cleaned] == [load(file)]
+    assert [startup.config for startup in cleaned] == [load(file)]
 
 
 @pytest.mark.parametrize("command", [["history"], ["switchover", "crm", "--yes"]])

@@ -1,4 +1,4 @@
-"""How long systemd is asked to wait for a clean-up; what one removes is tested on real machines."""
+"""Tests of the startup cleanup with fake adapters. The integration tests use real ones."""
 
 import asyncio
 from collections.abc import Mapping
@@ -22,36 +22,36 @@ def _spec(*groups: GroupSpec) -> ClusterSpec:
     return ClusterSpec(name="c", nodes=(), groups=groups, timing=timing_for_interval(1))
 
 
-class Dog:
-    """A watchdog to which progress is told."""
+class FakeWatchdog:
+    """A watchdog that records whether it was fed."""
 
     def __init__(self) -> None:
-        self.told = asyncio.Event()
+        self.fed = asyncio.Event()
 
     def progress(self, now: int) -> None:
-        self.told.set()
+        self.fed.set()
 
 
-def test_cleaning_that_goes_on_feeds_the_watchdog_and_fails_as_it_fails(
+def test_cleanup_feeds_the_watchdog_and_propagates_errors(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(cleanup, "FED_S", 0.01)
+    monkeypatch.setattr(cleanup, "FEED_INTERVAL_S", 0.01)
 
-    async def story() -> None:
-        dog = Dog()
+    async def scenario() -> None:
+        watchdog = FakeWatchdog()
 
         async def clean() -> None:
-            await dog.told.wait()
+            await watchdog.fed.wait()
             raise OSError("something is left")
 
-        await cleanup.feeding(clean(), dog)
+        await cleanup.feed_watchdog_during(clean(), watchdog)
 
     with pytest.raises(OSError, match="something is left"):
-        asyncio.run(asyncio.wait_for(story(), 60))
+        asyncio.run(asyncio.wait_for(scenario(), 60))
 
 
-class Stuck:
-    """Addresses that are removed when it is said, and a disk without maintenance."""
+class BlockedAddresses:
+    """An address adapter that fails once `may_end` is set, and a store without maintenance."""
 
     def __init__(self) -> None:
         self.may_end = asyncio.Event()
@@ -65,68 +65,68 @@ class Stuck:
 
 
 @pytest.mark.parametrize("times", [0, 1, 10])
-def test_systemd_is_asked_to_wait_for_as_long_as_it_may_take_and_no_longer(
+def test_systemd_timeout_is_extended_only_up_to_the_limit(
     monkeypatch: pytest.MonkeyPatch, times: int
 ) -> None:
-    monkeypatch.setattr(cleanup, "PATIENT", 20 * MILLISECOND)
-    told: list[str] = []
+    monkeypatch.setattr(cleanup, "TIMEOUT_EXTENSION", 20 * MILLISECOND)
+    recorded: list[str] = []
 
     async def clean() -> None:
-        stuck = cast(Any, Stuck())
-        sweep = Cleanup(
+        blocked = cast(Any, BlockedAddresses())
+        job = Cleanup(
             "n1",
             _spec(),
             _spec(),
-            addresses=stuck,
-            services=stuck,
-            store=stuck,
-            answers=PendingCalls(),
+            addresses=blocked,
+            services=blocked,
+            store=blocked,
+            calls=PendingCalls(),
         )
 
-        def tell(word: str) -> None:
-            told.append(word)
-            if len(told) == times:
+        def notify(message: str) -> None:
+            recorded.append(message)
+            if len(recorded) == times:
                 end_later()
 
         def end_later() -> None:
-            asyncio.get_running_loop().call_later(0.1, stuck.may_end.set)
+            asyncio.get_running_loop().call_later(0.1, blocked.may_end.set)
 
         if not times:
             end_later()
         with pytest.raises(OSError, match="something is left"):
-            await sweep.run_patiently(tell, times * 10 * MILLISECOND)
+            await job.run_under_systemd(notify, times * 10 * MILLISECOND)
 
     asyncio.run(clean())
-    assert told == ["EXTEND_TIMEOUT_USEC=10000000"] * times
+    assert recorded == ["EXTEND_TIMEOUT_USEC=10000000"] * times
 
 
-async def _sweep(
-    services: object, answers: PendingCalls, now: ClusterSpec, before: ClusterSpec
+async def _clean_up(
+    services: object, calls: PendingCalls, current: ClusterSpec, merged: ClusterSpec
 ) -> None:
-    """Sweep a node that has these services, and no addresses."""
-    empty = Stuck()
+    """Clean up a node that has these services and no VIPs."""
+    empty = BlockedAddresses()
     empty.clean = lambda keep: asyncio.sleep(0)  # type: ignore[method-assign]
     async with asyncio.timeout(60):
         await Cleanup(
             "n1",
-            now,
-            before,
+            current,
+            merged,
             addresses=cast(Any, empty),
             store=cast(Any, empty),
-            answers=answers,
+            calls=calls,
             services=cast(Any, services),
         ).run()
 
 
-class Gone:
-    """A service whose commands are not on this node; a probe may have found it all the same."""
+class MissingCommands:
+    """A service whose start and stop commands are not installed, although a probe finds it."""
 
-    def __init__(self, answers: PendingCalls) -> None:
-        self.answers, self.killed = answers, list[str]()
+    def __init__(self, calls: PendingCalls) -> None:
+        self.calls, self.killed = calls, list[str]()
 
     def run(self, effect: RunService) -> None:
         asyncio.get_running_loop().call_soon(
-            self.answers.take,
+            self.calls.resolve,
             ServiceAnswered(
                 run=effect.run,
                 group=effect.group,
@@ -142,32 +142,32 @@ class Gone:
         self.killed.append(group)
 
 
-@pytest.mark.parametrize("tells", [False, True], ids=["a hook", "an agent that found it before"])
-def test_a_command_that_is_not_on_the_node_keeps_it_out_only_if_there_is_something_to_stop(
-    tells: bool,
+@pytest.mark.parametrize("has_status", [False, True], ids=["hook", "probe finds it running"])
+def test_missing_command_fails_cleanup_only_if_the_service_is_running(
+    has_status: bool,
 ) -> None:
-    """A slip in the path of a new hook, and no node came back from its next boot (bug)."""
+    """A typo in the path of a new hook must not keep nodes from joining after a reboot."""
     group = GroupSpec(
         name="crm",
         nodes=("n1", "n2"),
-        services=(ServiceSpec(name="db", actions=("start", "stop"), has_status=tells),),
+        services=(ServiceSpec(name="db", actions=("start", "stop"), has_status=has_status),),
     )
 
-    services = Gone(answers := PendingCalls())
+    services = MissingCommands(calls := PendingCalls())
     with (
-        pytest.raises(OSError, match="crm/db does not stop: no such file")
-        if tells
+        pytest.raises(OSError, match="crm/db failed to stop: no such file")
+        if has_status
         else (nullcontext())
     ):
-        asyncio.run(_sweep(services, answers, _spec(group), _spec(group)))
-    assert services.killed == ([] if tells else ["crm"])
+        asyncio.run(_clean_up(services, calls, _spec(group), _spec(group)))
+    assert services.killed == ([] if has_status else ["crm"])
 
 
-class Stubborn:
-    """A service that stops only once it was killed: before, a stop fails, or hangs."""
+class UnstoppableService:
+    """A service whose stop fails or hangs until its processes have been killed."""
 
-    def __init__(self, answers: PendingCalls, hangs: bool) -> None:
-        self.answers, self.hangs, self.killed = answers, hangs, asyncio.Event()
+    def __init__(self, calls: PendingCalls, hangs: bool) -> None:
+        self.calls, self.hangs, self.killed = calls, hangs, asyncio.Event()
         self.waiting: list[asyncio.Task[None]] = []
 
     def run(self, effect: RunService) -> None:
@@ -176,14 +176,14 @@ class Stubborn:
     async def _stop(self, effect: RunService) -> None:
         if self.hangs:
             await self.killed.wait()
-        self.answers.take(
+        self.calls.resolve(
             ServiceAnswered(
                 run=effect.run,
                 group=effect.group,
                 service=effect.service,
                 action=effect.action,
                 ok=self.killed.is_set(),
-                reason="it goes on",
+                reason="still running",
             )
         )
 
@@ -192,8 +192,8 @@ class Stubborn:
 
 
 @pytest.mark.parametrize("hangs", [False, True])
-def test_what_does_not_stop_is_killed_before_others_start_it(hangs: bool) -> None:
-    """The switch of the agent that is gone is gone as well by then."""
+def test_service_that_does_not_stop_is_killed_within_stop_within(hangs: bool) -> None:
+    """The cleanup must kill it, because the previous agent's deadman has exited."""
     group = GroupSpec(
         name="crm",
         nodes=("n1", "n2"),
@@ -202,26 +202,26 @@ def test_what_does_not_stop_is_killed_before_others_start_it(hangs: bool) -> Non
     )
 
     async def clean(group: GroupSpec) -> None:
-        answers = PendingCalls()
-        await _sweep(Stubborn(answers, hangs), answers, _spec(group), _spec(group))
+        calls = PendingCalls()
+        await _clean_up(UnstoppableService(calls, hangs), calls, _spec(group), _spec(group))
 
     asyncio.run(clean(group))
     if not hangs:
-        with pytest.raises(OSError, match="crm/db does not stop: it goes on"):
+        with pytest.raises(OSError, match="crm/db failed to stop: still running"):
             asyncio.run(clean(replace(group, stop_within=0)))
 
 
-class Told:
-    """Services that run, and stop as they are told."""
+class RecordingServices:
+    """Running services that record their actions, all of which succeed."""
 
-    def __init__(self, answers: PendingCalls) -> None:
-        self.answers, self.told = answers, list[str]()
+    def __init__(self, calls: PendingCalls) -> None:
+        self.calls, self.recorded = calls, list[str]()
 
     def run(self, effect: RunService) -> None:
         if effect.action != "probe":
-            self.told.append(f"{effect.action} {effect.service}")
+            self.recorded.append(f"{effect.action} {effect.service}")
         asyncio.get_running_loop().call_soon(
-            self.answers.take,
+            self.calls.resolve,
             ServiceAnswered(
                 run=effect.run,
                 group=effect.group,
@@ -233,8 +233,8 @@ class Told:
         )
 
 
-def test_what_rests_goes_on_unless_the_file_has_it_no_more() -> None:
-    """A replica that was renamed ran on beside the new one after a restart of the agent (bug)."""
+def test_replicas_and_clones_keep_running_unless_they_are_orphans() -> None:
+    """After a restart of the agent, a renamed replica must not keep running under its old name."""
 
     def replica(name: str) -> ServiceSpec:
         return ServiceSpec(
@@ -252,16 +252,16 @@ def test_what_rests_goes_on_unless_the_file_has_it_no_more() -> None:
             services=tuple(ServiceSpec(name=name, actions=("start", "stop")) for name in names),
         )
 
-    now = GroupSpec(name="crm", nodes=("n1",), services=(replica("db"),))
-    before = replace(now, services=(replica("db"), replica("pg")))
+    current = GroupSpec(name="crm", nodes=("n1",), services=(replica("db"),))
+    merged = replace(current, services=(replica("db"), replica("pg")))
 
-    services = Told(answers := PendingCalls())
+    services = RecordingServices(calls := PendingCalls())
     asyncio.run(
-        _sweep(
+        _clean_up(
             services,
-            answers,
-            _spec(now, balancer("proxy")),
-            _spec(before, balancer("proxy", "old")),
+            calls,
+            _spec(current, balancer("proxy")),
+            _spec(merged, balancer("proxy", "old")),
         )
     )
-    assert sorted(services.told) == ["demote pg", "stop old", "stop pg"]
+    assert sorted(services.recorded) == ["demote pg", "stop old", "stop pg"]

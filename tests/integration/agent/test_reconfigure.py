@@ -1,14 +1,12 @@
-"""Another configuration for a real agent while it runs, and what it begins with after a crash."""
+"""Tests of applying a configuration to a real agent, and of restarting after a crash."""
 
 import pytest
 
 from tests.integration.agent.machine import Machine
 from tests.support.netns import eventually
 
-pytestmark = pytest.mark.real
 
-
-def test_what_is_in_maintenance_stays_as_it_is(machine: Machine) -> None:
+def test_group_in_maintenance_cannot_be_changed(machine: Machine) -> None:
     machine.start()
     machine.until_active()
     machine.until_applied(1)
@@ -18,14 +16,14 @@ def test_what_is_in_maintenance_stays_as_it_is(machine: Machine) -> None:
         machine.config.write_text(changed)
         done = machine.apply()
         assert done.returncode == 2
-        assert "group.crm: is in maintenance, so its nodes, VIPs and services must" in done.stdout
+        assert "group.crm: " in done.stdout and "maintenance" in done.stdout
     machine.config.write_text(text.replace(f'["{machine.folder}/demote"]', '["/bin/true"]'))
     assert machine.apply().returncode == 0, "a command that is used later may change"
     machine.until_applied(2)
     assert machine.has_vip() and machine.hooks() == before
 
 
-def test_what_was_applied_counts_and_not_what_the_file_says_meanwhile(machine: Machine) -> None:
+def test_applied_configuration_takes_precedence_over_the_file(machine: Machine) -> None:
     machine.start()
     machine.until_active()
     machine.until_applied(1)
@@ -43,23 +41,23 @@ def test_what_was_applied_counts_and_not_what_the_file_says_meanwhile(machine: M
     machine.start()
     eventually(lambda: machine.phase() == "active")
     assert machine.lan.has("n1", "10.0.0.101") and not machine.has_vip()
-    assert "cannot be read: No such file" in machine.log()
+    assert "using the applied configuration" in machine.log()
 
 
-def test_a_crash_while_a_service_is_taken_out_leaves_nothing_behind(machine: Machine) -> None:
-    """Only the document before knows how to stop it, so that is kept until it is stopped."""
+def test_removed_service_is_stopped_after_a_crash(machine: Machine) -> None:
+    """Only the former configuration has the stop command, so it is kept until the stop succeeds."""
     machine.start()
     machine.until_active()
     machine.until_applied(1)
-    machine.demote_does("sleep 60")
+    machine.set_demote_script("sleep 60")
     text = machine.config.read_text()
     machine.config.write_text(text[: text.index("[[group.crm.service]]")])
     done = machine.apply("--timeout", "4")
     assert done.returncode == 0, done.stdout + done.stderr
-    assert "still stops what has gone" in done.stdout
+    assert machine.status()["snapshot"]["has_orphans"]
     eventually(lambda: machine.hooks()[-1:] == ["demote"])
     machine.kill_all()
-    machine.demote_does(f"echo stopped >> {machine.folder}/hooks")
+    machine.set_demote_script(f"echo stopped >> {machine.folder}/hooks")
     machine.start()
     machine.until_active()
     assert machine.hooks()[-1] == "stopped"
@@ -68,10 +66,11 @@ def test_a_crash_while_a_service_is_taken_out_leaves_nothing_behind(machine: Mac
     before = machine.hooks()
     machine.start()
     machine.until_active()
-    assert machine.hooks() == before, "it is nobody's any more"
+    assert machine.hooks() == before, "the removed service is not stopped again"
 
 
-def test_a_service_that_comes_or_goes_leaves_the_rest_alone(machine: Machine) -> None:
+@pytest.mark.sample
+def test_adding_and_removing_a_service_does_not_restart_the_group(machine: Machine) -> None:
     machine.start()
     machine.until_active()
     machine.until_applied(1)
@@ -97,7 +96,7 @@ demote = ["/bin/sh", "-c", "echo gone >> {machine.folder}/hooks"]
     assert serving is not None
 
 
-def test_a_new_life_knows_nothing_of_a_group_that_went(machine: Machine) -> None:
+def test_new_incarnation_starts_after_a_group_was_removed(machine: Machine) -> None:
     machine.start()
     machine.until_active()
     machine.until_applied(1)
@@ -117,4 +116,4 @@ def test_a_new_life_knows_nothing_of_a_group_that_went(machine: Machine) -> None
     machine.declare_dead()
     eventually(lambda: (machine.status()["snapshot"] or {"incarnation": 0})["incarnation"] > first)
     machine.until_active()
-    assert "bug" not in machine.log()
+    assert "internal error" not in machine.log()

@@ -1,4 +1,4 @@
-"""Which document an agent begins with: what was applied, whatever the node's file says."""
+"""Tests of the choice between the applied configuration and the local file at startup."""
 
 from pathlib import Path
 
@@ -12,7 +12,7 @@ APPLIED = GOOD.replace("[group.crm", "[group.erp")
 
 
 @pytest.mark.parametrize(
-    ("file", "counts"),
+    ("file", "expected"),
     [
         (GOOD, "applied"),
         (
@@ -29,15 +29,14 @@ APPLIED = GOOD.replace("[group.crm", "[group.erp")
     ],
     ids=["VIPs in a group of another name", "another driver", "another cluster", "broken"],
 )
-def test_the_file_counts_only_where_no_running_cluster_could_take_it_over(
-    tmp_path: Path, file: str, counts: str
+def test_local_file_is_used_only_for_changes_that_need_a_cluster_restart(
+    tmp_path: Path, file: str, expected: str
 ) -> None:
-    """Two nodes that were restarted with an old file took an address that a third one had, in a
-    group of another name (bug)."""
+    """A node that restarts with an outdated file must not add a VIP that another group holds."""
     config = tmp_path / "hamgr.toml"
     config.write_text(file)
     DirectoryStore(tmp_path, {}, boot="monday").save_configuration(Configuration(3, APPLIED, ()))
-    found = startup.load_startup_config(
+    chosen = startup.load_startup_config(
         config, lambda document: "n1", tmp_path, tmp_path, files=False
     )
-    assert (found.revision, found.text) == ((3, APPLIED) if counts == "applied" else (0, file))
+    assert (chosen.revision, chosen.text) == ((3, APPLIED) if expected == "applied" else (0, file))

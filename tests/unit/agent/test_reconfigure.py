@@ -1,0 +1,286 @@
+"""Tests of the configuration manager with a fake engine state, configurator and ZooKeeper."""
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from typing import Any
+
+import pytest
+from msgspec.structs import replace
+
+from hamgr.agent import reconfigure as module
+from hamgr.agent.calls import PendingCalls
+from hamgr.agent.disk import DiskWorker
+from hamgr.agent.reconfigure import ConfigManager
+from hamgr.control import CommandError, ErrorCode
+from hamgr.engine.apply import ConfigState
+from hamgr.engine.inspect import config_state
+from hamgr.model.effects import Write
+from hamgr.model.events import ConfigurationApplied, Event, RecordRead, WriteAnswered
+from hamgr.model.reasons import Reason
+from hamgr.model.records import CONFIG, PLAN, ConfigRecord
+from hamgr.model.spec import ClusterSpec
+from hamgr.model.types import MILLISECOND, Outcome
+from hamgr.ports import ConfigRefusedError, NodeConfig, RefusalCode
+from tests.unit.engine import cluster as engines
+from tests.unit.engine.test_scripts import ScriptRunner
+
+SPEC = ClusterSpec(name="crm", nodes=())
+CURRENT = ConfigRecord(revision=4, document="old", digest="old")
+UNUSABLE = Reason("UNUSABLE")
+
+
+@pytest.fixture(autouse=True)
+def fake_engine(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Read the engine state from the harness, and shorten the intervals."""
+    monkeypatch.setattr(module, "config_state", lambda harness: harness.state)
+    monkeypatch.setattr(module, "RECHECK_INTERVAL", 20 * MILLISECOND)
+    monkeypatch.setattr(module, "REFUSAL_RETRY", 100 * MILLISECOND)
+
+
+class Harness:
+    """A ConfigManager. The harness acts as its engine, configurator and coordinator."""
+
+    def __init__(self, is_leader: bool) -> None:
+        self.steps: list[str] = []
+        self.written: list[Write] = []
+        self.outcome = Outcome.DONE
+        self.refusals: dict[str, str] = {}
+        self.state = ConfigState(spec=SPEC, is_leader=is_leader)
+        self.calls, self.disk = PendingCalls(), DiskWorker()
+        self.disk.start()
+        fake: Any = self
+        self.manager = ConfigManager(
+            node_config(CURRENT, has_former=False),
+            engine=lambda: fake,
+            post=self.post,
+            configurator=fake,
+            coordinator=fake,
+            disk=self.disk,
+            calls=self.calls,
+        )
+
+    def sign(self, record: ConfigRecord) -> ConfigRecord:
+        return record
+
+    def check(self, record: ConfigRecord, plan: object) -> NodeConfig:
+        self.steps.append(f"check {record.document}")
+        if reason := self.refusals.get(record.document):
+            raise ConfigRefusedError(RefusalCode.NO_INTERFACE, reason)
+        return node_config(record, has_former=True)
+
+    async def prepare(self, config: NodeConfig) -> None:
+        self.steps.append("prepare")
+
+    def save(self, record: ConfigRecord, *, keep_former: bool) -> None:
+        self.steps.append(f"save {record.revision}{'' if keep_former else ' only'}")
+
+    def commit(self, config: NodeConfig) -> None:
+        self.steps.append(f"commit {config.record.digest}")
+
+    async def prune(self) -> None:
+        self.steps.append("prune")
+
+    def post(self, event: Event) -> None:
+        assert isinstance(event, ConfigurationApplied)
+        self.set_state(refused_digest=event.refused, is_config_checked=True)
+        self.steps.append(f"post {event.digest}" + (event.refused and f", not {event.refused}"))
+
+    def write(self, write: Write) -> None:
+        self.written.append(write)
+        event = WriteAnswered(write=write.write, outcome=self.outcome)
+        asyncio.get_running_loop().call_soon(self.calls.resolve, event)
+
+    def set_state(self, **changes: Any) -> None:
+        self.state = replace(self.state, **changes)
+
+    def read(self, record: ConfigRecord | None, version: int = 0) -> None:
+        self.manager.observe(RecordRead(path=CONFIG, record=record, version=version))
+
+
+def node_config(record: ConfigRecord, *, has_former: bool) -> NodeConfig:
+    return NodeConfig(record=record, spec=SPEC, merged_spec=SPEC, has_former=has_former, rings={})
+
+
+def config(revision: int, document: str = "new") -> ConfigRecord:
+    return ConfigRecord(revision=revision, document=document, digest=document, applied_by="root@n9")
+
+
+def run(scenario: Callable[[Harness], Awaitable[None]], is_leader: bool = False) -> Harness:
+    async def main() -> Harness:
+        harness = Harness(is_leader)
+        harness.manager.start()
+        try:
+            await scenario(harness)
+        finally:
+            harness.manager.close()
+            await harness.disk.close(1)
+        return harness
+
+    return asyncio.run(main())
+
+
+async def pause() -> None:
+    """Give the manager time to do something that it must not do."""
+    await asyncio.sleep(0.2)
+
+
+async def until(condition: Callable[[], object]) -> None:
+    for _ in range(3000):
+        if condition():
+            return
+        await asyncio.sleep(0.01)
+    raise AssertionError("timed out")
+
+
+def test_steps_run_in_order() -> None:
+    async def scenario(harness: Harness) -> None:
+        harness.read(config(5))
+        await until(lambda: "save 5 only" in harness.steps)
+
+    expected = ["check new", "prepare", "save 5", "commit new", "post new", "prune", "save 5 only"]
+    assert run(scenario).steps == expected
+
+
+def test_former_configuration_is_kept_while_orphans_run() -> None:
+    async def scenario(harness: Harness) -> None:
+        harness.set_state(has_orphans=True)
+        harness.read(config(5))
+        await until(lambda: "post new" in harness.steps)
+        await pause()
+        assert harness.steps[-1] == "post new"
+        harness.set_state(has_orphans=False)
+        await until(lambda: harness.steps[-2:] == ["prune", "save 5 only"])
+
+    run(scenario)
+
+
+def test_removed_group_is_an_orphan_until_its_last_service_has_stopped() -> None:
+    story = ScriptRunner()
+    for line in (
+        "cluster groups=app,lb services=a:unit,b:unit clone=lb",
+        "advance 6s",
+        "configure groups=app",
+        "advance 6ms",
+    ):
+        story.run(line)
+    nodes = story.cluster.engines.values()
+    assert all(config_state(engine).has_orphans for engine in nodes), "one service still runs"
+    story.run("advance 1s")
+    assert not any(config_state(engine).has_orphans for engine in nodes)
+
+
+@pytest.mark.parametrize(
+    ("applied", "digest"), [(CURRENT, "old"), (config(5), "new"), (None, "old")]
+)
+def test_new_engine_is_notified_only_after_zookeeper_is_usable(
+    applied: ConfigRecord | None, digest: str
+) -> None:
+    """A node that missed a change must not start its replicas with the old parameters."""
+
+    async def scenario(harness: Harness) -> None:
+        harness.set_state(is_config_checked=False, zookeeper_problem=UNUSABLE)
+        harness.read(applied)
+        await pause()
+        assert not harness.steps
+        harness.set_state(zookeeper_problem=None)
+        harness.manager.observe(RecordRead(path=PLAN, record=None, version=0))
+        await until(lambda: f"post {digest}" in harness.steps)
+
+    run(scenario)
+
+
+def test_removal_of_an_active_group_waits_for_its_successor(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """A successor with the old configuration would briefly take the group over."""
+    monkeypatch.setattr(module, "SUCCESSOR_TIMEOUT", 60_000 * MILLISECOND)
+    holder = config_state(engines.settled(engines.Cluster(engines.SPEC)).engines["n1"])
+    assert holder.active_groups == ("crm",)
+
+    async def scenario(harness: Harness) -> None:
+        harness.set_state(plan=holder.plan, active_groups=("crm",), peer_digests=(("n2", "old"),))
+        harness.read(config(5))
+        await until(lambda: "prepare" in harness.steps)
+        await pause()
+        assert harness.steps == ["check new", "prepare"]
+        harness.set_state(peer_digests=(("n2", "new"),))
+        await until(lambda: "post new" in harness.steps)
+
+    run(scenario)
+
+
+def test_only_the_leader_publishes_over_a_missing_or_older_record() -> None:
+    async def scenario(harness: Harness) -> None:
+        def has_written(kind: str) -> bool:
+            return any(write.ops[0].kind == kind for write in harness.written)
+
+        harness.read(None, -1)
+        await (until(lambda: has_written("create")) if harness.state.is_leader else pause())
+        harness.read(config(3), 7)
+        await (until(lambda: has_written("set")) if harness.state.is_leader else pause())
+
+    writes = run(scenario, is_leader=True).written
+    assert [(op.kind, op.record) for op in writes[0].ops] == [
+        ("create", replace(CURRENT, applied_by="the first leader"))
+    ]
+    assert [(op.kind, op.version) for op in writes[-1].ops] == [("set", 7)]
+    assert run(scenario).written == []
+
+
+def test_unusable_zookeeper_data_is_neither_applied_nor_overwritten() -> None:
+    async def scenario(harness: Harness) -> None:
+        harness.set_state(zookeeper_problem=UNUSABLE)
+        harness.read(config(5))
+        await pause()
+        harness.read(None, -1)
+        await pause()
+
+    harness = run(scenario, is_leader=True)
+    assert (harness.steps, harness.written) == ([], [])
+
+
+def test_refused_configuration_is_retried_and_logged_once(caplog: pytest.LogCaptureFixture) -> None:
+    async def scenario(harness: Harness) -> None:
+        harness.refusals["new"] = "eth9 is missing"
+        harness.read(config(5))
+        await until(lambda: harness.steps.count("check new") >= 3)
+        reply = harness.manager.describe()
+        assert (reply["refusal_code"], reply["refused"]) == ("no-interface", "eth9 is missing")
+        assert {*harness.steps} == {"check new", "post old, not new"}
+        assert reply["own"] == CURRENT
+        harness.refusals.clear()
+        await until(lambda: "post new" in harness.steps)
+        assert harness.manager.refusal is None
+
+    run(scenario)
+    assert caplog.text.count("eth9 is missing") == 1
+
+
+@pytest.mark.parametrize(
+    ("revision", "refusal", "outcome", "code"),
+    (
+        (5, "", Outcome.DONE, None),
+        (4, "", Outcome.DONE, ErrorCode.CONFLICT),
+        (5, "eth9 is missing", Outcome.DONE, ErrorCode.CONFIG_REFUSED),
+        (5, "", Outcome.CONFLICT, ErrorCode.CONFLICT),
+        (5, "", Outcome.UNKNOWN, ErrorCode.OUTCOME_UNKNOWN),
+    ),
+)
+def test_apply_replaces_the_record_or_fails_with_a_code(
+    revision: int, refusal: str, outcome: Outcome, code: ErrorCode | None
+) -> None:
+    progress: list[str] = []
+
+    async def scenario(harness: Harness) -> None:
+        harness.read(config(4, "old"), 7)
+        harness.refusals["newer"], harness.outcome = refusal, outcome
+        await harness.manager.apply(config(revision, "newer"), progress.append)
+
+    if code is None:
+        (write,) = run(scenario).written
+        assert [(op.kind, op.version) for op in write.ops] == [("set", 7)]
+        assert len(progress) == 1
+    else:
+        with pytest.raises(CommandError, match=refusal or None) as caught:
+            run(scenario)
+        assert (caught.value.code, progress) == (code, [])

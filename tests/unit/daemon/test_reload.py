@@ -1,0 +1,92 @@
+"""Tests of checking a configuration from ZooKeeper, which may come from an attacker."""
+
+from pathlib import Path
+from typing import Any
+
+import pytest
+from msgspec.structs import replace
+
+from hamgr.config.keys import sign_config
+from hamgr.config.load import parse
+from hamgr.daemon import reload
+from hamgr.daemon.reload import NodeState, check_config
+from hamgr.model.records import ConfigRecord
+from hamgr.ports import ConfigRefusedError, RefusalCode
+from tests.unit.config.files import GOOD
+
+KEY = bytes(range(32))
+
+
+def unsigned(text: str) -> ConfigRecord:
+    return ConfigRecord(revision=2, document=text, digest="d")
+
+
+def signed(text: str) -> ConfigRecord:
+    return sign_config(unsigned(text), KEY)
+
+
+def refusal(record: ConfigRecord, merged_text: str = GOOD) -> tuple[RefusalCode | None, str]:
+    """Return the code and message with which n1 refuses the record, or (None, "")."""
+    config, merged = parse(GOOD).document, parse(merged_text).document
+    assert config is not None and merged is not None
+    state = NodeState(
+        node="n1",
+        config=config,
+        merged=merged,
+        plan=None,
+        maintenance=(),
+        missing_in_maintenance=lambda config: (),
+        keys=(KEY,),
+    )
+    try:
+        check_config(record, state)
+    except ConfigRefusedError as error:
+        return error.code, str(error)
+    return None, ""
+
+
+def test_unsigned_configuration_is_refused_without_parsing(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Write access to ZooKeeper must not give access to a parser that runs as root."""
+
+    def fail(*arguments: Any) -> None:
+        raise AssertionError("the configuration was parsed")
+
+    monkeypatch.setattr(reload, "parse", fail)
+    assert refusal(unsigned(GOOD))[0] is RefusalCode.INVALID_SIGNATURE
+
+
+@pytest.mark.parametrize(
+    "text",
+    ["x = " + "1" * 5000, "x = " + "[" * 20_000, "x = " + "[" * 20_000 + "]" * 20_000, "\0"],
+    ids=["long number", "unclosed arrays", "deep nesting", "zero byte"],
+)
+def test_malformed_configuration_is_refused(text: str) -> None:
+    assert refusal(unsigned(text))[0] is RefusalCode.INVALID_SIGNATURE
+    assert refusal(signed(text))[0] is RefusalCode.INVALID
+
+
+def test_signature_of_another_configuration_is_refused() -> None:
+    assert refusal(signed(GOOD)) == (None, "")
+    assert refusal(replace(signed(GOOD), document=GOOD + "# "))[0] is RefusalCode.INVALID_SIGNATURE
+
+
+def test_fence_device_with_a_missing_secret_is_refused(tmp_path: Path) -> None:
+    secret = tmp_path / "password"
+    device = (
+        f'[fence.pdu]\ncommand = "/bin/true"\nnodes = ["n1"]\n'
+        f'secrets = {{ password = "{secret}" }}\n'
+    )
+    code, message = refusal(signed(GOOD + device))
+    assert code is RefusalCode.UNUSABLE_FILE
+    assert f"fence.pdu.secrets.password: {secret}" in message
+    secret.write_text("secret")
+    secret.chmod(0o600)
+    assert refusal(signed(GOOD + device)) == (None, "")
+
+
+def test_name_of_an_orphan_cannot_be_reused_with_another_driver() -> None:
+    """Only the original driver can stop a removed service that is still running."""
+    former = GOOD[: GOOD.index('promote = "')] + 'driver = "ocf"\nagent = "ocf:heartbeat:Dummy"\n'
+    code, message = refusal(signed(GOOD), former)
+    assert code is RefusalCode.UNSUPPORTED_CHANGE
+    assert message.startswith("group.crm.service.app.driver")
