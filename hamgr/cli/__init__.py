@@ -1,1 +1,1 @@
-"""The command `hamgr`, one file a family of commands."""
+"""The `hamgr` command: argument parsing and output. The operations are in `hamgr.client`."""

@@ -1,4 +1,4 @@
-"""`hamgr agent`: be the agent of this node, or clean up after one that is gone."""
+"""`hamgr agent`: run the agent, or clean up after an agent that has died."""
 
 import sys
 from pathlib import Path
@@ -6,6 +6,8 @@ from pathlib import Path
 import click
 
 from hamgr.adapters.runtime.lock import AgentRunsError
+from hamgr.cli.options import STATE_DIR
+from hamgr.client.agent import RUN_DIR
 from hamgr.config.load import (
     DEFAULT_FILE,
     IdentityError,
@@ -20,73 +22,85 @@ from hamgr.options.issues import ConfigError
 from hamgr.options.secrets import SecretFileError
 
 EX_CONFIG = 78
-"""Exit status for a configuration that cannot be used (sysexits.h): no restart would help."""
+"""The exit status for an unusable configuration (sysexits.h). systemd does not restart on it."""
 
 
 @click.command()
 @click.option(
-    "--config", type=click.Path(path_type=Path), default=Path(DEFAULT_FILE), show_default=True
+    "--config",
+    type=click.Path(path_type=Path),
+    default=Path(DEFAULT_FILE),
+    show_default=True,
+    help="Configuration file.",
 )
 @click.option(
     "--node",
     envvar="HAMGR_NODE",
     show_envvar=True,
     metavar="NAME",
-    help="Which node this is; default: found by host name or address.",
+    help="Name of this node. Default: detected by host name or address.",
 )
 @click.option(
-    "--run-dir", type=click.Path(path_type=Path), default=Path("/run/hamgr"), show_default=True
+    "--run-dir",
+    type=click.Path(path_type=Path),
+    default=RUN_DIR,
+    show_default=True,
+    help="Directory for sockets and other runtime files.",
 )
 @click.option(
     "--state-dir",
     type=click.Path(path_type=Path),
-    default=Path("/var/lib/hamgr"),
+    default=STATE_DIR,
     show_default=True,
+    help="Directory for state that survives a reboot.",
 )
 @click.option(
     "--cleanup",
-    "only_clean",
+    "cleanup_only",
     is_flag=True,
-    help="Remove what an agent that is gone has left here, and exit.",
+    help="Stop the services and remove the VIPs that a dead agent left behind, then exit.",
 )
-def agent(config: Path, node: str | None, run_dir: Path, state_dir: Path, only_clean: bool) -> None:
-    """Run the agent on this node, in the foreground. Several can run on one machine, each in a
-    network namespace of its own, with its own run and state directory.
+def agent(
+    config: Path, node: str | None, run_dir: Path, state_dir: Path, cleanup_only: bool
+) -> None:
+    """Run the agent in the foreground.
 
-    SIGTERM and SIGINT stop it in order (what is active here is handed over), a second one at once.
-    SIGHUP takes a changed key file over, checks the configuration file, and logs what is wrong or
-    new.
+    SIGTERM or SIGINT hands over the active groups and stops the agent; a second signal stops it
+    immediately. SIGHUP reloads the key file and checks the configuration file without applying it.
+    Several agents can share a machine if each has its own network namespace and directories.
 
-    Exit status: 0 stopped in order, or clean; 1 it could not start, which may be mended by trying
-    again, or was stopped by a second signal, or something is left; 70 a bug of hamgr, after
-    everything exclusive was stopped; 78 the configuration cannot be used.
+    Exit status: 0 clean shutdown or cleanup; 1 temporary failure to start, forced stop, or
+    incomplete cleanup; 70 internal error, after exclusive services were stopped; 78 unusable
+    configuration.
 
-    Environment, beside the options': NOTIFY_SOCKET, WATCHDOG_USEC, WATCHDOG_PID, JOURNAL_STREAM and
-    CREDENTIALS_DIRECTORY, as systemd sets them.
+    Environment: `NOTIFY_SOCKET`, `WATCHDOG_USEC`, `WATCHDOG_PID`, `JOURNAL_STREAM` and
+    `CREDENTIALS_DIRECTORY`, as set by systemd.
     """
     try:
-        place = load_startup_config(
+        startup = load_startup_config(
             config,
             lambda document: identify_node(
                 document, node, host_names(), local_node_addresses(document)
             ),
             run_dir,
             state_dir,
-            files=not only_clean,
+            files=not cleanup_only,
         )
-        if only_clean:
-            cleanup(place)
-            click.echo(f"nothing of cluster {place.config.cluster.name} is left on {place.node}")
+        if cleanup_only:
+            cleanup(startup)
+            click.echo(
+                f"cleanup of cluster {startup.config.cluster.name} on {startup.node} is complete"
+            )
         else:
-            sys.exit(run(place))
+            sys.exit(run(startup))
     except NoMatchingNodeError as error:
-        # Early in a boot a node may have no address yet: status 78 would keep it out for good.
-        later = (
-            "an agent that starts here cleans up first"
-            if only_clean
-            else "hamgr.service tries again each second"
+        # Early during boot, the node may not have its address yet. EX_CONFIG would prevent a retry.
+        outlook = (
+            "the agent also cleans up when it starts"
+            if cleanup_only
+            else "hamgr.service retries every second"
         )
-        click.echo(f"hamgr agent: {error}; {later}", err=True)
+        click.echo(f"hamgr agent: {error}; {outlook}", err=True)
         sys.exit(1)
     except (ConfigError, IdentityError, SecretFileError) as error:
         click.echo(error, err=True)

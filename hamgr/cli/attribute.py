@@ -1,25 +1,17 @@
-"""`hamgr attribute`: the attributes of a node, as resource agents and operators set them."""
+"""`hamgr attribute`: show and set node attributes."""
 
-import sys
 from pathlib import Path
-from typing import NoReturn
 
 import click
-import msgspec
 
-from hamgr.cli.layout import printable, table
-from hamgr.cli.options import run_dir_option
-from hamgr.client.agent import AgentDown, AgentRefused, call, decode
-from hamgr.control import Attribute
+from hamgr.cli import screen
+from hamgr.cli.layout import styled_table
+from hamgr.cli.options import EXIT_REFUSED, EXIT_UNKNOWN, json_option, run_dir_option
+from hamgr.client import agent
+from hamgr.client.agent import AgentDown, AgentRefused
 
-SCHEMA = 1
-DONE, REFUSED, CANNOT_TELL = 0, 1, 3
 CLUSTER = "@cluster"
-"""In place of a node: the values of the whole cluster. No node can have this name."""
-
-
-class _Answer(msgspec.Struct):
-    attributes: tuple[Attribute, ...]
+"""Selects the cluster-wide attributes. It is not a valid node name."""
 
 
 @click.command()
@@ -30,9 +22,9 @@ class _Answer(msgspec.Struct):
 @click.option(
     "--reboot",
     is_flag=True,
-    help="Set or delete the value that is kept until NODE reboots; default: for ever.",
+    help="Set or delete a value that lasts until NODE reboots. Default: a permanent value.",
 )
-@click.option("--json", "as_json", is_flag=True, help="Print JSON (schema 1), one line.")
+@json_option
 @run_dir_option
 def attribute(
     node: str,
@@ -43,55 +35,40 @@ def attribute(
     as_json: bool,
     run_dir: Path,
 ) -> None:
-    """List the attributes of NODE, print the value of NAME, set it to VALUE, or delete it.
+    """List the attributes of NODE, print the value of NAME, or set it to VALUE.
 
-    "@cluster" in place of NODE: those of the whole cluster. The agent on this node answers at once
-    from what it knows; what is set is carried to the other nodes by ZooKeeper, as soon as it can be
-    reached.
+    Use `@cluster` as NODE for cluster-wide attributes. Values come from the local agent. Changes
+    reach the other nodes through ZooKeeper as soon as it is available.
 
-    Exit status: 0 done; 1 there is no such node or attribute, or it cannot be set; 3 no agent
-    answers.
+    Exit status: 0 done; 1 no such node or attribute, or the change was refused; 3 the agent did not
+    respond.
     """
-    changes = delete or value is not None
-    if (delete and (not name or value is not None)) or (reboot and not changes):
-        raise click.UsageError("--delete wants a NAME and no VALUE, --reboot a VALUE or --delete")
-    ask = {
-        "do": "attributes",
-        "node": "" if node == CLUSTER else node,
-        **({"name": name, "value": value, "reboot": reboot} if changes else {}),
-    }
+    is_change = delete or value is not None
+    if delete and (not name or value is not None):
+        raise click.UsageError("--delete requires NAME and does not accept VALUE")
+    if reboot and not is_change:
+        raise click.UsageError("--reboot requires VALUE or --delete")
+    target = "" if node == CLUSTER else node
     try:
-        found = decode(call(run_dir, ask), _Answer).attributes
+        if is_change:
+            attributes = agent.set_attribute(run_dir, target, name, value, until_reboot=reboot)
+        else:
+            attributes = agent.attributes(run_dir, target)
     except AgentRefused as error:
-        _fail(f"refused: {error}", REFUSED)
+        screen.fail(f"refused: {error}", EXIT_REFUSED)
     except AgentDown as error:
-        _fail(f"cannot tell: {error}", CANNOT_TELL)
-    _print(node, name, found, as_json, changes)
+        screen.fail(f"error: {error}", EXIT_UNKNOWN)
 
-
-def _print(
-    node: str, name: str, found: tuple[Attribute, ...], as_json: bool, changes: bool
-) -> None:
-    named = tuple(one for one in found if name in ("", one.name))
+    selected = [entry for entry in attributes if name in ("", entry.name)]
     if as_json:
-        click.echo(
-            msgspec.json.encode({"schema": SCHEMA, "node": node, "attributes": named}).decode()
-        )
-    elif not name and found:
-        click.echo(
-            printable(
-                table(("NAME", "VALUE", "KEPT"), [(one.name, one.value, one.kept) for one in found])
-            )
-        )
+        screen.echo_json(node=node, attributes=selected)
+    elif not name and selected:
+        rows = [(entry.name, entry.value, entry.kept) for entry in selected]
+        screen.echo_styled(styled_table(("NAME", "VALUE", "LIFETIME"), rows))
     elif not name:
-        click.echo(f"{node} has no attributes")
-    elif not changes:
-        for one in named:
-            click.echo(printable(one.value))
-    if name and not named and not changes:
-        _fail(f"{node} has no attribute {name}", REFUSED)
-
-
-def _fail(reason: str, status: int) -> NoReturn:
-    click.echo(printable(reason), err=True)
-    sys.exit(status)
+        screen.echo(f"{node} has no attributes")
+    elif not is_change:
+        for entry in selected:
+            screen.echo(entry.value)
+    if name and not selected and not is_change:
+        screen.fail(f"{node} has no attribute {name}", EXIT_REFUSED)

@@ -1,23 +1,27 @@
-"""`hamgr doctor`: looks around this node and says what is wrong, or will be, and what to do."""
+"""`hamgr doctor`: check the local node and its environment."""
 
 import sys
 from collections import Counter
 from collections.abc import Sequence
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 import click
-import msgspec
+from msgspec.structs import replace
 
 from hamgr.cli import screen
 from hamgr.cli.layout import printable, wrap
-from hamgr.cli.options import config_option, run_dir_option
-from hamgr.client import agent as client
+from hamgr.cli.options import config_option, json_option, run_dir_option
+from hamgr.client import agent
 from hamgr.client.agent import AgentDown, AgentRefused
 from hamgr.control import AgentStatus
 from hamgr.doctor.facts import Facts, Missing
 from hamgr.doctor.finding import Finding, Severity
+from hamgr.status.formatting import plural
 
-SCHEMA = 1
+if TYPE_CHECKING:
+    from rich.text import Text
+
 EXIT = {
     Severity.OK: 0,
     Severity.NOTE: 0,
@@ -25,105 +29,108 @@ EXIT = {
     Severity.FAULT: 2,
     Severity.UNKNOWN: 3,
 }
-"""Exit status of `hamgr doctor` by verdict."""
-WORDS = {Severity.UNKNOWN: "not checked", Severity.OK: "ok"}
-"""Those that are not counted by their own name."""
+COLOURS = {
+    Severity.OK: "green",
+    Severity.NOTE: "cyan",
+    Severity.WARNING: "yellow",
+    Severity.FAULT: "red",
+    Severity.UNKNOWN: "magenta",
+}
+WORST_FIRST = list(reversed(Severity))
 
 
 @click.command()
-@click.option("--all", "everything", is_flag=True, help="Show what is ok, too.")
-@click.option("--json", "as_json", is_flag=True, help="Print JSON (schema 1), one object.")
-@config_option()
+@click.option("--all", "show_passed", is_flag=True, help="Also list the checks that passed.")
+@json_option
+@config_option
 @run_dir_option
-def doctor(everything: bool, as_json: bool, config: Path, run_dir: Path) -> None:
-    """Look for what is wrong around this node, or will be: keys, rings, loss, ZooKeeper, kernel
-    settings, clock, units, fence devices; each finding with its remedy. Changes nothing.
+def doctor(show_passed: bool, as_json: bool, config: Path, run_dir: Path) -> None:
+    """Check this node and its environment, and suggest remedies.
 
-    Environment, beside the options': HAMGR_NODE, which node this is where no agent says it;
-    CREDENTIALS_DIRECTORY, as systemd sets it; TERM, as for `hamgr status`.
+    The checks cover keys, heartbeat rings, ZooKeeper, kernel settings, clocks, systemd units,
+    services and fence devices. The command changes nothing and also works without an agent.
 
-    Exit status: 0 nothing but notes; 1 warnings; 2 faults; 3 no fault was found, but not
-    everything could be checked.
+    Exit status: 0 no action needed; 1 warnings; 2 faults; 3 no faults, but some checks could not
+    run.
     """
     from hamgr.doctor.collect.gather import collect_facts
-    from hamgr.doctor.registry import examine
+    from hamgr.doctor.registry import examine, verdict
 
-    agent = _ask(run_dir)
-    if not isinstance(agent, Missing):
-        config = Path(agent.process.config)
-    facts = collect_facts(config, agent)
+    status = _agent_status(run_dir)
+    if not isinstance(status, Missing):
+        config = Path(status.process.config)
+    facts = collect_facts(config, status)
     findings = examine(facts)
-    click.echo(_json(facts, findings) if as_json else text(facts, findings, everything))
-    sys.exit(EXIT[_verdict(findings)])
-
-
-def text(
-    facts: Facts, findings: Sequence[Finding], everything: bool, width: int | None = None
-) -> str:
-    """Return findings as people read them: the worst first, each with its remedy."""
-    width = width or screen.width()
-    order = list(Severity)
-    shown = [one for one in findings if everything or one.severity is not Severity.OK]
-    shown.sort(key=lambda one: -order.index(one.severity))
-    lines = [_head(facts), ""]
-    for one, checks in _merged(shown).items():
-        lines.append(
-            wrap(f"{one.severity.upper()}  {checks}: {one.where}: {one.what}", width, "    ")
+    result = verdict(list(findings))
+    if as_json:
+        local = None if isinstance(facts.here, Missing) else facts.here
+        screen.echo_json(
+            node=local.node if local is not None else None,
+            cluster=local.document.cluster.name if local is not None else None,
+            agent=not isinstance(facts.agent, Missing),
+            findings=findings,
+            result=result,
         )
-        if one.remedy:
-            lines.append(wrap(f"    remedy: {one.remedy}", width, "    "))
-    counted = Counter(one.severity for one in findings)
-    told = ", ".join(
-        _count(severity, counted[severity]) for severity in reversed(order) if counted[severity]
-    )
-    return printable("\n".join([*lines, *([""] if shown else []), f"{_verdict(findings)}: {told}"]))
+    else:
+        screen.echo_styled(render(facts, findings, result, show_passed, screen.width()))
+    sys.exit(EXIT[result])
 
 
-def _count(severity: Severity, number: int) -> str:
-    return f"{number} {WORDS.get(severity) or severity + 's' * (number != 1)}"
+def render(
+    facts: Facts,
+    findings: Sequence[Finding],
+    result: Severity,
+    show_passed: bool,
+    width: int | None = None,
+) -> "Text":
+    """Return the report: a heading, the findings with the worst first, and a summary line."""
+    from rich.text import Text
+
+    shown = [finding for finding in findings if show_passed or finding.severity is not Severity.OK]
+    shown.sort(key=lambda finding: WORST_FIRST.index(finding.severity))
+    lines = [Text(printable(_heading(facts))), Text()]
+    for finding, checks in _merge_duplicates(shown).items():
+        label = finding.severity.upper()
+        message = f"{label}  {', '.join(checks)}: {finding.where}: {finding.what}"
+        line = Text(printable(wrap(message, width, "    ")))
+        line.stylize(COLOURS[finding.severity], 0, len(label))
+        lines.append(line)
+        if finding.remedy:
+            lines.append(Text(printable(wrap(f"    remedy: {finding.remedy}", width, "    "))))
+    if shown:
+        lines.append(Text())
+    lines.append(Text.assemble((str(result), f"bold {COLOURS[result]}"), f": {_totals(findings)}"))
+    return Text("\n").join(lines)
 
 
-def _merged(findings: Sequence[Finding]) -> dict[Finding, str]:
-    """Return each finding once, with the names of all checks that say the same."""
-    merged: dict[Finding, str] = {}
-    for one in findings:
-        same = msgspec.structs.replace(one, check="")
-        merged[same] = f"{merged[same]}, {one.check}" if same in merged else one.check
-    return merged
-
-
-def _head(facts: Facts) -> str:
-    if isinstance(facts.agent, Missing):
-        node = "this machine" if isinstance(facts.here, Missing) else facts.here.node
-        return f"doctor on {node}, without an agent: {facts.agent.reason}"
-    me = facts.agent
-    return f"doctor on {me.node}, cluster {me.spec.name}, by the agent (process {me.process.pid})"
-
-
-def _json(facts: Facts, findings: Sequence[Finding]) -> str:
-    agent, here = facts.agent, facts.here
-    node = here.node if not isinstance(here, Missing) else ""
-    cluster = here.document.cluster.name if not isinstance(here, Missing) else ""
-    return msgspec.json.encode(
-        {
-            "schema": SCHEMA,
-            "node": node,
-            "cluster": cluster,
-            "agent": not isinstance(agent, Missing),
-            "findings": findings,
-            "verdict": _verdict(findings),
-        }
-    ).decode()
-
-
-def _verdict(findings: Sequence[Finding]) -> Severity:
-    from hamgr.doctor.registry import verdict
-
-    return verdict(list(findings))
-
-
-def _ask(run_dir: Path) -> AgentStatus | Missing:
+def _agent_status(run_dir: Path) -> AgentStatus | Missing:
     try:
-        return client.status(run_dir)
+        return agent.status(run_dir)
     except (AgentDown, AgentRefused) as error:
         return Missing(str(error))
+
+
+def _heading(facts: Facts) -> str:
+    status = facts.agent
+    if isinstance(status, Missing):
+        node = "this machine" if isinstance(facts.here, Missing) else facts.here.node
+        return f"doctor on {node}, without an agent: {status.reason}"
+    return f"doctor on {status.node}, cluster {status.spec.name}, agent pid {status.process.pid}"
+
+
+def _merge_duplicates(findings: Sequence[Finding]) -> dict[Finding, list[str]]:
+    """Map each distinct finding to the names of the checks that reported it."""
+    checks: dict[Finding, list[str]] = {}
+    for finding in findings:
+        checks.setdefault(replace(finding, check=""), []).append(finding.check)
+    return checks
+
+
+def _totals(findings: Sequence[Finding]) -> str:
+    counts = Counter(finding.severity for finding in findings)
+    labels = {Severity.UNKNOWN: "not checked", Severity.OK: "ok"}
+    return ", ".join(
+        f"{count} {labels[severity]}" if severity in labels else plural(count, severity)
+        for severity in WORST_FIRST
+        if (count := counts[severity])
+    )

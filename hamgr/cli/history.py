@@ -1,40 +1,31 @@
-"""`hamgr history`: what changed in the cluster, and why; or what one node saw."""
+"""`hamgr history`: show past changes of the plan, or the local node's log."""
 
-import sys
-from collections.abc import Iterator
-from datetime import UTC, datetime
 from pathlib import Path
-from typing import Any
 
 import click
-import msgspec
-from msgspec import convert
 
-from hamgr.cli.layout import printable
-from hamgr.cli.options import config_option
-from hamgr.model.reasons import Reason
-
-SCHEMA = 1
-STATE_DIR = Path("/var/lib/hamgr")
+from hamgr.cli import screen
+from hamgr.cli.options import EXIT_UNKNOWN, STATE_DIR, config_option, json_option
+from hamgr.client.history import HistoryUnavailable, cluster_history, local_history
 
 
 @click.command()
 @click.option(
-    "-n", "--last", type=click.IntRange(1), default=50, show_default=True, help="How many entries."
+    "-n",
+    "--last",
+    type=click.IntRange(1),
+    metavar="COUNT",
+    default=50,
+    show_default=True,
+    help="Number of entries.",
 )
-@click.option(
-    "--local",
-    is_flag=True,
-    help="From this node's flight recorder: what it reported, to the millisecond.",
-)
+@click.option("--local", is_flag=True, help="Read this node's flight recorder instead.")
 @click.option(
     "--all",
-    "everything",
+    "all_events",
     is_flag=True,
-    help="With --local: every event and effect, heartbeats too.",
+    help="With --local: show every event and effect, including heartbeats.",
 )
-@click.option("--json", "as_json", is_flag=True, help="Print JSON (schema 1), one line an entry.")
-@config_option("Names ZooKeeper's servers.")
 @click.option(
     "--state-dir",
     type=click.Path(path_type=Path),
@@ -42,88 +33,31 @@ STATE_DIR = Path("/var/lib/hamgr")
     envvar="HAMGR_STATE_DIR",
     show_default=True,
     show_envvar=True,
-    help="With --local: where the agent keeps its recorder.",
+    help="With --local: the agent's state directory.",
 )
+@json_option
+@config_option
 def history(
-    last: int, local: bool, everything: bool, as_json: bool, config: Path, state_dir: Path
+    last: int, local: bool, all_events: bool, as_json: bool, config: Path, state_dir: Path
 ) -> None:
-    """Show what changed in the cluster, and why, from ZooKeeper.
+    """Show past changes of the plan and their causes.
 
-    Exit status: 0 it is shown, 3 it cannot be read.
+    The history is read from ZooKeeper. The flight recorder holds the local agent's log with
+    millisecond timestamps, and can be read while the agent and ZooKeeper are down.
+
+    Exit status: 0 shown; 3 the history cannot be read.
     """
-    if everything and not local:
-        raise click.UsageError(
-            "--all goes with --local alone: ZooKeeper has the plan's changes, "
-            "and of them all; add --local for this node's flight recorder"
-        )
+    if all_events and not local:
+        raise click.UsageError("--all requires --local")
     try:
-        entries = (list(_local(state_dir, everything)) if local else list(_shared(config, last)))[
-            -last:
-        ]
-    except (OSError, LookupError) as error:
-        click.echo(f"cannot tell: {error}", err=True)
-        sys.exit(3)
+        if local:
+            entries = local_history(state_dir, last, all_events=all_events)
+        else:
+            entries = cluster_history(config, last)
+    except HistoryUnavailable as error:
+        screen.fail(f"error: {error}", EXIT_UNKNOWN)
     for entry in entries:
-        click.echo(
-            msgspec.json.encode({"schema": SCHEMA, **entry}).decode()
-            if as_json
-            else printable(f"{entry['time']}  {entry['text']}")
-        )
-
-
-def _shared(config: Path, last: int) -> Iterator[dict[str, Any]]:
-    from hamgr.client import zookeeper
-    from hamgr.config.load import load
-    from hamgr.options.issues import ConfigError
-
-    try:
-        entries = zookeeper.read_history(load(config), last)
-    except ConfigError as error:
-        raise LookupError(str(error)) from None
-    except zookeeper.ZooKeeperUnavailable as error:
-        raise LookupError(f"{error}; `hamgr history --local` shows what this node saw") from None
-    for created_ms, entry in entries:
-        for line in entry.lines:
-            yield {
-                "time": _time(created_ms / 1000),
-                "revision": entry.revision,
-                "by": entry.by,
-                "text": f"plan {entry.revision} by {entry.by}: {line}",
-                "line": line,
-            }
-
-
-def _local(state_dir: Path, everything: bool) -> Iterator[dict[str, Any]]:
-    from hamgr.agent.recorder import read
-
-    found = False
-    for entry in read(state_dir):
-        found = True
-        when = {"time": _time(entry.wall_ns / 1e9), "monotonic_ns": entry.at}
-        if everything:
-            wanted = ", ".join(name for name, _ in entry.effects) or "-"
-            yield {
-                **when,
-                "event": entry.event,
-                "fields": entry.fields,
-                "effects": entry.effects,
-                "text": f"{entry.event} -> {wanted}",
-            }
-            continue
-        for name, effect in entry.effects:
-            if name == "Log":
-                yield {**when, **_log_entry(effect)}
-    if not found:
-        raise LookupError(f"no agent has recorded anything in {state_dir}")
-
-
-def _log_entry(report: dict[str, Any]) -> dict[str, Any]:
-    """Return the text, reason code and fields of a recorded log effect."""
-    subject = ": ".join(part for part in (report["group"], report["node"]) if part)
-    reason = convert(report["reason"], Reason)
-    text = f"{subject}: {reason}" if subject else str(reason)
-    return {"text": text, **report, "reason": reason.name, "facts": reason.facts}
-
-
-def _time(seconds: float) -> str:
-    return datetime.fromtimestamp(seconds, UTC).astimezone().isoformat(timespec="milliseconds")
+        if as_json:
+            screen.echo_json(**entry)
+        else:
+            screen.echo(f"{entry['time']}  {entry['text']}")

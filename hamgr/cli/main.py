@@ -1,11 +1,8 @@
-"""The command `hamgr`: a table of commands, each imported only when it is run.
+"""The entry point of the `hamgr` command.
 
-`hamgr --help` takes its lines from the table, so it needs none of them, and `hamgr status` imports
-nothing that another command needs.
-
-Exit status, beside those that each command gives a meaning of its own: 64 for a command line that
-cannot be understood, 70 for a bug of hamgr (EX_USAGE and EX_SOFTWARE of sysexits.h; click's 2 and
-Python's 1 would be taken for what `hamgr status` found).
+Subcommands are imported only when they run, which keeps `hamgr --help` and `hamgr status` fast.
+Usage errors and internal errors exit with the statuses of sysexits.h, because click's 2 and
+Python's 1 could be mistaken for a result of `hamgr status`.
 """
 
 import errno
@@ -23,64 +20,78 @@ from hamgr import __version__
 EX_USAGE = 64
 EX_SOFTWARE = 70
 
+HELP = """Keep services and virtual IP addresses running on a healthy node.
 
-class Entry(NamedTuple):
-    """Where a command is, and the line that --help shows for it."""
+Run the commands as root on a cluster node. Use `hamgr COMMAND -h` for details.
+
+Exit status: each command defines its own. In addition, 64 means invalid usage and 70 an internal
+error.
+
+Environment: `HAMGR_NODE` names the local node if no agent is running. `CREDENTIALS_DIRECTORY`
+locates systemd credentials. `SUDO_UID` identifies the operator in requests. `NO_COLOR` disables
+colour. Output is neither coloured nor wrapped if it is piped or if `TERM` is unset or dumb.
+"""
+
+
+class Subcommand(NamedTuple):
+    """The location of a subcommand, and its summary in `hamgr --help`."""
 
     target: str
     """module:attribute."""
     help: str
 
 
-COMMANDS: Mapping[str, Entry] = {
-    "agent": Entry("hamgr.cli.agent:agent", "Run the agent on this node."),
-    "status": Entry("hamgr.cli.status:status", "Show nodes, groups and addresses."),
-    "switchover": Entry("hamgr.cli.operate:switchover", "Move a group to another node."),
-    "standby": Entry("hamgr.cli.operate:standby", "Move everything off a node and keep it off."),
-    "resume": Entry("hamgr.cli.operate:resume", "Let a node run groups again."),
-    "maintenance": Entry("hamgr.cli.operate:maintenance", "Leave groups alone for a while."),
-    "fence": Entry("hamgr.cli.operate:fence", "Cut a node off, or say that it is down."),
-    "explain": Entry("hamgr.cli.explain:explain", "Say why a group is where it is."),
-    "why-not": Entry("hamgr.cli.explain:why_not", "Say why a group is not on a node."),
-    "clear": Entry("hamgr.cli.operate:clear", "Forget the failures of services."),
-    "attribute": Entry("hamgr.cli.attribute:attribute", "Show and set attributes of nodes."),
-    "simulate": Entry("hamgr.cli.simulate:simulate", "Show what would happen if a node fell."),
-    "history": Entry("hamgr.cli.history:history", "Show what happened, and why."),
-    "doctor": Entry("hamgr.cli.doctor:doctor", "Look for what is wrong, or will be."),
-    "config": Entry("hamgr.cli.config:config", "Check, show and apply the configuration."),
-    "rebuild": Entry("hamgr.cli.rebuild:rebuild", "Write ZooKeeper's lost data anew."),
-    "key": Entry("hamgr.cli.key:key", "Replace the cluster key, step by step."),
-    "lab": Entry("hamgr.cli.lab:lab", "Run a cluster in network namespaces on this machine."),
+COMMANDS: Mapping[str, Subcommand] = {
+    "agent": Subcommand("hamgr.cli.agent:agent", "Run the agent on this node."),
+    "status": Subcommand("hamgr.cli.status:status", "Show nodes, groups, VIPs and problems."),
+    "switchover": Subcommand("hamgr.cli.operate:switchover", "Move a group to another node."),
+    "standby": Subcommand("hamgr.cli.operate:standby", "Move all groups off a node."),
+    "resume": Subcommand("hamgr.cli.operate:resume", "Take a node out of standby."),
+    "maintenance": Subcommand("hamgr.cli.operate:maintenance", "Turn maintenance mode on or off."),
+    "fence": Subcommand("hamgr.cli.fence:fence", "Fence a node, confirm it is down, or test."),
+    "explain": Subcommand("hamgr.cli.explain:explain", "Explain the placement of a group."),
+    "why-not": Subcommand("hamgr.cli.explain:why_not", "Explain why a group is not on a node."),
+    "clear": Subcommand("hamgr.cli.operate:clear", "Clear recorded service failures."),
+    "attribute": Subcommand("hamgr.cli.attribute:attribute", "Show or set node attributes."),
+    "simulate": Subcommand("hamgr.cli.simulate:simulate", "Predict the effect of a failure."),
+    "history": Subcommand("hamgr.cli.history:history", "Show past changes and their causes."),
+    "doctor": Subcommand("hamgr.cli.doctor:doctor", "Check this node and its environment."),
+    "config": Subcommand("hamgr.cli.config:config", "Check, show and apply the configuration."),
+    "rebuild": Subcommand("hamgr.cli.rebuild:rebuild", "Recreate lost ZooKeeper data."),
+    "key": Subcommand("hamgr.cli.key:key", "Rotate the cluster key."),
+    "lab": Subcommand("hamgr.cli.lab:lab", "Run a test cluster in network namespaces."),
 }
 
 
 class LazyGroup(click.Group):
-    """A group whose commands are named by a table and imported one at a time."""
+    """A command group that imports each subcommand on first use."""
 
-    def __init__(self, table: Mapping[str, Entry], help: str) -> None:
-        super().__init__(name="hamgr", help=help)
-        self.table = table
+    def __init__(self, subcommands: Mapping[str, Subcommand], help: str) -> None:
+        super().__init__(
+            name="hamgr", help=help, context_settings={"help_option_names": ["-h", "--help"]}
+        )
+        self.subcommands = subcommands
 
     def list_commands(self, ctx: click.Context) -> list[str]:
-        """Return the names in the order of the table, which is the order of daily use."""
-        return list(self.table)
+        """Return the command names in the order in which they were declared."""
+        return list(self.subcommands)
 
     def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
-        """Import a command. Raises ImportError if its module, or what that needs, is missing."""
-        if cmd_name not in self.table:
+        """Import and return a command, or None if the name is unknown. May raise ImportError."""
+        if cmd_name not in self.subcommands:
             return None
-        module, _, attribute = self.table[cmd_name].target.partition(":")
+        module, _, attribute = self.subcommands[cmd_name].target.partition(":")
         command = getattr(import_module(module), attribute)
-        assert isinstance(command, click.Command), f"{module}:{attribute} is no command"
+        assert isinstance(command, click.Command), f"{module}:{attribute} is not a click command"
         return command
 
     def resolve_command(
         self, ctx: click.Context, args: list[str]
     ) -> tuple[str | None, click.Command | None, list[str]]:
-        """Find the command that is run; a wrong name is answered with the nearest right one."""
-        close = get_close_matches(args[0], self.table, n=1)
-        if args[0] not in self.table and close and not ctx.resilient_parsing:
-            ctx.fail(f"no command {args[0]!r}; did you mean {close[0]!r}?")
+        """Resolve the command name, and suggest the closest match if it is misspelled."""
+        close = get_close_matches(args[0], self.subcommands, n=1)
+        if args[0] not in self.subcommands and close and not ctx.resilient_parsing:
+            ctx.fail(f"unknown command {args[0]!r}; did you mean {close[0]!r}?")
         return super().resolve_command(ctx, args)
 
     def make_context(
@@ -90,24 +101,24 @@ class LazyGroup(click.Group):
         parent: click.Context | None = None,
         **extra: Any,
     ) -> click.Context:
-        """Parse what comes before the command, as click does, with our exit status."""
-        with _exit_status():
+        """Parse the global options. A usage error exits with EX_USAGE."""
+        with _sysexits():
             return super().make_context(info_name, args, parent, **extra)
 
     def invoke(self, ctx: click.Context) -> Any:
-        """Parse and run the command, as click does, with our exit status."""
-        with _exit_status():
+        """Run the subcommand. Usage errors exit with EX_USAGE, and bugs with EX_SOFTWARE."""
+        with _sysexits():
             return super().invoke(ctx)
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
-        """Write the table into --help without importing anything."""
+        """List the subcommands in the help without importing them."""
         with formatter.section("Commands"):
-            formatter.write_dl([(name, entry.help) for name, entry in self.table.items()])
+            formatter.write_dl([(name, command.help) for name, command in self.subcommands.items()])
 
 
 @contextmanager
-def _exit_status() -> Iterator[None]:
-    """Tell a wrong command line and a bug of ours from what commands find."""
+def _sysexits() -> Iterator[None]:
+    """Convert usage errors to EX_USAGE and unexpected exceptions to EX_SOFTWARE."""
     try:
         yield
     except click.UsageError as error:
@@ -117,17 +128,10 @@ def _exit_status() -> Iterator[None]:
         raise
     except Exception as error:
         if isinstance(error, OSError) and error.errno == errno.EPIPE:
-            raise  # the reader of our output has gone: no bug, and click ends quietly
+            raise  # The reader closed the pipe, and click exits quietly.
         traceback.print_exc()
-        click.echo("this is a bug of hamgr", err=True)
+        click.echo("internal error: this is a bug in hamgr; please report it", err=True)
         raise click.exceptions.Exit(EX_SOFTWARE) from error
 
 
-main = click.version_option(__version__, prog_name="hamgr")(
-    LazyGroup(
-        COMMANDS,
-        help="Keep services and their addresses on one healthy node.\n\n"
-        "Exit status: as each command says in its --help; and of all of them: 64 the command line "
-        "cannot be understood, 70 a bug of hamgr.",
-    )
-)
+main = click.version_option(__version__, prog_name="hamgr")(LazyGroup(COMMANDS, help=HELP))

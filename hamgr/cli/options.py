@@ -1,15 +1,17 @@
-"""The options by which commands find the agent and the configuration of a node."""
+"""Options and exit statuses shared by several commands."""
 
-from collections.abc import Callable
 from pathlib import Path
-from typing import Any, TypeVar
 
 import click
 
 from hamgr.client.agent import RUN_DIR
 
 CONFIG = Path("/etc/hamgr/hamgr.toml")
-Command = TypeVar("Command", bound=Callable[..., Any])
+STATE_DIR = Path("/var/lib/hamgr")
+
+EXIT_OK = 0
+EXIT_REFUSED = 1
+EXIT_UNKNOWN = 3
 
 run_dir_option = click.option(
     "--run-dir",
@@ -18,18 +20,29 @@ run_dir_option = click.option(
     envvar="HAMGR_RUN_DIR",
     show_default=True,
     show_envvar=True,
-    help="Of the agent to ask.",
+    help="Directory of the agent's control socket.",
 )
-
-
-def config_option(use: str = "Used when no agent answers.") -> Callable[[Command], Command]:
-    """Return the option that names the file; `use`: what for, in the help."""
-    return click.option(
-        "--config",
-        type=click.Path(path_type=Path),
-        default=CONFIG,
-        envvar="HAMGR_CONFIG",
-        show_default=True,
-        show_envvar=True,
-        help=use,
-    )
+config_option = click.option(
+    "--config",
+    type=click.Path(path_type=Path),
+    default=CONFIG,
+    envvar="HAMGR_CONFIG",
+    show_default=True,
+    show_envvar=True,
+    help="Configuration file, read if the command must work without the agent.",
+)
+json_option = click.option(
+    "--json", "as_json", is_flag=True, help="Print JSON, one object per line."
+)
+yes_option = click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
+timeout_option = click.option(
+    "--timeout",
+    type=click.FloatRange(1, 3600),
+    metavar="SECONDS",
+    default=60,
+    show_default=True,
+    help="How long to wait. An operation that times out may still complete.",
+)
+file_argument = click.argument(
+    "file", type=click.Path(path_type=Path), default=CONFIG, envvar="HAMGR_CONFIG"
+)

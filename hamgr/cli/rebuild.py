@@ -1,76 +1,52 @@
-"""`hamgr rebuild`: ZooKeeper's data, lost or restored from an old copy, is written anew."""
+"""`hamgr rebuild`: recreate the cluster's ZooKeeper data."""
 
 import sys
 import time
 from pathlib import Path
-from typing import NoReturn
 
 import click
-import msgspec
 
-from hamgr.cli.layout import printable
-from hamgr.cli.operate import DONE, REFUSED, SCHEMA, UNKNOWN, not_confirmed
-from hamgr.cli.options import run_dir_option
-from hamgr.client.agent import AgentDown, AgentRefused, stream
+from hamgr.cli import screen
+from hamgr.cli.options import json_option, run_dir_option, yes_option
+from hamgr.cli.requests import EXIT_HELP, cancelled, echo_outcome, elapsed_s, exit_status
+from hamgr.client import operations
 
-ANSWER_S = 15.0
 WARNING = """\
-ZooKeeper's data is written anew from what this node knows, under a new cluster id. What is active
-stays active. A node that is not heard and runs all the same would not learn of it: whoever you
-name with --down must be powered off, or two may be active."""
+The cluster's ZooKeeper data will be recreated from this node's state, with a new cluster ID.
+Active groups keep running. Every node named with --down must be powered off; otherwise a group
+may become active on two nodes."""
 
 
-@click.command()
+@click.command(epilog=EXIT_HELP)
 @click.option(
     "--down",
     multiple=True,
     metavar="NODE",
-    help="Your word that NODE is powered off; needed for each that is not heard.",
+    help="Confirm that NODE is powered off. Required for each unreachable node.",
 )
+@yes_option
+@json_option
 @run_dir_option
-@click.option("--json", "as_json", is_flag=True, help="Print JSON (schema 1), one line.")
-@click.option("--yes", is_flag=True, help="Do not ask.")
 def rebuild(down: tuple[str, ...], run_dir: Path, as_json: bool, yes: bool) -> None:
-    """Write ZooKeeper's data anew, after it was lost or an old copy was restored.
+    """Recreate the ZooKeeper data after it was lost or restored from an old backup.
 
-    Run it on one node, once ZooKeeper serves again. It is refused while ZooKeeper has this
-    cluster's data, where another node knows a newer plan, without a majority of the voters, and
-    if a NODE is heard.
-
-    Exit status: 0 done; 1 refused (the reason is printed), or at the question; 3 it cannot be
-    told: no agent here, or no answer.
+    Run this on one node once ZooKeeper is available again. Active groups keep running. The command
+    is refused if ZooKeeper has current data, another node has a newer plan, a majority of the
+    voters is unreachable, or a node named with --down is reachable.
     """
     started = time.monotonic()
-    if not yes and (reason := not_confirmed(WARNING, as_json)):
-        _finish("refused", reason, REFUSED, started, as_json)
     try:
-        for answer in stream(run_dir, {"do": "rebuild", "down": down}, answer_s=ANSWER_S):
-            if "answer" in answer:
-                _finish("done", answer["answer"], DONE, started, as_json)
-            if not as_json:
-                click.echo(printable(f"  {answer['progress']}"))
-    except AgentRefused as error:
-        _finish("refused", str(error), REFUSED, started, as_json)
-    except AgentDown as error:
-        _finish("unknown", str(error), UNKNOWN, started, as_json)
-    _finish("unknown", "the agent here went away before the end", UNKNOWN, started, as_json)
-
-
-def _finish(state: str, reason: str, status: int, started: float, as_json: bool) -> NoReturn:
-    seconds = round(time.monotonic() - started, 3)
+        if not yes:
+            screen.confirm(WARNING, as_json=as_json)
+    except screen.Cancelled as error:
+        outcome = cancelled(error)
+    else:
+        with screen.progress("rebuild", quiet=as_json) as progress:
+            outcome = operations.rebuild(down, run_dir, progress)
     if as_json:
-        click.echo(
-            msgspec.json.encode(
-                {
-                    "schema": SCHEMA,
-                    "kind": "rebuild",
-                    "state": state,
-                    "reason": reason,
-                    "seconds": seconds,
-                }
-            ).decode()
+        screen.echo_json(
+            kind="rebuild", state=outcome.state, reason=outcome.reason, seconds=elapsed_s(started)
         )
     else:
-        word = "cannot tell" if state == "unknown" else state
-        click.echo(printable(f"rebuild: {word}: {reason} ({seconds:.1f} s)"))
-    sys.exit(status)
+        echo_outcome("rebuild", outcome, started)
+    sys.exit(exit_status(outcome))

@@ -1,189 +1,189 @@
-"""A survey as text: pure functions. A width is columns of a terminal, None for no limit."""
+"""Render a cluster status as text. Importing this module loads Rich."""
 
-from hamgr.cli.layout import printable, table, wrap
+from collections.abc import Iterator
+
+from rich.text import Text
+
+from hamgr.cli.layout import printable, styled_table, wrap
 from hamgr.status.formatting import format_duration
-from hamgr.status.model import ClusterStatus, GroupRow, JournalEntry, NodeRow, VipRow
+from hamgr.status.model import ClusterStatus, GroupRow, Health, JournalEntry, NodeRow, VipRow
 
-NODE_HEAD = ("NODE", "STATE", "HEARD", "ROUND", "KEY", "ACTIVE FOR", "NOTE")
-TEST_HEAD = "FENCE TEST"
-"""Before the note, where any node has fence devices."""
-GROUP_HEAD = ("GROUP", "PLAN", "ACTIVE", "HEIR", "EPOCH", "ADDRESS", "KERNEL", "WIRE", "GUARDED BY")
+NODE_HEADER = ("NODE", "STATE", "LAST SEEN", "GEN", "KEY", "ACTIVE FOR", "FENCE TEST", "NOTE")
+GROUP_HEADER = (
+    "GROUP",
+    "HOLDER",
+    "ACTIVE",
+    "SUCCESSOR",
+    "EPOCH",
+    "ADDRESS",
+    "KERNEL",
+    "ARP/ND",
+    "GUARDED BY",
+)
+COLOURS = {
+    Health.HEALTHY: "green",
+    Health.DEGRADED: "yellow",
+    Health.FAILED: "red",
+    Health.UNKNOWN: "magenta",
+}
+UNKNOWN = "?"
+NO_BREAK_SPACE = "\xa0"
+
+Cells = list[str | Text]
 
 
-def text(cluster_status: ClusterStatus, width: int | None = None) -> str:
-    """Return the survey as `hamgr status` prints it, ending with a newline."""
-    parts = [_header(cluster_status, width)]
-    if cluster_status.nodes:
-        parts.append(_nodes(cluster_status, width))
-    if cluster_status.groups:
-        parts.append(
-            table(
-                GROUP_HEAD,
-                [row for group in cluster_status.groups for row in _group(cluster_status, group)],
-                width,
-            )
+def styled(status: ClusterStatus, width: int | None = None) -> Text:
+    """Return the output of `hamgr status`, wrapped to `width` columns unless that is None."""
+    return Text("\n\n").join(_sections(status, width))
+
+
+def text(status: ClusterStatus, width: int | None = None) -> str:
+    """Return the output of `hamgr status` without colour, ending with a newline."""
+    return styled(status, width).plain + "\n"
+
+
+def _sections(status: ClusterStatus, width: int | None) -> Iterator[Text]:
+    yield _paragraph([_summary(status, width), f"source: {status.source_detail}"], width)
+    if status.nodes:
+        yield _node_table(status, width)
+    if status.groups:
+        rows = [row for group in status.groups for row in _group_rows(status, group)]
+        yield styled_table(GROUP_HEADER, rows, width)
+        yield _paragraph([_group_summary(group) for group in status.groups], width)
+    if status.requests:
+        yield _paragraph([f"pending requests: {'; '.join(status.requests)}"], width)
+    if status.notes:
+        yield _paragraph(list(status.notes), width)
+    if status.recent_logs:
+        entries = styled_table(None, map(_journal_row, status.recent_logs), width)
+        yield Text.assemble("recent journal entries of the local agent:\n", entries)
+    yield _health(status, width)
+
+
+def _paragraph(lines: list[str], width: int | None) -> Text:
+    """Join lines, wrapping each of them separately."""
+    wrapped = [wrap(line, width) for line in "\n".join(lines).split("\n")]
+    return Text(printable("\n".join(wrapped)))
+
+
+def _summary(status: ClusterStatus, width: int | None) -> str:
+    items = [f"cluster {status.cluster or '(unknown)'}"]
+    if status.leader is not None:
+        items.append(
+            f"leader {status.leader} (term {status.term})" if status.leader else "no leader"
         )
-        parts.append(
-            "\n".join(
-                wrap(f"{group.name}: {_why(group)}", width) for group in cluster_status.groups
-            )
-        )
-    if cluster_status.requests:
-        parts.append(
-            wrap("asked for and not done yet: " + "; ".join(cluster_status.requests), width)
-        )
-    if cluster_status.notes:
-        parts.append("\n".join(wrap(note, width) for note in cluster_status.notes))
-    if cluster_status.last_words:
-        first, *rest = [_last_word(word) for word in cluster_status.last_words]
-        parts.append(
-            "last words of the agent here, from the journal:\n" + table(first, rest, width)
-        )
-    parts.append(_verdict(cluster_status, width))
-    return printable("\n\n".join(parts) + "\n")
+        items.append(f"zookeeper {status.zookeeper}")
+    if status.voters_reachable is not None:
+        items.append(f"voters {status.voters_reachable}/{status.voters} reachable")
+        items.append(f"failure tolerance {_failure_tolerance(status)}")
+    # Break the line only between items.
+    line = "   ".join(item.replace(" ", NO_BREAK_SPACE) for item in items)
+    return wrap(line, width).replace(NO_BREAK_SPACE, " ")
 
 
-def _header(cluster_status: ClusterStatus, width: int | None) -> str:
-    asked = wrap(f"asked: {cluster_status.asked}", width)
-    if not cluster_status.nodes:
-        return f"cluster {cluster_status.cluster or '(unknown)'}\n{asked}"
-    leader = (
-        f"leader {cluster_status.leader} (term {cluster_status.term})"
-        if cluster_status.leader
-        else "no leader"
-    )
-    words = [f"cluster {cluster_status.cluster}", leader, f"zookeeper {cluster_status.zookeeper}"]
-    if cluster_status.source == "agent":
-        more = f"{cluster_status.survives} more node{'' if cluster_status.survives == 1 else 's'}"
-        slow = (
-            cluster_status.survives == 0
-            and cluster_status.voters == cluster_status.voters_heard == 2
-            and (cluster_status.zookeeper == "connected")
-        )
-        words += [
-            f"heartbeats {cluster_status.voters_heard}/{cluster_status.voters} voters",
-            "survives now: "
-            + (
-                "1 more node, by ZooKeeper alone (slow; a third voter makes it fast)"
-                if slow
-                else more
-            ),
-        ]
-    # Folded between the facts, never within one.
-    facts = wrap("   ".join(word.replace(" ", "\xa0") for word in words), width)
-    return facts.replace("\xa0", " ") + f"\n{asked}"
+def _failure_tolerance(status: ClusterStatus) -> str:
+    if status.voters == status.voters_reachable == 2 and status.zookeeper_connected:
+        return "1 through ZooKeeper (slow; add a third voter for fast failover)"
+    return str(status.failure_tolerance)
 
 
-def _nodes(cluster_status: ClusterStatus, width: int | None) -> str:
-    rows = [_node(cluster_status, node) for node in cluster_status.nodes]
-    if not any(node.fence_devices for node in cluster_status.nodes):
-        return table(NODE_HEAD, rows, width)
-    return table(
-        (*NODE_HEAD[:-1], TEST_HEAD, NODE_HEAD[-1]),
-        [
-            (*row[:-1], _tested(node), row[-1])
-            for row, node in zip(rows, cluster_status.nodes, strict=True)
-        ],
-        width,
-    )
+def _node_table(status: ClusterStatus, width: int | None) -> Text:
+    header = list(NODE_HEADER)
+    rows = [_node_row(status, node) for node in status.nodes]
+    if not any(node.fence_devices for node in status.nodes):
+        column = header.index("FENCE TEST")
+        del header[column]
+        for row in rows:
+            del row[column]
+    return styled_table(header, rows, width)
 
 
-def _tested(node: NodeRow) -> str:
+def _node_row(status: ClusterStatus, node: NodeRow) -> Cells:
+    colour = "green" if node.state == "online" else "yellow" if node.alive else "red"
+    active = [group.name for group in status.groups if node.name in (group.active or ())]
+    return [
+        node.name,
+        Text(printable(node.state), colour),
+        format_duration(None if node.last_seen_ms is None else node.last_seen_ms / 1000),
+        str(node.generation or "-"),
+        " +".join(node.keys or ()) or "-",
+        ", ".join(active) or "-",
+        _fence_test(node),
+        ", ".join(filter(None, ("leader" if node.is_leader else "", node.note))),
+    ]
+
+
+def _fence_test(node: NodeRow) -> str:
     if not node.fence_devices:
         return "-"
     if node.fence_test is None:
-        return "?" if node.fence_tested is None else "never"
+        return UNKNOWN if node.fence_tested is None else "never"
     if node.fence_test_age_s is None:
         return node.fence_test.at
-    return (
-        f"{format_duration(node.fence_test_age_s)} ago{', cycle' if node.fence_test.cycle else ''}"
-    )
+    age = f"{format_duration(node.fence_test_age_s)} ago"
+    return f"{age}, cycle" if node.fence_test.cycle else age
 
 
-def _node(cluster_status: ClusterStatus, node: NodeRow) -> tuple[str, ...]:
-    active = [group.name for group in cluster_status.groups if node.name in group.active]
-    heard = None if node.heard_ms is None else node.heard_ms / 1000
-    note = ", ".join(part for part in ("leads" if node.leads else "", node.note) if part)
-    return (
-        node.name,
-        node.state,
-        format_duration(heard),
-        str(node.generation or "-"),
-        " +".join(node.keys) or "-",
-        ", ".join(active) or "-",
-        note,
-    )
+def _group_rows(status: ClusterStatus, group: GroupRow) -> Iterator[Cells]:
+    """Yield one row for each VIP. Only the first row repeats the group's own columns."""
+    holder = UNKNOWN if group.holder is None else group.holder or "none"
+    placement: Cells = [
+        group.name,
+        "(clone)" if group.clone else holder,
+        _active_nodes(group),
+        group.successor or "-",
+        str(group.epoch or "-"),
+    ]
+    vips = [[vip.address, _kernel(status, vip), _probe(vip)] for vip in group.vips]
+    first, *others = vips or [["-", "-", "-"]]
+    yield [*placement, *first, ", ".join(group.guarded_by or ()) or "-"]
+    for vip_cells in others:
+        yield [*[""] * len(placement), *vip_cells, ""]
 
 
-def _group(cluster_status: ClusterStatus, group: GroupRow) -> list[tuple[str, ...]]:
-    nobody = "?" if cluster_status.source == "nothing" else "nowhere"
-    plan = "everywhere" if group.everywhere else group.holder or nobody
-    if group.everywhere and cluster_status.source != "agent":
-        nobody = "?"
-    # Of the others, two are too many.
-    active = (", " if group.everywhere else " and ").join(group.active)
-    first = (group.name, plan, active or nobody, group.successor or "-", str(group.epoch or "-"))
-    guard = ", ".join(group.guarded_by) or "-"
-    if not group.vips:
-        return [(*first, "-", "-", "-", guard)]
-    rows: list[tuple[str, ...]] = []
-    for number, vip in enumerate(group.vips):
-        where = (vip.address, _kernel(cluster_status, vip), _wire(vip))
-        rows.append((*first, *where, guard) if number == 0 else ("",) * 5 + where + ("",))
-    return rows
+def _active_nodes(group: GroupRow) -> Text:
+    if group.active is None:
+        return Text(UNKNOWN)
+    is_normal = bool(group.active) if group.clone else len(group.active) == 1
+    return Text(printable(", ".join(group.active) or "none"), "green" if is_normal else "red")
 
 
-def _kernel(cluster_status: ClusterStatus, vip: VipRow) -> str:
-    if vip.kernel is None:
-        return "?"
-    return f"on {cluster_status.node}" if vip.kernel else f"not on {cluster_status.node}"
+def _kernel(status: ClusterStatus, vip: VipRow) -> str:
+    if vip.present is None:
+        return UNKNOWN
+    return f"on {status.node}" if vip.present else f"not on {status.node}"
 
 
-def _wire(vip: VipRow) -> str:
-    if not vip.wire.asked:
+def _probe(vip: VipRow) -> str:
+    if not vip.probe.sent:
         return "-"
-    heard = dict.fromkeys(one.node or one.mac for one in vip.wire.answers)
-    # The owner does not hear itself: on its wire, silence is as it should be.
-    return " and ".join(heard) or ("no rival" if vip.kernel else "no answer")
+    hosts = dict.fromkeys(reply.node or reply.mac for reply in vip.probe.replies)
+    # A host does not reply to its own probe, so the holder expects no reply.
+    return ", ".join(hosts) or ("no conflict" if vip.present else "no reply")
 
 
-def _why(group: GroupRow) -> str:
-    here = (
-        f"active here for {format_duration(group.active_for_s)}"
-        if group.active_for_s is not None
-        else ""
-    )
-    reason = group.reason or "-"
-    if here and group.maintenance == "on":
-        here = "taken to be active here, and not looked at"
-    if here and reason.endswith(" released"):
-        here, reason = f"{here}, since {reason} it", ""
-    state = (
-        "in maintenance"
-        if group.maintenance == "on"
-        else f"maintenance {group.maintenance}"
-        if group.maintenance != "off"
-        else "being handed over"
-        if group.handover
-        else ""
-    )
-    if "maintenance" in group.reason:
-        state = ""  # the plan says it already
-    return "; ".join(part for part in (state, here, reason) if part)
+def _group_summary(group: GroupRow) -> str:
+    states = []
+    if group.in_maintenance:
+        states.append(f"maintenance {group.maintenance}")
+    elif group.handover:
+        states.append("handover in progress")
+    if group.active_for_s is not None and group.maintenance == "on":
+        states.append("assumed active here, not monitored")
+    elif group.active_for_s is not None:
+        states.append(f"active here for {format_duration(group.active_for_s)}")
+    details = f" ({', '.join(states)})" if states else ""
+    return f"{group.name}{details}: {group.reason or '-'}"
 
 
-def _last_word(word: JournalEntry) -> tuple[str, ...]:
-    line = word.text.partition("\n")[0]
-    plain = "".join(char if char.isprintable() else " " for char in line)
-    return ("  " + word.time, word.level or "-", word.by, plain)
+def _journal_row(entry: JournalEntry) -> Cells:
+    return [f"  {entry.time}", entry.level or "-", entry.by, entry.text.partition("\n")[0]]
 
 
-def _verdict(cluster_status: ClusterStatus, width: int | None) -> str:
-    if not cluster_status.problems:
-        return cluster_status.verdict
-    return "\n".join(
-        [
-            f"{cluster_status.verdict}:",
-            *(wrap(f"  {problem.text}", width, "    ") for problem in cluster_status.problems),
-        ]
-    )
+def _health(status: ClusterStatus, width: int | None) -> Text:
+    heading = f"{status.health}:" if status.problems else str(status.health)
+    lines = [Text(heading, f"bold {COLOURS[status.health]}")]
+    for problem in status.problems:
+        line = printable(wrap(f"  {problem.text}", width, "    "))
+        lines.append(Text(line, COLOURS[problem.severity]))
+    return Text("\n").join(lines)

@@ -1,72 +1,145 @@
-"""A text that is drawn anew on a terminal each second, without flicker or anything left over.
+"""Terminal input and output: text, JSON, prompts, progress, and the screen of `status --watch`.
 
-Only what every terminal of today knows is sent (ECMA-48, xterm's control sequences): a screen of
-its own, so that what was there before comes back at the end, and no clearing: each line is written
-over the old one, and the rest of it erased.
+Colour, wrapping and animation are used only on a terminal. Rich, which is imported on first use,
+also honours NO_COLOR.
 """
 
 import os
 import sys
-from collections.abc import Sequence
-from types import TracebackType
-from typing import Self
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from typing import TYPE_CHECKING, Any, NoReturn
 
-_ENTER, _LEAVE = "\x1b[?1049h\x1b[?25l", "\x1b[?25h\x1b[?1049l"
-"""To the alternate screen, with the cursor hidden, and back."""
-_HOME, _REST_OF_LINE, _REST_OF_SCREEN = "\x1b[H", "\x1b[K", "\x1b[J"
+import click
+import msgspec
+
+from hamgr.cli.layout import printable
+
+if TYPE_CHECKING:
+    from rich.console import Console
+    from rich.text import Text
+
+SCHEMA = 2
+"""Version of the JSON output. Increase it when a field is renamed, removed or redefined."""
+NOT_INTERACTIVE = "confirmation is required, but standard input is not a terminal; use --yes"
 
 
-def width() -> int | None:
-    """Return the columns of the terminal that standard output is, None if it is none."""
-    return _size()[0] if drawable() else None
+class Cancelled(Exception):
+    """The operator did not confirm an operation."""
 
 
-def drawable() -> bool:
-    """Return whether standard output is a terminal that can be drawn on."""
+def is_terminal() -> bool:
+    """Return whether standard output is a terminal that supports escape sequences."""
     return sys.stdout.isatty() and os.environ.get("TERM", "dumb") != "dumb"
 
 
-class Screen:
-    """The terminal, for as long as the context lasts; what was shown last stays in view then."""
-
-    def __init__(self) -> None:
-        self._last = ""
-
-    def __enter__(self) -> Self:
-        self._write(_ENTER)
-        return self
-
-    def __exit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        trace: TracebackType | None,
-    ) -> None:
-        self._write(_LEAVE + self._last)
-
-    def show(self, title: str, text: str) -> None:
-        """Draw a title and a text that ends with what matters most, as far as there is room."""
-        self._last = text
-        lines = fitted([title, "", *text.splitlines()], *_size())
-        self._write(_HOME + f"{_REST_OF_LINE}\n".join(lines) + _REST_OF_LINE + _REST_OF_SCREEN)
-
-    def _write(self, text: str) -> None:
-        sys.stdout.write(text)
-        sys.stdout.flush()
+def is_interactive() -> bool:
+    """Return whether the operator can answer a prompt."""
+    return sys.stdin.isatty()
 
 
-def _size() -> tuple[int, int]:
-    columns, rows = os.get_terminal_size(sys.stdout.fileno())
-    return columns or 80, rows or 24  # a serial line does not know
+def width() -> int | None:
+    """Return the width of the terminal in columns, or None if output is not a terminal."""
+    return _console().width if is_terminal() else None
 
 
-def fitted(lines: Sequence[str], columns: int, rows: int) -> list[str]:
-    """Return the lines cut to the width, and to the height in the middle: the last paragraph, the
-    verdict, is left whole if it takes no more than half of the rows."""
-    if len(lines) > rows:
-        last = len(lines) - 1 - [*reversed(lines)].index("") if "" in lines else len(lines)
-        end = lines[last + 1 :][: max(rows // 2, 1)]
-        kept = max(rows - len(end) - 1, 0)
-        note = f"... {len(lines) - kept - len(end)} more lines: the window is too small"
-        lines = [*lines[:kept], note, *end][:rows]
-    return [line if len(line) <= columns else line[: max(columns - 3, 0)] + "..." for line in lines]
+def echo(text: str, *, err: bool = False) -> None:
+    """Print a line with its control characters replaced."""
+    click.echo(printable(text), err=err)
+
+
+def echo_styled(text: "Text") -> None:
+    """Print styled text and a newline without wrapping it."""
+    _console().print(text, soft_wrap=True)
+
+
+def echo_json(**fields: Any) -> None:
+    """Print the fields and the schema version as one line of JSON."""
+    click.echo(msgspec.json.encode({"schema": SCHEMA, **fields}).decode())
+
+
+def fail(message: object, exit_status: int) -> NoReturn:
+    """Print a message to standard error and exit."""
+    echo(str(message), err=True)
+    sys.exit(exit_status)
+
+
+def confirm(warning: str, *, as_json: bool = False, retype: str = "") -> None:
+    """Show a warning and ask for confirmation. Raises Cancelled unless the operator agrees.
+
+    If `retype` is set, the operator must also type that name. With `as_json`, the dialogue goes to
+    standard error, so that standard output contains only JSON.
+    """
+    if warning:
+        echo(warning, err=as_json)
+    if not is_interactive():
+        raise Cancelled(NOT_INTERACTIVE)
+    if not click.confirm("Continue?", err=as_json):
+        raise Cancelled("cancelled by the operator")
+    if retype and click.prompt(f"Type {retype} to confirm", err=as_json) != retype:
+        raise Cancelled(f"the name typed was not {retype}")
+
+
+@contextmanager
+def progress(title: str, *, quiet: bool) -> Iterator[Callable[[str], None]]:
+    """Yield a callback that prints the steps of an operation; on a terminal, show a spinner too."""
+    if quiet:
+        yield lambda step: None
+    elif not is_terminal():
+        yield lambda step: echo(f"  {step}")
+    else:
+        from rich.text import Text
+
+        console = _console()
+        with console.status(Text(printable(title)), spinner="line"):
+            yield lambda step: console.print(Text(printable(f"  {step}")), soft_wrap=True)
+
+
+@contextmanager
+def full_screen() -> Iterator[Callable[[str, "Text"], None]]:
+    """Switch to the alternate screen and yield a callback that draws a title and a text.
+
+    On exit, the last text is printed to the normal screen.
+    """
+    from rich.control import Control
+    from rich.text import Text
+
+    console = _console()
+    last: Text | None = None
+
+    def draw(title: str, text: Text) -> None:
+        nonlocal last
+        last = text
+        lines = [Text(printable(title), "bold"), Text(), *text.split()]
+        frame = Text("\n", no_wrap=True, overflow="ellipsis").join(fit(lines, console.height))
+        console.control(Control.home())
+        screen.update(frame)
+
+    try:
+        with console.screen() as screen:
+            yield draw
+    finally:
+        if last is not None:
+            echo_styled(last)
+
+
+def fit(lines: Sequence["Text"], height: int) -> list["Text"]:
+    """Return at most `height` lines, omitting lines from the middle.
+
+    The last paragraph, which contains the cluster's health, may use up to half of the height.
+    """
+    from rich.text import Text
+
+    if len(lines) <= height:
+        return list(lines)
+    last_blank = max((index for index, line in enumerate(lines) if not line), default=len(lines))
+    tail = lines[last_blank + 1 :][: max(height // 2, 1)]
+    head = lines[: max(height - len(tail) - 1, 0)]
+    notice = Text(f"... {len(lines) - len(head) - len(tail)} more lines: the window is too small")
+    return [*head, notice, *tail][:height]
+
+
+def _console() -> "Console":
+    from rich.console import Console
+
+    return Console(force_terminal=is_terminal(), highlight=False)

@@ -63,7 +63,7 @@ def _event_option(name: str, help: str, **more: Any) -> Callable[[Command], Comm
     help="Save the initial state to FILE.",
 )
 @click.option("--json", "as_json", is_flag=True, help="Print one line of JSON (schema 2).")
-@config_option()
+@config_option
 @run_dir_option
 @click.pass_context
 def simulate(

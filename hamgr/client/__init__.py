@@ -1,1 +1,5 @@
-"""Access to a running cluster."""
+"""Read the state of a running cluster and change it, through the local agent or ZooKeeper.
+
+The functions block and return data; they never print, prompt or exit. Modules that need kazoo or
+pyroute2 are imported on first use, because most commands need only the agent's control socket.
+"""

@@ -1,11 +1,7 @@
-"""Who answers for each VIP on the wire, asked from this node: the third truth of `hamgr status`.
+"""Find out which hosts have each VIP, by inspecting the local kernel and sending ARP/ND probes.
 
-Whose a MAC is, is known from this node's own interfaces; from the kernel's table of neighbours, for
-every network that is a ring; and, for others, from what the agents say in ZooKeeper, which is asked
-only if a MAC is unknown otherwise.
-
-What this node's kernel has, and its wire answers, without an agent: just then a VIP may be left
-behind.
+The MAC address of a reply is mapped to a node using the local interfaces, the kernel's neighbour
+table for the heartbeat networks, and the MAC addresses that the agents publish in ZooKeeper.
 """
 
 import ipaddress
@@ -15,46 +11,60 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from pathlib import Path
 
-from hamgr.adapters.net import interfaces
-from hamgr.adapters.net.vip import Vip
-from hamgr.config.load import IdentityError, host_names, identify_node, local_node_addresses
+from msgspec.structs import replace
+
+from hamgr.config.load import IdentityError, host_names, identify_node, load, local_node_addresses
 from hamgr.config.schema import Config
 from hamgr.control import AgentStatus
 from hamgr.model.types import NodeName
-from hamgr.status.build import Here, named
-from hamgr.status.model import ProbeReply, ProbeResult, VipRow
+from hamgr.options.issues import ConfigError
+from hamgr.ports import KernelAddress
+from hamgr.status.inputs import LocalState
+from hamgr.status.model import ProbeReply, ProbeResult
 
-WITHIN_S = 0.2
+PROBE_TIMEOUT_S = 0.2
 INTERFACES = Path("/sys/class/net")
-NO_INTERFACE = "no interface of this node is in its subnet"
+NO_INTERFACE = "this node has no interface in the VIP's subnet"
 
 
 def probe_vips(status: AgentStatus) -> dict[str, ProbeResult]:
-    """Ask for every VIP at once; return by address who answers."""
-    here = Path("/proc/self/ns/net").stat().st_ino
-    if here != status.process.network_namespace:
-        elsewhere = ProbeResult(asked=False, reason="the agent lives in another network namespace")
-        return {vip.address: elsewhere for vip in status.addresses}
-    wires = answers([(vip.address, vip.interface) for vip in status.addresses])
-    owners = owners_here(status.node, status.rings)
-    if unknown(wires, owners) and status.snapshot and status.snapshot.zookeeper:
-        owners = _told(Path(status.process.config)) | owners
-    return named(wires, owners)
+    """Probe all VIPs known to the agent and return the results by address."""
+    if Path("/proc/self/ns/net").stat().st_ino != status.process.network_namespace:
+        skipped = ProbeResult(sent=False, reason="the agent runs in another network namespace")
+        return {vip.address: skipped for vip in status.addresses}
+    probes = _probe_all(status.addresses)
+    if not any(probe.replies for probe in probes.values()):
+        return probes
+    macs = known_macs(status.node, status.rings)
+    unidentified = any(
+        reply.mac not in macs for probe in probes.values() for reply in probe.replies
+    )
+    if unidentified and status.snapshot and status.snapshot.zookeeper:
+        macs = _published_macs(Path(status.process.config)) | macs
+    return _identify(probes, macs)
 
 
-def answers(vips: Sequence[tuple[str, str]]) -> dict[str, ProbeResult]:
-    """Ask for VIPs, each (address with prefix length, interface); the MACs have no names yet."""
-    if not vips:
-        return {}
-    with ThreadPoolExecutor(len(vips)) as threads:
-        found = threads.map(lambda vip: _ask(*vip), vips)
-        return {address: wire for (address, _), wire in zip(vips, found, strict=True)}
+def inspect_local_node(config: Config, published_macs: Mapping[str, NodeName]) -> LocalState | None:
+    """Inspect and probe the configured VIPs without the agent's help.
+
+    Returns None if this machine is not a cluster node or its addresses cannot be listed.
+    """
+    try:
+        node = identify_node(
+            config, os.environ.get("HAMGR_NODE"), host_names(), local_node_addresses(config)
+        )
+        addresses = _kernel_addresses(config)
+    except (IdentityError, OSError):
+        return None
+    rings = {name: map(str, settings.addresses) for name, settings in config.node.items()}
+    probes = _identify(_probe_all(addresses), {**published_macs, **known_macs(node, rings)})
+    return LocalState(node=node, addresses=addresses, probes=probes)
 
 
-def owners_here(node: NodeName, rings: Mapping[NodeName, Iterable[str]]) -> dict[str, NodeName]:
-    """Return whose each MAC is, by the kernel: this node's own, and its neighbours' on the rings.
+def known_macs(local: NodeName, rings: Mapping[NodeName, Iterable[str]]) -> dict[str, NodeName]:
+    """Map MAC addresses to nodes, using the local interfaces and the kernel's neighbour table.
 
-    `rings` are the addresses of each node.
+    `rings` contains the heartbeat addresses of each node.
     """
     from hamgr.adapters.net.netlink import neighbours
 
@@ -66,88 +76,79 @@ def owners_here(node: NodeName, rings: Mapping[NodeName, Iterable[str]]) -> dict
     try:
         table = neighbours()
     except OSError:
-        table = {}  # then a MAC has no name, which is said
-    return {mac: nodes[packed] for packed, mac in table.items() if packed in nodes} | {
-        mac: node for mac in _own_macs() if node
-    }
+        table = {}  # The status then shows MAC addresses instead of node names.
+    peers = {mac: nodes[packed] for packed, mac in table.items() if packed in nodes}
+    return peers | dict.fromkeys(_local_macs(), local)
 
 
-def _own_macs() -> Iterator[str]:
+def _local_macs() -> Iterator[str]:
     for path in INTERFACES.glob("*/address"):
-        with suppress(OSError):  # that interface has gone meanwhile
+        with suppress(OSError):  # The interface may have been removed since it was listed.
             yield path.read_text().strip()
 
 
-def unknown(wires: Mapping[str, ProbeResult], owners: Mapping[str, NodeName]) -> bool:
-    """Tell whether anybody answered whose MAC has no name."""
-    return any(answer.mac not in owners for wire in wires.values() for answer in wire.answers)
-
-
-def _ask(address: str, interface: str) -> ProbeResult:
-    if not interface:
-        return ProbeResult(asked=False, reason=NO_INTERFACE)
-    from hamgr.adapters.net.probe import wire_owners
+def _published_macs(config_file: Path) -> dict[str, NodeName]:
+    from hamgr.client import zookeeper
 
     try:
-        macs = tuple(wire_owners(address.partition("/")[0], interface, WITHIN_S))
-    except OSError as error:
-        return ProbeResult(
-            asked=False, reason=f"cannot ask on {interface}: {error.strerror or error}"
+        return zookeeper.read_macs(load(config_file))
+    except (ConfigError, zookeeper.ZooKeeperUnavailable):
+        return {}
+
+
+def _kernel_addresses(config: Config) -> tuple[KernelAddress, ...]:
+    from hamgr.adapters.net import interfaces
+    from hamgr.adapters.net.vip import Vip
+
+    configured = [(name, vip) for name, group in config.group.items() for vip in group.vips]
+    locations = interfaces.look(
+        [
+            Vip(str(vip.address.ip), vip.address.network.prefixlen, vip.interface or None)
+            for _, vip in configured
+        ]
+    )
+    return tuple(
+        KernelAddress(
+            group=group,
+            address=str(vip.address),
+            interface=location.interface,
+            present=location.present,
+            lifetime_s=location.lifetime_s,
         )
-    return ProbeResult(
-        asked=True, mac=macs[0] if macs else "", answers=tuple(ProbeReply(mac=mac) for mac in macs)
+        for (group, vip), location in zip(configured, locations, strict=True)
     )
 
 
-def _told(config: Path) -> dict[str, NodeName]:
-    from hamgr.client import zookeeper
-    from hamgr.config.load import load
-    from hamgr.options.issues import ConfigError
+def _probe_all(vips: Sequence[KernelAddress]) -> dict[str, ProbeResult]:
+    """Probe the VIPs in parallel, because every probe waits for its full timeout."""
+    if not vips:
+        return {}
+    with ThreadPoolExecutor(len(vips)) as threads:
+        results = threads.map(_probe, vips)
+        return {vip.address: result for vip, result in zip(vips, results, strict=True)}
+
+
+def _probe(vip: KernelAddress) -> ProbeResult:
+    if not vip.interface:
+        return ProbeResult(sent=False, reason=NO_INTERFACE)
+    from hamgr.adapters.net.probe import wire_owners
 
     try:
-        return zookeeper.macs(load(config))
-    except (ConfigError, zookeeper.ZooKeeperUnavailable):
-        return {}  # then a MAC has no name, which is said
+        macs = tuple(wire_owners(vip.address.partition("/")[0], vip.interface, PROBE_TIMEOUT_S))
+    except OSError as error:
+        reason = f"cannot send a probe on {vip.interface}: {error.strerror or error}"
+        return ProbeResult(sent=False, reason=reason)
+    return ProbeResult(sent=True, replies=tuple(ProbeReply(mac=mac) for mac in macs))
 
 
-def look(document: Config, *, deserted: bool) -> Here:
-    """Look at the node that this machine is; return an empty Here if it is none of them.
-
-    deserted: no agent is here, for certain.
-    """
-    try:
-        node = identify_node(
-            document, os.environ.get("HAMGR_NODE"), host_names(), local_node_addresses(document)
+def _identify(
+    probes: Mapping[str, ProbeResult], macs: Mapping[str, NodeName]
+) -> dict[str, ProbeResult]:
+    """Return the probe results with the node filled in for each known MAC address."""
+    return {
+        address: replace(
+            probe,
+            replies=tuple(replace(reply, node=macs.get(reply.mac, "")) for reply in probe.replies),
         )
-    except IdentityError:
-        return Here()
-    try:
-        rows = {row.address: row for row in _rows(document)}
-    except OSError:
-        return Here()  # the kernel does not even list its addresses
-    rings = {
-        name: [str(address) for address in spec.addresses] for name, spec in document.node.items()
+        for address, probe in probes.items()
     }
-    here = Here(node=node, deserted=deserted, vips=rows, macs=owners_here(node, rings))
-    return here.told({})
-
-
-def _rows(document: Config) -> Iterator[VipRow]:
-    vips = {
-        str(vip.address): Vip(
-            str(vip.address.ip), vip.address.network.prefixlen, vip.interface or None
-        )
-        for group in document.group.values()
-        for vip in group.vips
-    }
-    places = dict(zip(vips, interfaces.look(list(vips.values())), strict=True))
-    wires = answers([(address, place.interface) for address, place in places.items()])
-    for address, place in places.items():
-        yield VipRow(
-            address=address,
-            plan="",
-            kernel=place.present,
-            interface=place.interface,
-            lifetime_s=place.lifetime_s,
-            wire=wires[address],
-        )

@@ -1,98 +1,178 @@
-"""Asks the local agent over its control socket."""
+"""Client for the local agent's control socket.
+
+Each connection carries one request and any number of responses, all as lines of JSON. The messages
+are defined in `hamgr.control`.
+"""
 
 import socket
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any, TypeVar
 
 import msgspec
 
-from hamgr.control import AgentStatus
+from hamgr.control import AgentStatus, Attribute
+from hamgr.engine.inspect import Explanation
+from hamgr.model.records import ConfigRecord
+from hamgr.model.types import GroupName, NodeName
 
 RUN_DIR = Path("/run/hamgr")
 SOCKET = "control.sock"
+TIMEOUT_S = 2.0
+"""A working agent responds within milliseconds, so a longer delay means that it is frozen."""
+
 T = TypeVar("T")
-ANSWER_S = 2.0
-"""An agent answers within milliseconds; one that does not is stopped or hangs."""
+Progress = Callable[[str], None]
+"""Callback that receives one line of text for each step of a long operation."""
 
 
 class AgentDown(Exception):
-    """No agent answers; the message says why."""
+    """The agent is not running, or did not send a complete response."""
 
 
 class AgentAccessDenied(AgentDown):
-    """There may well be an agent, but not for this user."""
+    """The user may not open the control socket. The agent may be running."""
 
 
 class AgentRefused(Exception):
-    """The agent answered with an error."""
+    """The agent responded with an error, or in a format that this version cannot decode."""
+
+
+class AgentConfiguration(msgspec.Struct, frozen=True):
+    """The agent's response to a `configuration` request."""
+
+    applied: ConfigRecord | None
+    """The configuration stored in ZooKeeper; None if the agent has not read it yet."""
+    own: ConfigRecord
+    """The configuration that the agent is using."""
+    refused: str
+    """The reason why the agent rejected the applied configuration; empty if it accepted it."""
 
 
 def stream(
-    run_dir: Path, request: dict[str, Any], answer_s: float | None = ANSWER_S
+    run_dir: Path, request: dict[str, Any], timeout_s: float | None = TIMEOUT_S
 ) -> Iterator[dict[str, Any]]:
-    """Send one request and yield the answers, as many as come.
+    """Send a request and yield each response until the agent closes the connection.
 
-    answer_s is how long each may take, None for any time. Raises AgentDown if there is no agent or
-    it does not answer to the end, AgentRefused with its words if it answers with an error.
+    `timeout_s` limits the wait for each response; None waits indefinitely. Raises AgentDown if the
+    connection fails, and AgentRefused if the agent responds with an error.
     """
+    path = run_dir / SOCKET
     with socket.socket(socket.AF_UNIX) as sock:
-        sock.settimeout(answer_s)
+        sock.settimeout(timeout_s)
         try:
-            sock.connect(str(run_dir / SOCKET))
+            sock.connect(str(path))
             sock.sendall(msgspec.json.encode(request) + b"\n")
             with sock.makefile("rb") as lines:
                 for line in lines:
-                    answer = msgspec.json.decode(line, type=dict[str, Any])
-                    if "error" in answer:
-                        raise AgentRefused(answer["error"])
-                    yield answer
+                    response = msgspec.json.decode(line, type=dict[str, Any])
+                    if "error" in response:
+                        raise AgentRefused(response["error"])
+                    yield response
         except FileNotFoundError:
-            raise AgentDown(f"no agent runs here (no {run_dir / SOCKET})") from None
+            raise AgentDown(f"the agent is not running ({path} does not exist)") from None
         except ConnectionRefusedError:
-            raise AgentDown(
-                f"the agent here is dead (nobody listens at {run_dir / SOCKET})"
-            ) from None
+            raise AgentDown(f"the agent has died (connection to {path} refused)") from None
         except PermissionError:
             raise AgentAccessDenied(
-                f"the agent here answers root alone (no access to {run_dir / SOCKET})"
+                f"permission denied for the agent's socket {path} (run the command as root)"
             ) from None
         except TimeoutError:
-            raise AgentDown(f"the agent here does not answer within {answer_s:g} s") from None
+            raise AgentDown(f"the agent did not respond within {timeout_s:g} s") from None
         except OSError as error:
-            raise AgentDown(f"the agent here cannot be asked: {error}") from None
+            raise AgentDown(f"cannot connect to the agent: {error}") from None
         except msgspec.MsgspecError:
-            raise AgentDown("the agent here broke off in the middle of an answer") from None
+            raise AgentDown("the agent sent a truncated or invalid response") from None
 
 
 def call(run_dir: Path, request: dict[str, Any]) -> dict[str, Any]:
-    """Return the first answer to a request; raises as `ask`."""
-    for answer in stream(run_dir, request):
-        return answer
-    raise AgentDown("the agent here closed the connection without an answer")
+    """Send a request and return the first response. Raises AgentDown or AgentRefused."""
+    for response in stream(run_dir, request):
+        return response
+    raise AgentDown("the agent closed the connection without responding")
 
 
-def decode(answer: dict[str, Any], kind: type[T]) -> T:
-    """Return an answer as what it has to be. Raises AgentRefused if the agent means another."""
+def run(run_dir: Path, request: dict[str, Any], progress: Progress, timeout_s: float) -> Any:
+    """Run a long operation, report its progress, and return its result as decoded JSON.
+
+    `timeout_s` limits the wait for each response. Raises AgentDown or AgentRefused.
+    """
+    for response in stream(run_dir, request, timeout_s):
+        if "answer" in response:
+            return response["answer"]
+        progress(response["progress"])
+    raise AgentDown("the agent closed the connection before the operation finished")
+
+
+def decode(value: Any, expected: type[T]) -> T:
+    """Convert part of a response to the expected type. Raises AgentRefused if it does not match."""
     try:
-        return msgspec.convert(answer, type=kind)
+        return msgspec.convert(value, type=expected)
     except msgspec.ValidationError as error:
         raise AgentRefused(
-            "the agent here is of another version than this command, which does not "
-            f"understand it ({error}): restart the agent, in maintenance if "
-            "nothing may move"
+            f"cannot decode the agent's response ({error}); the agent probably runs another "
+            "version of hamgr. Restart it, in maintenance mode if groups must not move"
         ) from None
 
 
 def status(run_dir: Path) -> AgentStatus:
-    """Return what the agent says of itself and the cluster; raises as `ask` and `told`."""
+    """Return the agent's state and its view of the cluster. Raises AgentDown or AgentRefused."""
     return decode_status(call(run_dir, {"do": "status"}))
 
 
-def decode_status(answer: dict[str, Any]) -> AgentStatus:
-    """Return what one answer to `status` or `watch` says; raises as `told`."""
-    return decode(answer, _Status).status
+def watch(run_dir: Path) -> Iterator[AgentStatus]:
+    """Yield the agent's status once per second. Raises AgentDown or AgentRefused."""
+    return map(decode_status, stream(run_dir, {"do": "watch"}))
 
 
-class _Status(msgspec.Struct):
-    status: AgentStatus
+def decode_status(response: dict[str, Any]) -> AgentStatus:
+    """Decode a response to `status` or `watch`. Raises AgentRefused if it is invalid."""
+    return decode(response.get("status"), AgentStatus)
+
+
+def configuration(run_dir: Path) -> AgentConfiguration:
+    """Return the applied configuration and the one in use. Raises AgentDown or AgentRefused."""
+    return decode(call(run_dir, {"do": "configuration"}), AgentConfiguration)
+
+
+def explain(run_dir: Path, group: GroupName, node: NodeName = "") -> Explanation:
+    """Explain the placement of a group or, if `node` is given, why the group is not on that node.
+
+    Raises AgentDown or AgentRefused.
+    """
+    response = call(run_dir, {"do": "explain", "group": group, "node": node})
+    return decode(response.get("explanation"), Explanation)
+
+
+def attributes(run_dir: Path, node: NodeName) -> tuple[Attribute, ...]:
+    """Return the attributes of a node, or the cluster-wide attributes if `node` is empty.
+
+    Raises AgentDown or AgentRefused.
+    """
+    response = call(run_dir, {"do": "attributes", "node": node})
+    return decode(response.get("attributes"), tuple[Attribute, ...])
+
+
+def set_attribute(
+    run_dir: Path, node: NodeName, name: str, value: str | None, *, until_reboot: bool
+) -> tuple[Attribute, ...]:
+    """Set an attribute, or delete it if `value` is None, and return the node's attributes.
+
+    Raises AgentDown or AgentRefused.
+    """
+    request = {
+        "do": "attributes",
+        "node": node,
+        "name": name,
+        "value": value,
+        "reboot": until_reboot,
+    }
+    return decode(call(run_dir, request).get("attributes"), tuple[Attribute, ...])
+
+
+def reload(run_dir: Path) -> tuple[str, ...]:
+    """Make the agent reread its files, as SIGHUP does, and return its messages.
+
+    Raises AgentDown or AgentRefused.
+    """
+    return tuple(call(run_dir, {"do": "reload"}).get("reloaded", ()))

@@ -1,230 +1,211 @@
-"""What is applied, who goes by it, and what the plan says: from the agent here, or ZooKeeper."""
+"""Read and replace the applied configuration, through the local agent or ZooKeeper."""
 
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Collection, Mapping
 from pathlib import Path
 
-import msgspec
 from msgspec import Struct
 
 from hamgr.client import agent
-from hamgr.client.agent import AgentAccessDenied, AgentDown, call, decode, stream
+from hamgr.client.agent import AgentAccessDenied, AgentDown, AgentRefused, Progress
+from hamgr.client.operations import submit_to_agent
 from hamgr.config.keys import INVALID_SIGNATURE, has_valid_signature, read_keys, sign_config
 from hamgr.config.load import ParseResult, load, parse
 from hamgr.config.schema import Config
-from hamgr.control import Attribute
 from hamgr.model.records import ConfigRecord, Plan, Request
 from hamgr.model.types import NodeName
 from hamgr.options.issues import ConfigError
 from hamgr.options.secrets import SecretFileError
+from hamgr.status.peers import reachable_peers
 
-Say = Callable[[str], None]
-
-
-class CannotTell(Exception):
-    """Nobody can be asked, or nobody knows; the message says why."""
+WRITE_TIMEOUT_S = 30.0
 
 
-class Applied(Struct, frozen=True, kw_only=True):
-    """What is applied, as it was known at one moment."""
+class StateUnknown(Exception):
+    """The applied configuration, or the result of changing it, cannot be determined."""
+
+
+class ChangeRefused(Exception):
+    """The cluster rejected a step of a configuration change. Earlier steps remain in effect."""
+
+
+class AppliedConfig(Struct, frozen=True, kw_only=True):
+    """The applied configuration and the state of its rollout."""
 
     source: str
     """agent or zookeeper."""
-    asked: str
-    """In words, who was asked, and why not a better one."""
-    config: ConfigRecord
-    reading: ParseResult
-    """Of that document; of what the agent here goes by, where that document counts nowhere."""
-    own: Config | None
-    """What the agent here goes by; from ZooKeeper None."""
-    refused: str
-    """Why the agent here does not go by what is applied, or none will that has this node's keys."""
+    source_detail: str
+    """Description of the source, including the reason if the agent was not used."""
+    node: NodeName = ""
+    """The node of the local agent; empty if the source is ZooKeeper."""
+    record: ConfigRecord
+    parsed: ParseResult
+    """The parsed record. If its signature is invalid, the configuration that the agent uses."""
+    in_use: Config | None
+    """The configuration that the local agent uses; None if the source is ZooKeeper."""
+    rejection: str
+    """The reason why this node does not accept the record; empty if it does."""
     plan: Plan
     digests: Mapping[NodeName, str]
-    """What each living agent goes by; from ZooKeeper the digests are not known, and empty."""
-    clearing: tuple[NodeName, ...] = ()
-    """Who still has something to stop that the configuration has no more, as far as agents say."""
+    """Digest of the configuration in use on each live node; empty strings if read from
+    ZooKeeper."""
+    stopping_orphans: tuple[NodeName, ...] = ()
+    """Nodes that are still stopping services that were removed from the configuration."""
 
 
-class _Configuration(Struct):
-    """The agent's answer to `configuration`."""
+class ConfigClient:
+    """Access to the applied configuration.
 
-    applied: ConfigRecord | None
-    own: ConfigRecord
-    refused: str
+    Once `read` finds the agent down, all further calls go directly to ZooKeeper.
+    """
 
+    def __init__(self, run_dir: Path, config_file: Path) -> None:
+        """`config_file` provides the ZooKeeper servers and the key file if the agent is down."""
+        self._run_dir = run_dir
+        self._config_file = config_file
+        self._agent_error = ""
 
-class _Attributes(Struct):
-    attributes: tuple[Attribute, ...]
-
-
-class Through:
-    """Where the command goes: to the agent of this run directory, else to ZooKeeper."""
-
-    def __init__(self, run_dir: Path, config: Path) -> None:
-        """config: names the servers of ZooKeeper, used when no agent answers."""
-        self._run_dir, self._config = run_dir, config
-        self._down = ""
-        """Why the agent is not asked."""
-
-    def look(self) -> Applied:
-        """Return what is applied. Raises CannotTell, and AgentRefused if the agent does so."""
-        if not self._down:
+    def read(self) -> AppliedConfig:
+        """Return the applied configuration. Raises StateUnknown or AgentRefused."""
+        if not self._agent_error:
             try:
-                return self._from_agent()
+                return self._read_from_agent()
             except AgentAccessDenied as error:
-                raise CannotTell(str(error)) from None
+                raise StateUnknown(str(error)) from None
             except AgentDown as error:
-                self._down = str(error)
-        return self._from_zookeeper()
+                self._agent_error = str(error)
+        return self._read_from_zookeeper()
 
     def attributes(self, nodes: Collection[NodeName]) -> dict[NodeName, dict[str, str]]:
-        """Return what the agent here knows to be set of each of these; nothing without an agent.
+        """Return the attributes set at run time on each node; empty if the agent is down.
 
-        Raises CannotTell, and AgentRefused.
+        A value that lasts until reboot overrides a permanent one. Raises StateUnknown or
+        AgentRefused.
         """
-        if self._down:
+        if self._agent_error:
             return {}
         try:
-            found = {
-                node: decode(
-                    call(self._run_dir, {"do": "attributes", "node": node}), _Attributes
-                ).attributes
-                for node in nodes
-            }
+            by_node = {node: agent.attributes(self._run_dir, node) for node in nodes}
         except AgentDown as error:
-            raise CannotTell(str(error)) from None
+            raise StateUnknown(str(error)) from None
         return {
             node: {
-                one.name: one.value
-                for one in sorted(known, key=lambda one: one.kept)
-                if one.kept in ("forever", "reboot")
+                attribute.name: attribute.value
+                for lifetime in ("forever", "reboot")
+                for attribute in attributes
+                if attribute.kept == lifetime
             }
-            for node, known in found.items()
+            for node, attributes in by_node.items()
         }
 
-    def apply(self, config: ConfigRecord, say: Say) -> str:
-        """Put a document in the place of the one before it; return why not, if it was not done.
-
-        Raises CannotTell, and AgentRefused with the words of the agent that does not do it.
-        """
-        if not self._down:
-            order = {"do": "apply", "config": msgspec.to_builtins(config)}
+    def write(self, record: ConfigRecord, progress: Progress) -> None:
+        """Replace the preceding revision with `record`. Raises ChangeRefused or StateUnknown."""
+        if not self._agent_error:
+            message = {"do": "apply", "config": record}
             try:
-                for answer in stream(self._run_dir, order, answer_s=30.0):
-                    if "answer" in answer:
-                        return ""
-                    say(answer["progress"])
+                agent.run(self._run_dir, message, progress, WRITE_TIMEOUT_S)
+            except AgentRefused as error:
+                raise ChangeRefused(str(error)) from None
             except AgentDown as error:
-                raise CannotTell(str(error)) from None
-            raise CannotTell("the agent here went away before the end")
+                raise StateUnknown(str(error)) from None
+            return
         from hamgr.client import zookeeper
 
+        local = self._local_config()
         try:
-            document = self._document()
-            done = zookeeper.write_config(
-                document, sign_config(config, read_keys(document.cluster.key_file)[0])
-            )
+            signed = sign_config(record, read_keys(local.cluster.key_file)[0])
+            written = zookeeper.write_config(local, signed)
         except (zookeeper.ZooKeeperUnavailable, SecretFileError) as error:
-            raise CannotTell(str(error)) from None
-        return (
-            ""
-            if done
-            else ("meanwhile another document was applied; see hamgr config diff, and apply again")
-        )
+            raise StateUnknown(str(error)) from None
+        if not written:
+            raise ChangeRefused(
+                "another configuration was applied in the meantime; review `hamgr config diff` "
+                "and apply again"
+            )
 
-    def request(self, request: Request, say: Say, within_s: float) -> Request | None:
-        """Put a request before the leader; return it as answered, None if it was not in time.
+    def submit(self, request: Request, progress: Progress, timeout_s: float) -> Request | None:
+        """Submit a request to the leader; return the completed request, or None on timeout.
 
-        Raises CannotTell, and AgentRefused.
+        Raises StateUnknown or AgentRefused.
         """
-        if not self._down:
-            order = {"do": "request", "request": msgspec.to_builtins(request), "within_s": within_s}
+        if not self._agent_error:
             try:
-                for answer in stream(self._run_dir, order, answer_s=within_s + 5):
-                    if "answer" in answer:
-                        return msgspec.convert(answer["answer"], type=Request | None)
-                    say(answer["progress"])
+                return submit_to_agent(request, self._run_dir, timeout_s, progress)
             except AgentDown as error:
-                raise CannotTell(str(error)) from None
-            raise CannotTell("the agent here went away before the end")
+                raise StateUnknown(str(error)) from None
         from hamgr.client import zookeeper
 
         try:
-            return zookeeper.submit_request(self._document(), request, say, within_s)
+            return zookeeper.submit_request(self._local_config(), request, progress, timeout_s)
         except zookeeper.ZooKeeperUnavailable as error:
-            raise CannotTell(str(error)) from None
+            raise StateUnknown(str(error)) from None
 
-    def _from_agent(self) -> Applied:
+    def _read_from_agent(self) -> AppliedConfig:
         status = agent.status(self._run_dir)
-        answer = decode(call(self._run_dir, {"do": "configuration"}), _Configuration)
-        config = answer.applied
-        snapshot = status.snapshot
-        if snapshot is None or snapshot.plan is None or config is None:
-            reason = status.process.reason or (
+        response = agent.configuration(self._run_dir)
+        record, snapshot = response.applied, status.snapshot
+        if snapshot is None or snapshot.plan is None or record is None:
+            cause = status.process.reason or (
                 snapshot.zookeeper_reason if snapshot is not None else ""
             )
-            raise CannotTell(
-                f"the agent on {status.node} has not read what is applied yet"
-                f"{f': {reason}' if reason else ''}"
+            raise StateUnknown(
+                f"the agent on {status.node} has not read the applied configuration yet"
+                + (f": {cause}" if cause else "")
             )
-        detection = snapshot.plan.times.failure_timeout
-        heard = [
-            peer
-            for peer in snapshot.peers
-            if peer.last_seen_ago is not None and peer.last_seen_ago <= detection
-        ]
-        clearing = [
-            *([status.node] if snapshot.has_orphans else ()),
-            *(peer.node for peer in heard if peer.has_orphans),
-        ]
-        own = parse(answer.own.document)
-        unsealed = own.document is not None and _unsealed(config, own.document)
-        return Applied(
+        peers = reachable_peers(status, snapshot.plan.times)
+        stopping_orphans = [peer.node for peer in peers if peer.has_orphans]
+        if snapshot.has_orphans:
+            stopping_orphans.append(status.node)
+        in_use = parse(response.own.document)
+        invalid = in_use.document is not None and _has_invalid_signature(record, in_use.document)
+        return AppliedConfig(
             source="agent",
-            asked=f"the agent on {status.node}",
-            config=config,
-            reading=own if unsealed else parse(config.document),
-            own=own.document,
-            refused=INVALID_SIGNATURE if unsealed else answer.refused,
+            source_detail=f"agent on {status.node}",
+            node=status.node,
+            record=record,
+            parsed=in_use if invalid else parse(record.document),
+            in_use=in_use.document,
+            rejection=INVALID_SIGNATURE if invalid else response.refused,
             plan=snapshot.plan,
             digests={
                 status.node: status.process.config_digest,
-                **{peer.node: peer.config for peer in heard},
+                **{peer.node: peer.config for peer in peers},
             },
-            clearing=tuple(sorted(clearing)),
+            stopping_orphans=tuple(sorted(stopping_orphans)),
         )
 
-    def _from_zookeeper(self) -> Applied:
+    def _read_from_zookeeper(self) -> AppliedConfig:
         from hamgr.client import zookeeper
 
-        document = self._document()
+        local = self._local_config()
         try:
-            config, plan, sessions = zookeeper.read_applied(document)
+            record, plan, sessions = zookeeper.read_applied(local)
         except zookeeper.ZooKeeperUnavailable as error:
-            raise CannotTell(f"{self._down}; {error}") from None
-        if config is None or plan is None:
-            raise CannotTell(f"{self._down}; ZooKeeper has no configuration of the cluster yet")
-        return Applied(
+            raise StateUnknown(f"{self._agent_error}; {error}") from None
+        if record is None or plan is None:
+            raise StateUnknown(
+                f"{self._agent_error}; ZooKeeper holds no configuration for this cluster yet"
+            )
+        return AppliedConfig(
             source="zookeeper",
-            asked=f"ZooKeeper, since {self._down}",
-            config=config,
-            reading=parse(config.document),
-            own=None,
+            source_detail=f"ZooKeeper, because {self._agent_error}",
+            record=record,
+            parsed=parse(record.document),
+            in_use=None,
             plan=plan,
-            refused=INVALID_SIGNATURE if _unsealed(config, document) else "",
+            rejection=INVALID_SIGNATURE if _has_invalid_signature(record, local) else "",
             digests=dict.fromkeys(sessions, ""),
         )
 
-    def _document(self) -> Config:
+    def _local_config(self) -> Config:
         try:
-            return load(self._config)
+            return load(self._config_file)
         except ConfigError as error:
-            raise CannotTell(f"{self._down}; ZooKeeper cannot be asked: {error}") from None
+            raise StateUnknown(f"{self._agent_error}; cannot query ZooKeeper: {error}") from None
 
 
-def _unsealed(config: ConfigRecord, by: Config) -> bool:
-    """Tell whether a record lacks the seal of this node's keys; False where they cannot be read."""
+def _has_invalid_signature(record: ConfigRecord, local: Config) -> bool:
+    """Return whether no local key verifies the record; False if the keys cannot be read."""
     try:
-        return not has_valid_signature(config, read_keys(by.cluster.key_file))
+        return not has_valid_signature(record, read_keys(local.cluster.key_file))
     except SecretFileError:
         return False

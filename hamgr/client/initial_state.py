@@ -7,20 +7,21 @@ from pathlib import Path
 import msgspec
 
 from hamgr.client import agent
-from hamgr.client.agent import AgentAccessDenied, AgentDown, AgentRefused, call, decode
+from hamgr.client.agent import AgentAccessDenied, AgentDown, AgentRefused
 from hamgr.config.load import cluster_spec, load, parse
 from hamgr.config.schema import Config
 from hamgr.config.specs import server_nodes
 from hamgr.control import AgentStatus
 from hamgr.engine.inspect import Snapshot
 from hamgr.model.reasons import text
-from hamgr.model.records import ConfigRecord, MemberRecord, Plan
+from hamgr.model.records import MemberRecord, Plan
 from hamgr.model.spec import ClusterSpec
 from hamgr.model.timing import timing_violations
 from hamgr.model.types import MILLISECOND, NodeName
 from hamgr.options.issues import ConfigError
-from hamgr.status import build
+from hamgr.status.build import build_status
 from hamgr.status.initial_state import SCHEMA, ActionDuration, IneligibleNode, InitialState
+from hamgr.status.inputs import StatusInputs
 from hamgr.status.model import ClusterStatus
 
 SERVERS = 3
@@ -31,12 +32,6 @@ class StateUnavailable(Exception):
     """The initial state cannot be read or saved. The message is meant for the operator."""
 
 
-class _ConfigurationReply(msgspec.Struct):
-    """The required part of the agent's reply to the `configuration` request."""
-
-    own: ConfigRecord
-
-
 def read_live(run_dir: Path, config: Path) -> InitialState:
     """Return the state of the live cluster, from the agent or else from ZooKeeper.
 
@@ -44,7 +39,7 @@ def read_live(run_dir: Path, config: Path) -> InitialState:
     """
     try:
         status = agent.status(run_dir)
-        own = decode(call(run_dir, {"do": "configuration"}), _ConfigurationReply).own
+        own = agent.configuration(run_dir).own
     except (AgentAccessDenied, AgentRefused) as error:
         raise StateUnavailable(str(error)) from None
     except AgentDown as error:
@@ -57,7 +52,7 @@ def read_live(run_dir: Path, config: Path) -> InitialState:
             "run the command on another node"
         )
     return _build_state(
-        build.status_from_agent(status, {}),
+        build_status(StatusInputs.from_agent(status)),
         status.spec,
         snapshot.plan,
         snapshot.members,
@@ -84,27 +79,17 @@ def _from_zookeeper(reason: str, config: Path) -> InitialState:
     if records.plan is None:
         raise StateUnavailable(
             f"{reason}; ZooKeeper has no plan for this cluster"
-            + "".join(f"; {problem}" for problem in records.unreadable)
+            + "".join(f"; {problem}" for problem in records.errors)
         )
     applied = parse(records.config.document).document if records.config is not None else None
     document = applied or document
     spec = cluster_spec(document)
-    status = build.status_from_records(
-        spec,
-        {},
-        root=records.root,
-        leader=records.leader,
-        plan=records.plan,
-        members=records.members,
-        requests=records.requests,
-        sessions=tuple(records.sessions),
-        reason=reason,
-    )
+    status = build_status(StatusInputs(spec=spec, records=records, agent_error=reason))
     return _build_state(
         status,
         spec,
         records.plan,
-        records.members,
+        dict(records.members),
         zookeeper=True,
         document=document,
         source=f"ZooKeeper ({reason})",
@@ -135,11 +120,11 @@ def _build_state(
         source=source,
         spec=spec,
         plan=plan,
-        leader=status.leader,
+        leader=status.leader or "",
         at=time.strftime("%Y-%m-%dT%H:%M:%S%z"),
         up=tuple(node.name for node in status.nodes if node.alive),
         members=dict(members),
-        active={group.name: group.active for group in status.groups},
+        active={group.name: group.active or () for group in status.groups},
         zookeeper=zookeeper,
         servers=server_nodes(document) if document is not None else ("",) * SERVERS,
         ineligible=ineligible,

@@ -1,54 +1,49 @@
-"""What the journal has of an agent that does not answer: its last warnings, and its last line.
-
-Read through systemd-python, which gives the interpreter lock back while it reads; in a thread, so
-that a journal on a disk that hangs costs a moment and no more. Without the library or a journal
-there are no last words, and nothing else changes.
-"""
+"""Read the agent's most recent entries from the systemd journal."""
 
 import threading
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
 from hamgr.status.model import JournalEntry
 
-AT_MOST = 5
-"""Warnings and worse."""
-PATIENCE_S = 1.0
-WARNING = 4
-"""Of syslog(3): the less, the worse."""
+WARNINGS_MAX = 5
+TIMEOUT_S = 1.0
 LEVELS = ("emergency", "alert", "critical", "error", "warning", "notice", "info", "debug")
+"""Names of the syslog(3) priorities, indexed by number."""
+WARNING = LEVELS.index("warning")
 
 _AGENT = {"SYSLOG_IDENTIFIER": "hamgr", "_UID": "0"}
-"""The user is the journal's word, not the sender's: anybody may call himself hamgr there."""
-_MANAGER = {"UNIT": "hamgr.service", "_PID": "1"}
-"""What systemd says of the unit: an agent that was killed cannot say so itself."""
+"""Any process can log under the identifier hamgr, but only journald can set `_UID`."""
+_SYSTEMD = {"UNIT": "hamgr.service", "_PID": "1"}
+"""Messages from systemd about the unit, such as the report that the agent was killed."""
 
 
 def recent_logs(
-    journal: Path | None = None, patience_s: float = PATIENCE_S
+    directory: Path | None = None, timeout_s: float = TIMEOUT_S
 ) -> tuple[JournalEntry, ...]:
-    """Return them, oldest first; empty if they cannot be had in time.
+    """Return the agent's latest warnings and errors and its very last entry, oldest first.
 
-    journal is a directory of journal files, None for this machine's own.
+    `directory` contains journal files; None selects the system journal. The result is empty if
+    systemd-python or the journal is missing, or if reading takes longer than `timeout_s`.
     """
-    found: list[tuple[JournalEntry, ...]] = []
+    entries: list[JournalEntry] = []
 
-    def look() -> None:
-        try:
-            found.append(_read(journal))
-        except (ImportError, OSError):
-            found.append(())  # no library, or no journal
+    def read() -> None:
+        with suppress(ImportError, OSError):
+            entries.extend(_read(directory))
 
-    reading = threading.Thread(target=look, daemon=True, name="last words")
-    reading.start()
-    reading.join(patience_s)
-    return found[0] if found else ()
+    # A daemon thread can be abandoned if the journal's disk hangs.
+    thread = threading.Thread(target=read, daemon=True, name="journal reader")
+    thread.start()
+    thread.join(timeout_s)
+    return tuple(entries)
 
 
-def _read(journal: Path | None) -> tuple[JournalEntry, ...]:
+def _read(directory: Path | None) -> list[JournalEntry]:
     from systemd.journal import Reader
 
-    with Reader(path=str(journal) if journal else None) as reader:
+    with Reader(path=str(directory) if directory else None) as reader:
         reader.add_match(**_AGENT)
         last = _newest(reader, 1)
         reader.flush_matches()
@@ -56,13 +51,13 @@ def _read(journal: Path | None) -> tuple[JournalEntry, ...]:
         reader.add_match(**_AGENT)
         reader.add_disjunction()
         reader.log_level(WARNING)
-        reader.add_match(**_MANAGER)
-        entries = _newest(reader, AT_MOST) | last
-    return tuple(_word(entries[when]) for when in sorted(entries))
+        reader.add_match(**_SYSTEMD)
+        entries = _newest(reader, WARNINGS_MAX) | last
+    return [_convert(entries[key]) for key in sorted(entries)]
 
 
 def _newest(reader: Any, count: int) -> dict[tuple[Any, str], dict[str, Any]]:
-    """Return the newest entries that match, by time and place in the journal."""
+    """Return up to `count` of the newest matching entries, keyed by timestamp and cursor."""
     reader.seek_tail()
     entries = {}
     for _ in range(count):
@@ -72,13 +67,12 @@ def _newest(reader: Any, count: int) -> dict[tuple[Any, str], dict[str, Any]]:
     return entries
 
 
-def _word(entry: dict[str, Any]) -> JournalEntry:
-    said = entry.get("MESSAGE", "")
-    text = said if isinstance(said, str) else repr(said)
+def _convert(entry: dict[str, Any]) -> JournalEntry:
+    message = entry.get("MESSAGE", "")
     priority = entry.get("PRIORITY")
     return JournalEntry(
         time=entry["__REALTIME_TIMESTAMP"].astimezone().isoformat(timespec="milliseconds"),
-        level=LEVELS[priority] if isinstance(priority, int) and 0 <= priority < 8 else "",
+        level=LEVELS[priority] if isinstance(priority, int) and 0 <= priority < len(LEVELS) else "",
         by=str(entry.get("SYSLOG_IDENTIFIER", "")),
-        text=text,
+        text=message if isinstance(message, str) else repr(message),
     )

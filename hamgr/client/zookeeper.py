@@ -1,4 +1,8 @@
-"""The cluster's records straight from ZooKeeper, for when no agent answers. Imports kazoo."""
+"""Direct access to the cluster's ZooKeeper records, for use when the agent is down.
+
+Each function opens its own session, using the servers and credentials in `config`, and raises
+ZooKeeperUnavailable on failure. Importing this module loads kazoo, which is slow.
+"""
 
 import asyncio
 import contextlib
@@ -11,6 +15,7 @@ from kazoo.exceptions import BadVersionError, KazooException, NoAuthError, NoNod
 
 from hamgr.adapters.fence.last_tests import record_of
 from hamgr.adapters.zookeeper import Happened, NotAnswered, NotSent, Tree, connected
+from hamgr.client.agent import Progress
 from hamgr.config.schema import Config
 from hamgr.config.wiring import zookeeper_access
 from hamgr.model.records import (
@@ -24,7 +29,6 @@ from hamgr.model.records import (
     Leader,
     MemberRecord,
     Plan,
-    Record,
     Request,
     Root,
     bind_to_incarnation,
@@ -32,201 +36,182 @@ from hamgr.model.records import (
 )
 from hamgr.model.types import NodeName
 from hamgr.ports import FenceTestRecord
+from hamgr.status.inputs import ClusterRecords
 
 POLL_S = 0.2
 T = TypeVar("T")
 
 
 class ZooKeeperUnavailable(Exception):
-    """ZooKeeper cannot be asked; the message says why."""
+    """ZooKeeper is unreachable, denies access, or lacks usable data for the cluster."""
 
 
-class Records(msgspec.Struct, frozen=True, kw_only=True):
-    """What ZooKeeper says of a cluster."""
-
-    root: Root | None
-    leader: Leader | None
-    plan: Plan | None
-    members: dict[str, MemberRecord]
-    requests: tuple[Request, ...]
-    config: ConfigRecord | None
-    """The document that is applied."""
-    sessions: dict[str, tuple[str, ...]]
-    """Nodes whose agents have a session, so were alive a few seconds ago; with the MACs that each
-    answers with for VIPs."""
-    fence_tests: dict[NodeName, FenceTestRecord | None] = msgspec.field(default_factory=dict)
-    """Of each node with a record of one; None: it cannot be read."""
-    unreadable: tuple[str, ...] = ()
-    """Records that are there and cannot be read, each with the reason."""
+def read_records(config: Config) -> ClusterRecords:
+    """Return all of the cluster's records except the history."""
+    return _with_tree(config, _read_records)
 
 
-def read_records(document: Config) -> Records:
-    """Read everything but the history. Raises ZooKeeperDown."""
-    return _with_tree(document, _records)
+def read_macs(config: Config) -> dict[str, NodeName]:
+    """Return the node for each MAC address that the running agents have published."""
+    return nodes_by_mac(_with_tree(config, _read_sessions))
 
 
-def macs(document: Config) -> dict[str, NodeName]:
-    """Return whose each MAC is, by the word of the agents. Raises ZooKeeperDown."""
-    return owners(_with_tree(document, _sessions))
+def nodes_by_mac(sessions: Mapping[NodeName, Sequence[str]]) -> dict[str, NodeName]:
+    """Invert a mapping from nodes to their MAC addresses."""
+    return {mac: node for node, macs in sessions.items() for mac in macs}
 
 
-def owners(sessions: Mapping[NodeName, Sequence[str]]) -> dict[str, NodeName]:
-    """Return whose each MAC is, by what the records of sessions say."""
-    return {mac: node for node, those in sessions.items() for mac in those}
+def read_history(config: Config, limit: int) -> list[Happened]:
+    """Return the newest `limit` history records, oldest first."""
+    return _with_tree(config, lambda tree: tree.history(limit))
 
 
-def read_history(document: Config, limit: int) -> list[Happened]:
-    """Read the newest entries, oldest first. Raises ZooKeeperDown."""
-    return _with_tree(document, lambda tree: tree.history(limit))
+def read_applied(config: Config) -> tuple[ConfigRecord | None, Plan | None, Sequence[NodeName]]:
+    """Return the applied configuration, the plan, and the nodes that have a ZooKeeper session.
 
-
-def submit_request(
-    document: Config, request: Request, progress: Callable[[str], None], within_s: float
-) -> Request | None:
-    """Put a request before the leader; return it as answered, None if it was not in time.
-
-    progress is told in words what happens meanwhile. Raises ZooKeeperDown.
-    """
-    return _with_tree(document, lambda tree: _ask(tree, request, progress, within_s))
-
-
-def read_applied(document: Config) -> tuple[ConfigRecord | None, Plan | None, Sequence[NodeName]]:
-    """Return the document that is applied, the plan, and whose agents have a session.
-
-    Raises ZooKeeperDown, also if one of the two is there and cannot be read.
+    A missing record is returned as None. An unreadable one raises ZooKeeperUnavailable.
     """
 
-    async def look(tree: Tree) -> tuple[ConfigRecord | None, Plan | None, Sequence[NodeName]]:
-        bad: list[str] = []
-        config, plan = await _read(tree, CONFIG, bad), await _read(tree, PLAN, bad)
-        if bad:
-            raise ZooKeeperUnavailable("; ".join(bad))
-        return (
-            config if isinstance(config, ConfigRecord) else None,
-            plan if isinstance(plan, Plan) else None,
-            tuple(await tree.sessions()),
-        )
+    async def read(tree: Tree) -> tuple[ConfigRecord | None, Plan | None, Sequence[NodeName]]:
+        errors: list[str] = []
+        record = await _read(tree, CONFIG, ConfigRecord, errors)
+        plan = await _read(tree, PLAN, Plan, errors)
+        if errors:
+            raise ZooKeeperUnavailable("; ".join(errors))
+        return record, plan, tuple(await tree.sessions())
 
-    return _with_tree(document, look)
+    return _with_tree(config, read)
 
 
-def write_config(document: Config, wanted: ConfigRecord) -> bool:
-    """Put a document in the place of the one of the revision before it; False: there is another.
+def write_config(config: Config, record: ConfigRecord) -> bool:
+    """Store `record` if the stored revision directly precedes it; return whether it was stored."""
 
-    Raises ZooKeeperDown.
-    """
-
-    async def put(tree: Tree) -> bool:
+    async def write(tree: Tree) -> bool:
         try:
-            read = await tree.record(CONFIG)
+            stored = await tree.record(CONFIG)
         except msgspec.MsgspecError as error:
-            raise ZooKeeperUnavailable(_unreadable(CONFIG, error)) from None
-        if not isinstance(read.record, ConfigRecord) or read.record.revision != wanted.revision - 1:
+            raise ZooKeeperUnavailable(_decode_error(CONFIG, error)) from None
+        if (
+            not isinstance(stored.record, ConfigRecord)
+            or stored.record.revision != record.revision - 1
+        ):
             return False
         try:
-            await tree.put(CONFIG, wanted, read.version)
+            await tree.put(CONFIG, record, stored.version)
         except BadVersionError:
             return False
         return True
 
-    return _with_tree(document, put)
+    return _with_tree(config, write)
 
 
-def _with_tree(document: Config, look: Callable[[Tree], Awaitable[T]]) -> T:
-    async def visit() -> T:
-        servers = [str(server) for server in document.cluster.zookeeper]
-        async with connected(
-            servers, document.cluster.name, access=zookeeper_access(document.zookeeper)
-        ) as tree:
-            return await look(tree)
+def submit_request(
+    config: Config, request: Request, progress: Progress, timeout_s: float
+) -> Request | None:
+    """Submit a request to the leader; return the completed request, or None on timeout."""
+    return _with_tree(config, lambda tree: _submit(tree, request, progress, timeout_s))
+
+
+def _with_tree(config: Config, operation: Callable[[Tree], Awaitable[T]]) -> T:
+    """Connect, run `operation` on the cluster's subtree, and return its result."""
+
+    async def run() -> T:
+        servers = [str(server) for server in config.cluster.zookeeper]
+        access = zookeeper_access(config.zookeeper)
+        async with connected(servers, config.cluster.name, access=access) as tree:
+            return await operation(tree)
 
     try:
-        return asyncio.run(visit())
+        return asyncio.run(run())
     except NoNodeError:
         raise ZooKeeperUnavailable(
-            f"ZooKeeper has no data of cluster {document.cluster.name}"
+            f"ZooKeeper holds no data for cluster {config.cluster.name}"
         ) from None
     except NoAuthError:
         raise ZooKeeperUnavailable(
-            "ZooKeeper lets another user write alone: [zookeeper] must have the "
-            "user and the password_file of the agents"
+            "ZooKeeper denied access; set user and password_file in [zookeeper] to the values "
+            "that the agents use"
         ) from None
     except (NotSent, NotAnswered, KazooException) as error:
-        raise ZooKeeperUnavailable(
-            f"ZooKeeper cannot be asked: {error or type(error).__name__}"
-        ) from None
+        cause = str(error) or type(error).__name__
+        raise ZooKeeperUnavailable(f"cannot query ZooKeeper: {cause}") from None
 
 
-async def _records(tree: Tree) -> Records:
-    bad: list[str] = []
-    root, leader, plan, config = [
-        await _read(tree, path, bad) for path in (ROOT, LEADER, PLAN, CONFIG)
-    ]
-    members = {
-        name: await _read(tree, f"{MEMBERS}/{name}", bad) for name in await tree.names(MEMBERS)
-    }
-    requests = [await _read(tree, f"{REQUESTS}/{name}") for name in await tree.names(REQUESTS)]
-    return Records(
-        unreadable=tuple(bad),
-        root=root if isinstance(root, Root) else None,
-        leader=leader if isinstance(leader, Leader) else None,
-        plan=plan if isinstance(plan, Plan) else None,
-        members={name: seat for name, seat in members.items() if isinstance(seat, MemberRecord)},
-        requests=tuple(request for request in requests if isinstance(request, Request)),
-        config=config if isinstance(config, ConfigRecord) else None,
-        sessions=await _sessions(tree),
-        fence_tests={
-            node: _fence_test(fields) for node, fields in (await tree.fence_tests()).items()
+async def _read_records(tree: Tree) -> ClusterRecords:
+    errors: list[str] = []
+    return ClusterRecords(
+        root=await _read(tree, ROOT, Root, errors),
+        leader=await _read(tree, LEADER, Leader, errors),
+        plan=await _read(tree, PLAN, Plan, errors),
+        config=await _read(tree, CONFIG, ConfigRecord, errors),
+        members={
+            name: member
+            for name in await tree.names(MEMBERS)
+            if (member := await _read(tree, member_path(name), MemberRecord, errors)) is not None
         },
+        requests=[
+            request
+            for name in await tree.names(REQUESTS)
+            if (request := await _read(tree, f"{REQUESTS}/{name}", Request)) is not None
+        ],
+        sessions=await _read_sessions(tree),
+        fence_tests={
+            node: _decode_fence_test(fields) for node, fields in (await tree.fence_tests()).items()
+        },
+        errors=errors,
     )
 
 
-def _fence_test(fields: dict[str, Any]) -> FenceTestRecord | None:
-    with contextlib.suppress(msgspec.MsgspecError):
+def _decode_fence_test(fields: dict[str, Any]) -> FenceTestRecord | None:
+    try:
         return record_of(fields)
-    return None
+    except msgspec.MsgspecError:
+        return None
 
 
-async def _sessions(tree: Tree) -> dict[str, tuple[str, ...]]:
-    said = await tree.sessions()
-    return {node: _strings(session.get("macs")) for node, session in said.items()}
+async def _read_sessions(tree: Tree) -> dict[NodeName, tuple[str, ...]]:
+    """Return the published MAC addresses of each node that has a session."""
+    return {
+        node: tuple(map(str, macs)) if isinstance(macs := session.get("macs"), list) else ()
+        for node, session in (await tree.sessions()).items()
+    }
 
 
-def _strings(value: object) -> tuple[str, ...]:
-    return tuple(map(str, value)) if isinstance(value, list) else ()
-
-
-async def _ask(
-    tree: Tree, request: Request, progress: Callable[[str], None], within_s: float
+async def _submit(
+    tree: Tree, request: Request, progress: Progress, timeout_s: float
 ) -> Request | None:
     path = f"{REQUESTS}/{request.id}"
-    seat = await _read(tree, member_path(request.node)) if request.node else None
-    with contextlib.suppress(FileExistsError):  # an agent put it there, and died while it waited
-        await tree.create(path, bind_to_incarnation(request, seat))
-    progress("the request is before the leader")
-    deadline = time.monotonic() + within_s
-    said = 0
+    member = await _read(tree, member_path(request.node), MemberRecord) if request.node else None
+    # The request exists already if the agent submitted it and then died.
+    with contextlib.suppress(FileExistsError):
+        await tree.create(path, bind_to_incarnation(request, member))
+    progress("request submitted; waiting for the leader")
+    deadline = time.monotonic() + timeout_s
+    revision = 0
     while time.monotonic() < deadline:
-        record, plan = await _read(tree, path), await _read(tree, PLAN)
-        if isinstance(record, Request) and record.state != "open":
-            return record
-        if isinstance(plan, Plan) and plan.revision > said:
-            if said:
+        stored, plan = await _read(tree, path, Request), await _read(tree, PLAN, Plan)
+        if stored is not None and stored.state != "open":
+            return stored
+        if plan is not None and plan.revision > revision:
+            if revision:
                 progress(f"plan {plan.revision}: {plan.reason}")
-            said = plan.revision
+            revision = plan.revision
         await asyncio.sleep(POLL_S)
     return None
 
 
-async def _read(tree: Tree, path: str, unreadable: list[str] | None = None) -> Record | None:
-    """Return a record; None if it is missing or of a version that writes it otherwise."""
+async def _read(
+    tree: Tree, path: str, expected: type[T], errors: list[str] | None = None
+) -> T | None:
+    """Return a record, or None if it is missing or unreadable. Decoding errors go to `errors`."""
     try:
-        return (await tree.record(path)).record
+        record = (await tree.record(path)).record
     except msgspec.MsgspecError as error:
-        if unreadable is not None:
-            unreadable.append(_unreadable(path, error))
+        if errors is not None:
+            errors.append(_decode_error(path, error))
         return None
+    return record if isinstance(record, expected) else None
 
 
-def _unreadable(path: str, error: Exception) -> str:
-    return f"the record {path or 'root'!r} in ZooKeeper cannot be read: {error}"
+def _decode_error(path: str, error: Exception) -> str:
+    return f"cannot decode the ZooKeeper record {path or 'root'!r}: {error}"

@@ -149,6 +149,8 @@ class Snapshot(Struct, frozen=True, kw_only=True):
     groups: tuple[GroupView, ...]
     requests: tuple[Request, ...]
     stopping: bool
+    suspected_by: tuple[NodeName, ...] = ()
+    """The voters that suspect this node's current generation."""
     has_orphans: bool = False
     """Services that were removed from the configuration have not stopped yet."""
 
@@ -179,6 +181,7 @@ def snapshot(engine: Engine, now: Instant) -> Snapshot:
         groups=tuple(_group(group, view, now) for group in engine.controller.groups.values()),
         requests=tuple(request for request, _ in view.requests.values()),
         stopping=bool(engine.stopping),
+        suspected_by=view.detector.suspecters(view.node, lease_manager.lease_id, now),
         has_orphans=has_orphans(engine.controller.groups),
     )
 

@@ -1,1 +1,5 @@
-"""The cluster status model."""
+"""Compute the cluster status from data that the caller has collected. This package does no I/O.
+
+`build.build_status` turns `inputs.StatusInputs` into a `model.ClusterStatus`. `problems` contains
+the health checks.
+"""

@@ -1,173 +1,249 @@
-"""What `hamgr status` says, as data: the schema of its --json, which its text is drawn from."""
+"""The cluster status. These structures are also the schema of `hamgr status --json`.
+
+None (null) means that the available sources cannot provide a value. The fields are documented for
+users in docs/reference/status.md.
+"""
+
+from collections.abc import Iterable
+from enum import StrEnum, auto
 
 from msgspec import Struct, field
 
 from hamgr.model.types import DeviceName, Epoch, GroupName, NodeName
 from hamgr.ports import FenceTestRecord
 
-SCHEMA = 1
-"""Fields are added, never renamed, removed or given another meaning without raising this."""
+SCHEMA = 2
+"""Increase this when a field is renamed or removed, or changes its meaning."""
+
+
+class Health(StrEnum):
+    """The state of the cluster as a whole, and the severity of a problem."""
+
+    HEALTHY = auto()
+    DEGRADED = auto()
+    FAILED = auto()
+    UNKNOWN = auto()
+
+
+class ProblemCode(StrEnum):
+    """Stable identifiers of problems. Programs should match these instead of the text."""
+
+    AGENT_UNAVAILABLE = auto()
+    AGENT_NOT_READY = auto()
+    ZOOKEEPER_UNAVAILABLE = auto()
+    RECORD_UNREADABLE = auto()
+    NO_QUORUM = auto()
+    NO_LEADER = auto()
+
+    NODE_OFFLINE = auto()
+    NODE_SUSPECTED = auto()
+    LEASE_EXPIRED = auto()
+    LINK_DOWN = auto()
+    RING_DOWN = auto()
+    HEARTBEATS_DROPPED = auto()
+    KEY_MISSING = auto()
+    FENCE_TEST_DUE = auto()
+
+    CONFIG_MISMATCH = auto()
+    CONFIG_REJECTED = auto()
+    CONFIG_INCOMPLETE = auto()
+    ORPHAN_RUNNING = auto()
+
+    GROUP_NOT_RUNNING = auto()
+    GROUP_MULTIPLE_ACTIVE = auto()
+    GROUP_MISPLACED = auto()
+    GROUP_UNMONITORED = auto()
+    MAINTENANCE = auto()
+    NO_SUCCESSOR = auto()
+    NODE_INELIGIBLE = auto()
+    SERVICE_PROBLEM = auto()
+    DEADMAN_MISSING = auto()
+    WATCHDOG_MISSING = auto()
+
+    VIP_MISSING = auto()
+    VIP_MISPLACED = auto()
+    VIP_CONFLICT = auto()
+    VIP_UNREACHABLE = auto()
+    VIP_UNKNOWN_HOST = auto()
+    VIP_PROBE_FAILED = auto()
+    VIP_NOT_PINNED = auto()
+    VIP_UNGUARDED = auto()
 
 
 class ProbeReply(Struct, frozen=True, kw_only=True):
-    """One machine that answers for an address."""
+    """A host that replied to an ARP/ND probe."""
 
     mac: str
     node: NodeName = ""
-    """Whose it is; empty when it is not known."""
+    """Empty if the MAC address belongs to no known node."""
 
 
 class ProbeResult(Struct, frozen=True, kw_only=True):
-    """Who answers for an address on the network."""
+    """The result of an ARP/ND probe for a VIP."""
 
-    asked: bool
-    mac: str = ""
-    """Of the machine that answered first within 200 ms; empty: none did."""
-    node: NodeName = ""
-    """Whose it is; empty when it is not known."""
-    answers: tuple[ProbeReply, ...] = ()
-    """All that answered within 200 ms, in the order in which they did."""
+    sent: bool
+    replies: tuple[ProbeReply, ...] = ()
+    """In order of arrival. A host does not reply to its own probe."""
     reason: str = ""
-    """Why it was not asked."""
+    """The reason why there is no result, if `sent` is false."""
 
 
 class VipRow(Struct, frozen=True, kw_only=True):
-    """One address of a group."""
+    """The status of one VIP."""
 
     address: str
-    plan: NodeName
-    """Where the plan has it; empty: nowhere."""
-    kernel: bool | None
-    """Whether the node that was asked, or without an agent this one, has it; None: unknown."""
+    present: bool | None = None
+    """Whether the local node has the address on an interface."""
     interface: str = ""
+    """The local interface that has or would get the address; empty if there is none."""
     lifetime_s: int | None = None
-    wire: ProbeResult
+    """Seconds until the kernel removes the address; None if it is absent or never expires."""
+    probe: ProbeResult
 
 
 class GroupRow(Struct, frozen=True, kw_only=True):
-    """One group."""
+    """The status of one group."""
 
     name: GroupName
-    holder: NodeName
-    successor: NodeName
-    epoch: Epoch
-    """The holder's."""
-    active: tuple[NodeName, ...]
-    """Where all of it runs, by the own word of each."""
-    moving: tuple[NodeName, ...] = ()
-    """Where it is on its way up or down, likewise."""
-    phase: str
-    """On the node that was asked: inactive, starting, active, stopping or failed; empty from
-    ZooKeeper."""
+    holder: NodeName | None = None
+    """Empty if the plan grants the group to no node. The same applies to `successor`."""
+    successor: NodeName | None = None
+    epoch: Epoch | None = None
+    """The epoch of the holder's grant; 0 if there is no holder."""
+    active: tuple[NodeName, ...] | None = None
+    """The nodes that report all services as running. Without an agent, the holder if it is
+    alive."""
+    moving: tuple[NodeName, ...] | None = None
+    """The nodes on which the group is starting or stopping."""
+    phase: str | None = None
+    """The phase on the local node: inactive, starting, active, stopping or failed."""
     active_for_s: float | None = None
-    """Of the node that was asked."""
-    maintenance: str = "off"
-    handover: bool = False
-    guarded_by: tuple[str, ...] = ()
-    """The layers that the active node really has, as far as can be told from here."""
+    """Seconds since the group became active on the local node; None if it is not active there."""
+    maintenance: str | None = None
+    """off, entering, on or ending."""
+    handover: bool | None = None
+    guarded_by: tuple[str, ...] | None = None
+    """The safeguards in effect on the active node. Other nodes learn only about the deadman."""
     vips: tuple[VipRow, ...] = ()
     reason: str = ""
-    everywhere: bool = False
-    """It runs on each of its nodes, and has no holder, heir or epoch. From ZooKeeper it is not
-    known where."""
+    """The cause of the latest local change, or else the leader's reason for the placement."""
+    clone: bool = False
+    """A clone group runs on all of its nodes and has no holder, successor or epoch."""
 
     @property
-    def is_left(self) -> bool:
-        """Tell whether maintenance leaves it to a node whose agent says nothing of it."""
+    def in_maintenance(self) -> bool:
+        """Whether the group is known to be entering, in or leaving maintenance."""
+        return self.maintenance not in (None, "off")
+
+    @property
+    def is_unmonitored(self) -> bool:
+        """Whether the group is in maintenance on a holder that does not report it as active."""
         return self.maintenance == "on" and bool(self.holder) and not self.active
 
 
 class NodeRow(Struct, frozen=True, kw_only=True):
-    """One node of the configuration, alive or not."""
+    """The status of one configured node."""
 
     name: NodeName
     state: str
-    """member, claimed, joining, lapsed (alive); silent, down, left, never seen (not)."""
+    """Alive: online, joining, zk-lease, settling, expired. Not alive: unreachable, down, left,
+    never seen."""
     alive: bool
     voter: bool
     witness: bool
     standby: bool = False
-    leads: bool = False
-    heard_ms: float | None = None
-    incarnation: int = 0
-    generation: int = 0
-    suspected_by: tuple[NodeName, ...] = ()
-    version: str = ""
-    keys: tuple[str, ...] = ()
-    """Fingerprints of the keys by its last heartbeat, the one that signs first; empty: unknown."""
+    is_leader: bool = False
+    last_seen_ms: float | None = None
+    """Age of the last heartbeat; None for the local node, or if no heartbeat has arrived."""
+    incarnation: int | None = None
+    generation: int | None = None
+    suspected_by: tuple[NodeName, ...] | None = None
+    version: str | None = None
+    keys: tuple[str, ...] | None = None
+    """Key fingerprints from the node's last heartbeat, with the signing key first."""
     fence_devices: tuple[DeviceName, ...] = ()
-    """That can cut it off, by their level."""
+    """The devices that can fence the node, ordered by level."""
     fence_tested: bool | None = None
-    """Whether they were ever tested well; None: not known, or there are none."""
+    """Whether a test of these devices has ever passed; None if unknown or if there are none."""
     fence_test: FenceTestRecord | None = None
-    """The last such test."""
+    """The last successful test."""
     fence_test_age_s: float | None = None
-    """By wall clocks."""
     note: str = ""
 
 
 class Problem(Struct, frozen=True, kw_only=True):
-    """One thing that is not as it should be."""
+    """A condition that needs the operator's attention."""
 
-    severity: str
-    """degraded, failed or unknown."""
+    code: ProblemCode
+    severity: Health
     text: str
 
 
 class JournalEntry(Struct, frozen=True, kw_only=True):
-    """One entry of the journal of an agent that does not answer."""
+    """A journal entry written by or about the local agent."""
 
     time: str
-    """ISO 8601, by the wall clock of this node."""
+    """Local wall-clock time in ISO 8601 format."""
     level: str
-    """warning, error and so on; empty if the entry has none."""
+    """The syslog priority, such as warning; empty if the entry has none."""
     by: str
-    """hamgr, or systemd on hamgr's unit."""
+    """The program that wrote the entry: hamgr or systemd."""
     text: str
 
 
 class ClusterStatus(Struct, frozen=True, kw_only=True):
-    """The whole cluster, as seen from one place at one moment."""
+    """The state of the cluster as seen from one node at one time."""
 
     schema: int = SCHEMA
     source: str
     """agent, zookeeper or nothing."""
-    asked: str
-    """In words, which of them, and why not a better one."""
-    cluster: str
-    cluster_id: str = ""
-    node: NodeName = ""
-    """The node that was asked; without an agent, the one whose kernel and wire are told."""
-    leader: NodeName = ""
-    term: int = 0
-    plan_revision: int = 0
-    zookeeper: str = ""
-    """connected, down or foreign, and why."""
-    voters_heard: int = 0
-    voters: int = 0
-    survives: int = 0
-    """Nodes that may still be lost before a majority of voters is gone."""
+    source_detail: str
+    """Description of the source, including the reason if the agent was not used."""
+    cluster: str | None
+    cluster_id: str | None = None
+    node: NodeName | None = None
+    """The local node, on which the VIPs were inspected and probed."""
+    leader: NodeName | None = None
+    """Empty if there is no leader."""
+    term: int | None = None
+    plan_revision: int | None = None
+    zookeeper_connected: bool | None = None
+    zookeeper: str | None = None
+    """connected or down, followed by the cause in parentheses if it is known."""
+    voters_reachable: int | None = None
+    voters: int | None = None
+    failure_tolerance: int | None = None
+    """The number of additional voters that can fail before the majority is lost."""
     nodes: tuple[NodeRow, ...] = ()
     groups: tuple[GroupRow, ...] = ()
     requests: tuple[str, ...] = ()
-    """What operators asked for and is not done."""
-    last_words: tuple[JournalEntry, ...] = ()
-    """Of the agent on this node if it does not answer, oldest first; empty without a journal."""
+    """Operator requests that the leader has not completed."""
+    recent_logs: tuple[JournalEntry, ...] = ()
+    """The local agent's last journal entries, oldest first, if it does not respond."""
     notes: tuple[str, ...] = ()
-    """What is good to know, and no problem by itself."""
+    """Information that does not affect `health`."""
     counters: dict[str, dict[str, int]] = field(default_factory=dict)
-    """What the agent that was asked has counted; empty without one."""
+    """The local agent's statistics."""
     problems: tuple[Problem, ...] = ()
-    verdict: str
-    """healthy, degraded, failed or unknown."""
+    health: Health
 
 
-EXIT = {"healthy": 0, "degraded": 1, "failed": 2, "unknown": 3}
-"""Exit status of `hamgr status` by verdict."""
+def overall_health(problems: Iterable[Problem]) -> Health:
+    """Return the highest severity. A definite failure outranks missing information."""
+    order = (Health.HEALTHY, Health.DEGRADED, Health.UNKNOWN, Health.FAILED)
+    return max((problem.severity for problem in problems), key=order.index, default=Health.HEALTHY)
 
 
-def verdict(problems: tuple[Problem, ...]) -> str:
-    """Return the worst severity, or healthy."""
-    return max(
-        (problem.severity for problem in problems), key=lambda word: EXIT[word], default="healthy"
-    )
+def degraded(code: ProblemCode, text: str) -> Problem:
+    """Return a problem that leaves the groups running."""
+    return Problem(code=code, severity=Health.DEGRADED, text=text)
+
+
+def failed(code: ProblemCode, text: str) -> Problem:
+    """Return a problem that affects clients or endangers data, and needs immediate action."""
+    return Problem(code=code, severity=Health.FAILED, text=text)
+
+
+def unknown(code: ProblemCode, text: str) -> Problem:
+    """Return a problem that prevents the cluster's health from being determined."""
+    return Problem(code=code, severity=Health.UNKNOWN, text=text)

@@ -4,7 +4,7 @@ theirs first has to start a Python. The words are the same."""
 from threading import Thread
 from typing import Any
 
-from hamgr.cli.operate import new_request_id
+from hamgr.client.operations import new_request_id
 from hamgr.lab import control
 from hamgr.lab.lab import Lab
 from tests.integration.lab.five import wait

@@ -1,4 +1,4 @@
-"""`hamgr agent` where no agent can be: what it says, and whether systemd should try again."""
+"""Startup errors of `hamgr agent`, and whether systemd restarts it after them."""
 
 from pathlib import Path
 
@@ -14,7 +14,7 @@ ELSEWHERE = (
     .replace("node.n", "node.elsewhere")
     .replace('"n1", "n2"', '"elsewhere1", "elsewhere2"')
 )
-"""Nobody's names and addresses (RFC 5737), so not this machine's either."""
+"""A configuration with names and addresses (RFC 5737) that cannot match this machine."""
 NEVER_RESTARTED = {
     line.partition("=")[2]
     for line in (Path(__file__).parents[3] / "systemd/hamgr.service").read_text().splitlines()
@@ -23,28 +23,23 @@ NEVER_RESTARTED = {
 
 
 @pytest.mark.parametrize(
-    ("words", "status", "told"),
+    ("args", "status", "message"),
     [
-        (
-            [],
-            1,
-            "by now (nodes: elsewhere1, elsewhere2, elsewhere3); give --node NAME or set "
-            "HAMGR_NODE, or wait for the address; hamgr.service tries again each second\n",
-        ),
-        (["--cleanup"], 1, "wait for the address; an agent that starts here cleans up first\n"),
-        (["--node", "elsewhere"], 78, 'no node is named "elsewhere"; did you mean'),
-        (["--config", "/nonexistent"], 78, "/nonexistent: cannot be read"),
+        ([], 1, "hamgr.service retries every second"),
+        (["--cleanup"], 1, "the agent also cleans up when it starts"),
+        (["--node", "elsewhere"], 78, "did you mean"),
+        (["--config", "/nonexistent"], 78, "/nonexistent"),
     ],
-    ids=["no address yet", "cleanup", "no such node", "no file"],
+    ids=["no-address-yet", "cleanup", "no-such-node", "no-file"],
 )
-def test_only_what_may_pass_is_tried_again(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, words: list[str], status: int, told: str
+def test_systemd_retries_only_temporary_errors(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, args: list[str], status: int, message: str
 ) -> None:
-    """Early in a boot the address by which a node is known may not be there."""
+    """Early during boot, the address that identifies the node may not be configured yet."""
     monkeypatch.delenv("HAMGR_NODE", raising=False)
     file = tmp_path / "hamgr.toml"
     file.write_text(ELSEWHERE)
-    where = ["--config", str(file), "--run-dir", str(tmp_path), "--state-dir", str(tmp_path)]
-    ended = CliRunner().invoke(main, ["agent", *where, *words])
-    assert (ended.exit_code, told in ended.output) == (status, True), ended.output
+    paths = ["--config", str(file), "--run-dir", str(tmp_path), "--state-dir", str(tmp_path)]
+    result = CliRunner().invoke(main, ["agent", *paths, *args])
+    assert (result.exit_code, message in result.output) == (status, True), result.output
     assert (str(status) in NEVER_RESTARTED) == (status == 78)

@@ -1,4 +1,4 @@
-"""`hamgr attribute`: what it prints, what it asks the agent, and how it ends."""
+"""`hamgr attribute`: the request, the output and the exit status."""
 
 import json
 from pathlib import Path
@@ -7,29 +7,29 @@ from typing import Any
 import pytest
 from click.testing import CliRunner
 
-from hamgr.cli import attribute as module
 from hamgr.cli.main import main
+from hamgr.client import agent as client
 from hamgr.client.agent import AgentDown, AgentRefused
 
-SET = (
+ATTRIBUTES = (
     {"name": "disk", "value": "ssd", "kept": "config"},
     {"name": "master-db", "value": "100\x1b[2J", "kept": "reboot"},
 )
 
 
 class Agent:
-    """In place of the agent."""
+    """Replaces the call to the control socket and records the requests."""
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
-        self.asked: list[dict[str, Any]] = []
-        self.answer: Any = {"attributes": SET}
-        monkeypatch.setattr(module, "first", self.first)
+        self.requests: list[dict[str, Any]] = []
+        self.response: Any = {"attributes": ATTRIBUTES}
+        monkeypatch.setattr(client, "call", self.call)
 
-    def first(self, run_dir: Path, request: dict[str, Any]) -> Any:
-        self.asked.append(request)
-        if isinstance(self.answer, Exception):
-            raise self.answer
-        return self.answer
+    def call(self, run_dir: Path, request: dict[str, Any]) -> Any:
+        self.requests.append(request)
+        if isinstance(self.response, Exception):
+            raise self.response
+        return self.response
 
 
 @pytest.fixture
@@ -37,35 +37,35 @@ def agent(monkeypatch: pytest.MonkeyPatch) -> Agent:
     return Agent(monkeypatch)
 
 
-def run(*words: str) -> tuple[int, str, str]:
-    done = CliRunner().invoke(main, ["attribute", *words])
-    return done.exit_code, done.stdout, done.stderr
+def run(*args: str) -> tuple[int, str, str]:
+    result = CliRunner().invoke(main, ["attribute", *args])
+    return result.exit_code, result.stdout, result.stderr
 
 
 @pytest.mark.parametrize(
-    "words, printed",
+    "args, printed",
     [
         (
             ["n1"],
-            "NAME       VALUE    KEPT\ndisk       ssd      config\n"
+            "NAME       VALUE    LIFETIME\ndisk       ssd      config\n"
             "master-db  100\N{REPLACEMENT CHARACTER}[2J  reboot\n",
         ),
         (["n1", "disk"], "ssd\n"),
     ],
 )
-def test_it_prints_what_is_set(agent: Agent, words: list[str], printed: str) -> None:
-    assert run(*words) == (0, printed, "")
-    assert agent.asked == [{"do": "attributes", "node": "n1"}]
+def test_attributes_are_printed(agent: Agent, args: list[str], printed: str) -> None:
+    assert run(*args) == (0, printed, "")
+    assert agent.requests == [{"do": "attributes", "node": "n1"}]
 
 
 def test_json(agent: Agent) -> None:
     code, out, _ = run("n1", "--json")
-    assert (code, json.loads(out)) == (0, {"schema": 1, "node": "n1", "attributes": [*SET]})
-    assert json.loads(run("n1", "disk", "--json")[1])["attributes"] == [SET[0]]
+    assert (code, json.loads(out)) == (0, {"schema": 2, "node": "n1", "attributes": [*ATTRIBUTES]})
+    assert json.loads(run("n1", "disk", "--json")[1])["attributes"] == [ATTRIBUTES[0]]
 
 
 @pytest.mark.parametrize(
-    "words, asked",
+    "args, expected",
     [
         (["n1", "disk", "hdd"], {"node": "n1", "name": "disk", "value": "hdd", "reboot": False}),
         (["n1", "disk", ""], {"node": "n1", "name": "disk", "value": "", "reboot": False}),
@@ -80,28 +80,28 @@ def test_json(agent: Agent) -> None:
         (["@cluster", "x", "1"], {"node": "", "name": "x", "value": "1", "reboot": False}),
     ],
 )
-def test_it_changes_one(agent: Agent, words: list[str], asked: dict[str, Any]) -> None:
-    assert run(*words) == (0, "", "")
-    assert agent.asked == [{"do": "attributes", **asked}]
+def test_set_and_delete(agent: Agent, args: list[str], expected: dict[str, Any]) -> None:
+    assert run(*args) == (0, "", "")
+    assert agent.requests == [{"do": "attributes", **expected}]
 
 
 @pytest.mark.parametrize(
-    "answer, words, code, error",
+    "response, args, code, error",
     [
         (AgentRefused("no node is named 'n9'"), ["n9"], 1, "refused: no node is named 'n9'\n"),
-        (AgentDown("no agent runs here"), ["n1"], 3, "cannot tell: no agent runs here\n"),
+        (AgentDown("the agent has died"), ["n1"], 3, "error: the agent has died\n"),
         ({"attributes": []}, ["n1", "disk"], 1, "n1 has no attribute disk\n"),
     ],
 )
-def test_what_cannot_be_is_said(
-    agent: Agent, answer: Any, words: list[str], code: int, error: str
+def test_errors_go_to_stderr(
+    agent: Agent, response: Any, args: list[str], code: int, error: str
 ) -> None:
-    agent.answer = answer
-    assert run(*words) == (code, "", error)
+    agent.response = response
+    assert run(*args) == (code, "", error)
 
 
 @pytest.mark.parametrize(
-    "words", [["n1", "--delete"], ["n1", "disk", "x", "--delete"], ["n1", "disk", "--reboot"], []]
+    "args", [["n1", "--delete"], ["n1", "disk", "x", "--delete"], ["n1", "disk", "--reboot"], []]
 )
-def test_a_command_line_that_says_nothing_is_refused(agent: Agent, words: list[str]) -> None:
-    assert run(*words)[0] == 64 and agent.asked == []
+def test_invalid_arguments_are_rejected(agent: Agent, args: list[str]) -> None:
+    assert run(*args)[0] == 64 and agent.requests == []

@@ -1,4 +1,4 @@
-"""`hamgr config`: what it prints, and its exit status."""
+"""The output and exit status of `hamgr config`."""
 
 import json
 import tomllib
@@ -19,7 +19,7 @@ def file(tmp_path: Path) -> Path:
 
 
 def write(file: Path, *changes: tuple[str, str]) -> None:
-    """Write a good file with these changes, and a key beside it."""
+    """Write a valid configuration with the given replacements, and create its key file."""
     key = file.with_name("cluster.key")
     new_key(key)
     file.write_text(changed(*changes, ("/etc/hamgr/cluster.key", str(key))))
@@ -31,7 +31,7 @@ def run(*arguments: str | Path) -> Result:
     return result
 
 
-def test_check_of_a_good_file(file: Path) -> None:
+def test_check_of_a_valid_file(file: Path) -> None:
     write(file)
     result = run("check", file)
     assert result.exit_code == 0
@@ -40,7 +40,7 @@ def test_check_of_a_good_file(file: Path) -> None:
     )
 
 
-def test_check_names_every_fault_with_its_place(file: Path) -> None:
+def test_check_reports_every_error_with_its_location(file: Path) -> None:
     file.write_text(
         changed(
             ("[address]", "[adress]"),
@@ -50,23 +50,20 @@ def test_check_names_every_fault_with_its_place(file: Path) -> None:
     )
     result = run("check", file)
     assert result.exit_code == 1
-    assert result.output.splitlines() == [
-        f'{file}:9: adress: unknown key; did you mean "address"?',
-        f"{file}:21: group.crm.nodes: is empty; name the nodes that may run this group, the "
-        "preferred one first",
-        f"{file}:3: cluster.zookeeper: 2 servers survive no more losses than 1; use an odd number "
-        "(warning)",
-        f"{file}: 2 faults, 1 warning: cannot be used",
-    ]
+    first, second, warning, summary = result.output.splitlines()
+    assert first.startswith(f"{file}:9: adress: unknown key")
+    assert second.startswith(f"{file}:21: group.crm.nodes: ")
+    assert warning.startswith(f"{file}:3: cluster.zookeeper: ") and warning.endswith("(warning)")
+    assert summary == f"{file}: invalid: 2 errors, 1 warning"
 
 
-def test_a_key_that_cannot_be_used_is_no_fault_of_the_file(file: Path) -> None:
+def test_unusable_key_file_is_only_a_warning(file: Path) -> None:
     write(file)
     file.with_name("cluster.key").unlink()
     result = run("check", file)
     assert result.exit_code == 0
     assert result.output.startswith(
-        f"{file}: cluster.key_file: no agent starts here: {file.with_name('cluster.key')}: "
+        f"{file}: cluster.key_file: the agent cannot start on this machine: "
     )
     assert "hamgr config new-key" in result.output
     assert run("check", "--no-files", file).output.startswith(f"{file}: ok: ")
@@ -85,30 +82,29 @@ def test_check_as_json(file: Path) -> None:
     result = run("check", "--json", file)
     assert result.exit_code == 1
     assert json.loads(result.output) == {
-        "schema": 1,
+        "schema": 2,
         "file": str(file),
         "ok": False,
         "warnings": [],
-        "faults": [{"line": 9, "key": "adress", "text": 'unknown key; did you mean "address"?'}],
+        "errors": [{"line": 9, "key": "adress", "text": 'unknown key; did you mean "address"?'}],
     }
 
 
-def test_the_file_is_that_of_the_environment_for_every_command(
+def test_file_defaults_to_the_environment_variable(
     file: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """What is checked is what would be applied."""
+    """All subcommands use the same default, so that the checked file is the applied one."""
     write(file)
     monkeypatch.setenv("HAMGR_CONFIG", str(file))
     assert run("check").output.startswith(f"{file}: ok")
     assert json.loads(run("show", "--json").output)["file"] == str(file)
 
 
-def test_a_missing_file_is_said_once(file: Path) -> None:
+def test_missing_file_is_reported_once(file: Path) -> None:
     result = run("check", file)
     assert result.exit_code == 1
-    assert result.output == (
-        f"{file}: cannot be read: No such file or directory\n{file}: 1 fault: cannot be used\n"
-    )
+    error, summary = result.output.splitlines()
+    assert "No such file or directory" in error and summary == f"{file}: invalid: 1 error"
 
 
 def test_show_fills_in_every_default_and_passes_the_check(file: Path, tmp_path: Path) -> None:
@@ -126,49 +122,49 @@ def test_show_fills_in_every_default_and_passes_the_check(file: Path, tmp_path: 
 def test_show_as_json(file: Path) -> None:
     file.write_text(GOOD)
     shown = json.loads(run("show", "--json", file).output)
-    assert (shown["schema"], shown["digest"]) == (1, digest(load(file)))
-    assert shown["document"]["node"]["n3"] == {
+    assert (shown["schema"], shown["digest"]) == (2, digest(load(file)))
+    assert shown["config"]["node"]["n3"] == {
         "addresses": ["10.0.0.13", "10.1.0.13"],
         "witness": True,
         "voter": True,
-        "start": "auto",
+        "standby_after_fencing": False,
         "attributes": {},
     }
 
 
-def test_show_of_a_faulty_file_shows_the_faults(file: Path) -> None:
+def test_show_of_an_invalid_file_prints_the_errors(file: Path) -> None:
     file.write_text(changed(("[address]", "[adress]")))
     result = run("show", file)
     assert (result.exit_code, result.stdout) == (1, "")
     assert result.stderr == f'{file}:9: adress: unknown key; did you mean "address"?\n'
 
 
-def test_new_key_makes_a_key_once(tmp_path: Path) -> None:
+def test_new_key_does_not_overwrite_a_key(tmp_path: Path) -> None:
     key = tmp_path / "cluster.key"
     result = run("new-key", key)
     assert result.exit_code == 0
-    assert f"{key}: made" in result.output
-    (made,) = read_keys(key)
+    assert f"{key}: created" in result.output
+    (created,) = read_keys(key)
     again = run("new-key", key)
     assert again.exit_code == 1
-    assert "exists already" in again.stderr
-    assert read_keys(key) == (made,)
+    assert "exists" in again.stderr
+    assert read_keys(key) == (created,)
 
 
-def test_without_anybody_to_ask_it_cannot_be_told_what_is_applied(
+def test_diff_and_apply_exit_with_3_without_agent_and_zookeeper(file: Path, tmp_path: Path) -> None:
+    file.write_text(GOOD)
+    missing_paths = ("--run-dir", tmp_path, "--config", tmp_path / "none.toml")
+    for command in (("diff",), ("apply", "--yes")):
+        result = run(*command, file, *missing_paths)
+        assert result.exit_code == 3
+        assert result.output.startswith("cannot read the applied configuration: ")
+    payload = json.loads(run("diff", file, "--json", *missing_paths).output)
+    assert payload["result"] == "unknown" and "the agent is not running" in payload["reason"]
+
+
+def test_file_errors_are_reported_even_if_the_cluster_is_unavailable(
     file: Path, tmp_path: Path
 ) -> None:
-    file.write_text(GOOD)
-    nobody = ("--run-dir", tmp_path, "--config", tmp_path / "none.toml")
-    for command in (("diff",), ("apply", "--yes")):
-        result = run(*command, file, *nobody)
-        assert result.exit_code == 3
-        assert result.output.startswith("it cannot be told what is applied: no agent runs here")
-    told = json.loads(run("diff", file, "--json", *nobody).output)
-    assert told["verdict"] == "unknown" and "no agent runs here" in told["reason"]
-
-
-def test_the_faults_of_a_file_are_told_even_then(file: Path, tmp_path: Path) -> None:
     file.write_text(changed(("[address]", "[adress]")))
     result = run("diff", file, "--run-dir", tmp_path, "--config", file)
     assert result.exit_code == 2

@@ -1,5 +1,7 @@
-"""`hamgr history --local`: from a real recorder's files. What ZooKeeper has is shown with a real
-agent (tests/integration/agent/test_life.py)."""
+"""`hamgr history --local`, tested with real flight recorder files.
+
+The integration tests of the agent cover the history in ZooKeeper.
+"""
 
 import json
 from pathlib import Path
@@ -12,7 +14,7 @@ from hamgr.cli.history import history
 from hamgr.client import zookeeper
 from hamgr.model.effects import Log, SetDeadline
 from hamgr.model.events import Tick, ZooKeeperChanged
-from hamgr.model.reasons import Code
+from hamgr.model.reasons import Code, Reason
 from tests.unit.config.files import GOOD
 
 
@@ -29,78 +31,73 @@ def recorded(tmp_path: Path) -> Path:
             Log(reason=Code.ACTIVE(epoch=3), group="crm", node="n1"),
         ],
     )
-    recorder.write(recorder.take(3_000))
+    recorder.write(recorder.take_block(3_000))
     return tmp_path
 
 
-def shown(directory: Path, *argv: str) -> list[str]:
+def output_lines(directory: Path, *argv: str) -> list[str]:
     result = CliRunner().invoke(history, ["--local", "--state-dir", str(directory), *argv])
     assert result.exit_code == 0, result.output
     return result.output.splitlines()
 
 
-def test_reports_are_sentences_with_their_time_of_day(recorded: Path) -> None:
-    lines = [line.partition("  ") for line in shown(recorded)]
+def test_log_entries_have_a_timestamp_and_a_message(recorded: Path) -> None:
+    lines = [line.partition("  ") for line in output_lines(recorded)]
     assert [text for _, _, text in lines] == [
-        "n1: connected to ZooKeeper",
-        "crm: n1: active under epoch 3",
+        f"n1: {Code.ZOOKEEPER_UP()}",
+        f"crm: n1: {Code.ACTIVE(epoch=3)}",
     ]
     assert all(len(time) == len("2026-11-23T09:36:22.848+00:00") for time, _, _ in lines)
 
 
-def test_json_carries_the_monotonic_instant_and_the_facts(recorded: Path) -> None:
-    entry = json.loads(shown(recorded, "--json")[-1])
-    assert entry["schema"] == 1
+def test_json_includes_the_monotonic_time_and_the_fields(recorded: Path) -> None:
+    entry = json.loads(output_lines(recorded, "--json")[-1])
+    assert entry["schema"] == 2
     assert entry["monotonic_ns"] == 2_000
-    assert (entry["group"], entry["facts"]) == ("crm", {"epoch": 3})
+    assert (entry["group"], entry["facts"]["epoch"]) == ("crm", 3)
 
 
-def test_all_shows_every_event_with_what_was_wanted(recorded: Path) -> None:
-    assert [line.partition("  ")[2] for line in shown(recorded, "--all")] == [
+def test_all_shows_every_event_with_its_effects(recorded: Path) -> None:
+    assert [line.partition("  ")[2] for line in output_lines(recorded, "--all")] == [
         "Tick -> SetDeadline",
-        "ZooKeeperChanged -> Report, Report",
+        "ZooKeeperChanged -> Log, Log",
     ]
 
 
-def test_only_the_last(recorded: Path) -> None:
-    assert len(shown(recorded, "--last", "1")) == 1
+def test_last_limits_the_number_of_entries(recorded: Path) -> None:
+    assert len(output_lines(recorded, "--last", "1")) == 1
 
 
-def test_a_reason_of_another_version_is_shown_as_it_is(recorded: Path) -> None:
+def test_unknown_reason_code_is_shown_with_its_values(recorded: Path) -> None:
     for path in recorded.iterdir():
         path.unlink()
     recorder = Recorder(recorded)
     recorder.open()
-    report = Log(reason=Code.ACTIVE(epoch=3))
-    recorder.record(1, Tick(), [report])
-    taken = recorder.take(2).replace(b"active under epoch", b"active under EPOCH")
-    recorder.write(taken)
-    assert "active under EPOCH {epoch} {'epoch': 3}" in shown(recorded)[0]
+    recorder.record(1, Tick(), [Log(reason=Reason("FROM_THE_FUTURE", (3,)))])
+    recorder.write(recorder.take_block(2))
+    assert "FROM_THE_FUTURE: 3" in output_lines(recorded)[0]
 
 
-def test_nothing_recorded_is_said(tmp_path: Path) -> None:
+def test_empty_recorder_is_an_error(tmp_path: Path) -> None:
     result = CliRunner().invoke(history, ["--local", "--state-dir", str(tmp_path)])
     assert result.exit_code == 3
-    assert "no agent has recorded anything" in result.output
+    assert "no flight recorder data" in result.output
 
 
-def test_all_without_local_is_refused_with_the_remedy() -> None:
+def test_all_requires_local() -> None:
     result = CliRunner().invoke(history, ["--all"])
     assert result.exit_code != 0
-    assert "add --local" in result.output
+    assert "--all requires --local" in result.output
 
 
-def test_without_zookeeper_it_names_what_can_be_read(
+def test_zookeeper_failure_suggests_the_local_history(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def down(*_: object) -> None:
-        raise zookeeper.ZooKeeperUnavailable("ZooKeeper cannot be asked: nobody there")
+        raise zookeeper.ZooKeeperUnavailable("cannot query ZooKeeper")
 
-    monkeypatch.setattr(zookeeper, "history", down)
+    monkeypatch.setattr(zookeeper, "read_history", down)
     (tmp_path / "hamgr.toml").write_text(GOOD)
-    ended = CliRunner().invoke(history, ["--config", str(tmp_path / "hamgr.toml")])
-    assert (ended.exit_code, ended.output) == (
-        3,
-        "cannot tell: ZooKeeper cannot be asked: nobody there; `hamgr history --local` shows "
-        "what this node saw\n",
-    )
+    result = CliRunner().invoke(history, ["--config", str(tmp_path / "hamgr.toml")])
+    assert result.exit_code == 3
+    assert "cannot query ZooKeeper; use `hamgr history --local`" in result.output

@@ -1,4 +1,4 @@
-"""The command `hamgr` itself: its table, its laziness, its errors."""
+"""The `hamgr` entry point: help, lazy imports and exit statuses."""
 
 import subprocess
 import sys
@@ -10,10 +10,10 @@ import pytest
 from click.testing import CliRunner
 
 from hamgr import __version__
-from hamgr.cli.main import COMMANDS, Entry, LazyGroup, main
+from hamgr.cli.main import COMMANDS, LazyGroup, Subcommand, main
 
 SAMPLE = Path(__file__).parents[3] / "etc/hamgr.toml"
-HEAVY = {"kazoo", "pyroute2", "scapy", "asyncio"}
+HEAVY = {"kazoo", "pyroute2", "scapy", "asyncio", "rich"}
 
 MODULES_AFTER = """
 import sys
@@ -27,14 +27,14 @@ print(*sys.modules, file=sys.stderr)
 
 
 def modules_after(*arguments: str) -> set[str]:
-    """The top-level packages, and hamgr's modules, that a command has imported when it ends."""
-    done = subprocess.run(
+    """Run a command and return the hamgr modules and other top-level packages that it imported."""
+    result = subprocess.run(
         [sys.executable, "-c", MODULES_AFTER, *arguments],
         capture_output=True,
         text=True,
         check=True,
     )
-    status, loaded = done.stderr.splitlines()
+    status, loaded = result.stderr.splitlines()
     assert status == "exit 0"
     return {
         name if name.startswith("hamgr.") else name.partition(".")[0] for name in loaded.split()
@@ -50,17 +50,23 @@ def test_help_imports_no_command() -> None:
 def test_config_check_imports_only_what_it_needs() -> None:
     loaded = modules_after("config", "check", str(SAMPLE))
     assert not loaded & HEAVY
-    assert {name.split(".")[1] for name in loaded if name.startswith("hamgr.")} == {
-        "cli",
-        "config",
-        "core",
-        "leader",
-        "speech",
-        "times",
-    }
+    packages = {name.split(".")[1] for name in loaded if name.startswith("hamgr.")}
+    assert not packages & {"agent", "daemon", "lab", "simulation"}
 
 
-def test_help_lists_every_command_of_the_table() -> None:
+@pytest.mark.parametrize("name", ["agent", "status", "doctor", "simulate"])
+def test_help_of_a_command_does_not_import_rich(name: str) -> None:
+    assert "rich" not in modules_after(name, "--help")
+
+
+@pytest.mark.parametrize("args", [[], ["status"], ["config", "apply"]], ids=" ".join)
+def test_short_help_option(args: list[str]) -> None:
+    # Use a new process: click caches the help option of a command that a test invoked directly.
+    command = [sys.executable, "-m", "hamgr", *args, "-h"]
+    assert subprocess.check_output(command, text=True).startswith("Usage: ")
+
+
+def test_help_lists_every_command() -> None:
     output = CliRunner().invoke(main, ["--help"]).output
     for name, entry in COMMANDS.items():
         assert f"{name} " in output
@@ -68,7 +74,7 @@ def test_help_lists_every_command_of_the_table() -> None:
 
 
 @pytest.mark.parametrize("name", COMMANDS)
-def test_every_command_is_there_and_explains_itself(name: str) -> None:
+def test_every_command_can_be_imported_and_has_help(name: str) -> None:
     module, _, attribute = COMMANDS[name].target.partition(":")
     command = getattr(import_module(module), attribute)
     assert isinstance(command, click.Command)
@@ -77,17 +83,17 @@ def test_every_command_is_there_and_explains_itself(name: str) -> None:
     assert f"hamgr {name}" in result.output or f"main {name}" in result.output
 
 
-@pytest.mark.parametrize("words", [(), *((name,) for name in COMMANDS), ("lab", "fault")])
-def test_no_line_of_a_help_is_cut_short_on_a_usual_terminal(words: tuple[str, ...]) -> None:
-    shown = CliRunner().invoke(main, [*words, "--help"], terminal_width=80).output
-    usage, *lines = shown.splitlines()
+@pytest.mark.parametrize("args", [(), *((name,) for name in COMMANDS), ("lab", "fault")])
+def test_help_is_not_truncated_at_80_columns(args: tuple[str, ...]) -> None:
+    output = CliRunner().invoke(main, [*args, "--help"], terminal_width=80).output
+    usage, *lines = output.splitlines()
     assert usage.startswith("Usage: ")
     assert [line for line in lines if line.endswith("...")] == []
 
 
-def test_a_missing_module_spoils_neither_help_nor_other_commands_but_is_not_hidden() -> None:
+def test_missing_module_breaks_only_its_own_command() -> None:
     group = LazyGroup(
-        {"config": COMMANDS["config"], "gone": Entry("hamgr.cli.gone:gone", "Is not there.")},
+        {"config": COMMANDS["config"], "gone": Subcommand("hamgr.cli.gone:gone", "Missing.")},
         help="",
     )
     assert CliRunner().invoke(group, ["--help"]).exit_code == 0
@@ -102,13 +108,13 @@ def test_version() -> None:
 
 
 @pytest.mark.parametrize(
-    ("wrong", "words"),
+    ("wrong", "message"),
     [("swichover", "did you mean 'switchover'?"), ("xyzzy", "No such command 'xyzzy'")],
 )
-def test_a_wrong_command_is_refused_with_the_nearest_right_one(wrong: str, words: str) -> None:
+def test_misspelled_command_gets_a_suggestion(wrong: str, message: str) -> None:
     result = CliRunner().invoke(main, [wrong])
     assert result.exit_code == 64
-    assert words in result.output
+    assert message in result.output
 
 
 @pytest.mark.parametrize(
@@ -127,27 +133,25 @@ def test_a_wrong_command_is_refused_with_the_nearest_right_one(wrong: str, words
     ],
     ids=" ".join,
 )
-def test_a_wrong_command_line_looks_like_no_state_of_the_cluster(argv: list[str]) -> None:
+def test_usage_error_exits_with_64(argv: list[str]) -> None:
     result = CliRunner().invoke(main, argv)
     assert result.exit_code == 64, result.output
     assert "Usage: " in result.output
 
 
-def test_a_bug_looks_like_no_state_of_the_cluster(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The bug is planted: none is known."""
+def test_internal_error_exits_with_70(monkeypatch: pytest.MonkeyPatch) -> None:
+    def crash(*_: object) -> None:
+        raise AssertionError("injected")
 
-    def cluster_status(*_: object) -> None:
-        raise AssertionError("planted")
-
-    monkeypatch.setattr("hamgr.cli.status.take", cluster_status)
+    monkeypatch.setattr("hamgr.cli.status.read_status", crash)
     result = CliRunner().invoke(main, ["status"])
     assert result.exit_code == 70
-    assert "AssertionError: planted" in result.output
-    assert "this is a bug of hamgr" in result.output
+    assert "AssertionError: injected" in result.output
+    assert "this is a bug in hamgr" in result.output
 
 
 @pytest.mark.parametrize("name", [name for name in COMMANDS if name != "config"])
-def test_help_says_what_the_exit_status_means_and_which_variables_are_read(name: str) -> None:
+def test_help_documents_exit_statuses_and_option_variables(name: str) -> None:
     shown = " ".join(CliRunner().invoke(main, [name, "--help"]).output.split())
     assert "Exit status: 0 " in shown
     command = main.get_command(click.Context(main), name)
@@ -158,43 +162,33 @@ def test_help_says_what_the_exit_status_means_and_which_variables_are_read(name:
 
 
 @pytest.mark.parametrize(
-    ("names", "variables"),
+    ("args", "variables"),
     [
-        (["status"], ["HAMGR_NODE", "TERM", "CREDENTIALS_DIRECTORY"]),
-        (["switchover", "standby", "resume", "maintenance"], ["SUDO_UID", "CREDENTIALS_DIRECTORY"]),
+        ([], "HAMGR_NODE TERM NO_COLOR SUDO_UID CREDENTIALS_DIRECTORY"),
         (
             ["agent"],
-            [
-                "NOTIFY_SOCKET",
-                "WATCHDOG_USEC",
-                "WATCHDOG_PID",
-                "JOURNAL_STREAM",
-                "CREDENTIALS_DIRECTORY",
-            ],
+            "NOTIFY_SOCKET WATCHDOG_USEC WATCHDOG_PID JOURNAL_STREAM CREDENTIALS_DIRECTORY",
         ),
     ],
 )
-def test_help_names_the_variables_that_no_option_stands_for(
-    names: list[str], variables: list[str]
-) -> None:
-    for name in names:
-        shown = CliRunner().invoke(main, [name, "--help"]).output
-        about = shown.partition("Environment, beside the options': ")[2].partition("\nOptions:")[0]
-        assert [one for one in variables if one not in about.split("\n\n")[0]] == []
+def test_help_documents_other_environment_variables(args: list[str], variables: str) -> None:
+    output = CliRunner().invoke(main, [*args, "--help"]).output
+    paragraph = output.partition("Environment: ")[2].partition("\n\n")[0]
+    assert [name for name in variables.split() if name not in paragraph] == []
 
 
-def test_a_reader_that_goes_away_is_no_bug() -> None:
+def test_closed_pipe_is_not_reported_as_a_bug() -> None:
     command = [sys.executable, "-m", "hamgr", "config", "show", str(SAMPLE)]
     process = subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE)
     assert process.stdout is not None and process.stderr is not None
     process.stdout.close()
-    with process.stderr as said:
-        assert b"bug" not in said.read()
+    with process.stderr as stderr:
+        assert b"bug" not in stderr.read()
     assert process.wait() == 1
 
 
 def test_python_m_hamgr_is_the_same_command() -> None:
-    done = subprocess.run(
+    result = subprocess.run(
         [sys.executable, "-m", "hamgr", "--version"], capture_output=True, text=True, check=True
     )
-    assert done.stdout == f"hamgr, version {__version__}\n"
+    assert result.stdout == f"hamgr, version {__version__}\n"

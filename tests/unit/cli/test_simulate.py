@@ -269,7 +269,7 @@ def test_invalid_command_line_is_a_usage_error(saved: Path, arguments: str) -> N
 def test_exit_status_is_3_without_agent_and_configuration(tmp_path: Path) -> None:
     run = simulate("--run-dir", str(tmp_path), "--config", str(tmp_path / "none.toml"))
     assert run.exit_code == 3
-    assert "no agent runs here" in run.stderr
+    assert "the agent is not running" in run.stderr
     assert "cannot query ZooKeeper" in run.stderr
 
 

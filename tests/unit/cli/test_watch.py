@@ -1,4 +1,4 @@
-"""`hamgr status --watch` on a real (pseudo) terminal, and how a text is fitted into one."""
+"""`hamgr status` and `hamgr status --watch` on a pseudo-terminal."""
 
 import os
 import pty
@@ -14,159 +14,158 @@ from pathlib import Path
 
 import msgspec
 import pytest
+from rich.text import Text
 
-from hamgr.cli import render
-from hamgr.cli.screen import fitted
+from hamgr.cli.screen import fit
 from hamgr.client.agent import SOCKET
-from hamgr.status import build
-from tests.support.netns import PATIENCE_S, interrupts
+from tests.support.fake_agent import Agent
+from tests.support.netns import interrupts
 from tests.unit.status import cluster
 
-HOME, ENTER, LEAVE = "\x1b[H", "\x1b[?1049h\x1b[?25l", "\x1b[?25h\x1b[?1049l"
-ANSWER = msgspec.json.encode({"status": cluster.status()}) + b"\n"
+TIMEOUT_S = 30.0
+HOME, ENTER, LEAVE = "\x1b[H", "\x1b[?1049h", "\x1b[?1049l"
+STYLE = re.compile(r"\x1b\[[\d;]*m")
+YELLOW = "33m"
+RESPONSE = msgspec.json.encode({"status": cluster.status()}) + b"\n"
+"""The agent's network namespace differs from ours, so the last line ends with "namespace"."""
 
 
 class Terminal:
-    """A terminal with the command in it, and everything that it was sent."""
+    """Runs `hamgr status` on a pseudo-terminal of 120 by 40 characters and records its output."""
 
-    def __init__(self, run_dir: Path, columns: int, rows: int) -> None:
-        self._ours, theirs = pty.openpty()
-        self.resize(columns, rows)
+    def __init__(self, run_dir: Path, *args: str, **environment: str) -> None:
+        self._master, slave = pty.openpty()
+        self.resize(120, 40)
+        paths = ["--run-dir", str(run_dir), "--config", str(run_dir / "none.toml")]
+        inherited = {
+            name: value
+            for name, value in os.environ.items()
+            if name not in ("COLUMNS", "LINES", "NO_COLOR")
+        }
         self.process = subprocess.Popen(
-            [
-                sys.executable,
-                "-m",
-                "hamgr",
-                "status",
-                "--watch",
-                "--run-dir",
-                str(run_dir),
-                "--config",
-                str(run_dir / "none.toml"),
-            ],
-            stdin=theirs,
-            stdout=theirs,
-            stderr=theirs,
+            [sys.executable, "-m", "hamgr", "status", *args, *paths],
+            stdin=slave,
+            stdout=slave,
+            stderr=slave,
             start_new_session=True,
-            env={**os.environ, "TERM": "xterm"},
+            env={**inherited, "TERM": "xterm", **environment},
         )
-        os.close(theirs)
-        self.sent = ""
+        os.close(slave)
+        self.output = ""
 
     def resize(self, columns: int, rows: int) -> None:
-        termios.tcsetwinsize(self._ours, (rows, columns))
+        termios.tcsetwinsize(self._master, (rows, columns))
 
-    def until(self, pattern: str) -> str:
-        """Read until the last frame begun, or what follows it, has this; return that."""
-        end = time.monotonic() + PATIENCE_S
+    def wait_for(self, pattern: str) -> str:
+        """Read until the latest frame matches `pattern`, and return that frame."""
+        deadline = time.monotonic() + TIMEOUT_S
         while not re.search(pattern, self.frame(), re.DOTALL):
-            left_s = max(0.0, end - time.monotonic())
-            assert select.select([self._ours], [], [], left_s)[0] and left_s, self.sent[-3000:]
+            left_s = max(0.0, deadline - time.monotonic())
+            assert select.select([self._master], [], [], left_s)[0] and left_s, self.output[-3000:]
             try:
-                self.sent += os.read(self._ours, 65536).decode().replace("\r\n", "\n")
-            except OSError:  # its end (EIO)
-                assert re.search(pattern, self.frame(), re.DOTALL), self.sent[-3000:]
+                self.output += os.read(self._master, 65536).decode().replace("\r", "")
+            except OSError:  # EIO: the command has exited.
+                assert re.search(pattern, self.frame(), re.DOTALL), self.output[-3000:]
         return self.frame()
 
     def frame(self) -> str:
-        return self.sent.rpartition(HOME)[2]
+        """Return the output since the cursor last moved to the top left corner, without styles."""
+        return STYLE.sub("", self.output.rpartition(HOME)[2])
 
     def close(self) -> None:
         self.process.kill()
         self.process.wait()
-        os.close(self._ours)
+        os.close(self._master)
+
+
+Start = Callable[..., Terminal]
 
 
 @pytest.fixture
-def terminals(agent: Callable[[bytes], Path]) -> Iterator[Callable[[int, int], Terminal]]:
-    made: list[Terminal] = []
+def start(agent: Agent) -> Iterator[Start]:
+    terminals: list[Terminal] = []
 
-    def start(columns: int, rows: int) -> Terminal:
+    def start_terminal(*args: str, **environment: str) -> Terminal:
         with interrupts():
-            made.append(Terminal(agent(ANSWER), columns, rows))
-        return made[-1]
+            terminals.append(Terminal(agent(RESPONSE), *args, **environment))
+        return terminals[-1]
 
-    yield start
-    for terminal in made:
+    yield start_terminal
+    for terminal in terminals:
         terminal.close()
 
 
-@pytest.mark.parametrize("how", [signal.SIGINT, signal.SIGTERM])
-def test_the_terminal_is_given_back_with_the_last_view_on_it(
-    terminals: Callable[[int, int], Terminal], how: signal.Signals
+@pytest.mark.parametrize(
+    ("environment", "coloured"), [({}, True), ({"NO_COLOR": "1"}, False), ({"TERM": "dumb"}, False)]
+)
+def test_colour_depends_on_the_environment(
+    start: Start, environment: dict[str, str], coloured: bool
 ) -> None:
-    terminal = terminals(120, 40)
-    terminal.until("hamgr status at .*lives in another.*\x1b\\[J")
-    assert terminal.sent.startswith(ENTER) and "\x1b[2J" not in terminal.sent
-    terminal.process.send_signal(how)
-    assert terminal.process.wait(PATIENCE_S) == 0
-    drawn, _, left = terminal.until(re.escape(LEAVE) + ".*namespace\n$").partition(LEAVE)
-    lines = drawn.partition("\x1b[J")[0].replace("\x1b[K", "").split("\n")
-    assert lines[0].startswith("hamgr status at ") and lines[2:] == left.splitlines()
+    terminal = start(**environment)
+    terminal.wait_for("degraded:.*namespace")
+    assert (YELLOW in terminal.output) == coloured
 
 
-def test_in_the_background_of_a_script_it_is_ended_as_other_commands_are(
-    agent: Callable[[bytes], Path],
+@pytest.mark.parametrize("stop_signal", [signal.SIGINT, signal.SIGTERM])
+def test_terminal_is_restored_and_shows_the_last_status(
+    start: Start, stop_signal: signal.Signals
 ) -> None:
-    """The shell has it ignore SIGINT: that is for what is in front. SIGTERM ends it."""
+    terminal = start("--watch")
+    terminal.wait_for("hamgr status at .*namespace")
+    assert terminal.output.startswith(ENTER) and "\x1b[2J" not in terminal.output
+    terminal.process.send_signal(stop_signal)
+    assert terminal.process.wait(TIMEOUT_S) == 0
+    after = terminal.wait_for(re.escape(LEAVE) + ".*namespace\n$").partition(LEAVE)[2]
+    assert "cluster crm" in after and "degraded:" in after
+
+
+def test_background_job_ignores_sigint_and_stops_on_sigterm(agent: Agent) -> None:
+    """A shell script starts its background jobs with SIGINT ignored."""
     with interrupts(signal.SIG_IGN):
-        terminal = Terminal(agent(ANSWER), 120, 40)
+        terminal = Terminal(agent(RESPONSE), "--watch")
     try:
-        terminal.until("hamgr status at .*lives in another.*\x1b\\[J")
+        terminal.wait_for("hamgr status at .*namespace")
         terminal.process.send_signal(signal.SIGINT)
         terminal.resize(60, 12)
-        terminal.until(r"the window is too small.*namespace\x1b\[K\x1b\[J")
+        terminal.wait_for("the window is too small")
         assert terminal.process.poll() is None
         terminal.process.send_signal(signal.SIGTERM)
-        assert terminal.process.wait(PATIENCE_S) == 0
-        terminal.until(re.escape(LEAVE))
+        assert terminal.process.wait(TIMEOUT_S) == 0
+        terminal.wait_for(re.escape(LEAVE))
     finally:
         terminal.close()
 
 
-def test_it_follows_the_size_of_the_window(terminals: Callable[[int, int], Terminal]) -> None:
-    terminal = terminals(120, 40)
-    terminal.until("survives now: 1 more node\x1b.*\x1b\\[J")
+def test_display_follows_the_window_size(start: Start) -> None:
+    terminal = start("--watch")
+    terminal.wait_for("failure tolerance 1")
     terminal.resize(60, 12)
-    terminal.until(r"the window is too small.*namespace\x1b\[K\x1b\[J")
-    lines = terminal.frame().partition("\x1b[J")[0].split("\n")
-    assert len(lines) == 12
-    assert max(len(line.removesuffix("\x1b[K")) for line in lines) <= 60
+    lines = terminal.wait_for(r"\A(?=.*too small)([^\n]{60}\n){11}[^\n]{60}\Z").split("\n")
+    assert any(line.startswith("degraded:") for line in lines)
 
 
-def test_it_says_when_the_agent_is_gone(
-    terminals: Callable[[int, int], Terminal], tmp_path: Path
-) -> None:
-    terminal = terminals(120, 40)
-    terminal.until("degraded:")
-    (tmp_path / SOCKET).rename(tmp_path / "away")
-    terminal.until("unknown:.*no agent runs here")
-    gone = [frame for frame in terminal.sent.split(HOME) if "NO NEWS SINCE" in frame]
-    assert len(gone) == 1 and "survives now" in gone[0] and "no agent runs here" in gone[0]
-    (tmp_path / "away").rename(tmp_path / SOCKET)
-    terminal.until("hamgr status at .*degraded:")
+def test_display_is_marked_stale_when_the_agent_disappears(start: Start, tmp_path: Path) -> None:
+    terminal = start("--watch")
+    terminal.wait_for("degraded:")
+    (tmp_path / SOCKET).rename(tmp_path / "moved")
+    terminal.wait_for("unknown:.*the agent is not running")
+    [stale] = [frame for frame in terminal.output.split(HOME) if "STALE SINCE" in frame]
+    assert "failure tolerance" in stale and "the agent is not running" in stale
+    (tmp_path / "moved").rename(tmp_path / SOCKET)
+    terminal.wait_for("hamgr status at .*degraded:")
 
 
-def test_a_narrow_window_folds_between_facts_and_in_the_last_column() -> None:
-    text = render.text(build.status_from_agent(cluster.on_the_owner(), {}), 80)
-    assert max(map(len, text.splitlines())) <= 80
-    assert "voters\n  survives now: 0 more nodes\n" in text
-    assert re.search(r"  deadline,\n {60,}switch,\n {60,}lifetime\n", text)
-
-
-def test_the_verdict_stays_in_view() -> None:
-    lines = ["title", "", *(f"n{n}" for n in range(20)), "", "degraded:", "  n1 is down"]
-    assert fitted(lines, 60, 8) == [
+def test_health_stays_visible_in_a_short_window() -> None:
+    nodes = [f"n{number}" for number in range(20)]
+    lines = [Text(line) for line in ("title", "", *nodes, "", "degraded:", "  n1 is down")]
+    assert [line.plain for line in fit(lines, 8)] == [
         "title",
         "",
-        "n0",
-        "n1",
-        "n2",
+        *nodes[:3],
         "... 18 more lines: the window is too small",
         "degraded:",
         "  n1 is down",
     ]
-    assert fitted(lines, 60, 25) == lines
-    assert fitted(["a" * 20], 10, 5) == ["a" * 7 + "..."]
-    for columns, rows in ((1, 1), (2, 2), (5, 3)):
-        assert len(fitted(lines, columns, rows)) == rows
+    assert fit(lines, 25) == lines
+    for height in (1, 2, 3):
+        assert len(fit(lines, height)) == height

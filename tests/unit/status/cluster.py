@@ -1,4 +1,4 @@
-"""A cluster of three as the agent on n2 sees it, made by hand: n1 holds crm, n2 is its heir."""
+"""Fixtures for a healthy cluster as seen from n2: n1 holds crm, and n2 is the successor."""
 
 from typing import Any
 
@@ -7,11 +7,14 @@ from msgspec.structs import replace
 from hamgr.control import AgentStatus, ProcessStatus
 from hamgr.engine.inspect import GroupView, PeerView, Snapshot
 from hamgr.model.heartbeat import GroupReport
-from hamgr.model.records import Grant, GroupPlan, Leader, MemberRecord, Plan, Voters
+from hamgr.model.records import Grant, GroupPlan, Leader, MemberRecord, Plan, Root, Voters
 from hamgr.model.spec import ClusterSpec, GroupSpec, NodeSpec
 from hamgr.model.timing import Timing
 from hamgr.model.types import MILLISECOND, SECOND, Maintenance, MemberState
 from hamgr.ports import KernelAddress
+from hamgr.status.build import build_status
+from hamgr.status.inputs import ClusterRecords, StatusInputs
+from hamgr.status.model import ClusterStatus, ProbeReply, ProbeResult, ProblemCode
 
 SPEC = ClusterSpec(
     name="crm",
@@ -28,11 +31,11 @@ GROUP = GroupPlan(
     holder=Grant(node="n1", incarnation=4, generation=1, epoch=7),
     successor=Grant(node="n2", incarnation=2, generation=1, epoch=8),
     max_epoch=8,
-    reason="n2 is heir, epoch 8",
+    reason="n2 is the successor",
 )
 
 
-def seat(state: MemberState = MemberState.ONLINE) -> MemberRecord:
+def member(state: MemberState = MemberState.ONLINE) -> MemberRecord:
     return MemberRecord(incarnation=4, generation=1, state=state, by="n1")
 
 
@@ -47,7 +50,7 @@ def plan(**group: Any) -> Plan:
 
 
 def peer(node: str, **changes: Any) -> PeerView:
-    words = (GroupReport("crm", 7, 0, True, True),) if node == "n1" else ()
+    reports = (GroupReport("crm", 7, 0, True, True),) if node == "n1" else ()
     view = PeerView(
         node=node,
         last_seen_ago=31 * MILLISECOND,
@@ -61,7 +64,7 @@ def peer(node: str, **changes: Any) -> PeerView:
         config="0123456789abcdef",
         version="0.1.0",
         ackers=("n2", "n3"),
-        reports=words,
+        reports=reports,
     )
     return replace(view, **changes)
 
@@ -81,11 +84,11 @@ def snapshot(**changes: Any) -> Snapshot:
         lease="online",
         lease_left=250 * MILLISECOND,
         zookeeper=True,
-        zookeeper_reason="",
+        zookeeper_reason=None,
         leader=Leader(term=3, node="n1", incarnation=4),
         leading=False,
         plan=plan(),
-        members={"n1": seat(), "n2": seat(), "n3": seat()},
+        members={"n1": member(), "n2": member(), "n3": member()},
         voters=("n1", "n2", "n3"),
         lateness=0,
         peers=(peer("n1"), peer("n3")),
@@ -97,7 +100,7 @@ def snapshot(**changes: Any) -> Snapshot:
 
 
 def status(view: Snapshot | None = None, **changes: Any) -> AgentStatus:
-    answer = AgentStatus(
+    healthy = AgentStatus(
         process=ProcessStatus(
             pid=812,
             version="0.1.0",
@@ -116,17 +119,17 @@ def status(view: Snapshot | None = None, **changes: Any) -> AgentStatus:
         addresses=VIPS,
         keys={node.name: (KEY,) for node in SPEC.nodes},
     )
-    return replace(answer, **changes)
+    return replace(healthy, **changes)
 
 
-def on_the_owner(maintenance: Maintenance = Maintenance.OFF) -> AgentStatus:
-    """The same with n2 active: a failover that the leader has recorded already."""
+def on_holder(maintenance: Maintenance = Maintenance.OFF) -> AgentStatus:
+    """Return the status after a failover to n2 that the leader has already recorded."""
     holder = Grant(node="n2", incarnation=2, generation=1, epoch=8)
     view = snapshot(
         plan=plan(holder=holder, successor=None, reason="n2 took over", maintenance=maintenance),
         leading=True,
         leader=Leader(term=4, node="n2", incarnation=2),
-        members={"n1": seat(MemberState.DEAD), "n2": seat(), "n3": seat()},
+        members={"n1": member(MemberState.DEAD), "n2": member(), "n3": member()},
         peers=(
             peer(
                 "n1",
@@ -145,7 +148,7 @@ def on_the_owner(maintenance: Maintenance = Maintenance.OFF) -> AgentStatus:
                 epoch=8,
                 armed=True,
                 active_for=41 * SECOND,
-                reason="n1 is out",
+                reason="n1 was evicted",
             ),
         ),
     )
@@ -154,3 +157,53 @@ def on_the_owner(maintenance: Maintenance = Maintenance.OFF) -> AgentStatus:
         addresses=tuple(replace(vip, present=True, lifetime_s=2) for vip in VIPS),
         layers={"crm": ("deadline", "deadman", "lifetime")},
     )
+
+
+def replies(*hosts: tuple[str, str]) -> dict[str, ProbeResult]:
+    """Return probe results in which the given (MAC, node) pairs replied for every VIP."""
+    result = ProbeResult(
+        sent=True, replies=tuple(ProbeReply(mac=mac, node=node) for mac, node in hosts)
+    )
+    return {vip.address: result for vip in VIPS}
+
+
+N1_REPLIES = replies(("02:00:00:00:00:01", "n1"))
+NO_REPLIES = replies()
+AGENT_ERROR = "the agent is not running"
+
+
+def from_agent(agent: AgentStatus, probes: dict[str, ProbeResult] = N1_REPLIES) -> ClusterStatus:
+    return build_status(StatusInputs.from_agent(agent, probes))
+
+
+def records(**changes: Any) -> ClusterRecords:
+    healthy = ClusterRecords(
+        root=Root(cluster_id="5f3a"),
+        leader=Leader(term=3, node="n1"),
+        plan=plan(),
+        members={node.name: member() for node in SPEC.nodes},
+        sessions={node.name: () for node in SPEC.nodes},
+    )
+    return replace(healthy, **changes)
+
+
+def without_agent(**changes: Any) -> ClusterStatus:
+    """Build the status from ZooKeeper's records, or from nothing if `records` is None."""
+    inputs = StatusInputs(
+        spec=SPEC,
+        vips={"crm": (VIPS[0].address,)},
+        records=records(),
+        agent_error=AGENT_ERROR,
+        agent_down=True,
+        zookeeper_error="cannot query ZooKeeper",
+    )
+    return build_status(replace(inputs, **changes))
+
+
+def texts(result: ClusterStatus, code: ProblemCode) -> list[str]:
+    """Return the texts of the problems that have the given code."""
+    return [problem.text for problem in result.problems if problem.code is code]
+
+
+def codes(result: ClusterStatus) -> list[ProblemCode]:
+    return [problem.code for problem in result.problems]

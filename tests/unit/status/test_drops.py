@@ -1,51 +1,41 @@
-"""Heartbeats that were dropped: what `hamgr status` makes of an agent's counters."""
+"""Problems and notes about dropped heartbeats."""
 
 import pytest
 
 from hamgr.cli import render
 from hamgr.model.codec import DropReason
-from hamgr.status import build
-from hamgr.status.model import ProbeReply, ProbeResult
+from hamgr.status.model import ProblemCode
 from tests.unit.status import cluster
-
-FROM_N1 = {
-    vip.address: ProbeResult(asked=True, answers=(ProbeReply(mac="02:00:00:00:00:01", node="n1"),))
-    for vip in cluster.VIPS
-}
+from tests.unit.status.cluster import codes, from_agent
 
 
-def test_heartbeats_that_are_dropped_are_told_in_words_and_counted_in_json() -> None:
+def test_key_mismatch_is_a_problem_and_network_faults_are_notes() -> None:
     counters = {
         "heartbeats": {"received": 9, "dropped.key": 700},
         "dropped_last_minute": {"key.n3": 120, "repeated.n1": 2, "mac.n1": 1, "source": 4},
     }
-    cluster_status = build.status_from_agent(cluster.status(counters=counters), FROM_N1)
-    assert [problem.text for problem in cluster_status.problems] == [
-        "n3: 120 datagrams dropped by n2 in the last minute: signed with a key that n2 does not "
-        "have"
+    status = from_agent(cluster.status(counters=counters))
+    assert (status.health, codes(status)) == ("degraded", [ProblemCode.HEARTBEATS_DROPPED])
+    assert "120 datagrams from n3" in status.problems[0].text
+    assert [note.partition(" in the last minute")[0] for note in status.notes] == [
+        "n2 dropped 1 datagram from n1",
+        "n2 dropped 2 datagrams from n1",
+        "n2 dropped 4 datagrams from unknown addresses",
     ]
-    assert cluster_status.verdict == "degraded"
-    assert cluster_status.notes == (
-        "n1: 1 datagram dropped by n2 in the last minute: damaged, forged, or meant for another "
-        "node",
-        "n1: 2 datagrams dropped by n2 in the last minute: came again, or late, on the same ring: "
-        "duplicated on the way, or replayed",
-        "4 datagrams from addresses of no node dropped by n2 in the last minute",
-    )
-    assert all(f"\n{note}" in render.text(cluster_status) for note in cluster_status.notes)
-    assert cluster_status.counters == counters
+    assert all(f"\n{note}" in render.text(status) for note in status.notes)
+    assert status.counters == counters
 
 
 @pytest.mark.parametrize("drop", DropReason)
-def test_every_reason_to_drop_has_words(drop: DropReason) -> None:
-    lately = {"dropped_last_minute": {f"{drop.value}.n3": 7}}
-    cluster_status = build.status_from_agent(cluster.status(counters=lately), FROM_N1)
-    (line,) = [*[problem.text for problem in cluster_status.problems], *cluster_status.notes]
-    assert line.startswith("n3: 7 datagrams dropped by n2 in the last minute: ")
+def test_every_drop_cause_has_a_description(drop: DropReason) -> None:
+    counters = {"dropped_last_minute": {f"{drop.value}.n3": 7}}
+    status = from_agent(cluster.status(counters=counters))
+    [line] = [*(problem.text for problem in status.problems), *status.notes]
+    assert line.startswith("n2 dropped 7 datagrams from n3 in the last minute: ")
     assert not line.endswith(f": {drop.value}")
 
 
-def test_what_was_dropped_long_ago_is_not_told() -> None:
-    old = {"heartbeats": {"dropped.key": 700}, "dropped_last_minute": {}}
-    cluster_status = build.status_from_agent(cluster.status(counters=old), FROM_N1)
-    assert (cluster_status.verdict, cluster_status.notes) == ("healthy", ())
+def test_old_drops_are_not_reported() -> None:
+    counters = {"heartbeats": {"dropped.key": 700}, "dropped_last_minute": {}}
+    status = from_agent(cluster.status(counters=counters))
+    assert (status.health, status.notes) == ("healthy", ())

@@ -1,67 +1,52 @@
-"""What `hamgr status` says of a ring that is dark, and of what cannot be told without it."""
+"""Failed heartbeat rings and partial connectivity."""
 
 import pytest
 
 from hamgr.engine.inspect import PeerView
 from hamgr.model.types import MILLISECOND, SECOND
-from hamgr.status import build
-from hamgr.status.model import ClusterStatus, ProbeReply, ProbeResult
+from hamgr.status.model import ClusterStatus, ProbeResult, ProblemCode
 from tests.unit.status import cluster
-from tests.unit.status.cluster import peer, snapshot
+from tests.unit.status.cluster import N1_REPLIES, codes, from_agent, peer, snapshot
 
-N1 = ProbeReply(mac="02:00:00:00:00:01", node="n1")
-FROM_N1 = {
-    vip.address: ProbeResult(asked=True, mac=N1.mac, node="n1", answers=(N1,))
-    for vip in cluster.VIPS
-}
-SOON, LONG_AGO = 31 * MILLISECOND, 42 * SECOND
+RECENT, OLD = 31 * MILLISECOND, 42 * SECOND
 
 
 @pytest.mark.parametrize(
-    "rings, other, told",
+    ("n1_rings", "n3_rings", "failure", "remedy"),
     [
-        ((LONG_AGO, SOON), (SOON, SOON), "nothing is heard on ring 1 of n1, which is up: look at"),
-        ((SOON,), (SOON, SOON), "nothing is heard on ring 2 of n1, which is up: look at"),
-        (
-            (SOON, None),
-            (SOON, LONG_AGO),
-            "nothing is heard on ring 2 of n1 and n3, which are up: look at the link of n2 itself, ",
-        ),
+        ((OLD, RECENT), (RECENT, RECENT), "from n1 on ring 1", "check links"),
+        ((RECENT,), (RECENT, RECENT), "from n1 on ring 2", "check links"),
+        ((RECENT, None), (RECENT, OLD), "from n1, n3 on ring 2", "check the link of n2"),
     ],
 )
-def test_a_ring_on_which_a_node_that_is_up_is_silent_is_a_problem(
-    rings: tuple[int, ...], other: tuple[int, ...], told: str
+def test_failed_ring_to_a_reachable_node_is_a_problem(
+    n1_rings: tuple[int, ...], n3_rings: tuple[int, ...], failure: str, remedy: str
 ) -> None:
-    view = snapshot(peers=(peer("n1", rings_ago=rings), peer("n3", rings_ago=other)))
-    cluster_status = build.status_from_agent(cluster.status(view), FROM_N1)
-    assert cluster_status.verdict == "degraded"
-    assert [one.text.startswith(told) for one in cluster_status.problems] == [True]
+    view = snapshot(peers=(peer("n1", rings_ago=n1_rings), peer("n3", rings_ago=n3_rings)))
+    status = from_agent(cluster.status(view))
+    assert (status.health, codes(status)) == ("degraded", [ProblemCode.RING_DOWN])
+    assert failure in status.problems[0].text and remedy in status.problems[0].text
 
 
-def test_a_node_that_hears_nobody_in_the_network_of_a_vip_cannot_tell_who_has_it() -> None:
-    cut = {"rings_ago": (LONG_AGO, SOON)}
-    vips = FROM_N1 | {"10.0.0.100/24": ProbeResult(asked=True)}
+def test_unanswered_probe_is_inconclusive_if_the_local_link_is_down() -> None:
+    ring_1_down = {"rings_ago": (OLD, RECENT)}
+    probes = N1_REPLIES | {"10.0.0.100/24": ProbeResult(sent=True)}
 
-    def asked(*peers: PeerView) -> ClusterStatus:
-        return build.status_from_agent(cluster.status(snapshot(peers=peers)), vips)
+    def status_with(*peers: PeerView) -> ClusterStatus:
+        return from_agent(cluster.status(snapshot(peers=peers)), probes)
 
-    cluster_status = asked(peer("n1", **cut), peer("n3", **cut))
-    assert cluster_status.verdict == "degraded"
-    assert cluster_status.problems[0].text == (
-        "nobody knows who answers for 10.0.0.100/24: cannot tell from n2, which hears nobody on "
-        "ring 1, in that network"
-    )
-    # The witness is heard there, so it is the owner that nobody reaches.
-    assert asked(peer("n1", **cut), peer("n3")).verdict == "failed"
-    assert asked(peer("n1"), peer("n3")).verdict == "failed"
+    status = status_with(peer("n1", **ring_1_down), peer("n3", **ring_1_down))
+    assert (status.health, codes(status)[0]) == ("degraded", ProblemCode.VIP_PROBE_FAILED)
+    assert "n2 receives no heartbeats on ring 1" in status.problems[0].text
+    # The witness is reachable on ring 1, so the fault must be at the holder.
+    assert status_with(peer("n1", **ring_1_down), peer("n3")).health == "failed"
+    assert status_with(peer("n1"), peer("n3")).health == "failed"
 
 
-def test_a_node_that_another_one_hears_is_not_called_down_nor_what_it_runs() -> None:
+def test_holder_reachable_through_another_node_is_reported_as_a_link_failure() -> None:
     view = snapshot(
-        peers=(peer("n1", last_seen_ago=LONG_AGO, reports=()), peer("n3", ackers=("n1", "n2")))
+        peers=(peer("n1", last_seen_ago=OLD, reports=()), peer("n3", ackers=("n1", "n2")))
     )
-    cluster_status = build.status_from_agent(cluster.status(view), FROM_N1)
-    assert (cluster_status.verdict, [one.text for one in cluster_status.problems]) == (
-        "degraded",
-        ["n1 is not heard from n2, and n3 hears it: look at the links between them"],
-    )
+    status = from_agent(cluster.status(view))
+    assert (status.health, codes(status)) == ("degraded", [ProblemCode.LINK_DOWN])
+    assert "n1 is unreachable from n2 but reachable from n3" in status.problems[0].text

@@ -1,4 +1,4 @@
-"""`hamgr status` as a command: whom it asks, how long that takes, and how it exits."""
+"""`hamgr status` as a command: its sources, imports and exit status."""
 
 import contextlib
 import json
@@ -21,97 +21,104 @@ from hamgr.client import agent as client
 from hamgr.control import AgentStatus
 from tests.support.netns import interrupts
 from tests.unit.status import cluster
-from tests.unit.status.cluster import on_the_owner, peer, snapshot
+from tests.unit.status.cluster import on_holder, peer, snapshot
 
 
-def beside_the_network(answer: AgentStatus) -> AgentStatus:
-    """The same from a node without an interface there: the wire is not asked from here."""
+def outside_the_subnet(status: AgentStatus) -> AgentStatus:
+    """Move the node out of the VIPs' subnets, so that the command sends no probes."""
     namespace = Path("/proc/self/ns/net").stat().st_ino
     return replace(
-        answer,
-        process=replace(answer.process, network_namespace=namespace),
-        addresses=tuple(replace(vip, interface="") for vip in answer.addresses),
+        status,
+        process=replace(status.process, network_namespace=namespace),
+        addresses=tuple(replace(vip, interface="") for vip in status.addresses),
     )
 
 
-def canned(answer: AgentStatus) -> bytes:
-    return msgspec.json.encode({"status": answer}) + b"\n"
+def encode(status: AgentStatus) -> bytes:
+    return msgspec.json.encode({"status": status}) + b"\n"
 
 
 @pytest.mark.parametrize(
-    ("answer", "code"),
+    ("status", "code"),
     [
         (cluster.status(), 0),
-        (on_the_owner(), 1),
+        (on_holder(), 1),
         (cluster.status(snapshot(peers=(peer("n1", reports=()), peer("n3")))), 2),
         (replace(cluster.status(), snapshot=None), 3),
     ],
 )
-def test_the_exit_status(agent: Callable[[bytes], Path], answer: AgentStatus, code: int) -> None:
-    run_dir = agent(canned(beside_the_network(answer)))
+def test_exit_status(agent: Callable[[bytes], Path], status: AgentStatus, code: int) -> None:
+    run_dir = agent(encode(outside_the_subnet(status)))
     result = CliRunner().invoke(command, ["--run-dir", str(run_dir), "--json"])
     assert result.exit_code == code, result.output
     assert json.loads(result.output)["source"] == "agent"
 
 
-def test_without_agent_and_configuration_it_says_what_can_be_said(tmp_path: Path) -> None:
+def test_health_is_unknown_without_agent_and_configuration(tmp_path: Path) -> None:
     result = CliRunner().invoke(
         command, ["--run-dir", str(tmp_path), "--config", str(tmp_path / "none.toml")]
     )
     assert result.exit_code == 3
-    assert "no agent runs here" in result.output
-    assert "ZooKeeper cannot be asked" in result.output
+    assert "the agent is not running" in result.output
+    assert "cannot query ZooKeeper" in result.output
 
 
-def test_an_agent_that_died_is_told_from_none(tmp_path: Path) -> None:
+def test_dead_agent_is_distinguished_from_a_missing_one(tmp_path: Path) -> None:
     with socket.socket(socket.AF_UNIX) as dead:
         dead.bind(str(tmp_path / client.SOCKET))
-    with pytest.raises(client.AgentDown, match="the agent here is dead"):
+    with pytest.raises(client.AgentDown, match="the agent has died"):
         client.call(tmp_path, {"do": "status"})
 
 
-def test_an_agent_that_hangs_is_told_within_bounds(tmp_path: Path) -> None:
+def test_frozen_agent_times_out(tmp_path: Path) -> None:
     with socket.socket(socket.AF_UNIX) as hung:
         hung.bind(str(tmp_path / client.SOCKET))
         hung.listen()
-        with pytest.raises(client.AgentDown, match="does not answer within"):
-            list(client.stream(tmp_path, {"do": "status"}, answer_s=0.05))
+        with pytest.raises(client.AgentDown, match="did not respond within"):
+            list(client.stream(tmp_path, {"do": "status"}, timeout_s=0.05))
 
 
-def test_status_imports_nothing_heavy_when_the_agent_answers(
+def test_piped_output_is_neither_wrapped_nor_coloured(agent: Callable[[bytes], Path]) -> None:
+    run_dir = agent(encode(outside_the_subnet(on_holder())))
+    environment = {"COLUMNS": "40", "TERM": "xterm", "FORCE_COLOR": "1"}
+    output = CliRunner().invoke(command, ["--run-dir", str(run_dir)], env=environment).output
+    assert "deadline, deadman, lifetime\n" in output and "\x1b" not in output
+
+
+def test_json_status_imports_no_slow_library_if_the_agent_responds(
     agent: Callable[[bytes], Path],
 ) -> None:
-    run_dir = agent(canned(beside_the_network(cluster.status())))
+    run_dir = agent(encode(outside_the_subnet(cluster.status())))
     code = (
-        f"import sys; sys.argv = ['hamgr', 'status', '--run-dir', {str(run_dir)!r}]\n"
+        f"import sys; sys.argv = ['hamgr', 'status', '--json', '--run-dir', {str(run_dir)!r}]\n"
         "from hamgr.cli.main import main\n"
         "try: main()\n"
         "except SystemExit as end: assert end.code == 0, end.code\n"
-        "heavy = {'kazoo', 'pyroute2', 'scapy', 'asyncio'} & set(sys.modules)\n"
+        "heavy = {'kazoo', 'pyroute2', 'scapy', 'asyncio', 'rich'} & set(sys.modules)\n"
         "assert not heavy, heavy\n"
     )
-    done = subprocess.run(
+    result = subprocess.run(
         [sys.executable, "-c", code],
         capture_output=True,
         text=True,
         check=False,
         env=dict(os.environ),
     )
-    assert done.returncode == 0, done.stdout + done.stderr
-    assert "healthy" in done.stdout
+    assert result.returncode == 0, result.stdout + result.stderr
+    assert "healthy" in result.stdout
 
 
-def answer_all(listener: socket.socket) -> None:
-    """Be an agent that answers twice and goes away, again and again."""
+def serve(listener: socket.socket) -> None:
+    """Act as an agent that sends two responses on each connection and then closes it."""
     with contextlib.suppress(OSError):
         while True:
             connection, _ = listener.accept()
             with connection:
                 connection.recv(65536)
-                connection.sendall(canned(cluster.status()) + canned(on_the_owner()))
+                connection.sendall(encode(cluster.status()) + encode(on_holder()))
 
 
-def test_watch_shows_it_again_over_restarts_of_the_agent_until_it_is_interrupted(
+def test_watch_continues_across_agent_restarts_until_interrupted(
     tmp_path: Path,
 ) -> None:
     run_dir, config = tmp_path / "run", tmp_path / "none.toml"
@@ -137,11 +144,11 @@ def test_watch_shows_it_again_over_restarts_of_the_agent_until_it_is_interrupted
             with socket.socket(socket.AF_UNIX) as listener:
                 listener.bind(str(run_dir / client.SOCKET))
                 listener.listen()
-                threading.Thread(target=answer_all, args=(listener,), daemon=True).start()
+                threading.Thread(target=serve, args=(listener,), daemon=True).start()
                 holders: set[str] = set()
                 while holders != {"n1", "n2"}:
-                    seen = json.loads(watch.stdout.readline())
-                    holders |= {group["holder"] for group in seen["groups"]}
+                    update = json.loads(watch.stdout.readline())
+                    holders |= {group["holder"] for group in update["groups"]}
                 listener.shutdown(socket.SHUT_RDWR)
             while json.loads(watch.stdout.readline())["source"] != "nothing":
                 pass

@@ -1,4 +1,4 @@
-"""Whose the MACs are that answer for VIPs, as far as this node knows."""
+"""Mapping MAC addresses to nodes."""
 
 from pathlib import Path
 
@@ -7,15 +7,15 @@ import pytest
 from hamgr.client import addresses
 
 
-def test_an_interface_that_goes_while_it_is_looked_at_costs_no_status(
+def test_interface_that_disappears_during_the_scan_is_skipped(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Where containers come and go, there is one at any time."""
+    """This is common on hosts that run containers."""
     for name, mac in (("eth0", "02:00:00:00:00:01\n"), ("veth1", None)):
         (tmp_path / name).mkdir()
         if mac is None:
-            (tmp_path / name / "address").mkdir()  # cannot be read
+            (tmp_path / name / "address").mkdir()  # A directory makes the read fail.
         else:
             (tmp_path / name / "address").write_text(mac)
     monkeypatch.setattr(addresses, "INTERFACES", tmp_path)
-    assert addresses.owners_here("n1", {}) == {"02:00:00:00:00:01": "n1"}
+    assert addresses.known_macs("n1", {}) == {"02:00:00:00:00:01": "n1"}

@@ -1,0 +1,132 @@
+"""Operator requests: switchover, standby, maintenance, fencing, fence tests and rebuild."""
+
+import os
+import pwd
+import secrets
+import time
+from pathlib import Path
+
+import msgspec
+
+from hamgr.client import agent
+from hamgr.client.agent import AgentDown, AgentRefused, Progress
+from hamgr.config.load import load
+from hamgr.control import FenceTestResult
+from hamgr.model.records import Request
+from hamgr.model.types import GroupName, NodeName, RequestKind
+from hamgr.options.issues import ConfigError
+
+REBUILD_TIMEOUT_S = 15.0
+GRACE_S = 5.0
+"""Extra time for the socket, so that the agent can report that an operation has timed out."""
+
+
+class OperationResult(msgspec.Struct, frozen=True, kw_only=True):
+    """The result of an operation."""
+
+    state: str
+    """done, refused or unknown. With unknown, the operation may still take effect."""
+    reason: str = ""
+    source: str = "agent"
+    """The route that the request took: agent, zookeeper, or nothing if it was not delivered."""
+    remaining_groups: tuple[GroupName, ...] = ()
+    """After `standby`, the groups that are still running on the node."""
+
+
+def new_request_id() -> str:
+    """Return a unique request ID. IDs sort by time, and the leader handles requests in ID order."""
+    return f"{time.time_ns() // 1_000_000}-{secrets.token_hex(4)}"
+
+
+def current_operator() -> str:
+    """Return the invoking user as user@host. Under sudo, this is the user who ran sudo."""
+    sudo_uid = os.environ.get("SUDO_UID", "")
+    uid = int(sudo_uid) if sudo_uid.isascii() and sudo_uid.isdigit() else os.getuid()
+    try:
+        name = pwd.getpwuid(uid).pw_name
+    except KeyError:
+        name = str(uid)
+    return f"{name}@{os.uname().nodename}"
+
+
+def submit(
+    request: Request, run_dir: Path, config_file: Path, timeout_s: float, progress: Progress
+) -> OperationResult:
+    """Submit a request to the leader and wait for the result.
+
+    If the agent is down or fails meanwhile, the request is written directly to the ZooKeeper
+    servers listed in `config_file`. It keeps its ID, so the leader does not execute it twice.
+    """
+    try:
+        source, result = "agent", submit_to_agent(request, run_dir, timeout_s, progress)
+    except AgentRefused as error:
+        return OperationResult(state="unknown", reason=str(error))
+    except AgentDown as error:
+        from hamgr.client import zookeeper
+
+        progress(f"{error}; sending the request through ZooKeeper")
+        source = "zookeeper"
+        try:
+            result = zookeeper.submit_request(load(config_file), request, progress, timeout_s)
+        except (ConfigError, zookeeper.ZooKeeperUnavailable) as failure:
+            return OperationResult(state="unknown", reason=str(failure), source="nothing")
+    if result is None:
+        reason = (
+            f"no result within {timeout_s:g} s; the request may still be executed, so check "
+            "`hamgr status`"
+        )
+        return OperationResult(state="unknown", reason=reason, source=source)
+    return OperationResult(
+        state=result.state,
+        reason=result.reason,
+        source=source,
+        remaining_groups=result.remaining_groups,
+    )
+
+
+def submit_to_agent(
+    request: Request, run_dir: Path, timeout_s: float, progress: Progress
+) -> Request | None:
+    """Submit a request through the agent; return the completed request, or None on timeout.
+
+    Raises AgentDown or AgentRefused.
+    """
+    message = {"do": "request", "request": request, "within_s": timeout_s}
+    result = agent.run(run_dir, message, progress, timeout_s + GRACE_S)
+    return None if result is None else agent.decode(result, Request)
+
+
+def run_fence_test(
+    node: NodeName, run_dir: Path, timeout_s: float, progress: Progress, *, cycle: bool
+) -> FenceTestResult:
+    """Have the local agent test the fence devices of a node, and return the result.
+
+    With `cycle`, the node is really fenced once the devices have passed. The state of the result
+    is unknown if the agent is down or cannot run the test.
+    """
+    request = None
+    if cycle:
+        request = Request(
+            id=new_request_id(), kind=RequestKind.FENCE, node=node, by=current_operator()
+        )
+    message = {"do": "fence-test", "node": node, "cycle": request, "within_s": timeout_s}
+    try:
+        return agent.decode(
+            agent.run(run_dir, message, progress, timeout_s + GRACE_S), FenceTestResult
+        )
+    except (AgentDown, AgentRefused) as error:
+        return FenceTestResult(node=node, by="", state="unknown", reason=str(error), devices=())
+
+
+def rebuild(down: tuple[NodeName, ...], run_dir: Path, progress: Progress) -> OperationResult:
+    """Have the local agent recreate the cluster's ZooKeeper data (protocol rule 25).
+
+    `down` lists the unreachable nodes that the operator has confirmed to be powered off.
+    """
+    try:
+        summary = agent.run(run_dir, {"do": "rebuild", "down": down}, progress, REBUILD_TIMEOUT_S)
+    except AgentRefused as error:
+        return OperationResult(state="refused", reason=str(error))
+    except AgentDown as error:
+        return OperationResult(state="unknown", reason=str(error), source="nothing")
+    return OperationResult(state="done", reason=summary)

@@ -1,0 +1,336 @@
+"""Health checks on one group: its placement, VIPs, safeguards, services and eligible nodes."""
+
+from collections.abc import Iterator
+
+from hamgr.control import DEADMAN, DEADMAN_CHILD, AgentStatus
+from hamgr.engine.inspect import GroupView
+from hamgr.model.reasons import Code, Reason
+from hamgr.model.records import Plan
+from hamgr.model.spec import ClusterSpec, GroupSpec
+from hamgr.model.types import NodeName
+from hamgr.status import peers
+from hamgr.status.formatting import plural
+from hamgr.status.inputs import StatusInputs
+from hamgr.status.model import GroupRow, Problem, ProblemCode, VipRow, degraded, failed
+
+_ATTRIBUTE_RULES = (Code.ATTRIBUTE, Code.ATTRIBUTE_UNSET)
+
+
+def group_problems(inputs: StatusInputs, group: GroupRow) -> Iterator[Problem]:
+    """Yield the problems of a group that can be detected with the available inputs."""
+    agent = inputs.agent
+    if agent is None:
+        yield from _problems_without_agent(inputs, group)
+        return
+    if not group.active and group.holder in peers.indirectly_reachable(agent):
+        return  # The holder is alive but its reports do not arrive, so nothing is known.
+    spec = agent.spec.group(group.name)
+    assert spec is not None, "the rows are built from the agent's configuration"
+    plan = inputs.records.plan if inputs.records is not None else None
+    local = inputs.group_view(group.name)
+    yield from _placement_problems(agent, plan, group, local)
+    for vip in group.vips:
+        yield from _kernel_problems(agent.node, group, vip)
+        yield from _probe_problems(agent.node, group, vip)
+    yield from _failover_problems(agent, plan, spec, group)
+    if local is not None:
+        yield from _service_problems(agent.node, group, local)
+        yield from _local_eligibility_problems(agent.node, plan, spec, group, local)
+    yield from _peer_problems(agent, plan, spec, group)
+
+
+def group_notes(inputs: StatusInputs, group: GroupRow) -> Iterator[str]:
+    """Yield a note if the local node is ineligible for the group in a harmless way."""
+    agent, local = inputs.agent, inputs.group_view(group.name)
+    if agent is not None and local is not None and _is_locally_spare(agent.node, group, local):
+        yield f"{agent.node} cannot be the successor for {group.name}: {local.ineligible_reason}"
+
+
+def _problems_without_agent(inputs: StatusInputs, group: GroupRow) -> Iterator[Problem]:
+    if inputs.local is not None:
+        for vip in group.vips:
+            if vip.present and inputs.agent_down:
+                yield _leftover_vip(inputs.local.node, group, vip)
+            # Without the plan, only several replies for one address prove a failure.
+            if inputs.records is not None or len(vip.probe.replies) > 1:
+                yield from _probe_problems(inputs.local.node, group, vip)
+    if group.active is None or group.active:
+        return
+    if group.holder:
+        text = (
+            f"{group.name} is assigned to {group.holder}, which is offline according to ZooKeeper"
+        )
+    else:
+        text = f"{group.name} is not assigned to any node"
+    yield failed(ProblemCode.GROUP_NOT_RUNNING, text)
+
+
+def _leftover_vip(node: NodeName, group: GroupRow, vip: VipRow) -> Problem:
+    leftover = f"{vip.address} is on {node}, whose agent is down"
+    if group.in_maintenance:
+        return degraded(
+            ProblemCode.VIP_UNGUARDED,
+            f"{leftover}; it stays because {group.name} is in maintenance",
+        )
+    if vip.lifetime_s is None:
+        return failed(
+            ProblemCode.VIP_UNGUARDED,
+            f"{leftover}, and the address never expires. Unless the group is in maintenance, start "
+            "the agent or run `hamgr agent --cleanup`",
+        )
+    return failed(
+        ProblemCode.VIP_UNGUARDED,
+        f"{leftover}; the address expires in {vip.lifetime_s} s unless it is renewed",
+    )
+
+
+def _placement_problems(
+    agent: AgentStatus, plan: Plan | None, group: GroupRow, local: GroupView | None
+) -> Iterator[Problem]:
+    """Report a group that runs on no node, on several nodes, or on the wrong node."""
+    name, holder = group.name, group.holder
+    active, moving = group.active or (), group.moving or ()
+    leased = {agent.node, *(peer.node for peer in peers.leased_peers(agent))}
+    if group.clone:
+        if not active:
+            yield failed(ProblemCode.GROUP_NOT_RUNNING, f"{name} is not running on any node")
+    elif len(active + moving) > 1:
+        yield failed(
+            ProblemCode.GROUP_MULTIPLE_ACTIVE,
+            f"{name} is active on more than one node: {', '.join(active + moving)}",
+        )
+    elif group.is_unmonitored and holder in leased:
+        yield failed(
+            ProblemCode.GROUP_NOT_RUNNING,
+            f"{name} is no longer running on {holder}, and will not be started until "
+            f"`hamgr maintenance off --group {name}`",
+        )
+    elif group.is_unmonitored:
+        yield degraded(
+            ProblemCode.GROUP_UNMONITORED,
+            f"the state of {name} is unknown: it is in maintenance on {holder}, whose agent is "
+            "unreachable or has no lease",
+        )
+    elif not active:
+        yield failed(ProblemCode.GROUP_NOT_RUNNING, _explain_not_running(agent, group, local))
+    elif plan is not None and active[0] not in (holder, group.successor):
+        yield failed(
+            ProblemCode.GROUP_MISPLACED,
+            f"{name} is active on {active[0]}, but the plan assigns it to {holder or 'no node'}",
+        )
+
+
+def _explain_not_running(agent: AgentStatus, group: GroupRow, local: GroupView | None) -> str:
+    reasons = {
+        node: report.reason
+        for node, report in peers.reports(peers.leased_peers(agent), group.name).items()
+        if report.reason is not None
+    }
+    if local is not None and local.problem is not None:
+        reasons[agent.node] = local.problem
+    parts = [f"{group.name} is not running"]
+    if group.moving:
+        nodes = [f"{node} ({reasons[node]})" if node in reasons else node for node in group.moving]
+        parts.append(f"it is starting or stopping on {', '.join(nodes)}")
+    elif group.holder:
+        parts.append(f"the plan assigns it to {group.holder}")
+    for node in (group.holder, group.successor or "") if group.holder else reasons:
+        reason = reasons.get(node)
+        if reason is not None and reason.code is Code.WAITS:
+            parts.append(f"{node} is {reason}{_fencing_remedy(group, reason.cause)}")
+            break
+    return "; ".join(parts)
+
+
+def _fencing_remedy(group: GroupRow, cause: Reason | None) -> str:
+    """Suggest a manual confirmation if the group waits for fencing of a node that may be off."""
+    if cause is None or cause.code is not Code.UNFENCED:
+        return ""
+    node = cause.fields.get("node")
+    if node in (group.moving or ()):
+        return ""
+    return f". If {node} is powered off, run `hamgr fence --confirm {node}`"
+
+
+def _kernel_problems(node: NodeName, group: GroupRow, vip: VipRow) -> Iterator[Problem]:
+    """Compare the local kernel's addresses with the local phase of the group."""
+    if group.phase == "inactive" and vip.present and not group.in_maintenance:
+        yield failed(
+            ProblemCode.VIP_MISPLACED, f"{vip.address} is on {node}, where {group.name} is inactive"
+        )
+    if group.phase != "active":
+        return
+    if not vip.present:
+        yield failed(
+            ProblemCode.VIP_MISSING,
+            f"{vip.address} is missing on {node}, where {group.name} is active",
+        )
+    elif vip.lifetime_s is not None and group.maintenance == "on":
+        yield degraded(
+            ProblemCode.VIP_NOT_PINNED,
+            f"{vip.address} still has a limited lifetime although {group.name} is in maintenance; "
+            "see the journal for the cause",
+        )
+
+
+def _probe_problems(node: NodeName, group: GroupRow, vip: VipRow) -> Iterator[Problem]:
+    """Compare the replies to a probe from `node` with the nodes on which the group is active."""
+    address, active = vip.address, group.active or ()
+    if not vip.probe.sent:
+        if vip.interface:
+            yield degraded(
+                ProblemCode.VIP_PROBE_FAILED,
+                f"cannot determine which host answers for {address}: {vip.probe.reason}",
+            )
+        return
+    # A node may reply from several interfaces, and the local node may reply to itself.
+    replies = {reply.node or reply.mac: reply for reply in vip.probe.replies if reply.node != node}
+    hosts = [node, *replies] if vip.present else [*replies]
+    if len(hosts) > 1:
+        yield failed(
+            ProblemCode.VIP_CONFLICT, f"address conflict: {address} is in use on {', '.join(hosts)}"
+        )
+    elif not hosts and active:
+        yield failed(ProblemCode.VIP_UNREACHABLE, f"no host answers ARP/ND requests for {address}")
+    elif replies:
+        [reply] = replies.values()
+        state = f"active on {', '.join(active)}" if active else "not running"
+        if not reply.node:
+            yield degraded(
+                ProblemCode.VIP_UNKNOWN_HOST,
+                f"the unknown host {reply.mac} answers for {address} while {group.name} is "
+                f"{state}; find out which machine has this MAC address",
+            )
+        elif reply.node not in active and not (group.is_unmonitored and reply.node == group.holder):
+            yield failed(
+                ProblemCode.VIP_MISPLACED,
+                f"{reply.node} answers for {address}, but {group.name} is {state}",
+            )
+
+
+def _failover_problems(
+    agent: AgentStatus, plan: Plan | None, spec: GroupSpec, group: GroupRow
+) -> Iterator[Problem]:
+    """Report conditions that would delay a failover or make it unsafe."""
+    if group.in_maintenance:
+        yield degraded(
+            ProblemCode.MAINTENANCE,
+            f"{group.name} is in maintenance ({group.maintenance}) and will not fail over",
+        )
+        return
+    needs_successor = len(spec.nodes) > 1 and not spec.clone
+    if needs_successor and not group.successor and not _can_displace(agent.spec, plan, spec):
+        yield degraded(
+            ProblemCode.NO_SUCCESSOR,
+            f"{group.name} has no successor and cannot fail over immediately",
+        )
+    if group.phase != "active":
+        return
+    if {DEADMAN, DEADMAN_CHILD}.isdisjoint(group.guarded_by or ()):
+        yield degraded(ProblemCode.DEADMAN_MISSING, f"{group.name} is not guarded by the deadman")
+    if agent.watchdog.error:
+        yield degraded(
+            ProblemCode.WATCHDOG_MISSING,
+            f"{group.name} is not guarded by the watchdog: {agent.watchdog.device} "
+            f"{agent.watchdog.error}",
+        )
+
+
+def _can_displace(cluster: ClusterSpec, plan: Plan | None, spec: GroupSpec) -> bool:
+    """Return whether the group could take the node of an anti-colocated group of lower priority.
+
+    The plan names no successor on such a node, so the lack of a successor is intended.
+    """
+    planned = plan.groups if plan is not None else {}
+    targets = cluster.colocation_targets(spec)
+    nodes = [node for node in spec.nodes if all(node in target.nodes for target in targets)]
+    for name in cluster.anti_colocated.get(spec.name, ()):
+        other = cluster.group(name)
+        holder = planned[name].holder if name in planned else None
+        if other and other.priority < spec.priority and holder and holder.node in nodes:
+            return True
+    return False
+
+
+def _service_problems(node: NodeName, group: GroupRow, local: GroupView) -> Iterator[Problem]:
+    if local.phase == "inactive" and not group.clone:
+        return
+    for service in local.services:
+        if service.state in ("started", "promoted"):
+            # A running service is reported only until its ignored failures expire.
+            has_problem = bool(service.failures and service.reason)
+        else:
+            has_problem = bool(service.failures or service.reason)
+        if not has_problem:
+            continue
+        text = f"service {service.name} of {group.name} is {service.state} on {node}"
+        if service.failures:
+            text += f" after {plural(service.failures, 'failure')}"
+        if service.reason:
+            text += f": {service.reason}"
+        if service.state == "blocked":
+            text += f"; run `hamgr clear {group.name}` to retry"
+        yield degraded(ProblemCode.SERVICE_PROBLEM, text)
+
+
+def _local_eligibility_problems(
+    node: NodeName, plan: Plan | None, spec: GroupSpec, group: GroupRow, local: GroupView
+) -> Iterator[Problem]:
+    drained = plan is not None and node in plan.standby and local.phase == "inactive"
+    if local.eligible or node not in spec.nodes or drained or _is_locally_spare(node, group, local):
+        return
+    yield _ineligible(node, group, local.ineligible_reason)
+
+
+def _peer_problems(
+    agent: AgentStatus, plan: Plan | None, spec: GroupSpec, group: GroupRow
+) -> Iterator[Problem]:
+    """Report the problems that peers include in their heartbeats."""
+    if group.in_maintenance:
+        return
+    standby = plan.standby if plan is not None else ()
+    for node, report in peers.reports(peers.reachable_peers(agent), spec.name).items():
+        reason = report.reason
+        if reason is None or node not in spec.nodes or (node in standby and not report.epoch):
+            continue
+        if node in (group.moving or ()) or reason.code is Code.WAITS:
+            continue  # `_explain_not_running` covers these.
+        if report.eligible:
+            yield degraded(ProblemCode.SERVICE_PROBLEM, f"{spec.name} on {node}: {reason}")
+        elif not _is_spare(node, group, reason):
+            yield _ineligible(node, group, reason)
+
+
+def _ineligible(node: NodeName, group: GroupRow, reason: Reason | None) -> Problem:
+    return degraded(
+        ProblemCode.NODE_INELIGIBLE, f"{node} cannot run {group.name}: {reason or 'ineligible'}"
+    )
+
+
+def _is_spare(node: NodeName, group: GroupRow, reason: Reason | None) -> bool:
+    """Return whether a node is ineligible by design while another node is the successor.
+
+    An attribute rule is the operator's choice. A negative promotion score is normal too: the
+    PostgreSQL resource agent gives one to all replicas but the synchronous one.
+    """
+    return (
+        group.successor not in (None, "", node)
+        and node not in (group.active or ())
+        and reason is not None
+        and reason.code in (Code.SCORE, *_ATTRIBUTE_RULES)
+    )
+
+
+def _is_locally_spare(node: NodeName, group: GroupRow, local: GroupView) -> bool:
+    """Apply `_is_spare` to the local node. A low score also requires the services to be healthy."""
+    reason = local.ineligible_reason
+    if local.eligible or local.phase != "inactive" or reason is None:
+        return False
+    if not _is_spare(node, group, reason):
+        return False
+    if reason.code in _ATTRIBUTE_RULES:
+        return True
+    started = [service.name for service in local.services if service.state == "started"]
+    return reason.fields.get("service") in started and all(
+        service.state in ("started", "stopped") and not service.reason for service in local.services
+    )

@@ -1,0 +1,5 @@
+"""Fixtures for the client tests."""
+
+from tests.support.fake_agent import agent
+
+__all__ = ["agent"]
