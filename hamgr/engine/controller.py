@@ -17,13 +17,8 @@ from hamgr.engine.dependencies import (
     must_stop_nonexclusive,
     start_wait_reason,
 )
-from hamgr.engine.fencing import (
-    FenceIntents,
-    Fencing,
-    UncleanGrants,
-    request_as_voter,
-    request_for_stop_failures,
-)
+from hamgr.engine.fence_intents import UncleanGrants, request_as_voter, request_for_stop_failures
+from hamgr.engine.fencing import FenceIntents, Fencing
 from hamgr.engine.grants import is_successor_ready, own_eviction, own_grants, stop_reason
 from hamgr.engine.group import LocalGroup, Mode
 from hamgr.engine.lease import LeaseManager

@@ -3,7 +3,7 @@
 from collections.abc import Mapping
 
 from hamgr.engine.eligibility import Backoff, Eligibility
-from hamgr.engine.fencing import UncleanGrants
+from hamgr.engine.fence_intents import UncleanGrants
 from hamgr.engine.grants import GrantState
 from hamgr.engine.group import LocalGroup
 from hamgr.engine.maintenance import LocalMaintenance

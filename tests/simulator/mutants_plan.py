@@ -5,9 +5,10 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from hamgr.engine import controller, fencing, grants, group, record_cache
+from hamgr.engine import controller, fence_intents, grants, group, record_cache
 from hamgr.engine.detector import FailureDetector
-from hamgr.engine.fencing import FenceIntent, Fencing, UncleanGrants
+from hamgr.engine.fence_intents import UncleanGrants
+from hamgr.engine.fencing import FenceIntent, Fencing
 from hamgr.engine.leader import draft, inputs, planner, requests
 from hamgr.engine.leader.election import Election
 from hamgr.engine.leader.leader import Leadership
@@ -186,13 +187,13 @@ def all_waiting_nodes_fence(stack: ExitStack) -> None:
     def other_fencer(*_: Any) -> str:
         return ""
 
-    patch_attribute(stack, fencing, "is_first_fencer", is_first_fencer)
+    patch_attribute(stack, fence_intents, "is_first_fencer", is_first_fencer)
     patch_attribute(stack, Fencing, "_other_fencer", other_fencer)
 
 
 def mutual_fencing(stack: ExitStack) -> None:
     """Two nodes that both need to be fenced fence each other (rule 13)."""
-    original, original_request = Fencing._other_fencer, fencing.request_for_stop_failures
+    original, original_request = Fencing._other_fencer, fence_intents.request_for_stop_failures
 
     def other_fencer(self: Any, node: str, now: Instant) -> str:
         return "" if node == self._view.node else original(self, node, now)

@@ -18,7 +18,7 @@ from hamgr.config import schema
 from hamgr.config.load import digest, parse
 from hamgr.doctor.registry import CHECKS, name_of
 from hamgr.drivers.base import action_environment
-from hamgr.engine.fencing import HINDERS
+from hamgr.engine.fencing import OBSTACLES
 from hamgr.lab import own, secured
 from hamgr.model.effects import RunService
 from hamgr.model.types import SECOND
@@ -306,7 +306,7 @@ def test_the_variables_of_hooks_are_explained_and_no_others() -> None:
 def test_what_keeps_a_node_from_being_fenced_is_explained() -> None:
     page = (ROOT / "docs/commands.md").read_text()
     assert [
-        reason for reason in HINDERS.values() if f"n1 is not fenced: {reason}`" not in page
+        reason for reason in OBSTACLES.values() if f"n1 is not fenced: {reason}`" not in page
     ] == []
 
 

@@ -2,13 +2,13 @@
 
 from msgspec.structs import replace
 
-from hamgr.engine.fencing import pending_power_ons
 from hamgr.engine.leader.inputs import (
     Placer,
     evicting_voters,
     is_ended_by_member_record,
     zk_lease_expiry,
 )
+from hamgr.engine.power_on import pending_power_ons
 from hamgr.engine.view import ClusterView
 from hamgr.model.heartbeat import GroupReport, Heartbeat
 from hamgr.model.reasons import Code, Reason

@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterator
 from msgspec import Struct, field
 from msgspec.structs import replace
 
-from hamgr.engine.fencing import first_fencing_voter
+from hamgr.engine.fence_intents import first_fencing_voter
 from hamgr.engine.leader.draft import LIVE_STATES, Draft, standby_after_fencing
 from hamgr.engine.leader.election import is_majority_reachable, unreachable_and_confirmed_down
 from hamgr.engine.leader.inputs import nodes_being_fenced
