@@ -47,6 +47,7 @@ nav:
           - reference/drivers/systemd.md
           - reference/drivers/ocf.md
       - reference/systemd-units.md
+      - reference/log-messages.md
       - reference/ports.md
       - reference/protocol.md
       - reference/glossary.md

@@ -534,6 +534,9 @@ class Code(Enum):
 
 
 _CODES = {code.name: code for code in Code}
+_ORDER = list(Code)
+LOG_CODES = tuple(_ORDER[_ORDER.index(Code.ZK_LEASE_ACQUIRED) : _ORDER.index(Code.NO_ACKS)])
+"""The codes of the catalogue's "Log" sections. All other codes appear only inside other output."""
 
 
 def describe_error(error: BaseException) -> str:

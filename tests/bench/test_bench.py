@@ -52,7 +52,7 @@ def test_both_systems_are_hit_and_serve_again(results: Results) -> None:
     assert {"detection", "evidence", "decision", "address", "first reply"} == set(crash.phases)
     # The outage leaves out when the machine itself stood still; the phases do not.
     assert -0.1 <= sum(crash.phases.values()) - crash.outage_ms <= crash.still_ms + 0.1
-    assert any("is blocked" in line for line in crash.timeline)
+    assert any("was evicted" in line for line in crash.timeline)
 
 
 def test_the_file_has_the_promised_shape(results: Results, tmp_path: Path) -> None:

@@ -5,10 +5,12 @@ from contextlib import contextmanager
 from typing import Any
 
 import pytest
+from msgspec import to_builtins
 
 from hamgr.lab.probe import Acknowledged, Record
 from hamgr.lab.spec import VIP, VIP6
 from hamgr.lab.watch import Tenure
+from hamgr.model.reasons import Code
 from hamgr.model.types import MILLISECOND, NEVER, SECOND
 from tests.bench import idle, turns
 from tests.bench.account import Observed, account
@@ -148,17 +150,16 @@ def test_a_longer_silence_of_the_same_node_hides_no_phases() -> None:
 def report(at_ms: float, reason: str, **facts: Any) -> dict[str, Any]:
     return {
         "at": int(at_ms * MS),
-        "effects": [["Log", {"reason": reason, "group": "app", "facts": facts}]],
+        "effects": [["Log", {"reason": to_builtins(Code[reason](**facts)), "group": "app"}]],
     }
 
 
 def test_an_account_takes_the_phases_from_the_recorders() -> None:
-    from hamgr.model.reasons import Code
 
     told = [
-        report(410, Code.SUSPECTED.value, peer="n1", incarnation=1, generation=1, silence_ms=350),
-        report(412, Code.PEER_SUSPECTS.value, peer="n3", accused="n1", incarnation=1, generation=1),
-        report(413, Code.STARTING.value, epoch=2, reason="n1 is blocked"),
+        report(410, Code.SUSPECTED.name, peer="n1", incarnation=1, generation=1, silence_ms=350),
+        report(412, Code.PEER_SUSPECTS.name, peer="n3", suspect="n1", incarnation=1, generation=1),
+        report(413, Code.STARTING.name, epoch=2, cause="n1 was evicted"),
     ]
     run = account(SETTING, "node_crash", 0, observed(recorders={"n2": told}))
     assert run.phases == {
@@ -168,7 +169,7 @@ def test_an_account_takes_the_phases_from_the_recorders() -> None:
         "address": 6,
         "first reply": 1,
     }
-    assert any("n1 is blocked" in line for line in run.timeline)
+    assert any("n1 was evicted" in line for line in run.timeline)
 
 
 def a_run(system: str, interval_ms: float, scenario: str, **changes: Any) -> Run:

@@ -17,7 +17,7 @@ from types import FunctionType, ModuleType
 from typing import Any, NamedTuple
 from unittest.mock import patch
 
-from hamgr.model.reasons import Code
+from hamgr.model.reasons import LOG_CODES
 from hamgr.simulation.faults import KINDS
 from tests.simulator.incidents import INCIDENTS
 from tests.simulator.sources import DECISION_PACKAGES, source_files
@@ -84,7 +84,7 @@ def table(reached: Counter[str], runs: int) -> list[str]:
     for title, prefix, names in (
         ("fault kinds", "fault", sorted(KINDS)),
         ("incidents", "incident", sorted(INCIDENTS)),
-        ("reasons", "reason", [reason.name for reason in Code]),
+        ("reasons", "reason", [reason.name for reason in LOG_CODES]),
     ):
         counts = {name: reached[f"{prefix} {name}"] for name in names}
         lines += [

@@ -289,7 +289,7 @@ def timing_changes_at_once(stack: ExitStack) -> None:
         if draft.plan.times == request.times:
             return Answer(RequestState.DONE, Code.TEXT(detail="changed"))
         draft.plan = replace(draft.plan, times=request.times)
-        draft.lines.append("times change")
+        draft.note(Code.TEXT(detail="timing changed"))
         return Answer(RequestState.OPEN, Code.TEXT(detail="changing"))
 
     patch_attribute(stack, requests, "change_timing", change)

@@ -179,7 +179,7 @@ def test_postgresql_on_three_nodes(cluster: Cluster) -> None:
     shown = wait_said(
         lab,
         third,
-        f"{third} is not fit to be heir of app: db gives this node a score of -1000000",
+        f"{third} is not fit to be heir of app: service db reports a promotion score of -1000000",
         "status",
     )
     assert shown.rstrip().endswith("healthy"), "its agent says so by design"
@@ -204,7 +204,7 @@ def test_maintenance_ends_beside_replicas_and_not_beside_a_second_primary(cluste
     lab.output(
         third, [*POSTGRES, PG_BIN / "pg_ctl", "promote", "-D", cluster.base / third / "data"]
     )
-    assert f"db is promoted on {third}, which has no right to that" in said(
+    assert f"app on {third}: service db is promoted" in said(
         lab, owner, "maintenance", "off", "--yes"
     )
     assert answer(cluster, successor) == "42"

@@ -123,7 +123,7 @@ def test_an_owner_that_still_runs_is_cut_off_before_anything_starts(at: Room, ho
     [cut] = at.power.cuts(since)
     assert (cut.node, cut.device) == (owner, f"ipmi-{owner}")
     assert f"app stays on {target}" in wait_said(at.lab, target, "stays on", "explain", "app")
-    assert "it fell silent, and was declared dead" in said(at.lab, target, "why-not", "app", owner)
+    assert "declared dead" in said(at.lab, target, "why-not", "app", owner)
     wait_said(at.lab, target, f"{owner} was fenced", "history")
     one_owner(at, since)
 
@@ -134,7 +134,7 @@ def test_who_cannot_stop_a_group_is_fenced_and_comes_back_as_a_plain_member(at: 
     operate(at.scene, other(owner), "switchover", "app")
     target = at.wait_elsewhere("app", owner)
     confirmed_first(at, owner, since, "app")
-    reason = at.told(since, Code.FENCING)[0].facts["reason"]
+    reason = at.told(since, Code.FENCING)[0].facts["cause"]
     assert reason.startswith("it cannot get rid of app: apps does not stop: exit status 1")
     wait_said(at.lab, target, f"app: {owner} cannot get rid of it", "history")
     at.lab.mend_hooks()
@@ -168,9 +168,9 @@ def test_a_service_that_asks_for_it_has_its_node_fenced(at: Room) -> None:
     (here(at.lab, owner) / "web-webs").unlink()
     target = at.wait_elsewhere("web", owner)
     confirmed_first(at, owner, since, "web")
-    reason = at.told(since, Code.FENCING)[0].facts["reason"]
-    assert reason.startswith("it cannot get rid of web: webs asks for its node to be fenced")
-    wait_said(at.lab, target, f"web: {owner} cannot get rid of it", "history")
+    reason = at.told(since, Code.FENCING)[0].facts["cause"]
+    assert reason.startswith("it failed to stop web: service webs failed and requires fencing")
+    wait_said(at.lab, target, f"web: {owner} failed to stop the group", "history")
     one_owner(at, since)
 
 
@@ -186,8 +186,8 @@ def test_where_no_device_answers_only_an_operators_word_releases_a_group(at: Roo
         lab, asks, f"if {owner} is switched off, say so: hamgr fence --confirm {owner}", "status"
     )
     waits_for = successor(at, "app") if at.holder("app") == owner else at.holder("app")
-    wait_said(lab, waits_for, f"{owner} is not fenced", "explain", "app")
-    wait_said(lab, waits_for, f"{owner} is not fenced", "why-not", "app", waits_for)
+    wait_said(lab, waits_for, f"{owner} has not been fenced", "explain", "app")
+    wait_said(lab, waits_for, f"{owner} has not been fenced", "why-not", "app", waits_for)
     assert at.active("app") == []
     word = time.monotonic_ns()
     operate(at.scene, asks, "fence", "--confirm", owner)
@@ -212,10 +212,10 @@ def test_nothing_starts_until_a_device_does_what_it_says(at: Room, how: str) -> 
     at.power.network(up=how != "away")
     since = at.lab.freeze_all(owner)
     failed = at.wait_told(since, Code.FENCE_FAILED)
-    assert failed.facts["reason"].startswith("strip: ")
+    assert failed.facts["cause"].startswith("strip ")
     first, second = at.told(since, Code.FENCING)[:2]
     assert (first.facts["devices"], second.facts["devices"]) == (f"ipmi-{owner}", STRIP)
-    assert second.facts["reason"].startswith(f"ipmi-{owner}: ")
+    assert second.facts["cause"].startswith(f"ipmi-{owner} ")
     assert at.active("app") == []
     if how != LATE:
         assert at.power.cuts(since) == []
@@ -272,8 +272,8 @@ def test_a_node_that_starts_clean_waits_for_a_word_after_an_operator_had_it_fenc
         operate(at.scene, asks, "fence", owner)
         at.wait_elsewhere("app", owner)
         confirmed_first(at, owner, since, "app")
-        assert at.told(since, Code.FENCING)[0].facts["reason"] == "an operator asked for it"
-        wait_said(lab, asks, f"{owner} was fenced, and waits for `hamgr resume {owner}`", "history")
+        assert at.told(since, Code.FENCING)[0].facts["cause"] == "requested by an operator"
+        wait_said(lab, asks, f"in standby until `hamgr resume {owner}`", "history")
         back(at, owner, since)
         wait_said(lab, asks, "in standby", "why-not", "app", owner)
         operate(at.scene, asks, "resume", owner)

@@ -256,7 +256,7 @@ def wait_said(lab: Lab, node: str, text: str, *words: str, or_else: str = "") ->
     return told[0]
 
 
-GONE = ("not heard", "it fell silent, and was declared dead")
+GONE = ("unreachable", "declared dead")
 """Why a group is not placed on a node that is down: before, and after, the plan says so."""
 STAYS = "it is already running there and failback is disabled"
 """Why a group stays on a node that is up."""

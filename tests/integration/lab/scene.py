@@ -25,7 +25,7 @@ FAILOVER_MS = 2000.0
 """A failover takes 350 ms to notice and no more than some to act. One that waits for a claim or the
 lifetime of an address in the kernel, 2 s each, or for a session of ZooKeeper, takes longer."""
 HANDED_OVER = "{} released"
-CUT_OFF = "{} is blocked, accused by "
+CUT_OFF = "the holder {} was evicted"
 """Why another one takes over, in the words of its recorder: the owner's own, or despite it."""
 
 
@@ -129,7 +129,7 @@ def took_over(scene: Scene, target: str, owner: str, since: Instant, reason: str
         for one in scene.told(since, Code.STARTING)
         if (one.node, one.group) == (target, scene.group)
     ]
-    assert start.facts["reason"].startswith(reason.format(owner))
+    assert start.facts["cause"].startswith(reason.format(owner))
     if reason == HANDED_OVER:
         accusers = [
             one.node

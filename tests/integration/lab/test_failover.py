@@ -99,7 +99,9 @@ def test_after_a_crash_the_heir_serves(scene: Scene) -> None:
             assert seen.nodes == [owner, successor]
             assert seen.outage().ms < FAILOVER_MS
     [group] = json.loads(scene.lab.hamgr(successor, "status", "--json").stdout)["groups"]
-    assert f"{owner} is blocked" in group["reason"], "power was cut, so nobody can have handed over"
+    assert f"{owner} was evicted" in group["reason"], (
+        "power was cut, so nobody can have handed over"
+    )
     assert scene.shared() == 0
 
 

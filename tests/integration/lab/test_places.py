@@ -140,7 +140,7 @@ def test_what_runs_everywhere_outlives_a_lapse_and_standby_empties_a_node(pair: 
     assert [states(lab, node, "lb")["lbs"] for node in NODES] == ["started"] * 3
     lab.isolate("n3")
     wait(lambda: standing(lab, "n3") in ("", "joining", "expired"), lambda: standing(lab, "n3"))
-    wait_said(lab, "n1", "it fell silent, and was declared dead", "why-not", "lb", "n3")
+    wait_said(lab, "n1", "declared dead", "why-not", "lb", "n3")
     lab.heal()
     assert moves(lab, since, "lb") == []
     operate(pair.app, "n1", "standby", "n3")
@@ -232,7 +232,7 @@ def test_in_a_failover_too_a_group_waits_for_what_it_requires_and_says_so(pair: 
     )
     lab.hook("n3", "start", HANG, "dbs")
     lab.crash("n1")
-    wait_said(lab, "n3", "n3: waits: db is not active", "explain", "web")
+    wait_said(lab, "n3", "n3: waiting to start: group db is not active", "explain", "web")
     assert said(lab, "n2", "why-not", "web", "n3").startswith(
         "web is assigned to n3 but has not started yet: db is not active\n"
     )

@@ -109,12 +109,10 @@ def test_a_restored_copy_is_not_believed_and_a_node_that_died_has_to_be_vouched_
         for folder in folders:
             back(folder)
         lab.zookeeper_up(*(node for node in lab.nodes if node != third))
-        wait(lambda: "its plan has revision" in problems(lab, successor))
+        wait(lambda: "the stored plan has revision" in problems(lab, successor))
         refused = lab.hamgr(successor, "rebuild", "--yes")
         assert refused.returncode == 1
-        assert f"{third} is not heard: see that it is powered off, and say so (--down {third})" in (
-            refused.stdout
-        )
+        assert f"then add `--down {third}`" in (refused.stdout)
         done = lab.hamgr(successor, "rebuild", "--down", third, "--yes")
         assert done.returncode == 0, done.stdout + done.stderr
         lab.heal()

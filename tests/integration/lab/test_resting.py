@@ -83,7 +83,7 @@ def test_maintenance_does_not_end_while_a_unit_runs_on_another_node(scene: Scene
     operate(scene, owner, "maintenance", "on")
     lab.output(owner, ["systemctl", "stop", "cache.service"])
     lab.output(other, ["systemctl", "start", "cache.service"])
-    assert f"app: cache is started on {other}, which has no right to that" in said(
+    assert f"app on {other}: service cache is started" in said(
         lab, owner, "maintenance", "off", "--yes"
     )
     assert there(lab, other, "cache") and not there(lab, owner, "cache")

@@ -104,7 +104,7 @@ def test_commands_go_to_zookeeper_themselves_when_the_agent_is_down(scene: Scene
     answer = operate(scene, node, "switchover", GROUP, "--to", target)
     assert answer["source"] == "zookeeper"
     assert scene.served_elsewhere(owner) == target
-    assert f"{owner} hands over to {target}" in scene.lab.hamgr(node, "history").stdout
+    assert f"{owner} is handing over to {target}" in scene.lab.hamgr(node, "history").stdout
 
 
 def test_the_doctor_asks_zookeepers_servers_by_tls(scene: Scene) -> None:

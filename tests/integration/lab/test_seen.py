@@ -8,6 +8,7 @@ from pathlib import Path
 from unittest import mock
 
 import pytest
+from msgspec import to_builtins
 
 from hamgr.lab import demo, probe, prober, settled, watch, watcher
 from hamgr.lab.cleanup import abandoned
@@ -263,7 +264,7 @@ def told(at: int, reason: Code, **facts: object) -> dict[str, object]:
         "fields": {},
         "effects": [
             ["SendHeartbeat", {}],
-            ["Log", {"reason": reason.value, "group": "", "facts": facts}],
+            ["Log", {"reason": to_builtins(reason(**facts)), "group": ""}],
         ],
     }
 
@@ -275,8 +276,8 @@ def test_a_timeline_and_its_phases_add_up_to_the_outage() -> None:
         "n2": [
             told(500, Code.SUSPECTED, peer="n1", silence_ms=350),
             told(1290, Code.SUSPECTED, peer="n1", incarnation=1, generation=1, silence_ms=350),
-            told(1294, Code.PEER_SUSPECTS, peer="n3", accused="n1", incarnation=1, generation=1),
-            told(1296, Code.STARTING, epoch=2, reason="n1 is blocked"),
+            told(1294, Code.PEER_SUSPECTS, peer="n3", suspect="n1", incarnation=1, generation=1),
+            told(1296, Code.STARTING, epoch=2, cause="n1 was evicted"),
         ],
         "n3": [told(1285, Code.SUSPECTED, peer="n1", incarnation=1, generation=1, silence_ms=350)],
     }
@@ -299,14 +300,14 @@ def test_a_timeline_and_its_phases_add_up_to_the_outage() -> None:
         (298, "n2"),
         (300, "n2"),
     ]
-    assert "n1 is blocked" in passed.timeline[5].what
+    assert "n1 was evicted" in passed.timeline[5].what
     assert any("detection 285.0" in line for line in lines(passed))
 
 
 def test_a_switchover_has_a_timeline_and_phases_of_its_own() -> None:
     gap = Gap(1000 * MILLISECOND, 1004 * MILLISECOND, "n1", "n2")
     tenure = watch.Tenure("n2", "10.77.1.100", 1003 * MILLISECOND, NEVER)
-    leaves = [told(1001, Code.STOPPING, epoch=1, reason="handover")]
+    leaves = [told(1001, Code.STOPPING, epoch=1, cause="handover")]
     asked = (995 * MILLISECOND, "asked for")
     passed = passage(gap, [], {"n1": leaves}, asked)
     assert passed.phases == {}
@@ -316,7 +317,7 @@ def test_a_switchover_has_a_timeline_and_phases_of_its_own() -> None:
         [tenure],
         {
             "n1": [*leaves, told(1001, Code.STOPPED, epoch=1)],
-            "n2": [told(1002, Code.STARTING, epoch=2, reason="n1 said done")],
+            "n2": [told(1002, Code.STARTING, epoch=2, cause="n1 said done")],
         },
         asked,
     )
@@ -337,7 +338,7 @@ def test_a_late_watcher_costs_no_phase(
     recorders = {
         "n2": [
             told(1290, Code.SUSPECTED, peer="n1", silence_ms=350),
-            told(1296, Code.STARTING, epoch=2, reason="n1 is blocked"),
+            told(1296, Code.STARTING, epoch=2, cause="n1 was evicted"),
         ]
     }
     passed = passage(gap, [tenure], recorders, (990 * MILLISECOND, "power cut"))

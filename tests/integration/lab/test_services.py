@@ -103,7 +103,7 @@ def out(scene: Scene, node: str, asked: str) -> str:
     told = wait_said(
         scene.lab,
         asked,
-        f" first that it has stopped on {node}",
+        f" only after it has certainly stopped on {node}",
         "explain",
         "app",
         or_else=f"{node} is excluded (not heard)",
@@ -297,9 +297,11 @@ def test_what_cannot_be_stopped_is_started_nowhere_else_until_it_can(scene: Scen
     )
     assert f"stop shall fail on {owner}" in said(scene.lab, owner, "status")
     told = said(scene.lab, target, "explain", "app")
-    assert f"{owner} hands over to {target}" in told and f"stays on {owner}" not in told
-    assert f"{owner}: disk does not stop: exit status 1: stop shall fail on {owner}" in told
-    assert f"app is on its way to {target}: {owner} hands over, and has yet to stop" in said(
+    assert f"moving to {target}: {owner} is handing" in told and f"stays on {owner}" not in told
+    assert (
+        f"{owner}: service disk failed to stop: exit status 1: stop shall fail on {owner}" in told
+    )
+    assert f"app is moving to {target}: {owner} is handing the group over" in said(
         scene.lab, target, "why-not", "app", target
     )
     assert runs(scene.lab, "disk", "start", since) == [] and scene.client.served_by == ""
@@ -319,8 +321,8 @@ def test_what_hangs_is_killed_at_its_timeout_and_what_cannot_be_demoted_is_stopp
         lambda: runs(scene.lab, "queue", "demote", since, owner), lambda: scene.lab.hook_runs()[-9:]
     )
     told = said(scene.lab, target, "explain", "app")
-    assert f"{owner} hands over to {target}" in told and f"stays on {owner}" not in told
-    assert f"app is on its way to {target}: {owner} hands over, and has yet to stop" in said(
+    assert f"moving to {target}: {owner} is handing" in told and f"stays on {owner}" not in told
+    assert f"app is moving to {target}: {owner} is handing the group over" in said(
         scene.lab, target, "why-not", "app", target
     )
     assert scene.served_elsewhere(owner) == target
@@ -393,8 +395,8 @@ def test_a_unit_whose_stop_hangs_has_nothing_started_elsewhere_until_it_is_down(
     ask_for_switchover(scene, target)
     reason = "no answer in 2 s: it is deactivating (stop)"
     told = wait_said(scene.lab, target, f"{owner}: cache does not stop: {reason}", "explain", "app")
-    assert f"{owner} hands over to {target}" in told and f"stays on {owner}" not in told
-    assert f"app is on its way to {target}: {owner} hands over, and has yet to stop" in said(
+    assert f"moving to {target}: {owner} is handing" in told and f"stays on {owner}" not in told
+    assert f"app is moving to {target}: {owner} is handing the group over" in said(
         scene.lab, target, "why-not", "app", target
     )
     assert reason in said(scene.lab, owner, "status")

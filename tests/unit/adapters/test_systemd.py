@@ -32,7 +32,7 @@ def listener(tmp_path):
 
 @pytest.fixture
 def logger():
-    made = logging.getLogger("hamgr.engine.engine")
+    made = logging.getLogger("hamgr.engine")
     level, propagate = made.level, made.propagate
     made.setLevel(logging.INFO)
     made.propagate = False
@@ -124,13 +124,15 @@ def test_a_report_of_the_engine_becomes_fields_of_the_journal(listener, logger):
         )
     )
     said = entry(listener)
-    assert said[b"MESSAGE"] == b"crm: n1: starts under epoch 7: the holder is out"
+    assert (
+        said[b"MESSAGE"] == b"crm: n1: starting (epoch 7): the plan assigns the group to this node"
+    )
     assert {name: value for name, value in said.items() if name.startswith(b"HAMGR_")} == {
         b"HAMGR_GROUP": b"crm",
         b"HAMGR_NODE": b"n1",
         b"HAMGR_REASON": b"STARTING",
         b"HAMGR_EPOCH": b"7",
-        b"HAMGR_WHY": b"the holder is out",
+        b"HAMGR_CAUSE": b"the plan assigns the group to this node",
     }
     assert (said[b"PRIORITY"], said[b"SYSLOG_IDENTIFIER"]) == (b"6", b"hamgr")
 

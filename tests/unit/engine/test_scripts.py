@@ -51,9 +51,9 @@ class ScriptRunner:
 
     def run(self, command: str) -> list[str]:
         """Run one command and return the output that it produced."""
-        name, *words = command.split()
-        named = dict(word.split("=", 1) for word in words if "=" in word)
-        plain = [word for word in words if "=" not in word]
+        name, *arguments = command.split()
+        named = dict(argument.split("=", 1) for argument in arguments if "=" in argument)
+        plain = [argument for argument in arguments if "=" not in argument]
         before = len(self.cluster.lines) if self.cluster is not None else 0
         shown = getattr(self, f"do_{name}")(*plain, **named) or []
         assert self.cluster is not None

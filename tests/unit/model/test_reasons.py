@@ -8,7 +8,7 @@ import pytest
 
 import hamgr
 from hamgr.model.heartbeat import REASON_MAX
-from hamgr.model.reasons import Code, Reason, Severity, join, text, truncate
+from hamgr.model.reasons import LOG_CODES, Code, Reason, Severity, join, text, truncate
 
 
 def _source_nodes() -> list[tuple[Path, ast.AST]]:
@@ -90,3 +90,9 @@ def test_every_code_is_used_and_callers_pass_its_fields() -> None:
             required = set(code.fields) - {"cause", "detail"}
             assert required <= given <= set(code.fields), f"{path}:{node.lineno}"
     assert set(Code) - used == set()
+
+
+def test_manual_lists_every_log_message() -> None:
+    page = (Path(hamgr.__file__).parents[1] / "docs/reference/log-messages.md").read_text()
+    for code in LOG_CODES:
+        assert f"| `{code.name}` | {code.severity.name.lower()} | ``{code.template}" in page
