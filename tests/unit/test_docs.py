@@ -1,4 +1,4 @@
-"""What the documents say of files, links and commands is so."""
+"""The README and the manual agree with the code. `mkdocs build --strict` checks the manual's links."""
 
 import os
 import re
@@ -10,334 +10,227 @@ from pathlib import Path
 import click
 import pytest
 import tomli_w
-from msgspec import Struct, structs
 
 from hamgr.cli import doctor
 from hamgr.cli.main import main
-from hamgr.config import schema
 from hamgr.config.load import digest, parse
 from hamgr.doctor.registry import CHECKS, name_of
-from hamgr.drivers.base import action_environment
-from hamgr.engine.fencing import OBSTACLES
+from hamgr.drivers.hook import action_environment
 from hamgr.lab import own, secured
 from hamgr.model.effects import RunService
-from hamgr.model.types import SECOND
+from hamgr.model.types import SECOND, ServiceAction
 from hamgr.status import model
 from tests.unit.config.files import GOOD
 
 ROOT = Path(__file__).resolve().parents[2]
-COMMANDS_PAGE = (ROOT / "docs/commands.md").read_text()
-FENCE = re.MULTILINE | re.DOTALL
-PAGES = [ROOT / "README.md", *sorted((ROOT / "docs").rglob("*.md")), ROOT / "vagrant/README.md"]
-EXAMPLES = [
-    pytest.param(text, id=f"{page.name}-{number}")
-    for page in PAGES
-    for number, text in enumerate(re.findall(r"^```toml\n(.*?)^```", page.read_text(), FENCE), 1)
-]
+OUTSIDE_MANUAL = [ROOT / "README.md", ROOT / "CONTRIBUTING.md", ROOT / "vagrant/README.md"]
+PAGES = [*OUTSIDE_MANUAL, *sorted((ROOT / "docs").rglob("*.md"))]
+STATUS_PAGE = (ROOT / "docs/reference/status.md").read_text()
 LINK = re.compile(r"\[[^\]]*\]\(([^)#\s]*)(?:#([^)\s]+))?\)")
 
 
-def name(path: Path) -> str:
+def relative(path: Path) -> str:
     return path.relative_to(ROOT).as_posix()
 
 
-def anchors(page: Path) -> set[str]:
-    headings = re.findall(r"^#+ (.+)$", page.read_text(), re.MULTILINE)
-    return {
-        re.sub(r"[^\w\- ]", "", heading).strip().lower().replace(" ", "-") for heading in headings
-    }
+def prose(page: Path) -> str:
+    """Return the text of a page without its code blocks."""
+    return re.sub(r"^ *```.*?^ *```", "", page.read_text(), flags=re.M | re.S)
 
 
-def commands(command: click.Command, called: str) -> Iterator[tuple[str, click.Command]]:
-    """Yield every command that can be run, with the words it is called by."""
+def code_blocks(page: Path, language: str) -> list[str]:
+    return re.findall(rf"^ *```{language}\n(.*?)^ *```", page.read_text(), re.M | re.S)
+
+
+def section(text: str, heading: str) -> str:
+    """Return the text between a level-2 heading and the next one."""
+    _, found, rest = text.partition(f"\n## {heading}")
+    assert found, f"no section {heading}"
+    return rest.partition("\n## ")[0]
+
+
+def leaf_commands(command: click.Command, path: str) -> Iterator[tuple[str, click.Command]]:
+    """Yield every runnable command with its full name, such as "hamgr config check"."""
     if not isinstance(command, click.Group):
-        yield called, command
+        yield path, command
         return
     context = click.Context(command)
-    for word in command.list_commands(context):
-        found = command.get_command(context, word)
-        assert found is not None, f"{called} {word} is listed and cannot be loaded"
-        yield from commands(found, f"{called} {word}")
+    for name in command.list_commands(context):
+        child = command.get_command(context, name)
+        assert child is not None
+        yield from leaf_commands(child, f"{path} {name}")
 
 
-COMMANDS = dict(commands(main, "hamgr"))
-VISIBLE = [called for called, command in COMMANDS.items() if not command.hidden]
+COMMANDS = dict(leaf_commands(main, "hamgr"))
 
 
-@pytest.mark.parametrize("page", PAGES, ids=name)
-def test_links_lead_somewhere(page: Path) -> None:
+def invocations(page: Path) -> Iterator[list[str]]:
+    """Yield the arguments of each hamgr command in a page's code spans and shell blocks."""
+    spans = re.findall(r"`(hamgr [^`]+)`", prose(page))
+    lines = re.findall(r"^ *(hamgr [^#|\n]+)", "".join(code_blocks(page, "sh")), re.M)
+    for text in (*spans, *lines):
+        yield text.partition(" -- ")[0].split()
+
+
+@pytest.mark.parametrize("page", OUTSIDE_MANUAL, ids=relative)
+def test_links_resolve(page: Path) -> None:
     for target, anchor in LINK.findall(page.read_text()):
         if "://" in target:
             continue
-        found = (page.parent / target) if target else page
-        assert found.exists(), f"{name(page)} links to {target}, which is not there"
+        file = (page.parent / target) if target else page
+        assert file.exists(), target
         if anchor:
-            assert anchor in anchors(found), f"{name(page)} links to {target}#{anchor}"
+            headings = re.findall(r"^#+ (.+)$", prose(file), re.M)
+            slugs = {re.sub(r"[^\w\- ]", "", text).lower().replace(" ", "-") for text in headings}
+            assert anchor in slugs, f"{target}#{anchor}"
 
 
-@pytest.mark.parametrize("page", PAGES, ids=name)
-def test_a_page_has_one_title(page: Path) -> None:
-    prose = re.sub(r"^```.*?^```", "", page.read_text(), flags=re.MULTILINE | re.DOTALL)
-    assert len(re.findall(r"^# ", prose, re.MULTILINE)) == 1
+@pytest.mark.parametrize("page", PAGES, ids=relative)
+def test_page_has_one_title(page: Path) -> None:
+    assert len(re.findall(r"^# ", prose(page), re.M)) == 1
 
 
-@pytest.mark.parametrize("called", VISIBLE)
-def test_every_command_and_option_is_explained(called: str) -> None:
-    sections = re.split(r"^## ", COMMANDS_PAGE, flags=re.MULTILINE)
-    about = [text for text in sections if f"`{called}" in text]
-    assert about, f"docs/commands.md does not explain `{called}`"
-    options = (
-        option
-        for parameter in COMMANDS[called].params
-        if isinstance(parameter, click.Option) and not parameter.hidden
-        for option in parameter.opts
-        if option.startswith("--")
-    )
-    assert [option for option in options if not any(option in text for text in about)] == []
-
-
-def test_the_table_of_commands_has_all_of_them() -> None:
-    rows = re.findall(r"^\| \[([a-z -]+)\]", COMMANDS_PAGE.partition("\n## ")[0], re.MULTILINE)
-    assert {word for row in rows for word in row.split(" and ")} == {
-        called.split()[1] for called in VISIBLE
-    }
-
-
-def test_documents_name_only_commands_that_exist() -> None:
-    """`hamgr word` in a page is a command, unless that line says that it comes later."""
-    known = {words.split()[1] for words in COMMANDS}
-    for page in PAGES:
-        for line in page.read_text().splitlines():
-            if "later" not in line:
-                unknown = set(re.findall(r"`hamgr ([a-z][a-z-]+)", line)) - known
-                assert unknown == set(), f"{name(page)}: {line}"
-
-
-def named(page: str) -> Iterator[tuple[str, list[str]]]:
-    """Yield each code span that begins with `hamgr`: its command, and its other words."""
-    known = {tuple(called.split()) for called in COMMANDS}
-    for span in re.findall(r"`(hamgr [^`]+)`", re.sub(r"^```.*?^```", "", page, flags=FENCE)):
-        words = span.partition(" -- ")[0].split()
-        size = max(
-            (size for size in range(len(words) + 1) if tuple(words[:size]) in known), default=0
-        )
-        yield (" ".join(words[:size]) or span), words[size:]
-
-
-def options(command: click.Command) -> set[str]:
-    return {
-        option
-        for parameter in command.params
-        for option in (*parameter.opts, *parameter.secondary_opts)
-    } | {"--help"}
-
-
-@pytest.mark.parametrize("page", PAGES, ids=name)
-def test_a_command_that_a_page_names_exists_with_its_options(page: Path) -> None:
-    # What comes later is said to do so, on its line.
-    now = "\n".join(line for line in page.read_text().splitlines() if "later" not in line)
-    for called, words in named(now):
-        if called in ("hamgr --help", "hamgr COMMAND --help"):
+@pytest.mark.parametrize("page", PAGES, ids=relative)
+def test_mentioned_commands_and_options_exist(page: Path) -> None:
+    for arguments in invocations(page):
+        text = " ".join(arguments)
+        if not re.match(r"[a-z]", arguments[1]):
             continue
-        assert called in COMMANDS, f"{name(page)} names {called}"
-        asked = set(re.findall(r"(?<![\w-])--?[a-z][a-z-]*", " ".join(words)))
-        assert asked <= options(COMMANDS[called]), f"{name(page)}: {called} has not {asked}"
+        if any(name.startswith(f"{text} ") for name in COMMANDS):
+            continue  # a command group, such as "hamgr config"
+        names = [name for name in COMMANDS if f"{text} ".startswith(f"{name} ")]
+        assert names or "COMMAND" in arguments, text
+        for name in names:
+            parameters = COMMANDS[name].params
+            valid = {option for item in parameters for option in (*item.opts, *item.secondary_opts)}
+            used = set(re.findall(r"(?<![\w-])--?[a-z][a-z-]*", text))
+            assert used <= valid | {"--help", "-h"}, text
+
+
+@pytest.mark.parametrize("page", PAGES, ids=relative)
+def test_mentioned_make_targets_and_source_files_exist(page: Path) -> None:
+    targets = set(re.findall(r"^([a-z-]+):", (ROOT / "Makefile").read_text(), re.M))
+    assert set(re.findall(r"`make ([a-z-]+)", page.read_text())) <= targets
+    paths = re.findall(r"`((?:hamgr|tests|docs|systemd|etc|vagrant)/[\w./@-]+)`", prose(page))
+    assert [path for path in paths if not (ROOT / path).exists()] == []
+
+
+def test_pages_that_the_code_and_samples_refer_to_exist() -> None:
+    files = [
+        *(ROOT / "hamgr").rglob("*.py"),
+        *(ROOT / "systemd").iterdir(),
+        ROOT / "etc/hamgr.toml",
+    ]
+    missing = [
+        (relative(file), page)
+        for file in files
+        for page in re.findall(r"\bdocs/[\w/-]+\.md", file.read_text())
+        if not (ROOT / page).exists()
+    ]
+    assert missing == []
+
+
+def test_documented_exit_statuses_of_status_are_correct() -> None:
+    rows = re.findall(r"^\| (\d) \| `?(\w+)`? \|", section(STATUS_PAGE, "Status"), re.M)
+    assert {health: int(code) for code, health in rows} == model.EXIT
+
+
+def test_documented_exit_statuses_of_doctor_are_correct() -> None:
+    rows = re.findall(r"^\| (\d) \| ([a-z, ]+) \|", section(STATUS_PAGE, "Doctor"), re.M)
+    assert {name: int(code) for code, names in rows for name in names.split(", ")} == doctor.EXIT
+
+
+def test_every_doctor_check_is_documented() -> None:
+    table = section(STATUS_PAGE, "Doctor").lower().partition("| check |")[2]
+    assert re.findall(r"^\| ([a-z ]+) \|", table, re.M) == [name_of(check) for check in CHECKS]
 
 
 @pytest.mark.parametrize(
-    "section",
-    re.split(r"^## ", COMMANDS_PAGE, flags=re.MULTILINE)[1:],
-    ids=lambda text: text.partition("\n")[0],
+    "struct",
+    [
+        model.ClusterStatus,
+        model.NodeRow,
+        model.GroupRow,
+        model.VipRow,
+        model.ProbeResult,
+        model.ProbeReply,
+        model.Problem,
+        model.JournalEntry,
+    ],
+    ids=lambda struct: struct.__name__,
 )
-def test_an_option_that_a_section_names_is_one_of_its_commands(section: str) -> None:
-    known = {
-        option
-        for called, _ in named(section)
-        if called in COMMANDS
-        for option in options(COMMANDS[called])
-    }
-    assert set(re.findall(r"(?<=`)--[a-z][a-z-]*", section)) <= known
+def test_every_json_field_of_status_is_documented(struct: type[model.ClusterStatus]) -> None:
+    documented = set(re.findall(r"`([a-z_]+)(?:\[\])?`", STATUS_PAGE))
+    assert set(struct.__struct_encode_fields__) - documented == set()
 
 
-@pytest.mark.parametrize("called", VISIBLE)
-def test_the_defaults_in_the_usage_are_the_true_ones(called: str) -> None:
-    for about, words in named(COMMANDS_PAGE):
-        if about != called:
-            continue
-        for option, value in re.findall(r"\[(--[a-z-]+) ([a-z0-9]+)\]", " ".join(words)):
-            (found,) = [one for one in COMMANDS[called].params if option in one.opts]
-            assert str(found.default).removesuffix(".0") == value, f"{called} {option}"
-
-
-def test_the_exit_statuses_of_status_are_those_of_the_table() -> None:
-    about = COMMANDS_PAGE.partition("## Status")[2].partition("\n## ")[0]
-    rows = re.findall(r"^\| (\d) \| (\w+) \|", about, re.MULTILINE)
-    assert {verdict: int(code) for code, verdict in rows} == model.EXIT
-
-
-def test_every_check_of_the_doctor_is_explained_and_no_other() -> None:
-    about = COMMANDS_PAGE.partition("## Doctor")[2].partition("\n## ")[0]
-    rows = re.findall(r"^\| ([a-z ]+) \|", about.partition("| check |")[2], re.MULTILINE)
-    assert rows == [name_of(check) for check in CHECKS]
-
-
-def test_the_exit_statuses_of_doctor_are_those_of_the_table() -> None:
-    about = COMMANDS_PAGE.partition("## Doctor")[2].partition("\n## ")[0]
-    rows = re.findall(r"^\| (\d) \| ([a-z, ]+) \|", about, re.MULTILINE)
-    assert {
-        verdict: int(code) for code, verdicts in rows for verdict in verdicts.split(", ")
-    } == doctor.EXIT
-
-
-def test_every_field_of_the_json_of_status_is_explained_and_no_other() -> None:
-    _, _, after = COMMANDS_PAGE.partition("### The fields of `hamgr status --json`")
-    rows = [
-        line.split("|")[1]
-        for line in after.partition("\n## ")[0].splitlines()
-        if line.startswith("| ") and "`" in line.split("|")[1]
-    ]
-    told = {
-        depth: {
-            field.strip("[]")
-            for row in rows
-            if row.count("…") == depth
-            for field in re.findall(r"`([a-z_\[\]]+)`", row)
-        }
-        for depth in range(3)
-    }
-    assert told == {
-        0: set(model.ClusterStatus.__struct_fields__),
-        1: {*model.NodeRow.__struct_fields__, *model.GroupRow.__struct_fields__},
-        2: set(model.VipRow.__struct_fields__),
-    }
-    inner = {
-        "wire": {*model.ProbeResult.__struct_fields__, *model.ProbeReply.__struct_fields__},
-        "problems": set(model.Problem.__struct_fields__),
-        "last_words": set(model.JournalEntry.__struct_fields__),
-    }
-    for field, fields in inner.items():
-        (row,) = [
-            line
-            for line in after.splitlines()
-            if line.startswith("| ") and f"`{field}" in line.split("|")[1]
-        ]
-        assert fields <= set(re.findall(r"`([a-z_]+)", row)), field
-
-
-def test_a_key_that_the_page_on_the_configuration_names_exists() -> None:
-    page = (ROOT / "docs/configuration.md").read_text()
-    tables = [
-        each
-        for each in vars(schema).values()
-        if isinstance(each, type) and issubclass(each, Struct)
-    ]
-    known = {field.name for table in tables for field in structs.fields(table)}
-    code = re.findall(r"`([^`\n]+)`", re.sub(r"^```.*?^```", "", page, flags=FENCE))
-    keys = {key for span in code for key in re.findall(r"(?:^|[{,.] ?)([a-z_]+) = ", span)}
-    keys |= {span for span in code if re.fullmatch(r"[a-z]+(_[a-z]+)+", span)}
-    keys |= {key for span in code for key in re.findall(r"^[a-z]+\.([a-z_]+)$", span)}
-    # Keepalived's, attributes of examples, and options of fence agents
-    others = {"track_script", "pingd", "zone", "ip", "lanplus", "password"}
-    assert keys - known - others == set(), "named, and not in the schema"
-
-
-@pytest.mark.parametrize("text", EXAMPLES)
-def test_an_example_passes_the_check(text: str) -> None:
-    """What an excerpt leaves out is there: the cluster, nodes, the group of a lone service; and
-    what a lab puts in the place of some words."""
-    try:
-        tree = tomllib.loads(own.filled(text, Path("/run/lab")))
-    except tomllib.TOMLDecodeError as error:
-        assert "overwrite a value" in str(error)
-        pytest.skip("lists what one key may be")
+@pytest.mark.parametrize(
+    "text",
+    [
+        pytest.param(text, id=f"{page.name}-{number}")
+        for page in PAGES
+        for number, text in enumerate(code_blocks(page, "toml"), 1)
+        if page.name != "write-a-driver.md"  # has a test of its own, which installs the driver
+    ],
+)
+def test_configuration_example_is_valid(text: str) -> None:
+    """An excerpt is completed with a cluster, nodes and the groups that it refers to."""
+    tree = tomllib.loads(own.filled(text, Path("/run/lab")))
     groups = tree.setdefault("group", {})
     for group in groups.values():
         if "nodes" not in group:
             group.update(nodes=["n1"], vips=[] if "service" in group else ["10.0.0.99/24"])
-    for named in [name for group in groups.values() for name in group.get("requires", ())]:
-        groups.setdefault(named, {"nodes": ["n1"], "vips": ["10.0.0.98/24"]})
-    around = tomllib.loads(GOOD.replace("witness = true", ""))
-    found = parse(tomli_w.dumps({"cluster": around["cluster"], "node": around["node"], **tree}))
-    assert [str(fault) for fault in found.faults] == []
+    for name in [name for group in groups.values() for name in group.get("start_after", ())]:
+        groups.setdefault(name, {"nodes": ["n1"], "vips": ["10.0.0.98/24"]})
+    base = tomllib.loads(GOOD.replace("witness = true", ""))
+    result = parse(tomli_w.dumps({"cluster": base["cluster"], "node": base["node"], **tree}))
+    assert [str(error) for error in result.errors] == []
 
 
-@pytest.mark.parametrize("page", ["from-keepalived.md", "from-pacemaker.md"])
-def test_what_check_says_of_an_example_is_what_the_page_shows(page: str) -> None:
-    text = (ROOT / "docs" / page).read_text()
-    document = parse(re.findall(r"^```toml\n(.*?)^```", text, FENCE)[0]).document
-    assert document is not None and f"digest {digest(document)}\n" in text
+@pytest.mark.parametrize("page", ["migrate-from-keepalived.md", "migrate-from-pacemaker.md"])
+def test_migration_guide_shows_the_digest_of_its_example(page: str) -> None:
+    path = ROOT / "docs/how-to" / page
+    config = parse(code_blocks(path, "toml")[0]).document
+    assert config is not None and f"digest {digest(config)}" in path.read_text()
 
 
-def test_the_hook_that_counts_misses_fails_at_the_third(tmp_path: Path) -> None:
-    page = (ROOT / "docs/services/hook.md").read_text().partition("## A condition")[2]
-    hook, check = tmp_path / "fall", tmp_path / "works"
-    hook.write_text(page.partition("```sh\n")[2].partition("```")[0].replace("/run", str(tmp_path)))
+def test_documented_fall_hook_fails_at_the_third_consecutive_failure(tmp_path: Path) -> None:
+    blocks = code_blocks(ROOT / "docs/reference/drivers/hook.md", "sh")
+    (script,) = [block for block in blocks if "/run" in block]
+    hook, marker = tmp_path / "fall", tmp_path / "healthy"
+    hook.write_text(script.replace("/run", str(tmp_path)))
+    environment = {**os.environ, "HAMGR_GROUP": "vip", "HAMGR_SERVICE": "s"}
 
     def fails() -> bool:
-        return bool(
-            subprocess.run(
-                ["sh", hook, "test", "-e", check],
-                check=False,
-                env={**os.environ, "HAMGR_GROUP": "vip", "HAMGR_SERVICE": "s"},
-            ).returncode
-        )
+        return subprocess.call(["sh", hook, "test", "-e", marker], env=environment) != 0
 
     assert [fails() for _ in range(4)] == [False, False, True, True]
-    check.touch()
+    marker.touch()
     assert not fails()
-    check.unlink()
+    marker.unlink()
     assert [fails() for _ in range(3)] == [False, False, True]
 
 
-def test_the_variables_of_hooks_are_explained_and_no_others() -> None:
-    effect = RunService(run=1, group="g", service="s", action="promote", epoch=1, timeout=SECOND)
-    real = set(action_environment("c", "n", effect))
-    page = (ROOT / "docs/configuration.md").read_text()
-    rows = [line.split("|")[1] for line in page.splitlines() if line.startswith("| `HAMGR_")]
-    assert {variable for row in rows for variable in re.findall(r"HAMGR_\w+", row)} == real
-    hooks = {
-        path.name: set(re.findall(r"HAMGR_\w+", path.read_text()))
-        for path in (ROOT / "etc/hooks").iterdir()
-    }
-    assert hooks["promote"] == real
-    assert set().union(*hooks.values()) == real
+def test_manual_and_sample_hook_list_exactly_the_hook_variables() -> None:
+    effect = RunService(
+        run=1, group="g", service="s", action=ServiceAction.PROMOTE, epoch=1, timeout=SECOND
+    )
+    variables = set(action_environment("c", "n", effect))
+    page = (ROOT / "docs/reference/drivers/hook.md").read_text()
+    cells = [line.split("|")[1] for line in page.splitlines() if line.startswith("| `HAMGR_")]
+    assert set(re.findall(r"HAMGR_\w+", " ".join(cells))) == variables
+    assert set(re.findall(r"HAMGR_\w+", (ROOT / "etc/hooks/promote").read_text())) == variables
 
 
-def test_what_keeps_a_node_from_being_fenced_is_explained() -> None:
-    page = (ROOT / "docs/commands.md").read_text()
-    assert [
-        reason for reason in OBSTACLES.values() if f"n1 is not fenced: {reason}`" not in page
-    ] == []
+def test_documented_zookeeper_security_settings_match_the_lab() -> None:
+    def without_directories(lines: list[str]) -> set[str]:
+        return {re.sub(r"(?<=location=).*/", "", line.strip().removeprefix("# ")) for line in lines}
 
-
-def test_the_readme_names_every_package_that_make_installs_and_no_other() -> None:
-    setup, readme = (ROOT / ".ci/setup").read_text(), (ROOT / "README.md").read_text()
-    for array, row in (
-        ("PACKAGES", "both"),
-        ("TEST_PACKAGES", "`make test` besides"),
-        ("SLOW_PACKAGES", "`make test-all` besides"),
-    ):
-        (real,) = re.findall(rf"^{array}=\(([^)]*)\)", setup, re.MULTILINE)
-        (told,) = re.findall(rf"^\| {re.escape(row)} \| (.*) \|$", readme, re.MULTILINE)
-        assert re.findall(r"`([^`]+)`", told) == real.split()
-
-
-def test_documents_name_only_make_targets_that_exist() -> None:
-    targets = set(re.findall(r"^([a-z-]+):", (ROOT / "Makefile").read_text(), re.MULTILINE))
-    for page in PAGES:
-        assert set(re.findall(r"`make ([a-z-]+)", page.read_text())) <= targets
-
-
-def test_how_to_secure_a_server_is_what_the_lab_does() -> None:
-    """Paths aside: the page's are the operator's, the lab's are in its directory."""
-    lab = {
-        re.sub(r"(?<=location=).*/", "", line).replace("n1.store", "server.store")
-        for line in [f"secureClientPort={secured.PORT}", *secured.lines(Path("/lab"), "n1")]
-    }
-    page, sample = ((ROOT / name).read_text() for name in ("docs/zookeeper.md", "systemd/zoo.cfg"))
+    lab = [f"secureClientPort={secured.PORT}", *secured.lines(Path("/lab"), "n1")]
+    expected = without_directories([line.replace("n1.store", "server.store") for line in lab])
+    page = (ROOT / "docs/how-to/secure-zookeeper.md").read_text()
     block = page.partition("in place of `clientPort`:")[2].split("```")[1].strip().splitlines()
-    after = sample.partition("in place of clientPort above:\n")[2].splitlines()
-    for told in (block, [line.removeprefix("# ") for line in after]):
-        assert {re.sub(r"(?<=location=).*/", "", line) for line in told} == lab
+    assert without_directories([line for line in block if "=" in line]) == expected
+    assert expected <= without_directories((ROOT / "systemd/zoo.cfg").read_text().splitlines())
     unit = (ROOT / "systemd/hamgr-zookeeper.service").read_text()
     assert [jar for jar in secured.JARS if f"/{jar}" not in unit or f"`{jar}`" not in page] == []

@@ -49,7 +49,7 @@ def test_unreadable_record_is_logged_and_not_overwritten(caplog: pytest.LogCaptu
     for data in (b"rubbish", b'{"format": 2}', b'{"format": 1}', b"[" * 100000):
         records.read("n1", data)
         assert records.merged("n1", data) is None
-    assert caplog.text.count("the fence test of n1 cannot be read") == 4
+    assert caplog.text.count("fence test record of n1") == 4
 
 
 def test_a_success_is_written_once() -> None:

@@ -158,7 +158,7 @@ POLICY = [
         OTHER + 'colocate_with = ["crm"]\nanti_colocate_with = ["crm"]',
         32,
         "group.web.colocate_with",
-        "must be apart",
+        "anti-colocated",
     ),
     (
         MONITOR,

@@ -102,7 +102,7 @@ def test_a_credential_that_only_the_agent_has_is_no_fault(
     monkeypatch.setattr(secrets, "AGENT_CREDENTIALS", tmp_path / "none")
     (one,) = seen(pdu)
     assert (one.asked, one.secrets) == (False, ())
-    assert "systemd gives it to the agent alone" in one.unseen[0]
+    assert "LoadCredential=ipmi" in one.unseen[0]
     monkeypatch.setattr(secrets, "AGENT_CREDENTIALS", tmp_path)
     (tmp_path / "ipmi").write_text("secret")
     (tmp_path / "ipmi").chmod(0o400)

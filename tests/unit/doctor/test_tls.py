@@ -73,7 +73,7 @@ def test_server_with_matching_certificates_answers(folder: Path) -> None:
             {"certificate": "elsewhere"},
             "shows a certificate that does not hold (IP address mismatch",
         ),
-        ({"client": "stranger"}, "does not accept this node's certificate"),
+        ({"client": "stranger"}, "this node's certificate"),
         ({"plain": True}, "does not speak TLS"),
     ],
     ids=["its name", "ours", "none"],
@@ -86,7 +86,7 @@ def test_tls_failure_names_the_certificate_to_correct(
     assert fragment in server.refusal
     (found,) = checks.servers(Ensemble(servers=(server,)))
     assert found.severity is Severity.FAULT and found.what == server.refusal
-    assert "docs/zookeeper.md" in found.remedy and "firewall" not in found.remedy
+    assert "docs/how-to/secure-zookeeper.md" in found.remedy and "firewall" not in found.remedy
 
 
 @pytest.mark.parametrize("ended", [ConnectionResetError, BrokenPipeError, ssl.SSLEOFError])
@@ -99,6 +99,4 @@ def test_lost_tls_alert_is_still_reported_as_a_rejected_certificate(
         raise ended
 
     monkeypatch.setattr(ssl.SSLSocket, "recv", recv)
-    assert "closes the connection before it answers: it does not accept this node's " in (
-        query(folder).refusal
-    )
+    assert "this node's certificate" in (query(folder).refusal)

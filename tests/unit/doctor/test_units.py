@@ -14,4 +14,4 @@ def test_a_masked_unit_is_unmasked_first() -> None:
 @pytest.mark.parametrize("state", ["", "not-found"])
 def test_a_unit_that_is_not_there_is_installed_first(state: str) -> None:
     (one,) = found({"units": Units(enabled={"hamgr.service": state})}, "units enabled")
-    assert "not known to systemd" in one.what and "docs/systemd.md" in one.remedy
+    assert "not known to systemd" in one.what and "docs/reference/systemd-units.md" in one.remedy

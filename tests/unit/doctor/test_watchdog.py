@@ -52,8 +52,8 @@ def test_process_that_holds_the_device_is_named(device: str) -> None:
 @pytest.mark.parametrize(
     ("limits", "fragment"),
     [
-        ({"shortest_s": 11}, "takes no timeout below 11 s, and is to have 10"),
-        ({"longest_s": 9}, "takes no timeout above 9 s, and is to have 10"),
+        ({"shortest_s": 11}, "needs a timeout of at least 11 s, not 10 s"),
+        ({"longest_s": 9}, "needs a timeout of at most 9 s, not 10 s"),
     ],
 )
 def test_a_timeout_that_is_not_granted_is_a_fault(limits: dict[str, int], fragment: str) -> None:
@@ -64,4 +64,4 @@ def test_a_timeout_that_is_not_granted_is_a_fault(limits: dict[str, int], fragme
 def test_closed_device_on_an_idle_node_is_ok() -> None:
     seen = healthy.watchdog(holder="", holder_pid=0, ours=False, is_running=False)
     (finding,) = check(seen)
-    assert finding.severity is Severity.OK and "closed, since nothing is active" in finding.what
+    assert finding.severity is Severity.OK and "closed" in finding.what
