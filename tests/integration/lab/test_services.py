@@ -393,7 +393,7 @@ def test_a_unit_whose_stop_hangs_has_nothing_started_elsewhere_until_it_is_down(
     owner, target, since = scene.client.served_by, heir_of(scene), time.monotonic_ns()
     spoil(scene.lab, owner, "stop", HANGS)
     ask_for_switchover(scene, target)
-    reason = "no answer in 2 s: it is deactivating (stop)"
+    reason = "no answer in 2 s: the unit is deactivating (stop)"
     told = wait_said(scene.lab, target, f"{owner}: cache does not stop: {reason}", "explain", "app")
     assert f"moving to {target}: {owner} is handing" in told and f"stays on {owner}" not in told
     assert f"app is moving to {target}: {owner} is handing the group over" in said(

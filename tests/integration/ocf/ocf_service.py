@@ -1,8 +1,4 @@
-"""One service with a resource agent, driven as the shell of an agent would drive it.
-
-async with service(folder, Agent(name="ocf:heartbeat:Dummy")) as dummy:
-    assert (await dummy.run("start")).ok
-"""
+"""A test harness that runs the OCF driver with a single service."""
 
 import asyncio
 import subprocess
@@ -48,7 +44,7 @@ def ocf_service(key: ServiceKey, agent: ResourceAgent) -> OcfService:
 
 
 class Service:
-    """The driver with one service, and everything that it posts."""
+    """The driver with one service, and the events that it has posted."""
 
     def __init__(
         self,
@@ -86,7 +82,7 @@ class Service:
         self._topology = topology
 
     def start(self, action: str, timeout: int = LONG, active: bool = True) -> int:
-        """Start an action, and return the number of its run."""
+        """Start an action and return its run number."""
         self._runs += 1
         self.driver.run(
             RunService(
@@ -102,21 +98,21 @@ class Service:
         return self._runs
 
     async def answer(self) -> ServiceAnswered:
-        """Return the next answer."""
+        """Wait for the next action result."""
         return await asyncio.wait_for(self.answers.get(), PATIENCE_S)
 
     async def run(self, action: str, within: int = LONG, active: bool = True) -> ServiceAnswered:
-        """Run an action to its end."""
+        """Run an action and return its result."""
         self.start(action, within, active)
         return await self.answer()
 
     async def found(self, action: str = "probe", active: bool = True) -> tuple[bool, ObservedState]:
-        """Return whether a probe or monitor is content, and what it finds."""
-        told = await self.run(action, active=active)
-        return told.ok, told.found
+        """Run a probe or monitor. Return whether it succeeded, and the observed state."""
+        result = await self.run(action, active=active)
+        return result.ok, result.found
 
     async def shim(self, *argv: str, instance: str = INSTANCE) -> tuple[int, str, str]:
-        """Call a command as an agent would; return its status, and what it prints."""
+        """Run an emulated command. Return its exit status, stdout and stderr."""
         process = await asyncio.create_subprocess_exec(
             self.commands / argv[0],
             *argv[1:],
@@ -149,28 +145,28 @@ async def service(
     node: str = NODE,
     attributes: LocalAttributes | None = None,
 ) -> AsyncIterator[Service]:
-    """Start the driver for one service, and end it."""
-    driven = Service(folder, agent, root, node, attributes)
+    """Run the driver with one service for the duration of the context."""
+    harness = Service(folder, agent, root, node, attributes)
     try:
-        await driven.driver.start()
-        yield driven
+        await harness.driver.start()
+        yield harness
     finally:
-        await driven.driver.close()
+        await harness.driver.close()
 
 
 def serve(
     folder: Path,
     agent: ResourceAgent,
-    then: Callable[[Service], Awaitable[None]],
+    scenario: Callable[[Service], Awaitable[None]],
     root: Path = OCF_ROOT,
 ) -> None:
-    """Run a story about one service."""
+    """Run an asynchronous scenario against one service."""
 
-    async def story() -> None:
-        async with service(folder, agent, root) as driven:
-            await then(driven)
+    async def main() -> None:
+        async with service(folder, agent, root) as harness:
+            await scenario(harness)
 
-    asyncio.run(story())
+    asyncio.run(main())
 
 
 def write_agent(folder: Path, script: str, name: str = "thing") -> Path:

@@ -1,4 +1,4 @@
-"""Resource agents of Debian, as the driver "ocf" runs them, with what they look after."""
+"""The OCF driver with Debian's resource agents and real services."""
 
 import asyncio
 import os
@@ -9,12 +9,13 @@ from pathlib import Path
 import pytest
 
 from hamgr.drivers.ocf.agent import ResourceAgent
+from hamgr.drivers.ocf.catalogue import AgentCatalogue
 from hamgr.model.types import SECOND, ObservedState
 from tests.integration.ocf.ocf_service import Service, serve
 from tests.support.netns import Segment, eventually
 from tests.unit.drivers.test_hook import written
 
-pytestmark = pytest.mark.real
+pytestmark = pytest.mark.sample
 
 VIP = "10.0.0.100"
 
@@ -26,59 +27,71 @@ def dummy(tmp_path: Path, **parameters: str) -> ResourceAgent:
 
 
 async def killed(pid: int) -> None:
-    """Kill a daemon, and wait until nothing is left of it: agents take a zombie for running."""
+    """Kill a daemon and wait until it is reaped, because agents treat a zombie as running."""
     os.killpg(os.getpgid(pid), signal.SIGKILL)
     await asyncio.to_thread(eventually, lambda: not Path(f"/proc/{pid}").exists())
 
 
-async def lives(service: Service) -> None:
-    """A whole life, as every agent must have it (OCF resource agent API, section 3.4)."""
+async def check_lifecycle(service: Service) -> None:
+    """Check the idempotent lifecycle that the OCF resource agent API requires (section 3.4)."""
     assert await service.found() == (True, ObservedState.STOPPED)
-    assert (await service.run("stop")).ok, "what does not run is stopped"
+    assert (await service.run("stop")).ok, "stopping a stopped service succeeds"
     for _ in range(2):
-        told = await service.run("start")
-        assert told.ok, told
+        result = await service.run("start")
+        assert result.ok, result
         assert await service.found("monitor") == (True, ObservedState.STARTED)
     assert await service.found() == (True, ObservedState.STARTED)
     for _ in range(2):
-        told = await service.run("stop")
-        assert told.ok, told
+        result = await service.run("stop")
+        assert result.ok, result
         assert await service.found("monitor") == (False, ObservedState.STOPPED)
 
 
-def test_dummy_lives(tmp_path: Path) -> None:
-    serve(tmp_path, dummy(tmp_path), lives)
+def test_metadata_of_every_installed_agent_is_parsed() -> None:
+    """resource-agents 4.12 and pacemaker-resource-agents 2.1.5 contain 154 agents."""
+    catalogue = AgentCatalogue()
+    agents = {name: catalogue.metadata(name) for name in catalogue.names()}
+    assert len(agents) >= 150
+    assert all(agent.supports("start") and agent.supports("stop") for agent in agents.values())
+    assert sum(agent.promotable for agent in agents.values()) >= 13
+    pgsql = agents["ocf:heartbeat:pgsql"]
+    assert pgsql.promotable and pgsql.supports("notify")
+    assert pgsql.advised_timeout("start") == 120 * SECOND
 
 
-def test_a_dummy_that_went_is_noticed_with_words(tmp_path: Path) -> None:
-    async def then(service: Service) -> None:
+def test_dummy_lifecycle(tmp_path: Path) -> None:
+    serve(tmp_path, dummy(tmp_path), check_lifecycle)
+
+
+def test_monitor_detects_a_stopped_dummy(tmp_path: Path) -> None:
+    async def scenario(service: Service) -> None:
         assert (await service.run("start")).ok
         (tmp_path / "state").unlink()
-        told = await service.run("monitor")
-        assert (told.ok, told.found, told.reason) == (
+        result = await service.run("monitor")
+        assert (result.ok, result.found, result.reason) == (
             False,
             ObservedState.STOPPED,
             "not running (exit status 7)",
         )
 
-    serve(tmp_path, dummy(tmp_path), then)
+    serve(tmp_path, dummy(tmp_path), scenario)
 
 
-def test_a_dummy_that_takes_too_long_is_ended(tmp_path: Path) -> None:
-    async def then(service: Service) -> None:
-        told = await service.run("start", SECOND)
-        assert not told.ok and told.reason.startswith("no answer in 1 s")
+def test_slow_dummy_times_out(tmp_path: Path) -> None:
+    async def scenario(service: Service) -> None:
+        result = await service.run("start", SECOND)
+        assert not result.ok and result.reason.startswith("no answer in 1 s")
 
-    serve(tmp_path, dummy(tmp_path, op_sleep="60"), then)
+    serve(tmp_path, dummy(tmp_path, op_sleep="60"), scenario)
 
 
-def test_a_file_system_for_one_node_is_not_mounted_everywhere(tmp_path: Path) -> None:
-    """The agent goes by the variables of clones; nobody tries again there."""
+def test_local_file_system_is_not_mounted_as_a_clone(tmp_path: Path) -> None:
+    """The agent refuses because of the clone variables, and the start is not retried."""
 
-    async def then(service: Service) -> None:
-        told = await service.run("start")
-        assert (told.ok, told.found) == (False, ObservedState.ABSENT)
-        assert "NOT cluster-aware" in told.reason
+    async def scenario(service: Service) -> None:
+        result = await service.run("start")
+        assert (result.ok, result.found) == (False, ObservedState.ABSENT)
+        assert "NOT cluster-aware" in result.reason
 
     (tmp_path / "disk").touch()
     serve(
@@ -93,15 +106,15 @@ def test_a_file_system_for_one_node_is_not_mounted_everywhere(tmp_path: Path) ->
                 "options": "loop",
             },
         ),
-        then,
+        scenario,
     )
 
 
-# ---- promoted
+# ---- Promotion
 
 
-def test_stateful_is_promoted_and_demoted_and_scores_itself(tmp_path: Path) -> None:
-    async def then(service: Service) -> None:
+def test_stateful_is_promoted_and_demoted_and_sets_scores(tmp_path: Path) -> None:
+    async def scenario(service: Service) -> None:
         assert await service.found() == (True, ObservedState.STOPPED)
         assert (await service.run("start")).ok
         assert await service.found("monitor", active=False) == (True, ObservedState.STARTED)
@@ -114,7 +127,7 @@ def test_stateful_is_promoted_and_demoted_and_scores_itself(tmp_path: Path) -> N
         assert await service.found() == (True, ObservedState.STARTED)
         assert (await service.run("stop")).ok
         assert await service.found() == (True, ObservedState.STOPPED)
-        assert [one.score for one in service.scores] == [5, 10, 5, -1]
+        assert [event.score for event in service.scores] == [5, 10, 5, -1]
         assert "start" in notified(tmp_path) and "promote" in notified(tmp_path)
 
     serve(
@@ -125,12 +138,12 @@ def test_stateful_is_promoted_and_demoted_and_scores_itself(tmp_path: Path) -> N
             notify=True,
             parameters={"state": str(tmp_path / "state"), "envfile": str(tmp_path / "env")},
         ),
-        then,
+        scenario,
     )
 
 
 def notified(tmp_path: Path) -> set[str]:
-    """Return the actions of which Stateful was told that they are done."""
+    """Return the actions for which Stateful received a post-notification."""
     calls = (tmp_path / "env").read_text().split("###\n")
     return {
         line.partition("=")[2]
@@ -141,7 +154,7 @@ def notified(tmp_path: Path) -> set[str]:
     }
 
 
-# ---- an address
+# ---- IP addresses
 
 
 @pytest.fixture
@@ -150,21 +163,21 @@ def lan() -> Iterator[Segment]:
         yield segment
 
 
-def on_node(lan: Segment, tmp_path: Path, parameters: dict[str, str], then) -> None:
+def on_node(lan: Segment, tmp_path: Path, parameters: dict[str, str], scenario) -> None:
     lan.call(
         "n1",
         serve,
         tmp_path,
         ResourceAgent(name="ocf:heartbeat:IPaddr2", parameters=parameters),
-        then,
+        scenario,
     )
 
 
 async def starts(service: Service) -> None:
     assert await service.found() == (True, ObservedState.STOPPED)
     for _ in range(2):
-        told = await service.run("start")
-        assert told.ok, told
+        result = await service.run("start")
+        assert result.ok, result
     assert await service.found("monitor") == (True, ObservedState.STARTED)
 
 
@@ -174,7 +187,7 @@ async def stops(service: Service) -> None:
     assert await service.found() == (True, ObservedState.STOPPED)
 
 
-def test_an_address_comes_and_goes(lan: Segment, tmp_path: Path) -> None:
+def test_ipaddr2_adds_and_removes_an_address(lan: Segment, tmp_path: Path) -> None:
     parameters = {"ip": VIP, "cidr_netmask": "24", "nic": "eth0"}
     on_node(lan, tmp_path, parameters, starts)
     lan.run("client", "ping", "-c1", "-W5", VIP)
@@ -184,26 +197,30 @@ def test_an_address_comes_and_goes(lan: Segment, tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    "parameters, why",
+    "parameters, reason",
     [
-        ({}, "wrongly configured (exit status 6): IP address (the ip parameter) is mandatory"),
+        (
+            {},
+            "not configured correctly (exit status 6): IP address (the ip parameter) is mandatory",
+        ),
         (
             {"ip": "10.0.0.300"},
-            "wrongly configured (exit status 6): IP address [10.0.0.300] not valid. / [findif] failed",
+            "not configured correctly (exit status 6): IP address [10.0.0.300] not valid. / "
+            "[findif] failed",
         ),
     ],
 )
-def test_wrong_parameters_are_told_by_the_agent(
+def test_agent_error_for_invalid_parameters_is_reported(
     lan: Segment, tmp_path: Path, parameters: dict[str, str], reason: str
 ) -> None:
-    async def then(service: Service) -> None:
-        told = await service.run("start")
-        assert (told.ok, told.reason) == (False, reason)
+    async def scenario(service: Service) -> None:
+        result = await service.run("start")
+        assert (result.ok, result.reason) == (False, reason)
 
-    on_node(lan, tmp_path, parameters, then)
+    on_node(lan, tmp_path, parameters, scenario)
 
 
-# ---- load balancers and web servers
+# ---- Load balancers and web servers
 
 NGINX = """
 error_log {0}/error.log;
@@ -217,7 +234,7 @@ http {{
   }}
 }}
 """
-"""One directive a line: the agent looks for pid with awk."""
+"""Each directive is on its own line, because the agent finds `pid` with awk."""
 HAPROXY = """
 global
   maxconn 10
@@ -241,7 +258,7 @@ def nginx(tmp_path: Path) -> ResourceAgent:
 
 
 def haproxy(tmp_path: Path) -> ResourceAgent:
-    """Debian has no agent for it: "anything" runs whatever stays in the foreground."""
+    """Use the generic agent "anything", because Debian has none for HAProxy."""
     (tmp_path / "conf").write_text(HAPROXY.format(tmp_path))
     return ResourceAgent(
         name="ocf:heartbeat:anything",
@@ -255,44 +272,45 @@ def haproxy(tmp_path: Path) -> ResourceAgent:
 
 
 @pytest.mark.parametrize("agent", [nginx, haproxy])
-def test_a_server_lives(tmp_path: Path, agent) -> None:
-    serve(tmp_path, agent(tmp_path), lives)
+def test_server_lifecycle(tmp_path: Path, agent) -> None:
+    serve(tmp_path, agent(tmp_path), check_lifecycle)
 
 
 @pytest.mark.parametrize(
     "agent, found", [(nginx, ObservedState.STOPPED), (haproxy, ObservedState.FAILED)]
 )
-def test_a_server_that_dies_is_noticed_and_started_again(tmp_path: Path, agent, found) -> None:
-    """The agent "anything" takes a process file without its process for a failure."""
+def test_dead_server_is_detected_and_restarted(tmp_path: Path, agent, found) -> None:
+    """The agent "anything" reports a stale PID file as a failure."""
 
-    async def then(service: Service) -> None:
-        told = await service.run("start")
-        assert told.ok, told
+    async def scenario(service: Service) -> None:
+        result = await service.run("start")
+        assert result.ok, result
         pid = int(await written(tmp_path / "pid"))
         await killed(pid)
-        (tmp_path / "web.sock").unlink(missing_ok=True)  # a port would be free by itself
+        # unlike a port, a socket file is not released
+        (tmp_path / "web.sock").unlink(missing_ok=True)
         assert await service.found("monitor") == (False, found)
         assert (await service.run("start")).ok
         assert await service.found("monitor") == (True, ObservedState.STARTED)
         assert (await service.run("stop")).ok
 
-    serve(tmp_path, agent(tmp_path), then)
+    serve(tmp_path, agent(tmp_path), scenario)
 
 
-def test_a_server_with_a_wrong_configuration_says_why(tmp_path: Path) -> None:
-    async def then(service: Service) -> None:
+def test_server_configuration_error_is_reported(tmp_path: Path) -> None:
+    async def scenario(service: Service) -> None:
         (tmp_path / "conf").write_text("nonsense;")
-        told = await service.run("start")
-        assert not told.ok and told.reason.startswith("not installed here (exit status 5): ")
-        assert 'unknown directive "nonsense"' in told.reason
+        result = await service.run("start")
+        assert not result.ok and result.reason.startswith("not installed (exit status 5): ")
+        assert 'unknown directive "nonsense"' in result.reason
 
-    serve(tmp_path, nginx(tmp_path), then)
+    serve(tmp_path, nginx(tmp_path), scenario)
 
 
-def test_a_server_that_is_not_installed_cannot_run_here(tmp_path: Path) -> None:
-    async def then(service: Service) -> None:
-        told = await service.run("probe")
-        assert (told.ok, told.found) == (True, ObservedState.STOPPED)
+def test_missing_server_is_probed_as_stopped_and_fails_to_start(tmp_path: Path) -> None:
+    async def scenario(service: Service) -> None:
+        result = await service.run("probe")
+        assert (result.ok, result.found) == (True, ObservedState.STOPPED)
         assert not (await service.run("start")).ok
 
     serve(
@@ -301,5 +319,5 @@ def test_a_server_that_is_not_installed_cannot_run_here(tmp_path: Path) -> None:
             name="ocf:heartbeat:nginx",
             parameters={"httpd": "/usr/sbin/none", "configfile": "/nonexistent"},
         ),
-        then,
+        scenario,
     )

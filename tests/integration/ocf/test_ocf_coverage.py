@@ -1,17 +1,13 @@
-"""Everything that the agents of Debian call of Pacemaker, held against what the shims serve."""
+"""Checks that hamgr emulates the Pacemaker options that Debian's resource agents use."""
 
 import re
 from pathlib import Path
-
-import pytest
 
 from hamgr.attributes.store import LocalAttributes
 from hamgr.drivers.ocf import commands
 from hamgr.drivers.ocf.agent import OCF_ROOT
 from hamgr.drivers.ocf.commands import CommandHandler
 from hamgr.model.topology import single_node_topology
-
-pytestmark = pytest.mark.real
 
 ATTRIBUTE, MON = commands.ATTRIBUTE, commands.MON
 SERVED = {
@@ -33,18 +29,20 @@ SERVED = {
     "CRM_RESOURCE": commands.RESOURCE,
     "cibadmin": commands.CIBADMIN,
 }
-"""By how agents call them: functions of ocf-shellfuncs and shell variables are spellings, too."""
+"""The option table for each name under which agents call a command, including shell functions and
+variables.
+"""
 NOT_SERVED = {
     "ClusterMon": {"-d", "-h", "-i", "-p"},  # crm_mon as a daemon that writes HTML
     "VirtualDomain": {"-g", "-p", "-v", "-z", "--utilization", "--delete-parameter"},
-    "Xen": {"-g", "-p", "-v", "-z"},  # utilization, of which both only log that it failed
+    "Xen": {"-g", "-p", "-v", "-z"},  # utilization; both agents only log the failure
 }
 CALL = re.compile(
     rf"(?<![\w-])({'|'.join(SERVED)})[}}\"]*"
     r"((?:[ \t]+(?:\"[^\"]*\"|'[^']*'|[^\s|;&`)\"']+))*)"
 )
 OPTION = re.compile(r"(?<=\s)--?[A-Za-z1][\w-]*")
-PAGE = Path(__file__).parents[3] / "docs" / "services" / "ocf.md"
+PAGE = Path(__file__).parents[3] / "docs/reference/drivers/ocf.md"
 
 
 def scripts() -> list[Path]:
@@ -57,7 +55,7 @@ def scripts() -> list[Path]:
 
 
 def unserved(script: str) -> set[str]:
-    """Return the options in the calls of a script that no shim knows."""
+    """Return the options that a script passes and hamgr does not support."""
     lines = script.replace("\\\n", " ").splitlines()
     calls = [
         match
@@ -73,20 +71,20 @@ def unserved(script: str) -> set[str]:
     }
 
 
-def test_every_option_that_agents_pass_is_served_but_these() -> None:
-    found: dict[str, set[str]] = {}
+def test_only_the_known_options_are_unsupported() -> None:
+    unsupported: dict[str, set[str]] = {}
     for path in scripts():
         if options := unserved(path.read_text(errors="replace")):
-            found[path.name] = found.get(path.name, set()) | options
-    assert found == NOT_SERVED
+            unsupported[path.name] = unsupported.get(path.name, set()) | options
+    assert unsupported == NOT_SERVED
 
 
-def test_an_option_that_is_not_served_is_seen() -> None:
+def test_scanner_finds_an_unsupported_option() -> None:
     assert unserved('x=$("${HA_SBIN_DIR}/crm_node" --peers -n "a b" -Z)') == {"--peers", "-Z"}
 
 
-def test_every_command_is_explained() -> None:
-    desk = CommandHandler("n1", LocalAttributes(), lambda: single_node_topology("n1"), dict)
+def test_every_emulated_command_is_documented() -> None:
+    handler = CommandHandler("n1", LocalAttributes(), lambda: single_node_topology("n1"), dict)
     rows = [line.split("|")[1] for line in PAGE.read_text().splitlines() if line.startswith("| `")]
-    told = {word for row in rows for word in re.findall(r"`(\w+)`", row)}
-    assert set(desk.commands) <= told
+    documented = {name for row in rows for name in re.findall(r"`(\w+)`", row)}
+    assert set(handler.commands) <= documented

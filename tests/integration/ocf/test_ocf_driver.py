@@ -1,4 +1,4 @@
-"""The driver "ocf" with agents of the tests' own: what they are given, and what is told of them."""
+"""The OCF driver with scripted resource agents: exit statuses, environment and timing."""
 
 import asyncio
 from pathlib import Path
@@ -18,47 +18,47 @@ from tests.unit.config.files import reading
 from tests.unit.config.test_services import HOOK
 from tests.unit.drivers.test_hook import dies, running, written
 
-pytestmark = pytest.mark.real
+pytestmark = pytest.mark.sample
 
 THING = ResourceAgent(name="ocf:test:thing")
 PROMOTABLE = ResourceAgent(name="ocf:test:thing", promotable=True, notify=True)
 HANGS = "trap '' TERM; echo $$ >{0}/pid; while :; do sleep 1; done"
 
 
-# ---- exit statuses
+# ---- Exit statuses
 
 
 @pytest.mark.parametrize(
-    "code, ok, found, why",
+    "code, ok, found, reason",
     [
         (0, True, ObservedState.STARTED, ""),
         (7, True, ObservedState.STOPPED, ""),
         (8, True, ObservedState.PROMOTED, ""),
-        (190, True, ObservedState.STARTED, "runs, but degraded (exit status 190): slow"),
+        (190, True, ObservedState.STARTED, "running, but degraded (exit status 190): slow"),
         (191, True, ObservedState.PROMOTED, "promoted, but degraded (exit status 191): slow"),
-        (5, True, ObservedState.STOPPED, "not installed here (exit status 5): slow"),
+        (5, True, ObservedState.STOPPED, "not installed (exit status 5): slow"),
         (1, False, ObservedState.FAILED, "failed (exit status 1): slow"),
         (
             2,
             True,
             ObservedState.STOPPED,
-            "cannot work with these parameters here (exit status 2): slow",
+            "invalid parameters on this node (exit status 2): slow",
         ),
-        (4, False, ObservedState.FAILED, "not permitted here (exit status 4): slow"),
-        (6, False, ObservedState.FAILED, "wrongly configured (exit status 6): slow"),
+        (4, False, ObservedState.FAILED, "insufficient privileges (exit status 4): slow"),
+        (6, False, ObservedState.FAILED, "not configured correctly (exit status 6): slow"),
         (9, False, ObservedState.FAILED, "failed while promoted (exit status 9): slow"),
         (55, False, ObservedState.FAILED, "exit status 55: slow"),
         (-9, False, ObservedState.UNKNOWN, "killed by SIGKILL: slow"),
     ],
 )
-def test_a_probe_finds(code: int, ok: bool, found: ObservedState, reason: str) -> None:
-    told = interpret("probe", CommandResult(code, "", "slow\n"), promotable=True, active=False)
-    assert (told.ok, told.found, told.reason) == (ok, found, reason)
-    assert told.unable is (code in (2, 5))
+def test_probe_result(code: int, ok: bool, found: ObservedState, reason: str) -> None:
+    result = interpret("probe", CommandResult(code, "", "slow\n"), promotable=True, active=False)
+    assert (result.ok, result.state, result.reason) == (ok, found, reason)
+    assert result.cannot_run is (code in (2, 5))
 
 
 @pytest.mark.parametrize(
-    "code, active, promotable, ok, found, why",
+    "code, active, promotable, ok, found, reason",
     [
         (0, True, False, True, ObservedState.STARTED, ""),
         (8, True, False, True, ObservedState.STARTED, ""),
@@ -72,84 +72,79 @@ def test_a_probe_finds(code: int, ok: bool, found: ObservedState, reason: str) -
             ObservedState.PROMOTED,
             "promoted, but degraded (exit status 191): x",
         ),
-        (0, True, True, False, ObservedState.STARTED, "runs, but is not promoted: x"),
-        (8, False, True, False, ObservedState.PROMOTED, "is promoted, and should not be: x"),
+        (0, True, True, False, ObservedState.STARTED, "running, but not promoted: x"),
+        (8, False, True, False, ObservedState.PROMOTED, "promoted, but should be a replica: x"),
         (7, True, True, False, ObservedState.STOPPED, "not running (exit status 7): x"),
         (1, True, True, False, ObservedState.FAILED, "failed (exit status 1): x"),
-        (5, True, False, False, ObservedState.FAILED, "not installed here (exit status 5): x"),
+        (5, True, False, False, ObservedState.FAILED, "not installed (exit status 5): x"),
         (
             3,
             True,
             False,
             True,
             ObservedState.UNKNOWN,
-            "the agent does not know this action (exit status 3): x",
+            "action not implemented by the resource agent (exit status 3): x",
         ),
     ],
 )
-def test_a_monitor_is_content(
+def test_monitor_result(
     code: int, active: bool, promotable: bool, ok: bool, found: ObservedState, reason: str
 ) -> None:
-    told = interpret("monitor", CommandResult(code, "", "x"), promotable, active)
-    assert (told.ok, told.found, told.reason) == (ok, found, reason)
+    result = interpret("monitor", CommandResult(code, "", "x"), promotable, active)
+    assert (result.ok, result.state, result.reason) == (ok, found, reason)
 
 
 @pytest.mark.parametrize(
     "action, done",
     [("start", {0, 190}), ("stop", {0, 7}), ("promote", {0, 8, 190, 191}), ("demote", {0, 7, 190})],
 )
-def test_actions_are_done(action: str, done: set[int]) -> None:
+def test_exit_statuses_that_count_as_success(action: str, done: set[int]) -> None:
     codes = (*range(10), 190, 191, 255)
     assert {code for code in codes if interpret(action, CommandResult(code), True, True).ok} == done
 
 
 @pytest.mark.parametrize("action", ["start", "promote", "stop"])
-def test_some_ends_say_that_trying_again_is_no_use(action: str) -> None:
-    ends = {code: interpret(action, CommandResult(code), True, True).found for code in range(10)}
-    assert {code for code, found in ends.items() if found is ObservedState.ABSENT} == {
-        2,
-        3,
-        4,
-        5,
-        6,
-    }
+def test_hard_errors_report_the_service_as_absent(action: str) -> None:
+    states = {code: interpret(action, CommandResult(code), True, True).state for code in range(10)}
+    absent = {code for code, state in states.items() if state is ObservedState.ABSENT}
+    assert absent == {2, 3, 4, 5, 6}
 
 
-def test_the_agents_own_reason_is_told() -> None:
+def test_error_lines_are_preferred_to_other_output() -> None:
     output = "INFO: starting\nocf-exit-reason:no x\nERROR: no x\nERROR: no y\nINFO: bye\n"
-    told = interpret("start", CommandResult(5, "", output), False, True)
-    assert told.reason == "not installed here (exit status 5): no x / no y"
+    result = interpret("start", CommandResult(5, "", output), False, True)
+    assert result.reason == "not installed (exit status 5): no x / no y"
 
 
-# ---- what an agent is given
+# ---- Environment
 
 
 def environment(
-    tmp_path: Path, agent: ResourceAgent, action: str, peers: ClusterTopology | None = None
+    tmp_path: Path, agent: ResourceAgent, action: str, topology: ClusterTopology | None = None
 ) -> dict[str, str]:
-    """Run an action of an agent that prints its environment."""
-    found: dict[str, str] = {}
+    """Run an action and return the environment of the agent's last call."""
+    variables: dict[str, str] = {}
 
-    async def then(thing: Service) -> None:
-        if peers is not None:
-            thing.set_topology(lambda: peers)
-        await thing.run(action, 20 * SECOND)
+    async def scenario(service: Service) -> None:
+        if topology is not None:
+            service.set_topology(lambda: topology)
+        await service.run(action, 20 * SECOND)
         lines = (tmp_path / "env").read_text().splitlines()
-        found.update(line.split("=", 1) for line in lines if "=" in line)
+        variables.update(line.split("=", 1) for line in lines if "=" in line)
 
-    serve(tmp_path, agent, then, write_agent(tmp_path, f"env >{tmp_path}/env; echo $1; exit 0"))
-    return found
+    serve(tmp_path, agent, scenario, write_agent(tmp_path, f"env >{tmp_path}/env; echo $1; exit 0"))
+    return variables
 
 
-def test_it_is_told_who_it_is_and_what_it_shall_do(tmp_path: Path) -> None:
-    found = environment(
+def test_environment_has_the_standard_ocf_variables(tmp_path: Path) -> None:
+    variables = environment(
         tmp_path,
         ResourceAgent(
             name="ocf:test:thing", parameters={"configfile": "/etc/x y.conf", "port": "80"}
         ),
         "start",
     )
-    assert {name: found[name] for name in found if name.startswith("OCF_")} == {
+    assert {name: variables[name] for name in variables if name.startswith("OCF_")} == {
         "OCF_ROOT": str(tmp_path / "root"),
         "OCF_RA_VERSION_MAJOR": "1",
         "OCF_RA_VERSION_MINOR": "1",
@@ -166,63 +161,65 @@ def test_it_is_told_who_it_is_and_what_it_shall_do(tmp_path: Path) -> None:
         "OCF_RESKEY_CRM_meta_on_node": NODE,
         "OCF_RESKEY_CRM_meta_on_node_uuid": "1",
     }
-    assert (found["HAMGR_EPOCH"], found["HAMGR_GROUP"], found["HAMGR_CLUSTER"]) == (
+    assert (variables["HAMGR_EPOCH"], variables["HAMGR_GROUP"], variables["HAMGR_CLUSTER"]) == (
         "42",
         "crm",
         "test",
-    ), "as hooks are told"
-    assert found["HA_SBIN_DIR"] == found["PATH"].split(":")[0] == str(tmp_path / "ocf" / "bin")
-    assert "/usr/sbin" in found["PATH"].split(":")
+    ), "the same variables as for hooks"
+    assert (
+        variables["HA_SBIN_DIR"] == variables["PATH"].split(":")[0] == str(tmp_path / "ocf" / "bin")
+    )
+    assert "/usr/sbin" in variables["PATH"].split(":")
 
 
 @pytest.mark.parametrize("action, interval", [("probe", "0"), ("monitor", "7000")])
-def test_a_probe_is_a_monitor_that_does_not_recur(
-    tmp_path: Path, action: str, interval: str
-) -> None:
-    found = environment(
+def test_probe_is_a_monitor_with_interval_0(tmp_path: Path, action: str, interval: str) -> None:
+    variables = environment(
         tmp_path, ResourceAgent(name="ocf:test:thing", interval=7 * SECOND, check_level=10), action
     )
-    assert found["OCF_RESKEY_CRM_meta_interval"] == interval
-    assert found["OCF_RESKEY_CRM_meta_name"] == "monitor" and found["OCF_CHECK_LEVEL"] == "10"
+    assert variables["OCF_RESKEY_CRM_meta_interval"] == interval
+    assert (
+        variables["OCF_RESKEY_CRM_meta_name"] == "monitor" and variables["OCF_CHECK_LEVEL"] == "10"
+    )
 
 
-def test_a_promotable_one_counts_the_nodes_of_its_group(tmp_path: Path) -> None:
-    """SAPInstance wants two; mariadb waits for all before it elects the first primary."""
-    peers = ClusterTopology(
+def test_clone_max_is_the_number_of_nodes_in_the_group(tmp_path: Path) -> None:
+    """SAPInstance requires 2, and mariadb waits for that many nodes before its first election."""
+    topology = ClusterTopology(
         nodes=("n1", "n2", "n3", "n4"),
         online=("n1", "n2", "n3", "n4"),
         locate=lambda *_: ServiceLocations(max_instances=2),
     )
-    found = environment(tmp_path, PROMOTABLE, "start", peers)
-    assert found["OCF_RESKEY_CRM_meta_clone_max"] == "2"
-    assert found["OCF_RESKEY_CRM_meta_notify_inactive_resource"] == "crm-app crm-app"
+    variables = environment(tmp_path, PROMOTABLE, "start", topology)
+    assert variables["OCF_RESKEY_CRM_meta_clone_max"] == "2"
+    assert variables["OCF_RESKEY_CRM_meta_notify_inactive_resource"] == "crm-app crm-app"
 
 
-def test_an_action_looks_at_its_own_service_alone(tmp_path: Path) -> None:
-    """A thousand groups fail over at once: none may cost the look at all others."""
-    asked: list[tuple[str, str]] = []
+def test_action_locates_only_its_own_service(tmp_path: Path) -> None:
+    """Locating all services for each action would be quadratic in a large failover."""
+    located: list[tuple[str, str]] = []
 
-    def of(*key: str) -> ServiceLocations:
-        asked.append((key[0], key[1]))
+    def locate(*key: str) -> ServiceLocations:
+        located.append((key[0], key[1]))
         return ServiceLocations()
 
-    async def then(thing: Service) -> None:
-        thing.configure({(GROUP, SERVICE): PROMOTABLE, (GROUP, "other"): PROMOTABLE})
-        thing.set_topology(lambda: ClusterTopology(nodes=("n1",), online=("n1",), locate=of))
-        assert (await thing.run("start")).ok
+    async def scenario(service: Service) -> None:
+        service.configure({(GROUP, SERVICE): PROMOTABLE, (GROUP, "other"): PROMOTABLE})
+        service.set_topology(lambda: ClusterTopology(nodes=("n1",), online=("n1",), locate=locate))
+        assert (await service.run("start")).ok
 
-    serve(tmp_path, PROMOTABLE, then, write_agent(tmp_path, "exit 0"))
-    assert {*asked} == {(GROUP, SERVICE)}
+    serve(tmp_path, PROMOTABLE, scenario, write_agent(tmp_path, "exit 0"))
+    assert {*located} == {(GROUP, SERVICE)}
 
 
-def test_a_promotable_one_is_told_of_all_replicas(tmp_path: Path) -> None:
-    peers = ClusterTopology(
+def test_notify_variables_list_all_instances(tmp_path: Path) -> None:
+    topology = ClusterTopology(
         nodes=("n1", "n2", "n3"),
         online=("n1", "n2"),
         locate=lambda *_: ServiceLocations(promoted=("n2",)),
     )
-    found = environment(tmp_path, PROMOTABLE, "start", peers)
-    meta = {name.removeprefix("OCF_RESKEY_CRM_meta_"): value for name, value in found.items()}
+    variables = environment(tmp_path, PROMOTABLE, "start", topology)
+    meta = {name.removeprefix("OCF_RESKEY_CRM_meta_"): value for name, value in variables.items()}
     assert (meta["name"], meta["notify_type"], meta["notify_operation"]) == (
         "notify",
         "post",
@@ -238,15 +235,15 @@ def test_a_promotable_one_is_told_of_all_replicas(tmp_path: Path) -> None:
     assert meta["notify_start_resource"] == "crm-app"
 
 
-def test_one_that_runs_everywhere_is_told_so(tmp_path: Path) -> None:
-    peers = ClusterTopology(
+def test_clone_group_gets_the_clone_variables(tmp_path: Path) -> None:
+    topology = ClusterTopology(
         nodes=("n1", "n2", "n3"), online=("n1", "n2"), locate=lambda *_: ServiceLocations()
     )
-    found = environment(tmp_path, replace(THING, clone=True), "start", peers)
-    meta = {name.removeprefix("OCF_RESKEY_CRM_meta_"): value for name, value in found.items()}
+    variables = environment(tmp_path, replace(THING, clone=True), "start", topology)
+    meta = {name.removeprefix("OCF_RESKEY_CRM_meta_"): value for name, value in variables.items()}
     assert (meta["clone_max"], meta["clone_node_max"], meta["notify"]) == ("3", "1", "false")
     assert not {"promotable", "promoted_max"} & meta.keys()
-    assert "OCF_RESKEY_CRM_meta_clone" not in environment(tmp_path, THING, "start", peers)
+    assert "OCF_RESKEY_CRM_meta_clone" not in environment(tmp_path, THING, "start", topology)
 
 
 PACEMAKERS = """
@@ -258,15 +255,15 @@ notify_promote_resource notify_promote_uname notify_promoted_resource notify_pro
 notify_slave_resource notify_slave_uname notify_start_resource notify_start_uname
 notify_stop_resource notify_stop_uname notify_type notify_unpromoted_resource
 notify_unpromoted_uname on_node on_node_uuid promoted_max promoted_node_max timeout"""
-"""Names of the variables in a graph of crm_simulate 2.1.5, for notifications of a promotable."""
+"""The variables of a notification in a transition graph of crm_simulate 2.1.5."""
 
 
-def test_it_is_told_everything_that_pacemaker_tells(tmp_path: Path) -> None:
-    found = environment(tmp_path, PROMOTABLE, "promote")
-    assert {f"OCF_RESKEY_CRM_meta_{name}" for name in PACEMAKERS.split()} <= set(found)
+def test_notification_has_all_variables_that_pacemaker_sets(tmp_path: Path) -> None:
+    variables = environment(tmp_path, PROMOTABLE, "promote")
+    assert {f"OCF_RESKEY_CRM_meta_{name}" for name in PACEMAKERS.split()} <= set(variables)
 
 
-# ---- in order, and in time
+# ---- Ordering and timeouts
 
 NOTES = """
 echo "$1 $OCF_RESKEY_CRM_meta_notify_type $OCF_RESKEY_CRM_meta_notify_operation" >>{0}/order
@@ -275,18 +272,18 @@ exit 0"""
 
 
 def order(tmp_path: Path, agent: ResourceAgent, *actions: str) -> list[str]:
-    """Return what is called, line by line."""
+    """Run actions and return one line for each call of the agent."""
 
-    async def then(thing: Service) -> None:
+    async def scenario(service: Service) -> None:
         for action in actions:
-            assert (await thing.run(action)).ok
+            assert (await service.run(action)).ok
 
-    serve(tmp_path, agent, then, write_agent(tmp_path, NOTES.format(tmp_path)))
+    serve(tmp_path, agent, scenario, write_agent(tmp_path, NOTES.format(tmp_path)))
     return [line.strip() for line in (tmp_path / "order").read_text().splitlines()]
 
 
-def test_it_is_told_before_and_after_its_own_changes(tmp_path: Path) -> None:
-    """Not before a start nor after a stop: it does not run then. That it fails stops nothing."""
+def test_local_actions_have_pre_and_post_notifications(tmp_path: Path) -> None:
+    """There is none before a start or after a stop. A failed notification is ignored."""
     assert order(tmp_path, PROMOTABLE, "start", "promote", "demote", "stop", "probe") == [
         "start",
         "notify post start",
@@ -302,20 +299,20 @@ def test_it_is_told_before_and_after_its_own_changes(tmp_path: Path) -> None:
     ]
 
 
-def test_without_notify_it_is_told_nothing(tmp_path: Path) -> None:
+def test_no_notifications_without_notify(tmp_path: Path) -> None:
     quiet = ResourceAgent(name="ocf:test:thing", promotable=True)
     assert order(tmp_path, quiet, "start", "promote") == ["start", "promote"]
 
 
-def test_a_notify_that_hangs_leaves_half_of_the_time_to_the_action(tmp_path: Path) -> None:
-    async def then(thing: Service) -> None:
-        told = await thing.run("promote", 2 * SECOND)
-        assert (told.ok, told.reason) == (True, "promoted")
+def test_hung_pre_notification_leaves_half_of_the_timeout(tmp_path: Path) -> None:
+    async def scenario(service: Service) -> None:
+        result = await service.run("promote", 2 * SECOND)
+        assert (result.ok, result.reason) == (True, "promoted")
 
     serve(
         tmp_path,
         PROMOTABLE,
-        then,
+        scenario,
         write_agent(
             tmp_path,
             """
@@ -325,26 +322,28 @@ def test_a_notify_that_hangs_leaves_half_of_the_time_to_the_action(tmp_path: Pat
     )
 
 
-def test_the_timeout_that_is_named_is_that_of_the_file(tmp_path: Path) -> None:
-    async def then(thing: Service) -> None:
-        assert (await thing.run("promote", SECOND)).reason == "no answer in 1 s"
+def test_timeout_message_names_the_configured_timeout(tmp_path: Path) -> None:
+    async def scenario(service: Service) -> None:
+        assert (await service.run("promote", SECOND)).reason == "no answer in 1 s"
 
-    serve(tmp_path, PROMOTABLE, then, write_agent(tmp_path, "exec sleep 1000"))
+    serve(tmp_path, PROMOTABLE, scenario, write_agent(tmp_path, "exec sleep 1000"))
 
 
-def test_one_that_is_cancelled_while_it_is_told_is_never_started(tmp_path: Path) -> None:
-    async def then(thing: Service) -> None:
-        run = thing.start("promote")
+def test_action_cancelled_during_its_pre_notification_does_not_run(tmp_path: Path) -> None:
+    async def scenario(service: Service) -> None:
+        run = service.start("promote")
         await written(tmp_path / "told")
-        thing.driver.cancel(run)
-        told = await thing.answer()
-        assert (told.ok, told.reason) == (False, "cancelled") and not (tmp_path / "done").exists()
-        assert (await thing.run("probe")).ok
+        service.driver.cancel(run)
+        result = await service.answer()
+        assert (result.ok, result.reason) == (False, "cancelled") and not (
+            tmp_path / "done"
+        ).exists()
+        assert (await service.run("probe")).ok
 
     serve(
         tmp_path,
         PROMOTABLE,
-        then,
+        scenario,
         write_agent(
             tmp_path,
             f"""
@@ -354,45 +353,45 @@ def test_one_that_is_cancelled_while_it_is_told_is_never_started(tmp_path: Path)
     )
 
 
-def test_one_that_is_cancelled_at_once_is_never_started(tmp_path: Path) -> None:
-    async def then(thing: Service) -> None:
-        thing.driver.cancel(thing.start("start"))
-        assert (await thing.answer()).reason == "cancelled"
+def test_action_cancelled_immediately_does_not_run(tmp_path: Path) -> None:
+    async def scenario(service: Service) -> None:
+        service.driver.cancel(service.start("start"))
+        assert (await service.answer()).reason == "cancelled"
         assert not (tmp_path / "done").exists()
 
-    serve(tmp_path, THING, then, write_agent(tmp_path, f"touch {tmp_path}/done"))
+    serve(tmp_path, THING, scenario, write_agent(tmp_path, f"touch {tmp_path}/done"))
 
 
 @pytest.mark.parametrize("action", ["probe", "start", "monitor", "stop"])
-def test_one_that_hangs_is_killed_at_its_timeout(tmp_path: Path, action: str) -> None:
-    async def then(thing: Service) -> None:
-        thing.start(action, 300 * MILLISECOND)
+def test_hung_agent_is_killed_at_its_timeout(tmp_path: Path, action: str) -> None:
+    async def scenario(service: Service) -> None:
+        service.start(action, 300 * MILLISECOND)
         pid = int(await written(tmp_path / "pid"))
-        told = await thing.answer()
-        assert (told.ok, told.found, told.reason) == (
+        result = await service.answer()
+        assert (result.ok, result.found, result.reason) == (
             False,
             ObservedState.UNKNOWN,
             "no answer in 0.3 s",
         )
         await dies(pid)
 
-    serve(tmp_path, THING, then, write_agent(tmp_path, HANGS.format(tmp_path)))
+    serve(tmp_path, THING, scenario, write_agent(tmp_path, HANGS.format(tmp_path)))
 
 
-def test_closing_kills_what_runs_and_starts_nothing_more(tmp_path: Path) -> None:
-    async def then(thing: Service) -> None:
-        thing.start("promote")
+def test_close_kills_the_running_call_and_starts_no_other(tmp_path: Path) -> None:
+    async def scenario(service: Service) -> None:
+        service.start("promote")
         pid = int(await written(tmp_path / "pid"))
-        await thing.driver.close()
-        told = await thing.answer()
-        assert (told.ok, told.reason) == (False, "the agent is stopping")
+        await service.driver.close()
+        result = await service.answer()
+        assert (result.ok, result.reason) == (False, "the agent is stopping")
         await dies(pid)
-        assert thing.answers.empty() and not (tmp_path / "done").exists()
+        assert service.answers.empty() and not (tmp_path / "done").exists()
 
     serve(
         tmp_path,
         PROMOTABLE,
-        then,
+        scenario,
         write_agent(
             tmp_path,
             f"""
@@ -402,19 +401,19 @@ def test_closing_kills_what_runs_and_starts_nothing_more(tmp_path: Path) -> None
     )
 
 
-def test_what_it_leaves_running_goes_on(tmp_path: Path) -> None:
-    async def then(thing: Service) -> None:
-        assert (await thing.run("start")).ok
+def test_daemon_started_by_an_agent_keeps_running(tmp_path: Path) -> None:
+    async def scenario(service: Service) -> None:
+        assert (await service.run("start")).ok
         pid = int(await written(tmp_path / "daemon"))
         await asyncio.sleep(0)
-        assert running(pid) and (await thing.run("monitor")).ok
-        assert (await thing.run("stop")).ok
+        assert running(pid) and (await service.run("monitor")).ok
+        assert (await service.run("stop")).ok
         await dies(pid)
 
     serve(
         tmp_path,
         THING,
-        then,
+        scenario,
         write_agent(
             tmp_path,
             f"""
@@ -424,81 +423,81 @@ def test_what_it_leaves_running_goes_on(tmp_path: Path) -> None:
     )
 
 
-# ---- what cannot run here
+# ---- Errors
 
 
-def test_an_agent_that_is_not_there_is_stopped_and_cannot_run(tmp_path: Path) -> None:
-    async def then(thing: Service) -> None:
-        told = await thing.run("probe")
+def test_missing_agent_is_probed_as_stopped_and_scored_minus_infinity(tmp_path: Path) -> None:
+    async def scenario(service: Service) -> None:
+        result = await service.run("probe")
         path = tmp_path / "root" / "resource.d" / "test" / "thing"
-        assert (told.ok, told.found) == (True, ObservedState.STOPPED)
-        assert told.reason == (
-            f"not installed here (exit status 5): cannot run {path}: No such file or directory"
+        assert (result.ok, result.found) == (True, ObservedState.STOPPED)
+        assert result.reason == (
+            f"not installed (exit status 5): cannot run {path}: No such file or directory"
         )
-        assert await thing.found() == (True, ObservedState.STOPPED)
-        assert [(one.score, one.reason) for one in thing.scores] == [(-1000000, told.reason)], (
-            "once"
-        )
-        assert not (await thing.run("start")).ok
+        assert await service.found() == (True, ObservedState.STOPPED)
+        assert [(event.score, event.reason) for event in service.scores] == [
+            (-1000000, result.reason)
+        ], "once"
+        assert not (await service.run("start")).ok
         write_agent(tmp_path, "exit 7")
-        assert await thing.found() == (True, ObservedState.STOPPED)
-        assert [one.score for one in thing.scores] == [-1000000, 0]
+        assert await service.found() == (True, ObservedState.STOPPED)
+        assert [event.score for event in service.scores] == [-1000000, 0]
 
-    serve(tmp_path, THING, then, tmp_path / "root")
-
-
-def test_what_has_no_agent_is_answered_for(tmp_path: Path) -> None:
-    async def then(thing: Service) -> None:
-        thing.configure({})
-        told = await thing.run("start")
-        assert (told.ok, told.reason) == (False, "no resource agent is configured")
-
-    serve(tmp_path, THING, then, write_agent(tmp_path, ""))
+    serve(tmp_path, THING, scenario, tmp_path / "root")
 
 
-def test_a_mistake_of_the_drivers_own_is_answered_for(tmp_path: Path) -> None:
-    async def then(thing: Service) -> None:
-        told = await thing.run("start")
-        assert not told.ok and told.reason.startswith("the driver has failed: AttributeError(")
+def test_action_for_an_unknown_service_fails(tmp_path: Path) -> None:
+    async def scenario(service: Service) -> None:
+        service.configure({})
+        result = await service.run("start")
+        assert (result.ok, result.reason) == (False, "no resource agent is configured")
+
+    serve(tmp_path, THING, scenario, write_agent(tmp_path, ""))
+
+
+def test_driver_exception_fails_the_action(tmp_path: Path) -> None:
+    async def scenario(service: Service) -> None:
+        result = await service.run("start")
+        assert not result.ok and result.reason.startswith("internal driver error: AttributeError(")
 
     wrong: dict[str, str] = {"port": 80}  # type: ignore[dict-item]
     serve(
         tmp_path,
         ResourceAgent(name="ocf:test:thing", parameters=wrong),
-        then,
+        scenario,
         write_agent(tmp_path, "exit 0"),
     )
 
 
-def test_only_the_end_of_a_long_output_is_told(tmp_path: Path) -> None:
-    async def then(thing: Service) -> None:
-        told = await thing.run("start")
-        assert not told.ok and told.reason.startswith("failed (exit status 1): ")
-        assert told.reason.endswith("noise / last words") and len(told.reason) < 400
+def test_long_output_is_truncated_to_its_end(tmp_path: Path) -> None:
+    async def scenario(service: Service) -> None:
+        result = await service.run("start")
+        assert not result.ok and result.reason.startswith("failed (exit status 1): ")
+        assert result.reason.endswith("noise / last words") and len(result.reason) < 400
 
     serve(
         tmp_path,
         THING,
-        then,
+        scenario,
         write_agent(tmp_path, "yes noise | head -300000; echo last words; exit 1"),
     )
 
 
-def test_what_could_not_run_and_was_started_all_the_same_can_run(tmp_path: Path) -> None:
-    """A service before it, such as a disk, may have brought what its probe did not find."""
+def test_successful_start_overrides_a_failed_probe(tmp_path: Path) -> None:
+    """An earlier service, such as a file system, may provide what the probe did not find."""
 
-    async def then(thing: Service) -> None:
-        thing.attributes.set("n1", "master-crm-app", "7", Lifetime.REBOOT)
-        assert (await thing.run("probe")).found is ObservedState.STOPPED
-        assert thing.scores[-1].score == -1000000
+    async def scenario(service: Service) -> None:
+        service.attributes.set("n1", "master-crm-app", "7", Lifetime.REBOOT)
+        assert (await service.run("probe")).found is ObservedState.STOPPED
+        assert service.scores[-1].score == -1000000
         (tmp_path / "disk").touch()
-        assert (await thing.run("start")).ok
-        assert thing.scores[-1].score == 7
+        assert (await service.run("start")).ok
+        assert service.scores[-1].score == 7
 
     serve(
         tmp_path,
         PROMOTABLE,
-        then,
+        scenario,
         write_agent(tmp_path, f"[ -e {tmp_path}/disk ] || exit 5; exit 0"),
     )
 
@@ -512,10 +511,10 @@ def test_what_could_not_run_and_was_started_all_the_same_can_run(tmp_path: Path)
         ("", False, 0),
     ],
 )
-def test_the_document_says_whether_it_is_told_and_how_thorough_it_is(
+def test_notify_and_check_level_come_from_the_configuration(
     keys: str, notify: bool, level: int
 ) -> None:
     read = reading((HOOK, f'driver = "ocf"\nagent = "ocf:heartbeat:pgsql"\n{keys}'))
-    assert read.document is not None, read.faults
+    assert read.document is not None, read.errors
     [agent] = map(resource_agent, service_configs(read.document))
     assert (agent.notify, agent.check_level) == (notify, level)

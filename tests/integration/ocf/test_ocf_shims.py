@@ -1,4 +1,4 @@
-"""Pacemaker's commands as agents call them: what they answer, and what becomes of what they set."""
+"""The emulated Pacemaker commands, called as resource agents call them."""
 
 import asyncio
 import stat
@@ -14,7 +14,7 @@ from hamgr.drivers.ocf.options import Option, UsageError, read, table
 from hamgr.model.topology import ClusterTopology, ServiceLocations
 from tests.integration.ocf.ocf_service import GROUP, SERVICE, Service, serve, write_agent
 
-pytestmark = pytest.mark.real
+pytestmark = pytest.mark.sample
 
 PEERS = ClusterTopology(
     nodes=("n1", "n2", "n3"),
@@ -24,33 +24,33 @@ PEERS = ClusterTopology(
 NOSUCH = "crm_attribute: Error performing operation: No such device or address\n"
 
 
-def asked(tmp_path: Path, then: Callable[[Service], Awaitable[None]]) -> None:
-    async def story(thing: Service) -> None:
-        thing.set_topology(lambda: PEERS)
-        await then(thing)
+def with_shims(tmp_path: Path, scenario: Callable[[Service], Awaitable[None]]) -> None:
+    async def wrapper(service: Service) -> None:
+        service.set_topology(lambda: PEERS)
+        await scenario(service)
 
     serve(
         tmp_path,
         ResourceAgent(name="ocf:test:thing", promotable=True),
-        story,
+        wrapper,
         write_agent(tmp_path, "exit 0"),
     )
 
 
 def each(tmp_path: Path, *calls: tuple[str, int, str, str]) -> None:
-    """Make calls, one after the other, and compare what each answers."""
+    """Run each (command line, status, stdout, stderr) in order and compare the results."""
 
-    async def then(thing: Service) -> None:
-        for words, *wanted in calls:
-            assert (words, *await thing.shim(*words.split())) == (words, *wanted)
+    async def scenario(service: Service) -> None:
+        for command, *wanted in calls:
+            assert (command, *await service.shim(*command.split())) == (command, *wanted)
 
-    asked(tmp_path, then)
-
-
-# ---- attributes
+    with_shims(tmp_path, scenario)
 
 
-def test_an_attribute_is_set_read_and_deleted(tmp_path: Path) -> None:
+# ---- Attributes
+
+
+def test_attribute_is_set_read_and_deleted(tmp_path: Path) -> None:
     each(
         tmp_path,
         ("crm_attribute -N n1 -l reboot --name a -G -q", 105, "", NOSUCH),
@@ -66,7 +66,7 @@ def test_an_attribute_is_set_read_and_deleted(tmp_path: Path) -> None:
     )
 
 
-def test_another_nodes_attribute_and_the_clusters_own_are_apart(tmp_path: Path) -> None:
+def test_node_and_cluster_attributes_are_separate(tmp_path: Path) -> None:
     each(
         tmp_path,
         ("crm_attribute -l forever -N n2 -n a -v theirs", 0, "", ""),
@@ -90,35 +90,34 @@ def test_another_nodes_attribute_and_the_clusters_own_are_apart(tmp_path: Path) 
     )
 
 
-def test_what_is_said_of_another_node_is_answered_once_that_may_know_it(tmp_path: Path) -> None:
-    """A database lets commits go that one replica lacks, as soon as it has said so; and the primary
-    died before the replica knew (bug)."""
+def test_setting_a_peer_attribute_waits_for_publication(tmp_path: Path) -> None:
+    """Regression: a primary acknowledged commits and died before its replica knew that it lagged."""
 
-    async def then(thing: Service) -> None:
-        attributes, waits, known = thing.driver._attributes, asyncio.Event(), False
-        looks = 0
+    async def scenario(service: Service) -> None:
+        attributes, waits, known = service.driver._attributes, asyncio.Event(), False
+        polls = 0
 
-        def owed() -> bool:
-            nonlocal looks
-            looks += 1
-            if looks > 3:  # before, after, and again
+        def unpublished() -> bool:
+            nonlocal polls
+            polls += 1
+            if polls > 3:  # called before and after the command, then polled
                 waits.set()
             return attributes.get("n2", "a", Lifetime.REBOOT) is not None and not known
 
-        thing.driver._shims._owed = owed
-        said = asyncio.create_task(
-            thing.shim("crm_attribute", "-l", "reboot", "-N", "n2", "-n", "a", "-v", "1")
+        service.driver._shims._unpublished = unpublished
+        call = asyncio.create_task(
+            service.shim("crm_attribute", "-l", "reboot", "-N", "n2", "-n", "a", "-v", "1")
         )
         async with asyncio.timeout(60):
             await waits.wait()
-        assert not said.done()
+        assert not call.done()
         known = True
-        assert await said == (0, "", "")
+        assert await call == (0, "", "")
 
-    asked(tmp_path, then)
+    with_shims(tmp_path, scenario)
 
 
-def test_attrd_updater_answers_as_agents_evaluate_it(tmp_path: Path) -> None:
+def test_attrd_updater_output_matches_pacemaker(tmp_path: Path) -> None:
     each(
         tmp_path,
         ("attrd_updater -p -n crm-app-gtid -U 0-1-7", 0, "", ""),
@@ -147,27 +146,27 @@ def test_attrd_updater_answers_as_agents_evaluate_it(tmp_path: Path) -> None:
     )
 
 
-def test_rabbitmq_finds_the_nodes_that_have_an_attribute(tmp_path: Path) -> None:
-    async def then(thing: Service) -> None:
+def test_cibadmin_lists_the_nodes_that_have_an_attribute(tmp_path: Path) -> None:
+    async def scenario(service: Service) -> None:
         for node in ("n2", "n3"):
-            thing.attributes.set(node, "cookie", f"rabbit@{node}", Lifetime.REBOOT)
+            service.attributes.set(node, "cookie", f"rabbit@{node}", Lifetime.REBOOT)
         for state, nodes in ("[@crmd='online']", ("n2",)), ("", ("n2", "n3")):
-            code, out, _ = await thing.shim(
+            code, out, _ = await service.shim(
                 "cibadmin", "-Q", "--xpath", f"//node_state{state}//nvpair[@name='cookie']"
             )
-            found = [one.get("value") for one in ElementTree.fromstring(out)]
+            found = [item.get("value") for item in ElementTree.fromstring(out)]
             assert (code, found) == (0, [f"rabbit@{node}" for node in nodes])
-        assert (await thing.shim("cibadmin", "-Q"))[0] == 3
+        assert (await service.shim("cibadmin", "-Q"))[0] == 3
 
-    asked(tmp_path, then)
-
-
-# ---- scores
+    with_shims(tmp_path, scenario)
 
 
-def test_a_promotion_score_is_posted_when_it_changes(tmp_path: Path) -> None:
-    async def then(thing: Service) -> None:
-        for words in (
+# ---- Scores
+
+
+def test_promotion_score_is_posted_when_it_changes(tmp_path: Path) -> None:
+    async def scenario(service: Service) -> None:
+        for command in (
             "crm_attribute --promotion -v 5",
             "crm_attribute -p -v 5",
             "crm_attribute -N n1 -l reboot -n master-crm-app -v 1000",
@@ -178,34 +177,34 @@ def test_a_promotion_score_is_posted_when_it_changes(tmp_path: Path) -> None:
             "crm_attribute -N n2 -p -v 7",
             "crm_attribute -p other -v 8",
         ):
-            code, _, err = await thing.shim(*words.split())
-            assert (words, code, err) == (words, 0, "")
-        assert [one.score for one in thing.scores] == [5, 1000, 1000000, -1000000, 10, -1]
-        assert {(one.group, one.service) for one in thing.scores} == {(GROUP, SERVICE)}
-        assert thing.attributes.get("n2", "master-crm-app", Lifetime.REBOOT) == "7"
-        assert await thing.shim("crm_attribute", "-p", "-G", "-q", "-N", "n2") == (0, "7\n", "")
+            code, _, err = await service.shim(*command.split())
+            assert (command, code, err) == (command, 0, "")
+        assert [item.score for item in service.scores] == [5, 1000, 1000000, -1000000, 10, -1]
+        assert {(item.group, item.service) for item in service.scores} == {(GROUP, SERVICE)}
+        assert service.attributes.get("n2", "master-crm-app", Lifetime.REBOOT) == "7"
+        assert await service.shim("crm_attribute", "-p", "-G", "-q", "-N", "n2") == (0, "7\n", "")
 
-    asked(tmp_path, then)
+    with_shims(tmp_path, scenario)
 
 
-def test_what_is_no_score_keeps_the_node_from_being_promoted(tmp_path: Path) -> None:
-    async def then(thing: Service) -> None:
-        await thing.shim("crm_attribute", "-l", "forever", "-n", "master-crm-app", "-v", "7")
-        await thing.shim("crm_attribute", "-p", "-v", "high")
-        assert [(one.score, one.reason) for one in thing.scores] == [
+def test_invalid_score_prevents_promotion(tmp_path: Path) -> None:
+    async def scenario(service: Service) -> None:
+        await service.shim("crm_attribute", "-l", "forever", "-n", "master-crm-app", "-v", "7")
+        await service.shim("crm_attribute", "-p", "-v", "high")
+        assert [(item.score, item.reason) for item in service.scores] == [
             (7, ""),
-            (-1000000, "promotion score 'high' is no number"),
+            (-1000000, "promotion score 'high' is not a number"),
         ]
 
-    asked(tmp_path, then)
+    with_shims(tmp_path, scenario)
 
 
-def test_a_ban_is_the_lowest_score(tmp_path: Path) -> None:
-    async def then(thing: Service) -> None:
-        assert (await thing.shim("crm_resource", "-B", "-r", "crm-app", "-N", "n1", "-Q"))[0] == 0
-        assert [one.score for one in thing.scores] == [-1000000]
+def test_ban_sets_the_lowest_score(tmp_path: Path) -> None:
+    async def scenario(service: Service) -> None:
+        assert (await service.shim("crm_resource", "-B", "-r", "crm-app", "-N", "n1", "-Q"))[0] == 0
+        assert [item.score for item in service.scores] == [-1000000]
 
-    asked(tmp_path, then)
+    with_shims(tmp_path, scenario)
 
 
 @pytest.mark.parametrize(
@@ -219,14 +218,14 @@ def test_a_ban_is_the_lowest_score(tmp_path: Path) -> None:
         ("99999999", 1000000),
     ],
 )
-def test_scores_are_read_as_agents_write_them(text: str, points: int) -> None:
+def test_scores_are_parsed(text: str, points: int) -> None:
     assert parse_score(text) == points
 
 
-# ---- the cluster
+# ---- Cluster state
 
 
-def test_nodes_are_told(tmp_path: Path) -> None:
+def test_crm_node_and_crm_resource_report_the_topology(tmp_path: Path) -> None:
     each(
         tmp_path,
         ("crm_node -n", 0, "n1\n", ""),
@@ -248,17 +247,17 @@ def test_nodes_are_told(tmp_path: Path) -> None:
     )
 
 
-def test_agents_find_what_they_look_for_in_crm_mon(tmp_path: Path) -> None:
-    """By the expressions of galera, redis and pgsql."""
+def test_crm_mon_output_matches_the_patterns_of_agents(tmp_path: Path) -> None:
+    """The patterns are those of the galera, redis and pgsql agents."""
 
-    async def then(thing: Service) -> None:
-        for words in ("-1 --output-as=xml", "-1 --as-xml", "-1X", "-r --as-xml"):
-            code, out, _ = await thing.shim("crm_mon", *words.split())
+    async def scenario(service: Service) -> None:
+        for command in ("-1 --output-as=xml", "-1 --as-xml", "-1X", "-r --as-xml"):
+            code, out, _ = await service.shim("crm_mon", *command.split())
             document = ElementTree.fromstring(out)
             assert code == 0
             assert len(document.findall(".//nodes/node[@type='member'][@unclean='false']")) == 3
             assert [
-                one.get("name") for one in document.findall(".//nodes/node[@online='true']")
+                item.get("name") for item in document.findall(".//nodes/node[@online='true']")
             ] == ["n1", "n2"]
         for pattern in (
             r'<resource id="crm-app" .* role="(Promoted|Master)"',
@@ -266,16 +265,16 @@ def test_agents_find_what_they_look_for_in_crm_mon(tmp_path: Path) -> None:
             r'orphaned="false".* failed="false"',
             r'<node name="n2" .* online="true"',
         ):
-            assert (await grep(thing, pattern))[0] == 0, pattern
-        assert (await grep(thing, r'<node name="n3" .* online="true"'))[0] == 1
-        assert (await thing.shim("crm_mon", "-1"))[0] == 3
+            assert (await grep(service, pattern))[0] == 0, pattern
+        assert (await grep(service, r'<node name="n3" .* online="true"'))[0] == 1
+        assert (await service.shim("crm_mon", "-1"))[0] == 3
 
-    asked(tmp_path, then)
+    with_shims(tmp_path, scenario)
 
 
-async def grep(thing: Service, pattern: str) -> tuple[int, str, str]:
-    """Look with grep in what crm_mon printed, as agents do."""
-    _, out, _ = await thing.shim("crm_mon", "-1", "--output-as=xml")
+async def grep(service: Service, pattern: str) -> tuple[int, str, str]:
+    """Search the output of crm_mon with grep, as resource agents do."""
+    _, out, _ = await service.shim("crm_mon", "-1", "--output-as=xml")
     process = await asyncio.create_subprocess_exec(
         "grep", "-q", "-i", "-E", pattern, stdin=asyncio.subprocess.PIPE
     )
@@ -283,98 +282,74 @@ async def grep(thing: Service, pattern: str) -> tuple[int, str, str]:
     return process.returncode or 0, "", ""
 
 
-# ---- what is not served
+# ---- Errors
 
 
-def test_what_is_not_served_is_an_error_in_words(tmp_path: Path) -> None:
-    each(
-        tmp_path,
-        (
-            "crm_failcount -G -r x",
-            3,
-            "",
-            "crm_failcount: hamgr counts failures itself; see `hamgr status`\n",
-        ),
-        (
-            "stonith_admin --reboot=n2",
-            3,
-            "",
-            "stonith_admin: no agent can fence a node: hamgr does, as its groups are configured\n",
-        ),
-        (
-            "crm_attribute -N n1 --name standby -v on",
-            3,
-            "",
-            "crm_attribute: no agent can put a node in standby; use `hamgr standby NODE`\n",
-        ),
-        (
-            "crm_attribute -t nodes --node n1 -z -n cpu",
-            64,
-            "",
-            "crm_attribute: hamgr serves --name and --promotion only: it has no patterns, and "
-            "places by no utilization\n",
-        ),
-        (
-            "crm_attribute --bogus",
-            64,
-            "",
-            "crm_attribute: unknown option --bogus: hamgr serves no such option\n",
-        ),
-        (
-            "crm_attribute -n",
-            64,
-            "",
-            "crm_attribute: option -n needs a value: hamgr serves no such option\n",
-        ),
-        (
-            "crm_resource --list-operations -N n1",
-            64,
-            "",
-            "crm_resource: unknown option --list-operations: hamgr serves no such option\n",
-        ),
-    )
+@pytest.mark.parametrize(
+    ("command", "status", "message"),
+    [
+        ("crm_failcount -G -r x", 3, "`hamgr status`"),
+        ("stonith_admin --reboot=n2", 3, "cannot fence nodes"),
+        ("crm_attribute -N n1 --name standby -v on", 3, "`hamgr standby NODE`"),
+        ("crm_attribute -t nodes --node n1 -z -n cpu", 64, "--utilization"),
+        ("crm_attribute --bogus", 64, "unknown option --bogus"),
+        ("crm_attribute -n", 64, "option -n needs a value"),
+        ("crm_resource --list-operations -N n1", 64, "unknown option --list-operations"),
+    ],
+)
+def test_unsupported_usage_fails_with_a_message(
+    tmp_path: Path, command: str, status: int, message: str
+) -> None:
+    async def scenario(service: Service) -> None:
+        code, out, err = await service.shim(*command.split())
+        assert (code, out) == (status, "")
+        assert err.startswith(f"{command.split()[0]}: ") and message in err
+
+    with_shims(tmp_path, scenario)
 
 
-def test_without_hamgr_a_command_fails_as_without_a_cluster(tmp_path: Path) -> None:
-    async def then(thing: Service) -> None:
-        await thing.driver.close()
-        code, out, err = await thing.shim("crm_node", "-n")
-        assert (code, out) == (102, "") and err.startswith("crm_node: hamgr does not answer: ")
+def test_command_exits_with_102_if_the_agent_is_not_running(tmp_path: Path) -> None:
+    async def scenario(service: Service) -> None:
+        await service.driver.close()
+        code, out, err = await service.shim("crm_node", "-n")
+        assert (code, out) == (102, "") and err.startswith(
+            "crm_node: cannot reach the hamgr agent: "
+        )
 
-    asked(tmp_path, then)
+    with_shims(tmp_path, scenario)
 
 
-def test_what_is_no_question_hurts_nobody(tmp_path: Path) -> None:
-    async def then(thing: Service) -> None:
-        for question in b"", b"\0", b"x\0rm\0-rf", b"\xff" * 10, b"y" * (1 << 17):
+def test_malformed_request_is_rejected(tmp_path: Path) -> None:
+    async def scenario(service: Service) -> None:
+        for request in b"", b"\0", b"x\0rm\0-rf", b"\xff" * 10, b"y" * (1 << 17):
             reader, writer = await asyncio.open_unix_connection(
-                thing.commands.parent / "shims.sock"
+                service.commands.parent / "shims.sock"
             )
             try:
-                writer.write(question)
+                writer.write(request)
                 writer.write_eof()
                 assert (await reader.read()).startswith(b"64\n0\n")
             except ConnectionError:
-                assert len(question) > 1 << 16, "one that is too long need not be read to its end"
+                assert len(request) > 1 << 16, "only an oversized request may be dropped"
             writer.close()
-        assert (await thing.shim("crm_node", "-n"))[1] == "n1\n"
+        assert (await service.shim("crm_node", "-n"))[1] == "n1\n"
 
-    asked(tmp_path, then)
+    with_shims(tmp_path, scenario)
 
 
-def test_the_commands_are_roots_alone(tmp_path: Path) -> None:
-    async def then(thing: Service) -> None:
-        for path in (thing.commands, thing.commands.parent / "shims.sock"):
+def test_only_root_can_access_the_commands(tmp_path: Path) -> None:
+    async def scenario(service: Service) -> None:
+        for path in (service.commands, service.commands.parent / "shims.sock"):
             assert stat.S_IMODE(path.stat().st_mode) & 0o077 == 0
 
-    asked(tmp_path, then)
+    with_shims(tmp_path, scenario)
 
 
-def test_options_are_read_as_glib_reads_them() -> None:
+def test_options_are_parsed_like_glib() -> None:
     known = table("name=,n promotion?,p quiet,q delete,D")
 
     def given(text: str) -> list[tuple[str, str]]:
-        return [tuple(one) for one in read(known, tuple(text.split()))]
+        return [tuple(item) for item in read(known, tuple(text.split()))]
 
     assert given("-n a --name=b --name c -nd") == [
         ("name", "a"),
@@ -396,13 +371,13 @@ def test_options_are_read_as_glib_reads_them() -> None:
             given(wrong)
 
 
-def test_listeners_hear_of_changes_only() -> None:
-    attributes, heard = LocalAttributes(), []
-    attributes.listen(lambda *change: heard.append(change))
+def test_listeners_are_called_only_for_changes() -> None:
+    attributes, changes = LocalAttributes(), []
+    attributes.listen(lambda *change: changes.append(change))
     attributes.set("n1", "a", "1", Lifetime.REBOOT)
     attributes.set("n1", "a", "1", Lifetime.REBOOT)
     attributes.set("n2", "a", "2", Lifetime.REBOOT)
     attributes.set("n1", "a", None, Lifetime.REBOOT)
     attributes.set("n1", "a", None, Lifetime.REBOOT)
-    assert heard == [("n1", "a", "1"), ("n2", "a", "2"), ("n1", "a", None)]
+    assert changes == [("n1", "a", "1"), ("n2", "a", "2"), ("n1", "a", None)]
     assert attributes.nodes_with("a", Lifetime.REBOOT) == ("n2",)

@@ -1,4 +1,4 @@
-"""What runs is found and stopped with the parameters that it was started with."""
+"""A running service is monitored and stopped with the parameters that it was started with."""
 
 from pathlib import Path
 
@@ -7,8 +7,6 @@ import pytest
 from hamgr.drivers.ocf.agent import ResourceAgent
 from hamgr.model.types import ObservedState
 from tests.integration.ocf.ocf_service import GROUP, SERVICE, Service, serve, write_agent
-
-pytestmark = pytest.mark.real
 
 KEY = (GROUP, SERVICE)
 THING = """
@@ -26,19 +24,19 @@ def thing(path: Path, colour: str = "red") -> ResourceAgent:
 
 
 @pytest.mark.parametrize("restarted", [False, True], ids=["", "after a restart of the agent"])
-def test_what_only_its_former_parameters_find_goes_by_them_until_it_is_stopped(
+def test_old_parameters_are_used_until_the_service_is_stopped(
     tmp_path: Path, restarted: bool
 ) -> None:
-    """Two ran for good (bug): one was started with the new ones, and only that one stopped."""
+    """Regression: a second instance was started, and the first was never stopped."""
     root, old, new = write_agent(tmp_path, THING), tmp_path / "old", tmp_path / "new"
 
-    async def changes(service: Service) -> None:
+    async def reconfigure(service: Service) -> None:
         assert (await service.run("start")).ok
         if not restarted:
             service.configure({KEY: thing(new)})
-            await goes_on(service)
+            await check_transition(service)
 
-    async def goes_on(service: Service) -> None:
+    async def check_transition(service: Service) -> None:
         assert (
             await service.found() == await service.found("monitor") == (True, ObservedState.STARTED)
         )
@@ -48,17 +46,17 @@ def test_what_only_its_former_parameters_find_goes_by_them_until_it_is_stopped(
         assert (await service.run("start")).ok
         assert new.exists() and not old.exists()
 
-    serve(tmp_path, thing(old), changes, root)
+    serve(tmp_path, thing(old), reconfigure, root)
     if restarted:
-        serve(tmp_path, thing(new), goes_on, root)
+        serve(tmp_path, thing(new), check_transition, root)
 
 
-def test_it_is_looked_for_with_new_parameters_once_and_not_at_each_monitor(tmp_path: Path) -> None:
-    """A replica of PostgreSQL lost its score by each such look (bug): no heir, again and again."""
+def test_new_parameters_are_probed_only_once(tmp_path: Path) -> None:
+    """Regression: each probe reset the score of a PostgreSQL replica, leaving no successor."""
     log = tmp_path / "log"
     root = write_agent(tmp_path, f'echo "$1 $OCF_RESKEY_CRM_meta_interval" >>{log}\n{THING}')
 
-    async def then(service: Service) -> None:
+    async def scenario(service: Service) -> None:
         assert (await service.run("start")).ok
         service.configure({KEY: thing(tmp_path / "new")})
         assert await service.found("monitor") == (True, ObservedState.STARTED)
@@ -66,27 +64,27 @@ def test_it_is_looked_for_with_new_parameters_once_and_not_at_each_monitor(tmp_p
         assert await service.found("monitor") == (True, ObservedState.STARTED)
         assert len(log.read_text().splitlines()) == known + 1
 
-    serve(tmp_path, thing(tmp_path / "old"), then, root)
+    serve(tmp_path, thing(tmp_path / "old"), scenario, root)
 
 
-def test_parameters_with_which_the_agent_fails_take_nothing_from_what_runs(tmp_path: Path) -> None:
-    """Whether it runs cannot be told with them, so what was started is still to be stopped."""
+def test_old_parameters_are_kept_if_the_probe_with_new_ones_fails(tmp_path: Path) -> None:
+    """The state is unknown with the new parameters, so the old instance must still be stopped."""
     root, old = write_agent(tmp_path, THING), tmp_path / "old"
 
-    async def then(service: Service) -> None:
+    async def scenario(service: Service) -> None:
         assert (await service.run("start")).ok
         service.configure({KEY: thing(tmp_path / "new", "none")})
         assert await service.found("monitor") == (True, ObservedState.STARTED)
         assert (await service.run("stop")).ok
         assert not old.exists()
 
-    serve(tmp_path, thing(old), then, root)
+    serve(tmp_path, thing(old), scenario, root)
 
 
-def test_others_are_used_at_once_and_what_has_gone_is_forgotten(tmp_path: Path) -> None:
+def test_new_parameters_apply_if_they_find_the_service_or_it_is_stopped(tmp_path: Path) -> None:
     root, file, new = write_agent(tmp_path, THING), tmp_path / "file", tmp_path / "new"
 
-    async def then(service: Service) -> None:
+    async def scenario(service: Service) -> None:
         assert (await service.run("start")).ok
         service.configure({KEY: thing(file, "blue")})
         assert await service.found("monitor") == (True, ObservedState.STARTED)
@@ -94,21 +92,19 @@ def test_others_are_used_at_once_and_what_has_gone_is_forgotten(tmp_path: Path) 
         file.unlink()
         service.configure({KEY: thing(new)})
         assert await service.found("monitor") == (False, ObservedState.STOPPED)
-        file.touch()  # somebody else's
+        file.touch()  # belongs to another process now
         assert await service.found() == (True, ObservedState.STOPPED)
 
-    serve(tmp_path, thing(file), then, root)
+    serve(tmp_path, thing(file), scenario, root)
 
 
-def test_a_file_that_cannot_be_read_is_left_aside(
-    tmp_path: Path, caplog: pytest.LogCaptureFixture
-) -> None:
+def test_unreadable_file_is_ignored(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     (tmp_path / "ocf").mkdir()
     (tmp_path / "ocf" / "started.json").write_text("{")
 
-    async def then(service: Service) -> None:
+    async def scenario(service: Service) -> None:
         assert (await service.run("start")).ok
         assert (tmp_path / "ocf" / "started.json").stat().st_mode & 0o777 == 0o600
 
-    serve(tmp_path, thing(tmp_path / "file"), then, write_agent(tmp_path, THING))
-    assert "started.json is left aside" in caplog.text
+    serve(tmp_path, thing(tmp_path / "file"), scenario, write_agent(tmp_path, THING))
+    assert "started.json, which cannot be read" in caplog.text

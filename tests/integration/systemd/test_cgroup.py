@@ -1,6 +1,6 @@
-"""Where the services of an agent's groups are, also for who cleans up after it."""
+"""Locating the control groups of the agent, of hooks and of systemd units."""
 
-import os
+import asyncio
 import subprocess
 import sys
 from pathlib import Path
@@ -9,20 +9,41 @@ from uuid import uuid4
 import pytest
 
 from hamgr.adapters.process import cgroup
+from tests.unit.drivers.test_hook import driver, hook_service
 
-pytestmark = [pytest.mark.real, pytest.mark.skipif(os.geteuid() != 0, reason="needs root")]
+pytestmark = pytest.mark.sample
+
+
+def test_only_starting_commands_run_in_the_control_group_of_their_group() -> None:
+    """A stop command in that control group would be killed together with the service."""
+    mount = cgroup.mount_point()
+    assert mount is not None
+    parent = mount / f"hamgr-test-{uuid4().hex[:8]}"
+    parent.mkdir()
+
+    async def main() -> None:
+        async with driver("cat /proc/self/cgroup", parent) as harness:
+            assert f"0::/{parent.name}/group-g" in (await harness.run()).reason.split(" / ")
+            harness.hooks.configure([hook_service("app", stop=harness.command)])
+            assert parent.name not in (await harness.run("stop")).reason
+
+    try:
+        asyncio.run(main())
+    finally:
+        (parent / "group-g").rmdir()
+        parent.rmdir()
 
 
 @pytest.mark.parametrize("below", ["", ".control"], ids=["agent", "ExecStopPost="])
-def test_an_agents_control_group_is_the_same_after_its_end(below: str) -> None:
-    """systemd runs what comes after a delegated unit's main process in a group below the unit's."""
+def test_agent_control_group_is_the_same_in_exec_stop_post(below: str) -> None:
+    """systemd runs ExecStopPost= of a delegated unit in a child of the unit's control group."""
     mount = cgroup.mount_point()
     assert mount is not None
     unit = mount / f"hamgr-test-{uuid4().hex[:8]}"
     group = unit / below
     group.mkdir(parents=True)
     try:
-        asked = subprocess.run(
+        result = subprocess.run(
             [
                 "sh",
                 "-c",
@@ -30,13 +51,13 @@ def test_an_agents_control_group_is_the_same_after_its_end(below: str) -> None:
                 str(group),
                 sys.executable,
                 "-c",
-                "from hamgr import cgroup; print(cgroup.own())",
+                "from hamgr.adapters.process import cgroup; print(cgroup.current())",
             ],
             capture_output=True,
             text=True,
             check=True,
         )
-        assert asked.stdout.strip() == unit.name
+        assert result.stdout.strip() == unit.name
     finally:
         for path in dict.fromkeys((group, unit)):
             path.rmdir()
@@ -45,13 +66,13 @@ def test_an_agents_control_group_is_the_same_after_its_end(below: str) -> None:
 FAKE_SYSTEMD = """
 import socket, sys
 from pathlib import Path
-from hamgr import cgroup
+from hamgr.adapters.process import cgroup
 directory, scope = map(Path, sys.argv[1:])
 (scope / "cgroup.procs").write_text("0")
 with socket.socket(socket.AF_UNIX) as private:
     private.bind(str(directory / "private"))
     private.listen()
-    print(cgroup.of_units(directory))
+    print(cgroup.systemd_root(directory))
 """
 
 

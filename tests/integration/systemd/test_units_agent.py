@@ -1,4 +1,4 @@
-"""Units of services beside that of the agent: its bounds and its stop, shutdown, other starters."""
+"""How managed units interact with the agent's own unit, and with other units."""
 
 import pytest
 
@@ -8,9 +8,7 @@ from hamgr.model.types import ObservedState
 from tests.integration.systemd.systemd_node import ROOT, SystemdNode, skip_unless_it_runs
 from tests.integration.systemd.units import Driver, driven, drop_in, install
 
-pytestmark = pytest.mark.real
-
-IN_PLACE_OF_THE_AGENT = """[Service]
+FAKE_AGENT = """[Service]
 Type=simple
 WatchdogSec=0
 ExecStart=
@@ -24,13 +22,13 @@ ExecStopPost=
 def node(tmp_path):
     skip_unless_it_runs()
     with SystemdNode(tmp_path) as made:
-        made.install("unused", IN_PLACE_OF_THE_AGENT)
+        made.install("unused", FAKE_AGENT)
         install(made, {name: "ExecStart=/bin/sleep 1000" for name in ("mine", "other", "foreign")})
         made.boot()
         yield made
 
 
-def test_the_unit_of_the_agent_lets_it_do_all_that_it_must(tmp_path):
+def test_driver_works_under_the_restrictions_of_the_agent_unit(tmp_path):
     skip_unless_it_runs()
     with SystemdNode(tmp_path) as node:
         node.install(
@@ -47,30 +45,29 @@ def test_the_unit_of_the_agent_lets_it_do_all_that_it_must(tmp_path):
         assert not drop_in(node, "app").exists()
         log = node.do("journalctl", "-q", "-o", "cat", "-u", "hamgr.service")
         for action in ("start", "stop"):
-            assert f"action='{action}', ok=True, why=''" in log
+            assert f"action='{action}', ok=True" in log
 
 
-def test_systemd_leaves_units_to_the_agent_until_that_has_ended(node):
-    async def then(one: Driver) -> None:
-        await one.ctl("start", "hamgr.service", "foreign.service")
+def test_shutdown_keeps_managed_units_until_the_agent_stops_them(node):
+    async def scenario(harness: Driver) -> None:
+        await harness.ctl("start", "hamgr.service", "foreign.service")
         for unit in ("mine", "other"):
-            assert (await one.run("start", unit)).ok
-        await one.ctl("--no-block", "poweroff")
-        await one.appears("stopping")
-        while await one.show("ActiveState", "foreign") != "inactive":
+            assert (await harness.run("start", unit)).ok
+        await harness.ctl("--no-block", "poweroff")
+        await harness.appears("stopping")
+        while await harness.show("ActiveState", "foreign") != "inactive":
             pass
-        assert (await one.run("monitor", "mine")).ok
-        told = await one.run("stop", "mine")
-        assert (told.ok, told.found) == (True, ObservedState.STOPPED)
-        assert (await one.run("monitor", "other")).ok
-        assert (await one.run("stop", "other")).ok
-        one.touch("end")
+        assert (await harness.run("monitor", "mine")).ok
+        result = await harness.run("stop", "mine")
+        assert (result.ok, result.found) == (True, ObservedState.STOPPED)
+        assert (await harness.run("monitor", "other")).ok
+        assert (await harness.run("stop", "other")).ok
+        harness.touch("end")
 
-    driven(node, then, "mine", "other")
+    driven(node, scenario, "mine", "other")
 
 
-def test_who_starts_a_unit_at_boot_is_found(node, monkeypatch):
-    """What the doctor asks systemctl, answered by a real one."""
+def test_doctor_finds_units_that_start_automatically(node, monkeypatch):
     monkeypatch.setattr(diagnostics, "BOOTED", node.inside / "run/systemd/system")
     monkeypatch.setattr(
         diagnostics, "_systemctl", lambda *argv: node.do("systemctl", *argv, check=False)

@@ -1,4 +1,4 @@
-"""The driver "systemd" on a booted node, for tests: what it is asked, answers and notices."""
+"""A test harness that runs the systemd driver against a booted container."""
 
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping
@@ -32,11 +32,11 @@ FILES: dict[str, str] = {
     "exit 0\" TERM; touch /run/up-%n; while :; do sleep 0.1; done'",
     "leaves": "ExecStart=/bin/sh -c 'sleep 1001 & touch /run/up-%n; exec sleep 1000'\n"
     "KillMode=process",
-    "says": "ExecStart=/bin/sh -c 'until test -e /run/end-%n; do sleep 0.02; done; exit 3'",
+    "fails": "ExecStart=/bin/sh -c 'until test -e /run/end-%n; do sleep 0.02; done; exit 3'",
     "ends": "ExecStart=/bin/sh -c 'until test -e /run/end-%n; do sleep 0.02; done'",
     "lingers": "ExecStart=/bin/sleep 1000\nExecStopPost=/bin/sh -c 'until test -e /run/end-%n; do "
     "sleep 0.02; done'",
-    # those that cannot start
+    # Units that fail to start
     "exits": "Type=oneshot\nExecStart=/bin/sh -c 'exit 7'",
     "crashes": "Type=oneshot\nLimitCORE=0\nExecStart=/bin/sh -c 'kill -SEGV $$$$'",
     "late": "Type=notify\nTimeoutStartSec=200ms\nExecStart=/bin/sleep 1000",
@@ -52,21 +52,21 @@ FILES: dict[str, str] = {
     "over": "Type=oneshot\nExecStart=/bin/true",
     "manual": "ExecStart=/bin/sleep 1000\n[Unit]\nRefuseManualStart=yes",
     "wrong": "ExecStart=",
-    # what stands in for the agent: its stop takes until a test lets it end
+    # A fake agent, whose stop lasts until the test ends it
     "hamgr": "ExecStart=/bin/sleep 1000\nTimeoutStopSec=20\n"
     "ExecStop=/bin/sh -c 'until test -e /run/end-%n; do sleep 0.02; done'",
 }
 
 
 def install(node: SystemdNode, files: Mapping[str, str] = FILES) -> None:
-    """Give a node that is laid out these services, by what is in their section [Service]."""
+    """Install service units on a node. `files` maps names to their [Service] sections."""
     directory = node.root / "etc/systemd/system"
     for name, text in files.items():
         (directory / f"{name}.service").write_text(f"[Service]\n{text}\n")
 
 
 class Driver:
-    """The adapter with some units as the services of the group g, each by the name of its unit."""
+    """The driver with one service per unit, named after it, in the group "g"."""
 
     def __init__(self, node: SystemdNode, *units: str) -> None:
         self.node = node
@@ -111,8 +111,10 @@ class Driver:
         )
         return answered
 
-    async def run_beside(self, action: str, unit: str, within: Duration = LONG) -> ServiceAnswered:
-        """Run an action while another one goes on, whose answer does not come before."""
+    async def run_concurrently(
+        self, action: str, unit: str, within: Duration = LONG
+    ) -> ServiceAnswered:
+        """Run an action that finishes while an earlier one is still in progress."""
         run = self.begin(action, unit, within)
         answered = await self.answer()
         assert answered.run == run
@@ -122,17 +124,17 @@ class Driver:
         return await asyncio.wait_for(self.changes.get(), 30)
 
     async def ctl(self, *argv: str) -> str:
-        """Run systemctl in the node, while the loop goes on."""
+        """Run systemctl in the node without blocking the event loop."""
         return await asyncio.to_thread(self.node.do, "systemctl", *argv)
 
-    async def show(self, what: str, unit: str) -> str:
-        return await self.ctl("show", "--value", f"--property={what}", f"{unit}.service")
+    async def show(self, name: str, unit: str) -> str:
+        return await self.ctl("show", "--value", f"--property={name}", f"{unit}.service")
 
     def touch(self, name: str) -> None:
         (self.node.inside / "run" / name).touch()
 
     async def appears(self, name: str) -> None:
-        """Wait until a unit has made a file in /run."""
+        """Wait until a unit has created a file in /run."""
         async with asyncio.timeout(30):
             while True:
                 if (self.node.inside / "run" / name).exists():
@@ -161,45 +163,45 @@ async def driver(node: SystemdNode, *units: str) -> AsyncIterator[Driver]:
         await made.units.close()
 
 
-def driven(node: SystemdNode, then: Callable[[Driver], Awaitable[None]], *units: str) -> None:
-    """Run a story with a driver of these units; nothing that it does not await may be left."""
+def driven(node: SystemdNode, scenario: Callable[[Driver], Awaitable[None]], *units: str) -> None:
+    """Run a scenario, and check that it has consumed all events of the driver."""
 
-    async def story() -> None:
+    async def main() -> None:
         async with driver(node, *units) as made:
-            await then(made)
+            await scenario(made)
             assert made.answers.empty()
             assert made.changes.empty()
 
-    asyncio.run(story())
+    asyncio.run(main())
 
 
 def drop_in(node: SystemdNode, unit: str) -> Path:
     return node.inside / f"run/systemd/system/{unit}.service.d/50-hamgr.conf"
 
 
-async def started(one: Driver, unit: str) -> None:
-    assert (await one.run("start", unit)).ok
+async def started(harness: Driver, unit: str) -> None:
+    assert (await harness.run("start", unit)).ok
 
 
-async def stopped(one: Driver, unit: str) -> None:
-    assert (await one.run("stop", unit)).ok
+async def stopped(harness: Driver, unit: str) -> None:
+    assert (await harness.run("stop", unit)).ok
 
 
-async def kill(one: Driver, unit: str) -> None:
-    await one.ctl("kill", "--kill-whom=main", "--signal=KILL", f"{unit}.service")
+async def kill(harness: Driver, unit: str) -> None:
+    await harness.ctl("kill", "--kill-whom=main", "--signal=KILL", f"{unit}.service")
 
 
-def told(unit: str, found: ObservedState, reason: str) -> ServiceChanged:
+def changed(unit: str, found: ObservedState, reason: str) -> ServiceChanged:
     return ServiceChanged(group="g", service=unit, found=found, reason=reason)
 
 
-async def main_pid(one: Driver, unit: str) -> str:
-    return await one.show("MainPID", unit)
+async def main_pid(harness: Driver, unit: str) -> str:
+    return await harness.show("MainPID", unit)
 
 
 @contextmanager
 def booted(directory: Path) -> Iterator[SystemdNode]:
-    """A node with all units of FILES; the test is skipped where there can be none."""
+    """Boot a node that has all units of FILES."""
     skip_unless_it_runs()
     with SystemdNode(directory) as made:
         made.lay_out()

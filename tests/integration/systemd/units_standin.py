@@ -1,7 +1,6 @@
-"""A stand-in for `hamgr agent` that has one service of the driver systemd, under the real unit.
+"""A minimal replacement for `hamgr agent` that runs under the real agent unit.
 
-It starts app.service, says READY=1, and stops that unit when it is told to stop itself. What became
-of both it says in its log.
+It starts app.service, reports readiness, and stops the service on SIGTERM. It logs both results.
 """
 
 import asyncio
@@ -20,22 +19,22 @@ logger = logging.getLogger("standin")
 
 
 async def agent() -> None:
-    notifier, told, over = Notifier(), asyncio.Queue[Event](), asyncio.Event()
-    asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, over.set)
-    units = systemd_driver({("g", "app"): "app.service"}, told.put_nowait)
+    notifier, events, stopping = Notifier(), asyncio.Queue[Event](), asyncio.Event()
+    asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, stopping.set)
+    units = systemd_driver({("g", "app"): "app.service"}, events.put_nowait)
     await units.start()
-    await act(units, told, "start")
+    await act(units, events, "start")
     notifier.tell("READY=1")
-    await over.wait()
-    await act(units, told, "stop")
+    await stopping.wait()
+    await act(units, events, "stop")
     await units.close()
 
 
-async def act(units: SystemdDriver, told: "asyncio.Queue[Event]", action: str) -> None:
+async def act(units: SystemdDriver, events: "asyncio.Queue[Event]", action: str) -> None:
     units.run(
         RunService(run=1, group="g", service="app", action=action, epoch=1, timeout=10 * SECOND)
     )
-    logger.info("%s", await told.get())
+    logger.info("%s", await events.get())
 
 
 logging.basicConfig(level=logging.INFO, handlers=[log_handler()])

@@ -18,7 +18,7 @@ from tests.support.access import NOBODY, access, as_user, beside, lists
 from tests.support.coordinator import TIMEOUT_S, outage, story
 from tests.support.coordinator import Node as Coordinator
 from tests.support.zookeeper import Server, ensemble
-from tests.unit.attributes.sharing import GIVEN, Disk, Node
+from tests.unit.attributes.fakes import GIVEN, Disk, Node
 
 pytestmark = pytest.mark.real
 

@@ -1,4 +1,4 @@
-"""Hooks as real processes: what they are given, how they are ended, and what is told of them."""
+"""The hook driver with real processes: their environment, results and termination."""
 
 import asyncio
 import os
@@ -12,7 +12,6 @@ from pathlib import Path
 
 import pytest
 
-from hamgr.adapters.process import cgroup
 from hamgr.adapters.process import client as runs
 from hamgr.drivers.hook import HookDriver, HookService, HookSettings
 from hamgr.drivers.settings import Monitor, ServiceConfig
@@ -32,13 +31,13 @@ def hook_service(name: str, monitor: Monitor | None = None, **commands: Command)
 
 
 class Driver:
-    """The adapter with two services: a shell script promotes the one, or monitors the other."""
+    """A hook driver that runs one script, as `promote` of "app" and as monitor of "db"."""
 
     def __init__(self, script: str | tuple[str, ...], home: Path | None = None) -> None:
         argv = ("/bin/sh", "-c", script) if isinstance(script, str) else script
-        self.told: asyncio.Queue[Event] = asyncio.Queue()
+        self.events: asyncio.Queue[Event] = asyncio.Queue()
         self.command = Command(argv)
-        self.hooks = HookDriver(driver_context(self.told.put_nowait, cgroup_parent=home))
+        self.hooks = HookDriver(driver_context(self.events.put_nowait, cgroup_parent=home))
         self.hooks.configure(
             [
                 hook_service("app", promote=self.command),
@@ -66,7 +65,7 @@ class Driver:
         return self._runs
 
     async def answer(self) -> ServiceAnswered:
-        event = await asyncio.wait_for(self.told.get(), 30)
+        event = await asyncio.wait_for(self.events.get(), 30)
         assert isinstance(event, ServiceAnswered)
         return event
 
@@ -77,40 +76,40 @@ class Driver:
 
 @asynccontextmanager
 async def driver(script: str | tuple[str, ...], home: Path | None = None) -> AsyncIterator[Driver]:
-    with_hook = Driver(script, home)
+    harness = Driver(script, home)
     try:
-        await with_hook.hooks.start()
-        yield with_hook
+        await harness.hooks.start()
+        yield harness
     finally:
-        await with_hook.hooks.close()
+        await harness.hooks.close()
 
 
-def hooked(script: str | tuple[str, ...], then: Callable[[Driver], Awaitable[None]]) -> None:
-    async def story() -> None:
-        async with driver(script) as with_hook:
-            await then(with_hook)
+def hooked(script: str | tuple[str, ...], scenario: Callable[[Driver], Awaitable[None]]) -> None:
+    async def main() -> None:
+        async with driver(script) as harness:
+            await scenario(harness)
 
-    asyncio.run(story())
+    asyncio.run(main())
 
 
 def once(script: str | tuple[str, ...], timeout: int = LONG) -> ServiceAnswered:
-    """Run one promote and return what is told of it."""
+    """Run a script as the promote command and return the result."""
 
-    async def story() -> ServiceAnswered:
-        async with driver(script) as with_hook:
-            return await with_hook.run(within=timeout)
+    async def main() -> ServiceAnswered:
+        async with driver(script) as harness:
+            return await harness.run(within=timeout)
 
-    return asyncio.run(story())
+    return asyncio.run(main())
 
 
 def content(path: Path) -> str:
-    """Return what a file says, nothing while a line is not complete."""
+    """Return a file's content, or "" until it ends with a newline."""
     text = path.read_text() if path.exists() else ""
     return text if text.endswith("\n") else ""
 
 
 async def written(path: Path) -> str:
-    """Wait until a hook has written a file."""
+    """Wait until a hook has written a file, and return its content."""
     async with asyncio.timeout(30):
         while True:
             if text := content(path):
@@ -118,26 +117,8 @@ async def written(path: Path) -> str:
             await asyncio.sleep(0.01)
 
 
-def test_what_a_hook_starts_is_in_the_control_group_of_its_group(tmp_path: Path) -> None:
-    home = cgroup.mount_point() / f"hamgr-test-{tmp_path.name}"
-    home.mkdir()
-
-    async def story() -> None:
-        """What stops a service is not in there: it would be killed with it."""
-        async with driver("cat /proc/self/cgroup", home) as with_hook:
-            assert f"0::/{home.name}/group-g" in (await with_hook.run()).reason.split(" / ")
-            with_hook.hooks.configure([hook_service("app", stop=with_hook.command)])
-            assert home.name not in (await with_hook.run("stop")).reason
-
-    try:
-        asyncio.run(story())
-    finally:
-        (home / "group-g").rmdir()
-        home.rmdir()
-
-
 def running(pid: int) -> bool:
-    """A zombie that nobody has reaped yet is dead."""
+    """Return whether a process exists and is not a zombie."""
     try:
         return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0] not in "ZX"
     except FileNotFoundError:
@@ -153,12 +134,12 @@ async def dies(pid: int) -> None:
             await asyncio.sleep(0.01)
 
 
-# ---- what is told
+# ---- Results
 
 
-def test_success_is_told_with_the_last_words() -> None:
-    told = once("echo first; echo second")
-    assert told == ServiceAnswered(
+def test_success_reports_the_last_output_lines() -> None:
+    result = once("echo first; echo second")
+    assert result == ServiceAnswered(
         run=1, group="g", service="app", action="promote", ok=True, reason="first / second"
     )
 
@@ -183,58 +164,58 @@ def test_success_is_told_with_the_last_words() -> None:
         ("printf '\\377\\376'; exit 1", "exit status 1: \ufffd\ufffd"),
     ],
 )
-def test_failure_is_told_in_words(script: str | tuple[str, ...], reason: str) -> None:
-    told = once(script)
-    assert (told.ok, told.reason) == (False, reason)
+def test_failure_reports_status_and_output(script: str | tuple[str, ...], reason: str) -> None:
+    result = once(script)
+    assert (result.ok, result.reason) == (False, reason)
 
 
-def test_a_command_that_is_no_program_is_told(tmp_path: Path) -> None:
+def test_invalid_executable_is_reported(tmp_path: Path) -> None:
     script = tmp_path / "promote"
     script.write_bytes(b"\x00\x01")
     script.chmod(script.stat().st_mode | stat.S_IXUSR)
     assert once((str(script),)).reason == f"cannot run {script}: Exec format error"
 
 
-def test_an_action_without_a_command_is_done_at_once() -> None:
-    async def then(driver: Driver) -> None:
+def test_action_without_a_command_succeeds() -> None:
+    async def scenario(driver: Driver) -> None:
         for action in ("demote", "monitor"):
-            told = await driver.run(action)
-            assert (told.action, told.ok, told.reason) == (action, True, "")
+            result = await driver.run(action)
+            assert (result.action, result.ok, result.reason) == (action, True, "")
 
-    hooked("exit 1", then)
+    hooked("exit 1", scenario)
 
 
-def test_a_replica_is_judged_by_its_score_as_soon_as_it_was_looked_at() -> None:
-    async def story() -> list[Event]:
-        async with driver("echo score=100") as with_hook:
-            with_hook.start("monitor", service="db")
-            return [await asyncio.wait_for(with_hook.told.get(), 30) for _ in range(2)]
+def test_score_is_posted_before_the_monitor_result() -> None:
+    async def main() -> list[Event]:
+        async with driver("echo score=100") as harness:
+            harness.start("monitor", service="db")
+            return [await asyncio.wait_for(harness.events.get(), 30) for _ in range(2)]
 
-    scored, answered = asyncio.run(story())
+    scored, answered = asyncio.run(main())
     assert isinstance(scored, ServiceScored) and scored.score == 100
     assert isinstance(answered, ServiceAnswered) and answered.ok
 
 
-def test_only_the_end_of_a_long_output_is_told() -> None:
-    told = once("yes noise | head -100000; echo last words; exit 1")
-    assert told.reason.endswith("noise / last words") and len(told.reason) < 400
+def test_long_output_is_truncated_to_its_end() -> None:
+    result = once("yes noise | head -100000; echo last words; exit 1")
+    assert result.reason.endswith("noise / last words") and len(result.reason) < 400
 
 
-def test_many_run_at_once_and_each_is_answered_once() -> None:
-    async def then(driver: Driver) -> None:
+def test_concurrent_actions_each_get_one_result() -> None:
+    async def scenario(driver: Driver) -> None:
         runs = [driver.start() for _ in range(40)]
         assert sorted([(await driver.answer()).run for _ in runs]) == runs
-        assert driver.told.empty()
+        assert driver.events.empty()
 
-    hooked("sleep 0.1", then)
-
-
-# ---- what a hook is given
+    hooked("sleep 0.1", scenario)
 
 
-def test_its_facts_are_in_the_environment() -> None:
-    told = once("env | grep ^HAMGR_ | sort | tr '\\n' ' ' | cut -c 1-280")
-    assert told.reason.split() == [
+# ---- Environment
+
+
+def test_environment_describes_the_action() -> None:
+    result = once("env | grep ^HAMGR_ | sort | tr '\\n' ' ' | cut -c 1-280")
+    assert result.reason.split() == [
         "HAMGR_ACTION=promote",
         "HAMGR_CLUSTER=crm",
         "HAMGR_DEADLINE=60",
@@ -250,7 +231,7 @@ def test_its_facts_are_in_the_environment() -> None:
     ]
 
 
-def test_it_gets_nothing_that_is_the_agents_own(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_variables_meant_for_the_agent_are_removed(monkeypatch: pytest.MonkeyPatch) -> None:
     for name in (
         "NOTIFY_SOCKET",
         "WATCHDOG_USEC",
@@ -261,15 +242,15 @@ def test_it_gets_nothing_that_is_the_agents_own(monkeypatch: pytest.MonkeyPatch)
     ):
         monkeypatch.setenv(name, "the agent's")
     monkeypatch.setenv("SITE", "kept")
-    told = once("env | grep -c 'the agent'; echo $SITE")
-    assert told.reason == "0 / kept"
+    result = once("env | grep -c 'the agent'; echo $SITE")
+    assert result.reason == "0 / kept"
 
 
-def test_it_inherits_no_descriptor() -> None:
+def test_no_file_descriptor_is_inherited() -> None:
     reading, writing = os.pipe()
     os.set_inheritable(reading, True)
     try:
-        # 3 is the folder itself, open for reading it
+        # Descriptor 3 is the directory that ls is reading.
         assert (
             once("ls /proc/self/fd | tr '\\n' ' '; readlink /proc/$$/fd/0").reason
             == "0 1 2 3 /dev/null"
@@ -279,13 +260,13 @@ def test_it_inherits_no_descriptor() -> None:
         os.close(writing)
 
 
-def test_it_leads_a_session_of_its_own() -> None:
-    told = once("ps -o pid=,pgid=,sid= -p $$")
-    pid, group, session = told.reason.split()
+def test_hook_runs_in_its_own_session() -> None:
+    result = once("cut -d' ' -f1,5,6 /proc/$$/stat")
+    pid, group, session = result.reason.split()
     assert pid == group == session != str(os.getsid(0))
 
 
-# ---- how it is ended
+# ---- Termination
 
 STUBBORN = """
 trap '' TERM
@@ -297,51 +278,50 @@ sleep 1000
 
 
 @pytest.mark.parametrize("by", ["timeout", "cancel"])
-def test_whoever_ignores_sigterm_is_killed_with_all_its_children(tmp_path: Path, by: str) -> None:
-    async def then(driver: Driver) -> None:
+def test_hook_that_ignores_sigterm_is_killed_with_its_children(tmp_path: Path, by: str) -> None:
+    async def scenario(driver: Driver) -> None:
         run = driver.start(timeout=500 * MILLISECOND if by == "timeout" else LONG)
         pids = [int(await written(tmp_path / name)) for name in ("child", "grandchild")]
         assert all(map(running, pids))
         if by == "cancel":
             driver.hooks.cancel(run)
-        told = await driver.answer()
-        assert (told.ok, told.reason) == (
+        result = await driver.answer()
+        assert (result.ok, result.reason) == (
             False,
             "no answer in 0.5 s" if by == "timeout" else "cancelled",
         )
         for pid in pids:
             await dies(pid)
 
-    hooked(STUBBORN.format(tmp_path), then)
+    hooked(STUBBORN.format(tmp_path), scenario)
 
 
-def test_children_that_outlast_the_hooks_end_are_killed(tmp_path: Path) -> None:
-    """The hook itself ends on SIGTERM; what it had started ignores that."""
+def test_children_are_killed_when_the_hook_exits_on_sigterm(tmp_path: Path) -> None:
 
-    async def then(driver: Driver) -> None:
+    async def scenario(driver: Driver) -> None:
         driver.start(timeout=500 * MILLISECOND)
         pid = int(await written(tmp_path / "grandchild"))
         assert not (await driver.answer()).ok
         await dies(pid)
 
-    hooked(STUBBORN.replace("trap '' TERM", "", 1).format(tmp_path), then)
+    hooked(STUBBORN.replace("trap '' TERM", "", 1).format(tmp_path), scenario)
 
 
-def test_who_ends_on_sigterm_may_say_so(tmp_path: Path) -> None:
-    told = once(
+def test_output_after_sigterm_is_reported(tmp_path: Path) -> None:
+    result = once(
         "trap 'echo gave up cleanly; exit 1' TERM; sleep 1000 & wait", timeout=200 * MILLISECOND
     )
-    assert (told.ok, told.reason) == (False, "no answer in 0.2 s: gave up cleanly")
+    assert (result.ok, result.reason) == (False, "no answer in 0.2 s: gave up cleanly")
 
 
-def test_a_timeout_is_a_failure_even_if_the_hook_then_says_ok() -> None:
+def test_timeout_fails_even_if_the_hook_then_exits_with_0() -> None:
     assert not once("trap 'exit 0' TERM; sleep 1000 & wait", timeout=200 * MILLISECOND).ok
 
 
-def test_what_it_leaves_running_goes_on(tmp_path: Path) -> None:
-    """That is how a service is started. What it still writes is read, for as long as it can be."""
+def test_daemon_started_by_a_hook_keeps_running(tmp_path: Path) -> None:
+    """The runner keeps reading the daemon's output, so that its writes do not block."""
 
-    async def then(driver: Driver) -> None:
+    async def scenario(driver: Driver) -> None:
         assert (await driver.run()).ok
         pid = int(await written(tmp_path / "service"))
         try:
@@ -356,26 +336,26 @@ def test_what_it_leaves_running_goes_on(tmp_path: Path) -> None:
         (while ! test -e {tmp_path}/go; do sleep 0.05; done; head -c 200000 /dev/zero &&
          echo yes >{tmp_path}/wrote; exec sleep 1000) &
         echo $! >{tmp_path}/service""",
-        then,
+        scenario,
     )
 
 
-def test_a_hook_that_never_stops_writing_is_ended_in_time() -> None:
+def test_timeout_applies_to_a_hook_with_endless_output() -> None:
     assert once("yes", timeout=300 * MILLISECOND).reason.startswith("no answer in 0.3 s")
 
 
-def test_cancelling_what_has_ended_does_nothing() -> None:
-    async def then(driver: Driver) -> None:
+def test_cancelling_a_finished_action_has_no_effect() -> None:
+    async def scenario(driver: Driver) -> None:
         await driver.run()
         driver.hooks.cancel(1)
         driver.hooks.cancel(99)
-        assert (await driver.run()).ok and driver.told.empty()
+        assert (await driver.run()).ok and driver.events.empty()
 
-    hooked("exit 0", then)
+    hooked("exit 0", scenario)
 
 
-def test_closing_kills_what_runs(tmp_path: Path) -> None:
-    async def then(driver: Driver) -> None:
+def test_close_kills_running_hooks(tmp_path: Path) -> None:
+    async def scenario(driver: Driver) -> None:
         driver.start()
         pids = [int(await written(tmp_path / name)) for name in ("child", "grandchild")]
         await driver.hooks.close()
@@ -383,20 +363,20 @@ def test_closing_kills_what_runs(tmp_path: Path) -> None:
         for pid in pids:
             await dies(pid)
 
-    hooked(STUBBORN.format(tmp_path), then)
+    hooked(STUBBORN.format(tmp_path), scenario)
 
 
-def test_an_agent_that_is_killed_takes_its_hooks_along(tmp_path: Path) -> None:
+def test_hooks_are_killed_when_the_agent_is_killed(tmp_path: Path) -> None:
     agent = f"""
 import asyncio
-from tests.adapters.test_hook import STUBBORN, driver
+from tests.unit.drivers.test_hook import STUBBORN, driver
 async def main():
-    async with driver(STUBBORN.format({str(tmp_path)!r})) as one:
-        await one.run()
+    async with driver(STUBBORN.format({str(tmp_path)!r})) as harness:
+        await harness.run()
 asyncio.run(main())
 """
 
-    async def story() -> None:
+    async def main() -> None:
         process = await asyncio.create_subprocess_exec(
             sys.executable, "-c", agent, cwd=Path(__file__).parents[3]
         )
@@ -406,47 +386,47 @@ asyncio.run(main())
         for pid in pids:
             await dies(pid)
 
-    asyncio.run(story())
+    asyncio.run(main())
 
 
-def test_a_runner_that_dies_fails_its_hooks_and_is_replaced() -> None:
-    async def then(driver: Driver) -> None:
+def test_dead_runner_fails_its_hooks_and_is_replaced() -> None:
+    async def scenario(driver: Driver) -> None:
         driver.start()
         assert driver.hooks.context.runner.process is not None
         driver.hooks.context.runner.process.kill()
-        told = await driver.answer()
-        assert (told.ok, told.reason) == (False, "the command runner died")
+        result = await driver.answer()
+        assert (result.ok, result.reason) == (False, "the command runner died")
         assert (await driver.run(within=100 * MILLISECOND)).reason == "no answer in 0.1 s"
 
-    hooked("sleep 5", then)
+    hooked("sleep 5", scenario)
 
 
-def test_an_agent_that_was_frozen_does_not_blame_the_runner(
+def test_stalled_agent_does_not_declare_the_runner_hung(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """What rested well was restarted when it went on (bug)."""
+    """Regression: healthy replicas were restarted when a frozen agent resumed."""
     monkeypatch.setattr(runs, "REPLY_TIMEOUT_S", 0.5)
 
-    async def then(driver: Driver) -> None:
+    async def scenario(driver: Driver) -> None:
         for _ in range(5):
             driver.start(timeout=200 * MILLISECOND)
         asyncio.get_running_loop().call_soon(time.sleep, 1.5)
         assert [(await driver.answer()).reason for _ in range(5)] == [""] * 5
 
-    hooked("exit 0", then)
+    hooked("exit 0", scenario)
 
 
-def test_sigterm_to_everybody_leaves_hooks_possible() -> None:
-    """systemd may signal a whole unit, and the agent still has to demote."""
+def test_runner_ignores_sigterm() -> None:
+    """systemd may signal the whole unit, and the agent must still be able to demote."""
 
-    async def then(driver: Driver) -> None:
+    async def scenario(driver: Driver) -> None:
         assert driver.hooks.context.runner.process is not None
         assert (await driver.run()).ok
         driver.hooks.context.runner.process.send_signal(signal.SIGTERM)
         assert (await driver.run()).ok
         assert driver.hooks.context.runner.process.poll() is None
 
-    hooked("exit 0", then)
+    hooked("exit 0", scenario)
 
 
 def fork_ten_times() -> None:
@@ -456,21 +436,21 @@ def fork_ten_times() -> None:
         os.waitpid(pid, 0)
 
 
-def test_starting_a_hook_costs_a_big_agent_less_than_a_fork() -> None:
-    """The page tables of an agent with locked memory would be copied while its lease runs."""
+def test_starting_a_hook_is_cheaper_than_forking_the_agent() -> None:
+    """A fork would copy the agent's page tables and stall its event loop."""
 
-    async def then(driver: Driver) -> None:
+    async def scenario(driver: Driver) -> None:
         ballast = bytearray(200 << 20)
         ballast[::4096] = b"x" * len(ballast[::4096])
         started = time.thread_time_ns()
         for _ in range(10):
             driver.start()
-        asked = time.thread_time_ns() - started
+        spent = time.thread_time_ns() - started
         fork_ten_times()
-        forked = time.thread_time_ns() - started - asked
+        forked = time.thread_time_ns() - started - spent
         for _ in range(10):
             assert (await driver.answer()).ok
-        assert asked < forked / 2, f"{asked / 1e7:.2f} ms, a fork {forked / 1e7:.2f} ms"
+        assert spent < forked / 2, f"{spent / 1e7:.2f} ms, a fork {forked / 1e7:.2f} ms"
         assert ballast
 
-    hooked("exit 0", then)
+    hooked("exit 0", scenario)

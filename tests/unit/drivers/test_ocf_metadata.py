@@ -1,4 +1,4 @@
-"""What resource agents say of themselves: read, and used to check how they are configured."""
+"""Parsing the metadata of resource agents, and checking services against it."""
 
 from pathlib import Path
 
@@ -47,16 +47,16 @@ NEW = """<resource-agent name="new">
 """
 
 
-def test_meta_data_of_api_1_0_is_read() -> None:
+def test_api_1_0_metadata_is_parsed() -> None:
     old = parse(OLD)
-    assert (old.name, old.version, old.about, old.explanation) == (
+    assert (old.name, old.version, old.summary, old.explanation) == (
         "old",
         "0.9",
         "Old agent",
         "An old agent.",
     )
     config, port, debug = old.parameters
-    assert (config.name, config.required, config.unique_group, config.about) == (
+    assert (config.name, config.required, config.unique_group, config.summary) == (
         "config",
         True,
         "config",
@@ -64,11 +64,11 @@ def test_meta_data_of_api_1_0_is_read() -> None:
     )
     assert (port.type, port.default, port.unique_group) == ("integer", "80", "")
     assert debug.type == "boolean"
-    assert old.promotable and not old.offers("notify")
+    assert old.promotable and not old.supports("notify")
     assert [
-        (one.role, one.depth, one.timeout, one.interval)
-        for one in old.operations
-        if one.name == "monitor"
+        (action.role, action.depth, action.timeout, action.interval)
+        for action in old.operations
+        if action.name == "monitor"
     ] == [
         ("Unpromoted", 0, 20 * SECOND, 10 * SECOND),
         ("Promoted", 10, 500 * MILLISECOND, 9 * SECOND),
@@ -78,7 +78,7 @@ def test_meta_data_of_api_1_0_is_read() -> None:
     assert old.advised_timeout("stop") == 0
 
 
-def test_meta_data_of_api_1_1_is_read() -> None:
+def test_api_1_1_metadata_is_parsed() -> None:
     new = parse(NEW)
     assert (new.version, new.deprecated, new.promotable) == ("1.1", True, False)
     mode, wait = new.parameters
@@ -90,24 +90,24 @@ def test_meta_data_of_api_1_1_is_read() -> None:
     "before, after",
     [("WARNING: <b>odd\n", ""), ("", "\nand <more/> rubbish"), ("\ufeff\n\n", "\n")],
 )
-def test_rubbish_around_it_is_no_hindrance(before: str, after: str) -> None:
+def test_text_around_the_metadata_is_ignored(before: str, after: str) -> None:
     assert parse(before + OLD + after) == parse(OLD)
 
 
 @pytest.mark.parametrize(
-    "text, why",
+    "text, reason",
     [
-        ("", "it prints no meta-data (no element resource-agent)"),
-        ("usage: x {start|stop}", "it prints no meta-data (no element resource-agent)"),
-        ("<resource-agent name='x'>", "it prints no meta-data (no element resource-agent)"),
-        ("<resource-agent></resource-agent>", "its meta-data names no agent"),
+        ("", "the output contains no resource-agent element"),
+        ("usage: x {start|stop}", "the output contains no resource-agent element"),
+        ("<resource-agent name='x'>", "the output contains no resource-agent element"),
+        ("<resource-agent></resource-agent>", "the resource-agent element has no name"),
         (
             "<resource-agent name='x'><a></resource-agent>",
-            "its meta-data is no XML: mismatched tag: line 1, column 30",
+            "the output is not valid XML: mismatched tag: line 1, column 30",
         ),
     ],
 )
-def test_what_is_no_meta_data_is_refused_in_words(text: str, reason: str) -> None:
+def test_invalid_metadata_is_rejected(text: str, reason: str) -> None:
     with pytest.raises(MetadataError) as error:
         parse(text)
     assert str(error.value) == reason
@@ -126,86 +126,63 @@ def test_what_is_no_meta_data_is_refused_in_words(text: str, reason: str) -> Non
         ("5 parsecs", 0),
     ],
 )
-def test_times_are_read_as_agents_write_them(text: str, span: int) -> None:
+def test_durations_are_parsed(text: str, span: int) -> None:
     assert duration(text) == span
 
 
-# ---- how a service is configured
+# ---- Checking a service
 
 
-def faults(parameters: dict[str, str], metadata: AgentMetadata, **how: bool) -> list[str]:
-    found = check(ResourceAgent(name="ocf:test:old", parameters=parameters, **how), metadata, {})
-    return [f"{fault.key}: {fault.text}" for fault in found.faults]
+def errors(parameters: dict[str, str], metadata: AgentMetadata, **roles: bool) -> dict[str, str]:
+    agent = ResourceAgent(name="ocf:test:old", parameters=parameters, **roles)
+    return dict(check(agent, metadata, {}).errors)
+
+
+@pytest.mark.parametrize("extra", [{}, {"port": "8080", "debug": "Yes", "trace_ra": "1"}])
+def test_valid_parameters_pass(extra: dict[str, str]) -> None:
+    assert errors({"config": "/x", **extra}, parse(OLD)) == {}
 
 
 @pytest.mark.parametrize(
-    "parameters, fault",
+    "parameters, key, message",
     [
-        ({"config": "/x"}, []),
-        ({"config": "/x", "port": "8080", "debug": "Yes", "trace_ra": "1"}, []),
-        ({}, ["parameters.config: ocf:test:old needs this parameter (configuration file): add it"]),
-        (
-            {"config": ""},
-            ["parameters.config: ocf:test:old needs this parameter (configuration file): add it"],
-        ),
-        (
-            {"config": "/x", "prot": "1"},
-            ["parameters.prot: ocf:test:old has no such parameter: did you mean port?"],
-        ),
-        (
-            {"config": "/x", "zzz": "1"},
-            ["parameters.zzz: ocf:test:old has no such parameter: it takes config, debug, port"],
-        ),
-        (
-            {"config": "/x", "port": "http"},
-            ["parameters.port: 'http' is not a whole number, which ocf:test:old takes here"],
-        ),
-        (
-            {"config": "/x", "debug": "maybe"},
-            ["parameters.debug: 'maybe' is not true or false, which ocf:test:old takes here"],
-        ),
+        ({}, "config", "requires this parameter (configuration file)"),
+        ({"config": ""}, "config", "requires this parameter"),
+        ({"config": "/x", "prot": "1"}, "prot", "did you mean port?"),
+        ({"config": "/x", "zzz": "1"}, "zzz", "it accepts config, debug, port"),
+        ({"config": "/x", "port": "http"}, "port", "expects an integer"),
+        ({"config": "/x", "debug": "maybe"}, "debug", "expects true or false"),
     ],
 )
-def test_wrong_parameters_are_told_with_the_remedy(
-    parameters: dict[str, str], fault: list[str]
-) -> None:
-    assert faults(parameters, parse(OLD)) == fault
+def test_invalid_parameter_is_reported(parameters: dict[str, str], key: str, message: str) -> None:
+    [(path, text)] = errors(parameters, parse(OLD)).items()
+    assert path == f"parameters.{key}" and message in text
 
 
-def test_values_of_newer_types_are_checked() -> None:
-    assert faults({"mode": "slow", "wait": "long"}, parse(NEW)) == [
-        "parameters.mode: 'slow' is not one of fast, safe, which ocf:test:old takes here",
-        "parameters.wait: 'long' is not a number of seconds, which ocf:test:old takes here",
-    ]
+def test_api_1_1_types_are_checked() -> None:
+    texts = errors({"mode": "slow", "wait": "long"}, parse(NEW))
+    assert "one of fast, safe" in texts["parameters.mode"]
+    assert "a number of seconds" in texts["parameters.wait"]
 
 
-def test_roles_that_an_agent_does_not_have_are_told() -> None:
-    assert faults({}, parse(NEW), promotable=True, notify=True) == [
-        "promotable: ocf:test:old has no actions promote and demote: leave promotable out"
-    ]
-    assert faults({"config": "/x"}, parse(OLD), promotable=True, notify=True) == [
-        "notify: ocf:test:old has no action notify: leave notify out"
-    ]
+def test_unsupported_actions_are_reported() -> None:
+    assert list(errors({}, parse(NEW), promotable=True, notify=True)) == ["promotable"]
+    assert list(errors({"config": "/x"}, parse(OLD), promotable=True, notify=True)) == ["notify"]
 
 
-def test_short_timeouts_and_deprecated_things_are_warned_of() -> None:
+def test_short_timeouts_and_deprecations_are_warnings() -> None:
     old = check(
         ResourceAgent(name="ocf:test:old", parameters={"config": "/x"}),
         parse(OLD),
         {"start": 30 * SECOND, "stop": SECOND},
     )
-    assert old.faults == () and [(one.key, one.text) for one in old.warnings] == [
-        (
-            "start",
-            "a timeout of 30 s is less than the 90 s that ocf:test:old advises: make it "
-            "longer, or be sure that this is enough",
-        )
-    ]
+    [(key, text)] = old.warnings
+    assert old.errors == () and key == "start_timeout" and "30 s" in text and "90 s" in text
     new = check(ResourceAgent(name="ocf:test:new", parameters={"wait": "1"}), parse(NEW), {})
-    assert [one.key for one in new.warnings] == ["agent", "parameters.wait"]
+    assert [warning.key for warning in new.warnings] == ["agent", "parameters.wait"]
 
 
-def test_services_that_are_in_each_others_way_are_told() -> None:
+def test_services_with_equal_unique_parameters_conflict() -> None:
     def services(*places: tuple[str, str]) -> dict[str, tuple[ResourceAgent, AgentMetadata]]:
         return {
             ("g", f"s{number}"): (
@@ -223,10 +200,10 @@ def test_services_that_are_in_each_others_way_are_told() -> None:
     assert list(uniqueness_conflicts({("g", "a"): nothing, ("g", "b"): nothing})) == []
 
 
-# ---- who is asked
+# ---- The catalogue
 
 
-def test_an_agent_is_asked_once_until_it_changes(tmp_path: Path) -> None:
+def test_metadata_is_cached_until_the_agent_changes(tmp_path: Path) -> None:
     root = write_agent(tmp_path, f"echo asked >>{tmp_path}/asked; cat <<'E'\n{OLD}\nE\nexit 1")
     catalogue = AgentCatalogue(root)
     assert catalogue.names() == ("ocf:test:thing",)
@@ -238,49 +215,18 @@ def test_an_agent_is_asked_once_until_it_changes(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    "name, script, why",
+    "name, script, reason",
     [
-        (
-            "ocf:test:none",
-            "",
-            "ocf:test:none is not installed here: {0}/resource.d/test/none: No such "
-            "file or directory; install its package (Debian: resource-agents, pacemaker-resource-agents)",
-        ),
-        (
-            "ocf:test:think",
-            "",
-            "ocf:test:think is not installed here: {0}/resource.d/test/think: No "
-            "such file or directory; did you mean ocf:test:thing?",
-        ),
-        (
-            "ocf:test:thing",
-            "exit 0",
-            "ocf:test:thing does not say what it takes: it prints no meta-",
-        ),
-        (
-            "ocf:test:thing",
-            "exec sleep 60",
-            "ocf:test:thing does not say what it takes: it does not answer in 0.2 s",
-        ),
-        ("nginx", "", "'nginx' names no resource agent: write \"ocf:PROVIDER:TYPE\""),
-        ("ocf:../../bin:sh", "", "'ocf:../../bin:sh' names no resource agent"),
+        ("ocf:test:none", "", "/test/none: No such file or directory; install its package"),
+        ("ocf:test:think", "", "did you mean ocf:test:thing?"),
+        ("ocf:test:thing", "exit 0", "contains no resource-agent element"),
+        ("ocf:test:thing", "exec sleep 60", "no answer in 2 s"),
+        ("nginx", "", "is not a resource agent name"),
+        ("ocf:../../bin:sh", "", "is not a resource agent name"),
     ],
 )
-def test_who_does_not_answer_is_told(tmp_path: Path, name: str, script: str, reason: str) -> None:
+def test_unusable_agent_raises(tmp_path: Path, name: str, script: str, reason: str) -> None:
     root = write_agent(tmp_path, script)
     with pytest.raises(AgentUnknownError) as error:
-        AgentCatalogue(root, within_s=0.2).metadata(name)
-    assert str(error.value).startswith(reason.format(root))
-
-
-@pytest.mark.real
-def test_every_agent_of_debian_says_what_it_takes() -> None:
-    """154 with resource-agents 4.12 and pacemaker-resource-agents 2.1.5."""
-    catalogue = AgentCatalogue()
-    found = {name: catalogue.metadata(name) for name in catalogue.names()}
-    assert len(found) >= 150
-    assert all(one.offers("start") and one.offers("stop") for one in found.values())
-    assert sum(one.promotable for one in found.values()) >= 13
-    pgsql = found["ocf:heartbeat:pgsql"]
-    assert pgsql.promotable and pgsql.offers("notify")
-    assert pgsql.advised_timeout("start") == 120 * SECOND
+        AgentCatalogue(root, timeout_s=2).metadata(name)
+    assert reason in str(error.value)

@@ -1,4 +1,4 @@
-"""Agents that tell each other by heartbeats what ZooKeeper does not carry, on one thread."""
+"""A simulated cluster that replicates attributes through heartbeats and a fake ZooKeeper."""
 
 from random import Random
 
@@ -9,17 +9,17 @@ from hamgr.model.events import HeartbeatReceived
 from hamgr.model.heartbeat import Echo, Heartbeat
 from hamgr.model.types import MILLISECOND, SECOND, Instant
 from tests.unit.adapters.pairs import heartbeat
-from tests.unit.attributes.sharing import Node, Records
+from tests.unit.attributes.fakes import Node, Records
 
 BEAT = 100 * MILLISECOND
 NOTICED = 2 * SECOND
-"""How long a node takes ZooKeeper for connected after that was cut."""
+"""How long a node needs to notice that it has lost ZooKeeper."""
 SOON = (ZK_WRITE_GRACE + NOTICED) // BEAT + 2
-"""Beats after which a value has come, whoever lacks ZooKeeper."""
+"""Number of heartbeats after which an update has arrived, even without ZooKeeper."""
 
 
 class Member:
-    """One node's attributes, with the agent that sends and hears."""
+    """One node with its attributes and its gossip."""
 
     def __init__(self, name: str, clock: Instant) -> None:
         self.attributes, self.clock = Node(name), clock
@@ -27,28 +27,28 @@ class Member:
         self.restart()
 
     def boot(self) -> None:
-        """Switch the machine off and on."""
+        """Reboot the node."""
         self.boots += 1
         self.restart()
 
     def restart(self) -> None:
-        """Start another agent, which knows what the one before kept."""
+        """Restart the agent, keeping the attribute file."""
         name, disk = self.attributes.name, self.attributes.disk
         self.attributes = Node(name, disk, boot=f"boot-{self.boots}")
         self.incarnation += 1
-        self.notes = AttributeGossip(name, self.attributes)
-        self.post = self.notes.intercept(lambda event: None)
-        self.heard: dict[str, Echo] = {}
+        self.gossip = AttributeGossip(name, self.attributes)
+        self.post = self.gossip.intercept(lambda event: None)
+        self.echoes: dict[str, Echo] = {}
 
 
 class Cluster:
-    """Three of them: heartbeats every 100 ms, and ZooKeeper beside."""
+    """Three nodes with heartbeats every 100 ms. The nodes in `cut` start without ZooKeeper."""
 
     def __init__(self, *cut: str, loss: float = 0, seed: int = 0) -> None:
         self.now, self.sent, self.expired = 0, list[Heartbeat](), ""
-        self.zookeeper, self.dice, self.loss = Records(), Random(seed), loss
+        self.zookeeper, self.random, self.loss = Records(), Random(seed), loss
         self.mute: set[tuple[str, str]] = set()
-        """Who is not heard by whom."""
+        """The (sender, receiver) pairs whose heartbeats are dropped."""
         self.members = {
             name: Member(name, number * 10**15) for number, name in enumerate(("n1", "n2", "n3"), 1)
         }
@@ -71,26 +71,28 @@ class Cluster:
             for sender in self.members.values():
                 for name, receiver in self.members.items():
                     if sender is not receiver:
-                        self.say(sender, name, receiver)
+                        self.send(sender, name, receiver)
             self.carry()
 
-    def say(self, sender: Member, to: str, receiver: Member) -> None:
-        sound = sender.connected or self.now - sender.cut_at < NOTICED
-        said = sender.notes.add(
+    def send(self, sender: Member, to: str, receiver: Member) -> None:
+        zk_usable = sender.connected or self.now - sender.cut_at < NOTICED
+        message = sender.gossip.add(
             to,
             replace(
                 heartbeat(sender.attributes.name),
                 incarnation=sender.incarnation,
-                zk_usable=sound,
+                zk_usable=zk_usable,
                 expired=sender.attributes.name == self.expired,
                 sent=sender.clock + self.now,
-                echo=sender.heard.get(to),
+                echo=sender.echoes.get(to),
             ),
         )
-        self.sent.append(said)
-        if self.dice.random() >= self.loss and (said.sender, to) not in self.mute:
-            receiver.post(HeartbeatReceived(heartbeat=said))
-            receiver.heard[said.sender] = Echo(said.incarnation, 1, said.sent, True)
+        self.sent.append(message)
+        if self.random.random() >= self.loss and (message.sender, to) not in self.mute:
+            receiver.post(HeartbeatReceived(heartbeat=message))
+            receiver.echoes[message.sender] = Echo(message.incarnation, 1, message.sent, True)
 
     def carry(self) -> None:
-        self.zookeeper.carry(*(one.attributes for one in self.members.values() if one.connected))
+        self.zookeeper.carry(
+            *(member.attributes for member in self.members.values() if member.connected)
+        )

@@ -1,4 +1,4 @@
-"""Nodes that share attributes, and what they share them by."""
+"""Nodes with replicated attributes, using fakes for the disk and ZooKeeper."""
 
 from collections.abc import Callable
 
@@ -13,7 +13,7 @@ GIVEN: ConfiguredAttributes = {"n1": {"disk": "ssd"}, "n2": {}, "n3": {}}
 
 
 class Disk:
-    """In place of a node's file."""
+    """An in-memory replacement for AttributeFile."""
 
     def __init__(self) -> None:
         self.data = msgspec.json.encode(SavedAttributes())
@@ -21,7 +21,7 @@ class Disk:
     def load(self) -> SavedAttributes:
         return msgspec.json.decode(self.data, type=SavedAttributes)
 
-    def keep(self, collect: Callable[[], SavedAttributes]) -> None:
+    def save_soon(self, collect: Callable[[], SavedAttributes]) -> None:
         self.data = msgspec.json.encode(collect())
 
     async def close(self) -> None:
@@ -29,7 +29,7 @@ class Disk:
 
 
 class Node(SharedAttributes):
-    """One node, that hears all; what its listeners are told."""
+    """A node that reaches all others, and records the calls of its listeners."""
 
     def __init__(
         self,
@@ -42,27 +42,27 @@ class Node(SharedAttributes):
         super().__init__(name, given, f"{name}.{boot}", self.disk)  # type: ignore[arg-type]
         self.up = set(GIVEN)
         self.online = self.reachable = lambda: tuple(sorted(self.up))
-        self.asked: list[str] = []
-        self.publish = self.asked.append
+        self.published: list[str] = []
+        self.publish = self.published.append
         name_ = name
-        self.told: list[tuple[str, str | None]] = []
-        self.heard_of_cluster: list[tuple[str, str | None]] = []
+        self.local_changes: list[tuple[str, str | None]] = []
+        self.cluster_changes: list[tuple[str, str | None]] = []
         self.listen(
             lambda node, name, value: (
-                self.told if node == name_ else self.heard_of_cluster
+                self.local_changes if node == name_ else self.cluster_changes
             ).append((name, value))
         )
 
 
 class Records:
-    """In place of ZooKeeper, with what every node has written."""
+    """An in-memory replacement for the attribute records in ZooKeeper."""
 
     def __init__(self) -> None:
         self.data: dict[str, bytes] = {}
         self.writes: list[str] = []
 
     def carry(self, *nodes: Node) -> None:
-        """Let each of them read and write until nobody wants to write any more."""
+        """Let the nodes read and write records until none has anything left to write."""
         written = True
         while written:
             written = False

@@ -1,4 +1,4 @@
-"""What nodes set for each other reaches them with the heartbeats where ZooKeeper does not serve."""
+"""Attribute replication through heartbeats while ZooKeeper is unavailable."""
 
 import pytest
 from hypothesis import given, settings
@@ -9,14 +9,14 @@ from hamgr.attributes.store import INFINITY
 from hamgr.model import heartbeat
 from hamgr.model.events import HeartbeatReceived
 from hamgr.model.types import SECOND
-from tests.unit.attributes.noting import SOON, Cluster
-from tests.unit.attributes.sharing import FOREVER, REBOOT, Node
+from tests.unit.attributes.fakes import FOREVER, REBOOT, Node
+from tests.unit.attributes.gossip_cluster import SOON, Cluster
 
 SCORE, STATUS = "master-crm-db", "crm-db-data-status"
 
 
 @pytest.mark.parametrize("cut", [("n1", "n2", "n3"), ("n1",), ("n2",), ("n1", "n2")], ids="-".join)
-def test_a_replica_hears_that_it_must_not_be_promoted_whoever_lacks_zookeeper(
+def test_negative_score_reaches_the_replica_without_zookeeper(
     cut: tuple[str, ...],
 ) -> None:
     cluster = Cluster()
@@ -28,12 +28,12 @@ def test_a_replica_hears_that_it_must_not_be_promoted_whoever_lacks_zookeeper(
     cluster["n1"].set("n2", STATUS, "DISCONNECT", FOREVER)
     cluster.beat(SOON)
     assert cluster["n2"].get("n2", SCORE, REBOOT) == f"-{INFINITY}"
-    assert {*cluster["n2"].told[-2:]} == {(SCORE, f"-{INFINITY}"), (STATUS, "DISCONNECT")}
+    assert {*cluster["n2"].local_changes[-2:]} == {(SCORE, f"-{INFINITY}"), (STATUS, "DISCONNECT")}
 
 
 @pytest.mark.parametrize("cut", [("n1", "n2", "n3"), ("n1",), ("n2",)], ids="-".join)
-def test_it_hears_that_at_once_where_zookeeper_is_known_to_be_away(cut: tuple[str, ...]) -> None:
-    """The primary lets commits go that the replica lacks, and may die half a second later (bug)."""
+def test_update_is_sent_at_once_if_zookeeper_is_known_to_be_down(cut: tuple[str, ...]) -> None:
+    """Regression: the primary acknowledged commits and died before the replica got its score."""
     cluster = Cluster(*cut)
     cluster.beat(SOON)
     cluster["n1"].set("n2", SCORE, f"-{INFINITY}", REBOOT)
@@ -41,9 +41,8 @@ def test_it_hears_that_at_once_where_zookeeper_is_known_to_be_away(cut: tuple[st
     assert cluster["n2"].get("n2", SCORE, REBOOT) == f"-{INFINITY}"
 
 
-def test_the_primary_hears_what_a_replica_says_of_itself() -> None:
-    """It was restarted, and says that it is not to be promoted: pgsql on the primary puts it right,
-    but only if it knows."""
+def test_primary_receives_the_score_that_a_replica_sets_for_itself() -> None:
+    """A restarted replica lowers its score. The primary can raise it only if it sees that."""
     cluster = Cluster("n1", "n2", "n3")
     cluster["n1"].set("n2", SCORE, "100", REBOOT)
     cluster.beat(SOON)
@@ -55,7 +54,7 @@ def test_the_primary_hears_what_a_replica_says_of_itself() -> None:
     assert cluster["n2"].get("n2", SCORE, REBOOT) == "100"
 
 
-def test_zookeeper_learns_it_also_when_whoever_said_it_is_gone() -> None:
+def test_receiver_writes_an_update_to_zookeeper_after_its_author_died() -> None:
     cluster = Cluster("n1", "n2", "n3")
     cluster["n1"].set("n2", STATUS, "DISCONNECT", FOREVER)
     cluster.beat(SOON)
@@ -72,11 +71,10 @@ def test_zookeeper_learns_it_also_when_whoever_said_it_is_gone() -> None:
     [{("n1", "n2"), ("n2", "n1")}, {("n1", "n2")}, {("n2", "n1")}],
     ids=["both ways", "to the replica", "from the replica"],
 )
-def test_what_was_set_while_a_link_was_cut_arrives_when_it_is_mended(
+def test_update_made_during_a_link_failure_arrives_afterwards(
     mute: set[tuple[str, str]],
 ) -> None:
-    """The first heartbeat after that echoes one from before the cut, and does not count (bug: its
-    echo did)."""
+    """Regression: the first heartbeat after the failure is ignored, but its echo was counted."""
     cluster = Cluster("n1", "n2", "n3")
     cluster["n1"].set("n2", SCORE, "100", REBOOT)
     cluster.beat(SOON)
@@ -87,14 +85,14 @@ def test_what_was_set_while_a_link_was_cut_arrives_when_it_is_mended(
     cluster.mute = set()
     cluster.beat(SOON)
     assert cluster["n2"].get("n2", SCORE, REBOOT) == "-9"
-    assert not cluster.sent[-1].notes
+    assert not cluster.sent[-1].attribute_updates
 
 
 @pytest.mark.parametrize("cut", [("n1", "n2", "n3"), ("n2",)], ids="-".join)
-def test_whoever_spoke_last_counts_also_where_he_takes_it_for_nothing_new(
+def test_newest_update_wins_even_if_its_author_saw_the_same_value_before(
     cut: tuple[str, ...],
 ) -> None:
-    """The former primary had changed its mind, and only the replica knows (bug)."""
+    """Regression: only the replica knew that the former primary had changed the value."""
     cluster = Cluster()
     cluster["n1"].set("n3", SCORE, "-5", REBOOT)
     cluster.beat()
@@ -116,8 +114,8 @@ def test_whoever_spoke_last_counts_also_where_he_takes_it_for_nothing_new(
 
 @pytest.mark.parametrize("by", ["n1", "n3"])
 @pytest.mark.parametrize("meanwhile", ["restart", "boot", ""])
-def test_what_was_taken_back_meanwhile_does_not_come_again(by: str, meanwhile: str) -> None:
-    """A node that lacked ZooKeeper for long had said it, and it was like before again (bug)."""
+def test_deleted_attribute_does_not_reappear(by: str, meanwhile: str) -> None:
+    """Regression: a node that had lacked ZooKeeper for a long time restored the old value."""
     cluster = Cluster("n1")
     cluster["n1"].set("n2", "#health-disk", "red", FOREVER)
     cluster.beat(SOON)
@@ -131,8 +129,7 @@ def test_what_was_taken_back_meanwhile_does_not_come_again(by: str, meanwhile: s
     assert {cluster[name].get("n2", "#health-disk", FOREVER) for name in cluster.members} == {None}
 
 
-def test_what_a_replica_says_after_its_restart_is_newer_than_what_was_said_of_it_before() -> None:
-    """It was told that again, and took it for news (bug)."""
+def test_update_after_a_restart_wins_over_a_repeated_older_update() -> None:
     for beats in range(5):
         cluster = Cluster("n1")
         cluster["n1"].set("n2", SCORE, "100", REBOOT)
@@ -144,8 +141,8 @@ def test_what_a_replica_says_after_its_restart_is_newer_than_what_was_said_of_it
         assert cluster["n2"].get("n2", SCORE, REBOOT) == f"-{INFINITY}"
 
 
-def test_what_a_replica_said_before_is_older_than_what_is_said_of_it_without_zookeeper() -> None:
-    """It tells that to whoever lacks ZooKeeper, and knew it already (bug)."""
+def test_update_without_zookeeper_wins_over_an_earlier_one() -> None:
+    """Regression: the replica sent its own older value back to the node without ZooKeeper."""
     for beats in range(15, 25):
         cluster = Cluster()
         cluster["n2"].set("n2", SCORE, "5", REBOOT)
@@ -157,29 +154,29 @@ def test_what_a_replica_said_before_is_older_than_what_is_said_of_it_without_zoo
         assert cluster["n2"].get("n2", SCORE, REBOOT) == "-9"
 
 
-def test_where_zookeeper_serves_everybody_no_heartbeat_carries_anything() -> None:
+def test_heartbeats_carry_no_updates_while_zookeeper_works() -> None:
     cluster = Cluster()
     for value in range(20):
         cluster["n1"].set("n2", SCORE, str(value), REBOOT)
         cluster.beat(2)
     cluster.beat(SOON)
-    assert not any(said.notes for said in cluster.sent)
+    assert not any(message.attribute_updates for message in cluster.sent)
 
 
-def test_what_was_heard_is_not_told_again_and_its_receiver_may_judge_anew() -> None:
+def test_acknowledged_update_is_not_resent() -> None:
     cluster = Cluster("n1", "n2", "n3")
     cluster["n1"].set("n2", SCORE, "100", REBOOT)
     cluster.beat(SOON)
     cluster["n2"].set("n2", SCORE, "-1", REBOOT)
     for restarted in ("n2", "n1", "n3"):
         cluster.beat(SOON)
-        assert not cluster.sent[-1].notes
+        assert not cluster.sent[-1].attribute_updates
         cluster.members[restarted].restart()
     cluster.beat(SOON)
     assert cluster["n2"].get("n2", SCORE, REBOOT) == "-1"
 
 
-def test_an_older_value_takes_no_newer_ones_place_in_zookeeper() -> None:
+def test_older_value_does_not_overwrite_a_newer_one_in_zookeeper() -> None:
     cluster = Cluster("n1", "n2", "n3")
     cluster["n1"].set("n2", "#health-disk", "green", FOREVER)
     cluster.beat(SOON)
@@ -193,8 +190,8 @@ def test_an_older_value_takes_no_newer_ones_place_in_zookeeper() -> None:
     assert {cluster[name].get("n2", "#health-disk", FOREVER) for name in cluster.members} == {"red"}
 
 
-def test_what_an_owner_thought_of_others_is_void_once_it_has_lost_its_lease() -> None:
-    """Its successor is active by then, and would hand over (bug)."""
+def test_pending_peer_scores_are_dropped_when_the_lease_expires() -> None:
+    """Regression: the successor received a negative score and handed the group over."""
     cluster = Cluster("n1", "n2", "n3")
     cluster["n2"].set("n2", SCORE, "100", REBOOT)
     cluster.beat(SOON)
@@ -207,11 +204,11 @@ def test_what_an_owner_thought_of_others_is_void_once_it_has_lost_its_lease() ->
         cluster.connect(name, True)
     cluster.beat(SOON)
     assert {cluster[name].get("n2", SCORE, REBOOT) for name in cluster.members} == {"100"}
-    assert cluster["n2"].told == [(SCORE, "100")]
+    assert cluster["n2"].local_changes == [(SCORE, "100")]
 
 
-def test_who_never_had_a_lease_is_heard_as_others_are() -> None:
-    """Its agent was restarted without ZooKeeper (bug: what was set there was gone at once)."""
+def test_node_that_never_had_a_lease_can_set_peer_scores() -> None:
+    """Regression: an agent that was restarted without ZooKeeper dropped its updates at once."""
     cluster = Cluster("n1", "n2", "n3")
     cluster.expired = "n3"
     cluster.members["n3"].restart()
@@ -221,7 +218,7 @@ def test_who_never_had_a_lease_is_heard_as_others_are() -> None:
     assert cluster["n3"].get("n2", SCORE, REBOOT) == cluster["n2"].get("n2", SCORE, REBOOT) == "-9"
 
 
-def test_nobody_tells_what_another_one_has_changed_since() -> None:
+def test_superseded_update_is_not_sent() -> None:
     cluster = Cluster("n2")
     cluster["n3"].set("n2", "#health-disk", "green", FOREVER)
     cluster.carry()
@@ -232,25 +229,25 @@ def test_nobody_tells_what_another_one_has_changed_since() -> None:
 
 
 @pytest.mark.parametrize("later", [0, 3600 * SECOND], ids=["after a restart", "held back"])
-def test_a_datagram_that_is_played_back_counts_no_more(later: int) -> None:
-    """By somebody on the wire, who has no key."""
+def test_replayed_heartbeat_is_ignored(later: int) -> None:
+    """An attacker without the key can still replay a captured datagram."""
     cluster = Cluster("n1", "n2", "n3")
     cluster["n1"].set("n2", SCORE, "100", REBOOT)
-    while not any(said.notes for said in cluster.sent):
+    while not any(message.attribute_updates for message in cluster.sent):
         cluster.beat()
-    old = next(said for said in cluster.sent if said.notes)
+    old = next(message for message in cluster.sent if message.attribute_updates)
     cluster["n2"].set("n2", SCORE, "-1", REBOOT)
     if later:
         cluster.now += later
     else:
         cluster.members["n2"].restart()
-    cluster.members["n1"].notes = AttributeGossip("n1", Node("n1"))
+    cluster.members["n1"].gossip = AttributeGossip("n1", Node("n1"))
     cluster.beat()
     cluster.members["n2"].post(HeartbeatReceived(heartbeat=old))
     assert cluster["n2"].get("n2", SCORE, REBOOT) == "-1"
 
 
-def test_all_that_fits_is_told_in_turns_and_no_heartbeat_is_too_long() -> None:
+def test_many_updates_are_spread_over_heartbeats_within_the_size_limit() -> None:
     cluster = Cluster("n1", "n2", "n3")
     cluster["n1"].set("n2", "long", "x" * 4000, FOREVER)
     names = [f"name-{number}" for number in range(100)]
@@ -274,25 +271,25 @@ moves = st.lists(
 
 @settings(max_examples=100, deadline=None)
 @given(moves, st.sampled_from((0.0, 0.2)), st.integers(0, 2**16))
-def test_in_the_end_all_nodes_know_what_was_set_last(
-    story: list[tuple[str, str, int]], loss: float, seed: int
+def test_nodes_converge_on_the_last_value_of_a_single_writer(
+    history: list[tuple[str, str, int]], loss: float, seed: int
 ) -> None:
-    """Of each value that one node sets; whatever was cut, lost and restarted on the way."""
+    """Holds for any sequence of ZooKeeper outages, packet loss and restarts."""
     cluster, last = Cluster(loss=loss, seed=seed), dict[str, str]()
-    for number, (what, who, value) in enumerate(story):
-        if what == "set":
-            setter, whose = who.split()
-            cluster[setter].set(whose, f"by-{setter}", str(number), REBOOT)
-            last[who] = str(number)
-        elif what == "connect":
-            cluster.connect(who, bool(value))
-        elif what == "restart":
-            cluster.members[who].restart()
-            # What it said of others a moment ago may have given way to what it had said before.
+    for number, (operation, node, value) in enumerate(history):
+        if operation == "set":
+            setter, owner = node.split()
+            cluster[setter].set(owner, f"by-{setter}", str(number), REBOOT)
+            last[node] = str(number)
+        elif operation == "connect":
+            cluster.connect(node, bool(value))
+        elif operation == "restart":
+            cluster.members[node].restart()
+            # A restart may lose the node's most recent updates for other nodes.
             last = {
                 key: value
                 for key, value in last.items()
-                if not key.startswith(who) or key.endswith(who)
+                if not key.startswith(node) or key.endswith(node)
             }
         else:
             cluster.beat(value)
@@ -300,9 +297,9 @@ def test_in_the_end_all_nodes_know_what_was_set_last(
         cluster.connect(name, True)
     cluster.beat(SOON)
     for name in cluster.members:
-        for who, value in last.items():
-            setter, whose = who.split()
-            assert cluster[name].get(whose, f"by-{setter}", REBOOT) == value
+        for node, value in last.items():
+            setter, owner = node.split()
+            assert cluster[name].get(owner, f"by-{setter}", REBOOT) == value
 
 
 turns = st.lists(
@@ -317,26 +314,26 @@ turns = st.lists(
 
 @settings(max_examples=100, deadline=None)
 @given(turns)
-def test_whoever_speaks_last_is_believed(story: list[tuple[str, str, str]]) -> None:
-    """Each after the others have heard the one before."""
+def test_last_writer_wins(history: list[tuple[str, str, str]]) -> None:
+    """Each update is made after the previous one has reached all nodes."""
     cluster, last = Cluster(), dict[str, str | None]()
-    for number, (what, who, whose) in enumerate(story):
-        member = cluster.members[who]
-        if what == "set":
-            last[whose] = None if number % 3 == 0 else str(number % 3)
-            member.attributes.set(whose, SCORE, last[whose], REBOOT)
-        elif what == "restart":
+    for number, (operation, node, owner) in enumerate(history):
+        member = cluster.members[node]
+        if operation == "set":
+            last[owner] = None if number % 3 == 0 else str(number % 3)
+            member.attributes.set(owner, SCORE, last[owner], REBOOT)
+        elif operation == "restart":
             member.restart()
-        elif what == "boot":
+        elif operation == "boot":
             member.boot()
-            last.pop(who, None)
+            last.pop(node, None)
         else:
-            cluster.connect(who, what == "connect")
+            cluster.connect(node, operation == "connect")
         cluster.beat(SOON)
     for name in cluster.members:
         cluster.connect(name, True)
     cluster.beat(SOON)
-    for whose in cluster.members:
-        assert {one.attributes.get(whose, SCORE, REBOOT) for one in cluster.members.values()} == {
-            last.get(whose)
-        }
+    for owner in cluster.members:
+        assert {
+            member.attributes.get(owner, SCORE, REBOOT) for member in cluster.members.values()
+        } == {last.get(owner)}

@@ -1,8 +1,9 @@
-"""What systemd's states come to, and which changes are told, by signals as systemd 252 sends."""
+"""Unit states and change detection, with signal sequences recorded from systemd 252."""
 
 import subprocess
 import sys
 from itertools import pairwise
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -15,6 +16,7 @@ from hamgr.drivers.systemd.watched import WatchedUnit
 from hamgr.model.types import ObservedState
 
 FIRST, SECOND = b"first", b"second"
+ROOT = Path(__file__).parents[3]
 
 
 @pytest.mark.parametrize(
@@ -31,7 +33,7 @@ FIRST, SECOND = b"first", b"second"
         ("invented", ObservedState.FAILED),
     ],
 )
-def test_a_state_comes_to(active: str, found: ObservedState) -> None:
+def test_active_state_maps_to_service_state(active: str, found: ObservedState) -> None:
     assert states.service_state(active) is found
 
 
@@ -41,28 +43,28 @@ def test_a_state_comes_to(active: str, found: ObservedState) -> None:
         (ExitInfo(), ""),
         (ExitInfo("success", 1, 0), ""),
         (ExitInfo("exit-code", 1, 3), "exit status 3"),
-        (ExitInfo("exit-code", 1, 203), "exit status 203: its program cannot be executed"),
-        (ExitInfo("exit-code", 0, 0), "a command like ExecStartPre= failed"),
-        (ExitInfo("exit-code", 2, 15), "a command like ExecStartPre= failed"),
+        (ExitInfo("exit-code", 1, 203), "exit status 203: the program cannot be executed"),
+        (ExitInfo("exit-code", 0, 0), "a control command such as ExecStartPre= failed"),
+        (ExitInfo("exit-code", 2, 15), "a control command such as ExecStartPre= failed"),
         (ExitInfo("signal", 2, 9), "killed by SIGKILL"),
         (ExitInfo("signal", 2, 200), "killed by signal 200"),
         (ExitInfo("core-dump", 3, 6), "killed by SIGABRT, with a core dump"),
-        (ExitInfo("oom-kill", 2, 9), "killed since memory was out"),
-        (ExitInfo("watchdog", 3, 6), "its watchdog was not fed in time (WatchdogSec=)"),
+        (ExitInfo("oom-kill", 2, 9), "killed by the out-of-memory killer"),
+        (ExitInfo("watchdog", 3, 6), "the service's watchdog expired (WatchdogSec=)"),
         (ExitInfo("invented", 1, 1), "invented"),
     ],
 )
-def test_a_failure_is_told_in_words(end: ExitInfo, reason: str) -> None:
+def test_failure_is_described(end: ExitInfo, reason: str) -> None:
     assert states.describe_failure(end) == reason
 
 
-def test_every_result_has_words() -> None:
-    assert states.describe_job_result("canceled") == "its job was cancelled"
+def test_unknown_job_result_is_passed_through() -> None:
+    assert states.describe_job_result("canceled") == "the job was cancelled"
     assert states.describe_job_result("invented") == "invented"
 
 
 def unit(active: str = "active", invocation: bytes = FIRST, **more: Any) -> dict[str, Any]:
-    """The signal of the interface Unit."""
+    """Return the properties of a signal from the Unit interface."""
     job = more.pop("job", 0)
     return {
         "ActiveState": active,
@@ -76,20 +78,20 @@ def unit(active: str = "active", invocation: bytes = FIRST, **more: Any) -> dict
 def service(
     result: str = "success", code: int = 0, status: int = 0, restarts: int = 0
 ) -> dict[str, Any]:
-    """The signal of the interface Service, which comes first."""
+    """Return the properties of a signal from the Service interface, which is sent first."""
     return {"Result": result, "ExecMainCode": code, "ExecMainStatus": status, "NRestarts": restarts}
 
 
 def changes(*signals: dict[str, Any], before: dict[str, Any] | None = None) -> list[Any]:
     watched = WatchedUnit("x.service")
-    watched.take(service() | (before or unit()))
-    watched.settle()
-    told = []
+    watched.update(service() | (before or unit()))
+    watched.mark_reported()
+    reported = []
     for signal in signals:
-        watched.take(signal)
-        if "ActiveState" in signal and (change := watched.change()):
-            told.append((change.found, change.reason))
-    return told
+        watched.update(signal)
+        if "ActiveState" in signal and (change := watched.pop_change()):
+            reported.append((change.state, change.reason))
+    return reported
 
 
 STOP = (
@@ -123,15 +125,15 @@ KILLED = (service("signal", 2, 9), unit("failed"))
 
 
 @pytest.mark.parametrize(
-    ("signals", "told"),
+    ("signals", "reported"),
     [
         (KILLED, [(ObservedState.FAILED, "killed by SIGKILL")]),
         (
             (service("exit-code", 1, 1), unit("deactivating"), unit("failed")),
             [(ObservedState.FAILED, "exit status 1")],
         ),
-        (STOP, [(ObservedState.STOPPED, "stopped by somebody else")]),
-        (RESTART, [(ObservedState.STARTED, "restarted by somebody else")]),
+        (STOP, [(ObservedState.STOPPED, "stopped by a job from outside hamgr")]),
+        (RESTART, [(ObservedState.STARTED, "restarted by a job from outside hamgr")]),
         (
             (*KILLED, unit("activating"), *AGAIN),
             [
@@ -147,10 +149,10 @@ KILLED = (service("signal", 2, 9), unit("failed"))
         ((unit(), unit()), []),
         (
             (service(code=1), unit("inactive")),
-            [(ObservedState.STOPPED, "it ended by itself: exit status 0")],
+            [(ObservedState.STOPPED, "the unit exited: exit status 0")],
         ),
-        ((unit("inactive"),), [(ObservedState.STOPPED, "it ended by itself")]),
-        ((unit("maintenance"),), [(ObservedState.FAILED, "it is maintenance (x)")]),
+        ((unit("inactive"),), [(ObservedState.STOPPED, "the unit exited")]),
+        ((unit("maintenance"),), [(ObservedState.FAILED, "the unit is maintenance (x)")]),
     ],
     ids=[
         "killed",
@@ -160,14 +162,16 @@ KILLED = (service("signal", 2, 9), unit("failed"))
         "again",
         "unseen",
         "reload",
-        "calm",
+        "no change",
         "ends",
         "no process",
         "other",
     ],
 )
-def test_each_change_is_told_once(signals: tuple[dict[str, Any], ...], told: list[object]) -> None:
-    assert changes(*signals) == told
+def test_each_change_is_reported_once(
+    signals: tuple[dict[str, Any], ...], reported: list[object]
+) -> None:
+    assert changes(*signals) == reported
 
 
 STATES = ("active", "inactive", "failed", "activating", "deactivating", "reloading")
@@ -183,57 +187,57 @@ STATES = ("active", "inactive", "failed", "activating", "deactivating", "reloadi
         )
     )
 )
-def test_what_was_told_last_is_so_whatever_happened(signals: list[dict[str, Any]]) -> None:
-    told = (
+def test_last_reported_state_is_the_final_state(signals: list[dict[str, Any]]) -> None:
+    reported = (
         [(ObservedState.STARTED, ""), *changes(*signals, unit(signals[-1]["ActiveState"]))]
         if signals
         else [(ObservedState.STARTED, "")]
     )
     last = signals[-1]["ActiveState"] if signals else "active"
-    assert told[-1][0] is states.service_state(last)
-    for (before, _), (after, reason) in pairwise(told):
+    assert reported[-1][0] is states.service_state(last)
+    for (before, _), (after, reason) in pairwise(reported):
         assert reason
         assert before is not after or "start" in reason
 
 
-def test_a_start_by_somebody_else_is_told() -> None:
+def test_external_start_is_reported() -> None:
     assert changes(
         unit("inactive", SECOND, job=3),
         unit("active", SECOND, job=3),
         unit("active", SECOND),
         before=unit("inactive"),
-    ) == [(ObservedState.STARTED, "started by somebody else")]
+    ) == [(ObservedState.STARTED, "started by a job from outside hamgr")]
 
 
-def test_nothing_is_told_of_a_unit_that_was_never_looked_at() -> None:
+def test_no_change_is_reported_before_the_first_query() -> None:
     watched = WatchedUnit("x.service")
-    watched.take(unit("failed"))
-    assert watched.change() is None
+    watched.update(unit("failed"))
+    assert watched.pop_change() is None
 
 
-def test_our_own_action_accounts_for_its_changes_and_for_no_later_one() -> None:
+def test_own_action_suppresses_only_its_own_changes() -> None:
     watched = WatchedUnit("x.service")
-    watched.take(unit("inactive"))
-    watched.settle()
-    watched.ours += 1
-    watched.queued(4)
+    watched.update(unit("inactive"))
+    watched.mark_reported()
+    watched.own_actions += 1
+    watched.record_own_job(4)
     for signal in (unit("inactive", SECOND, job=4), unit("active", SECOND, job=4)):
-        watched.take(signal)
-        assert watched.change() is None
-    watched.take(unit("active", SECOND))
-    watched.ours -= 1
-    watched.settle()
-    assert watched.change() is None
-    watched.take(service("signal", 2, 9) | unit("failed", SECOND))
-    assert watched.change() == (ObservedState.FAILED, "killed by SIGKILL")
+        watched.update(signal)
+        assert watched.pop_change() is None
+    watched.update(unit("active", SECOND))
+    watched.own_actions -= 1
+    watched.mark_reported()
+    assert watched.pop_change() is None
+    watched.update(service("signal", 2, 9) | unit("failed", SECOND))
+    assert watched.pop_change() == (ObservedState.FAILED, "killed by SIGKILL")
 
 
-def test_who_has_no_systemd_services_does_not_load_the_library() -> None:
+def test_dbus_library_is_not_loaded_without_systemd_services() -> None:
     script = (
         "import sys, asyncio\n"
         "import hamgr.cli.main, hamgr.daemon.daemon\n"
-        "from hamgr.drivers.systemd import Units\n"
-        "asyncio.run(Units({}, print).start())\n"
+        "from tests.support.drivers import systemd_driver\n"
+        "asyncio.run(systemd_driver({}, print).start())\n"
         "sys.exit('dbus_fast' in sys.modules)"
     )
-    assert subprocess.run([sys.executable, "-c", script], check=False).returncode == 0
+    assert subprocess.run([sys.executable, "-c", script], check=False, cwd=ROOT).returncode == 0

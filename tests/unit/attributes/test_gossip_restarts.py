@@ -1,21 +1,21 @@
-"""What nodes set for each other, through restarts, boots and outages: the last word counts."""
+"""Attribute replication across agent restarts, reboots and outages."""
 
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from hamgr.model.events import HeartbeatReceived
-from tests.unit.attributes.noting import SOON, Cluster
-from tests.unit.attributes.sharing import FOREVER, REBOOT
+from tests.unit.attributes.fakes import FOREVER, REBOOT
+from tests.unit.attributes.gossip_cluster import SOON, Cluster
 
 SCORE = "master-crm-db"
 
 
 @pytest.mark.parametrize("setter", ["n2", "n3"])
-def test_what_was_said_again_before_an_outage_is_older_than_what_was_said_in_it(
+def test_setting_an_unchanged_value_does_not_refresh_its_stamp(
     setter: str,
 ) -> None:
-    """A primary repeats its verdicts (bug: by that an old one became the newest)."""
+    """Regression: a primary's repeated old score overrode a newer one."""
     for beats in (1, 5, 15, 25):
         cluster = Cluster()
         cluster["n1"].set("n2", SCORE, "100", REBOOT)
@@ -29,10 +29,10 @@ def test_what_was_said_again_before_an_outage_is_older_than_what_was_said_in_it(
 
 
 @pytest.mark.parametrize("order", [("n1", "n2", "n3"), ("n3", "n1", "n2"), ("n2", "n3", "n1")])
-def test_the_last_verdict_outlives_an_outage_also_if_it_was_the_first_one_again(
+def test_newest_value_wins_even_if_it_equals_the_value_in_zookeeper(
     order: tuple[str, ...],
 ) -> None:
-    """ZooKeeper had that already, and took the one in between for news (bug)."""
+    """Regression: ZooKeeper accepted the intermediate value as the newest."""
     cluster = Cluster()
     for setter, score in (("n1", "-9"), ("n1", "100"), ("n3", "-9")):
         cluster[setter].set("n2", SCORE, score, REBOOT)
@@ -47,8 +47,8 @@ def test_the_last_verdict_outlives_an_outage_also_if_it_was_the_first_one_again(
     assert {cluster[name].get("n2", SCORE, REBOOT) for name in order} == {"-9"}
 
 
-def test_a_replica_without_zookeeper_hears_what_the_next_primary_repeats() -> None:
-    """It had missed the one verdict that was a change (bug)."""
+def test_replica_without_zookeeper_gets_a_value_that_the_next_primary_repeats() -> None:
+    """Regression: the replica had missed the only update that changed the value."""
     cluster = Cluster()
     cluster["n1"].set("n2", SCORE, "100", REBOOT)
     cluster.beat(SOON)
@@ -62,8 +62,8 @@ def test_a_replica_without_zookeeper_hears_what_the_next_primary_repeats() -> No
     assert cluster["n2"].get("n2", SCORE, REBOOT) == "-9"
 
 
-def test_a_restarted_agent_is_heard_however_often_it_had_repeated_itself() -> None:
-    """Its numbers began again with ones that the others knew (bug)."""
+def test_update_of_a_restarted_agent_is_accepted() -> None:
+    """Regression: its stamps restarted at values that the peers had already seen."""
     cluster = Cluster("n1", "n2", "n3")
     for _ in range(2):
         for _ in range(100):
@@ -76,7 +76,7 @@ def test_a_restarted_agent_is_heard_however_often_it_had_repeated_itself() -> No
     assert cluster["n2"].get("n2", SCORE, REBOOT) == "-9"
 
 
-def test_who_did_not_hear_of_a_boot_brings_back_nothing_of_the_one_before() -> None:
+def test_node_that_missed_a_reboot_does_not_restore_old_values() -> None:
     cluster = Cluster("n1", "n2", "n3")
     cluster["n2"].set("n1", "ready", "yes", REBOOT)
     cluster.beat(SOON)
@@ -90,10 +90,10 @@ def test_who_did_not_hear_of_a_boot_brings_back_nothing_of_the_one_before() -> N
     assert {cluster[name].get("n1", "ready", REBOOT) for name in ("n1", "n3")} == {None}
 
 
-def test_a_boot_of_long_ago_that_is_played_back_is_none() -> None:
-    """To an agent that was restarted: it has forgotten whom it heard."""
+def test_replayed_heartbeat_of_an_old_boot_is_not_a_reboot() -> None:
+    """The receiver has just been restarted and has no heartbeat history."""
     cluster = Cluster()
-    old = next(said for said in cluster.sent if said.sender == "n1")
+    old = next(message for message in cluster.sent if message.sender == "n1")
     cluster.members["n1"].boot()
     cluster.beat(SOON)
     for name in cluster.members:
@@ -104,8 +104,8 @@ def test_a_boot_of_long_ago_that_is_played_back_is_none() -> None:
     assert cluster["n2"].get("n1", SCORE, REBOOT) == "-9"
 
 
-@pytest.mark.parametrize("set_before", ["the outage", "the boot", "it is heard"])
-def test_a_value_of_a_boot_is_gone_after_the_next_also_without_zookeeper(set_before: str) -> None:
+@pytest.mark.parametrize("set_before", ["the outage", "the boot", "its first heartbeat"])
+def test_reboot_drops_reboot_values_without_zookeeper(set_before: str) -> None:
     cluster = Cluster()
     for name in cluster.members:
         if set_before == "the outage":
@@ -117,7 +117,7 @@ def test_a_value_of_a_boot_is_gone_after_the_next_also_without_zookeeper(set_bef
         cluster["n1"].set("n3", "ready", "yes", REBOOT)
         cluster.beat(SOON)
     cluster.members["n3"].boot()
-    if set_before == "it is heard":
+    if set_before == "its first heartbeat":
         cluster["n1"].set("n3", "ready", "yes", REBOOT)
     cluster["n1"].set("n3", "disk", "ssd", FOREVER)
     for _ in range(2):
@@ -134,8 +134,8 @@ def test_a_value_of_a_boot_is_gone_after_the_next_also_without_zookeeper(set_bef
 
 
 @pytest.mark.parametrize("without", [("n2",), ("n2", "n3"), ("n1", "n2", "n3")], ids="-".join)
-def test_a_verdict_comes_by_another_node_where_a_link_is_cut(without: tuple[str, ...]) -> None:
-    """The heir lacked ZooKeeper as well, and was promoted far behind (bug)."""
+def test_update_is_relayed_around_a_broken_link(without: tuple[str, ...]) -> None:
+    """Regression: a lagging successor without ZooKeeper missed its score and was promoted."""
     cluster = Cluster()
     cluster["n1"].set("n2", SCORE, "100", REBOOT)
     cluster.beat(SOON)
@@ -148,8 +148,8 @@ def test_a_verdict_comes_by_another_node_where_a_link_is_cut(without: tuple[str,
     assert cluster["n2"].get("n2", SCORE, REBOOT) == "-9"
 
 
-def test_a_verdict_is_told_for_as_long_as_its_node_lacks_zookeeper() -> None:
-    """It was forgotten after ten seconds, if nobody had heard that the node does (bug)."""
+def test_update_is_repeated_as_long_as_its_node_lacks_zookeeper() -> None:
+    """Regression: it was dropped after ten seconds if the node's outage was unknown."""
     cluster = Cluster()
     cluster["n1"].set("n2", SCORE, "100", REBOOT)
     cluster.beat(SOON)
@@ -163,8 +163,8 @@ def test_a_verdict_is_told_for_as_long_as_its_node_lacks_zookeeper() -> None:
     assert cluster["n2"].get("n2", SCORE, REBOOT) == "-9"
 
 
-def test_a_boot_that_zookeeper_has_not_heard_of_is_not_taken_back() -> None:
-    """Whoever read the old one there removed all that was set since, again and again (bug)."""
+def test_old_boot_id_in_zookeeper_does_not_undo_a_reboot() -> None:
+    """Regression: reading the old boot ID repeatedly removed all newer values."""
     cluster = Cluster()
     cluster["n2"].set("n2", SCORE, "1", REBOOT)
     cluster.beat(SOON)
@@ -186,7 +186,7 @@ def test_a_boot_that_zookeeper_has_not_heard_of_is_not_taken_back() -> None:
 
 steps = st.lists(
     st.tuples(
-        st.sampled_from(("set", "set", "connect", "cut", "mute", "hear", "restart")),
+        st.sampled_from(("set", "set", "connect", "cut", "mute", "unmute", "restart")),
         st.sampled_from(("n1", "n2", "n3")),
         st.sampled_from(("n1", "n2", "n3")),
         st.integers(1, 60),
@@ -197,21 +197,21 @@ steps = st.lists(
 
 @settings(max_examples=100, deadline=None)
 @given(steps, st.permutations(("n1", "n2", "n3")))
-def test_the_last_word_counts_whoever_was_cut_off_and_comes_back_first(
-    story: list[tuple[str, str, str, int]], order: list[str]
+def test_last_writer_wins_in_any_order_of_reconnection(
+    history: list[tuple[str, str, str, int]], order: list[str]
 ) -> None:
     cluster, last = Cluster(), dict[str, str]()
-    for number, (what, who, whose, beats) in enumerate(story):
-        if what == "set":
-            last[whose] = str(number)
-            cluster[who].set(whose, "status", last[whose], FOREVER)
-        elif what in ("mute", "hear"):
-            change = set.add if what == "mute" else set.discard
-            change(cluster.mute, (who, whose))
-        elif what == "restart":
-            cluster.members[who].restart()
+    for number, (operation, node, owner, beats) in enumerate(history):
+        if operation == "set":
+            last[owner] = str(number)
+            cluster[node].set(owner, "status", last[owner], FOREVER)
+        elif operation in ("mute", "unmute"):
+            change = set.add if operation == "mute" else set.discard
+            change(cluster.mute, (node, owner))
+        elif operation == "restart":
+            cluster.members[node].restart()
         else:
-            cluster.connect(who, what == "connect")
+            cluster.connect(node, operation == "connect")
         cluster.beat(beats)
     for name in order:
         cluster.mute = {link for link in cluster.mute if name not in link}
@@ -219,7 +219,7 @@ def test_the_last_word_counts_whoever_was_cut_off_and_comes_back_first(
         cluster.connect(name, True)
         cluster.beat()
     cluster.beat(SOON)
-    for whose in cluster.members:
+    for owner in cluster.members:
         assert {
-            one.attributes.get(whose, "status", FOREVER) for one in cluster.members.values()
-        } == {last.get(whose)}
+            member.attributes.get(owner, "status", FOREVER) for member in cluster.members.values()
+        } == {last.get(owner)}

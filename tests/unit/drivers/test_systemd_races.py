@@ -1,4 +1,4 @@
-"""What a signal says that comes while a unit is looked at is neither lost nor overruled."""
+"""Races between systemd's signals and replies, and errors of the D-Bus connection."""
 
 import asyncio
 from collections.abc import Callable
@@ -21,7 +21,7 @@ FAILED = {"ActiveState": "failed", "SubState": "failed", "Job": (0, "/")}
 
 
 class Slow:
-    """systemd whose newest answer is on its way when the unit fails."""
+    """A fake systemd whose unit fails while the reply to a status query is in transit."""
 
     def __init__(self, fails: Callable[[], None]) -> None:
         self.bus = self
@@ -45,11 +45,11 @@ class Slow:
         return UnitStatus(unit, "", "loaded", state, "x", "", PATH, 0, "", "/")
 
 
-def test_a_failure_that_overtakes_the_look_after_a_start_is_seen(tmp_path: Path) -> None:
-    told: list[Event] = []
+def test_failure_during_the_status_query_after_a_start_is_detected(tmp_path: Path) -> None:
+    events: list[Event] = []
 
-    async def story() -> None:
-        units = systemd_driver({("g", "app"): "app.service"}, told.append, directory=tmp_path)
+    async def main() -> None:
+        units = systemd_driver({("g", "app"): "app.service"}, events.append, directory=tmp_path)
         units._units["app.service"].path = PATH
         manager: Any = Slow(lambda: units._on_properties(PATH, FAILED))
         units._client = manager
@@ -59,8 +59,8 @@ def test_a_failure_that_overtakes_the_look_after_a_start_is_seen(tmp_path: Path)
         await asyncio.gather(*units._tasks.values())
         await asyncio.sleep(0)
 
-    asyncio.run(story())
-    (answered,) = told
+    asyncio.run(main())
+    (answered,) = events
     assert isinstance(answered, ServiceAnswered)
     assert (answered.ok, answered.found) == (False, ObservedState.FAILED)
 
@@ -68,10 +68,10 @@ def test_a_failure_that_overtakes_the_look_after_a_start_is_seen(tmp_path: Path)
 @pytest.mark.parametrize(
     ("old", "new", "dropped"), [(":1.1", ":1.2", True), (":1.1", "", True), ("", ":1.2", False)]
 )
-def test_a_systemd_that_comes_back_as_another_process_is_asked_anew(
+def test_bus_reconnects_when_systemd_changes_its_bus_name(
     old: str, new: str, dropped: bool
 ) -> None:
-    """The results of jobs that end meanwhile reach nobody: signals do not wait for a receiver."""
+    """Signals that systemd sent in between are lost, so all state must be read again."""
 
     class Connection:
         connected = True
@@ -81,7 +81,7 @@ def test_a_systemd_that_comes_back_as_another_process_is_asked_anew(
 
     bus, connection = Bus("", print, asyncio.Event().wait, print), Connection()
     bus._bus = connection  # type: ignore[assignment]
-    bus._take(
+    bus._on_message(
         Message(
             message_type=MessageType.SIGNAL,
             sender=DAEMON,
@@ -96,21 +96,21 @@ def test_a_systemd_that_comes_back_as_another_process_is_asked_anew(
 
 
 @pytest.mark.parametrize(
-    ("name", "told"),
+    ("name", "expected"),
     [
         ("org.freedesktop.systemd1.NoSuchUnit", []),
         ("org.freedesktop.DBus.Error.AccessDenied", "Access denied"),
     ],
 )
-def test_who_may_not_see_processes_does_not_take_them_for_none(
-    monkeypatch: pytest.MonkeyPatch, name: str, told: object
+def test_denied_process_list_is_not_treated_as_empty(
+    monkeypatch: pytest.MonkeyPatch, name: str, expected: object
 ) -> None:
     async def refused(*_: object) -> list[object]:
         raise CallFailedError("Access denied", name)
 
-    manager = SystemdClient("", changed=print, came=asyncio.Event().wait)
+    manager = SystemdClient("", on_properties=print, on_connect=asyncio.Event().wait)
     monkeypatch.setattr(manager.bus, "call", refused)
     try:
-        assert asyncio.run(manager.processes("app.service")) == told
+        assert asyncio.run(manager.processes("app.service")) == expected
     except CallFailedError as error:
-        assert str(error) == told
+        assert str(error) == expected
