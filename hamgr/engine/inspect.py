@@ -223,9 +223,9 @@ def _peer(
     )
 
 
-def _group(rights: ManagedGroup, view: ClusterView, now: Instant) -> GroupView:
-    local = rights.local
-    plan = view.plan.groups.get(rights.name) if view.plan is not None else None
+def _group(managed: ManagedGroup, view: ClusterView, now: Instant) -> GroupView:
+    local = managed.local
+    plan = view.plan.groups.get(managed.name) if view.plan is not None else None
     role = "none"
     if plan is not None:
         for grant, name in ((plan.holder, "holder"), (plan.successor, "successor")):
@@ -233,20 +233,20 @@ def _group(rights: ManagedGroup, view: ClusterView, now: Instant) -> GroupView:
                 role = name
         if role == "none" and any(grant.node == view.node for grant in plan.revoked):
             role = "revoked"
-    ineligibility = rights.eligibility.ineligibility(now)
+    ineligibility = managed.eligibility.ineligibility(now)
     return GroupView(
-        name=rights.name,
+        name=managed.name,
         role=role,
         phase=local.phase.value,
         epoch=local.epoch,
-        released=rights.grants.released,
+        released=managed.grants.released,
         eligible=not ineligibility,
         ineligible_reason=ineligibility,
-        failed_lately=rights.eligibility.is_last_resort_only(now),
+        failed_lately=managed.eligibility.is_last_resort_only(now),
         armed=local.armed,
-        maintenance=rights.maintenance.is_on,
+        maintenance=managed.maintenance.is_on,
         reason=text(local.cause.reason),
-        problem=group_problem(rights, now),
+        problem=group_problem(managed, now),
         up=local.is_up(),
         active_for=now - local.active_since if local.phase.value == "active" else None,
         services=tuple(

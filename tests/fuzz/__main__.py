@@ -1,9 +1,9 @@
-"""`python -m tests.fuzz`: datagrams that atheris makes up, until there were so many.
+"""Fuzz the heartbeat receive path with atheris.
 
     make fuzz DATAGRAMS=10000000 FUZZ="--target wire --keep"
 
-Begins with the kept corpus. What breaks a rule is left as build/fuzz/<target>-crash-*, and
-`python -m tests.fuzz --replay FILE` shows it without libFuzzer.
+The run starts from the stored corpus. A failing input is saved as build/fuzz/<target>-crash-*.
+`python -m tests.fuzz --replay FILE` reproduces the failure without libFuzzer.
 """
 
 import json
@@ -33,28 +33,28 @@ HANGS_AFTER_S = 20
     "--target",
     default="wire",
     type=click.Choice(sorted(hostile.TARGETS)),
-    help="wire: decoding and what is kept of it, 10,000 a second; engine: all, 1,000.",
+    help="wire: decoder and cluster view (10,000 datagrams/s); engine: whole engine (1,000/s).",
 )
-@click.option("--seed", default=0, help="libFuzzer's; 0: another one every time.")
-@click.option("--keep", is_flag=True, help="Write the fewest inputs that reach as much.")
-@click.option("--replay", type=click.Path(exists=True, path_type=Path), help="One input only.")
+@click.option("--seed", default=0, help="Random seed for libFuzzer; 0 picks a new one.")
+@click.option("--keep", is_flag=True, help="Replace the stored corpus with a minimized one.")
+@click.option("--replay", type=click.Path(exists=True, path_type=Path), help="Run only this input.")
 def main(datagrams: int, target: str, seed: int, keep: bool, replay: Path | None) -> None:
-    """Fuzz what arrives. Exit status 1 when something was found."""
+    """Fuzz incoming datagrams. The exit status is 1 if an input fails."""
     if replay is not None:
         click.echo(hostile.play(hostile.TARGETS[target], replay.read_bytes()))
         return
-    folder, figures = BUILD / target, BUILD / f"{target}.json"
+    folder, statistics = BUILD / target, BUILD / f"{target}.json"
     folder.mkdir(parents=True, exist_ok=True)
     for data in (*load(target), *hostile.seeds()):
         (folder / sha1(data).hexdigest()).write_bytes(data)
     start = time.monotonic()
-    done = subprocess.run(
+    process = subprocess.run(
         [
             sys.executable,
             Path(__file__).with_name("guided.py"),
             target,
             str(datagrams),
-            figures,
+            statistics,
             f"-max_len={LENGTH_MAX}",
             f"-artifact_prefix={BUILD}/{target}-",
             f"-seed={seed}",
@@ -65,12 +65,12 @@ def main(datagrams: int, target: str, seed: int, keep: bool, replay: Path | None
         env={**os.environ, "PYTHONPATH": str(ROOT)},
         check=False,
     )
-    if figures.exists():
-        _tell(Counter(json.loads(figures.read_text())), time.monotonic() - start)
-    if done.returncode:
-        raise click.ClickException(f"something was found: see {BUILD}/{target}-*")
+    if statistics.exists():
+        _print_summary(Counter(json.loads(statistics.read_text())), time.monotonic() - start)
+    if process.returncode:
+        raise click.ClickException(f"the fuzzer found a failing input; see {BUILD}/{target}-*")
     if keep:
-        inputs = [one.read_bytes() for one in folder.iterdir()]
+        inputs = [path.read_bytes() for path in folder.iterdir()]
         kept, steps = fewest(hostile.TARGETS[target], inputs)
         save(target, kept)
         files = Counter(
@@ -78,16 +78,16 @@ def main(datagrams: int, target: str, seed: int, keep: bool, replay: Path | None
             for name, _ in {(name, line) for name, _, line in steps}
         )
         click.echo(
-            f"{len(kept)} inputs kept, {len(steps)} steps from line to line; lines reached: "
+            f"{len(kept)} inputs kept, covering {len(steps)} line transitions; lines covered: "
             + ", ".join(f"{name} {count}" for name, count in sorted(files.items()))
         )
 
 
-def _tell(total: Counter[str], seconds: float) -> None:
+def _print_summary(total: Counter[str], seconds: float) -> None:
     count = hostile.datagrams(total)
     click.echo(
         f"{count} datagrams in {total['inputs']} inputs, {seconds:.0f} s, "
-        f"{count / seconds:.0f} a second: "
+        f"{count / seconds:.0f} per second: "
         + ", ".join(f"{name} {number}" for name, number in sorted(hostile.seen(total).items()))
     )
 

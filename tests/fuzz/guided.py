@@ -1,12 +1,10 @@
-"""Lets libFuzzer, through atheris, look for inputs that reach something new in hamgr.
+"""Run libFuzzer, through atheris, on one target.
 
-A process of its own, started by `tests.fuzz`: libFuzzer never returns, and what it sees of the
-code is built in while that is imported.
+    python tests/fuzz/guided.py TARGET DATAGRAMS STATISTICS [libFuzzer arguments]
 
-    python tests/fuzz/guided.py TARGET DATAGRAMS FIGURES [libFuzzer's arguments]
-
-ends after so many datagrams, with the figures as JSON. With no DATAGRAMS (0) it does what
-libFuzzer's arguments say.
+The process exits after DATAGRAMS datagrams and writes its counters to the file STATISTICS as JSON.
+If DATAGRAMS is 0, only the libFuzzer arguments limit the run. This is a separate process because
+libFuzzer never returns and must instrument hamgr while it is being imported.
 """
 
 import json
@@ -20,23 +18,23 @@ import atheris
 with atheris.instrument_imports(include=["hamgr"]):
     from tests.fuzz import hostile
 
-FIGURES_EVERY = 10_000
+SAVE_EVERY = 10_000
 
 
-def main(target: str, datagrams: int, figures: Path, arguments: list[str]) -> None:
+def main(target: str, datagrams: int, statistics: Path, arguments: list[str]) -> None:
     kind, total = hostile.TARGETS[target], Counter[str]()
     hostile.engines()
 
-    def once(data: bytes) -> None:
+    def run_input(data: bytes) -> None:
         total.update(hostile.seen(hostile.play(kind, data)))
         total["inputs"] += 1
-        over = datagrams and hostile.datagrams(total) >= datagrams
-        if over or total["inputs"] % FIGURES_EVERY == 0:
-            figures.write_text(json.dumps(total))
-        if over:
-            os._exit(0)  # new inputs are on disk already, and libFuzzer knows no other end
+        finished = datagrams and hostile.datagrams(total) >= datagrams
+        if finished or total["inputs"] % SAVE_EVERY == 0:
+            statistics.write_text(json.dumps(total))
+        if finished:
+            os._exit(0)  # libFuzzer has no API to stop, and has already saved its new inputs.
 
-    atheris.Setup([sys.argv[0], *arguments], once)
+    atheris.Setup([sys.argv[0], *arguments], run_input)
     atheris.Fuzz()
 
 

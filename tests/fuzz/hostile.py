@@ -1,8 +1,7 @@
-"""A node among peers that cannot be trusted: what must hold, whatever arrives.
+"""The fuzz targets: a node that receives arbitrary datagrams, and its invariants.
 
-A script's datagrams arrive at the receiving end of a real transport, and go on from there to what
-the node knows (`Receiver`: cheap, so that the decoding sees many), or to its whole engine
-(`Victim`). What does not hold is an AssertionError, or whatever was raised.
+Datagrams pass through a real `UdpTransport`. `Receiver` then updates only the cluster view, which
+is fast. `Victim` runs the whole engine. Any exception is a failure.
 """
 
 import pickle
@@ -37,14 +36,14 @@ GROUPS = frozenset(group.name for group in SPEC.groups)
 ADDRESSES = {"n1": ("10.0.0.1",), "n2": ("10.0.0.2",), "n3": ("10.0.0.3",)}
 STEPS_MAX = 64
 WRITES_LOST = 4
-"""One of so many answers of ZooKeeper is lost."""
+"""The response to every n-th ZooKeeper write is lost."""
 
 
 class Receiver:
-    """Takes heartbeats in as the engine does, and decides nothing.
+    """Passes heartbeats to a cluster view, without making decisions.
 
-    Nothing raises; what is kept of a heartbeat is in range, and nothing is kept of nodes and
-    groups that do not exist (rule 1).
+    It checks that stored values are in range and that nothing is stored for unknown nodes or groups
+    (rule 3.4).
     """
 
     def __init__(self, script: Script) -> None:
@@ -53,20 +52,20 @@ class Receiver:
         self._begin(script)
 
     def _begin(self, script: Script) -> None:
-        known = self.view
-        self.transport = UdpTransport(known.node, ADDRESSES, 7410, WIRE, self.post)
-        heard = {name: peer.heartbeat for name, peer in known.detector.peers.items()}
-        self.peers = Peers(script, known.node, self.now, heard)
+        view = self.view
+        self.transport = UdpTransport(view.node, ADDRESSES, 7410, WIRE, self.post)
+        heartbeats = {name: peer.heartbeat for name, peer in view.detector.peers.items()}
+        self.peers = Peers(script, view.node, self.now, heartbeats)
 
     def step(self) -> None:
-        """Let time pass, and one datagram arrive."""
+        """Advance the time and deliver one datagram."""
         self.now += self.peers.wait()
         self.peers.now = self.now
         peer, ring, datagram = self.peers.next()
         before = self.transport._counters["received"]
         self.transport._take(datagram, ring, peer)
         if self.transport._counters["received"] > before:
-            self.peers.was_heard(peer)
+            self.peers.accepted(peer)
 
     def post(self, event: ev.Event) -> None:
         assert isinstance(event, ev.HeartbeatReceived)
@@ -74,55 +73,64 @@ class Receiver:
         self.view.detector.suspect_unreachable(self.now)
 
     def check(self) -> None:
-        """Look at what is left when the script is over."""
-        known = self.view
-        assert known.groups.epochs.keys() <= GROUPS and known.detector.peers.keys() <= {*NODES}
-        said = [(node, group) for group, words in known.groups.reports.items() for node in words]
-        for node, group in (*said, *known.groups._released):
+        """Check the invariants at the end of the script."""
+        view = self.view
+        assert view.groups.epochs.keys() <= GROUPS and view.detector.peers.keys() <= {*NODES}
+        reported = [(node, group) for group, nodes in view.groups.reports.items() for node in nodes]
+        for node, group in (*reported, *view.groups._released):
             assert node in NODES and group in GROUPS
-        for peer in known.detector.peers.values():
-            hearing = peer.reassembler
-            assert all(number < hearing._key[2] <= FRAGMENTS_MAX for number in hearing._fragments)
+        for peer in view.detector.peers.values():
+            count = peer.reassembler._key[2]
+            assert all(index < count <= FRAGMENTS_MAX for index in peer.reassembler._fragments)
             assert peer.suspected <= peer.known
 
 
 def seeds() -> tuple[bytes, ...]:
-    """Return inputs to begin with: what the nodes of a cluster say after a crash, with few groups
-    and with many; a credit from the future; a name that is no text."""
+    """Return the initial inputs.
+
+    They contain real heartbeats after a crash, with few and with many groups, an ack with a future
+    time, and a name with invalid UTF-8.
+    """
     many = tuple(GroupSpec(name=f"group-{number:02}", nodes=NODES) for number in range(24))
-    found = []
+    inputs = []
     for spec in (SPEC, replace(SPEC, groups=many)):
         cluster = settled(Cluster(spec))
         cluster.crash("n1")
         cluster.advance(400 * MILLISECOND)
         for node in ("n2", "n3"):
             sent = cluster.engines[node].heartbeats.build(["n1"], cluster.now)
-            bodies = [msgspec.msgpack.encode(one.heartbeat) for one in sent]
-            # A Victim's script begins with the choice of its engine.
-            found += [b"".join(map(saying, bodies)), bytes(1) + b"".join(map(saying, bodies))]
+            bodies = [msgspec.msgpack.encode(item.heartbeat) for item in sent]
+            # The first byte of a `Victim` script selects the engine.
+            inputs += [b"".join(map(saying, bodies)), bytes(1) + b"".join(map(saying, bodies))]
     future = replace(FIRST, sender="n2", sequence=2**31, echo=Echo(1, 1, NEVER - 1, True))
-    found += [bytes((one,)) + saying(msgspec.msgpack.encode(future)) for one in range(3)]
-    no_text = msgspec.msgpack.encode(replace(FIRST, sender="zz")).replace(b"zz", b"\xff\xfe")
-    return (*found, saying(no_text), bytes(1) + saying(no_text))
+    inputs += [bytes((item,)) + saying(msgspec.msgpack.encode(future)) for item in range(3)]
+    invalid_name = msgspec.msgpack.encode(replace(FIRST, sender="zz")).replace(b"zz", b"\xff\xfe")
+    return (*inputs, saying(invalid_name), bytes(1) + saying(invalid_name))
 
 
 @cache
 def engines() -> tuple[tuple[bytes, Instant], ...]:
-    """Pickled engines: of holder and leader, heir, third node; of one that lost ZooKeeper, and one
-    that has just started."""
+    """Return pickled engines with their current time.
+
+    They are a holder and leader, a successor, a third node, a node without ZooKeeper and a node
+    that has just started.
+    """
     cluster = settled(Cluster(SPEC))
-    found = [pickle.dumps(cluster.engines[node]) for node in NODES]
+    pickles = [pickle.dumps(cluster.engines[node]) for node in NODES]
     cluster.disconnect("n2")
-    found += [pickle.dumps(cluster.engines["n2"]), pickle.dumps(Engine(SPEC, "n1", 1, cluster.now))]
-    return tuple((one, cluster.now) for one in found)
+    pickles += [
+        pickle.dumps(cluster.engines["n2"]),
+        pickle.dumps(Engine(SPEC, "n1", 1, cluster.now)),
+    ]
+    return tuple((pickled, cluster.now) for pickled in pickles)
 
 
 class Victim(Receiver):
-    """A whole engine, for which ZooKeeper, services and addresses do what it wants.
+    """Runs a whole engine, and completes its effects immediately.
 
-    Nothing raises; the engine wakes in time; what it says fits, and arrives as it was said; nothing
-    starts before the switch is armed (rule 14); and no lease is longer than credits or a claim
-    allow (rules 4, 6).
+    It checks that the engine's deadline lies in the future, that outgoing heartbeats can be
+    encoded, that no group starts before the deadman is armed (rule 14.2), and that the lease never
+    exceeds its maximum length (rules 4, 6).
     """
 
     def __init__(self, script: Script) -> None:
@@ -132,7 +140,7 @@ class Victim(Receiver):
         self._begin(script)
         self._version = 1000
         self._armed = {
-            name for name, rights in self.engine.controller.groups.items() if rights.local.armed
+            name for name, group in self.engine.controller.groups.items() if group.local.armed
         }
 
     def step(self) -> None:
@@ -155,8 +163,8 @@ class Victim(Receiver):
 
     def _carry_out(self, effect: fx.Effect) -> list[ev.Event]:
         match effect:
-            case fx.SendHeartbeat(to=to, heartbeat=said):
-                assert WIRE.decode(WIRE.encode(said, to), to) == said
+            case fx.SendHeartbeat(to=to, heartbeat=heartbeat):
+                assert WIRE.decode(WIRE.encode(heartbeat, to), to) == heartbeat
             case fx.ArmDeadman(group=group):
                 self._armed.add(group)
             case fx.DisarmDeadman(group=group):
@@ -190,23 +198,25 @@ class Victim(Receiver):
         )
 
     def _check_lease(self) -> None:
-        seat, timing = self.engine.lease_manager, self.view.timing
-        if seat.state in LEASED_STATES:
-            most = (
-                timing.lease if seat.state is not LeaseState.ZK_LEASE else timing.zk_lease_validity
+        lease_manager, timing = self.engine.lease_manager, self.view.timing
+        if lease_manager.state in LEASED_STATES:
+            longest = (
+                timing.lease
+                if lease_manager.state is not LeaseState.ZK_LEASE
+                else timing.zk_lease_validity
             )
-            assert seat.deadline <= self.now + most
+            assert lease_manager.deadline <= self.now + longest
 
 
 TARGETS = {"wire": Receiver, "engine": Victim}
 
 
 def play(target: type[Receiver], data: bytes) -> Counter[str]:
-    """Carry out one input; return how many datagrams were received, and dropped for each reason."""
+    """Run one input. Return the transport's counters."""
     script = Script(data)
     node = target(script)
     for _ in range(STEPS_MAX):
-        if script.is_over:
+        if script.is_exhausted:
             break
         node.step()
     node.check()
@@ -214,7 +224,7 @@ def play(target: type[Receiver], data: bytes) -> Counter[str]:
 
 
 def seen(counters: Counter[str]) -> Counter[str]:
-    """Return what became of datagrams: received, or why they were dropped."""
+    """Return only the counters of received and dropped datagrams."""
     return Counter(
         {
             name: count
@@ -225,5 +235,5 @@ def seen(counters: Counter[str]) -> Counter[str]:
 
 
 def datagrams(total: Counter[str]) -> int:
-    """Return how many there were."""
+    """Return the total number of received and dropped datagrams."""
     return seen(total).total()

@@ -1,4 +1,4 @@
-"""What an input reaches in hamgr, line by line; and the fewest inputs that reach the same."""
+"""Line coverage of fuzz inputs, and corpus minimization."""
 
 import sys
 from collections.abc import Iterable
@@ -11,11 +11,11 @@ from tests.fuzz.hostile import Receiver, play
 
 PACKAGE = str(Path(hamgr.__file__).parent)
 Step = tuple[str, int, int]
-"""File, line, and the line after it in the same call; 0 at the beginning."""
+"""A line transition: file, previous line (0 on function entry) and current line."""
 
 
 def reached(target: type[Receiver], data: bytes) -> frozenset[Step]:
-    """Return every step from line to line that an input takes."""
+    """Return all line transitions in hamgr that an input executes."""
     steps: set[Step] = set()
 
     def called(frame: FrameType, _: str, __: Any) -> Any:
@@ -24,30 +24,30 @@ def reached(target: type[Receiver], data: bytes) -> frozenset[Step]:
             return None
         before = 0
 
-        def ran(frame: FrameType, what: str, _: Any) -> Any:
+        def ran(frame: FrameType, event: str, _: Any) -> Any:
             nonlocal before
-            if what == "line":
+            if event == "line":
                 steps.add((name, before, frame.f_lineno))
                 before = frame.f_lineno
             return ran
 
         return ran
 
-    former = sys.gettrace()
+    previous = sys.gettrace()
     sys.settrace(called)
     try:
         play(target, data)
     finally:
-        sys.settrace(former)
+        sys.settrace(previous)
     return frozenset(steps)
 
 
 def fewest(target: type[Receiver], inputs: Iterable[bytes]) -> tuple[list[bytes], frozenset[Step]]:
-    """Return inputs, short ones first, of which each takes a step that none before it takes."""
+    """Return a minimized corpus and its coverage. Shorter inputs are preferred."""
     kept, steps = list[bytes](), frozenset[Step]()
-    for data in sorted(inputs, key=lambda one: (len(one), one)):
-        found = reached(target, data)
-        if not found <= steps:
+    for data in sorted(inputs, key=lambda data: (len(data), data)):
+        covered = reached(target, data)
+        if not covered <= steps:
             kept.append(data)
-            steps |= found
+            steps |= covered
     return kept, steps

@@ -1,9 +1,8 @@
-"""What the bytes of a fuzz input mean: a script of datagrams that arrive at one node.
+"""Interprets a fuzz input as a script of datagrams that arrive at one node.
 
-Each step lets time pass and makes one datagram: any bytes, one of ours in which something is
-damaged, an authentic body of any bytes, or an authentic heartbeat of a peer in which some fields
-are what the script says. So a fuzzer that knows nothing of keys gets behind the MAC, and one that
-changes bytes at random mostly makes another script. Whatever bytes there are, they are a script.
+Each step advances the time and produces one datagram. It can be arbitrary bytes, a corrupted
+heartbeat, an arbitrary body with a valid MAC, or a valid heartbeat with some fields replaced. The
+fuzzer thus gets past the MAC without knowing the key. Every byte string is a valid script.
 """
 
 from collections.abc import Callable
@@ -21,13 +20,14 @@ from hamgr.model.heartbeat import (
     Relay,
     Suspicion,
 )
+from hamgr.model.reasons import Code
 from hamgr.model.records import EPOCHS_SKIPPED
 from hamgr.model.types import MILLISECOND, NEVER, SECOND, Duration, Instant, LeaseId, LeaseState
 
 WIRE = HeartbeatCodec("t", [b"k" * 32])
 NODES = ("n1", "n2", "n3")
 NAMES = (*NODES, "n9", "crm", "erp", "fenced", "strange", "", "n" * 60, "\0", "c1", "c2")
-MEMBERS = ("", *(standing.value for standing in LeaseState), "king")
+LEASE_STATES = ("", *(state.value for state in LeaseState), "invalid")
 NUMBERS = (
     0,
     1,
@@ -81,23 +81,23 @@ _ENCODE = msgspec.msgpack.Encoder().encode
 
 
 def signed(body: bytes, to: str) -> bytes:
-    """Any body, as a peer with the key would send it."""
+    """Return an authentic datagram with an arbitrary body."""
     return WIRE._header + WIRE._mac(WIRE._signing_key, WIRE._header, to, body) + body
 
 
 def saying(body: bytes) -> bytes:
-    """Return the step in which the first peer sends just this authentic body, for a seed."""
+    """Return a script step in which the first peer sends this body with a valid MAC."""
     return bytes((5, 2, 0)) + len(body).to_bytes(2) + body
 
 
 class Script:
-    """Reads an input; past its end everything is zero."""
+    """Reads values from a fuzz input. Reads past the end return zeros."""
 
     def __init__(self, data: bytes) -> None:
         self._data, self._at = data, 0
 
     @property
-    def is_over(self) -> bool:
+    def is_exhausted(self) -> bool:
         return self._at >= len(self._data)
 
     def byte(self) -> int:
@@ -109,39 +109,39 @@ class Script:
         return self._data[self._at - count : self._at]
 
     def some(self) -> bytes:
-        """As many bytes as the two before them say, up to a little more than fit a datagram."""
+        """Read a two-byte length and then that many bytes, up to just over `DATAGRAM_MAX`."""
         return self.take(int.from_bytes(self.take(2)) % (DATAGRAM_MAX + 2))
 
     def pick(self, table: tuple[Any, ...]) -> Any:
         return table[self.byte() % len(table)]
 
-    def list(self, one: Callable[[], Any]) -> tuple[Any, ...]:
-        return tuple([one() for _ in range(self.byte() % 5)])
+    def list(self, read_item: Callable[[], Any]) -> tuple[Any, ...]:
+        return tuple([read_item() for _ in range(self.byte() % 5)])
 
 
 class Peers:
-    """The peers of one node, any of which the script may have say anything."""
+    """Generates the datagrams that a node's peers send, as directed by a script."""
 
     def __init__(
-        self, script: Script, node: str, now: Instant, heard: dict[str, Heartbeat | None]
+        self, script: Script, node: str, now: Instant, heartbeats: dict[str, Heartbeat | None]
     ) -> None:
         self.script, self.node, self.now = script, node, now
         self.lease_id = LeaseId(1, 1)
-        """What the node counts as its own life: an echo names it."""
-        self._said = {
-            peer: said or msgspec.structs.replace(FIRST, sender=peer)
-            for peer, said in heard.items()
+        """The receiving node's lease ID, for use in echoes."""
+        self._accepted = {
+            peer: heartbeat or msgspec.structs.replace(FIRST, sender=peer)
+            for peer, heartbeat in heartbeats.items()
         }
-        self._saying = FIRST
+        self._current = FIRST
 
     def wait(self) -> Duration:
-        """How much time passes before the next datagram."""
+        """Return the time until the next datagram."""
         return WAITS[self.script.byte() % len(WAITS)]
 
     def next(self) -> tuple[str, int, bytes]:
-        """Return from whose address a datagram comes, on which ring, and the datagram."""
-        kind, peer = self.script.byte(), self.script.pick(tuple(self._said))
-        self._saying = self._said[peer]
+        """Return the next datagram as (source peer, ring, bytes)."""
+        kind, peer = self.script.byte(), self.script.pick(tuple(self._accepted))
+        self._current = self._accepted[peer]
         match kind & 7:
             case 0:
                 datagram = self.script.some()
@@ -153,29 +153,29 @@ class Peers:
                 datagram = signed(self._body()[:BODY_MAX], self.node)
         return peer, kind >> 3 & 1, datagram
 
-    def was_heard(self, peer: str) -> None:
-        """What this peer said last was a heartbeat: its later ones build on it."""
-        self._said[peer] = self._saying
+    def accepted(self, peer: str) -> None:
+        """Record that the peer's last datagram was accepted. Later heartbeats are based on it."""
+        self._accepted[peer] = self._current
 
     def _damaged(self) -> bytes:
-        datagram = bytearray(signed(_ENCODE(self._saying), self.node))
+        datagram = bytearray(signed(_ENCODE(self._current), self.node))
         at = self.script.byte() % 64
         patch = self.script.take(1 + self.script.byte() % 24)
         datagram[at : at + len(patch)] = patch
         return bytes(datagram)
 
     def _body(self) -> bytes:
-        """A heartbeat as this peer said it last, but for time, number, echo and some fields."""
+        """Return the last heartbeat with a new time, sequence and echo, and random changes."""
         changes: dict[str, Any] = {
-            "sequence": self._saying.sequence + 1,
+            "sequence": self._current.sequence + 1,
             "sent": self.now,
             "echo": Echo(*self.lease_id, self.now - MILLISECOND, True),
         }
         for _ in range(self.script.byte() % 8):
             field = self.script.pick(FIELDS)
             changes[field] = self._value(field)
-        self._saying = msgspec.structs.replace(self._saying, **changes)
-        return _ENCODE(self._saying)
+        self._current = msgspec.structs.replace(self._current, **changes)
+        return _ENCODE(self._current)
 
     def _value(self, field: str) -> Any:
         script = self.script
@@ -183,7 +183,7 @@ class Peers:
             case "cluster" | "sender" | "config" | "version":
                 return script.pick(NAMES)
             case "lease_state":
-                return script.pick(MEMBERS)
+                return script.pick(LEASE_STATES)
             case "is_reply" | "expired" | "zk_usable" | "misses" | "shutting_down":
                 return bool(script.byte() & 1)
             case "echo":
@@ -195,7 +195,7 @@ class Peers:
                     )
                 )
             case "groups":
-                return script.list(self._word)
+                return script.list(self._report)
             case "suspicions":
                 return script.list(
                     lambda: Suspicion(script.pick(NAMES), self._number(), self._number())
@@ -218,21 +218,23 @@ class Peers:
                 return script.list(lambda: script.pick(NAMES))
         return self._number()
 
-    def _word(self) -> GroupReport:
+    def _report(self) -> GroupReport:
         flags = self.script.byte()
-        fit, armed, up, failed, waits, stuck = (bool(flags >> bit & 1) for bit in range(6))
+        eligible, armed, up, failed, waiting, stop_failed = (
+            bool(flags >> bit & 1) for bit in range(6)
+        )
         return GroupReport(
-            self.script.pick(NAMES),
-            self._number(),
-            self._number(),
-            fit,
-            armed,
-            up,
-            failed,
-            self._number(),
-            self.script.pick(NAMES),
-            waits,
-            stuck,
+            group=self.script.pick(NAMES),
+            epoch=self._number(),
+            released=self._number(),
+            eligible=eligible,
+            armed=armed,
+            up=up,
+            failed=failed,
+            score=self._number(),
+            reason=Code.ZK_UNSAFE_TIMING(detail=self.script.pick(NAMES)),
+            waiting=waiting,
+            stop_failed=stop_failed,
         )
 
     def _number(self) -> int:

@@ -1,4 +1,4 @@
-"""The arithmetic of leases and of counting voters, for any history (rules 4, 6, 9, 23, 24)."""
+"""Property tests for lease deadlines and quorum arithmetic (rules 4, 6, 9, 23, 24)."""
 
 from collections.abc import Sequence
 
@@ -14,45 +14,45 @@ OWN = "n1"
 NAMES = (OWN, "n2", "n3", "n4", "n5", "n6", "n7")
 LENGTHS = st.sampled_from((100, 280, 300, 1000))
 voters = st.lists(st.sampled_from(NAMES), min_size=1, max_size=7, unique=True).map(tuple)
-electorates = st.builds(Quorum, voters, st.just(()) | voters)
-accusers = st.lists(st.sampled_from((*NAMES, "worker")), max_size=7, unique=True)
+quorums = st.builds(Quorum, voters, st.just(()) | voters)
+suspecters = st.lists(st.sampled_from((*NAMES, "worker")), max_size=7, unique=True)
 
 
-class Credited:
-    """A lease, and beside it every credit that it was given, as plainly as can be."""
+class LeaseModel:
+    """A `Lease`, together with a plain list of its acks as a reference model."""
 
     def __init__(self, length: Duration) -> None:
         self.lease, self.now = Lease(length), 1000
         self.changes: list[tuple[Instant, Duration]] = [(0, length)]
-        self.credits: list[tuple[str, Instant]] = []
+        self.acks: list[tuple[str, Instant]] = []
 
     def step(self, kind: str, voter: str, back: int, length: Duration) -> None:
-        """Some time passes; then the length changes, the round, or a credit comes for the past."""
+        """Advance the time, then change the length, reset the lease, or add an ack."""
         self.now += back % 50
         if kind == "length":
             self.lease.set_length(length, self.now)
             self.changes.append((self.now, length))
         elif kind == "generation":
             self.lease.reset()
-            self.credits.clear()
+            self.acks.clear()
         else:
             sent = max(0, self.now - back)
             self.lease.add_ack(voter, sent)
-            self.credits.append((voter, sent))
+            self.acks.append((voter, sent))
 
     def expiry(self, voter: str) -> Instant:
-        """Each heartbeat named a length: that which was in use when it was sent (rule 24)."""
-        named = [
+        """Return when a voter's acks expire, each by the length in use when it was sent."""
+        expiries = [
             sent + next(length for since, length in reversed(self.changes) if since <= sent)
-            for by, sent in self.credits
+            for by, sent in self.acks
             if by == voter
         ]
-        return max(named, default=0)
+        return max(expiries, default=0)
 
 
 steps = st.lists(
     st.tuples(
-        st.sampled_from(("credit", "credit", "credit", "length", "generation")),
+        st.sampled_from(("ack", "ack", "ack", "length", "generation")),
         st.sampled_from(NAMES),
         st.integers(0, 600),
         LENGTHS,
@@ -61,126 +61,126 @@ steps = st.lists(
 )
 
 
-def _credited(length: Duration, story: Sequence[tuple[str, str, int, Duration]]) -> Credited:
-    acked = Credited(length)
-    for step in story:
-        acked.step(*step)
-    return acked
+def _replay(length: Duration, history: Sequence[tuple[str, str, int, Duration]]) -> LeaseModel:
+    model = LeaseModel(length)
+    for step in history:
+        model.step(*step)
+    return model
 
 
 @example(
     100,
-    [("length", OWN, 10, 1000), ("length", OWN, 10, 300), ("credit", "n2", 90, 100)],
+    [("length", OWN, 10, 1000), ("length", OWN, 10, 300), ("ack", "n2", 90, 100)],
     Quorum(("n1", "n2", "n3")),
 )
-@given(LENGTHS, steps, electorates)
-def test_rules_4_and_24_until_the_deadline_a_majority_of_credits_is_in_force_and_not_after(
-    length: Duration, story: list[tuple[str, str, int, Duration]], quorum: Quorum
+@given(LENGTHS, steps, quorums)
+def test_rules_4_and_24_lease_is_valid_exactly_while_a_majority_of_acks_is(
+    length: Duration, history: list[tuple[str, str, int, Duration]], quorum: Quorum
 ) -> None:
-    """A credit lasts from the send time, for the lease that its heartbeat named, no longer."""
-    acked = _credited(length, story)
-    deadline = acked.lease.ack_deadline(quorum, OWN)
-    at = {voter: acked.expiry(voter) for voter in quorum.names if voter != OWN}
-    for instant in {0, acked.now, *at.values(), *(one - 1 for one in at.values() if one)}:
-        backers = [OWN, *(voter for voter, expiry in at.items() if expiry > instant)]
-        assert (instant < deadline) == quorum.is_majority(backers), instant
+    """An ack lasts from the send time, for the lease length announced in that heartbeat."""
+    model = _replay(length, history)
+    deadline = model.lease.ack_deadline(quorum, OWN)
+    at = {voter: model.expiry(voter) for voter in quorum.names if voter != OWN}
+    for instant in {0, model.now, *at.values(), *(expiry - 1 for expiry in at.values() if expiry)}:
+        ackers = [OWN, *(voter for voter, expiry in at.items() if expiry > instant)]
+        assert (instant < deadline) == quorum.is_majority(ackers), instant
 
 
-@given(LENGTHS, steps, electorates)
-def test_rule_4_no_lease_on_credits_is_longer_than_the_longest_length_named(
-    length: Duration, story: list[tuple[str, str, int, Duration]], quorum: Quorum
+@given(LENGTHS, steps, quorums)
+def test_rule_4_acks_never_outlast_the_longest_announced_length(
+    length: Duration, history: list[tuple[str, str, int, Duration]], quorum: Quorum
 ) -> None:
     assume(quorum.acks_needed(OWN) > 0)
-    acked = _credited(length, story)
-    longest = max(length for _, length in acked.changes)
-    newest = max((sent for _, sent in acked.credits), default=-longest)
-    assert acked.lease.deadline(quorum, OWN) <= max(0, newest + longest)
+    model = _replay(length, history)
+    longest = max(length for _, length in model.changes)
+    newest = max((sent for _, sent in model.acks), default=-longest)
+    assert model.lease.deadline(quorum, OWN) <= max(0, newest + longest)
 
 
-@given(LENGTHS, steps, electorates, st.sampled_from(NAMES), st.integers(0, 600))
-def test_a_credit_more_never_shortens_a_lease_nor_does_an_older_one_change_it(
+@given(LENGTHS, steps, quorums, st.sampled_from(NAMES), st.integers(0, 600))
+def test_additional_ack_never_shortens_the_lease_and_an_older_ack_changes_nothing(
     length: Duration,
-    story: list[tuple[str, str, int, Duration]],
+    history: list[tuple[str, str, int, Duration]],
     quorum: Quorum,
     voter: str,
     back: int,
 ) -> None:
-    acked = _credited(length, story)
-    before = acked.lease.ack_deadline(quorum, OWN)
-    acked.step("credit", voter, back, length)
-    after = acked.lease.ack_deadline(quorum, OWN)
+    model = _replay(length, history)
+    before = model.lease.ack_deadline(quorum, OWN)
+    model.step("ack", voter, back, length)
+    after = model.lease.ack_deadline(quorum, OWN)
     assert after >= before
-    acked.lease.add_ack(voter, max(0, acked.now - back - 1000))
-    assert acked.lease.ack_deadline(quorum, OWN) == after
+    model.lease.add_ack(voter, max(0, model.now - back - 1000))
+    assert model.lease.ack_deadline(quorum, OWN) == after
 
 
-@given(LENGTHS, steps, electorates, electorates)
-def test_rule_23_other_voters_count_from_the_moment_they_are_asked_for(
+@given(LENGTHS, steps, quorums, quorums)
+def test_rule_23_cached_deadline_is_recomputed_for_another_quorum(
     length: Duration,
-    story: list[tuple[str, str, int, Duration]],
-    one: Quorum,
+    history: list[tuple[str, str, int, Duration]],
+    first: Quorum,
     other: Quorum,
 ) -> None:
-    acked, fresh = _credited(length, story), _credited(length, story)
-    acked.lease.ack_deadline(one, OWN)
-    assert acked.lease.ack_deadline(other, OWN) == fresh.lease.ack_deadline(other, OWN)
+    model, fresh = _replay(length, history), _replay(length, history)
+    model.lease.ack_deadline(first, OWN)
+    assert model.lease.ack_deadline(other, OWN) == fresh.lease.ack_deadline(other, OWN)
 
 
-@given(LENGTHS, steps, electorates, st.lists(st.integers(0, 2000), max_size=4))
-def test_rule_6_a_claim_counts_to_the_last_answer_and_credits_count_beside_it(
+@given(LENGTHS, steps, quorums, st.lists(st.integers(0, 2000), max_size=4))
+def test_rule_6_deadline_is_the_later_of_zk_lease_and_acks(
     length: Duration,
-    story: list[tuple[str, str, int, Duration]],
+    history: list[tuple[str, str, int, Duration]],
     quorum: Quorum,
-    claims: list[int],
+    zk_deadlines: list[int],
 ) -> None:
-    lease = _credited(length, story).lease
-    credits = lease.ack_deadline(quorum, OWN)
-    for until in claims:
+    lease = _replay(length, history).lease
+    acks = lease.ack_deadline(quorum, OWN)
+    for until in zk_deadlines:
         lease.extend_zk_lease(until)
-    assert lease.deadline(quorum, OWN) == max(0, credits, *claims, 0)
+    assert lease.deadline(quorum, OWN) == max(0, acks, *zk_deadlines, 0)
     lease.reset()
     needed = quorum.acks_needed(OWN)
-    assert lease.deadline(quorum, OWN) == (0 if needed > 0 else NEVER), "they die with it"
+    assert lease.deadline(quorum, OWN) == (0 if needed > 0 else NEVER), "a reset discards both"
 
 
-@given(electorates, st.sampled_from((*NAMES, "worker")), accusers)
-def test_rule_9_whoever_is_blocked_has_no_majority_without_its_accusers(
+@given(quorums, st.sampled_from((*NAMES, "worker")), suspecters)
+def test_rule_9_node_is_evicted_exactly_if_the_remaining_voters_are_no_majority(
     quorum: Quorum, node: str, suspected_by: list[str]
 ) -> None:
-    """In the old set and in the new (rule 23); and whoever is not, would have one in either."""
-    free = {node} | {*NAMES} - {*suspected_by}
-    has = [Quorum(names).is_majority(free) for names in (quorum.names, quorum.outgoing) if names]
-    assert quorum.evicts(node, suspected_by) == (not any(has))
+    """During a change of voters, neither set may have a majority left (rule 23.5)."""
+    remaining = {node} | {*NAMES} - {*suspected_by}
+    has_majority = [
+        Quorum(names).is_majority(remaining) for names in (quorum.names, quorum.outgoing) if names
+    ]
+    assert quorum.evicts(node, suspected_by) == (not any(has_majority))
 
 
-@given(electorates, st.sampled_from((*NAMES, "worker")), accusers, accusers)
-def test_rule_9_an_accuser_more_unblocks_nobody_and_nobody_blocks_itself(
-    quorum: Quorum, node: str, some: list[str], more: list[str]
+@given(quorums, st.sampled_from((*NAMES, "worker")), suspecters, suspecters)
+def test_rule_9_eviction_survives_more_suspicions_and_ignores_self_suspicion(
+    quorum: Quorum, node: str, nodes: list[str], more: list[str]
 ) -> None:
-    if quorum.evicts(node, some):
-        assert quorum.evicts(node, [*some, *more])
-        assert quorum.evicts(node, [one for one in some if one != node])
+    if quorum.evicts(node, nodes):
+        assert quorum.evicts(node, [*nodes, *more])
+        assert quorum.evicts(node, [name for name in nodes if name != node])
 
 
-@given(voters, accusers)
-def test_two_majorities_of_one_set_share_a_voter(names: tuple[str, ...], some: list[str]) -> None:
+@given(voters, suspecters)
+def test_two_majorities_share_a_voter(names: tuple[str, ...], nodes: list[str]) -> None:
     quorum = Quorum(names)
-    others = [name for name in names if name not in some]
-    assert not (quorum.is_majority(some) and quorum.is_majority(others))
+    others = [name for name in names if name not in nodes]
+    assert not (quorum.is_majority(nodes) and quorum.is_majority(others))
 
 
 @example(280_000_000)
 @given(st.integers(1, 60 * SECOND))
-def test_rule_24_detection_and_lease_follow_from_each_other_safely(lease: Duration) -> None:
-    detection = min_failure_timeout(lease)
-    assert detection * 10 >= lease * 12, "a clock that runs 8 % off on either side"
-    assert lease - 2 <= max_lease(detection) <= lease
-    faults = timing_violations(
-        Timing(interval=lease // 3, lease=lease, failure_timeout=detection, lease_ttl=5 * detection)
+def test_rule_24_min_failure_timeout_and_max_lease_are_inverse_and_safe(lease: Duration) -> None:
+    timeout = min_failure_timeout(lease)
+    assert timeout * 10 >= lease * 12, "both clocks may be off by 8%"
+    assert lease - 2 <= max_lease(timeout) <= lease
+    violations = timing_violations(
+        Timing(interval=lease // 3, lease=lease, failure_timeout=timeout, lease_ttl=5 * timeout)
     )
-    assert {name for name, _ in faults} <= {"interval"}
+    assert {name for name, _ in violations} <= {"interval"}
     assert timing_violations(
-        Timing(
-            interval=lease // 3, lease=lease, failure_timeout=detection - 1, lease_ttl=5 * detection
-        )
+        Timing(interval=lease // 3, lease=lease, failure_timeout=timeout - 1, lease_ttl=5 * timeout)
     )

@@ -1,4 +1,4 @@
-"""Many groups and long names: every heartbeat fits its datagrams, and nothing stays unsaid."""
+"""With many groups and long names, heartbeats are fragmented and no report is lost."""
 
 from itertools import permutations
 
@@ -27,26 +27,28 @@ NODES = tuple(f"a-node-whose-name-is-as-long-as-{number}"[-32:] for number in ra
 GROUPS = tuple(f"a-group-whose-name-is-as-long-{number:02}"[-32:] for number in range(1, 41))
 
 
-class Listening(Cluster):
-    """A cluster whose heartbeats are written down, and may get lost."""
+class RecordingCluster(Cluster):
+    """Records all heartbeats, and can drop one fragment index on one link."""
 
     def __init__(self, spec: ClusterSpec) -> None:
         super().__init__(spec)
-        self.said: list[tuple[str, Heartbeat]] = []
-        self.lost_part: tuple[str, str, int] | None = None
-        """Sender, receiver and number of the part that does not arrive."""
+        self.sent: list[tuple[str, Heartbeat]] = []
+        self.lost_fragment: tuple[str, str, int] | None = None
+        """The sender, receiver and index of the fragment to drop."""
 
     def _carry_out(self, node: str, engine: Engine, effect: Effect) -> None:
         if isinstance(effect, SendHeartbeat):
-            self.said.append((effect.to, effect.heartbeat))
-            if self.lost_part == (node, effect.to, effect.heartbeat.fragment):
+            self.sent.append((effect.to, effect.heartbeat))
+            if self.lost_fragment == (node, effect.to, effect.heartbeat.fragment):
                 return
         super()._carry_out(node, engine, effect)
 
 
-def _cluster(nodes: int, groups: int, holders: int = 1, voters: int = len(NODES)) -> Listening:
+def _cluster(
+    nodes: int, groups: int, holders: int = 1, voters: int = len(NODES)
+) -> RecordingCluster:
     names = NODES[:nodes]
-    cluster = Listening(
+    cluster = RecordingCluster(
         ClusterSpec(
             name="t",
             nodes=tuple(NodeSpec(name=name, voter=at < voters) for at, name in enumerate(names)),
@@ -68,9 +70,9 @@ def _starting_at(names: tuple[str, ...], at: int) -> tuple[str, ...]:
 
 def _active_on(cluster: Cluster, node: str) -> set[str]:
     return {
-        one.name
-        for one in snapshot(cluster.engines[node], cluster.now).groups
-        if one.phase == "active"
+        item.name
+        for item in snapshot(cluster.engines[node], cluster.now).groups
+        if item.phase == "active"
     }
 
 
@@ -84,114 +86,120 @@ def test_many_groups_move_at_once() -> None:
     cluster.advance(SECOND)
     moved = [_active_on(cluster, node) for node in cluster.engines]
     assert set().union(*moved) == groups
-    assert sum(len(one) for one in moved) == len(groups)
+    assert sum(len(item) for item in moved) == len(groups)
 
 
 @pytest.mark.parametrize(
     ("nodes", "groups", "holders", "voters"),
     [(3, 16, 1, 3), (3, 24, 2, 3), (5, 24, 2, 5), (4, 24, 2, 3)],
 )
-def test_in_every_interval_every_voter_tells_every_other_all(
+def test_every_voter_reports_all_epochs_to_every_other_in_each_interval(
     nodes: int, groups: int, holders: int, voters: int
 ) -> None:
-    """A voter that restarts must learn the epochs in use from any other (rule 2)."""
+    """A restarted voter must be able to learn the epochs in use from any other voter (rule 2.5)."""
     cluster = _cluster(nodes, groups, holders, voters)
-    cluster.said.clear()
+    cluster.sent.clear()
     cluster.advance(100 * MILLISECOND)
     for sender, receiver in permutations(NODES[:voters], 2):
-        heard = [
+        received = [
             heartbeat
-            for to, heartbeat in cluster.said
+            for to, heartbeat in cluster.sent
             if (heartbeat.sender, to) == (sender, receiver)
         ]
-        told = {group for heartbeat in heard for group, _ in heartbeat.epochs}
-        told |= {word.group for heartbeat in heard for word in heartbeat.groups if word.epoch}
-        assert told == set(GROUPS[:groups]), f"{receiver} is not told all by {sender}"
+        reported = {group for heartbeat in received for group, _ in heartbeat.epochs}
+        reported |= {
+            report.group for heartbeat in received for report in heartbeat.groups if report.epoch
+        }
+        assert reported == set(GROUPS[:groups]), f"{sender} omits epochs for {receiver}"
 
 
-def test_who_has_no_vote_neither_tells_epochs_nor_is_told() -> None:
+def test_non_voter_neither_sends_nor_receives_epochs() -> None:
     cluster = _cluster(4, 24, 2, 3)
-    cluster.said.clear()
+    cluster.sent.clear()
     cluster.advance(200 * MILLISECOND)
-    to_it = [heartbeat for to, heartbeat in cluster.said if to == NODES[3]]
-    of_it = [heartbeat for _, heartbeat in cluster.said if heartbeat.sender == NODES[3]]
-    assert to_it and of_it
-    assert not any(heartbeat.epochs for heartbeat in (*to_it, *of_it))
+    to_non_voter = [heartbeat for to, heartbeat in cluster.sent if to == NODES[3]]
+    from_non_voter = [heartbeat for _, heartbeat in cluster.sent if heartbeat.sender == NODES[3]]
+    assert to_non_voter and from_non_voter
+    assert not any(heartbeat.epochs for heartbeat in (*to_non_voter, *from_non_voter))
 
 
-def test_a_voter_credits_nobody_of_whom_it_never_heard_a_part() -> None:
-    """That part may speak of an epoch which others have followed since (rule 2)."""
+def test_voter_does_not_ack_while_a_fragment_is_missing() -> None:
+    """The missing fragment may report an outdated epoch (rules 2.4, 2.5)."""
     cluster = _cluster(3, 40)
     first, second, _ = NODES[:3]
-    cluster.lost_part = (first, second, 1)
+    cluster.lost_fragment = (first, second, 1)
     cluster.crash(second)
     cluster.advance(10 * MILLISECOND)
     cluster.boot(second)
     cluster.advance(3 * SECOND)
-    assert not _credits(cluster, second, first)
-    cluster.lost_part = None
+    assert not _acks(cluster, second, first)
+    cluster.lost_fragment = None
     cluster.advance(200 * MILLISECOND)
-    assert _credits(cluster, second, first)
+    assert _acks(cluster, second, first)
 
 
-def test_an_heir_acts_on_the_part_that_makes_the_whole_though_it_says_nothing_new() -> None:
-    """A holder has lapsed and stopped some groups: whether all was said is known with the rest."""
+def test_successor_acts_when_an_unchanged_fragment_completes_the_payload() -> None:
+    """The holder's lease has expired. Its stopped groups count as released only once all fragments
+    have arrived.
+    """
     cluster = _cluster(3, 40)
     first, second, _ = NODES[:3]
-    cluster.said.clear()
+    cluster.sent.clear()
     cluster.advance(110 * MILLISECOND)
-    parts = {
+    fragments = {
         heartbeat.fragment: heartbeat
-        for to, heartbeat in cluster.said
+        for to, heartbeat in cluster.sent
         if (heartbeat.sender, to) == (first, second)
     }
-    assert len(parts) > 1
-    stopped = tuple(replace(word, epoch=0, armed=False, up=False) for word in parts[0].groups)
-    claimed = []
-    for number, part in sorted(parts.items()):
-        said = replace(
-            part,
+    assert len(fragments) > 1
+    stopped = tuple(
+        replace(report, epoch=0, armed=False, up=False) for report in fragments[0].groups
+    )
+    started = []
+    for number, fragment in sorted(fragments.items()):
+        changed = replace(
+            fragment,
             expired=True,
-            payload_id=part.payload_id + 1,
-            sequence=part.sequence + 1,
-            groups=part.groups if number else stopped,
+            payload_id=fragment.payload_id + 1,
+            sequence=fragment.sequence + 1,
+            groups=fragment.groups if number else stopped,
         )
-        effects = cluster.engines[second].handle(HeartbeatReceived(heartbeat=said), cluster.now)
-        claimed.append([one.group for one in effects if isinstance(one, AddAddresses)])
-    assert claimed[:-1] == [[]] * (len(parts) - 1)
-    assert claimed[-1] == [word.group for word in stopped]
+        effects = cluster.engines[second].handle(HeartbeatReceived(heartbeat=changed), cluster.now)
+        started.append([item.group for item in effects if isinstance(item, AddAddresses)])
+    assert started[:-1] == [[]] * (len(fragments) - 1)
+    assert started[-1] == [report.group for report in stopped]
 
 
-def _credits(cluster: Cluster, voter: str, node: str) -> bool:
+def _acks(cluster: Cluster, voter: str, node: str) -> bool:
     peers = snapshot(cluster.engines[voter], cluster.now).peers
     return next(peer.acked for peer in peers if peer.node == node)
 
 
-def test_parts_of_one_wording_are_put_together_and_of_two_are_not_mixed_up() -> None:
-    body = replace(_cluster(3, 1).said[-1][1], echo=None, sequence=0)
-    speech, hearing = Fragmenter(NODES[:3]), Reassembler()
+def test_fragments_are_joined_per_payload() -> None:
+    body = replace(_cluster(3, 1).sent[-1][1], echo=None, sequence=0)
+    fragmenter, reassembler = Fragmenter(NODES[:3]), Reassembler()
     before, after = (
         replace(body, groups=tuple(GroupReport(name, epoch, 0, True, True) for name in GROUPS))
         for epoch in (1, 2)
     )
-    first = speech.split(before)
+    first = fragmenter.split(before)
     assert len(first) > 1
-    assert [hearing.add_fragment(part).groups for part in first][-1] == before.groups
-    assert hearing.is_complete
-    again = speech.split(before)
-    hearing.add_fragment(again[1])
-    assert hearing.is_complete, "nothing new was said, so nothing is missing"
-    later = speech.split(after)
-    assert hearing.add_fragment(later[0]).groups[-1].epoch == 1
-    assert not hearing.is_complete
-    assert hearing.add_fragment(later[-1]).groups[-1].epoch == 2
-    assert hearing.is_complete == (len(later) == 2)
+    assert [reassembler.add_fragment(fragment).groups for fragment in first][-1] == before.groups
+    assert reassembler.is_complete
+    again = fragmenter.split(before)
+    reassembler.add_fragment(again[1])
+    assert reassembler.is_complete, "the payload is unchanged, so no fragment is missing"
+    later = fragmenter.split(after)
+    assert reassembler.add_fragment(later[0]).groups[-1].epoch == 1
+    assert not reassembler.is_complete
+    assert reassembler.add_fragment(later[-1]).groups[-1].epoch == 2
+    assert reassembler.is_complete == (len(later) == 2)
 
 
-def test_rule_2_what_is_said_with_epochs_and_without_is_not_taken_for_one_wording() -> None:
-    """Who comes to vote hears the one after the other, of the same sender and in as many parts."""
+def test_rule_2_payloads_for_voters_and_non_voters_have_different_ids() -> None:
+    """A node that becomes a voter receives both kinds from the same sender."""
     body = replace(
-        _cluster(3, 1).said[-1][1],
+        _cluster(3, 1).sent[-1][1],
         echo=None,
         sequence=0,
         groups=tuple(GroupReport(name, 1, 0, True, True) for name in GROUPS),
@@ -199,73 +207,74 @@ def test_rule_2_what_is_said_with_epochs_and_without_is_not_taken_for_one_wordin
     with_epochs, without = Fragmenter(NODES[:3]), Fragmenter(NODES[:3], odd_ids=True)
     for _ in range(3):
         body = replace(body, groups=body.groups[::-1])
-        hearing, brief, whole = Reassembler(), without.split(body), with_epochs.split(body)
-        assert len(brief) == len(whole) > 1
-        for part in (*brief[:-1], whole[-1]):
-            hearing.add_fragment(part)
-        assert not hearing.is_complete
+        reassembler, short, complete = Reassembler(), without.split(body), with_epochs.split(body)
+        assert len(short) == len(complete) > 1
+        for fragment in (*short[:-1], complete[-1]):
+            reassembler.add_fragment(fragment)
+        assert not reassembler.is_complete
 
 
-def test_no_frame_is_longer_than_the_configuration_was_checked_for() -> None:
-    """The frame is what a heartbeat says beside its words on groups."""
+def test_fixed_fields_never_exceed_the_computed_worst_case() -> None:
+    """Configuration validation relies on `fixed_bytes`."""
     cluster = _cluster(7, 2)
     cluster.cuts |= set(permutations(NODES[:2], 2))
     cluster.advance(SECOND)
     cluster.cuts.clear()
     cluster.advance(SECOND)
-    frames = [replace(heartbeat, groups=(), epochs=(), relays=()) for _, heartbeat in cluster.said]
-    assert any(frame.stale_suspicions for frame in frames)
-    assert max(len(msgpack.encode(frame)) for frame in frames) <= fixed_bytes(NODES)
+    headers = [replace(heartbeat, groups=(), epochs=(), relays=()) for _, heartbeat in cluster.sent]
+    assert any(header.stale_suspicions for header in headers)
+    assert max(len(msgpack.encode(header)) for header in headers) <= fixed_bytes(NODES)
     assert fixed_bytes(NODES) + ROOM_MIN <= BODY_MAX
 
 
-def test_parts_may_come_in_any_order_and_one_that_is_late_is_not_waited_for() -> None:
+def test_fragments_may_be_reordered_and_outdated_ones_are_ignored() -> None:
     cluster = _cluster(3, 40)
     first, second, _ = NODES[:3]
-    said = [
+    regular = [
         heartbeat
-        for to, heartbeat in cluster.said
+        for to, heartbeat in cluster.sent
         if (heartbeat.sender, to, heartbeat.is_reply) == (first, second, False)
     ]
-    old = [part for part in said if part.sequence == said[-1].sequence]
-    assert [part.fragment for part in old] == list(range(old[0].parts)) != [0]
+    old = [fragment for fragment in regular if fragment.sequence == regular[-1].sequence]
+    assert [fragment.fragment for fragment in old] == list(range(old[0].fragment_count)) != [0]
     new = [
-        replace(part, sequence=part.sequence + 1, payload_id=part.payload_id + 1) for part in old
+        replace(fragment, sequence=fragment.sequence + 1, payload_id=fragment.payload_id + 1)
+        for fragment in old
     ]
-    for part, whole in (
+    for fragment, complete in (
         (new[-1], False),
         (old[0], False),
-        *((part, False) for part in new[1:]),
+        *((fragment, False) for fragment in new[1:]),
         (new[0], True),
         (new[-1], True),
     ):
-        cluster.engines[second].handle(HeartbeatReceived(heartbeat=part), cluster.now)
-        assert _credits(cluster, second, first) is whole
+        cluster.engines[second].handle(HeartbeatReceived(heartbeat=fragment), cluster.now)
+        assert _acks(cluster, second, first) is complete
 
 
-def test_a_word_that_is_no_longer_said_is_forgotten() -> None:
-    """A carrier that failed and came back: nothing is said of a group that is not ours and fits."""
-    body = replace(_cluster(3, 1).said[-1][1], echo=None, sequence=0)
-    speech, hearing = Fragmenter(NODES[:3]), Reassembler()
-    unfit = tuple(GroupReport(name, 0, 0, False, False) for name in GROUPS)
-    for part in speech.split(replace(body, groups=unfit)):
-        hearing.add_fragment(part)
-    for part in speech.split(replace(body, groups=unfit[:-1])):
-        heard = hearing.add_fragment(part)
-    assert heard.groups == unfit[:-1]
+def test_report_missing_from_a_complete_payload_is_forgotten() -> None:
+    """A node stops reporting a group for which it has no grant once it is eligible again."""
+    body = replace(_cluster(3, 1).sent[-1][1], echo=None, sequence=0)
+    fragmenter, reassembler = Fragmenter(NODES[:3]), Reassembler()
+    ineligible = tuple(GroupReport(name, 0, 0, False, False) for name in GROUPS)
+    for fragment in fragmenter.split(replace(body, groups=ineligible)):
+        reassembler.add_fragment(fragment)
+    for fragment in fragmenter.split(replace(body, groups=ineligible[:-1])):
+        received = reassembler.add_fragment(fragment)
+    assert received.groups == ineligible[:-1]
 
 
-def test_rule_2_under_another_configuration_no_wording_has_a_number_of_before() -> None:
-    """Else parts of the one before would be taken for those of this one that were lost."""
+def test_rule_2_payload_ids_are_not_reused_after_a_configuration_change() -> None:
+    """Otherwise an old fragment could take the place of a lost new one."""
     cluster = _cluster(nodes=3, groups=40)
     sender = cluster.engines[NODES[0]]
 
-    def wordings() -> set[int]:
-        cluster.said.clear()
+    def payload_ids() -> set[int]:
+        cluster.sent.clear()
         cluster.advance(SECOND)
-        return {said.payload_id for _, said in cluster.said if said.sender == NODES[0]}
+        return {sent.payload_id for _, sent in cluster.sent if sent.sender == NODES[0]}
 
-    before = wordings()
-    assert 0 not in before, "it speaks in parts"
+    before = payload_ids()
+    assert 0 not in before, "the heartbeats must be fragmented"
     sender.handle(ConfigurationApplied(spec=cluster.spec, digest="another"), cluster.now)
-    assert min(wordings()) > max(before)
+    assert min(payload_ids()) > max(before)

@@ -1,15 +1,17 @@
-"""What a cluster of many nodes costs each of them: a worker always the same, a voter its share."""
+"""Heartbeat traffic in large clusters is constant per non-voter and linear per voter."""
 
 import pytest
 
 from tests.bench.scale import measure
+
+pytestmark = pytest.mark.slow
 
 FEW, MANY = 16, 31
 
 
 @pytest.fixture(scope="module")
 def costs() -> dict[tuple[str, int], tuple[float, float]]:
-    """For a voter and a worker in clusters of few and many: heartbeats sent, KiB, each a second."""
+    """Heartbeats sent and KiB of traffic per second, by kind of node and cluster size."""
     return {
         (kind, nodes): (sent, kib)
         for nodes in (FEW, MANY)
@@ -17,7 +19,7 @@ def costs() -> dict[tuple[str, int], tuple[float, float]]:
     }
 
 
-def test_a_worker_sends_and_hears_no_more_among_many(
+def test_non_voter_traffic_does_not_grow_with_the_cluster(
     costs: dict[tuple[str, int], tuple[float, float]],
 ) -> None:
     (sent, kib), (sent_among_many, kib_among_many) = costs["worker", FEW], costs["worker", MANY]
@@ -25,8 +27,10 @@ def test_a_worker_sends_and_hears_no_more_among_many(
     assert kib_among_many <= 1.05 * kib
 
 
-def test_a_voter_sends_and_hears_by_the_number_of_others(
+def test_voter_traffic_grows_linearly_with_the_cluster(
     costs: dict[tuple[str, int], tuple[float, float]],
 ) -> None:
-    by_others = [tuple(one / (nodes - 1) for one in costs["voter", nodes]) for nodes in (FEW, MANY)]
-    assert all(many <= 1.2 * few for few, many in zip(*by_others, strict=True)), by_others
+    per_peer = [
+        tuple(cost / (nodes - 1) for cost in costs["voter", nodes]) for nodes in (FEW, MANY)
+    ]
+    assert all(many <= 1.2 * few for few, many in zip(*per_peer, strict=True)), per_peer

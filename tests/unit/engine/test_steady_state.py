@@ -1,4 +1,4 @@
-"""A node in calm looks less often: what it has to do in time is done in time all the same."""
+"""In the steady state the engine evaluates less often, but still meets its deadlines."""
 
 from collections.abc import Callable
 
@@ -16,14 +16,14 @@ from tests.unit.engine.cluster import REPLY_LATENCY, SPEC, Cluster, settled
 TIMING = SPEC.timing
 
 
-class Writing(Cluster):
-    """Notes when n1 writes a record; such a write can be lost on the way."""
+class RecordingCluster(Cluster):
+    """Records when n1 writes the record at `path`, and loses the next `lost` such writes."""
 
     path = PLAN
     lost = 0
 
-    def __init__(self, *what: object) -> None:
-        super().__init__(*what)  # type: ignore[arg-type]
+    def __init__(self, *args: object) -> None:
+        super().__init__(*args)  # type: ignore[arg-type]
         self.written: list[Instant] = []
 
     def _write(self, node: str, engine: Engine, effect: fx.Write) -> None:
@@ -36,94 +36,96 @@ class Writing(Cluster):
         super()._write(node, engine, effect)
 
 
-def times_written(path: str, happens: Callable[[Writing], None], phase: int) -> list[Instant]:
-    """Return when n1 writes that record within two seconds after something has happened."""
-    cluster = settled(Writing(SPEC))
+def times_written(
+    path: str, trigger: Callable[[RecordingCluster], None], phase: int
+) -> list[Instant]:
+    """Return when n1 writes a record during the two seconds after `trigger`."""
+    cluster = settled(RecordingCluster(SPEC))
     cluster.advance(5 * SECOND + phase * MILLISECOND)
     cluster.path, cluster.written = path, []
-    happens(cluster)
+    trigger(cluster)
     cluster.advance(2 * SECOND)
     return cluster.written
 
 
-def test_what_was_not_answered_is_tried_again_after_an_interval() -> None:
-    def asked(cluster: Writing) -> None:
+def test_lost_plan_write_is_retried_after_an_interval() -> None:
+    def send_request(cluster: RecordingCluster) -> None:
         cluster.lost = 2
         cluster.submit(Request(id="r1", kind="standby", node="n3"))
 
-    first, second, third, *_ = times_written(PLAN, asked, 0)
+    first, second, third, *_ = times_written(PLAN, send_request, 0)
     pause = TIMING.interval + 3 * REPLY_LATENCY
     assert second - first <= pause and third - second <= pause
 
 
 @pytest.mark.parametrize("phase", range(0, 400, 40))
-def test_a_leader_that_lapses_keeps_the_record_for_a_detection(phase: int) -> None:
-    """Rule 15: whatever it did last, and when."""
+def test_leader_without_a_lease_resigns_only_after_the_failure_timeout(phase: int) -> None:
+    """Rule 15.10 holds wherever in the evaluation cycle the partition begins."""
     since: list[Instant] = []
 
-    def cut_off(cluster: Writing) -> None:
+    def partition(cluster: RecordingCluster) -> None:
         leader = cluster.tree[LEADER][0]
         assert isinstance(leader, Leader) and leader.node == "n1"
         since.append(cluster.now)
         cluster.cuts |= {("n1", "n2"), ("n1", "n3"), ("n2", "n1"), ("n3", "n1")}
 
     soonest = TIMING.lease - TIMING.interval + TIMING.failure_timeout
-    assert all(at - since[0] >= soonest for at in times_written(LEADER, cut_off, phase))
+    assert all(at - since[0] >= soonest for at in times_written(LEADER, partition, phase))
 
 
 @pytest.fixture
-def decided(monkeypatch: pytest.MonkeyPatch) -> list[Instant]:
-    """When n1 decided anything."""
-    found: list[Instant] = []
+def evaluations(monkeypatch: pytest.MonkeyPatch) -> list[Instant]:
+    """The times at which n1 evaluates its state."""
+    times: list[Instant] = []
     decide = Engine._decide
 
     def counted(engine: Engine, now: Instant, effects: list[fx.Effect]) -> None:
         if engine.node == "n1":
-            found.append(now)
+            times.append(now)
         decide(engine, now, effects)
 
     monkeypatch.setattr(Engine, "_decide", counted)
-    return found
+    return times
 
 
-def test_a_dead_member_costs_one_decision_an_interval(decided: list[Instant]) -> None:
-    """However many heartbeats come: those of n2, and its answers."""
+def test_dead_peer_causes_one_evaluation_per_interval(evaluations: list[Instant]) -> None:
+    """The heartbeats and replies of the remaining peer cause no further evaluations."""
     cluster = settled(Cluster(SPEC))
     cluster.crash("n3")
     cluster.advance(5 * SECOND)
-    decided.clear()
+    evaluations.clear()
     cluster.advance(2 * SECOND)
     intervals = 2 * SECOND // TIMING.interval
-    assert intervals // 2 < len(decided) <= intervals + 2
+    assert intervals // 2 < len(evaluations) <= intervals + 2
 
 
-def test_an_accuser_that_hears_us_again_is_news_though_it_says_what_it_said(
-    decided: list[Instant],
+def test_unchanged_heartbeat_is_evaluated_when_it_makes_a_suspicion_fresh(
+    evaluations: list[Instant],
 ) -> None:
-    """Rule 9: its accusation counts for nothing while its echo is old."""
+    """Rule 9.2: a suspicion does not count while its echo is old."""
     cluster = settled(Cluster(SPEC))
     cluster.advance(5 * SECOND)
     engine, now = cluster.engines["n1"], cluster.now
-    said = engine.view.detector.peers["n3"].heartbeat
-    assert said is not None and said.echo is not None
-    echo = said.echo
+    heartbeat = engine.view.detector.peers["n3"].heartbeat
+    assert heartbeat is not None and heartbeat.echo is not None
+    echo = heartbeat.echo
 
-    def decides(number: int, echoed: Instant) -> bool:
-        decided.clear()
+    def is_evaluated(number: int, echoed: Instant) -> bool:
+        evaluations.clear()
         engine.handle(
             HeartbeatReceived(
                 heartbeat=replace(
-                    said,
-                    sequence=said.sequence + number,
+                    heartbeat,
+                    sequence=heartbeat.sequence + number,
                     suspicions=(Suspicion("n2", 1, 1),),
                     echo=echo._replace(sent=echoed),
                 )
             ),
             now,
         )
-        return bool(decided)
+        return bool(evaluations)
 
     old = now - TIMING.failure_timeout - MILLISECOND
-    assert decides(1, old)
-    assert decides(2, now)
-    assert not decides(3, now)
+    assert is_evaluated(1, old)
+    assert is_evaluated(2, now)
+    assert not is_evaluated(3, now)

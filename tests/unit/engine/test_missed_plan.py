@@ -1,4 +1,4 @@
-"""A node that is named in the very moment in which it loses ZooKeeper never reads that it is."""
+"""A node loses ZooKeeper just as the plan names it successor, and never reads the grant."""
 
 from hamgr.model.records import PLAN
 from hamgr.model.types import MILLISECOND, SECOND
@@ -6,12 +6,12 @@ from tests.unit.engine.cluster import NODES, SPEC, Cluster
 
 
 def successor(cluster: Cluster) -> str:
-    """Return whom the plan in ZooKeeper names."""
+    """Return the successor in ZooKeeper's copy of the plan, or an empty string."""
     grant = cluster.tree[PLAN][0].groups["crm"].successor
     return "" if grant is None else grant.node
 
 
-def test_a_round_that_an_unread_plan_may_name_ends_and_another_node_gets_the_group() -> None:
+def test_rule_18_node_that_missed_a_plan_ends_its_generation_so_another_can_take_over() -> None:
     cluster = Cluster(SPEC)
     for node in NODES:
         cluster.boot(node)
@@ -25,7 +25,7 @@ def test_a_round_that_an_unread_plan_may_name_ends_and_another_node_gets_the_gro
         cluster.advance(MILLISECOND)
     cluster.disconnect("n2")
     cluster.advance(20 * MILLISECOND)
-    assert successor(cluster) == "n2", "named before its heartbeat could tell"
+    assert successor(cluster) == "n2", "the leader named n2 before it learned of the outage"
     cluster.boot("n3")
     cluster.advance(SECOND)
     cluster.crash("n1")

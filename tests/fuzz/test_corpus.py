@@ -1,8 +1,4 @@
-"""The kept corpus of the fuzzer, replayed: every input still does no harm, and reaches what it did.
-
-How it is made: `make fuzz` with `--keep`, see kept/README.md. An input that broke a rule is added
-to it when that is mended.
-"""
+"""Replays the fuzzer's stored corpus. kept/README.md explains how to update it."""
 
 import subprocess
 import sys
@@ -18,33 +14,33 @@ from tests.fuzz.reach import fewest
 
 
 @pytest.mark.parametrize("target", TARGETS)
-def test_no_input_does_any_harm(target: str) -> None:
+def test_stored_inputs_violate_no_invariant(target: str) -> None:
     total = Counter[str]()
     for data in (*load(target), *seeds()):
         total.update(seen(play(TARGETS[target], data)))
     assert datagrams(total) > 50
     assert total.keys() == {"received", *(f"dropped.{drop.value}" for drop in DropReason)}, (
-        "one at least is dropped for each reason"
+        "the corpus must cover every drop reason"
     )
 
 
-def test_what_is_kept_is_the_fewest_that_reach_as_much() -> None:
+def test_corpus_minimization_preserves_coverage() -> None:
     inputs = [b"\0", b"\1", *load("wire")[:10]]
     kept, steps = fewest(TARGETS["wire"], inputs)
     assert len(kept) < len(inputs)
     assert fewest(TARGETS["wire"], kept) == (kept, steps)
 
 
-def test_the_fuzzer_runs(tmp_path: Path) -> None:
+def test_fuzzer_runs(tmp_path: Path) -> None:
     pytest.importorskip("atheris")
-    figures = tmp_path / "figures"
-    done = subprocess.run(
+    statistics = tmp_path / "figures"
+    process = subprocess.run(
         [
             sys.executable,
             Path(__file__).with_name("guided.py"),
             "wire",
             "2000",
-            figures,
+            statistics,
             f"-artifact_prefix={tmp_path}/",
             tmp_path,
         ],
@@ -54,5 +50,5 @@ def test_the_fuzzer_runs(tmp_path: Path) -> None:
         text=True,
         check=False,
     )
-    assert done.returncode == 0, done.stderr
-    assert '"received"' in figures.read_text() and "cov: " in done.stderr
+    assert process.returncode == 0, process.stderr
+    assert '"received"' in statistics.read_text() and "cov: " in process.stderr

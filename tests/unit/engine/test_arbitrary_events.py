@@ -1,7 +1,7 @@
-"""Whatever a peer, ZooKeeper or an operator does, the engine goes on: it raises nothing, and wakes.
+"""No well-typed event makes the engine raise an exception or stop scheduling ticks.
 
-Types are right (wire and records see to that), values are not: nodes and groups that nobody knows,
-versions out of order, plans that name strangers, huge numbers, answers that nobody waits for.
+The events contain unknown nodes and groups, versions out of order, huge numbers, and responses to
+requests that were never made.
 """
 
 from copy import deepcopy
@@ -73,7 +73,7 @@ from hamgr.model.types import (
 )
 from tests.unit.engine.cluster import Cluster
 
-WIRE = HeartbeatCodec("t", [b"k" * 32])
+CODEC = HeartbeatCodec("t", [b"k" * 32])
 NODES = ("n1", "n2", "n3")
 SPEC = ClusterSpec(
     name="t",
@@ -92,8 +92,8 @@ SPEC = ClusterSpec(
 nodes = st.sampled_from((*NODES, "n9", ""))
 groups = st.sampled_from(("crm", "erp", "fenced", "strange", ""))
 numbers = st.sampled_from((0, 1, 2, 3, 5, 1000, 2**31, NEVER - 1))
-lives = st.integers(0, 3)
-words = st.sampled_from(("", "reason", "{peer}"))
+counters = st.integers(0, 3)
+texts = st.sampled_from(("", "reason", "{peer}"))
 versions = st.integers(-1, 30)
 times = st.sampled_from(
     (
@@ -106,13 +106,13 @@ times = st.sampled_from(
     )
 )
 
-files = st.builds(
+specs = st.builds(
     ClusterSpec,
     name=st.just("t"),
     nodes=st.lists(
         st.builds(NodeSpec, name=nodes, voter=st.booleans(), witness=st.booleans()),
         max_size=4,
-        unique_by=lambda one: one.name,
+        unique_by=lambda spec: spec.name,
     ).map(tuple),
     groups=st.lists(
         st.builds(
@@ -126,26 +126,26 @@ files = st.builds(
                     monitor_interval=st.sampled_from((0, 1, 500 * MILLISECOND)),
                 ),
                 max_size=2,
-                unique_by=lambda one: one.name,
+                unique_by=lambda spec: spec.name,
             ).map(tuple),
             has_addresses=st.booleans(),
             fencing_required=st.booleans(),
             stop_within=st.sampled_from((0, 100 * MILLISECOND)),
         ),
         max_size=3,
-        unique_by=lambda one: one.name,
+        unique_by=lambda spec: spec.name,
     ).map(tuple),
 )
-rights = st.builds(Grant, node=nodes, incarnation=lives, generation=lives, epoch=numbers)
+grants = st.builds(Grant, node=nodes, incarnation=counters, generation=counters, epoch=numbers)
 group_plans = st.builds(
     GroupPlan,
-    holder=st.none() | rights,
-    successor=st.none() | rights,
-    revoked=st.lists(rights, max_size=2).map(tuple),
+    holder=st.none() | grants,
+    successor=st.none() | grants,
+    revoked=st.lists(grants, max_size=2).map(tuple),
     handover=st.booleans(),
     maintenance=st.sampled_from(Maintenance),
     max_epoch=numbers,
-    unclean=st.lists(rights, max_size=2).map(tuple),
+    unclean=st.lists(grants, max_size=2).map(tuple),
 )
 some_nodes = st.lists(nodes, max_size=4).map(tuple)
 voters = st.builds(Voters, number=numbers, names=some_nodes, outgoing=some_nodes)
@@ -182,7 +182,7 @@ records = st.one_of(
             follows=st.sampled_from(((), ("c1",))),
         ),
     ),
-    st.tuples(st.just(LEADER), st.builds(Leader, term=numbers, node=nodes, incarnation=lives)),
+    st.tuples(st.just(LEADER), st.builds(Leader, term=numbers, node=nodes, incarnation=counters)),
     st.tuples(
         st.just(PLAN),
         st.builds(
@@ -200,32 +200,32 @@ records = st.one_of(
         nodes.map(member_path),
         st.builds(
             MemberRecord,
-            incarnation=lives,
-            generation=lives,
+            incarnation=counters,
+            generation=counters,
             by=nodes,
             state=st.sampled_from(MemberState),
         ),
     ),
     st.tuples(st.sampled_from(("requests/r1", "requests/r2")), requests),
-    st.tuples(st.just("config"), st.builds(ConfigRecord, revision=numbers, document=words)),
+    st.tuples(st.just("config"), st.builds(ConfigRecord, revision=numbers, document=texts)),
 )
 reads = st.one_of(
     st.builds(
-        lambda found, version: RecordRead(path=found[0], record=found[1], version=version),
+        lambda entry, version: RecordRead(path=entry[0], record=entry[1], version=version),
         records,
         versions,
     ),
     st.builds(
-        RecordRead, path=records.map(lambda found: found[0]), record=st.none(), version=st.just(-1)
+        RecordRead, path=records.map(lambda entry: entry[0]), record=st.none(), version=st.just(-1)
     ),
 )
 
 heartbeats = st.builds(
     Heartbeat,
-    cluster=words,
+    cluster=texts,
     sender=nodes,
-    incarnation=lives,
-    generation=lives,
+    incarnation=counters,
+    generation=counters,
     sequence=numbers,
     sent=numbers,
     is_reply=st.booleans(),
@@ -235,20 +235,20 @@ heartbeats = st.builds(
     lease_state=st.sampled_from(("", "zk-lease", "online", "settling", "dead", "left")),
     voters=numbers,
     lateness=numbers,
-    config=words,
-    version=words,
+    config=texts,
+    version=texts,
     stale_suspicions=some_nodes,
     ackers=some_nodes,
-    echo=st.none() | st.builds(Echo, lives, lives, numbers, st.booleans()),
+    echo=st.none() | st.builds(Echo, counters, counters, numbers, st.booleans()),
     groups=st.lists(
         st.builds(GroupReport, groups, numbers, numbers, st.booleans(), st.booleans()), max_size=3
     ).map(tuple),
-    suspicions=st.lists(st.builds(Suspicion, nodes, lives, lives), max_size=3).map(tuple),
-    relays=st.lists(st.builds(Relay, nodes, lives, groups, numbers), max_size=3).map(tuple),
+    suspicions=st.lists(st.builds(Suspicion, nodes, counters, counters), max_size=3).map(tuple),
+    relays=st.lists(st.builds(Relay, nodes, counters, groups, numbers), max_size=3).map(tuple),
     epochs=st.lists(st.tuples(groups, numbers), max_size=3).map(tuple),
 )
 
-answers = st.one_of(
+responses = st.one_of(
     st.builds(
         WriteAnswered,
         write=st.integers(0, 40),
@@ -273,19 +273,19 @@ others = st.one_of(
     st.builds(LoopDelayed, lateness=numbers),
     st.builds(ZooKeeperChanged, connected=st.booleans()),
     st.builds(AddressesDisturbed, group=groups, what=st.sampled_from(("conflict", "removed"))),
-    st.builds(ConditionChanged, group=groups, ok=st.booleans(), reason=words),
-    st.builds(StopRequested, reason=words),
-    st.builds(ConfigurationApplied, spec=files, digest=words),
+    st.builds(ConditionChanged, group=groups, ok=st.booleans(), reason=texts),
+    st.builds(StopRequested, reason=texts),
+    st.builds(ConfigurationApplied, spec=specs, digest=texts),
 )
 events = st.one_of(
-    reads, reads, st.builds(HeartbeatReceived, heartbeat=heartbeats), answers, others
+    reads, reads, st.builds(HeartbeatReceived, heartbeat=heartbeats), responses, others
 )
 waits = st.sampled_from((0, MILLISECOND, 100 * MILLISECOND, 2 * SECOND))
 
 
 @cache
 def running(zookeeper: bool) -> Cluster:
-    """A cluster with a holder, an heir and a standby; one with ZooKeeper, one without."""
+    """Return a settled three-node cluster, with or without a ZooKeeper connection."""
     cluster = Cluster(SPEC)
     for node in NODES:
         cluster.boot(node)
@@ -296,12 +296,11 @@ def running(zookeeper: bool) -> Cluster:
     return cluster
 
 
-class Guarded:
-    """A copy of a running engine; what it wants is checked, and nothing of it is done."""
+class CheckedEngine:
+    """A copy of an engine whose effects are checked but not performed."""
 
     def __init__(self, engine: Engine, armed: set[str], now: Instant) -> None:
         self.engine, self.armed, self.now = deepcopy(engine), set(armed), now
-        self.life_over = False
 
     def deliver(self, event: Event) -> None:
         for effect in self.engine.handle(event, self.now):
@@ -323,39 +322,41 @@ class Guarded:
             case DisarmDeadman(group=group):
                 self.armed.discard(group)
             case AddAddresses(group=group) | RunService(group=group, action="promote"):
-                assert group in self.armed, "the switch is armed before anything starts (rule 14)"
+                assert group in self.armed, "rule 14.2: the deadman is armed before any start"
             case SendHeartbeat(to=to, heartbeat=heartbeat):
-                assert WIRE.decode(WIRE.encode(heartbeat, to), to) == heartbeat
+                assert CODEC.decode(CODEC.encode(heartbeat, to), to) == heartbeat
 
 
 @pytest.mark.parametrize("zookeeper", (True, False), ids=("zookeeper", "no-zookeeper"))
 @pytest.mark.parametrize("node", NODES)
 @settings(max_examples=60, deadline=None, suppress_health_check=[HealthCheck.too_slow])
-@given(story=st.lists(st.tuples(waits, events), min_size=1, max_size=12))
-def test_nothing_odd_raises(node: str, zookeeper: bool, story: list[tuple[int, Event]]) -> None:
+@given(history=st.lists(st.tuples(waits, events), min_size=1, max_size=12))
+def test_running_engine_survives_arbitrary_events(
+    node: str, zookeeper: bool, history: list[tuple[int, Event]]
+) -> None:
     cluster = running(zookeeper)
-    guarded = Guarded(cluster.engines[node], cluster.armed[node], cluster.now)
-    for wait, event in story:
-        guarded.now += wait
-        guarded.deliver(event)
-        guarded.deliver(Tick())
+    checked = CheckedEngine(cluster.engines[node], cluster.armed[node], cluster.now)
+    for wait, event in history:
+        checked.now += wait
+        checked.deliver(event)
+        checked.deliver(Tick())
         for down in (("n2", "n3"), ("n2", "n9")):
-            if not rebuild_refusal(guarded.engine.view, down, guarded.now):
-                rebuild_transaction(guarded.engine.view, "c2", down)
-        assert guarded.engine.deadline() > guarded.now
-        snapshot(guarded.engine, guarded.now)
+            if not rebuild_refusal(checked.engine.view, down, checked.now):
+                rebuild_transaction(checked.engine.view, "c2", down)
+        assert checked.engine.deadline() > checked.now
+        snapshot(checked.engine, checked.now)
 
 
 @settings(max_examples=60, deadline=None, suppress_health_check=[HealthCheck.too_slow])
-@given(story=st.lists(st.tuples(waits, events), min_size=1, max_size=12))
-def test_nothing_odd_raises_at_the_start(story: list[tuple[int, Event]]) -> None:
+@given(history=st.lists(st.tuples(waits, events), min_size=1, max_size=12))
+def test_starting_engine_survives_arbitrary_events(history: list[tuple[int, Event]]) -> None:
     engine = Engine(SPEC, "n1", 2, 0, known_cluster="c1", known_revision=3, in_place={"crm": 1})
-    guarded = Guarded(engine, set(), 0)
-    guarded.deliver(Tick())
-    guarded.deliver(ZooKeeperChanged(connected=True))
-    for wait, event in story:
-        guarded.now += wait
-        guarded.deliver(event)
-        guarded.deliver(Tick())
-        assert guarded.engine.deadline() > guarded.now
-        snapshot(guarded.engine, guarded.now)
+    checked = CheckedEngine(engine, set(), 0)
+    checked.deliver(Tick())
+    checked.deliver(ZooKeeperChanged(connected=True))
+    for wait, event in history:
+        checked.now += wait
+        checked.deliver(event)
+        checked.deliver(Tick())
+        assert checked.engine.deadline() > checked.now
+        snapshot(checked.engine, checked.now)

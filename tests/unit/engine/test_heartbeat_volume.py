@@ -1,16 +1,17 @@
-"""What is said at once, and what can wait for the next heartbeat."""
+"""Heartbeat traffic and report size with many groups."""
 
 import msgspec
 
 from hamgr.model.heartbeat import REASON_MAX, ROOM_MIN, GroupReport
+from hamgr.model.reasons import Code, truncate
 from hamgr.model.types import MILLISECOND, SECOND
 from tests.bench.scale import Counted, with_groups
 
 GROUPS = 40
 
 
-def test_groups_that_come_up_one_by_one_are_not_told_of_one_by_one() -> None:
-    """Of a thousand groups on a node, each such heartbeat would have dozens of parts."""
+def test_groups_starting_in_sequence_do_not_each_trigger_a_heartbeat() -> None:
+    """With a thousand groups on a node, each such heartbeat would have dozens of fragments."""
     cluster = Counted(with_groups(3, GROUPS))
     for node in cluster.spec.nodes:
         cluster.boot(node.name)
@@ -25,8 +26,9 @@ def test_groups_that_come_up_one_by_one_are_not_told_of_one_by_one() -> None:
     assert sum(cluster.sent.values()) < 3 * GROUPS * 2
 
 
-def test_the_longest_word_on_a_group_fits_into_what_the_file_must_leave_for_words() -> None:
-    word = GroupReport(
-        "g" * 32, 2**62, 2**62, True, True, True, True, -(2**62), "w" * REASON_MAX, health=-(2**62)
+def test_largest_group_report_fits_into_the_reserved_space() -> None:
+    reason = truncate(Code.ZK_UNSAFE_TIMING(detail="w" * REASON_MAX), REASON_MAX)
+    report = GroupReport(
+        "g" * 32, 2**62, 2**62, True, True, score=-(2**62), reason=reason, health=-(2**62)
     )
-    assert len(msgspec.msgpack.encode(word)) < ROOM_MIN
+    assert len(msgspec.msgpack.encode(report)) < ROOM_MIN

@@ -1,4 +1,4 @@
-"""Rule 2: a voter credits an incarnation when it has heard it, as a voter, for long enough."""
+"""A voter acks an incarnation only after it has known it, as a voter, long enough (rule 2.3)."""
 
 from collections.abc import Callable
 
@@ -9,40 +9,42 @@ from hamgr.model.types import MILLISECOND, SECOND, Instant
 from tests.unit.engine.cluster import SPEC, Cluster
 
 STEP = 10 * MILLISECOND
-LONG_ENOUGH = SPEC.timing.failure_timeout * 22 // 10
+ACK_DELAY = SPEC.timing.failure_timeout * 22 // 10
 
 
-def test_a_node_that_restarted_is_credited_when_it_was_heard_for_long_enough() -> None:
-    cluster = _up(SPEC)
+def test_restarted_node_is_acked_only_after_the_delay() -> None:
+    cluster = _started(SPEC)
     cluster.crash("n3")
     cluster.boot("n3")
-    heard = _when(cluster, lambda: _incarnation(cluster, "n2", "n3") == cluster.incarnations["n3"])
-    acked = _when(cluster, lambda: _credits(cluster, "n2", "n3"))
-    assert acked - heard >= LONG_ENOUGH - STEP
+    first_seen = _wait_until(
+        cluster, lambda: _incarnation(cluster, "n2", "n3") == cluster.incarnations["n3"]
+    )
+    acked = _wait_until(cluster, lambda: _acks(cluster, "n2", "n3"))
+    assert acked - first_seen >= ACK_DELAY - STEP
 
 
-def test_who_comes_to_vote_again_credits_nobody_at_once() -> None:
-    """It may have accused them when it voted before, had it not been spared that."""
+def test_node_that_becomes_a_voter_again_delays_its_acks() -> None:
+    """As a non-voter it suspected no peer, even if a peer was unreachable during that time."""
     names = (*(node.name for node in SPEC.nodes), "n4")
-    cluster = _up(
+    cluster = _started(
         ClusterSpec(
             name="t",
             nodes=tuple(NodeSpec(name=name) for name in names),
             groups=(GroupSpec(name="crm", nodes=names),),
         )
     )
-    votes = cluster.engines["n4"].view
-    assert _credits(cluster, "n4", "n1")
+    view = cluster.engines["n4"].view
+    assert _acks(cluster, "n4", "n1")
     cluster.submit(Request(id="r1", kind="voters", voters=names[:3]))
-    _when(cluster, lambda: not votes.votes)
+    _wait_until(cluster, lambda: not view.is_voter)
     cluster.advance(SECOND)
     cluster.submit(Request(id="r2", kind="voters", voters=names))
-    begun = _when(cluster, lambda: votes.votes)
-    acked = _when(cluster, lambda: _credits(cluster, "n4", "n1"))
-    assert acked - begun >= LONG_ENOUGH - STEP
+    became_voter = _wait_until(cluster, lambda: view.is_voter)
+    acked = _wait_until(cluster, lambda: _acks(cluster, "n4", "n1"))
+    assert acked - became_voter >= ACK_DELAY - STEP
 
 
-def _up(spec: ClusterSpec) -> Cluster:
+def _started(spec: ClusterSpec) -> Cluster:
     cluster = Cluster(spec)
     for node in spec.nodes:
         cluster.boot(node.name)
@@ -50,10 +52,10 @@ def _up(spec: ClusterSpec) -> Cluster:
     return cluster
 
 
-def _when(cluster: Cluster, is_so: Callable[[], bool]) -> Instant:
+def _wait_until(cluster: Cluster, condition: Callable[[], bool]) -> Instant:
     end = cluster.now + 5 * SECOND
-    while not is_so():
-        assert cluster.now < end, "not within five seconds"
+    while not condition():
+        assert cluster.now < end, "the condition did not hold within five seconds"
         cluster.advance(STEP)
     return cluster.now
 
@@ -63,6 +65,6 @@ def _incarnation(cluster: Cluster, viewer: str, node: str) -> int:
     return heartbeat.incarnation if heartbeat is not None else 0
 
 
-def _credits(cluster: Cluster, voter: str, node: str) -> bool:
+def _acks(cluster: Cluster, voter: str, node: str) -> bool:
     peers = snapshot(cluster.engines[voter], cluster.now).peers
     return next(peer.acked for peer in peers if peer.node == node)

@@ -1,6 +1,7 @@
-"""No lost or late answer of ZooKeeper leaves a node's own state and its seat apart (rules 5, 6, 7).
+"""Lost or late ZooKeeper responses never leave local state and member record inconsistent.
 
-Each of the first writes has a fate of its own; then comes peace, and all must agree.
+Each test injects faults into the first writes of a scenario, and then checks that the cluster
+converges (rules 5 to 7).
 """
 
 from collections.abc import Callable
@@ -24,42 +25,42 @@ LATE = 300 * MILLISECOND
 FIRST_WRITES = 6
 
 
-class Fate(Enum):
-    """What becomes of one write."""
+class WriteFault(Enum):
+    """A fault that affects one ZooKeeper write."""
 
-    GOOD = "written and answered"
-    LOST = "never written, and nobody knows"
-    SILENT = "written, but the answer is lost"
-    LATE = "written at once, answered late"
-    DELAYED = "said to be unknown, and written later"
-    BROKEN = "written, then the connection breaks before the answer and comes back"
+    NONE = "applied and confirmed"
+    LOST = "not applied, outcome unknown"
+    RESPONSE_LOST = "applied, outcome unknown"
+    LATE = "applied, confirmed late"
+    DELAYED = "outcome unknown, applied later"
+    BROKEN = "applied, then the connection drops before the response"
 
 
-class Unreliable(Cluster):
-    """A cluster whose ZooKeeper deals with the first writes as the fates say."""
+class UnreliableCluster(Cluster):
+    """A cluster that applies a list of faults to its next writes."""
 
-    def __init__(self, spec: ClusterSpec, fates: list[Fate]) -> None:
+    def __init__(self, spec: ClusterSpec, faults: list[WriteFault]) -> None:
         super().__init__(spec)
-        self.fates = fates
+        self.faults = faults
         self.holding: set[str] = set()
 
     def _write(self, node: str, engine: Engine, effect: Write) -> None:
-        fate = self.fates.pop(0) if self.fates and node not in self.offline else Fate.GOOD
-        if fate is Fate.GOOD or not all(self._holds(op) for op in effect.ops):
+        fault = self.faults.pop(0) if self.faults and node not in self.offline else WriteFault.NONE
+        if fault is WriteFault.NONE or not all(self._holds(op) for op in effect.ops):
             super()._write(node, engine, effect)
             return
-        if fate is Fate.LOST:
+        if fault is WriteFault.LOST:
             self._unknown(node, engine, effect)
-        elif fate is Fate.DELAYED:
+        elif fault is WriteFault.DELAYED:
             self._unknown(node, engine, effect)
-            self.after(LATE, partial(self._apply_if_still_right, effect))
+            self.after(LATE, partial(self._apply_if_versions_match, effect))
         else:
-            if fate is Fate.BROKEN:
-                self.offline.add(node)  # before the others read what was written
+            if fault is WriteFault.BROKEN:
+                self.offline.add(node)  # The node must not be notified of its own write.
             versions = tuple(self._apply(op) for op in effect.ops)
-            if fate is Fate.SILENT:
+            if fault is WriteFault.RESPONSE_LOST:
                 self._unknown(node, engine, effect)
-            elif fate is Fate.LATE:
+            elif fault is WriteFault.LATE:
                 late: Callable[[], None] = partial(
                     self._answer, node, engine, effect, Outcome.DONE, versions
                 )
@@ -76,7 +77,7 @@ class Unreliable(Cluster):
         if node not in self.offline:
             self.deliver(node, self._read(path))
 
-    def _apply_if_still_right(self, effect: Write) -> None:
+    def _apply_if_versions_match(self, effect: Write) -> None:
         if all(self._holds(op) for op in effect.ops):
             for op in effect.ops:
                 self._apply(op)
@@ -88,43 +89,43 @@ class Unreliable(Cluster):
 
     def _carry_out(self, node: str, engine: Engine, effect: Effect) -> None:
         if isinstance(effect, AddAddresses):
-            assert not self.holding - {node}, f"{node} claims what {self.holding} holds"
+            assert not self.holding - {node}, f"{node} adds a VIP that {self.holding} still has"
             self.holding.add(node)
         elif isinstance(effect, RemoveAddresses):
             self.holding.discard(node)
         super()._carry_out(node, engine, effect)
 
 
-def at_the_start(lot: list[Fate]) -> Unreliable:
-    """Nobody knows anything yet."""
-    cluster = Unreliable(SPEC, lot)
+def initial_start(faults: list[WriteFault]) -> UnreliableCluster:
+    """All nodes start with empty ZooKeeper data."""
+    cluster = UnreliableCluster(SPEC, faults)
     for node in NODES:
         cluster.boot(node)
     return cluster
 
 
-def cut_off(lot: list[Fate]) -> Unreliable:
-    """The holder is cut off for a while."""
+def holder_partitioned(faults: list[WriteFault]) -> UnreliableCluster:
+    """The holder is partitioned for 600 ms."""
     cluster = settled()
     cluster.cuts |= {("n2", "n1"), ("n3", "n1"), ("n1", "n2"), ("n1", "n3")}
-    cluster.fates = lot
+    cluster.faults = faults
     cluster.advance(600 * MILLISECOND)
     cluster.cuts.clear()
     return cluster
 
 
-def stopped(lot: list[Fate]) -> Unreliable:
-    """The holder stops and starts."""
+def holder_restarted(faults: list[WriteFault]) -> UnreliableCluster:
+    """The holder shuts down cleanly and starts again."""
     cluster = settled()
-    cluster.fates = lot
+    cluster.faults = faults
     cluster.stop("n1")
     cluster.advance(3 * SECOND)
     cluster.boot("n1")
     return cluster
 
 
-def renewed(lot: list[Fate]) -> Unreliable:
-    """The leader is another node than the holder, which one voter did not hear for a while."""
+def generation_bumped(faults: list[WriteFault]) -> UnreliableCluster:
+    """A voter suspects the holder after a brief outage, so the leader bumps its generation."""
     cluster = settled()
     cluster.stop("n1")
     cluster.advance(2 * SECOND)
@@ -133,51 +134,55 @@ def renewed(lot: list[Fate]) -> Unreliable:
     cluster.cuts.add(("n2", "n1"))
     cluster.advance(400 * MILLISECOND)
     cluster.cuts.clear()
-    cluster.fates = lot
+    cluster.faults = faults
     return cluster
 
 
-STORIES = (at_the_start, cut_off, stopped, renewed)
+SCENARIOS = (initial_start, holder_partitioned, holder_restarted, generation_bumped)
 
 
-def settled() -> Unreliable:
-    cluster = at_the_start([])
+def settled() -> UnreliableCluster:
+    cluster = initial_start([])
     cluster.advance(3 * SECOND)
     return cluster
 
 
-def peace(cluster: Unreliable) -> None:
-    """Whatever was lost: in the end own state, seats and plan agree, and somebody is active."""
+def assert_converges(cluster: UnreliableCluster) -> None:
+    """Check that local states, member records and plan agree, and that the holder is active."""
     cluster.advance(3 * SECOND)
-    cluster.fates.clear()
+    cluster.faults.clear()
     cluster.advance(7 * SECOND)
     for node, engine in cluster.engines.items():
         own = snapshot(engine, cluster.now)
-        seat = cluster.tree[member_path(node)][0]
-        assert isinstance(seat, MemberRecord)
+        record = cluster.tree[member_path(node)][0]
+        assert isinstance(record, MemberRecord)
         assert (own.lease, own.incarnation, own.generation) == (
-            seat.state.value,
-            seat.incarnation,
-            seat.generation,
+            record.state.value,
+            record.incarnation,
+            record.generation,
         )
         assert own.lease == "online"
     plan = cluster.tree[PLAN][0]
     assert isinstance(plan, Plan)
     group = plan.groups["crm"]
     assert group.holder is not None and group.successor is not None and not group.revoked
-    shown = snapshot(cluster.engines[group.holder.node], cluster.now).groups[0]
-    assert (shown.phase, shown.epoch) == ("active", group.holder.epoch)
+    local = snapshot(cluster.engines[group.holder.node], cluster.now).groups[0]
+    assert (local.phase, local.epoch) == ("active", group.holder.epoch)
 
 
-@pytest.mark.parametrize("fate", [fate for fate in Fate if fate is not Fate.GOOD])
-@pytest.mark.parametrize("story", STORIES)
-def test_one_write_goes_wrong(story: Callable[[list[Fate]], Unreliable], fate: Fate) -> None:
+@pytest.mark.parametrize("fault", [fault for fault in WriteFault if fault is not WriteFault.NONE])
+@pytest.mark.parametrize("scenario", SCENARIOS)
+def test_cluster_converges_after_one_faulty_write(
+    scenario: Callable[[list[WriteFault]], UnreliableCluster], fault: WriteFault
+) -> None:
     for before in range(FIRST_WRITES):
-        peace(story([Fate.GOOD] * before + [fate]))
+        assert_converges(scenario([WriteFault.NONE] * before + [fault]))
 
 
-@pytest.mark.parametrize("story", STORIES)
+@pytest.mark.parametrize("scenario", SCENARIOS)
 @settings(max_examples=10, deadline=None)
-@given(lot=st.lists(st.sampled_from(Fate), min_size=2, max_size=20))
-def test_many_writes_go_wrong(story: Callable[[list[Fate]], Unreliable], lot: list[Fate]) -> None:
-    peace(story(lot))
+@given(faults=st.lists(st.sampled_from(WriteFault), min_size=2, max_size=20))
+def test_cluster_converges_after_many_faulty_writes(
+    scenario: Callable[[list[WriteFault]], UnreliableCluster], faults: list[WriteFault]
+) -> None:
+    assert_converges(scenario(faults))

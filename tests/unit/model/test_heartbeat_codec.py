@@ -1,4 +1,4 @@
-"""Heartbeats on the wire: what is sent arrives, and nothing else ever gets in."""
+"""Encoding and authentication of heartbeat datagrams."""
 
 import msgspec
 import pytest
@@ -14,14 +14,18 @@ from hamgr.model.codec import (
     fingerprints,
 )
 from hamgr.model.heartbeat import REASON_MAX, Echo, GroupReport, Heartbeat, Relay, Suspicion
+from hamgr.model.reasons import Code, truncate
 from hamgr.model.types import NEVER, LeaseState
 
 KEY = bytes(range(32))
 OTHER_KEY = bytes(range(1, 33))
-WIRE = HeartbeatCodec("crm", [KEY])
+CODEC = HeartbeatCodec("crm", [KEY])
 
 numbers = st.integers(0, NEVER - 1)
 names = st.text(min_size=1, max_size=12)
+reasons = st.text(max_size=REASON_MAX).map(
+    lambda text: truncate(Code.ZK_UNSAFE_TIMING(detail=text), REASON_MAX)
+)
 few = 4
 heartbeats = st.builds(
     Heartbeat,
@@ -48,7 +52,7 @@ heartbeats = st.builds(
             st.booleans(),
             st.booleans(),
             score=numbers,
-            reason=st.text(max_size=REASON_MAX // 4),
+            reason=st.none() | reasons,
         ),
         max_size=few,
     ).map(tuple),
@@ -82,45 +86,43 @@ def heartbeat(**changes: object) -> Heartbeat:
 
 
 def signed(body: bytes) -> bytes:
-    """Sign any body with the right key, as a broken peer might."""
-    wire = HeartbeatCodec("crm", [KEY])
-    wire._encoder = type("Raw", (), {"encode": staticmethod(lambda raw: raw)})()  # type: ignore
-    return wire.encode(body, "n2")  # type: ignore
+    """Return an authentic datagram with an arbitrary body, as a faulty peer might send it."""
+    codec = HeartbeatCodec("crm", [KEY])
+    codec._encoder = type("Raw", (), {"encode": staticmethod(lambda raw: raw)})()  # type: ignore
+    return codec.encode(body, "n2")  # type: ignore
 
 
 @given(heartbeats)
-def test_what_is_sent_arrives(sent: Heartbeat) -> None:
-    assert WIRE.decode(WIRE.encode(sent, "n2"), "n2") == sent
+def test_heartbeat_round_trip(sent: Heartbeat) -> None:
+    assert CODEC.decode(CODEC.encode(sent, "n2"), "n2") == sent
 
 
 @given(heartbeats, st.data())
-def test_a_datagram_with_any_byte_changed_is_dropped(sent: Heartbeat, data: st.DataObject) -> None:
-    datagram = bytearray(WIRE.encode(sent, "n2"))
+def test_datagram_with_any_byte_changed_is_dropped(sent: Heartbeat, data: st.DataObject) -> None:
+    datagram = bytearray(CODEC.encode(sent, "n2"))
     at = data.draw(st.integers(0, len(datagram) - 1))
     datagram[at] ^= data.draw(st.integers(1, 255))
-    assert isinstance(WIRE.decode(bytes(datagram), "n2"), DropReason)
+    assert isinstance(CODEC.decode(bytes(datagram), "n2"), DropReason)
 
 
 @given(heartbeats, st.integers(0, DATAGRAM_MAX), st.binary(max_size=40))
-def test_a_datagram_cut_short_or_with_a_tail_is_dropped(
-    sent: Heartbeat, kept: int, tail: bytes
-) -> None:
-    datagram = WIRE.encode(sent, "n2")
+def test_truncated_or_extended_datagram_is_dropped(sent: Heartbeat, kept: int, tail: bytes) -> None:
+    datagram = CODEC.encode(sent, "n2")
     changed = datagram[:kept] + tail
-    assert changed == datagram or isinstance(WIRE.decode(changed, "n2"), DropReason)
+    assert changed == datagram or isinstance(CODEC.decode(changed, "n2"), DropReason)
 
 
 @given(st.binary(max_size=1600))
-def test_bytes_of_others_are_foreign(noise: bytes) -> None:
-    assert WIRE.decode(noise, "n2") is DropReason.FOREIGN
+def test_random_bytes_are_dropped_as_foreign(noise: bytes) -> None:
+    assert CODEC.decode(noise, "n2") is DropReason.FOREIGN
 
 
-def test_what_is_not_ours_costs_the_same_whatever_its_length(
+def test_wrong_header_is_dropped_without_hashing_or_decoding(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """Its first bytes tell: neither hash nor decoder ever looks at the rest."""
-    ours = WIRE.encode(heartbeat(), "n2")
-    strange = {
+    """A flood of foreign datagrams must cost little CPU time."""
+    ours = CODEC.encode(heartbeat(), "n2")
+    invalid = {
         DropReason.FOREIGN: (
             b"x" * 20,
             b"x" * DATAGRAM_MAX,
@@ -132,15 +134,16 @@ def test_what_is_not_ours_costs_the_same_whatever_its_length(
         DropReason.KEY: (ours[:9] + b"none" + ours[13:],),
     }
     monkeypatch.setattr(HeartbeatCodec, "_mac", lambda *_: pytest.fail("hashed"))
-    monkeypatch.setattr(WIRE, "_decoder", None)
-    assert {drop: {WIRE.decode(one, "n2") for one in some} for drop, some in strange.items()} == {
-        drop: {drop} for drop in strange
-    }
+    monkeypatch.setattr(CODEC, "_decoder", None)
+    assert {
+        drop: {CODEC.decode(datagram, "n2") for datagram in datagrams}
+        for drop, datagrams in invalid.items()
+    } == {drop: {drop} for drop in invalid}
 
 
 @given(st.binary(min_size=1, max_size=1100))
-def test_an_authentic_body_of_any_bytes_never_raises(body: bytes) -> None:
-    assert WIRE.decode(signed(body), "n2") is DropReason.MALFORMED
+def test_authentic_random_body_is_dropped_as_malformed(body: bytes) -> None:
+    assert CODEC.decode(signed(body), "n2") is DropReason.MALFORMED
 
 
 _shape = msgspec.to_builtins(
@@ -152,7 +155,7 @@ _shape = msgspec.to_builtins(
         epochs=(("g", 1),),
     )
 )
-_odd = st.one_of(
+_arbitrary = st.one_of(
     st.none(),
     st.booleans(),
     st.integers(-(2**63), 2**64 - 1),
@@ -163,15 +166,15 @@ _odd = st.one_of(
 )
 
 
-@given(st.integers(0, len(_shape) - 1), _odd)
-def test_an_authentic_heartbeat_is_well_formed_or_dropped(at: int, odd: object) -> None:
+@given(st.integers(0, len(_shape) - 1), _arbitrary)
+def test_heartbeat_with_an_arbitrary_field_is_valid_or_dropped(at: int, value: object) -> None:
     try:
-        body = msgspec.msgpack.encode([*_shape[:at], odd, *_shape[at + 1 :]])
+        body = msgspec.msgpack.encode([*_shape[:at], value, *_shape[at + 1 :]])
     except OverflowError:
         return
-    decoded = WIRE.decode(signed(body), "n2")
+    decoded = CODEC.decode(signed(body), "n2")
     if isinstance(decoded, Heartbeat):
-        assert decoded.sender and decoded.seat in ("", *(state.value for state in LeaseState))
+        assert decoded.sender and decoded.lease_state in ("", *(s.value for s in LeaseState))
         assert 0 <= decoded.incarnation < NEVER and 0 <= decoded.sent < NEVER
     else:
         assert decoded is DropReason.MALFORMED
@@ -199,67 +202,76 @@ def test_an_authentic_heartbeat_is_well_formed_or_dropped(at: int, odd: object) 
     ],
     ids=str,
 )
-def test_every_number_is_checked_for_its_range(changes: dict[str, object]) -> None:
-    assert WIRE.decode(WIRE.encode(heartbeat(**changes), "n2"), "n2") is DropReason.MALFORMED
+def test_field_out_of_range_is_dropped(changes: dict[str, object]) -> None:
+    assert CODEC.decode(CODEC.encode(heartbeat(**changes), "n2"), "n2") is DropReason.MALFORMED
 
 
-def test_nesting_that_would_exhaust_the_stack_is_dropped() -> None:
+def test_excessive_nesting_is_dropped() -> None:
     flat = msgspec.msgpack.encode(msgspec.to_builtins(heartbeat()))
     deep = b"\xdc\x00" + bytes([len(_shape) + 1]) + flat[3:] + b"\x91" * 1100 + b"\x00"
-    assert WIRE.decode(signed(deep), "n2") is DropReason.MALFORMED
+    assert CODEC.decode(signed(deep), "n2") is DropReason.MALFORMED
 
 
-def test_a_name_that_is_not_utf8_is_dropped() -> None:
+def test_name_with_invalid_utf8_is_dropped() -> None:
     body = msgspec.msgpack.encode(heartbeat(sender="zz")).replace(b"zz", b"\xff\xfe")
-    assert WIRE.decode(signed(body), "n2") is DropReason.MALFORMED
+    assert CODEC.decode(signed(body), "n2") is DropReason.MALFORMED
 
 
-def test_fields_of_a_later_version_are_skipped() -> None:
+def test_fields_of_a_newer_version_are_skipped() -> None:
     later = msgspec.msgpack.encode([*_shape, "new field", {"and": ["another"]}])
-    decoded = WIRE.decode(signed(later), "n2")
+    decoded = CODEC.decode(signed(later), "n2")
     assert isinstance(decoded, Heartbeat) and decoded.epochs == (("g", 1),)
 
 
-def test_fields_that_an_earlier_version_lacks_take_their_default() -> None:
-    decoded = WIRE.decode(signed(msgspec.msgpack.encode(_shape[:14])), "n2")
+def test_group_report_fields_of_a_newer_version_are_skipped() -> None:
+    report = GroupReport("g", 1, 1, True, True)
+    fields = list(_shape)
+    position = Heartbeat.__struct_fields__.index("groups")
+    fields[position] = [[*msgspec.to_builtins(report), "new field"]]
+    decoded = CODEC.decode(signed(msgspec.msgpack.encode(fields)), "n2")
+    assert isinstance(decoded, Heartbeat) and decoded.groups == (report,)
+
+
+def test_fields_missing_from_an_older_version_take_their_defaults() -> None:
+    decoded = CODEC.decode(signed(msgspec.msgpack.encode(_shape[:14])), "n2")
     assert isinstance(decoded, Heartbeat) and decoded.groups == () and decoded.version == ""
 
 
-def test_another_format_is_told_apart() -> None:
-    datagram = bytearray(WIRE.encode(heartbeat(), "n2"))
+def test_other_wire_format_is_reported() -> None:
+    datagram = bytearray(CODEC.encode(heartbeat(), "n2"))
     datagram[4] += 1
-    assert WIRE.decode(bytes(datagram), "n2") is DropReason.FORMAT
+    assert CODEC.decode(bytes(datagram), "n2") is DropReason.FORMAT
 
 
-def test_two_clusters_with_one_key_do_not_mix() -> None:
+def test_other_cluster_with_the_same_key_is_reported() -> None:
     assert (
-        HeartbeatCodec("crm2", [KEY]).decode(WIRE.encode(heartbeat(), "n2"), "n2")
+        HeartbeatCodec("crm2", [KEY]).decode(CODEC.encode(heartbeat(), "n2"), "n2")
         is DropReason.CLUSTER
     )
 
 
-def test_the_cluster_name_is_bound_into_the_mac() -> None:
-    """The short hash of the name may collide, the key may not."""
+def test_mac_depends_on_the_cluster_name() -> None:
+    """The MAC still separates two clusters if their short name hashes collide."""
     theirs = HeartbeatCodec("crm2", [KEY])
-    theirs._header = WIRE._header
-    assert WIRE.decode(theirs.encode(heartbeat(), "n2"), "n2") is DropReason.MAC
+    theirs._header = CODEC._header
+    assert CODEC.decode(theirs.encode(heartbeat(), "n2"), "n2") is DropReason.MAC
 
 
 @given(heartbeats, names)
-def test_a_heartbeat_to_one_node_is_none_to_another(sent: Heartbeat, other: str) -> None:
-    """Rule 2: its echo is a credit to that one alone, whoever on the wire readdresses it."""
-    datagram = WIRE.encode(sent, "n2")
-    assert other == "n2" or WIRE.decode(datagram, other) is DropReason.MAC
+def test_mac_check_rejects_heartbeat_for_another_node(sent: Heartbeat, other: str) -> None:
+    """Rule 3.1: an attacker must not be able to redirect an ack."""
+    datagram = CODEC.encode(sent, "n2")
+    assert other == "n2" or CODEC.decode(datagram, other) is DropReason.MAC
 
 
-def test_another_key_is_told_apart() -> None:
+def test_unknown_key_is_reported() -> None:
     assert (
-        HeartbeatCodec("crm", [OTHER_KEY]).decode(WIRE.encode(heartbeat(), "n2"), "n2")
+        HeartbeatCodec("crm", [OTHER_KEY]).decode(CODEC.encode(heartbeat(), "n2"), "n2")
         is DropReason.KEY
     )
 
 
-def test_keys_change_without_a_heartbeat_lost() -> None:
+def test_key_rotation_loses_no_heartbeat() -> None:
     stages = [[KEY], [KEY, OTHER_KEY], [OTHER_KEY, KEY], [OTHER_KEY]]
     for before, after in zip(stages, stages[1:], strict=False):
         old, new = HeartbeatCodec("crm", before), HeartbeatCodec("crm", after)
@@ -267,35 +279,35 @@ def test_keys_change_without_a_heartbeat_lost() -> None:
         assert new.decode(old.encode(heartbeat(), "n2"), "n2") == heartbeat()
 
 
-def test_a_datagram_tells_which_keys_its_sender_has() -> None:
-    one, other = fingerprint(KEY), fingerprint(OTHER_KEY)
-    assert one != other and len(one) == len(other) == 8
-    for keys, told in (
-        ([KEY], (one,)),
-        ([KEY, OTHER_KEY], (one, other)),
-        ([OTHER_KEY, KEY], (other, one)),
+def test_datagram_carries_the_senders_key_fingerprints() -> None:
+    first, second = fingerprint(KEY), fingerprint(OTHER_KEY)
+    assert first != second and len(first) == len(second) == 8
+    for keys, expected in (
+        ([KEY], (first,)),
+        ([KEY, OTHER_KEY], (first, second)),
+        ([OTHER_KEY, KEY], (second, first)),
     ):
-        wire = HeartbeatCodec("crm", keys)
-        assert fingerprints(wire.encode(heartbeat(), "n2")[KEYS]) == wire.keys == told
+        codec = HeartbeatCodec("crm", keys)
+        assert fingerprints(codec.encode(heartbeat(), "n2")[KEYS]) == codec.keys == expected
 
 
-def test_what_a_datagram_tells_of_keys_cannot_be_forged() -> None:
+def test_key_fingerprints_are_authenticated() -> None:
     datagram = bytearray(HeartbeatCodec("crm", [KEY, OTHER_KEY]).encode(heartbeat(), "n2"))
     datagram[KEYS.stop - 1] ^= 1
-    assert WIRE.decode(bytes(datagram), "n2") is DropReason.MAC
+    assert CODEC.decode(bytes(datagram), "n2") is DropReason.MAC
 
 
 @pytest.mark.parametrize(
     "keys",
     [[], [b"short"], [KEY, bytes(31)], [KEY, OTHER_KEY, bytes(32)]],
-    ids=["none", "short", "one", "three"],
+    ids=["no key", "short key", "short second key", "three keys"],
 )
-def test_a_weak_key_is_refused(keys: list[bytes]) -> None:
+def test_invalid_keys_are_rejected(keys: list[bytes]) -> None:
     with pytest.raises(ValueError, match="key"):
         HeartbeatCodec("crm", keys)
 
 
-def test_sixteen_nodes_with_ten_groups_fit() -> None:
+def test_heartbeat_of_sixteen_nodes_and_ten_groups_fits_one_datagram() -> None:
     big = 10**15
     nodes = [f"node-{n:02}" for n in range(16)]
     full = heartbeat(
@@ -310,11 +322,11 @@ def test_sixteen_nodes_with_ten_groups_fit() -> None:
         version="0.1.0",
         epochs=tuple((f"group-{n}", big) for n in range(10)),
     )
-    datagram = WIRE.encode(full, "n2")
+    datagram = CODEC.encode(full, "n2")
     assert len(datagram) <= DATAGRAM_MAX
-    assert WIRE.decode(datagram, "n2") == full
+    assert CODEC.decode(datagram, "n2") == full
 
 
-def test_a_heartbeat_that_does_not_fit_is_never_cut() -> None:
+def test_oversized_heartbeat_is_not_truncated() -> None:
     with pytest.raises(AssertionError):
-        WIRE.encode(heartbeat(ackers=("n" * 100,) * 20), "n2")
+        CODEC.encode(heartbeat(ackers=("n" * 100,) * 20), "n2")

@@ -1,11 +1,12 @@
-"""What lies in ZooKeeper, where anybody may have written: it is read, or refused as no record."""
+"""Decoding of ZooKeeper records, which any ZooKeeper client may have written."""
 
 import msgspec
 import pytest
 
-from hamgr.model.codec import DEPTH_MAX, NewerFormatError, decode, encode
+from hamgr.model.codec import DEPTH_MAX, NewerFormatError, OlderFormatError, decode, encode
 from hamgr.model.records import (
     CONFIG,
+    FORMAT,
     HISTORY,
     LEADER,
     MEMBERS,
@@ -46,15 +47,15 @@ def nested(depth: int) -> str:
         "list",
         "zero byte",
         "huge format",
-        "format in words",
-        "lists",
-        "tables",
-        "some lists",
+        "format is a string",
+        "deeply nested lists",
+        "deeply nested objects",
+        "moderately nested lists",
         "other types",
     ],
 )
-def test_what_is_no_record_is_refused_as_such(path: str, text: str) -> None:
-    """An agent takes any other exception for a bug of its own, and ends."""
+def test_invalid_record_raises_msgspec_error(path: str, text: str) -> None:
+    """The agent treats any other exception as an internal error and exits."""
     with pytest.raises(msgspec.MsgspecError):
         decode(path, text.encode())
 
@@ -63,31 +64,38 @@ def test_what_is_no_record_is_refused_as_such(path: str, text: str) -> None:
 @pytest.mark.parametrize(
     "data",
     [b'{"node": "\xc2"}', b'{"\xff": 1}', b'{"node": "\\ud800"}'],
-    ids=["value", "key", "half a pair"],
+    ids=["value", "key", "lone surrogate"],
 )
-def test_what_is_no_text_is_refused_as_no_record(path: str, data: bytes) -> None:
+def test_invalid_utf8_raises_msgspec_error(path: str, data: bytes) -> None:
     with pytest.raises(msgspec.MsgspecError):
         decode(path, data)
 
 
 @pytest.mark.parametrize("number", [-1, NEVER, 2**63, 2**64, 10**30])
-def test_a_number_that_no_heartbeat_could_carry_is_refused(number: int) -> None:
-    """Heartbeats name plan, epochs and incarnations: one of them would drop out at every peer."""
+def test_integer_out_of_heartbeat_range_is_rejected(number: int) -> None:
+    """Record values are copied into heartbeats, which peers would then drop as malformed."""
     for text in (
         f'{{"term": {number}, "node": "n1", "incarnation": 4}}',
         f'{{"term": 3, "node": "n1", "incarnation": {number}}}',
     ):
-        with pytest.raises(msgspec.MsgspecError, match="is no number of hamgr's"):
+        with pytest.raises(msgspec.MsgspecError, match=f"{number} is out of range"):
             decode(LEADER, text.encode())
     decode(LEADER, f'{{"term": {NEVER - 1}, "node": "n1", "incarnation": 0}}'.encode())
 
 
-def test_a_record_of_a_newer_version_is_refused_with_the_remedy() -> None:
-    with pytest.raises(NewerFormatError, match="in format 2, .* upgrade hamgr on this node"):
-        decode(LEADER, b'{"format": 2}')
+def test_newer_format_is_rejected_with_upgrade_advice() -> None:
+    with pytest.raises(NewerFormatError, match=f"format {FORMAT + 1},.* upgrade hamgr"):
+        decode(LEADER, f'{{"format": {FORMAT + 1}}}'.encode())
 
 
-def test_fields_of_other_versions_are_kept() -> None:
+@pytest.mark.parametrize("path", PATHS)
+def test_older_format_is_rejected(path: str) -> None:
+    """Fields have been renamed, so an old plan would otherwise appear to have no successors."""
+    with pytest.raises(OlderFormatError, match=f"format {FORMAT - 1},"):
+        decode(path, f'{{"format": {FORMAT - 1}}}'.encode())
+
+
+def test_unknown_fields_are_preserved() -> None:
     mood = nested(DEPTH_MAX - 2)
     text = f'{{"term":3,"node":"n1","incarnation":4,"mood":{mood}}}'
     read = decode(LEADER, text.encode())
@@ -97,7 +105,7 @@ def test_fields_of_other_versions_are_kept() -> None:
 
 
 @pytest.mark.parametrize("name", ["extra", "format", "groups"])
-def test_a_group_may_be_called_what_a_field_is_called(name: str) -> None:
+def test_group_may_have_the_name_of_a_record_field(name: str) -> None:
     plan = Plan(
         revision=1,
         by="n1",
@@ -109,6 +117,6 @@ def test_a_group_may_be_called_what_a_field_is_called(name: str) -> None:
     assert decode(PLAN, encode(plan)) == plan
 
 
-def test_at_other_paths_no_record_lives() -> None:
+def test_path_without_record_type_raises_lookup_error() -> None:
     with pytest.raises(LookupError):
         decode("sessions/n1", b"{}")

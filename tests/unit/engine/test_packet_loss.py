@@ -1,4 +1,4 @@
-"""Heartbeats that are lost at random: the cluster beats faster, and nothing moves."""
+"""Under packet loss, nodes send more heartbeats and no group moves (rule 1.8)."""
 
 import random
 
@@ -8,19 +8,19 @@ from hamgr.engine.detector import LOSS_INTERVALS, FailureDetector
 from hamgr.engine.engine import LOSSY_HEARTBEATS, Engine
 from hamgr.model import effects as fx
 from hamgr.model.heartbeat import Heartbeat
-from hamgr.model.types import MILLISECOND, SECOND
+from hamgr.model.types import MILLISECOND, SECOND, LeaseId
 from tests.unit.engine.cluster import NODES, SPEC, Cluster
 
 INTERVAL = SPEC.timing.interval
 SETTLED = 4 * SECOND
 
 
-class Lossy(Cluster):
-    """Loses a share of all heartbeats, drawn for each receiver."""
+class LossyCluster(Cluster):
+    """Loses a random share of the heartbeats, independently for each receiver."""
 
     def __init__(self, share: float, seed: int) -> None:
         super().__init__(SPEC)
-        self.share, self.dice, self.sent = 0.0, random.Random(seed), 0
+        self.share, self.rng, self.sent = 0.0, random.Random(seed), 0
         for node in NODES:
             self.boot(node)
         self.advance(SETTLED)
@@ -29,24 +29,35 @@ class Lossy(Cluster):
     def _carry_out(self, node: str, engine: Engine, effect: fx.Effect) -> None:
         if isinstance(effect, fx.SendHeartbeat):
             self.sent += 1
-            if self.dice.random() < self.share:
+            if self.rng.random() < self.share:
                 return
         super()._carry_out(node, engine, effect)
+
+
+def lease_ids(cluster: Cluster) -> dict[str, LeaseId | None]:
+    """Return each running node's lease ID, or None if it has no valid lease."""
+    managers = {node: engine.lease_manager for node, engine in cluster.engines.items()}
+    return {
+        node: manager.lease_id if manager.is_valid(cluster.now) else None
+        for node, manager in managers.items()
+    }
 
 
 @pytest.mark.parametrize(
     "seed", [0, 1, *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(2, 10))]
 )
-def test_a_minute_of_20_percent_loss_moves_nothing(seed: int) -> None:
-    cluster = Lossy(0.2, seed)
-    before = len(cluster.lines)
+def test_one_minute_of_20_percent_loss_moves_no_group(seed: int) -> None:
+    cluster = LossyCluster(0.2, seed)
+    before = lease_ids(cluster)
+    group = cluster.engines["n1"].controller.groups["crm"].local
+    epoch = group.epoch
     cluster.advance(60 * SECOND)
-    assert [line for line in cluster.lines[before:] if "stops" in line or "expire" in line] == []
-    assert cluster.engines["n1"].controller.groups["crm"].local.is_active
+    assert lease_ids(cluster) == before
+    assert group.is_active and group.epoch == epoch
 
 
-def test_one_lost_heartbeat_has_all_beat_faster_for_a_while_and_then_no_more() -> None:
-    cluster = Lossy(0, 0)
+def test_lost_heartbeat_raises_the_rate_temporarily() -> None:
+    cluster = LossyCluster(0, 0)
     cluster.advance(5 * SECOND)
     usual, cluster.sent = cluster.sent, 0
     cluster.cuts.add(("n3", "n2"))
@@ -58,12 +69,12 @@ def test_one_lost_heartbeat_has_all_beat_faster_for_a_while_and_then_no_more() -
     cluster.sent = 0
     cluster.advance(5 * SECOND)
     assert cluster.sent == usual
-    assert faster > usual * 21 // 50 * LOSSY_HEARTBEATS * 0.6, "two of three beat faster"
+    assert faster > usual * 21 // 50 * LOSSY_HEARTBEATS * 0.6, "two of three nodes send faster"
 
 
-def test_silence_is_no_loss() -> None:
-    """A dead node must not make the others send more for ever."""
-    cluster = Lossy(0, 0)
+def test_unreachable_peer_does_not_count_as_packet_loss() -> None:
+    """A dead node must not raise the heartbeat rate permanently."""
+    cluster = LossyCluster(0, 0)
     cluster.crash("n3")
     cluster.advance(2 * SECOND)
     cluster.sent = 0
@@ -71,31 +82,31 @@ def test_silence_is_no_loss() -> None:
     once, cluster.sent = cluster.sent, 0
     cluster.advance(2 * SECOND)
     assert cluster.sent == once
-    beats = 2 * SECOND // INTERVAL
-    assert once <= 6 * beats, "two peers each, and answers"
+    intervals = 2 * SECOND // INTERVAL
+    assert once <= 6 * intervals, "each node sends two regular heartbeats and one reply"
 
 
 @pytest.mark.parametrize("phase", range(0, 100, 10))
 @pytest.mark.parametrize("link", [("n3", "n1"), ("n1", "n3")], ids=" to ".join)
-def test_one_heartbeat_may_be_lost_also_where_no_voter_may(
+def test_leases_survive_one_lost_heartbeat_without_a_spare_voter(
     phase: int, link: tuple[str, str]
 ) -> None:
-    """Two of three are left, and ZooKeeper is down: the lease of each rests on the other's."""
-    cluster = Losing(link, phase)
+    """Two of three voters remain and ZooKeeper is down, so each depends on the other's acks."""
+    cluster = SingleLossCluster(link, phase)
     cluster.crash("n2")
     cluster.advance(5 * SECOND)
     for node in ("n1", "n3"):
         cluster.disconnect(node)
     cluster.advance(2 * SECOND)
-    before = len(cluster.lines)
+    before = lease_ids(cluster)
     cluster.loses = True
     cluster.advance(2 * SECOND)
     assert not cluster.loses
-    assert [line for line in cluster.lines[before:] if "lease ran out" in line] == []
+    assert lease_ids(cluster) == before and all(before.values())
 
 
-class Losing(Cluster):
-    """Loses one heartbeat of a link when told so; n3 beats so many milliseconds after the others."""
+class SingleLossCluster(Cluster):
+    """Loses one regular heartbeat on `link` when `loses` is set. n3 starts `phase` ms late."""
 
     def __init__(self, link: tuple[str, str], phase: int) -> None:
         super().__init__(SPEC)
@@ -117,7 +128,7 @@ class Losing(Cluster):
         super()._carry_out(node, engine, effect)
 
 
-def _heartbeat(sequence: int, sent: int, *, answer: bool) -> Heartbeat:
+def _heartbeat(sequence: int, sent: int, *, is_reply: bool) -> Heartbeat:
     return Heartbeat(
         cluster="c",
         sender="n1",
@@ -125,7 +136,7 @@ def _heartbeat(sequence: int, sent: int, *, answer: bool) -> Heartbeat:
         generation=1,
         sequence=sequence,
         sent=sent,
-        is_reply=answer,
+        is_reply=is_reply,
         lease_state="online",
         expired=False,
         lease=SPEC.timing.lease,
@@ -136,15 +147,15 @@ def _heartbeat(sequence: int, sent: int, *, answer: bool) -> Heartbeat:
     )
 
 
-def test_a_heartbeat_that_its_own_answer_has_overtaken_counts_for_the_echo() -> None:
-    """Both are sent at the same moment where nodes beat together."""
+def test_rule_3_heartbeat_overtaken_by_a_reply_still_counts_for_the_echo() -> None:
+    """A synchronized peer sends both at almost the same time."""
     detector = FailureDetector("n2", 1, ["n1"], SPEC.timing, 0)
     peer = detector.peers["n1"]
-    assert detector.receive(_heartbeat(1, 100, answer=False), 0, SECOND)
-    assert detector.receive(_heartbeat(3, 201, answer=True), 0, SECOND + INTERVAL)
-    assert not detector.receive(_heartbeat(2, 200, answer=False), 0, SECOND + INTERVAL + 1)
+    assert detector.receive(_heartbeat(1, 100, is_reply=False), 0, SECOND)
+    assert detector.receive(_heartbeat(3, 201, is_reply=True), 0, SECOND + INTERVAL)
+    assert not detector.receive(_heartbeat(2, 200, is_reply=False), 0, SECOND + INTERVAL + 1)
     assert peer.echo is not None and peer.echo.sent == 200
     assert peer.last_seen_at == SECOND + INTERVAL + 1
-    assert not detector.receive(_heartbeat(1, 100, answer=False), 0, SECOND + 2 * INTERVAL)
-    assert peer.echo.sent == 200, "what is older than that is old"
+    assert not detector.receive(_heartbeat(1, 100, is_reply=False), 0, SECOND + 2 * INTERVAL)
+    assert peer.echo.sent == 200, "an even older heartbeat is ignored"
     assert peer.last_seen_at == SECOND + INTERVAL + 1
