@@ -13,7 +13,7 @@ from typing import NamedTuple
 
 from hamgr.model.heartbeat import Echo, Heartbeat, Reassembler, Suspicion
 from hamgr.model.timing import Timing, min_failure_timeout
-from hamgr.model.types import NO_LEASE_ID, Duration, Instant, LeaseId, NodeName
+from hamgr.model.types import NO_LEASE_ID, Duration, Instant, LeaseId, NodeName, majority
 
 LOSS_INTERVALS = 20
 """A gap in a peer's sequence numbers counts as packet loss for this many intervals (rule 1.8)."""
@@ -45,11 +45,6 @@ class Quorum(NamedTuple):
         """
         sets = (self.names, self.outgoing) if self.outgoing else (self.names,)
         return all(_evicts(voters, node, suspecters) for voters in sets)
-
-
-def majority(voters: Collection[NodeName]) -> int:
-    """Return the smallest number of these voters that is more than half."""
-    return len(voters) // 2 + 1
 
 
 def _evicts(voters: tuple[NodeName, ...], node: NodeName, suspecters: Collection[NodeName]) -> bool:

@@ -1,5 +1,6 @@
 """Basic types shared by all packages: names, time units, lease IDs and state enums."""
 
+from collections.abc import Collection
 from enum import Enum, IntEnum, StrEnum
 from typing import NamedTuple
 
@@ -33,6 +34,11 @@ class LeaseId(NamedTuple):
 
 
 NO_LEASE_ID = LeaseId(0, 0)
+
+
+def majority(voters: Collection[NodeName]) -> int:
+    """Return the smallest number of these voters that is more than half."""
+    return len(voters) // 2 + 1
 
 
 class MemberState(str, Enum):

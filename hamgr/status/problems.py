@@ -7,13 +7,12 @@ groups and VIPs are in `group_problems`.
 from collections.abc import Iterator, Sequence
 
 from hamgr.control import AgentStatus
-from hamgr.engine.detector import majority
 from hamgr.engine.inspect import Snapshot
 from hamgr.model.reasons import Code
 from hamgr.model.records import Plan
 from hamgr.model.spec import ClusterSpec
 from hamgr.model.timing import Timing
-from hamgr.model.types import MILLISECOND, NodeName
+from hamgr.model.types import MILLISECOND, NodeName, majority
 from hamgr.status import peers
 from hamgr.status.formatting import format_duration, plural
 from hamgr.status.group_problems import group_notes, group_problems

@@ -39,7 +39,7 @@ def eviction_threshold_too_low(stack: ExitStack) -> None:
     """An eviction needs one suspicion too few (rule 9)."""
 
     def evicts(voters: tuple[str, ...], node: str, suspecters: Any) -> bool:
-        needed = len(voters) - detector.majority(voters)
+        needed = len(voters) - (len(voters) // 2 + 1)
         return sum(voter in suspecters and voter != node for voter in voters) >= needed
 
     patch_attribute(stack, detector, "_evicts", evicts)

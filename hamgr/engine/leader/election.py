@@ -2,7 +2,6 @@
 
 from collections.abc import Callable
 
-from hamgr.engine.detector import majority
 from hamgr.engine.leader.inputs import (
     evicting_voters,
     node_ineligibility,
@@ -23,6 +22,7 @@ from hamgr.model.types import (
     NodeName,
     RequestKind,
     RequestState,
+    majority,
 )
 
 OwnHeartbeat = Callable[[Instant], Heartbeat]

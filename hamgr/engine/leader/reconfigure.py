@@ -14,7 +14,7 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from hamgr.engine.detector import Quorum, majority
+from hamgr.engine.detector import Quorum
 from hamgr.engine.leader.draft import LIVE_STATES, Draft
 from hamgr.engine.view import ClusterView
 from hamgr.model import records as rec
@@ -33,6 +33,7 @@ from hamgr.model.types import (
     NodeName,
     OpKind,
     RequestState,
+    majority,
 )
 
 

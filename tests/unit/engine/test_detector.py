@@ -6,11 +6,11 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from hamgr.engine.detector import FailureDetector, Quorum, majority
+from hamgr.engine.detector import FailureDetector, Quorum
 from hamgr.engine.sender import current_suspicions
 from hamgr.model.heartbeat import Echo, Heartbeat, Suspicion
 from hamgr.model.timing import Timing
-from hamgr.model.types import SECOND, LeaseId
+from hamgr.model.types import SECOND, LeaseId, majority
 
 TIMING = Timing()
 
