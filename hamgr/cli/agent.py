@@ -79,9 +79,7 @@ def agent(
     try:
         startup = load_startup_config(
             config,
-            lambda document: identify_node(
-                document, node, host_names(), local_node_addresses(document)
-            ),
+            lambda parsed: identify_node(parsed, node, host_names(), local_node_addresses(parsed)),
             run_dir,
             state_dir,
             files=not cleanup_only,

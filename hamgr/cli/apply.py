@@ -113,7 +113,7 @@ def _compare(client: ConfigClient, file: Path, as_json: bool) -> ConfigDiff:
             message = f"cannot read the applied configuration: {error}"
             screen.echo("\n".join([*errors, message]), err=True)
         sys.exit(EXIT_UNUSABLE if errors else EXIT_UNKNOWN)
-    old, new, node = changes.applied.parsed.document, proposed.document, changes.applied.node
+    old, new, node = changes.applied.parsed.config, proposed.config, changes.applied.node
     if node and old is not None and new is not None:
         return replace(
             changes, warnings=(*changes.warnings, *missing_prerequisites(old, new, node))
@@ -147,7 +147,7 @@ def _lines(changes: ConfigDiff) -> Iterator[str]:
 
 
 def _fields(changes: ConfigDiff) -> dict[str, Any]:
-    applied, proposed = changes.applied, changes.proposed.document
+    applied, proposed = changes.applied, changes.proposed.config
     return {
         "file": str(changes.file),
         "result": changes.result,

@@ -42,8 +42,8 @@ def check(file: Path, as_json: bool, no_files: bool) -> None:
     """
     parsed = read(file, files=not no_files, agent=False)
     warnings = [*parsed.warnings]
-    if parsed.document is not None and not no_files:
-        warnings += _key_file_warnings(parsed.document)
+    if parsed.config is not None and not no_files:
+        warnings += _key_file_warnings(parsed.config)
     if as_json:
         screen.echo_json(
             file=str(file), ok=not parsed.errors, errors=parsed.errors, warnings=warnings
@@ -54,10 +54,10 @@ def check(file: Path, as_json: bool, no_files: bool) -> None:
         for warning in warnings:
             screen.echo(f"{warning.located(str(file))} (warning)")
         warning_count = f", {plural(len(warnings), 'warning')}" if warnings else ""
-        if parsed.errors or parsed.document is None:
+        if parsed.errors or parsed.config is None:
             screen.echo(f"{file}: invalid: {plural(len(parsed.errors), 'error')}{warning_count}")
         else:
-            screen.echo(f"{file}: ok{warning_count}: {_summary(parsed.document)}")
+            screen.echo(f"{file}: ok{warning_count}: {_summary(parsed.config)}")
     sys.exit(1 if parsed.errors else 0)
 
 
@@ -70,11 +70,11 @@ def show(file: Path, as_json: bool) -> None:
     Exit status: 0 shown; 1 FILE is invalid.
     """
     parsed = read(file)
-    if parsed.document is None:
+    if parsed.config is None:
         screen.fail(ConfigError(str(file), parsed.errors), 1)
-    tables = to_tables(parsed.document, defaults=True)
+    tables = to_tables(parsed.config, defaults=True)
     if as_json:
-        screen.echo_json(file=str(file), digest=digest(parsed.document), config=tables)
+        screen.echo_json(file=str(file), digest=digest(parsed.config), config=tables)
     else:
         click.echo(tomli_w.dumps(tables), nl=False)
 

@@ -66,7 +66,7 @@ def doctor(show_passed: bool, as_json: bool, config: Path, run_dir: Path) -> Non
         local = None if isinstance(facts.here, Missing) else facts.here
         screen.echo_json(
             node=local.node if local is not None else None,
-            cluster=local.document.cluster.name if local is not None else None,
+            cluster=local.config.cluster.name if local is not None else None,
             agent=not isinstance(facts.agent, Missing),
             findings=findings,
             result=result,

@@ -54,7 +54,7 @@ class ConfigDiff(Struct, frozen=True, kw_only=True):
 def compare(client: ConfigClient, file: Path, proposed: ParseResult) -> ConfigDiff:
     """Return what applying the parsed `file` would change. Raises StateUnknown or AgentRefused."""
     applied = client.read()
-    new, old = proposed.document, applied.parsed.document
+    new, old = proposed.config, applied.parsed.config
     errors = [issue.located(str(file)) for issue in proposed.errors]
     errors += [issue.located("applied configuration") for issue in applied.parsed.errors]
     changes: tuple[Difference, ...] = ()
@@ -147,7 +147,7 @@ def _is_rolled_out(new: Config, applied: AppliedConfig) -> bool:
 
 def _is_stored(new: Config, applied: AppliedConfig) -> bool:
     # Recompute the digest: the one in the record need not match the record's content.
-    stored = applied.parsed.document
+    stored = applied.parsed.config
     return stored is not None and digest(stored) == digest(new)
 
 
@@ -167,8 +167,8 @@ class _Rollout:
     def __init__(
         self, client: ConfigClient, diff: ConfigDiff, timeout_s: float, progress: Progress
     ) -> None:
-        assert diff.proposed.document is not None, "an invalid file cannot be applied"
-        self._new = diff.proposed.document
+        assert diff.proposed.config is not None, "an invalid file cannot be applied"
+        self._new = diff.proposed.config
         self._client = client
         self._diff = diff
         self._timeout_s = timeout_s

@@ -156,14 +156,14 @@ class ConfigClient:
         if snapshot.has_orphans:
             stopping_orphans.append(status.node)
         in_use = parse(response.own.document)
-        invalid = in_use.document is not None and _has_invalid_signature(record, in_use.document)
+        invalid = in_use.config is not None and _has_invalid_signature(record, in_use.config)
         return AppliedConfig(
             source="agent",
             source_detail=f"agent on {status.node}",
             node=status.node,
             record=record,
             parsed=in_use if invalid else parse(record.document),
-            in_use=in_use.document,
+            in_use=in_use.config,
             rejection=INVALID_SIGNATURE if invalid else response.refused,
             plan=snapshot.plan,
             digests={

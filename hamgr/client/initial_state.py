@@ -32,7 +32,7 @@ class StateUnavailable(Exception):
     """The initial state cannot be read or saved. The message is meant for the operator."""
 
 
-def read_live(run_dir: Path, config: Path) -> InitialState:
+def read_live(run_dir: Path, config_file: Path) -> InitialState:
     """Return the state of the live cluster, from the agent or else from ZooKeeper.
 
     Raises `StateUnavailable` if neither can provide it.
@@ -43,7 +43,7 @@ def read_live(run_dir: Path, config: Path) -> InitialState:
     except (AgentAccessDenied, AgentRefused) as error:
         raise StateUnavailable(str(error)) from None
     except AgentDown as error:
-        return _from_zookeeper(str(error), config)
+        return _from_zookeeper(str(error), config_file)
     snapshot = status.snapshot
     if snapshot is None or snapshot.plan is None:
         reason = status.process.reason or "it has not read the plan yet"
@@ -58,22 +58,22 @@ def read_live(run_dir: Path, config: Path) -> InitialState:
         snapshot.members,
         source=f"the agent on {status.node}",
         zookeeper=snapshot.zookeeper,
-        document=parse(own.document).document,
+        config=parse(own.document).config,
         ineligible=tuple(_ineligible_nodes(status, snapshot)),
         durations=tuple(_action_durations(status)),
         notes=tuple(_notes(status, snapshot)),
     )
 
 
-def _from_zookeeper(reason: str, config: Path) -> InitialState:
+def _from_zookeeper(reason: str, config_file: Path) -> InitialState:
     try:
-        document = load(config)
+        config = load(config_file)
     except ConfigError as error:
         raise StateUnavailable(f"{reason}; cannot query ZooKeeper either: {error}") from None
     from hamgr.client import zookeeper as direct
 
     try:
-        records = direct.read_records(document)
+        records = direct.read_records(config)
     except direct.ZooKeeperUnavailable as error:
         raise StateUnavailable(f"{reason}; {error}") from None
     if records.plan is None:
@@ -81,9 +81,9 @@ def _from_zookeeper(reason: str, config: Path) -> InitialState:
             f"{reason}; ZooKeeper has no plan for this cluster"
             + "".join(f"; {problem}" for problem in records.errors)
         )
-    applied = parse(records.config.document).document if records.config is not None else None
-    document = applied or document
-    spec = cluster_spec(document)
+    applied = parse(records.config.document).config if records.config is not None else None
+    config = applied or config
+    spec = cluster_spec(config)
     status = build_status(StatusInputs(spec=spec, records=records, agent_error=reason))
     return _build_state(
         status,
@@ -91,7 +91,7 @@ def _from_zookeeper(reason: str, config: Path) -> InitialState:
         records.plan,
         dict(records.members),
         zookeeper=True,
-        document=document,
+        config=config,
         source=f"ZooKeeper ({reason})",
         notes=("service and link failures are ignored, because only an agent reports them",),
     )
@@ -105,7 +105,7 @@ def _build_state(
     *,
     source: str,
     zookeeper: bool,
-    document: Config | None,
+    config: Config | None,
     ineligible: tuple[IneligibleNode, ...] = (),
     durations: tuple[ActionDuration, ...] = (),
     notes: tuple[str, ...] = (),
@@ -126,7 +126,7 @@ def _build_state(
         members=dict(members),
         active={group.name: group.active or () for group in status.groups},
         zookeeper=zookeeper,
-        servers=server_nodes(document) if document is not None else ("",) * SERVERS,
+        servers=server_nodes(config) if config is not None else ("",) * SERVERS,
         ineligible=ineligible,
         durations=durations,
         notes=(*notes, *more),

@@ -67,7 +67,7 @@ def _file_notes(process: ProcessStatus) -> Iterator[str]:
     """Yield a note if the local configuration file differs from the configuration in use."""
     if not process.config:
         return
-    on_disk = read(process.config).document
+    on_disk = read(process.config).config
     if on_disk is None:
         yield (
             f"{process.config} is invalid (see `hamgr config check`); the agent continues with "
@@ -107,7 +107,7 @@ def _fallback_inputs(config_file: Path) -> StatusInputs:
             zookeeper_error=str(error),
         )
     if records.config is not None:
-        config = parse(records.config.document).document or config
+        config = parse(records.config.document).config or config
     return StatusInputs(
         spec=cluster_spec(config),
         vips=_vips(config),

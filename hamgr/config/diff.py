@@ -52,7 +52,8 @@ def requires_cluster_restart(old: Config, new: Config) -> tuple[ConfigIssue, ...
         errors.append(
             _error(
                 ("cluster", "name"),
-                f'cannot be changed in a running cluster; keep "{old.cluster.name}", or {_RESTART_REMEDY}',
+                f'cannot be changed in a running cluster; keep "{old.cluster.name}", or '
+                f"{_RESTART_REMEDY}",
             )
         )
     if old.heartbeat.port != new.heartbeat.port:
@@ -218,7 +219,7 @@ def _merge_groups(new: Group, former: Group) -> Group:
 
 
 def _has_unchanged_ring(old: Config, new: Config, staying: list[NodeName]) -> bool:
-    rings = min(len(document.node[name].addresses) for document in (old, new) for name in staying)
+    rings = min(len(config.node[name].addresses) for config in (old, new) for name in staying)
     return any(
         all(old.node[name].addresses[ring] == new.node[name].addresses[ring] for name in staying)
         for ring in range(rings)
@@ -234,8 +235,8 @@ def _moved_vips(old: Config, new: Config) -> Iterator[tuple[GroupName, str, Grou
                 yield name, str(vip.address.ip), owner
 
 
-def _fixed_in_maintenance(document: Config, name: GroupName) -> object:
-    group = document.group.get(name)
+def _fixed_in_maintenance(config: Config, name: GroupName) -> object:
+    group = config.group.get(name)
     return group and (group.nodes, group.vips, [service.name for service in group.service])
 
 
@@ -269,9 +270,9 @@ def in_maintenance(plan: Plan | None) -> tuple[GroupName, ...]:
     )
 
 
-def voters(document: Config) -> tuple[NodeName, ...]:
+def voters(config: Config) -> tuple[NodeName, ...]:
     """Return the names of the nodes that are configured as voters."""
-    return tuple(name for name, node in document.node.items() if node.voter)
+    return tuple(name for name, node in config.node.items() if node.voter)
 
 
 def removed_voters(plan: Plan | None, new: Config) -> Iterator[str]:
@@ -320,7 +321,7 @@ MaintenanceVips = Mapping[GroupName, Sequence[str]]
 
 
 def missing_maintenance_items(
-    document: Config, kept: MaintenanceVips, there: Container[str]
+    config: Config, kept: MaintenanceVips, there: Container[str]
 ) -> tuple[ConfigIssue, ...]:
     """Return an error for each group or VIP in maintenance here that the file omits (rule 22).
 
@@ -330,8 +331,8 @@ def missing_maintenance_items(
     """
     errors = []
     for group, vips in kept.items():
-        gone = [vip for vip in vips if vip in there and vip not in _vips(document, group)]
-        if group not in document.group and (gone or not vips):
+        gone = [vip for vip in vips if vip in there and vip not in _vips(config, group)]
+        if group not in config.group and (gone or not vips):
             errors.append(
                 ConfigIssue(
                     line=None,
@@ -360,7 +361,7 @@ _VIPS = (
 )
 
 
-def groups_exempt_from_cleanup(document: Config, kept: MaintenanceVips) -> frozenset[GroupName]:
+def groups_exempt_from_cleanup(config: Config, kept: MaintenanceVips) -> frozenset[GroupName]:
     """Return the groups that the startup cleanup must not touch.
 
     These are the groups in maintenance, and any group that has one of their VIPs, because it may be
@@ -369,11 +370,11 @@ def groups_exempt_from_cleanup(document: Config, kept: MaintenanceVips) -> froze
     addresses = {vip for vips in kept.values() for vip in vips}
     return frozenset(
         name
-        for name in document.group
-        if name in kept or not addresses.isdisjoint(_vips(document, name))
+        for name in config.group
+        if name in kept or not addresses.isdisjoint(_vips(config, name))
     )
 
 
-def _vips(document: Config, group: GroupName) -> frozenset[str]:
-    known = document.group.get(group)
+def _vips(config: Config, group: GroupName) -> frozenset[str]:
+    known = config.group.get(group)
     return frozenset(str(vip.address.ip) for vip in known.vips) if known else frozenset()

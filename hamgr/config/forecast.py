@@ -124,7 +124,7 @@ def _groups(
 
 
 def _predict_nodes(
-    document: Config,
+    config: Config,
     plan: Plan,
     available: Collection[NodeName],
     attributes: Attributes,
@@ -141,14 +141,14 @@ def _predict_nodes(
     there = place(
         PlacementInput(
             now=0,
-            specs=tuple(group_spec(*item) for item in document.group.items()),
+            specs=tuple(group_spec(*item) for item in config.group.items()),
             nodes={
                 name: NodeState(
                     ban=None
                     if name in available
                     else Ban("not there", spares_running=name in plan.standby)
                 )
-                for name in document.node
+                for name in config.node
             },
             groups={
                 name: GroupState(
@@ -157,12 +157,10 @@ def _predict_nodes(
                     eligible_since=dict.fromkeys(available, -NEVER if after_failback else 0),
                     bans={
                         node: Ban(reason, spares_running=True)
-                        for node, reason in _attribute_violations(
-                            document, name, attributes
-                        ).items()
+                        for node, reason in _attribute_violations(config, name, attributes).items()
                     },
                 )
-                for name in document.group
+                for name in config.group
             },
         )
     )
@@ -170,13 +168,13 @@ def _predict_nodes(
 
 
 def _attribute_violations(
-    document: Config, name: GroupName, attributes: Attributes
+    config: Config, name: GroupName, attributes: Attributes
 ) -> dict[NodeName, str]:
     """Return, for each node that violates the group's attribute rules, a description of how."""
-    group = document.group[name]
+    group = config.group[name]
     found = {
         node: unmet_attribute_rule(
-            group.node_attributes, {**document.node[node].attributes, **attributes[node]}
+            group.node_attributes, {**config.node[node].attributes, **attributes[node]}
         )
         for node in group.nodes
         if node in attributes

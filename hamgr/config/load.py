@@ -23,26 +23,26 @@ from hamgr.options.lines import key_lines, syntax_issue
 from hamgr.options.values import Address, Command, Plugs, Server, TimeSpan
 
 
-def to_tables(document: Config, *, defaults: bool) -> dict[str, Any]:
+def to_tables(config: Config, *, defaults: bool) -> dict[str, Any]:
     """Return the configuration as TOML-compatible tables, lists, strings and numbers.
 
     Keys that have their default value are included only if `defaults` is true. The derived times
     (lease, failure_timeout and lease_ttl) are always included.
     """
-    tables = _plain(_with_times(document), defaults)
+    tables = _plain(_with_times(config), defaults)
     assert isinstance(tables, dict), "the top level of a configuration is a table"
     return tables
 
 
-def _with_times(document: Config) -> Config:
-    times = document.timing
+def _with_times(config: Config) -> Config:
+    times = config.timing
     beat = structs.replace(
-        document.heartbeat,
+        config.heartbeat,
         lease=TimeSpan(times.lease),
         failure_timeout=TimeSpan(times.failure_timeout),
     )
-    session = structs.replace(document.zookeeper, lease_ttl=TimeSpan(times.lease_ttl))
-    return structs.replace(document, heartbeat=beat, zookeeper=session)
+    session = structs.replace(config.zookeeper, lease_ttl=TimeSpan(times.lease_ttl))
+    return structs.replace(config, heartbeat=beat, zookeeper=session)
 
 
 def _plain(value: object, defaults: bool) -> Any:
@@ -91,7 +91,7 @@ class NoMatchingNodeError(IdentityError):
 
 
 def identify_node(
-    document: Config,
+    config: Config,
     wanted: str | None,
     hostnames: Iterable[str],
     local_addresses: Iterable[Address],
@@ -102,17 +102,17 @@ def identify_node(
     node or if several nodes match, and NoMatchingNodeError if no node matches.
     """
     if wanted:
-        return _wanted(document, wanted)
+        return _wanted(config, wanted)
     names = [name.lower() for name in hostnames]
-    named = sorted({name for name in names if name in document.node})
+    named = sorted({name for name in names if name in config.node})
     if named:
         return _single(named, f"the host names {', '.join(names)}")
     local = set(local_addresses)
-    matching = [name for name, node in document.node.items() if local.intersection(node.addresses)]
+    matching = [name for name, node in config.node.items() if local.intersection(node.addresses)]
     if not matching:
         raise NoMatchingNodeError(
             f"no configured node is named {' or '.join(names) or 'like this host'} or has an "
-            f"address of this machine (nodes: {', '.join(document.node)}); use --node NAME, "
+            f"address of this machine (nodes: {', '.join(config.node)}); use --node NAME, "
             "set HAMGR_NODE, or wait until the address is up"
         )
     return _single(matching, "the addresses of this machine")
@@ -124,30 +124,26 @@ def host_names() -> tuple[str, ...]:
     return tuple(dict.fromkeys((full, full.partition(".")[0])))
 
 
-def local_node_addresses(document: Config) -> tuple[Address, ...]:
+def local_node_addresses(config: Config) -> tuple[Address, ...]:
     """Return the configured node addresses that exist in this network namespace."""
     return tuple(
-        address
-        for node in document.node.values()
-        for address in node.addresses
-        if _is_here(address)
+        address for node in config.node.values() for address in node.addresses if _is_here(address)
     )
 
 
-def _wanted(document: Config, wanted: str) -> NodeName:
-    if wanted not in document.node:
-        suggestion = closest_match(wanted, document.node)
+def _wanted(config: Config, wanted: str) -> NodeName:
+    if wanted not in config.node:
+        suggestion = closest_match(wanted, config.node)
         hint = f'; did you mean "{suggestion}"?' if suggestion else ""
-        raise IdentityError(
-            f'no node is named "{wanted}"{hint} (nodes: {", ".join(document.node)})'
-        )
+        raise IdentityError(f'no node is named "{wanted}"{hint} (nodes: {", ".join(config.node)})')
     return wanted
 
 
 def _single(matches: list[NodeName], criterion: str) -> NodeName:
     if len(matches) > 1:
         raise IdentityError(
-            f"{criterion} match several nodes ({', '.join(matches)}); use --node NAME or set HAMGR_NODE"
+            f"{criterion} match several nodes ({', '.join(matches)}); use --node NAME or set "
+            "HAMGR_NODE"
         )
     return matches[0]
 
@@ -172,7 +168,7 @@ DEFAULT_FILE = "/etc/hamgr/hamgr.toml"
 class ParseResult(msgspec.Struct, frozen=True, kw_only=True):
     """The result of reading a configuration: its text, errors, warnings and, if valid, value."""
 
-    document: Config | None
+    config: Config | None
     text: str = ""
     errors: tuple[ConfigIssue, ...] = ()
     warnings: tuple[ConfigIssue, ...] = ()
@@ -181,9 +177,9 @@ class ParseResult(msgspec.Struct, frozen=True, kw_only=True):
 def load(path: str | Path, *, files: bool = False) -> Config:
     """Return the configuration in a file. Raises ConfigError with all errors if it is invalid."""
     reading = read(path, files=files)
-    if reading.document is None:
+    if reading.config is None:
         raise ConfigError(str(path), reading.errors)
-    return reading.document
+    return reading.config
 
 
 def read(path: str | Path, *, files: bool = False, agent: bool = True) -> ParseResult:
@@ -237,24 +233,24 @@ def _parsed(text: str, files: bool, agent: bool) -> ParseResult:
             )
         )
     issues = Issues(key_lines(text), agent=agent)
-    document = convert(Config, tree, issues)
-    if document is not None:
-        check(document, issues)
+    config = convert(Config, tree, issues)
+    if config is not None:
+        check(config, issues)
         if files and not issues.errors:
-            check_files(document, issues)
-            check_secrets(document, issues)
+            check_files(config, issues)
+            check_secrets(config, issues)
     return ParseResult(
-        document=None if issues.errors else document,
+        config=None if issues.errors else config,
         text=text,
         errors=issues.errors,
         warnings=issues.warnings,
     )
 
 
-def cluster_spec(document: Config) -> ClusterSpec:
+def cluster_spec(config: Config) -> ClusterSpec:
     """Return the parts of the configuration that the engine needs, with times in nanoseconds."""
     return ClusterSpec(
-        name=document.cluster.name,
+        name=config.cluster.name,
         nodes=tuple(
             NodeSpec(
                 name=name,
@@ -263,27 +259,27 @@ def cluster_spec(document: Config) -> ClusterSpec:
                 standby_after_fencing=node.standby_after_fencing,
                 attributes=dict(node.attributes),
             )
-            for name, node in document.node.items()
+            for name, node in config.node.items()
         ),
-        groups=tuple(group_spec(name, group) for name, group in document.group.items()),
-        devices=tuple(device_spec(name, fence) for name, fence in document.fence.items()),
-        fences_per_hour=document.fencing.max_per_hour,
-        priority_delay=int(document.fencing.priority_delay),
-        timing=document.timing,
-        servers=server_nodes(document),
+        groups=tuple(group_spec(name, group) for name, group in config.group.items()),
+        devices=tuple(device_spec(name, fence) for name, fence in config.fence.items()),
+        fences_per_hour=config.fencing.max_per_hour,
+        priority_delay=int(config.fencing.priority_delay),
+        timing=config.timing,
+        servers=server_nodes(config),
     )
 
 
-def digest(document: Config) -> str:
+def digest(config: Config) -> str:
     """Return a 16-digit hexadecimal digest that is equal for equivalent configurations.
 
     Comments, key order, the spelling of values and explicit defaults do not affect it. A newer
     version that adds a key with a default therefore computes the same digest during a rolling
     upgrade.
     """
-    canonical = msgspec.json.encode(to_tables(document, defaults=False), order="deterministic")
+    canonical = msgspec.json.encode(to_tables(config, defaults=False), order="deterministic")
     return blake2b(canonical, digest_size=8).hexdigest()
 
 
 def _failed(issue: ConfigIssue) -> ParseResult:
-    return ParseResult(document=None, errors=(issue,))
+    return ParseResult(config=None, errors=(issue,))

@@ -9,12 +9,12 @@ from hamgr.model.types import DeviceName, GroupName, NodeName, OnFailure
 from hamgr.options.issues import KeyPath
 
 
-def server_nodes(document: Config) -> tuple[NodeName, ...]:
+def server_nodes(config: Config) -> tuple[NodeName, ...]:
     """Return the node that hosts each ZooKeeper server, or "" for an external server."""
     owners = {
-        str(address): name for name, node in document.node.items() for address in node.addresses
-    } | {name: name for name in document.node}
-    return tuple(owners.get(server.host, "") for server in document.cluster.zookeeper)
+        str(address): name for name, node in config.node.items() for address in node.addresses
+    } | {name: name for name in config.node}
+    return tuple(owners.get(server.host, "") for server in config.cluster.zookeeper)
 
 
 def group_spec(name: GroupName, group: Group) -> GroupSpec:

@@ -51,9 +51,9 @@ EXPIRES_SOON = timedelta(days=14)
 _USER = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.-]{0,63}")
 
 
-def check_access(document: Config, issues: Issues) -> None:
+def check_access(config: Config, issues: Issues) -> None:
     """Check that the TLS and login keys of [zookeeper] are complete and consistent."""
-    zookeeper = document.zookeeper
+    zookeeper = config.zookeeper
     given = {name for name in (*FILES, "user") if getattr(zookeeper, name) is not None}
     for name in FILES:
         path = getattr(zookeeper, name)
@@ -93,9 +93,9 @@ def check_access(document: Config, issues: Issues) -> None:
         )
 
 
-def check_files(document: Config, issues: Issues) -> None:
+def check_files(config: Config, issues: Issues) -> None:
     """Check the local files that [zookeeper] names. The configuration must be valid otherwise."""
-    zookeeper = document.zookeeper
+    zookeeper = config.zookeeper
     ca_file, cert_file, key_file = zookeeper.ca_file, zookeeper.cert_file, zookeeper.key_file
     if ca_file is not None and _usable(issues, "ca_file", lambda: context_with_ca(ca_file)):
         _warn_if_expiring(issues, "ca_file", ca_file)
@@ -253,27 +253,27 @@ _STORAGE_AGENTS = ("fence_mpath", "fence_scsi")
 """Fence agents that revoke access to shared disks but leave the node running."""
 
 
-def check_fencing(document: Config, issues: Issues) -> None:
+def check_fencing(config: Config, issues: Issues) -> None:
     """Check the fence devices and the [fencing] table."""
-    for name, fence in document.fence.items():
+    for name, fence in config.fence.items():
         path: KeyPath = ("fence", name)
         _program(fence, path, issues)
-        _device_nodes(document, fence, path, issues)
+        _device_nodes(config, fence, path, issues)
         _options(fence, path, issues)
         _secrets(fence, path, issues)
         _fencing_limits(fence, path, issues)
-    _duplicate_devices(document, issues)
-    if document.fencing.max_per_hour < PER_HOUR_MIN:
+    _duplicate_devices(config, issues)
+    if config.fencing.max_per_hour < PER_HOUR_MIN:
         issues.error(
             ("fencing", "max_per_hour"),
-            f"{document.fencing.max_per_hour} would prevent all fencing; write a number from 1",
+            f"{config.fencing.max_per_hour} would prevent all fencing; write a number from 1",
         )
-    _fence_coverage(document, issues)
+    _fence_coverage(config, issues)
 
 
-def check_secrets(document: Config, issues: Issues) -> None:
+def check_secrets(config: Config, issues: Issues) -> None:
     """Check the local secret files of fence devices. The configuration must be valid otherwise."""
-    for name, fence in document.fence.items():
+    for name, fence in config.fence.items():
         for key, path in fence.secrets.items():
             try:
                 read_secret(path)
@@ -306,11 +306,11 @@ def _program(fence: Fence, path: KeyPath, issues: Issues) -> None:
         )
 
 
-def _device_nodes(document: Config, fence: Fence, path: KeyPath, issues: Issues) -> None:
+def _device_nodes(config: Config, fence: Fence, path: KeyPath, issues: Issues) -> None:
     path = (*path, "nodes")
     for name in fence.nodes:
-        if name not in document.node and not issues.lost_item(("node",)):
-            suggestion = closest_match(name, document.node)
+        if name not in config.node and not issues.lost_item(("node",)):
+            suggestion = closest_match(name, config.node)
             remedy = (
                 f'did you mean "{suggestion}"?'
                 if suggestion
@@ -335,17 +335,18 @@ def _device_nodes(document: Config, fence: Fence, path: KeyPath, issues: Issues)
         )
 
 
-def _duplicate_devices(document: Config, issues: Issues) -> None:
+def _duplicate_devices(config: Config, issues: Issues) -> None:
     """Warn if two devices for different nodes have equal settings, which suggests a copy error."""
     seen: dict[object, tuple[str, str]] = {}
-    for name, fence in document.fence.items():
+    for name, fence in config.fence.items():
         for node, plug in fence.nodes.items() if fence.agent and len(fence.nodes) == 1 else ():
             settings = (fence.agent, plug, tuple(sorted(fence.options.items())))
             first_device, other = seen.setdefault(settings, (name, node))
             if other != node:
                 issues.warn(
                     ("fence", name, "nodes"),
-                    f"has the same settings for {node} as [fence.{first_device}] has for {other}, so it "
+                    f"has the same settings for {node} as [fence.{first_device}] has for "
+                    f"{other}, so it "
                     "may fence the wrong node; correct the address or the plug",
                 )
 
@@ -406,33 +407,32 @@ def _fencing_limits(fence: Fence, path: KeyPath, issues: Issues) -> None:
         issues.error((*path, "retries"), f"{fence.retries} is negative; write 0 to try once")
 
 
-def _fence_coverage(document: Config, issues: Issues) -> None:
+def _fence_coverage(config: Config, issues: Issues) -> None:
     """Check that each node of a group that needs fencing has a fence device."""
     if issues.lost_item(("fence",)) or any(
-        issues.rejected_below(("fence", name, "nodes")) for name in document.fence
+        issues.rejected_below(("fence", name, "nodes")) for name in config.fence
     ):
         return
-    covered = {node for fence in document.fence.values() for node in fence.nodes}
+    covered = {node for fence in config.fence.values() for node in fence.nodes}
     fenced_groups = [
         name
-        for name, group in document.group.items()
+        for name, group in config.group.items()
         if group.fencing == "required" and group.mode != "clone"
     ]
     for name in fenced_groups:
         uncovered = [
-            node
-            for node in document.group[name].nodes
-            if node not in covered and node in document.node
+            node for node in config.group[name].nodes if node not in covered and node in config.node
         ]
         if uncovered:
             issues.error(
                 ("group", name, "fencing"),
-                f"no fence device covers {', '.join(uncovered)}, so the group could never fail over "
+                f"no fence device covers {', '.join(uncovered)}, so the group could never fail "
+                "over "
                 f'from there; add a [fence.NAME] table with nodes = ["{uncovered[0]}"], or set '
                 'fencing = "lease"',
             )
-    for name, group in document.group.items():
-        uncovered = [node for node in group.nodes if node not in covered and node in document.node]
+    for name, group in config.group.items():
+        uncovered = [node for node in group.nodes if node not in covered and node in config.node]
         for here, service in issues.items(("group", name, "service"), group.service):
             if service.on_failure == "fence" and uncovered:
                 issues.error(
@@ -440,7 +440,7 @@ def _fence_coverage(document: Config, issues: Issues) -> None:
                     f"no fence device covers {', '.join(uncovered)}; add a [fence.NAME] table with "
                     f'nodes = ["{uncovered[0]}"], or set on_failure = "move"',
                 )
-    if document.fence and not fenced_groups and not issues.lost_item(("group",)):
+    if config.fence and not fenced_groups and not issues.lost_item(("group",)):
         issues.warn(
             ("fence",),
             "no group waits for fencing when a node becomes unreachable, so the devices are used "
@@ -459,9 +459,9 @@ _CHOICES = {
 }
 
 
-def check_groups(document: Config, issues: Issues) -> None:
+def check_groups(config: Config, issues: Issues) -> None:
     """Check each group, and check that no two groups share a VIP or a service."""
-    if not document.group and not issues.rejected_below(("group",)):
+    if not config.group and not issues.rejected_below(("group",)):
         issues.warn(
             ("group",),
             "no group is configured, so hamgr manages nothing; add a [group.NAME] table with "
@@ -469,15 +469,15 @@ def check_groups(document: Config, issues: Issues) -> None:
         )
     taken: dict[Address, str] = {
         address: f"the address of node {name}"
-        for name, node in document.node.items()
+        for name, node in config.node.items()
         for address in node.addresses
     }
-    for name, group in document.group.items():
+    for name, group in config.group.items():
         path: KeyPath = ("group", name)
-        _group(document, group, path, issues)
+        _group(config, group, path, issues)
         for here, vip in issues.items((*path, "vips"), group.vips):
             _vip(vip, here, issues)
-            _subnet(document, group, vip, here, issues)
+            _subnet(config, group, vip, here, issues)
             if vip.address.ip in taken:
                 issues.error(
                     here,
@@ -485,8 +485,8 @@ def check_groups(document: Config, issues: Issues) -> None:
                     "choose an unused address",
                 )
             taken.setdefault(vip.address.ip, f"a VIP of group {name}")
-    _driver_settings(document, issues)
-    _plan_size(document, issues)
+    _driver_settings(config, issues)
+    _plan_size(config, issues)
 
 
 def _driver_settings(config: Config, issues: Issues) -> None:
@@ -501,14 +501,14 @@ def _driver_settings(config: Config, issues: Issues) -> None:
         registry.load(driver).validate(configs, issues)
 
 
-def check_policies(document: Config, issues: Issues) -> None:
+def check_policies(config: Config, issues: Issues) -> None:
     """Check the placement rules of the groups.
 
     Checks that depend on an invalid group or node list are skipped, and no key is reported twice.
     """
     # Services do not affect placement rules, and may themselves be invalid.
     groups = {
-        name: msgspec.structs.replace(group, service=()) for name, group in document.group.items()
+        name: msgspec.structs.replace(group, service=()) for name, group in config.group.items()
     }
     for name, group in groups.items():
         if not _has_valid_failback(group):
@@ -541,8 +541,8 @@ def _has_valid_failback(group: Group) -> bool:
         return False
 
 
-def _group(document: Config, group: Group, path: KeyPath, issues: Issues) -> None:
-    _group_nodes(document, group, path, issues)
+def _group(config: Config, group: Group, path: KeyPath, issues: Issues) -> None:
+    _group_nodes(config, group, path, issues)
     for key, possible in _CHOICES.items():
         choice(possible, getattr(group, key), (*path, key), issues)
     for name, rule in group.node_attributes.items():
@@ -563,21 +563,21 @@ def _group(document: Config, group: Group, path: KeyPath, issues: Issues) -> Non
         )
 
 
-def _plan_size(document: Config, issues: Issues) -> None:
-    size = plan_bytes(document)
+def _plan_size(config: Config, issues: Issues) -> None:
+    size = plan_bytes(config)
     if size > PLAN_BYTES_MAX:
-        fit = len(document.group) * PLAN_BYTES_MAX // size - 1
+        fit = len(config.group) * PLAN_BYTES_MAX // size - 1
         issues.error(
             ("group",),
-            f"{len(document.group)} groups need a plan of up to {size:,} bytes, but ZooKeeper "
+            f"{len(config.group)} groups need a plan of up to {size:,} bytes, but ZooKeeper "
             f"accepts only {PLAN_BYTES_MAX:,}; use {fit} groups or fewer, shorter names, or a "
             "second cluster",
         )
 
 
-def plan_bytes(document: Config) -> int:
+def plan_bytes(config: Config) -> int:
     """Return the size in bytes that the plan record can reach in the worst case."""
-    names = [*document.node, ""]
+    names = [*config.node, ""]
     longest = max(names, key=len)
     grant = Grant(node=longest, incarnation=2**31, generation=2**31, epoch=2**40)
     reason = f"successor {longest} is revoked: {'w' * REASON_MAX}"
@@ -590,7 +590,7 @@ def plan_bytes(document: Config) -> int:
             max_epoch=grant.epoch,
             reason=reason,
         )
-        for name in document.group
+        for name in config.group
     }
     voters = Voters(number=2**31, names=(longest,) * VOTERS_MAX)
     plan = Plan(
@@ -599,25 +599,25 @@ def plan_bytes(document: Config) -> int:
         voters=voters,
         times=Timing(),
         groups=worst,
-        standby=tuple(document.node),
+        standby=tuple(config.node),
     )
     return len(msgspec.json.encode(plan))
 
 
-def _group_nodes(document: Config, group: Group, path: KeyPath, issues: Issues) -> None:
+def _group_nodes(config: Config, group: Group, path: KeyPath, issues: Issues) -> None:
     path = (*path, "nodes")
     seen: set[str] = set()
     for here, name in issues.items(path, group.nodes):
         if name in seen:
             issues.error(here, f'"{name}" is named twice; name each node once')
-        elif name in document.node and document.node[name].witness:
+        elif name in config.node and config.node[name].witness:
             issues.error(
                 here,
                 f'"{name}" is a witness, which runs no group; remove it here, or '
                 f"remove witness = true from [node.{name}]",
             )
-        elif name not in document.node and not issues.rejected(("node", name)):
-            suggestion = closest_match(name, document.node)
+        elif name not in config.node and not issues.rejected(("node", name)):
+            suggestion = closest_match(name, config.node)
             remedy = (
                 f'did you mean "{suggestion}"?' if suggestion else f"write a table [node.{name}]"
             )
@@ -679,16 +679,16 @@ def _vip(vip: Vip, path: KeyPath, issues: Issues) -> None:
         )
 
 
-def _subnet(document: Config, group: Group, vip: Vip, path: KeyPath, issues: Issues) -> None:
+def _subnet(config: Config, group: Group, vip: Vip, path: KeyPath, issues: Issues) -> None:
     """Warn if a node has no configured address from which the VIP's interface can be inferred."""
     if vip.interface:
         return
     outside = [
         name
         for name in group.nodes
-        if name in document.node
+        if name in config.node
         and not issues.rejected_below(("node", name, "addresses"))
-        and not _reaches(vip.address, document.node[name].addresses)
+        and not _reaches(vip.address, config.node[name].addresses)
     ]
     if outside:
         issues.warn(
@@ -707,9 +707,9 @@ _DEVICE: KeyPath = ("watchdog", "device")
 _TIMEOUT: KeyPath = ("watchdog", "timeout")
 
 
-def check_watchdog(document: Config, issues: Issues) -> None:
+def check_watchdog(config: Config, issues: Issues) -> None:
     """Check the watchdog device, and its timeout against failure_timeout and stop_within."""
-    watchdog = document.watchdog
+    watchdog = config.watchdog
     if watchdog.device is None:
         if watchdog != WatchdogSettings():
             issues.error(_TIMEOUT, 'has no effect without a device; add device = "/dev/watchdog"')
@@ -726,20 +726,20 @@ def check_watchdog(document: Config, issues: Issues) -> None:
             f'timeout ({watchdog.timeout}) must be a whole number of seconds, such as "10s"',
         )
         return
-    _watchdog_minimum(document, issues)
-    for name, group in document.group.items():
+    _watchdog_minimum(config, issues)
+    for name, group in config.group.items():
         path: KeyPath = ("group", name, "stop_within")
         bounded = group.mode != "clone" and group.fencing != "required"
         if bounded and 0 < group.stop_within < watchdog_reset_time(watchdog.timeout):
             _stop_within_too_short(group.stop_within, watchdog.timeout, path, issues)
 
 
-def _watchdog_minimum(document: Config, issues: Issues) -> None:
-    shortest = 2 * document.timing.failure_timeout
-    if document.watchdog.timeout < shortest:
+def _watchdog_minimum(config: Config, issues: Issues) -> None:
+    shortest = 2 * config.timing.failure_timeout
+    if config.watchdog.timeout < shortest:
         issues.error(
             _TIMEOUT,
-            f"timeout ({document.watchdog.timeout}) must be at least twice "
+            f"timeout ({config.watchdog.timeout}) must be at least twice "
             f"failure_timeout ({TimeSpan(shortest)}), or a short pause would reset the machine; "
             "raise timeout or lower failure_timeout",
         )
@@ -751,7 +751,8 @@ def _stop_within_too_short(
     issues.error(
         path,
         f"stop_within ({stop_within}) must be 0s or at least 2.2 x the watchdog timeout + 1s "
-        f"({TimeSpan(watchdog_reset_time(timeout))}), so that a hung machine is reset before another "
+        f"({TimeSpan(watchdog_reset_time(timeout))}), so that a hung machine is reset before "
+        "another "
         "node starts the group; raise stop_within or lower the watchdog timeout",
     )
 
@@ -789,26 +790,26 @@ _COMPARED_TIMES = {
 _NAME = re.compile(r"[a-z0-9][a-z0-9_.-]{0,31}")
 
 
-def check(document: Config, issues: Issues) -> None:
+def check(config: Config, issues: Issues) -> None:
     """Run all checks that need only the configuration itself, recording results in `issues`."""
-    _cluster(document, issues)
-    _times(document, issues)
-    _nodes(document, issues)
-    _rings(document, issues)
-    _voters(document, issues)
-    check_groups(document, issues)
-    check_fencing(document, issues)
-    check_access(document, issues)
-    check_watchdog(document, issues)
-    _names(document, issues)
-    check_policies(document, issues)
+    _cluster(config, issues)
+    _times(config, issues)
+    _nodes(config, issues)
+    _rings(config, issues)
+    _voters(config, issues)
+    check_groups(config, issues)
+    check_fencing(config, issues)
+    check_access(config, issues)
+    check_watchdog(config, issues)
+    _names(config, issues)
+    check_policies(config, issues)
 
 
-def _names(document: Config, issues: Issues) -> None:
-    named: list[tuple[KeyPath, str]] = [(("cluster", "name"), document.cluster.name)]
-    named += [(("node", name), name) for name in document.node]
-    named += [(("fence", name), name) for name in document.fence]
-    for name, group in document.group.items():
+def _names(config: Config, issues: Issues) -> None:
+    named: list[tuple[KeyPath, str]] = [(("cluster", "name"), config.cluster.name)]
+    named += [(("node", name), name) for name in config.node]
+    named += [(("fence", name), name) for name in config.fence]
+    for name, group in config.group.items():
         named.append((("group", name), name))
         named += [
             ((*path, "name"), service.name)
@@ -823,8 +824,8 @@ def _names(document: Config, issues: Issues) -> None:
             )
 
 
-def _cluster(document: Config, issues: Issues) -> None:
-    cluster = document.cluster
+def _cluster(config: Config, issues: Issues) -> None:
+    cluster = config.cluster
     if not cluster.key_file.startswith("/"):
         issues.error(
             ("cluster", "key_file"),
@@ -854,12 +855,12 @@ def _cluster(document: Config, issues: Issues) -> None:
         )
 
 
-def _times(document: Config, issues: Issues) -> None:
-    known = _known_times(document, issues)
-    for name, text in timing_violations(document.timing):
+def _times(config: Config, issues: Issues) -> None:
+    known = _known_times(config, issues)
+    for name, text in timing_violations(config.timing):
         if known.issuperset(_COMPARED_TIMES[name]):
             issues.error(_TIMES[name], text + _TIMING_REMEDIES[name])
-    heartbeat = document.heartbeat
+    heartbeat = config.heartbeat
     for name, value, longest in (
         ("interval", heartbeat.interval, INTERVAL_MAX),
         ("failure_timeout", heartbeat.failure_timeout or 0, FAILURE_TIMEOUT_MAX),
@@ -871,29 +872,29 @@ def _times(document: Config, issues: Issues) -> None:
                 f"takes at least that long; lower {name}",
             )
     if known.issuperset(_TIMES):
-        _warn_of_tight_timeout(document.timing, issues)
-    if not 1 <= document.heartbeat.port <= 65535:
+        _warn_of_tight_timeout(config.timing, issues)
+    if not 1 <= config.heartbeat.port <= 65535:
         issues.error(
             ("heartbeat", "port"),
-            f"{document.heartbeat.port} is not a port; write a number between 1 and 65535",
+            f"{config.heartbeat.port} is not a port; write a number between 1 and 65535",
         )
-    if document.zookeeper.session_timeout < SESSION_MIN:
+    if config.zookeeper.session_timeout < SESSION_MIN:
         issues.error(
             ("zookeeper", "session_timeout"),
-            f"session_timeout ({document.zookeeper.session_timeout}) must be at least 1s; "
+            f"session_timeout ({config.zookeeper.session_timeout}) must be at least 1s; "
             "raise it (the failover time does not depend on it)",
         )
-    _address_lifetime(document, issues)
+    _address_lifetime(config, issues)
 
 
-def _known_times(document: Config, issues: Issues) -> set[str]:
+def _known_times(config: Config, issues: Issues) -> set[str]:
     """Return the names of the times that are valid, or are derived from valid times."""
-    heartbeat, known = document.heartbeat, set[str]()
+    heartbeat, known = config.heartbeat, set[str]()
     for name, value, follows_from in (
         ("interval", heartbeat.interval, ()),
         ("lease", heartbeat.lease, ("interval",)),
         ("failure_timeout", heartbeat.failure_timeout, ("interval",)),
-        ("lease_ttl", document.zookeeper.lease_ttl, ("interval", "failure_timeout")),
+        ("lease_ttl", config.zookeeper.lease_ttl, ("interval", "failure_timeout")),
     ):
         given = value is not None or known.issuperset(follows_from)
         if given and not issues.rejected(_TIMES[name]):
@@ -915,8 +916,8 @@ def _warn_of_tight_timeout(timing: Timing, issues: Issues) -> None:
         )
 
 
-def _address_lifetime(document: Config, issues: Issues) -> None:
-    settings = document.address
+def _address_lifetime(config: Config, issues: Issues) -> None:
+    settings = config.address
     if settings.lifetime < SECOND or settings.lifetime % SECOND:
         issues.error(
             ("address", "lifetime"),
@@ -927,20 +928,22 @@ def _address_lifetime(document: Config, issues: Issues) -> None:
     if settings.renew_interval <= 0 or settings.renew_interval * 3 > settings.lifetime:
         issues.error(
             ("address", "renew_interval"),
-            f"renew_interval ({settings.renew_interval}) must be more than 0 and at most a third of "
-            f"lifetime ({settings.lifetime}), or two late renewals would remove a VIP from a healthy "
+            f"renew_interval ({settings.renew_interval}) must be more than 0 and at most a third "
+            "of "
+            f"lifetime ({settings.lifetime}), or two late renewals would remove a VIP from a "
+            "healthy "
             "node; lower renew_interval or raise lifetime",
         )
 
 
-def _nodes(document: Config, issues: Issues) -> None:
-    if not document.node and not issues.rejected_below(("node",)):
+def _nodes(config: Config, issues: Issues) -> None:
+    if not config.node and not issues.rejected_below(("node",)):
         issues.error(
             ("node",),
             "no node is configured; write a table [node.NAME] with its addresses for each",
         )
     owners: dict[object, KeyPath] = {}
-    for name, node in document.node.items():
+    for name, node in config.node.items():
         path: KeyPath = ("node", name)
         for here, address in issues.items((*path, "addresses"), node.addresses):
             owner = owners.setdefault(address, here)
@@ -957,11 +960,11 @@ def _nodes(document: Config, issues: Issues) -> None:
             )
 
 
-def _rings(document: Config, issues: Issues) -> None:
+def _rings(config: Config, issues: Issues) -> None:
     """Check that every node has an address on every ring, and that each ring has one IP family."""
     nodes = {
         name: node.addresses
-        for name, node in document.node.items()
+        for name, node in config.node.items()
         if node.addresses and not issues.rejected_below(("node", name, "addresses"))
     }
     usual = Counter(len(addresses) for addresses in nodes.values()).most_common(1)
@@ -972,9 +975,9 @@ def _rings(document: Config, issues: Issues) -> None:
                 f"this node has {len(addresses)} addresses, but the others have {usual[0][0]}; "
                 "give every node one address for each ring",
             )
-    _loopback(document, issues)
+    _loopback(config, issues)
     first: dict[int, int] = {}
-    for name, node in document.node.items():
+    for name, node in config.node.items():
         for path, address in issues.items(("node", name, "addresses"), node.addresses):
             at = int(path[-1])
             if first.setdefault(at, address.version) != address.version:
@@ -985,10 +988,10 @@ def _rings(document: Config, issues: Issues) -> None:
                 )
 
 
-def _loopback(document: Config, issues: Issues) -> None:
+def _loopback(config: Config, issues: Issues) -> None:
     """Check that a ring uses loopback addresses for all of its nodes or for none."""
     found: dict[int, list[tuple[KeyPath, Address]]] = {}
-    for name, node in document.node.items():
+    for name, node in config.node.items():
         for path, address in issues.items(("node", name, "addresses"), node.addresses):
             found.setdefault(int(path[-1]), []).append((path, address))
     for ring in found.values():
@@ -1002,20 +1005,20 @@ def _loopback(document: Config, issues: Issues) -> None:
                     )
 
 
-def _voters(document: Config, issues: Issues) -> None:
-    for name, node in document.node.items():
+def _voters(config: Config, issues: Issues) -> None:
+    for name, node in config.node.items():
         if node.witness and not node.voter:
             issues.error(
                 ("node", name, "voter"),
                 "a witness must be a voter; remove voter = false, or remove the node",
             )
     if (
-        not document.node
+        not config.node
         or issues.lost_item(("node",))
-        or any(issues.rejected(("node", name, "voter")) for name in document.node)
+        or any(issues.rejected(("node", name, "voter")) for name in config.node)
     ):
         return
-    voters = sum(node.voter for node in document.node.values())
+    voters = sum(node.voter for node in config.node.values())
     if voters == 0:
         issues.error(("node",), "no node is a voter; remove voter = false from three nodes")
     elif voters > VOTERS_MAX:
@@ -1024,10 +1027,10 @@ def _voters(document: Config, issues: Issues) -> None:
             f"{voters} voters exceed the limit of {VOTERS_MAX}; set voter = false on "
             f"{voters - VOTERS_MAX} or more nodes",
         )
-    elif fixed_bytes(document.node) > BODY_MAX - ROOM_MIN:
+    elif fixed_bytes(config.node) > BODY_MAX - ROOM_MIN:
         issues.error(
             ("node",),
-            f"the names of {len(document.node)} nodes do not fit into one "
+            f"the names of {len(config.node)} nodes do not fit into one "
             "heartbeat; use shorter names, or fewer nodes",
         )
     elif voters == 1:

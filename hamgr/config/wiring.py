@@ -67,7 +67,7 @@ class SecretFile:
             raise OSError(str(error)) from error
 
 
-def configured_devices(document: Config) -> tuple[Device, ...]:
+def configured_devices(config: Config) -> tuple[Device, ...]:
     """Return the configured fence devices, without reading their secrets."""
     return tuple(
         Device(
@@ -78,17 +78,17 @@ def configured_devices(document: Config) -> tuple[Device, ...]:
             options=fence.options,
             secrets={key: SecretFile(path) for key, path in fence.secrets.items()},
         )
-        for name, fence in document.fence.items()
+        for name, fence in config.fence.items()
     )
 
 
-def fence_device_digests(document: Config) -> dict[NodeName, str]:
+def fence_device_digests(config: Config) -> dict[NodeName, str]:
     """Map each node that can be fenced to a digest of the settings of its fence devices.
 
     A recorded fence test is valid only for the digest with which it was run.
     """
     settings: dict[NodeName, list[object]] = {}
-    for name, fence in document.fence.items():
+    for name, fence in config.fence.items():
         for node, plug in fence.nodes.items():
             settings.setdefault(node, []).append(
                 (name, fence.agent, fence.command, fence.options, fence.secrets, fence.status, plug)

@@ -76,7 +76,7 @@ def check_config(record: ConfigRecord, state: NodeState) -> LoadedConfig:
     if not has_valid_signature(record, state.keys):
         raise ConfigRefusedError(RefusalCode.INVALID_SIGNATURE, INVALID_SIGNATURE)
     parsed = parse(record.document)
-    config = parsed.document
+    config = parsed.config
     if config is None:
         raise ConfigRefusedError(RefusalCode.INVALID, "; ".join(map(str, parsed.errors)))
     for code, problems in _checks(config, state):

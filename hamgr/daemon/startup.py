@@ -61,7 +61,7 @@ def load_startup_config(
     config, text, revision = _choose(config_file, local, applied, saved)
     is_saved_replaced = saved.revision and not revision
     former_texts = (*saved.former, saved.document) if is_saved_replaced else saved.former
-    former = [parse(former_text).document for former_text in former_texts]
+    former = [parse(former_text).config for former_text in former_texts]
     return StartupConfig(
         config=config,
         text=text,
@@ -78,20 +78,20 @@ def _choose(
     config_file: Path, local: ParseResult, applied: ParseResult, saved: Configuration
 ) -> tuple[Config, str, int]:
     """Return the configuration to start with, its text and its revision."""
-    if not saved.revision or (applied.document is None and local.document is not None):
-        if local.document is None:
+    if not saved.revision or (applied.config is None and local.config is not None):
+        if local.config is None:
             raise ConfigError(str(config_file), local.errors)
         for error in applied.errors:
             logger.error(
                 "%s; using %s instead", error.located("the applied configuration"), config_file
             )
-        return local.document, local.text, 0
-    if applied.document is None:
+        return local.config, local.text, 0
+    if applied.config is None:
         raise ConfigError("the applied configuration", applied.errors)
     for error in local.errors:
         logger.error("%s; using the applied configuration", error.located(str(config_file)))
-    if local.document is not None and (
-        changes := requires_cluster_restart(applied.document, local.document)
+    if local.config is not None and (
+        changes := requires_cluster_restart(applied.config, local.config)
     ):
         logger.warning(
             "using %s instead of the applied configuration, because it changes settings that "
@@ -99,5 +99,5 @@ def _choose(
             config_file,
             ", ".join(change.key for change in changes),
         )
-        return local.document, local.text, 0
-    return applied.document, saved.document, saved.revision
+        return local.config, local.text, 0
+    return applied.config, saved.document, saved.revision

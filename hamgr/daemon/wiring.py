@@ -395,7 +395,7 @@ def _create_codec(config: Config) -> HeartbeatCodec:
 def _compare_file(path: Path, current: Config) -> list[ReloadNote]:
     """Report whether the local file is valid and matches the configuration in use."""
     parsed = read(path, files=True)
-    if parsed.document is None:
+    if parsed.config is None:
         return [
             ReloadNote(
                 ReloadCode.FILE_INVALID,
@@ -403,7 +403,7 @@ def _compare_file(path: Path, current: Config) -> list[ReloadNote]:
             )
             for error in parsed.errors
         ]
-    if digest(parsed.document) == digest(current):
+    if digest(parsed.config) == digest(current):
         return [ReloadNote(ReloadCode.FILE_MATCHES, f"{path} matches the configuration in use")]
     text = (
         f"{path} differs from the configuration in use; run `hamgr config diff` to see the "

@@ -28,7 +28,7 @@ class LocalNode(Struct, frozen=True, kw_only=True):
     """The name of this node, and the configuration read from its file."""
 
     node: NodeName
-    document: Config
+    config: Config
     digest: str
     """Digest of the configuration."""
 

@@ -18,7 +18,7 @@ def fence_device_settings(fence_devices: FenceDevices) -> Iterator[Finding]:
                 f"{mismatch.key}: {mismatch.text}",
                 "install its package on this node (Debian: fence-agents), or use another agent"
                 if mismatch.key == "agent"
-                else f"change {mismatch.key} in [fence.{device.name}], then run `hamgr config apply`",
+                else f"change {mismatch.key} in [fence.{device.name}] and apply the file",
             )
         for text in device.secrets:
             yield fault(
@@ -60,7 +60,8 @@ def fence_device_status(fence_devices: FenceDevices) -> Iterator[Finding]:
                 yield fault(
                     device.name,
                     f"does not report the power state of {node}: {reason}",
-                    f"verify the node's plug in [fence.{device.name}]; {_connection_remedy(device.agent)}",
+                    f"verify the node's plug in [fence.{device.name}]; "
+                    f"{_connection_remedy(device.agent)}",
                 )
             for node, power in device.powers.items():
                 yield ok(device.name, f"answers: {node} is {power}")
@@ -81,7 +82,8 @@ def fence_device_wiring(agent: AgentStatus, fence_devices: FenceDevices) -> Iter
                     device.name,
                     f"reports that {node} is off, {alive[node]}; the device controls "
                     "another machine and would fence that one",
-                    f"find the correct controller or outlet and correct [fence.{device.name}]; until "
+                    f"find the correct controller or outlet and correct [fence.{device.name}]; "
+                    "until "
                     'then, groups with fencing = "required" are not safe',
                 )
 

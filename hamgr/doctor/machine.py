@@ -75,7 +75,7 @@ def managed_elsewhere(here: LocalNode, network: Network, managers: Managers) -> 
             "make sure that it manages none of hamgr's VIPs; if it is not needed, stop it and "
             "disable its unit",
         )
-    own = (network.link_of(str(address)) for address in here.document.node[here.node].addresses)
+    own = (network.link_of(str(address)) for address in here.config.node[here.node].addresses)
     ours = sorted(
         {link.name for link in own if link is not None}
         | {place.interface for place in network.vips if place.interface}
@@ -121,7 +121,8 @@ def real_time(agent: AgentStatus) -> Iterator[Finding]:
     if process.realtime.startswith("ordinary"):
         yield warning(
             "agent",
-            f"has no real-time priority: {process.realtime}; on a busy machine it may lose its lease",
+            f"has no real-time priority: {process.realtime}; on a busy machine it may lose its "
+            "lease",
             "set LimitRTPRIO=41 in the unit, as in systemd/hamgr.service; in a container, "
             "grant CAP_SYS_NICE",
         )

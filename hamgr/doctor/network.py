@@ -163,7 +163,7 @@ def reverse_path(here: LocalNode, network: Network) -> Iterator[Finding]:
 
 def nonlocal_bind(here: LocalNode, network: Network) -> Iterator[Finding]:
     """Check that a service can bind to a VIP, although services start before VIPs are added."""
-    for name, group in here.document.group.items():
+    for name, group in here.config.group.items():
         families = {"ipv6" if ":" in str(vip.address) else "ipv4" for vip in group.vips}
         off = [
             family
@@ -200,13 +200,13 @@ def _setting(family: str, link: Link, name: str) -> str:
 
 
 def _own(here: LocalNode) -> list[str]:
-    return [str(address) for address in here.document.node[here.node].addresses]
+    return [str(address) for address in here.config.node[here.node].addresses]
 
 
 def _peers(here: LocalNode, ring: int) -> list[tuple[str, str]]:
     return [
         (name, str(node.addresses[ring]))
-        for name, node in here.document.node.items()
+        for name, node in here.config.node.items()
         if name != here.node and ring < len(node.addresses)
     ]
 
@@ -214,7 +214,7 @@ def _peers(here: LocalNode, ring: int) -> list[tuple[str, str]]:
 def _vips(here: LocalNode) -> list[str]:
     return [
         str(vip.address)
-        for group in here.document.group.values()
+        for group in here.config.group.values()
         if here.node in group.nodes
         for vip in group.vips
     ]

@@ -25,7 +25,7 @@ FSYNC_MAX_MS = 1000.0
 
 def ensemble_size(here: LocalNode) -> Iterator[Finding]:
     """Check that the ensemble has an odd number of servers, at least three."""
-    count = len(here.document.cluster.zookeeper)
+    count = len(here.config.cluster.zookeeper)
     remedy = "use three servers on three machines; the third can run on a witness node"
     if count == 1:
         yield warning("ensemble", "has one server; the plan cannot change while it is down", remedy)
@@ -175,14 +175,16 @@ def fsync(ensemble: Ensemble) -> Iterator[Finding]:
 
 def session(here: LocalNode, ensemble: Ensemble) -> Iterator[Finding]:
     """Check that each server would grant the configured session timeout."""
-    requested = here.document.zookeeper.session_timeout / MILLISECOND
+    requested = here.config.zookeeper.session_timeout / MILLISECOND
     for server in ensemble.servers:
         least, most = (server.number("conf", f"{end}SessionTimeout") for end in ("min", "max"))
         if least is not None and most is not None and not least <= requested <= most:
             yield note(
                 server.name,
-                f"grants session timeouts of {least:g} to {most:g} ms, but {requested:g} is requested",
-                "change tickTime (a session lasts 2 to 20 ticks), or session_timeout in [zookeeper]",
+                f"grants session timeouts of {least:g} to {most:g} ms, but {requested:g} is "
+                "requested",
+                "change tickTime (a session lasts 2 to 20 ticks), or session_timeout in "
+                "[zookeeper]",
             )
 
 

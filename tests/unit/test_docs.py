@@ -1,4 +1,4 @@
-"""The README and the manual agree with the code. `mkdocs build --strict` checks the manual's links."""
+"""The README and the manual agree with the code. mkdocs checks the links within the manual."""
 
 import os
 import re
@@ -15,7 +15,7 @@ from hamgr.cli import doctor
 from hamgr.cli.main import main
 from hamgr.config.load import digest, parse
 from hamgr.doctor.registry import CHECKS, name_of
-from hamgr.drivers.hook import action_environment
+from hamgr.drivers.base import action_environment
 from hamgr.lab import own, secured
 from hamgr.model.effects import RunService
 from hamgr.model.types import SECOND, ServiceAction
@@ -190,7 +190,7 @@ def test_configuration_example_is_valid(text: str) -> None:
 @pytest.mark.parametrize("page", ["migrate-from-keepalived.md", "migrate-from-pacemaker.md"])
 def test_migration_guide_shows_the_digest_of_its_example(page: str) -> None:
     path = ROOT / "docs/how-to" / page
-    config = parse(code_blocks(path, "toml")[0]).document
+    config = parse(code_blocks(path, "toml")[0]).config
     assert config is not None and f"digest {digest(config)}" in path.read_text()
 
 

@@ -27,7 +27,7 @@ Answers = dict[tuple[str, NodeName], DeviceAnswered]
 
 
 def fence_devices(
-    document: Config, node: NodeName, catalogue: Catalogue | None = None
+    config: Config, node: NodeName, catalogue: Catalogue | None = None
 ) -> FenceDevices:
     """Validate all fence devices, query them concurrently, and wait for their answers.
 
@@ -35,16 +35,16 @@ def fence_devices(
     shares a port with its host is often unreachable from that host.
     """
     catalogue = catalogue or Catalogue()
-    found = [_validate(device, node, catalogue) for device in configured_devices(document)]
+    found = [_validate(device, node, catalogue) for device in configured_devices(config)]
     queryable = [
         device
-        for device, result in zip(configured_devices(document), found, strict=True)
+        for device, result in zip(configured_devices(config), found, strict=True)
         if result.asked
     ]
-    answers = asyncio.run(_answers(queryable, document.fence)) if queryable else {}
+    answers = asyncio.run(_answers(queryable, config.fence)) if queryable else {}
     answered = {
         device.name: _answered(result, answers[result.name], device, catalogue)
-        for device, result in zip(configured_devices(document), found, strict=True)
+        for device, result in zip(configured_devices(config), found, strict=True)
         if result.name in answers
     }
     return FenceDevices(devices=tuple(answered.get(result.name, result) for result in found))

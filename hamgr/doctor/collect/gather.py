@@ -33,12 +33,12 @@ STATE_DIR = "/var/lib/hamgr"
 T = TypeVar("T")
 
 
-def collect_facts(config: Path, agent: AgentStatus | Missing) -> Facts:
+def collect_facts(path: Path, agent: AgentStatus | Missing) -> Facts:
     """Return all facts about this node, given the agent's status or the reason for its absence."""
-    reading = read(config, files=True, agent=False)
-    here = _here(config, reading, agent)
+    reading = read(path, files=True, agent=False)
+    here = _here(path, reading, agent)
     file = ConfigFile(
-        path=str(config),
+        path=str(path),
         faults=tuple(fault.located("").lstrip(": ") for fault in reading.errors),
         warnings=tuple(one.located("").lstrip(": ") for one in reading.warnings),
     )
@@ -47,37 +47,37 @@ def collect_facts(config: Path, agent: AgentStatus | Missing) -> Facts:
         config=file,
         here=here,
         agent=agent,
-        key=_with(here, lambda there: _key(there.document.cluster.key_file)),
+        key=_with(here, lambda there: _key(there.config.cluster.key_file)),
         network=_with(here, network.network),
-        ensemble=_with(here, lambda there: zookeeper.ensemble(there.document)),
+        ensemble=_with(here, lambda there: zookeeper.ensemble(there.config)),
         clock=_had(machine.clock),
         wall_clocks=_with(here, _wall_clocks, matters=False),
         managers=_had(machine.managers),
         units=_had(machine.units, matters=False),
-        drivers=_with(here, lambda there: services.check_services(there.document, there.node)),
-        fence_devices=_with(here, lambda there: fencing.fence_devices(there.document, there.node)),
+        drivers=_with(here, lambda there: services.check_services(there.config, there.node)),
+        fence_devices=_with(here, lambda there: fencing.fence_devices(there.config, there.node)),
         home=agent
         if isinstance(agent, Missing)
         else _had(lambda: machine.home(agent.process.pid), matters=False),
         disk=_had(lambda: machine.disk(state_dir), matters=not isinstance(agent, Missing)),
-        watchdog=_with(here, lambda there: watchdog.watchdog(there.document.watchdog, agent)),
+        watchdog=_with(here, lambda there: watchdog.watchdog(there.config.watchdog, agent)),
     )
 
 
-def _here(config: Path, reading: ParseResult, agent: AgentStatus | Missing) -> LocalNode | Missing:
-    document = reading.document
-    if document is None:
-        return Missing(f"{config} is invalid")
+def _here(path: Path, reading: ParseResult, agent: AgentStatus | Missing) -> LocalNode | Missing:
+    config = reading.config
+    if config is None:
+        return Missing(f"{path} is invalid")
     if not isinstance(agent, Missing):
-        if agent.node not in document.node:
-            return Missing(f"{config} does not define the local agent's node, {agent.node}")
-        return LocalNode(node=agent.node, document=document, digest=digest(document))
+        if agent.node not in config.node:
+            return Missing(f"{path} does not define the local agent's node, {agent.node}")
+        return LocalNode(node=agent.node, config=config, digest=digest(config))
     try:
         return LocalNode(
-            document=document,
-            digest=digest(document),
+            config=config,
+            digest=digest(config),
             node=identify_node(
-                document, os.environ.get("HAMGR_NODE"), host_names(), local_node_addresses(document)
+                config, os.environ.get("HAMGR_NODE"), host_names(), local_node_addresses(config)
             ),
         )
     except IdentityError as error:
@@ -96,7 +96,7 @@ def _wall_clocks(here: LocalNode) -> WallClocks:
         ahead=clocks.ahead(
             {
                 name: str(node.addresses[0])
-                for name, node in here.document.node.items()
+                for name, node in here.config.node.items()
                 if name != here.node
             }
         )

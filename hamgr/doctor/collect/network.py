@@ -23,10 +23,10 @@ _SETTINGS = ("arp_ignore", "arp_announce", "arp_filter", "rp_filter")
 
 def network(here: LocalNode) -> Network:
     """Return this node's interfaces, VIP locations and source addresses. Raises OSError."""
-    document = here.document
+    config = here.config
     peers = [
         str(address)
-        for name, node in document.node.items()
+        for name, node in config.node.items()
         if name != here.node
         for address in node.addresses
     ]
@@ -34,7 +34,7 @@ def network(here: LocalNode) -> Network:
         str(vip.address): Vip(
             str(vip.address.ip), vip.address.network.prefixlen, vip.interface or None
         )
-        for group in document.group.values()
+        for group in config.group.values()
         if here.node in group.nodes
         for vip in group.vips
     }

@@ -24,14 +24,14 @@ class _ClosedError(OSError):
     """The server completed the TLS handshake and then closed the connection without an answer."""
 
 
-def ensemble(document: Config) -> Ensemble:
+def ensemble(config: Config) -> Ensemble:
     """Query all servers, waiting a few seconds at most.
 
     Raises OSError if a TLS certificate or key file cannot be used.
     """
-    addresses = document.cluster.zookeeper
+    addresses = config.cluster.zookeeper
     with ThreadPoolExecutor(len(addresses)) as threads:
-        ask = partial(_server, _tls(document.zookeeper))
+        ask = partial(_server, _tls(config.zookeeper))
         return Ensemble(servers=tuple(threads.map(ask, addresses)))
 
 

@@ -23,8 +23,8 @@ def test_the_file_of_every_size_can_be_used(nodes: int) -> None:
             continue
         reading = parse(text(spec, Path("/run/hamgr-lab/lab")))
         assert (spec.faults(), reading.faults) == ([], ())
-        assert reading.document is not None
-        found = reading.document.node
+        assert reading.config is not None
+        found = reading.config.node
         assert sum(node.voter for node in found.values()) == min(nodes, 7)
         assert [node for node in found if found[node].witness] == [
             *spec.node_names[nodes - witnesses :]
@@ -36,9 +36,9 @@ def test_a_bystander_is_no_part_of_the_cluster() -> None:
     spec = LabSpec(bystanders=1)
     reading = parse(text(spec, Path("/run/hamgr-lab/lab")))
     assert (spec.faults(), reading.faults) == ([], ())
-    assert reading.document is not None
-    assert [*reading.document.node] == ["n1", "n2"]
-    assert len(reading.document.cluster.zookeeper) == 3
+    assert reading.config is not None
+    assert [*reading.config.node] == ["n1", "n2"]
+    assert len(reading.config.cluster.zookeeper) == 3
     assert "bystanders" in "; ".join(LabSpec(bystanders=2).faults())
     assert "witnesses" in "; ".join(LabSpec(bystanders=1, witnesses=1).faults())
 

@@ -515,6 +515,6 @@ def test_notify_and_check_level_come_from_the_configuration(
     keys: str, notify: bool, level: int
 ) -> None:
     read = reading((HOOK, f'driver = "ocf"\nagent = "ocf:heartbeat:pgsql"\n{keys}'))
-    assert read.document is not None, read.errors
-    [agent] = map(resource_agent, service_configs(read.document))
+    assert read.config is not None, read.errors
+    [agent] = map(resource_agent, service_configs(read.config))
     assert (agent.notify, agent.check_level) == (notify, level)

@@ -26,7 +26,7 @@ Invoke = Callable[..., Result]
 
 
 def document(text: str) -> Config:
-    result = parse(text).document
+    result = parse(text).config
     assert result is not None
     return result
 

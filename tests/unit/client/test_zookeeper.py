@@ -20,7 +20,7 @@ from hamgr.model.records import ConfigRecord
 from tests.support.records import tree
 from tests.unit.config.files import GOOD
 
-CONFIG = parse(GOOD).document
+CONFIG = parse(GOOD).config
 NEWER = b'{"format": 999, "revision": 9}'
 Store = Callable[..., None]
 

@@ -37,7 +37,7 @@ def test_complete_settings_are_valid() -> None:
 
 
 def test_explicit_default_does_not_change_the_digest() -> None:
-    old, new = parse(GOOD).document, parse(changed(section("set_acls = false"))).document
+    old, new = parse(GOOD).config, parse(changed(section("set_acls = false"))).config
     assert old is not None and new is not None
     assert digest(old) == digest(new)
 

@@ -47,8 +47,8 @@ APP = '\n[[group.crm.service]]\nname = "app"\npromote = "/bin/a"\ndemote = "/bin
 
 def document(text: str) -> Config:
     reading = parse(text)
-    assert reading.document is not None, reading.errors
-    return reading.document
+    assert reading.config is not None, reading.errors
+    return reading.config
 
 
 OLD = document(FILE)

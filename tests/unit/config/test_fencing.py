@@ -43,8 +43,8 @@ status = false
 
 def document(text: str) -> Config:
     reading = parse(text)
-    assert reading.document is not None, reading.errors
-    return reading.document
+    assert reading.config is not None, reading.errors
+    return reading.config
 
 
 def found(text: str) -> list[tuple[str, str]]:
@@ -53,8 +53,8 @@ def found(text: str) -> list[tuple[str, str]]:
 
 def test_devices_are_converted_to_engine_specs() -> None:
     reading = parse(REQUIRED + IPMI + PDU)
-    assert reading.document is not None and reading.warnings == ()
-    spec = cluster_spec(reading.document)
+    assert reading.config is not None and reading.warnings == ()
+    spec = cluster_spec(reading.config)
     assert spec.devices == (
         DeviceSpec(name="ipmi-n1", nodes=("n1",), delay=5 * SECOND, delay_max=2 * SECOND),
         DeviceSpec(

@@ -11,7 +11,7 @@ from tests.unit.config.files import GOOD
 
 
 def document(text: str = GOOD) -> Config:
-    found = parse(text).document
+    found = parse(text).config
     assert found is not None
     return found
 

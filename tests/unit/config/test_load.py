@@ -19,8 +19,8 @@ from tests.unit.config.files import GOOD, changed
 
 def document(*changes: tuple[str, str], text: str = "") -> Config:
     reading = parse(text or changed(*changes))
-    assert reading.document is not None, reading.errors
-    return reading.document
+    assert reading.config is not None, reading.errors
+    return reading.config
 
 
 def test_values_have_their_types() -> None:
@@ -242,7 +242,7 @@ def test_input_that_exceeds_parser_limits_is_an_error(text: str, fragment: str) 
 
 def only(reading: ParseResult) -> tuple[int | None, str]:
     (error,) = reading.errors
-    assert reading.document is None
+    assert reading.config is None
     return error.line, error.text
 
 
@@ -278,4 +278,4 @@ def test_arbitrary_values_never_crash_validation(value: object, path: tuple[str,
         table = table[step]
     table[path[-1]] = value
     reading = parse(tomli_w.dumps(tree))
-    assert (reading.document is None) == bool(reading.errors)
+    assert (reading.config is None) == bool(reading.errors)

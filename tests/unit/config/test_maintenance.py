@@ -11,7 +11,7 @@ VIP, OTHER = "10.0.0.100", "10.0.0.101"
 
 
 def document(text: str = GOOD) -> Config:
-    found = parse(text).document
+    found = parse(text).config
     assert found is not None
     return found
 

@@ -182,7 +182,7 @@ def test_error_has_location_and_remedy(
     matching = [error for error in found if error[:2] == (line, key) and fragment in error[2]]
     assert matching, f"not among {found}"
     assert len({error[1] for error in found}) == 1
-    assert reading((old, new)).document is None
+    assert reading((old, new)).config is None
 
 
 def test_constraints_on_unknown_groups_are_reported_with_other_errors() -> None:
@@ -190,7 +190,8 @@ def test_constraints_on_unknown_groups_are_reported_with_other_errors() -> None:
     wrong = changed(
         (
             NODES,
-            'nodes = ["n1", "n9"]\nstickiness = []\nanti_colocate_with = ["crmm"]\ncolocate_with = ["crm"]',
+            'nodes = ["n1", "n9"]\nstickiness = []\nanti_colocate_with = ["crmm"]\ncolocate_with '
+            '= ["crm"]',
         )
     )
     found = {error.key: error.text for error in parse(wrong).errors}
@@ -232,7 +233,7 @@ nodes = ["n1", "n2"]
 vips = ["10.0.0.102/24"]
 """,
         ),
-    ).document
+    ).config
     assert document is not None
     group = document.group["crm"]
     assert [(near.group, near.score < 1_000_000) for near in group.colocate_with] == [

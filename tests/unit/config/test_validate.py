@@ -282,7 +282,7 @@ def test_error_has_location_and_remedy(
     found = errors((old, new))
     matching = [error for error in found if error[:2] == (line, key) and fragment in error[2]]
     assert matching, f"not among {found}"
-    assert reading((old, new)).document is None
+    assert reading((old, new)).config is None
 
 
 @pytest.mark.parametrize(
@@ -299,7 +299,7 @@ def test_ring_may_use_loopback_for_all_nodes() -> None:
 
 
 def test_the_longest_times_can_be_written_out_again() -> None:
-    document = reading((INTERVAL, 'interval = "10s"\nfailure_timeout = "10m"')).document
+    document = reading((INTERVAL, 'interval = "10s"\nfailure_timeout = "10m"')).config
     assert document is not None
     assert (
         reading(
@@ -352,7 +352,7 @@ def test_warning(old: str, new: str, line: int, key: str, fragment: str) -> None
     found = warnings((old, new))
     assert [error[:2] for error in found] == [(line, key)]
     assert fragment in found[0][2]
-    assert reading((old, new)).document is not None, "a warning does not fail"
+    assert reading((old, new)).config is not None, "a warning does not fail"
 
 
 def test_vip_with_explicit_interface_needs_no_address_in_its_subnet() -> None:

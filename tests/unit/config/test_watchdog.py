@@ -79,6 +79,6 @@ def test_clone_group_may_have_a_short_stop_within() -> None:
 
 def test_empty_watchdog_table_does_not_change_the_digest() -> None:
     """A version without this table must compute the same digest."""
-    document, other = reading().document, reading(with_watchdog("[watchdog]\n")).document
+    document, other = reading().config, reading(with_watchdog("[watchdog]\n")).config
     assert document is not None and other is not None
     assert document.watchdog.device is None and digest(document) == digest(other)

@@ -27,7 +27,7 @@ def signed(text: str) -> ConfigRecord:
 
 def refusal(record: ConfigRecord, merged_text: str = GOOD) -> tuple[RefusalCode | None, str]:
     """Return the code and message with which n1 refuses the record, or (None, "")."""
-    config, merged = parse(GOOD).document, parse(merged_text).document
+    config, merged = parse(GOOD).config, parse(merged_text).config
     assert config is not None and merged is not None
     state = NodeState(
         node="n1",

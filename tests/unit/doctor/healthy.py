@@ -40,9 +40,9 @@ SERVERS = ("10.0.0.11:2181", "10.0.0.12:2181", "10.0.0.13:2181")
 
 def here(*changes: tuple[str, str]) -> LocalNode:
     """Return node n2 with these replacements applied to its configuration file."""
-    document = parse(changed(*changes) if changes else GOOD).document
-    assert document is not None
-    return LocalNode(node="n2", document=document, digest=agent().process.config_digest)
+    config = parse(changed(*changes) if changes else GOOD).config
+    assert config is not None
+    return LocalNode(node="n2", config=config, digest=agent().process.config_digest)
 
 
 def agent(**changes: Any) -> AgentStatus:

@@ -26,9 +26,9 @@ DOCUMENT = parse(
     GOOD.replace('10.0.0.11", "10.1.0.11', '10.0.0.1", "10.1.0.1')
     .replace('10.0.0.12", "10.1.0.12', '10.0.0.2", "10.1.0.2')
     .replace('10.0.0.13", "10.1.0.13', '10.0.0.3", "10.9.0.3')
-).document
+).config
 assert DOCUMENT is not None
-HERE = LocalNode(node="n1", document=DOCUMENT, digest="")
+HERE = LocalNode(node="n1", config=DOCUMENT, digest="")
 
 
 def test_times_of_day_are_compared_around_midnight_too() -> None:

@@ -31,8 +31,8 @@ esac
 """
 
 
-def document(*devices: str) -> Config:
-    found = parse(GOOD + "".join(devices)).document
+def config(*devices: str) -> Config:
+    found = parse(GOOD + "".join(devices)).config
     assert found is not None
     return found
 
@@ -52,7 +52,7 @@ def asked(tmp_path: Path, name: str = "pdu") -> list[str]:
 
 
 def seen(*devices: str, catalogue: Catalogue | None = None) -> tuple[FenceDevice, ...]:
-    return fence_devices(document(*devices), "n3", catalogue).devices
+    return fence_devices(config(*devices), "n3", catalogue).devices
 
 
 def test_devices_receive_only_monitor_and_status(tmp_path: Path) -> None:

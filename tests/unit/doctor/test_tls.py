@@ -48,16 +48,16 @@ def query(
     context.load_cert_chain(folder / f"{certificate}.pem", folder / f"{certificate}.key")
     context.load_verify_locations(folder / "ca.pem")
     context.verify_mode = ssl.CERT_REQUIRED
-    document = here().document
+    config = here().config
     with serving(None if plain else context) as port:
         access = replace(
-            document.zookeeper,
+            config.zookeeper,
             ca_file=str(folder / "ca.pem"),
             cert_file=str(folder / f"{client}.pem"),
             key_file=str(folder / f"{client}.key"),
         )
-        cluster = replace(document.cluster, zookeeper=(Address(HOST, port),))
-        (server,) = zookeeper.ensemble(replace(document, cluster=cluster, zookeeper=access)).servers
+        cluster = replace(config.cluster, zookeeper=(Address(HOST, port),))
+        (server,) = zookeeper.ensemble(replace(config, cluster=cluster, zookeeper=access)).servers
     return server
 
 

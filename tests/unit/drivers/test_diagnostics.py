@@ -32,8 +32,8 @@ LONG_START = 'start_timeout = "60s"\n'
 
 def config(*tables: str) -> Config:
     result = parse(GOOD + "".join(tables))
-    assert result.document is not None, result.errors
-    return result.document
+    assert result.config is not None, result.errors
+    return result.config
 
 
 def group(name: str, node: str = "n2") -> str:

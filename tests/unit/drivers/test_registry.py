@@ -78,8 +78,8 @@ def load_config(tmp_path: Path, extra: str = "") -> Config:
     program.write_text(FAKE_PODMAN)
     program.chmod(0o755)
     result = parse(f'{GOOD}\n{SERVICE}program = "{program}"\n{extra}')
-    assert result.document is not None, result.errors
-    return result.document
+    assert result.config is not None, result.errors
+    return result.config
 
 
 class Node:

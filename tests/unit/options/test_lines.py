@@ -90,6 +90,6 @@ def test_lines_are_the_same_with_windows_line_ends() -> None:
 def test_syntax_errors_have_line_and_remedy(text: str, line: int, fragment: str) -> None:
     reading = parse(text)
     (error,) = reading.errors
-    assert reading.document is None
+    assert reading.config is None
     assert (error.line, error.key) == (line, "")
     assert fragment in error.text
