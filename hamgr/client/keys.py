@@ -159,15 +159,14 @@ class KeyRotation:
         deadline = time.monotonic() + RELOAD_TIMEOUT_S
         try:
             messages = agent.reload(self._run_dir)
-            while True:
-                self.status = agent.status(self._run_dir)
-                keys = self.status.keys[self.status.node]
-                if is_loaded(keys):
-                    return
-                if time.monotonic() > deadline:
-                    cause = "; ".join([f"the agent still uses {describe_keys(keys)}", *messages])
-                    break
+            self.status = agent.status(self._run_dir)
+            while not is_loaded(self.status.keys[self.status.node]) and time.monotonic() < deadline:
                 time.sleep(POLL_S)
+                self.status = agent.status(self._run_dir)
+            keys = self.status.keys[self.status.node]
+            if is_loaded(keys):
+                return
+            cause = "; ".join([f"the agent still uses {describe_keys(keys)}", *messages])
         except (AgentDown, AgentRefused) as error:
             cause = str(error)
         raise ReloadUnconfirmed(

@@ -158,11 +158,13 @@ def _orphan_problems(agent: AgentStatus, snapshot: Snapshot) -> Iterator[Problem
                 f"{group} was removed from the configuration but still runs on {node}: "
                 f"{reason or 'it is being stopped'}",
             )
-    for state in (snapshot, *reachable):
-        if state.has_orphans and state.node not in reported:
+    stopping = [agent.node] if snapshot.has_orphans else []
+    stopping += [peer.node for peer in reachable if peer.has_orphans]
+    for node in stopping:
+        if node not in reported:
             yield degraded(
                 ProblemCode.ORPHAN_RUNNING,
-                f"{state.node} is still stopping services that were removed from the configuration",
+                f"{node} is still stopping services that were removed from the configuration",
             )
 
 

@@ -13,6 +13,7 @@ import tomli_w
 
 from hamgr.cli import doctor
 from hamgr.cli.main import main
+from hamgr.cli.status import EXIT as STATUS_EXIT
 from hamgr.config.load import digest, parse
 from hamgr.doctor.registry import CHECKS, name_of
 from hamgr.drivers.base import action_environment
@@ -132,7 +133,7 @@ def test_pages_that_the_code_and_samples_refer_to_exist() -> None:
 
 def test_documented_exit_statuses_of_status_are_correct() -> None:
     rows = re.findall(r"^\| (\d) \| `?(\w+)`? \|", section(STATUS_PAGE, "Status"), re.M)
-    assert {health: int(code) for code, health in rows} == model.EXIT
+    assert {health: int(code) for code, health in rows} == STATUS_EXIT
 
 
 def test_documented_exit_statuses_of_doctor_are_correct() -> None:

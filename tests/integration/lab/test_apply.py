@@ -153,7 +153,7 @@ def test_what_runs_everywhere_goes_though_it_takes_its_time_to_stop(scene: Scene
     done(lab, text)
     until(lab, lambda: all(path.exists() for path in there))
     said = done(lab, base(lab))
-    assert "lb goes: it is stopped on n2" in said and "n2 stops what has gone" in said
+    assert "lb goes: it is stopped on n2" in said and "stopping removed services on n2" in said
     assert not any(path.exists() for path in there), "it is done when that has stopped"
     noticed_nothing(scene, owner, since)
 
@@ -221,7 +221,7 @@ def test_a_voter_goes_and_comes_again(scene: Scene) -> None:
     lab.nodes["n4"].wait_agent()
     until(lab, lambda: "it has no node n4" in lab.nodes["n4"].status()["process"]["config_refused"])
     shown = lab.hamgr("n4", "status").stdout
-    assert "n4 cannot use the configuration that is applied, and goes on with the one" in shown
+    assert "n4 rejected the applied configuration" in shown
     said = done(lab, base(lab))
     assert "n4 is new" in said
     assert sorted(plan(lab)["voters"]["names"]) == ["n1", "n2", "n3", "n4"]
@@ -254,12 +254,12 @@ def test_what_cannot_be_applied_is_refused_and_nothing_happens(scene: Scene) -> 
         (
             text.replace(":2181", ":2182"),
             UNUSABLE,
-            "cluster.zookeeper: agents that start would not find ZooKeeper any more",
+            "cluster.zookeeper: agents could not use these settings after a restart",
         ),
         (
             text.replace('interface = "ring1"', 'interface = "nowhere"'),
             REFUSED,
-            "this node cannot use it: app: there is no interface nowhere",
+            "this node rejected it: app: ",
         ),
     ):
         came = apply(lab, bad)
@@ -288,7 +288,7 @@ def test_without_an_agent_it_goes_through_zookeeper(scene: Scene) -> None:
     before = digests(lab)
     came = apply(lab, base(lab).replace('"500ms"', '"400ms"'), host)
     assert came.returncode == DONE, came.stdout + came.stderr
-    assert "ZooKeeper, since" in came.stdout and "does not tell which agents" in came.stdout
+    assert "ZooKeeper, because" in came.stdout and "directly to ZooKeeper" in came.stdout
     until(lab, lambda: digests(lab).isdisjoint(before))
     lab.nodes[host].start_agent()
     lab.nodes[host].wait_agent()
@@ -364,7 +364,7 @@ class asked:
     def __enter__(self):
         said = b""
         assert self._process.stdout is not None
-        while b"Apply this?" not in said:
+        while b"Continue?" not in said:
             said += os.read(self._process.stdout.fileno(), 4096)
         return self._process, lambda words: os.write(self._master, words)
 

@@ -195,8 +195,7 @@ def test_without_zookeeper_an_agent_starts_says_so_and_the_client_is_served_on(
             lambda: (
                 survey(lab, node)["source"] == "agent"
                 and any(
-                    "no ZooKeeper server answers this node" in one["text"]
-                    for one in survey(lab, node)["problems"]
+                    one["code"] == "zookeeper_unavailable" for one in survey(lab, node)["problems"]
                 )
             )
         )

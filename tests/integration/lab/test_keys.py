@@ -92,7 +92,7 @@ def test_a_key_is_replaced_step_by_step_and_no_heartbeat_is_missed(
                 if words[0] == "use" and node == "n2":
                     early = key(lab, "n1", "drop", old)
                     assert early.returncode == 1
-                    assert "not yet every node (n2, n3) has stopped to sign" in early.stderr
+                    assert f"key {old} is still the signing key on n2, n3" in early.stderr
                 said = step(lab, node, *words)
             for node in lab.nodes:
                 wait(
@@ -100,7 +100,7 @@ def test_a_key_is_replaced_step_by_step_and_no_heartbeat_is_missed(
                         shown(lab, node) == {name: keys for name in lab.nodes}
                     )
                 )
-            assert words[0] == "drop" or said.endswith(" on each of them\n") and "now: " in said
+            assert words[0] == "drop" or "done on all nodes; now run" in said
             assert [survey(lab, node)["health"] for node in lab.nodes] == ["healthy"] * 3
         assert {tuple(map(fingerprint, read_keys(key_file(lab, node)))) for node in lab.nodes} == {
             (new,)
@@ -129,12 +129,10 @@ def test_a_node_that_has_the_old_key_only_is_named(lab: Lab, tmp_path: Path) -> 
                 == {node: [former] if node == late else [new, former] for node in lab.nodes}
             )
         )
-        signers = " and ".join(sorted(node for node in lab.nodes if node != late))
+        signers = ", ".join(sorted(node for node in lab.nodes if node != late))
         texts = [problem["text"] for problem in survey(lab, serving)["problems"]]
-        assert (
-            f"{late} lacks key {new}, with which {signers} sign, and drops what comes from "
-            f"there: run `hamgr key add` on {late}"
-        ) in texts
+        expected = f"key {new} is missing on {late}, so heartbeats from {signers} are dropped"
+        assert any(text.startswith(expected) for text in texts)
         texts = [problem["text"] for problem in survey(lab, late)["problems"]]
         assert any(f"signed with a key that {late} does not have" in text for text in texts)
         step(lab, late, "add", tmp_path / "new.key")

@@ -73,7 +73,7 @@ def test_data_that_is_lost_moves_nothing_and_is_written_anew(lab: Lab) -> None:
         owner, since = scene.client.served_by, time.monotonic_ns()
         with_other_data(lab, shutil.rmtree)
         assert "the cluster's root record is missing" in problems(lab, ASKED)
-        assert "until `hamgr rebuild`, on one node, writes it anew" in problems(lab, ASKED)
+        assert "run `hamgr rebuild` on one node" in problems(lab, ASKED)
         rebuilt(lab, scene)
         assert not scene.told(since, Code.STARTING, Code.STOPPING)
         noticed_nothing(scene, owner)

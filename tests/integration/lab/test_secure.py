@@ -158,7 +158,7 @@ def test_an_agent_with_a_wrong_password_says_so_and_nothing_moves(scene: Scene) 
         lab.nodes[node].wait_agent()
         lab.nodes[node].wait(lambda: refusal(lab, node) != "", 15, "is let in", "agent")
         done = lab.hamgr(node, "status")
-        assert "ZooKeeper refuses this node (10.77.1.1" in done.stdout
+        assert "ZooKeeper rejects this node (10.77.1.1" in done.stdout
         assert "does not let user hamgr in: password_file must hold" in done.stdout
         lab.kill_agent(node)  # in order it would try to leave for a while
         done = lab.hamgr(node, "status", "--json")

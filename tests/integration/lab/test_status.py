@@ -12,7 +12,7 @@ import pytest
 from hamgr.lab.document import KEY
 from hamgr.lab.lab import Lab
 from hamgr.lab.network import interface
-from hamgr.lab.spec import CLIENT, GROUP, VIP, VIP6
+from hamgr.lab.spec import CLIENT, VIP, VIP6
 from tests.integration.lab.scene import raised
 from tests.integration.lab.test_lab import wait
 
@@ -70,6 +70,19 @@ def texts(survey: dict[str, Any]) -> list[str]:
     return [problem["text"] for problem in survey["problems"]]
 
 
+def conflict(survey: dict[str, Any], address: str, *hosts: str) -> bool:
+    """Return whether the status reports an address conflict that names all of `hosts`."""
+    return any(
+        problem["code"] == "vip_conflict"
+        and all(name in problem["text"] for name in (address, *hosts))
+        for problem in survey["problems"]
+    )
+
+
+def codes(survey: dict[str, Any]) -> list[str]:
+    return [problem["code"] for problem in survey["problems"]]
+
+
 @contextmanager
 def stranger(lab: Lab, *addresses: str) -> Iterator[str]:
     """Let the client's machine answer for addresses; its MAC."""
@@ -101,7 +114,7 @@ def test_the_owner_is_known_by_its_mac_on_every_node(lab: Lab, owner: str) -> No
         assert (code, survey["problems"]) == (0, [])
         wires = [vip["probe"] for vip in survey["groups"][0]["vips"]]
         wanted = [] if node == owner else [{"mac": mac(lab, owner), "node": owner}]
-        assert [wire["answers"] for wire in wires] == [wanted, wanted]
+        assert [wire["replies"] for wire in wires] == [wanted, wanted]
 
 
 def test_the_owner_is_known_on_a_network_that_is_no_ring_too(lab: Lab, owner: str) -> None:
@@ -126,13 +139,10 @@ def test_two_who_answer_are_a_failure(lab: Lab, owner: str) -> None:
         code, survey = status(lab, another_than(lab, owner))
         assert (code, survey["health"]) == (2, "failed")
         for address in (f"{VIP}/24", f"{VIP6}/64"):
-            assert any(
-                f"{first} and {second} answer for {address}: only one may" in texts(survey)
-                for first, second in ((owner, unknown), (unknown, owner))
-            )
+            assert conflict(survey, address, owner, unknown)
         code, survey = status(lab, owner)
         assert code == 2
-        assert f"{unknown} answers for {VIP}/24 too" in texts(survey)
+        assert conflict(survey, f"{VIP}/24", owner, unknown)
 
 
 def test_a_stranger_alone_on_the_wire_is_not_taken_for_the_owner(lab: Lab, owner: str) -> None:
@@ -152,10 +162,7 @@ def test_a_stranger_alone_on_the_wire_is_not_taken_for_the_owner(lab: Lab, owner
     finally:
         lab.output(owner, ["nft", "delete table netdev dumb"])
     assert (code, survey["health"]) == (1, "degraded")
-    assert (
-        f"{unknown} answers for {VIP}/24, and no node is known to have this MAC ({GROUP} is "
-        f"active on {owner}): find that machine"
-    ) in texts(survey)
+    assert "vip_unknown_host" in codes(survey) and any(unknown in text for text in texts(survey))
 
 
 def test_a_vip_on_a_node_without_an_agent_is_said_loudly(lab: Lab, owner: str) -> None:
@@ -164,19 +171,17 @@ def test_a_vip_on_a_node_without_an_agent_is_said_loudly(lab: Lab, owner: str) -
     try:
         code, survey = status(lab, node)
         rows = survey["groups"][0]["vips"]
-        assert [(row["kernel"], row["probe"]["node"]) for row in rows] == [(False, owner)] * 2
+        replies = [(row["present"], row["probe"]["replies"][0]["node"]) for row in rows]
+        assert replies == [(False, owner)] * 2
         lab.output(node, ["ip", "address", "add", f"{VIP}/32", "dev", RING])
         code, survey = status(lab, node)
         assert (code, survey["source"]) == (2, "zookeeper")
-        assert any(
-            text.startswith(f"{VIP}/24 is on {node}, where no agent answers")
-            for text in texts(survey)
-        )
-        assert f"{owner} answers for {VIP}/24 too" in texts(survey)
+        assert "vip_unguarded" in codes(survey)
+        assert conflict(survey, f"{VIP}/24", node, owner)
         lab.zookeeper_down()
         code, survey = status(lab, node)
         assert (code, survey["source"]) == (2, "nothing")
-        assert any("where no agent answers" in text for text in texts(survey))
+        assert "vip_unguarded" in codes(survey)
     finally:
         lab.zookeeper_up()
         lab.start_agent(node)
@@ -195,8 +200,7 @@ def test_a_wrong_key_on_one_node_is_told_by_the_others(lab: Lab, owner: str) -> 
         words = f"signed with a key that {owner} does not have"
         wait(
             lambda: any(
-                text.startswith(f"{node}: ") and words in text
-                for text in texts(status(lab, owner)[1])
+                f"from {node} " in text and words in text for text in texts(status(lab, owner)[1])
             )
         )
         _, survey = status(lab, owner)

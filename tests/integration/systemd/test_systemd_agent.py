@@ -81,7 +81,7 @@ def test_it_is_ready_with_its_switch_in_a_unit_of_its_own(node):
     started = json.loads(node.do("journalctl", "-o", "json", "-n", "1", "HAMGR_REASON=ACTIVE"))
     assert started["HAMGR_GROUP"] == "crm"
     assert started["HAMGR_EPOCH"].isdigit()
-    assert "deadline, switch, lifetime" in node.do("/opt/hamgr/bin/hamgr", "status")
+    assert "deadline, deadman, lifetime" in node.do("/opt/hamgr/bin/hamgr", "status")
 
 
 @slow
@@ -94,7 +94,7 @@ def test_without_the_socket_unit_status_says_that_the_switch_ends_with_the_agent
     until_active(node)
     said = node.do("/opt/hamgr/bin/hamgr", "status")
     assert "deadline, deadman (child), lifetime" in said
-    assert "killed with its control group: enable hamgr-deadman.socket" in said
+    assert "killed with it; enable hamgr-deadman.socket" in said
 
 
 @slow
@@ -270,7 +270,7 @@ def test_the_last_words_of_an_agent_that_was_killed(node):
     eventually(lambda: show(node, "ActiveState") == "failed")
     eventually(lambda: "Failed with result" in log(node, "-u", "hamgr.service"))
     text = node.do("/opt/hamgr/bin/hamgr", "status", check=False)
-    assert "last words of the agent here" in text
+    assert "recent journal entries of the local agent" in text
     survey = json.loads(node.do("/opt/hamgr/bin/hamgr", "status", "--json", check=False))
     words = [(word["level"], word["by"], word["text"]) for word in survey["recent_logs"]]
     assert words[-1] == ("warning", "systemd", "hamgr.service: Failed with result 'signal'.")

@@ -49,7 +49,8 @@ def test_help_imports_no_command() -> None:
 
 def test_config_check_imports_only_what_it_needs() -> None:
     loaded = modules_after("config", "check", str(SAMPLE))
-    assert not loaded & HEAVY
+    # Validation loads the service drivers, which use asyncio.
+    assert loaded & HEAVY <= {"asyncio"}
     packages = {name.split(".")[1] for name in loaded if name.startswith("hamgr.")}
     assert not packages & {"agent", "daemon", "lab", "simulation"}
 

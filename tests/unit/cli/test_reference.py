@@ -1,12 +1,20 @@
-"""The generated command reference."""
+"""The reference pages of the commands and of the status."""
 
 import runpy
 from pathlib import Path
 
-GENERATOR = Path(__file__).parents[3] / "docs" / "generate_cli.py"
+from hamgr.status.model import ProblemCode
+
+DOCS = Path(__file__).parents[3] / "docs"
+GENERATOR = DOCS / "generate_cli.py"
 
 
 def test_reference_page_is_up_to_date() -> None:
     generator = runpy.run_path(str(GENERATOR))
     is_current = generator["PAGE"].read_text() == generator["generate"]()
     assert is_current, "docs/reference/cli.md is stale; run `python docs/generate_cli.py`"
+
+
+def test_every_problem_code_is_documented() -> None:
+    page = (DOCS / "reference" / "status.md").read_text()
+    assert [code for code in ProblemCode if f"`{code}`" not in page] == []

@@ -292,9 +292,8 @@ def test_initial_state_is_built_from_agent_status(
         vips = ["10.0.0.100/24"]
     """
     monkeypatch.setattr(initial_state.agent, "status", lambda run_dir: status)
-    monkeypatch.setattr(
-        initial_state, "call", lambda run_dir, request: {"own": {"revision": 1, "document": text}}
-    )
+    response = {"applied": None, "own": {"revision": 1, "document": text}, "refused": ""}
+    monkeypatch.setattr(initial_state.agent, "call", lambda run_dir, request: response)
     state = initial_state.read_live(tmp_path, tmp_path)
     assert state.up == ("n1", "n2")
     assert state.active == {"crm": ("n1",)}
