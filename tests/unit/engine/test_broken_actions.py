@@ -1,7 +1,8 @@
-"""Each action of each service is broken for good, on the owner or its heir, and then is needed.
+"""Breaks each action of each service on the holder or the successor, then makes it necessary.
 
-Judged by what really runs: clients are served all the same, unless the group cannot be taken down;
-then a third node says why. Once the action is mended they are, and nobody has to ask for it.
+The test looks at what really runs. Clients must still be served, unless the group cannot be
+stopped. In that case a third node must explain the outage, and the group must recover without an
+operator once the action works again.
 """
 
 from collections.abc import Iterator
@@ -14,70 +15,75 @@ from tests.unit.engine.cluster import Cluster
 from tests.unit.engine.leader.test_random_placement import acting
 from tests.unit.engine.test_scripts import SERVICE_KINDS, ScriptRunner
 
-BALANCED = "groups=lb,crm clone=lb colocate_with=crm:lb omit=crm:a,crm:b"
-FOLLOWED = "groups=db,crm colocate_with=crm:db start_after=crm:db omit=crm:a,db:b"
-SHAPES = (
+WITH_BALANCER = "groups=lb,crm clone=lb colocate_with=crm:lb omit=crm:a,crm:b"
+WITH_DATABASE = "groups=db,crm colocate_with=crm:db start_after=crm:db omit=crm:a,db:b"
+LAYOUTS = (
     ("unit", "unit", ""),
     ("replica", "unit", ""),
     ("full_hook", "replica", ""),
-    ("unit", "unit", BALANCED),
-    ("replica", "unit", FOLLOWED),
+    ("unit", "unit", WITH_BALANCER),
+    ("replica", "unit", WITH_DATABASE),
 )
-OCCASIONS = ("a", "b", "request switchover crm", "request standby node=n1", "crash n1")
-"""The name of a service: it dies."""
+"""The kinds of services a and b, and further arguments of the `cluster` command."""
+TRIGGERS = ("a", "b", "request switchover crm", "request standby node=n1", "crash n1")
+"""Script commands, or the name of a service that crashes."""
 SAMPLE = 17
-"""One in so many runs with the fast tests: a prime, so that they are of all sorts."""
+"""Every 17th case runs with the fast tests. A prime number gives a mix of all parameters."""
 
 
 def cases() -> Iterator[tuple[str, str, str, str]]:
-    for (a, b, more), node, occasion in product(SHAPES, ("n1", "n2"), OCCASIONS):
-        for name, kind in (("a", a), ("b", b)) if occasion != f"crash {node}" else ():
+    for (a, b, options), node, trigger in product(LAYOUTS, ("n1", "n2"), TRIGGERS):
+        if trigger == f"crash {node}":
+            continue
+        for name, kind in (("a", a), ("b", b)):
             for action in (*SERVICE_KINDS[kind]["actions"], "monitor"):
-                yield f"services=a:{a},b:{b} {more}", node, f"{action}:{name}", occasion
+                yield f"services=a:{a},b:{b} {options}", node, f"{action}:{name}", trigger
 
 
 def is_served(cluster: Cluster) -> bool:
-    """Tell whether the node with the address has all that clients need, and no other one does."""
-    owners = [
+    """Return whether exactly one node has the VIPs, and that node runs all services."""
+    holders = [
         node
         for node, engine in cluster.engines.items()
         if engine.controller.groups["crm"].local.addresses == "present"
     ]
-    places = [
+    locations = [
         (group, acting(cluster, group.name, service))
         for group in cluster.spec.groups
         for service in group.services
     ]
-    assert all(group.clone or len(nodes) <= 1 for group, nodes in places), "active twice"
-    return len(owners) == 1 and all(owners[0] in nodes for _, nodes in places)
+    assert all(group.clone or len(nodes) <= 1 for group, nodes in locations), "active twice"
+    return len(holders) == 1 and all(holders[0] in nodes for _, nodes in locations)
 
 
 @pytest.mark.parametrize(
-    ("file", "node", "broken", "occasion"),
+    ("config", "node", "broken", "trigger"),
     [
         pytest.param(*case, marks=pytest.mark.slow if number % SAMPLE else ())
         for number, case in enumerate(cases())
     ],
 )
-def test_clients_are_served_or_told_why(file: str, node: str, broken: str, occasion: str) -> None:
-    story = ScriptRunner()
-    for command in (f"cluster {file}", "advance 3s", f"fail {node} {broken} 9999"):
-        story.run(command)
-    cluster = story.cluster
+def test_group_is_served_or_outage_is_explained(
+    config: str, node: str, broken: str, trigger: str
+) -> None:
+    runner = ScriptRunner()
+    for command in (f"cluster {config}", "advance 3s", f"fail {node} {broken} 9999"):
+        runner.run(command)
+    cluster = runner.cluster
     assert cluster is not None
-    if occasion in ("a", "b"):
+    if trigger in ("a", "b"):
         cluster.roles |= {
-            key: Role.STOPPED for key in cluster.roles if (key[0], key[2]) == (node, occasion)
+            key: Role.STOPPED for key in cluster.roles if (key[0], key[2]) == (node, trigger)
         }
     else:
-        story.run(occasion)
-    told = story.run("advance 10s")
+        runner.run(trigger)
+    output = runner.run("advance 10s")
     if not is_served(cluster):
         action, name = broken.split(":")
-        assert (node, action) == ("n1", "stop") and BALANCED not in file, "\n".join(told)
-        assert f"{name} does not stop" in " ".join(
-            line for group in cluster.spec.groups for line in story.run(f"explain n3 {group.name}")
+        assert (node, action) == ("n1", "stop") and WITH_BALANCER not in config, "\n".join(output)
+        assert f"service {name} failed to stop" in " ".join(
+            line for group in cluster.spec.groups for line in runner.run(f"explain n3 {group.name}")
         )
-        story.run(f"fail {node} {broken} 0")
-        told = story.run("advance 5s")
-        assert is_served(cluster), "\n".join(told)
+        runner.run(f"fail {node} {broken} 0")
+        output = runner.run("advance 5s")
+        assert is_served(cluster), "\n".join(output)

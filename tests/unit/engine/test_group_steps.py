@@ -1,7 +1,7 @@
-"""One group on one node: every short sequence of commands and answers (rules 10, 11, 14).
+"""Runs one `LocalGroup` through every short sequence of commands and results (rules 10, 11, 14).
 
-A twin follows the effects alone: what was promoted and not yet demoted, what was claimed and not
-yet withdrawn. Whatever happens, the group calls itself down only when the twin is.
+A harness derives from the effects alone which services and VIPs may be up. The group must never
+report being inactive while any of them is.
 """
 
 from dataclasses import dataclass, field
@@ -20,53 +20,53 @@ from hamgr.model.effects import (
 )
 from hamgr.model.events import AddressesAdded, AddressesRemoved, ServiceAnswered
 from hamgr.model.spec import GroupSpec, ServiceSpec
-from hamgr.model.types import NEVER, SECOND, Cause, ObservedState, Phase
+from hamgr.model.types import NEVER, SECOND, Cause, ObservedState, Phase, ProbeMode
 
-MOVES = ("start", "stop", "good", "bad", "late", "time")
+MOVES = ("start", "stop", "succeed", "fail", "repeat_result", "advance")
 LENGTH = 7
-WHY = Cause("a test")
+CAUSE = Cause(None)
 SERVICES = ("db", "app")
 
 
 @dataclass
-class Twin:
-    """What really runs, by the effects and their outcomes."""
+class Harness:
+    """Drives a group, and tracks what really runs according to its effects and their results."""
 
     group: LocalGroup
     now: int = 0
     epoch: int = 0
-    asked: list[Effect] = field(default_factory=list)
-    """Effects that have no answer yet, oldest first."""
-    answered: list[object] = field(default_factory=list)
+    pending: list[Effect] = field(default_factory=list)
+    """The effects that have no result yet, oldest first."""
+    results: list[object] = field(default_factory=list)
     armed: bool = False
     up: list[str] = field(default_factory=list)
-    """What may be running, in the order in which it was started; "address" is one of them."""
+    """The services that may be running, and "address" for the VIPs, in order of their start."""
 
-    def take(self, effects: list[Effect]) -> None:
+    def apply(self, effects: list[Effect]) -> None:
         for effect in effects:
             match effect:
                 case ArmDeadman():
                     self.armed = True
                 case DisarmDeadman():
-                    assert not self.up, "the switch guards what may still run (rule 14)"
+                    assert not self.up, "the deadman was disarmed before all stops (rule 14)"
                     self.armed = False
                 case RunService(action="promote", service=service):
-                    self._starts(service)
-                    assert "address" not in self.up, "services come first"
-                    self.asked.append(effect)
+                    self._mark_up(service)
+                    assert "address" not in self.up, "services must start before the VIPs"
+                    self.pending.append(effect)
                 case AddAddresses():
-                    assert set(self.up) >= set(self.services), "the address comes last"
-                    self._starts("address")
-                    self.asked.append(effect)
+                    assert set(self.up) >= set(self.services), "the VIPs must be added last"
+                    self._mark_up("address")
+                    self.pending.append(effect)
                 case RunService(action="demote", service=service):
-                    assert "address" not in self.up, "the address leaves before a service stops"
+                    assert "address" not in self.up, "the VIPs must be removed first"
                     later = self.services[self.services.index(service) + 1 :]
-                    assert not set(later) & set(self.up), "services stop in reverse"
-                    self.asked.append(effect)
+                    assert not set(later) & set(self.up), "services must stop in reverse order"
+                    self.pending.append(effect)
                 case RunService(action="monitor") | RemoveAddresses():
-                    self.asked.append(effect)
+                    self.pending.append(effect)
         if not self.group.is_active:
-            assert not self.up, f"called down, but {self.up} may run"
+            assert not self.up, f"the group is inactive, but {self.up} may be running"
             assert not self.armed
         elif self.up:
             assert self.armed
@@ -75,67 +75,67 @@ class Twin:
     def services(self) -> list[str]:
         return [service.spec.name for service in self.group.services]
 
-    def _starts(self, what: str) -> None:
-        assert self.armed, "the switch is armed before anything starts (rule 14)"
-        if what not in self.up:
-            self.up.append(what)
+    def _mark_up(self, resource: str) -> None:
+        assert self.armed, "the deadman must be armed before any start (rule 14)"
+        if resource not in self.up:
+            self.up.append(resource)
 
-    # -- moves --------------------------------------------------------------------------------
+    # Moves
 
     def start(self) -> None:
         if self.group.phase is Phase.INACTIVE:
             self.epoch += 1
-            self.take(self.group.start(self.epoch, WHY, "before", self.now))
+            self.apply(self.group.start(self.epoch, CAUSE, ProbeMode.BEFORE, self.now))
 
     def stop(self) -> None:
         if self.group.is_active:
-            self.take(self.group.stop(WHY, self.now))
+            self.apply(self.group.stop(CAUSE, self.now))
 
-    def good(self) -> None:
+    def succeed(self) -> None:
         self._answer(ok=True)
 
-    def bad(self) -> None:
+    def fail(self) -> None:
         self._answer(ok=False)
 
     def _answer(self, ok: bool) -> None:
-        if not self.asked:
+        if not self.pending:
             return
-        asked = self.asked.pop(0)
-        match asked:
+        pending = self.pending.pop(0)
+        match pending:
             case RunService(run=run, service=service, action=action):
                 event = ServiceAnswered(run=run, group="g", service=service, action=action, ok=ok)
                 if ok and action == "demote":
                     self.up.remove(service)
-                self.answered.append(event)
-                self.take(self.group.service_answered(event, self.now))
+                self.results.append(event)
+                self.apply(self.group.service_answered(event, self.now))
             case AddAddresses(epoch=epoch):
                 if not ok and "address" in self.up:
                     self.up.remove("address")
-                claimed = AddressesAdded(group="g", epoch=epoch, ok=ok)
-                self.answered.append(claimed)
-                self.take(self.group.addresses_added(claimed, self.now))
+                added = AddressesAdded(group="g", epoch=epoch, ok=ok)
+                self.results.append(added)
+                self.apply(self.group.addresses_added(added, self.now))
             case RemoveAddresses(epoch=epoch):
                 if ok and "address" in self.up:
                     self.up.remove("address")
-                withdrawn = AddressesRemoved(group="g", epoch=epoch, ok=ok)
-                self.take(self.group.addresses_removed(withdrawn, self.now))
+                removed = AddressesRemoved(group="g", epoch=epoch, ok=ok)
+                self.apply(self.group.addresses_removed(removed, self.now))
 
-    def late(self) -> None:
-        """The newest answer comes a second time, if that can be told from a first one."""
-        if not self.answered:
+    def repeat_result(self) -> None:
+        """Deliver the latest result again, unless it could be mistaken for a new result."""
+        if not self.results:
             return
-        match self.answered[-1]:
+        match self.results[-1]:
             case ServiceAnswered() as event:
-                self.take(self.group.service_answered(event, self.now))
-            case AddressesAdded() as claimed if claimed.epoch != self.group.epoch:
-                self.take(self.group.addresses_added(claimed, self.now))
+                self.apply(self.group.service_answered(event, self.now))
+            case AddressesAdded() as added if added.epoch != self.group.epoch:
+                self.apply(self.group.addresses_added(added, self.now))
 
-    def time(self) -> None:
+    def advance(self) -> None:
         self.now += 10 * SECOND
-        self.take(self.group.tick(self.now))
+        self.apply(self.group.tick(self.now))
 
 
-def twin(services: tuple[str, ...], addresses: bool) -> Twin:
+def make_harness(services: tuple[str, ...], addresses: bool) -> Harness:
     numbers = count(1)
     spec = GroupSpec(
         name="g",
@@ -145,7 +145,7 @@ def twin(services: tuple[str, ...], addresses: bool) -> Twin:
             ServiceSpec(name=name, monitor_interval=SECOND, max_restarts=1) for name in services
         ),
     )
-    return Twin(LocalGroup(spec, lambda: next(numbers)))
+    return Harness(LocalGroup(spec, lambda: next(numbers)))
 
 
 @pytest.mark.parametrize(
@@ -153,43 +153,45 @@ def twin(services: tuple[str, ...], addresses: bool) -> Twin:
     [((), True), (("db",), False), (("db",), True), (SERVICES, True)],
     ids=("address", "service", "both", "two-services"),
 )
-def test_down_means_down_after_every_sequence(services: tuple[str, ...], addresses: bool) -> None:
+def test_inactive_group_has_nothing_running_after_any_sequence(
+    services: tuple[str, ...], addresses: bool
+) -> None:
     for moves in product(MOVES, repeat=LENGTH - 1):
-        one = twin(services, addresses)
-        one.start()
+        harness = make_harness(services, addresses)
+        harness.start()
         for move in moves:
-            getattr(one, move)()
+            getattr(harness, move)()
 
 
 @pytest.mark.parametrize("faults", list(product((True, False), repeat=4)))
-def test_a_stop_that_fails_is_tried_until_it_is_verified(faults: tuple[bool, ...]) -> None:
-    one = twin(SERVICES, addresses=True)
-    one.start()
+def test_failed_stop_is_retried_until_verified(faults: tuple[bool, ...]) -> None:
+    harness = make_harness(SERVICES, addresses=True)
+    harness.start()
     for _ in range(3):
-        one.good()
-    assert one.group.phase is Phase.ACTIVE
-    one.stop()
+        harness.succeed()
+    assert harness.group.phase is Phase.ACTIVE
+    harness.stop()
     for fault in faults:
-        (one.bad if fault else one.good)()
-        one.time()
+        (harness.fail if fault else harness.succeed)()
+        harness.advance()
     for _ in range(10):
-        one.good()
-        one.time()
-    assert not one.group.is_active and not one.up and one.group.wake() == NEVER
+        harness.succeed()
+        harness.advance()
+    assert not harness.group.is_active and not harness.up and harness.group.wake() == NEVER
 
 
-def test_the_order_up_and_down() -> None:
-    one = twin(SERVICES, addresses=True)
-    seen: list[str] = []
-    one.start()
-    while one.asked:
-        seen.append(_name(one.asked[0]))
-        one.good()
-    one.stop()
-    while one.asked:
-        seen.append(_name(one.asked[0]))
-        one.good()
-    assert seen == ["promote db", "promote app", "claim", "withdraw", "demote app", "demote db"]
+def test_group_starts_in_order_and_stops_in_reverse() -> None:
+    harness = make_harness(SERVICES, addresses=True)
+    steps: list[str] = []
+    harness.start()
+    while harness.pending:
+        steps.append(_name(harness.pending[0]))
+        harness.succeed()
+    harness.stop()
+    while harness.pending:
+        steps.append(_name(harness.pending[0]))
+        harness.succeed()
+    assert steps == ["promote db", "promote app", "add", "remove", "demote app", "demote db"]
 
 
 def _name(effect: Effect) -> str:
@@ -197,13 +199,13 @@ def _name(effect: Effect) -> str:
         case RunService(action=action, service=service):
             return f"{action} {service}"
         case AddAddresses():
-            return "claim"
+            return "add"
         case _:
-            return "withdraw"
+            return "remove"
 
 
-def test_a_start_that_is_called_off_says_nothing_of_what_is_not_installed() -> None:
-    """Its stop cannot work either, and need not: else the node would be cut off for that."""
+def test_cancelled_start_does_not_forget_that_service_is_not_installed() -> None:
+    """The stop of a missing service fails too, and that must not get the node fenced."""
     group = LocalGroup(
         GroupSpec(
             name="crm",
@@ -216,7 +218,7 @@ def test_a_start_that_is_called_off_says_nothing_of_what_is_not_installed() -> N
     now = 0
 
     def answer(effects: list[Effect], found: ObservedState, reason: str) -> list[Effect]:
-        [run] = [one for one in effects if isinstance(one, RunService)]
+        [run] = [effect for effect in effects if isinstance(effect, RunService)]
         return group.service_answered(
             ServiceAnswered(
                 run=run.run,
@@ -230,12 +232,12 @@ def test_a_start_that_is_called_off_says_nothing_of_what_is_not_installed() -> N
             now,
         )
 
-    stops = answer(group.start(1, WHY, "none", now), ObservedState.ABSENT, "not installed")
+    starts = group.start(1, CAUSE, ProbeMode.NONE, now)
+    stops = answer(starts, ObservedState.ABSENT, "not installed")
     answer(stops, ObservedState.ABSENT, "not installed")
     now = group.wake()
     starts = group.tick(now)
-    group.stop(WHY, now)
-    answer(
-        answer(starts, ObservedState.UNKNOWN, "called off"), ObservedState.ABSENT, "not installed"
-    )
-    assert group.phase is Phase.INACTIVE and not group.stop_failed
+    group.stop(CAUSE, now)
+    stops = answer(starts, ObservedState.UNKNOWN, "cancelled")
+    answer(stops, ObservedState.ABSENT, "not installed")
+    assert group.phase is Phase.INACTIVE and group.stop_failure is None

@@ -1,7 +1,9 @@
-"""Random faults in quick succession where fence devices work in the end: nothing runs twice, and
-all is up again soon, also where a service will not stop.
+"""Injects random faults in quick succession into a cluster whose fence devices work eventually.
 
-    python -m tests.unit.engine.test_random_faults FIRST COUNT     prints the stories that end otherwise
+No service may run twice, and all groups must come up again, even if a service cannot be stopped.
+To run more seeds and print the scripts of those that fail::
+
+    python -m tests.unit.engine.test_random_faults FIRST COUNT
 """
 
 import sys
@@ -18,12 +20,12 @@ from tests.unit.engine.test_scripts import ScriptRunner
 
 SEEDS = range(20, 32)
 STEP = 20 * MILLISECOND
-GIVEN = 100 * SECOND
-"""For all to be up again, and for failures to be forgotten."""
+RECOVERY_TIME = 100 * SECOND
+"""The time allowed for all groups to come up and for failures to expire."""
 
 
 def configuration(random: Random) -> str:
-    """Return the command that makes a cluster in which every node can be cut off."""
+    """Return a script command that creates a cluster in which every node can be fenced."""
     nodes = random.choice((2, 2, 3, 3, 4))
     kinds = random.choice(("s", "s:unit", "s:replica", "s:replica,t:unit", "s,t:unit"))
     return (
@@ -34,35 +36,35 @@ def configuration(random: Random) -> str:
 
 
 def faults(random: Random, cluster: Cluster) -> Iterator[tuple[str, str]]:
-    """Return what happens, each with what mends it: nothing mends a stop that fails."""
+    """Yield pairs of a fault and its repair, as script commands. Failing stops have no repair."""
     nodes = [node.name for node in cluster.spec.nodes]
-    if random.random() < 0.5:  # the first owner, mostly
+    if random.random() < 0.5:  # n1 is usually the first holder.
         yield from ((f"fail n1 {stop} 99", "") for stop in ("demote", "stop"))
     for _ in range(random.choice((1, 2, 2, 3, 4))):
-        one, other = random.sample(nodes, 2)
+        node, other = random.sample(nodes, 2)
         group = random.choice(cluster.spec.groups).name
         yield random.choice(
             (
-                (f"crash {one}", ""),
-                (f"stop {one}", ""),
-                (f"boot {one}", ""),
-                (f"stall {one} {random.choice(('150ms', '400ms', '2s'))}", ""),
-                (f"cut {one} {other} {random.choice(('both', 'one'))}", "heal"),
-                (f"isolate {one}", "heal"),
+                (f"crash {node}", ""),
+                (f"stop {node}", ""),
+                (f"boot {node}", ""),
+                (f"stall {node} {random.choice(('150ms', '400ms', '2s'))}", ""),
+                (f"cut {node} {other} {random.choice(('both', 'one'))}", "heal"),
+                (f"isolate {node}", "heal"),
                 ("zookeeper down", "zookeeper up"),
-                (f"zookeeper down {one}", f"zookeeper up {one}"),
-                (f"fail {one} {random.choice(('stop', 'demote'))} 99", ""),
-                (f"fail {one} {random.choice(('start', 'promote'))} 3", ""),
-                (f"device ipmi-{one} fails", f"device ipmi-{one} works"),
-                (f"request switchover {group} {one}", ""),
-                (f"request standby node={one}", f"request resume node={one}"),
-                (f"request fence node={one}", ""),
+                (f"zookeeper down {node}", f"zookeeper up {node}"),
+                (f"fail {node} {random.choice(('stop', 'demote'))} 99", ""),
+                (f"fail {node} {random.choice(('start', 'promote'))} 3", ""),
+                (f"device ipmi-{node} fails", f"device ipmi-{node} works"),
+                (f"request switchover {group} {node}", ""),
+                (f"request standby node={node}", f"request resume node={node}"),
+                (f"request fence node={node}", ""),
             )
         )
 
 
-def run_twice(cluster: Cluster) -> Iterator[str]:
-    """Say which services do on several nodes what only the owner may do."""
+def duplicates(cluster: Cluster) -> Iterator[str]:
+    """Yield a description of each exclusive service that runs on more than one node."""
     for spec in cluster.spec.groups:
         for service in spec.services:
             nodes = acting(cluster, spec.name, service)
@@ -70,80 +72,82 @@ def run_twice(cluster: Cluster) -> Iterator[str]:
                 yield f"{spec.name}: {service.name} runs on {' and '.join(nodes)}"
 
 
-class Watched:
-    """A story that looks all the time whether anything runs twice."""
+class CheckedRun:
+    """Runs script commands, and checks continuously that no service runs twice."""
 
     def __init__(self, *commands: str) -> None:
-        self._story = ScriptRunner()
+        self._runner = ScriptRunner()
         self.commands: list[str] = []
-        self.wrong: list[str] = []
-        self.play(*commands)
+        self.violations: list[str] = []
+        self.run(*commands)
 
     @property
     def cluster(self) -> Cluster:
-        assert self._story.cluster is not None
-        return self._story.cluster
+        assert self._runner.cluster is not None
+        return self._runner.cluster
 
-    def play(self, *commands: str) -> None:
-        """Play these commands, and keep them."""
+    def run(self, *commands: str) -> None:
+        """Run the commands, and record them for the failure report."""
         for command in filter(None, commands):
             self.commands.append(command)
-            self._story.run(command)
+            self._runner.run(command)
 
-    def advance(self, time: Duration) -> None:
-        """Let time pass, and look."""
-        self.commands.append(f"advance {time // MILLISECOND}ms")
-        for _ in range(time // STEP):
+    def advance(self, duration: Duration) -> None:
+        """Advance the clock in steps, and check for duplicates after each step."""
+        self.commands.append(f"advance {duration // MILLISECOND}ms")
+        for _ in range(duration // STEP):
             self.cluster.advance(STEP)
-            self.wrong += [one for one in run_twice(self.cluster) if one not in self.wrong]
+            self.violations += [
+                text for text in duplicates(self.cluster) if text not in self.violations
+            ]
 
 
-def story(seed: int) -> tuple[list[str], list[str]]:
-    """Play one; return its commands, and what is wrong."""
+def run_seed(seed: int) -> tuple[list[str], list[str]]:
+    """Run the scenario for a seed, and return its script commands and the violations found."""
     random = Random(seed)
-    played = Watched(
+    scenario = CheckedRun(
         configuration(random), f"device_latency {random.choice((200, 200, 2000))}ms boot=2s"
     )
-    played.advance(5 * SECOND)
-    cluster = played.cluster
-    found = list(faults(random, cluster))
-    for fault, _ in found:
-        played.play(fault)
-        played.advance(int(10 ** random.uniform(0, 2.3)) * STEP)
-    played.play(
-        *dict.fromkeys(mends for _, mends in found),
+    scenario.advance(5 * SECOND)
+    cluster = scenario.cluster
+    injected = list(faults(random, cluster))
+    for fault, _ in injected:
+        scenario.run(fault)
+        scenario.advance(int(10 ** random.uniform(0, 2.3)) * STEP)
+    scenario.run(
+        *dict.fromkeys(repair for _, repair in injected),
         *(f"boot {node.name}" for node in cluster.spec.nodes if node.name not in cluster.engines),
     )
-    played.advance(GIVEN)
-    wrong = [
-        *played.wrong,
+    scenario.advance(RECOVERY_TIME)
+    violations = [
+        *scenario.violations,
         *misplaced(cluster),
         *(
-            f"{one.id} is open"
-            for one, _ in cluster.tree.values()
-            if isinstance(one, Request) and one.state == "open"
+            f"{record.id} is open"
+            for record, _ in cluster.tree.values()
+            if isinstance(record, Request) and record.state == "open"
         ),
     ]
     before = revision(cluster)
-    played.advance(2 * SECOND)
+    scenario.advance(2 * SECOND)
     if revision(cluster) != before:
-        wrong.append("the plan still changes")
-    return played.commands, wrong
+        violations.append("the plan still changes")
+    return scenario.commands, violations
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_all_is_up_again_and_nothing_ran_twice(seed: int) -> None:
-    commands, wrong = story(seed)
-    assert not wrong, "\n".join((*commands, *wrong))
+def test_groups_recover_and_never_run_twice(seed: int) -> None:
+    commands, violations = run_seed(seed)
+    assert not violations, "\n".join((*commands, *violations))
 
 
 def main() -> None:
-    """Play many, and print those that end otherwise."""
+    """Run COUNT seeds starting at FIRST, and print the scripts of those that fail."""
     first, count = map(int, sys.argv[1:])
     for seed in range(first, first + count):
-        commands, wrong = story(seed)
-        if wrong:
-            sys.stdout.write("\n".join((f"# seed {seed}", *commands, *wrong, "")) + "\n")
+        commands, violations = run_seed(seed)
+        if violations:
+            sys.stdout.write("\n".join((f"# seed {seed}", *commands, *violations, "")) + "\n")
 
 
 if __name__ == "__main__":

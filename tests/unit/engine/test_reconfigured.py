@@ -1,5 +1,8 @@
-"""Whatever file comes after whatever other, on some nodes or all: nothing raises, nothing is active
-twice, and once all go by one file, that is what runs."""
+"""Applies random sequences of configurations to some or all nodes.
+
+The engine must never raise, and no group may be active twice. Once all nodes have the same
+configuration, exactly its groups and services must run.
+"""
 
 import random
 
@@ -16,23 +19,23 @@ GROUPS = ("crm", "web", "app")
 SERVICES = ("db", "queue", "web")
 
 
-def a_file(rng: random.Random) -> ClusterSpec:
+def random_config(rng: random.Random) -> ClusterSpec:
     witness = rng.choice((*NODES, "", "", ""))
-    able = [name for name in NODES if name != witness]
+    candidates = [name for name in NODES if name != witness]
     groups = []
     for name in rng.sample(GROUPS, rng.randint(0, len(GROUPS))):
         services = tuple(
             ServiceSpec(
-                name=one,
+                name=service,
                 monitor_interval=rng.choice((0, 100, 700)) * MILLISECOND,
                 max_restarts=rng.randint(0, 3),
             )
-            for one in rng.sample(SERVICES, rng.randint(0, len(SERVICES)))
+            for service in rng.sample(SERVICES, rng.randint(0, len(SERVICES)))
         )
         groups.append(
             GroupSpec(
                 name=name,
-                nodes=tuple(rng.sample(able, rng.randint(1, len(able)))),
+                nodes=tuple(rng.sample(candidates, rng.randint(1, len(candidates)))),
                 services=services,
                 has_addresses=rng.random() < 0.7,
                 stop_within=rng.choice((0, 0, 300)) * MILLISECOND,
@@ -47,8 +50,8 @@ def a_file(rng: random.Random) -> ClusterSpec:
     )
 
 
-def stir(cluster: Cluster, rng: random.Random, step: int) -> None:
-    """Do one thing that may happen while files change."""
+def inject_fault(cluster: Cluster, rng: random.Random, step: int) -> None:
+    """Inject one random failure or request, or change the latency of actions."""
     node = rng.choice(NODES)
     match rng.randint(0, 5):
         case 0:
@@ -70,43 +73,43 @@ def stir(cluster: Cluster, rng: random.Random, step: int) -> None:
 
 
 def active(cluster: Cluster) -> dict[str, list[str]]:
-    found: dict[str, list[str]] = {}
+    nodes_by_group: dict[str, list[str]] = {}
     for node, engine in sorted(cluster.engines.items()):
         for view in snapshot(engine, cluster.now).groups:
             if view.phase != "inactive":
-                found.setdefault(view.name, []).append(node)
-    return found
+                nodes_by_group.setdefault(view.name, []).append(node)
+    return nodes_by_group
 
 
 @pytest.mark.parametrize("seed", range(10))
-def test_any_file_may_follow_any_other(seed: int) -> None:
+def test_any_configuration_may_follow_any_other(seed: int) -> None:
     rng = random.Random(seed)
-    cluster = settled(Cluster(a_file(rng)))
+    cluster = settled(Cluster(random_config(rng)))
     for step in range(12):
-        cluster.configure(a_file(rng), [name for name in NODES if rng.random() < 0.7])
-        stir(cluster, rng, step)
+        cluster.configure(random_config(rng), [name for name in NODES if rng.random() < 0.7])
+        inject_fault(cluster, rng, step)
         for _ in range(rng.randint(1, 30)):
             cluster.advance(50 * MILLISECOND)
             assert all(len(nodes) == 1 for nodes in active(cluster).values()), active(cluster)
     cluster.failing.clear()
     cluster.action_latency = 5 * MILLISECOND
-    spec = a_file(rng)
+    spec = random_config(rng)
     for name in NODES:
         if name not in cluster.engines:
             cluster.boot(name)
     cluster.configure(spec, NODES)
-    # Failed services make a node unfit for a minute, their window.
+    # Wait out the restart window of one minute, during which failed nodes are ineligible.
     cluster.advance(70 * SECOND)
-    there = active(cluster)
-    assert sorted(there) == sorted(group.name for group in spec.groups)
+    nodes_by_group = active(cluster)
+    assert sorted(nodes_by_group) == sorted(group.name for group in spec.groups)
     for group in spec.groups:
-        (node,) = there[group.name]
+        (node,) = nodes_by_group[group.name]
         (view,) = [
             view
             for view in snapshot(cluster.engines[node], cluster.now).groups
             if view.name == group.name
         ]
         assert node in group.nodes and view.phase == "active"
-        assert [(one.name, one.state) for one in view.services] == [
-            (one.name, "promoted") for one in group.services
+        assert [(service.name, service.state) for service in view.services] == [
+            (service.name, "promoted") for service in group.services
         ]

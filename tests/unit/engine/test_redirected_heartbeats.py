@@ -1,4 +1,4 @@
-"""Somebody on the wire who has no key, and sends what he hears to other nodes than it was for."""
+"""An attacker without the key replays heartbeats to a node other than their recipient."""
 
 import pytest
 
@@ -11,44 +11,43 @@ from hamgr.model.types import MILLISECOND, SECOND
 from tests.unit.engine.cluster import HEARTBEAT_LATENCY, NODES, SPEC, WIRE, Cluster
 
 
-class Redirecting(Cluster):
-    """Gives a node's datagrams for one peer to another one too.
+class RedirectingCluster(Cluster):
+    """Also delivers the datagrams from `source` to `recipient` to `victim`.
 
-    He keeps back what would make the other one stop: words of a higher epoch.
+    The attacker withholds heartbeats that mention a higher epoch, because those would stop the
+    victim.
     """
 
-    def __init__(self, source: str, meant_for: str, given_to: str) -> None:
+    def __init__(self, source: str, recipient: str, victim: str) -> None:
         super().__init__(SPEC)
-        self.source, self.meant_for, self.given_to = source, meant_for, given_to
+        self.source, self.recipient, self.victim = source, recipient, victim
         self.redirects = False
-        self.taken = 0
+        self.accepted = 0
 
     def _carry_out(self, node: str, engine: Engine, effect: fx.Effect) -> None:
         super()._carry_out(node, engine, effect)
         if (
             isinstance(effect, fx.SendHeartbeat)
             and self.redirects
-            and ((node, effect.to) == (self.source, self.meant_for))
+            and ((node, effect.to) == (self.source, self.recipient))
         ):
             self._redirect(effect.heartbeat)
 
     def _redirect(self, heartbeat: Heartbeat) -> None:
-        if any(word.epoch > 1 for word in heartbeat.groups) or any(
+        if any(report.epoch > 1 for report in heartbeat.groups) or any(
             epoch > 1 for _, epoch in heartbeat.epochs
         ):
             return
-        heard = WIRE.decode(WIRE.encode(heartbeat, self.meant_for), self.given_to)
-        if isinstance(heard, Heartbeat):
-            self.taken += 1
-            event = HeartbeatReceived(heartbeat=heard)
-            self.after(HEARTBEAT_LATENCY, lambda: self.deliver(self.given_to, event))
+        decoded = WIRE.decode(WIRE.encode(heartbeat, self.recipient), self.victim)
+        if isinstance(decoded, Heartbeat):
+            self.accepted += 1
+            event = HeartbeatReceived(heartbeat=decoded)
+            self.after(HEARTBEAT_LATENCY, lambda: self.deliver(self.victim, event))
 
 
-@pytest.mark.parametrize("meant_for, source", [("n2", "n3"), ("n3", "n2")])
-def test_credits_to_another_node_keep_no_isolated_holder_active(
-    meant_for: str, source: str
-) -> None:
-    cluster = Redirecting(source, meant_for, "n1")
+@pytest.mark.parametrize("recipient, source", [("n2", "n3"), ("n3", "n2")])
+def test_redirected_acks_do_not_keep_isolated_holder_active(recipient: str, source: str) -> None:
+    cluster = RedirectingCluster(source, recipient, "n1")
     for node in NODES:
         cluster.boot(node)
     cluster.advance(4 * SECOND)
@@ -67,6 +66,6 @@ def test_credits_to_another_node_keep_no_isolated_holder_active(
                 if engine.controller.groups["crm"].local.is_active
             ]
         )
-    assert cluster.taken == 0
+    assert cluster.accepted == 0
     assert max(map(len, active)) == 1
-    assert active[-1] != ["n1"], "the others take over all the same"
+    assert active[-1] != ["n1"], "the isolated holder must stop"

@@ -1,4 +1,4 @@
-"""What a node brings along from outside of ZooKeeper: an empty disk, a slow disk, an older file."""
+"""Local state that disagrees with ZooKeeper: an empty or slow disk, or an old configuration."""
 
 import pytest
 from msgspec.structs import replace
@@ -28,8 +28,8 @@ from hamgr.model.types import MICROSECOND, MILLISECOND, SECOND, Duration, Instan
 from tests.unit.engine.cluster import NODES, SPEC, Cluster, active, settled
 
 
-def test_an_empty_disk_founds_no_second_cluster_beside_a_running_one() -> None:
-    """Rule 25: ZooKeeper's data is lost, and a node comes back with nothing on its disk."""
+def test_node_with_empty_disk_does_not_create_second_cluster() -> None:
+    """ZooKeeper's data is lost, and a node restarts without saved state (rule 25)."""
     cluster = settled(Cluster(SPEC))
     assert active(cluster) == ["n1"]
     cluster.crash("n3")
@@ -41,27 +41,27 @@ def test_an_empty_disk_founds_no_second_cluster_beside_a_running_one() -> None:
     cluster.boot("n3")
     cluster.advance(10 * SECOND)
     assert active(cluster) == ["n1"]
-    assert not cluster.tree, "only an operator's rebuild may write"
+    assert not cluster.tree, "only a rebuild by an operator may write to ZooKeeper"
 
 
 class SlowDisk(Cluster):
-    """A cluster in which maintenance is on disk only after a while."""
+    """A cluster in which saving the maintenance record takes `disk_latency`."""
 
-    disk_takes: Duration = SECOND
+    disk_latency: Duration = SECOND
 
     def _carry_out(self, node: str, engine: Engine, effect: Effect) -> None:
         if not isinstance(effect, SaveMaintenance):
             super()._carry_out(node, engine, effect)
             return
-        self.kept[node].pop(effect.group, None)
+        self.saved_maintenance[node].pop(effect.group, None)
         if effect.on:
-            self.kept[node][effect.group] = effect.epoch
-        kept = MaintenanceSaved(group=effect.group, on=effect.on)
-        self.after(self.disk_takes, lambda: self._deliver_to(engine, node, kept))
+            self.saved_maintenance[node][effect.group] = effect.epoch
+        saved = MaintenanceSaved(group=effect.group, on=effect.on)
+        self.after(self.disk_latency, lambda: self._deliver_to(engine, node, saved))
 
 
-def test_an_owner_that_lapses_before_maintenance_is_on_disk_keeps_nothing_there() -> None:
-    """Rule 22: what has stopped meanwhile is not in place, and the disk must not say so."""
+def test_maintenance_record_is_erased_if_lease_expires_while_saving() -> None:
+    """The group has stopped in the meantime, so a later agent must not adopt it (rule 22)."""
     cluster = settled(SlowDisk(SPEC))
     cluster.submit(Request(id="r1", kind="maintenance-on"))
     cluster.advance(100 * MILLISECOND)
@@ -74,9 +74,9 @@ def test_an_owner_that_lapses_before_maintenance_is_on_disk_keeps_nothing_there(
     assert cluster.saved_maintenance["n1"] == {}
 
 
-@pytest.mark.parametrize("seats_first", (True, False))
-def test_a_voter_with_an_older_file_accuses_by_the_times_of_the_plan(seats_first: bool) -> None:
-    """Rule 24: the times were changed since; whom it never heard may live on the longer lease."""
+@pytest.mark.parametrize("members_first", (True, False))
+def test_voter_with_old_configuration_uses_timing_from_plan(members_first: bool) -> None:
+    """A peer that the voter has never seen may already use the longer lease (rule 24)."""
     times = Timing(
         interval=200 * MILLISECOND,
         lease=560 * MILLISECOND,
@@ -108,12 +108,12 @@ def test_a_voter_with_an_older_file_accuses_by_the_times_of_the_plan(seats_first
         (ROOT, Root(cluster_id="c1")),
         (LEADER, Leader(term=1, node="n1", incarnation=1)),
     ]
-    for path, record in [*first, *([*members, plan] if seats_first else [plan, *members])]:
+    for path, record in [*first, *([*members, plan] if members_first else [plan, *members])]:
         engine.handle(RecordRead(path=path, record=record, version=3), MILLISECOND)
-    assert _accused_at(engine, "n1") >= min_failure_timeout(times.lease)
+    assert _suspected_at(engine, "n1") >= min_failure_timeout(times.lease)
 
 
-def _accused_at(engine: Engine, node: str) -> Instant:
+def _suspected_at(engine: Engine, node: str) -> Instant:
     now = MILLISECOND
     while now < 10 * SECOND:
         now = engine.deadline()
@@ -124,11 +124,11 @@ def _accused_at(engine: Engine, node: str) -> Instant:
                 and (effect.reason.facts["peer"] == node)
             ):
                 return now
-    raise AssertionError(f"{node} was never accused")
+    raise AssertionError(f"{node} was never suspected")
 
 
-def test_another_clusters_data_in_zookeeper_counts_as_if_it_were_down() -> None:
-    """Even if its plan names a life of ours: nothing of it is believed (rule 25)."""
+def test_data_of_another_cluster_is_treated_like_zookeeper_outage() -> None:
+    """The data is ignored even if its plan has a grant for a valid lease ID (rule 25)."""
     cluster = settled(Cluster(SPEC))
     cluster.advance(SECOND)
     for node in NODES:
@@ -137,7 +137,7 @@ def test_another_clusters_data_in_zookeeper_counts_as_if_it_were_down() -> None:
     root, root_version = cluster.tree[ROOT]
     assert isinstance(plan, Plan)
     assert isinstance(root, Root)
-    ours = dict(cluster.tree)
+    own_tree = dict(cluster.tree)
     grant = Grant(node="n2", incarnation=1, generation=1, epoch=50)
     cluster.tree[ROOT] = (replace(root, cluster_id="c9"), root_version)
     cluster.tree[PLAN] = (
@@ -147,9 +147,11 @@ def test_another_clusters_data_in_zookeeper_counts_as_if_it_were_down() -> None:
     cluster.connect("n2")
     cluster.advance(SECOND)
     assert active(cluster) == ["n1"]
-    assert "cluster id c9" in snapshot(cluster.engines["n2"], cluster.now).zookeeper_reason
+    reason = snapshot(cluster.engines["n2"], cluster.now).zookeeper_reason
+    assert reason is not None and reason.code is Code.ZK_OTHER_CLUSTER
+    assert reason.fields["stored"] == "c9"
     cluster.disconnect("n2")
-    cluster.tree = ours
+    cluster.tree = own_tree
     for node in NODES:
         cluster.connect(node)
     cluster.submit(Request(id="r1", kind="switchover", group="crm", node="n2"))
@@ -157,8 +159,8 @@ def test_another_clusters_data_in_zookeeper_counts_as_if_it_were_down() -> None:
     assert active(cluster) == ["n2"]
 
 
-def test_a_leader_record_that_is_written_while_the_root_goes_is_nobodys() -> None:
-    """`deleteall` of everything: the record that was taken meanwhile is not this cluster's."""
+def test_group_survives_leader_election_during_deletion_of_root() -> None:
+    """During a `deleteall`, a node recreates the leader record just before the root is deleted."""
     cluster = settled(Cluster(SPEC))
     for path, wait in ((LEADER, 2500 * MICROSECOND), (ROOT, SECOND)):
         del cluster.tree[path]

@@ -1,4 +1,4 @@
-"""In which order the engine arms, lowers and disarms the dead-man's switch (rules 4, 14)."""
+"""The order of arming, disarming and setting the deadline of the deadman (rules 4 and 14)."""
 
 from hamgr.engine.engine import Engine
 from hamgr.model.effects import ArmDeadman, DisarmDeadman, Effect, SetDeadline
@@ -7,18 +7,18 @@ from hamgr.model.types import SECOND, Instant
 from tests.unit.engine.cluster import NODES, SPEC, Cluster, active, settled
 
 
-class Watched(Cluster):
-    """A cluster that notes when the switch of n1 would act: armed, with a deadline that is past."""
+class DeadmanCluster(Cluster):
+    """Records the times at which n1's deadman would fire: armed, with a deadline in the past."""
 
     def __init__(self) -> None:
         super().__init__(SPEC)
-        self.acts: list[int] = []
-        self._guards = False
+        self.firings: list[Instant] = []
+        self._armed = False
         self._deadline: Instant = 0
 
     def boot(self, node: str) -> None:
-        if node == "n1":  # a new agent has a switch of its own
-            self._guards, self._deadline = False, 0
+        if node == "n1":  # Each agent starts its own deadman.
+            self._armed, self._deadline = False, 0
         super().boot(node)
 
     def _carry_out(self, node: str, engine: Engine, effect: Effect) -> None:
@@ -26,30 +26,32 @@ class Watched(Cluster):
             if isinstance(effect, SetDeadline):
                 self._deadline = effect.deadline
             else:
-                self._guards = isinstance(effect, ArmDeadman)
-            if self._guards and self._deadline <= self.now:
-                self.acts.append(self.now)
+                self._armed = isinstance(effect, ArmDeadman)
+            if self._armed and self._deadline <= self.now:
+                self.firings.append(self.now)
         super()._carry_out(node, engine, effect)
 
 
-def test_an_orderly_stop_gives_the_switch_nothing_to_do() -> None:
-    cluster = settled(Watched())
+def test_clean_shutdown_does_not_fire_deadman() -> None:
+    cluster = settled(DeadmanCluster())
     cluster.stop("n1")
     cluster.advance(5 * SECOND)
     assert "n1" not in cluster.engines
-    assert cluster.acts == []
+    assert cluster.firings == []
 
 
-def test_a_lapse_is_told_to_the_switch_before_anything_is_withdrawn() -> None:
-    cluster = settled(Watched())
-    cluster.cuts |= {(one, other) for one in NODES for other in NODES if "n1" in (one, other)}
+def test_lease_expiry_fires_deadman_before_it_is_disarmed() -> None:
+    cluster = settled(DeadmanCluster())
+    cluster.cuts |= {
+        (source, target) for source in NODES for target in NODES if "n1" in (source, target)
+    }
     cluster.advance(SECOND)
-    assert len(cluster.acts) == 1
+    assert len(cluster.firings) == 1
 
 
-def test_what_maintenance_left_in_place_outlives_an_agent_that_starts_as_it_ends() -> None:
-    """The new switch knows of no lease yet, and the claim that brings one arms it, too."""
-    cluster = settled(Watched())
+def test_agent_starting_as_maintenance_ends_does_not_fire_deadman() -> None:
+    """The new deadman has no deadline yet, and must get one before it is armed."""
+    cluster = settled(DeadmanCluster())
     cluster.submit(Request(id="r1", kind="maintenance-on"))
     cluster.advance(SECOND)
     cluster.stop("n1")
@@ -60,4 +62,4 @@ def test_what_maintenance_left_in_place_outlives_an_agent_that_starts_as_it_ends
     cluster.boot("n1")
     cluster.advance(3 * SECOND)
     assert active(cluster) == ["n1"]
-    assert cluster.acts == []
+    assert cluster.firings == []
