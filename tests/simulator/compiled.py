@@ -29,6 +29,7 @@ LIBRARIES = {
         "engine.group_report",
         "engine.lease",
         "engine.record_cache",
+        "engine.rejoin",
         "engine.reports",
         "engine.sender",
         "engine.view",

@@ -2,7 +2,7 @@
 
 import msgspec
 
-from hamgr.model.heartbeat import REASON_MAX, ROOM_MIN, GroupReport
+from hamgr.model.heartbeat import ATTRIBUTE_BYTES, REASON_MAX, ROOM_MIN, GroupReport
 from hamgr.model.reasons import Code, truncate
 from hamgr.model.types import MILLISECOND, SECOND
 from tests.bench.scale import Counted, with_groups
@@ -31,4 +31,4 @@ def test_largest_group_report_fits_into_the_reserved_space() -> None:
     report = GroupReport(
         "g" * 32, 2**62, 2**62, True, True, score=-(2**62), reason=reason, health=-(2**62)
     )
-    assert len(msgspec.msgpack.encode(report)) < ROOM_MIN
+    assert len(msgspec.msgpack.encode(report)) + ATTRIBUTE_BYTES <= ROOM_MIN

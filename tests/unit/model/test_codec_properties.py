@@ -109,7 +109,8 @@ LONGEST_UPDATE = AttributeUpdate(COUNT, "", "", f"master-{'g' * 32}-{'s' * 32}",
 
 clusters = st.tuples(
     st.integers(2, 16), st.integers(0, 60), st.integers(3, 32), st.integers(0, 2**32)
-)
+).filter(lambda shape: fixed_bytes(_names("node", shape[0], shape[2])) + ROOM_MIN <= BODY_MAX)
+"""(nodes, groups, name length, seed), limited to clusters that pass configuration validation."""
 
 
 def _fragmented(shape: tuple[int, int, int, int]) -> tuple[Heartbeat, list[Heartbeat], Random]:
