@@ -380,7 +380,7 @@ def test_a_unit_that_does_not_start_is_tried_again_and_then_the_next_node_has_th
     all_on(scene, final)
     assert did(scene.lab, owner, since)[: len(DOWN)] == DOWN
     assert did(scene.lab, target, since) == [*UP[:4], "stop cache", "start cache", *DOWN[1:]]
-    reason = "cache failed 2 times: it failed: a command like ExecStartPre= failed"
+    reason = "cache failed 2 times: the unit failed: a control command such as ExecStartPre= failed"
     assert f"{reason[:80]} (last resort)" in said(scene.lab, final, "explain", "app")
     assert f"app is not placed on {target}: {reason}" in said(
         scene.lab, final, "why-not", "app", target

@@ -195,6 +195,7 @@ steps = st.lists(
 )
 
 
+@pytest.mark.slow
 @settings(max_examples=100, deadline=None)
 @given(steps, st.permutations(("n1", "n2", "n3")))
 def test_last_writer_wins_in_any_order_of_reconnection(
