@@ -621,7 +621,7 @@ class LocalGroup:
         if self.state is Lifecycle.ACTIVE or service.is_optional:
             self._retry_at = now + RESTART_PAUSE
             service.delay_retry(self._retry_at)
-            service.update_requirement(RequirementEvent.FAILED_BESIDE_GROUP)
+            service.update_requirement(RequirementEvent.FAILED_IN_RUNNING_GROUP)
             return [log, *self._advance(now)]
         return [log, *self._handle_failure(service, event, now)]
 

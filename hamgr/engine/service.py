@@ -173,7 +173,7 @@ class RequirementEvent(Enum):
     REMOVED = auto()
     WORKED = auto()
     GROUP_STARTED = auto()
-    FAILED_BESIDE_GROUP = auto()
+    FAILED_IN_RUNNING_GROUP = auto()
     """A start or promotion failed while the rest of the group was working."""
 
 
@@ -187,13 +187,13 @@ REQUIREMENT_TRANSITIONS = {
         RequirementEvent.REMOVED: Requirement.ORPHAN,
         RequirementEvent.WORKED: Requirement.REQUIRED,
         RequirementEvent.GROUP_STARTED: Requirement.REQUIRED,
-        RequirementEvent.FAILED_BESIDE_GROUP: Requirement.OPTIONAL,
+        RequirementEvent.FAILED_IN_RUNNING_GROUP: Requirement.OPTIONAL,
     },
     Requirement.OPTIONAL: {
         RequirementEvent.REMOVED: Requirement.ORPHAN,
         RequirementEvent.WORKED: Requirement.REQUIRED,
         RequirementEvent.GROUP_STARTED: Requirement.REQUIRED,
-        RequirementEvent.FAILED_BESIDE_GROUP: Requirement.OPTIONAL,
+        RequirementEvent.FAILED_IN_RUNNING_GROUP: Requirement.OPTIONAL,
     },
     Requirement.ORPHAN: {
         RequirementEvent.ADDED: Requirement.REQUIRED,
@@ -201,7 +201,7 @@ REQUIREMENT_TRANSITIONS = {
         RequirementEvent.REMOVED: Requirement.ORPHAN,
         RequirementEvent.WORKED: Requirement.ORPHAN,
         RequirementEvent.GROUP_STARTED: Requirement.ORPHAN,
-        RequirementEvent.FAILED_BESIDE_GROUP: Requirement.ORPHAN,
+        RequirementEvent.FAILED_IN_RUNNING_GROUP: Requirement.ORPHAN,
     },
 }
 
