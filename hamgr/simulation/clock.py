@@ -41,7 +41,7 @@ class Scheduler:
         heapq.heappush(self._heap, (self.now + delay, self._counter, action, args))
 
     def run_until(self, end: Instant) -> None:
-        """Run everything that is due up to a world time. Raises Livelock."""
+        """Run all actions that are due up to world time `end`. Raises `Livelock`."""
         heap, pop = self._heap, heapq.heappop
         here, repeated = self.now, 0
         while heap and heap[0][0] <= end:

@@ -31,6 +31,7 @@ def _host(context: FaultContext, node: NodeName) -> Host:
 
 
 def _bind_roles(context: FaultContext, fault: Fault, target: NodeName, peer: NodeName) -> None:
+    """Record the node that has each role now, for later faults with a target like `@holder`."""
     roles = context.bound_roles
     for role in ("holder", "successor", "leader", "voter"):
         roles[role] = context.find(role)
@@ -41,6 +42,7 @@ def _bind_roles(context: FaultContext, fault: Fault, target: NodeName, peer: Nod
 
 
 def _crash(context: FaultContext, fault: Fault, target: NodeName, peer: NodeName) -> Undo:
+    """Cut the target's power. With `fault.amount`, it reboots with an empty disk."""
     host = _host(context, target)
     host.crash()
     context.crashed.append(target)
@@ -143,6 +145,8 @@ def _cut_both(context: FaultContext, fault: Fault, target: NodeName, peer: NodeN
 
 
 def _isolate(inbound: bool, outbound: bool) -> Inject:
+    """Cut the target's links to all peers. With `fault.amount`, also cut it from ZooKeeper."""
+
     def inject(context: FaultContext, fault: Fault, target: NodeName, peer: NodeName) -> Undo:
         others = [name for name in context.world.hosts if name != target]
         links = [(name, target) for name in others] if inbound else []
@@ -162,6 +166,7 @@ def _isolate(inbound: bool, outbound: bool) -> Inject:
 
 
 def _partition(context: FaultContext, fault: Fault, target: NodeName, peer: NodeName) -> Undo:
+    """Split the network so that the target's side has `fault.amount` nodes."""
     names = list(context.world.hosts)
     context.world.rng(f"partition/{fault.at}").shuffle(names)
     names.remove(target)

@@ -205,14 +205,14 @@ def _inject_event(world: PredictionWorld, event: InjectedEvent) -> None:
 
 
 def _assume_zookeeper_leader(world: PredictionWorld, node: NodeName) -> None:
-    """Make the node's server the ZooKeeper leader. The real leader is unknown; this is slower."""
+    """Assume the slower case, in which the failing node's server is the ZooKeeper leader."""
     for server in world.ensemble.servers:
         if node and server.host == node and world.ensemble.leader is not None and server.in_quorum:
             world.ensemble.leader = server
 
 
 def _settle(world: PredictionWorld, began: Instant, quiet: Duration) -> None:
-    """Run until no step has been added for `quiet`, or for at most WATCHED_MAX."""
+    """Run until no step has been added for `quiet`, or for at most STAGE_MAX."""
     while world.now < began + STAGE_MAX:
         count, since = len(world.steps), world.steps[-1].at if world.steps else began
         world.scheduler.run_until(max(since + quiet, world.now + SECOND))

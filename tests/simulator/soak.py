@@ -62,9 +62,7 @@ def soak(
     file = Path(path)
     state = msgspec.json.decode(file.read_bytes(), type=SoakState) if file.exists() else SoakState()
     part = state.part(digest(), options)
-    output(
-        f"soak: from seed {state.next_seed}; {part.totals.seeds} passed or failed so far; {file}"
-    )
+    output(f"soak: from seed {state.next_seed}; {part.totals.seeds} run with this version; {file}")
     began = saved = time.monotonic()
     progress = Progress(seeds, output)
     chosen = (

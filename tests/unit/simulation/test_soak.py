@@ -27,7 +27,7 @@ def test_soak_resumes_at_the_next_seed(tmp_path: Path, capsys: pytest.CaptureFix
     assert soak(file, 2) == 0
     assert soak(file, 1) == 0
     text = capsys.readouterr().out
-    assert "soak: from seed 2; 2 passed or failed so far" in text
+    assert "soak: from seed 2; 2 run with this version" in text
     assert "this session  simulation: 1 seeds" in text
     assert "this version  simulation: 3 seeds" in text
     state = state_of(file)
