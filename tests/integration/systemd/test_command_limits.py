@@ -8,7 +8,7 @@ import pytest
 
 AGENT = """
 import contextlib, os, resource, signal, sys
-from hamgr.adapters.runtime import become_realtime
+from hamgr.adapters.runtime.realtime import become_realtime
 from tests.unit.drivers.test_hook import once
 with contextlib.suppress(PermissionError):
     os.setpriority(os.PRIO_PROCESS, 0, -5)
