@@ -68,9 +68,8 @@ class RecordCache:
         self.connected = connected
 
     def learn_cluster_id(self, cluster_id: str) -> None:
-        """Adopt a peer's cluster ID if this node has none on disk (rule 25.1)."""
-        if not self.cluster_id:
-            self.cluster_id = cluster_id
+        """Adopt a peer's cluster ID. Call this only while the ID is unknown (rule 25.1)."""
+        self.cluster_id = cluster_id
 
     def zk_problem(self) -> Reason | None:
         """Return why ZooKeeper is not usable, or None if it is (rule 25.2)."""

@@ -128,13 +128,15 @@ class ClusterView:
         if not self.detector.receive(heartbeat, ring, now):
             return False
         sender, incarnation, groups = heartbeat.sender, heartbeat.incarnation, self.groups
-        self.records.learn_cluster_id(heartbeat.cluster)
+        if not self.records.cluster_id:
+            self.records.learn_cluster_id(heartbeat.cluster)
         for report in heartbeat.groups:
             groups.add_report(sender, incarnation, report)
         for group, epoch in heartbeat.epochs:
             groups.observe_epoch(group, epoch)
-        fences = [fence for fence in heartbeat.fences if self.spec.node(fence.node) is not None]
-        self.fenced.add_reports(sender, incarnation, fences)
+        if heartbeat.fences or self.fenced.operations:
+            fences = [fence for fence in heartbeat.fences if self.spec.node(fence.node) is not None]
+            self.fenced.add_reports(sender, incarnation, fences)
         for relay in heartbeat.relays:
             if relay.node in self.detector.peers:
                 groups.add_release(relay.node, relay.incarnation, relay.group, relay.released)

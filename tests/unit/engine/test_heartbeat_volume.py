@@ -18,7 +18,7 @@ def test_groups_starting_in_sequence_do_not_each_trigger_a_heartbeat() -> None:
         cluster.advance(1 * MILLISECOND)
     cluster.advance(SECOND)
     assert all(
-        group.is_up()
+        group.local.is_up()
         for engine in cluster.engines.values()
         for group in engine.controller.groups.values()
         if group.local.is_active
