@@ -41,6 +41,7 @@ LIBRARIES = {
         "engine.leader.reconfigure",
         "placement.constraints",
         "placement.scheduler",
+        "placement.selection",
     ),
     "world": (
         "simulation.addresses",
