@@ -27,13 +27,11 @@ RING = interface(1)
 WITHOUT_RINGS = """
 import json, msgspec
 from pathlib import Path
-from hamgr.agent.facts import AgentStatus
-from hamgr.client.agent import call
+from hamgr.client import agent
 from hamgr.client.addresses import probe_vips
-answer = call(Path({run_dir!r}), {{"do": "status"}})
-status = msgspec.convert(answer["status"], type=AgentStatus)
-beside = msgspec.structs.replace(status, rings={{}})  # the VIPs are on a network that is no ring
-print(json.dumps({{address: wire.node for address, wire in probe_vips(beside).items()}}))
+status = msgspec.structs.replace(agent.status(Path({run_dir!r})), rings={{}})
+print(json.dumps({{address: "".join(reply.node for reply in probe.replies)
+                  for address, probe in probe_vips(status).items()}}))
 """
 
 
