@@ -174,10 +174,10 @@ class Services(Protocol):
     def kill(self, group: GroupName) -> None:
         """Kill all processes of a group's services, for example after a stop has timed out."""
 
-    def tell(self, effect: NotifyReplicas) -> None:
+    def notify_replicas(self, effect: NotifyReplicas) -> None:
         """Notify the local replicas of a group of a role change on another node (best effort)."""
 
-    def retell(self) -> None:
+    def repost_state(self) -> None:
         """Post the current promotion scores and node attributes again, for a new engine."""
 
     async def close(self) -> None:

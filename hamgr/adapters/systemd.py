@@ -50,7 +50,7 @@ class Notifier:
         """Whether there is one: what it started it may also kill."""
         return self._socket is not None
 
-    def tell(self, state: str) -> None:
+    def notify(self, state: str) -> None:
         """Send assignments, one a line: READY=1, STATUS=…, STOPPING=1, WATCHDOG=1.
 
         RELOADING=1 needs MONOTONIC_USEC=… beside it, or managers since 253 wait for it.

@@ -199,7 +199,7 @@ class Agent:
         ):
             return cause
         self._loop.begin(self._engine)
-        self._ports.services.retell()
+        self._ports.services.repost_state()
         self._config.start()
         self._runtime.notify("READY=1")
         self._runtime.disable_automatic_gc()

@@ -142,7 +142,7 @@ class Dispatcher:
             case CancelService():
                 services.cancel(effect.run)
             case NotifyReplicas():
-                services.tell(effect)
+                services.notify_replicas(effect)
 
     def _change_addresses(
         self, effect: AddAddresses | RemoveAddresses | PinAddresses | UnpinAddresses

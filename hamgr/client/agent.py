@@ -11,13 +11,13 @@ from typing import Any, TypeVar
 
 import msgspec
 
-from hamgr.control import AgentStatus, Attribute
+from hamgr.control import SOCKET, AgentStatus, Attribute
 from hamgr.engine.inspect import Explanation
 from hamgr.model.records import ConfigRecord
 from hamgr.model.types import GroupName, NodeName
+from hamgr.ports import ReloadNote
 
 RUN_DIR = Path("/run/hamgr")
-SOCKET = "control.sock"
 TIMEOUT_S = 2.0
 """A working agent responds within milliseconds, so a longer delay means that it is frozen."""
 
@@ -36,6 +36,11 @@ class AgentAccessDenied(AgentDown):
 
 class AgentRefused(Exception):
     """The agent responded with an error, or in a format that this version cannot decode."""
+
+    def __init__(self, message: str, code: str = "") -> None:
+        super().__init__(message)
+        self.code = code
+        """A value of `hamgr.control.ErrorCode`; empty if the response could not be decoded."""
 
 
 class AgentConfiguration(msgspec.Struct, frozen=True):
@@ -67,7 +72,7 @@ def stream(
                 for line in lines:
                     response = msgspec.json.decode(line, type=dict[str, Any])
                     if "error" in response:
-                        raise AgentRefused(response["error"])
+                        raise AgentRefused(response["error"], response.get("code", ""))
                     yield response
         except FileNotFoundError:
             raise AgentDown(f"the agent is not running ({path} does not exist)") from None
@@ -175,4 +180,5 @@ def reload(run_dir: Path) -> tuple[str, ...]:
 
     Raises AgentDown or AgentRefused.
     """
-    return tuple(call(run_dir, {"do": "reload"}).get("reloaded", ()))
+    notes = decode(call(run_dir, {"do": "reload"}).get("reloaded", ()), tuple[ReloadNote, ...])
+    return tuple(note.text for note in notes)

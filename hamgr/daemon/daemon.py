@@ -129,7 +129,7 @@ async def _run_cleanup(startup: StartupConfig, store: DirectoryStore, watchdog: 
             exempt=groups_exempt_from_cleanup(startup.config, store.kept_vips()),
         )
         limit = GRACE + max_service_time(merged_spec)
-        await feed_watchdog_during(job.run_under_systemd(Notifier().tell, limit), watchdog)
+        await feed_watchdog_during(job.run_under_systemd(Notifier().notify, limit), watchdog)
     finally:
         await drivers.close()
         await addresses.close()

@@ -256,7 +256,7 @@ class _Runtime:
         return self._adapters.notifier.watchdog
 
     def notify(self, message: str) -> None:
-        self._adapters.notifier.tell(message)
+        self._adapters.notifier.notify(message)
 
     def call_at(self, instant: Instant, callback: Callable[[], None]) -> Timer:
         return self._alarm.call_at(instant, callback)

@@ -75,12 +75,12 @@ class DriverManager:
         if run in self._running:
             self._running[run].cancel(run)
 
-    def tell(self, effect: NotifyReplicas) -> None:
+    def notify_replicas(self, effect: NotifyReplicas) -> None:
         """Notify all drivers that a group was promoted or demoted on another node."""
         for driver in self._drivers.values():
             driver.notify(effect)
 
-    def retell(self) -> None:
+    def repost_state(self) -> None:
         """Post all scores and local attributes again, for a new engine."""
         for driver in self._drivers.values():
             driver.replay_scores()

@@ -266,7 +266,7 @@ def test_a_wall_clock_set_back_an_hour_is_told_and_nothing_moves(lab: Lab) -> No
             before.finish()
         with settled(lab) as scene:
             (node.directory / "clock").write_text("-3600")
-            wait(lambda: "the wall clock was set back by 3" in log(lab, node.name))
+            wait(lambda: "the wall clock jumped back by 3" in log(lab, node.name))
             scene.look_on(3)
             nobody_was_accused(scene)
             assert owner(lab) == node.name

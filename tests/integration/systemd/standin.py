@@ -66,12 +66,12 @@ async def agent() -> None:
     logger.info("active", extra={"group": "crm", "reason": "ACTIVE", "facts": {"epoch": 7}})
     over = asyncio.Event()
     asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, over.set)
-    notifier.tell(f"READY=1\nSTATUS=switch in its {switch.facts.home}")
+    notifier.notify(f"READY=1\nSTATUS=switch in its {switch.facts.home}")
     while not over.is_set():
         switch.set_deadline(time.monotonic_ns() + 280_000_000, 0, False)
-        notifier.tell("WATCHDOG=1")
+        notifier.notify("WATCHDOG=1")
         await asyncio.sleep(0.05)
-    notifier.tell("STOPPING=1")
+    notifier.notify("STOPPING=1")
     logger.info("stopping with the address: %s, with a switch: %s", has_vip(), switch.alive)
     await switch.close()
 

@@ -170,7 +170,7 @@ def test_a_restart_is_an_orderly_stop_and_a_start(node):
 @slow
 def test_a_reload_says_so_and_ends(node):
     node.do("systemctl", "reload", "hamgr.service")
-    eventually(lambda: "says what is in use" in log(node, "-u", "hamgr.service"))
+    eventually(lambda: "matches the configuration in use" in log(node, "-u", "hamgr.service"))
     eventually(lambda: show(node, "ActiveState") == "active")
     assert node.has("node", VIP)
 

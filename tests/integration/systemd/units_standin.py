@@ -24,7 +24,7 @@ async def agent() -> None:
     units = systemd_driver({("g", "app"): "app.service"}, events.put_nowait)
     await units.start()
     await act(units, events, "start")
-    notifier.tell("READY=1")
+    notifier.notify("READY=1")
     await stopping.wait()
     await act(units, events, "stop")
     await units.close()

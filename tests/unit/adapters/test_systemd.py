@@ -47,7 +47,7 @@ def logger():
 
 def test_the_manager_hears_what_is_told(listener):
     environment = {"NOTIFY_SOCKET": listener.getsockname()}
-    Notifier(environment).tell("READY=1\nSTATUS=standby for crm")
+    Notifier(environment).notify("READY=1\nSTATUS=standby for crm")
     assert listener.recv(1000) == b"READY=1\nSTATUS=standby for crm"
 
 
@@ -55,14 +55,14 @@ def test_an_abstract_socket_works_too():
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as listener:
         listener.bind(f"\0hamgr-test-{os.getpid()}")
         listener.settimeout(5)
-        Notifier({"NOTIFY_SOCKET": f"@hamgr-test-{os.getpid()}"}).tell("READY=1")
+        Notifier({"NOTIFY_SOCKET": f"@hamgr-test-{os.getpid()}"}).notify("READY=1")
         assert listener.recv(100) == b"READY=1"
 
 
 def test_no_child_inherits_the_managers_socket(listener):
     program = (
         "import subprocess, sys; from hamgr.adapters.systemd import Notifier\n"
-        "Notifier().tell('READY=1')\n"
+        "Notifier().notify('READY=1')\n"
         "subprocess.run(['env'], check=True)\n"
     )
     seen = subprocess.run(
@@ -95,18 +95,18 @@ def test_the_watchdog_is_ours_only_if_it_names_us():
 
 def test_without_a_manager_nothing_happens():
     notifier = Notifier({})
-    notifier.tell("READY=1")
+    notifier.notify("READY=1")
     assert (notifier.watchdog, notifier.lost) == (0, 0)
 
 
 def test_a_manager_that_does_not_read_or_is_gone_holds_nothing_up(listener):
     notifier = Notifier({"NOTIFY_SOCKET": listener.getsockname()})
     for _ in range(10_000):
-        notifier.tell("WATCHDOG=1")
+        notifier.notify("WATCHDOG=1")
     assert notifier.lost > 0
     lost = notifier.lost
     os.unlink(listener.getsockname())
-    notifier.tell("WATCHDOG=1")
+    notifier.notify("WATCHDOG=1")
     assert notifier.lost == lost + 1
 
 

@@ -102,7 +102,7 @@ TABLE: list[tuple[Effect, list[tuple[Any, ...]]]] = [
     (UnpinAddresses(group="crm", epoch=2), [("addresses.unpin", "crm", 2)]),
     (RUN, [("services.run", RUN)]),
     (CancelService(run=5), [("services.cancel", 5)]),
-    (NOTIFY, [("services.tell", NOTIFY)]),
+    (NOTIFY, [("services.notify_replicas", NOTIFY)]),
     (SaveClusterState(cluster_id="5f3a", revision=7), [("store.save_revision", "5f3a", 7)]),
     (SaveMaintenance(group="crm", epoch=2, on=True), [("store.save_maintenance", "crm", 2, True)]),
     (Log(reason=Code.ZK_LEASE_ACQUIRED(generation=2), node="n1"), []),
