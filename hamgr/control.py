@@ -67,6 +67,7 @@ class ProcessStatus(Struct, frozen=True, kw_only=True):
     """One of "starting", "running" and "stopping"."""
     reason: str = ""
     """The error that blocks startup or makes this status incomplete; empty if there is none."""
+    is_realtime: bool = False
     realtime: str = ""
     """The real-time scheduling class, or the reason why the agent has none."""
     memory_locked: bool = False

@@ -1,41 +1,33 @@
 #!/usr/bin/python3 -IS
-"""The dead-man's switch: a process of its own that withdraws addresses when the lease runs out.
+"""The deadman: a separate process that removes this node's VIPs when the lease expires.
 
-It is the second of the four layers between an old owner and two owners: it covers an agent that
-was killed, frozen or is deadlocked. So it shares nothing with the agent that could take both down:
-another process (in a control group of its own under systemd), the standard library alone, memory
-locked, a real-time priority above the agent's, everything it needs loaded beforehand.
+It prevents two nodes from holding a VIP when the agent is killed, frozen or deadlocked. It
+therefore shares as little as possible with the agent. It runs in its own process (and control
+group, under systemd), imports only the standard library, locks its memory, and has a higher
+real-time priority.
 
-How it is fed
-    Standard input is one end of a SOCK_SEQPACKET pair. The first message brings descriptors: a
-    shared page, the agent's lock file, and where control groups are mounted, if anywhere. The page
-    is an array of 64-bit words (DEADLINE, ACTING, then one a group: armed or not); each is written
-    by one side only and with one aligned 8-byte store, which no reader can see half of. A new
-    deadline therefore costs the agent one store and wakes nobody: the switch sleeps until the
-    deadline it saw last, reads the word again, and sleeps on if it has moved. Only arming and a
-    deadline that is lowered ring the socket as well. While nothing is armed it never wakes.
+Input. Standard input is a SOCK_SEQPACKET socket. The first message passes descriptors for a shared
+memory page, the agent's lock file and, if present, the cgroup v2 mount. The page is an array of
+64-bit fields, each written with one aligned store. Extending the deadline therefore costs the agent
+one store and wakes no process. The deadman sleeps until the last deadline that it read, and then
+reads it again. The agent sends a message only to arm a group or to shorten the deadline.
 
-When it acts (every armed group, and no other)
-    the deadline passes; or SIGTERM, SIGABRT or QUIT: at once. That the agent's end of the socket
-    is closed (it died) changes nothing about the moment, but after it the switch exits: at once if
-    nothing is armed. While the agent lives the switch goes on: as long as the deadline is past and
-    a group is armed it acts again after a growing pause, since a process that wakes from SIGSTOP
-    may still carry out a claim that it had begun.
+Triggers. The deadman acts on all armed groups when the deadline passes, or immediately on SIGTERM,
+SIGABRT or a QUIT message. If the agent dies, the deadman still waits for the deadline, and exits
+afterwards. While the agent is alive and the deadline has passed, the deadman repeats the removal
+with a growing pause, because an agent that resumes after SIGSTOP may finish adding a VIP.
 
-What acting is
-    The group's ready-made RTM_DELADDR messages are sent; then the kernel's own list is read, and
-    what is still there, under whatever prefix or interface, is deleted as it was found and looked
-    for again (rtnetlink(7)). "Withdrawn" is what that list says, not what an answer says.
-    A group that is armed so long after the deadline that its services should have stopped loses
-    every process in its control groups: cgroup.kill (Linux 5.14, Control Group v2).
+Action. The deadman sends the group's prepared RTM_DELADDR messages, reads the kernel's address
+list, and deletes any VIP that remains under another prefix or interface (rtnetlink(7)). Only that
+list counts as proof of removal. If a group is still armed when its services should have stopped,
+the deadman kills all processes in its control groups (cgroup.kill, Linux 5.14).
 
-The exit status is 0 if all that was armed is verified to be gone, 1 if not, 2 if it never started.
+The exit status is 0 if all armed VIPs are verified to be gone, 1 if not, and 2 if the deadman could
+not start.
 
-What it weighs
-    All of it is locked, so all of it counts: 13.9 MiB with Debian's Python 3.11, 6.5 of them the
-    interpreter's code. Compiling this file leaves 1 to 2 MiB of free memory behind, which malloc(3)
-    can give back and Python's own allocator cannot, and which a locale would add 0.4 MiB to: hence
-    ENVIRONMENT. OPTIONS isolate it as -I would, which would ignore that environment as well.
+Memory. All of the process is locked: 13.9 MiB with Debian's Python 3.11. ENVIRONMENT selects
+malloc(3), which can return the 1 to 2 MiB left over from compiling this file, and avoids loading a
+locale. OPTIONS isolate the interpreter as -I would, but without ignoring that environment.
 """
 
 import ctypes
@@ -52,37 +44,40 @@ import sys
 import time
 
 PRIORITY = 41
-"""SCHED_FIFO priority, above the agent's: of two that want to run, the one that withdraws goes."""
+"""The SCHED_FIFO priority. It is above the agent's, so that VIP removal takes precedence."""
 
 ENVIRONMENT = {"PYTHONMALLOC": "malloc", "LC_ALL": "C"}
-"""The whole environment that it is started in."""
+"""The complete environment of the process."""
 OPTIONS = ("-s", "-S", "-P")
-"""Of Python: nothing is imported but the standard library."""
+"""Interpreter options that restrict imports to the standard library."""
 
 PAGE = 4096
 DEADLINE = 0
-"""Word: CLOCK_MONOTONIC nanoseconds, written by the agent. 0 is long past."""
+"""Page index of the lease deadline in CLOCK_MONOTONIC nanoseconds. 0 means no lease."""
 ACTING = 1
-"""Word: 1 while the switch withdraws; an agent that disarms meanwhile waits for 0."""
-LAPSED = 2
-"""Word: since when that has been past for what is armed, or 0. The next switch finds it."""
+"""Page index of a flag that is 1 during a removal. An agent that disarms waits for 0."""
+EXPIRED_AT = 2
+"""Page index of the time at which the lease expired, or 0. It survives a deadman restart."""
 ARMED = 8
-"""First of the words of the groups, one a slot: 1 is armed. Written by the agent."""
+"""Page index of the first per-group flag. The agent writes 1 to arm the group in that slot."""
 SLOTS = PAGE // 8 - ARMED
 
 HELLO, LOAD, POKE, CONFIRM, QUIT = b"H", b"L", b"P", b"C", b"Q"
-"""Messages of the agent. LOAD: LOAD_HEAD, words, netlink messages. CONFIRM: a serial in digits."""
+"""Message types from the agent. LOAD is followed by LOAD_HEAD, names and netlink messages. CONFIRM
+is followed by a serial number in decimal.
+"""
 LOAD_HEAD = struct.Struct("=cHQH")
-"""Kind, slot, nanoseconds from the deadline until nothing may run any more, length of the words:
-the group's name and its control groups, with zero bytes between them."""
+"""Message type, slot, nanoseconds from the deadline until processes are killed, and the length of
+the names. The names are the group and its control groups, separated by null bytes.
+"""
 LARGEST = 64 * 1024
-"""Bytes of the largest message: about 1,000 addresses in one group."""
-SWITCH_BYTE = 1
-"""The byte of the lock file that the switch locks while it lives; byte 0 is the agent's."""
+"""The maximum message size in bytes, enough for about 1,000 VIPs in one group."""
+DEADMAN_BYTE = 1
+"""The byte of the lock file that the deadman locks while it runs. The agent locks byte 0."""
 
 FIRST_PAUSE, LONGEST_PAUSE = 0.02, 1.0
 LAST_TRY = 10.0
-"""Seconds after which a switch without an agent gives up on an address that will not go."""
+"""Seconds for which an exiting deadman keeps trying to remove an address."""
 ROUNDS = 3
 
 RTM_NEWADDR, RTM_DELADDR, RTM_GETADDR = 20, 21, 22
@@ -110,9 +105,9 @@ def each_message(data: bytes) -> list[tuple[int, int, int, bytes]]:
 
 
 def address_of(message: bytes) -> bytes:
-    """Return the address that an RTM_NEWADDR or RTM_DELADDR message is about, b"" if none.
+    """Return the address in an RTM_NEWADDR or RTM_DELADDR message, or b"" if it has none.
 
-    IFA_LOCAL where there is one: on a link with a peer, IFA_ADDRESS is the other end.
+    IFA_LOCAL takes precedence, because IFA_ADDRESS is the peer's address on a point-to-point link.
     """
     found: dict[int, bytes] = {}
     at = HEADER.size + BODY.size
@@ -126,9 +121,9 @@ def address_of(message: bytes) -> bytes:
 
 
 def as_deletion(message: bytes) -> bytes:
-    """Return the RTM_DELADDR request for the address that the message is about, padded.
+    """Return a padded RTM_DELADDR request for the address in `message`.
 
-    No acknowledgement is asked for: the list that is read afterwards says more.
+    The request asks for no acknowledgement, because the address list is read afterwards.
     """
     length = HEADER.unpack_from(message)[0]
     head = HEADER.pack(length, RTM_DELADDR, NLM_F_REQUEST, 0, 0)
@@ -136,7 +131,7 @@ def as_deletion(message: bytes) -> bytes:
 
 
 class Kernel:
-    """The addresses of this network namespace, through one rtnetlink socket opened beforehand."""
+    """Access to this network namespace's addresses through a pre-opened rtnetlink socket."""
 
     def __init__(self) -> None:
         self._socket = socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, socket.NETLINK_ROUTE)
@@ -149,7 +144,7 @@ class Kernel:
         self._sequence = 0
 
     def withdraw(self, deletions: bytes, addresses: set[bytes]) -> set[bytes]:
-        """Delete the addresses; return those that are still there. Raises OSError."""
+        """Send the deletions, and return the `addresses` that still exist. Raises OSError."""
         found: list[bytes] = []
         if not addresses:
             return set()
@@ -162,7 +157,7 @@ class Kernel:
         return {address_of(message) for message in found}
 
     def _present(self, addresses: set[bytes]) -> list[bytes]:
-        """Return the kernel's messages about those of the addresses that it has now."""
+        """Return the kernel's RTM_NEWADDR messages for those of `addresses` that exist."""
         self._sequence += 1
         size = HEADER.size + BODY.size
         self._socket.send(
@@ -175,7 +170,7 @@ class Kernel:
                 if sequence != self._sequence:
                     continue
                 if flags & NLM_F_DUMP_INTR or kind == NLMSG_ERROR:
-                    raise OSError("the list of addresses could not be read whole")
+                    raise OSError("the kernel's address list could not be read completely")
                 if kind == NLMSG_DONE:
                     return found
                 if kind == RTM_NEWADDR and address_of(message) in addresses:
@@ -183,74 +178,80 @@ class Kernel:
 
 
 def kill(mount: int, path: str) -> str:
-    """End all processes in a control group and below; return which that was, "" if none."""
+    """Kill all processes in a control group and its descendants.
+
+    Returns the path, an error text, or "" if the control group does not exist.
+    """
     try:
-        with open(os.open(f"{path}/cgroup.kill", os.O_WRONLY, dir_fd=mount), "w") as lever:
-            lever.write("1")
+        with open(os.open(f"{path}/cgroup.kill", os.O_WRONLY, dir_fd=mount), "w") as control:
+            control.write("1")
     except OSError as error:
-        return "" if error.errno == errno.ENOENT else f"not {path}: {error.strerror}"
+        return "" if error.errno == errno.ENOENT else f"nothing in {path} ({error.strerror})"
     return path
 
 
-class Switch:
-    """Holds the deadline; withdraws every armed group's addresses when it passes."""
+class Deadman:
+    """Watches the deadline, and removes the VIPs of all armed groups when it passes."""
 
     def __init__(
-        self, link: socket.socket, words: "memoryview[int]", kernel: Kernel, mount: int
+        self, link: socket.socket, page_fields: "memoryview[int]", kernel: Kernel, mount: int
     ) -> None:
         self._link = link
-        self._words = words
+        self._page = page_fields
         self._kernel = kernel
         self._mount = mount
         self._groups: dict[int, tuple[str, bytes, set[bytes], int, list[str]]] = {}
         self._killed: dict[int, int] = {}
-        self._agent_lives = True
-        self._ordered = 0
-        self._said: tuple[int, str] = (-1, "")
-        self._bell, ring = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
-        signal.set_wakeup_fd(ring)
+        self._agent_alive = True
+        self._signal = 0
+        self._reported: tuple[int, str] = (-1, "")
+        self._wakeup, wakeup_writer = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
+        signal.set_wakeup_fd(wakeup_writer)
 
-    def act_at_once(self, order: int, _: object) -> None:
-        """Withdraw what is armed at once, by SIGTERM kill what was promised, too; then end."""
-        self._ordered = order
+    def handle_signal(self, signal_number: int, _: object) -> None:
+        """Signal handler: remove the armed VIPs now and exit. SIGTERM also kills processes."""
+        self._signal = signal_number
 
     def run(self) -> int:
-        """Guard until the agent is gone, or until told to end; return the exit status."""
+        """Run until the agent is gone or a signal arrives. Return the exit status."""
         pause = FIRST_PAUSE
         give_up = 0
         while True:
-            self._hear()
+            self._receive()
             now = time.monotonic_ns()
-            due = bool(self._armed()) and (self._ordered or now >= self._words[DEADLINE])
-            if due or now < self._words[DEADLINE]:  # else nothing is known yet of what is armed
-                self._words[LAPSED] = due and (self._words[DEADLINE] or self._words[LAPSED] or now)
-            left, to_kill_s = self._act() if due else ("", 0.0)
-            ending = self._ordered or not (self._agent_lives or to_kill_s)
-            if ending and not left and (due or not self._armed()):
+            due = bool(self._armed()) and (self._signal or now >= self._page[DEADLINE])
+            # Otherwise the armed groups may not have been loaded yet.
+            if due or now < self._page[DEADLINE]:
+                self._page[EXPIRED_AT] = due and (
+                    self._page[DEADLINE] or self._page[EXPIRED_AT] or now
+                )
+            remaining, to_kill_s = self._act() if due else ("", 0.0)
+            ending = self._signal or not (self._agent_alive or to_kill_s)
+            if ending and not remaining and (due or not self._armed()):
                 return 0
-            if ending and left:
+            if ending and remaining:
                 give_up = give_up or time.monotonic_ns() + int(LAST_TRY * 1e9)
                 if time.monotonic_ns() >= give_up:
                     return 1
             self._sleep(min(pause, to_kill_s or pause) if due else None)
             pause = min(2 * pause, LONGEST_PAUSE) if due else FIRST_PAUSE
 
-    def tell(self, *fields: str) -> None:
-        """Send a line of fields to the agent; when that cannot be, to standard error."""
+    def report(self, *fields: str) -> None:
+        """Send tab-separated fields to the agent, or to standard error if that fails."""
         line = "\t".join(fields)
         try:
             self._link.send(line.encode())
         except OSError:
             _, writable, _ = select.select([], [2], [], 0)
             if writable:
-                os.write(2, f"hamgr dead-man's switch: {' '.join(fields)}\n".encode())
+                os.write(2, f"hamgr deadman: {' '.join(fields)}\n".encode())
 
     def _armed(self) -> list[int]:
-        return [slot for slot in self._groups if self._words[ARMED + slot]]
+        return [slot for slot in self._groups if self._page[ARMED + slot]]
 
-    def _hear(self) -> None:
-        """Take in everything that the agent has sent."""
-        while self._agent_lives:
+    def _receive(self) -> None:
+        """Process all pending messages from the agent."""
+        while self._agent_alive:
             try:
                 message = self._link.recv(LARGEST)
             except BlockingIOError:
@@ -261,11 +262,11 @@ class Switch:
             if kind == LOAD:
                 self._load(message)
             elif kind == CONFIRM:
-                self.tell("seen", message[1:].decode())
+                self.report("seen", message[1:].decode())
             elif kind == QUIT:
-                self._ordered = signal.SIGUSR1
+                self._signal = signal.SIGUSR1
             elif not kind:
-                self._agent_lives = False
+                self._agent_alive = False
 
     def _load(self, message: bytes) -> None:
         _, slot, after, length = LOAD_HEAD.unpack_from(message)
@@ -281,83 +282,90 @@ class Switch:
         )
 
     def _act(self) -> tuple[str, float]:
-        """Withdraw every armed group; return in words what is left, "" if nothing, and `_kill`."""
-        self._words[ACTING] = 1
+        """Remove the VIPs of all armed groups, and kill processes that are overdue.
+
+        Returns a description of the VIPs that remain ("" if none), and the result of `_kill`.
+        """
+        self._page[ACTING] = 1
         try:
-            # An agent disarms in this order: own word, a system call, then ACTING; here ACTING, a
-            # system call, then its word. So one of the two sees the other's store.
-            self._hear()
+            # To disarm, the agent clears the group's flag, makes a system call, and reads ACTING.
+            # This side sets ACTING, makes a system call, and reads the flag. At least one side
+            # therefore sees the other's write.
+            self._receive()
             slots = self._armed()
-            deadline = self._words[DEADLINE]
-            left = self._withdraw(slots)
+            deadline = self._page[DEADLINE]
+            remaining = self._withdraw(slots)
             done = time.monotonic_ns()
             to_kill_s = self._kill(slots, done)
         finally:
-            self._words[ACTING] = 0
-        if slots and self._said != (deadline, left):
-            self._said = (deadline, left)
+            self._page[ACTING] = 0
+        if slots and self._reported != (deadline, remaining):
+            self._reported = (deadline, remaining)
             reason = (
-                "told to"
-                if self._ordered
-                else "deadline"
-                if self._agent_lives
-                else "deadline, agent gone"
+                "on request"
+                if self._signal
+                else "lease expired"
+                if self._agent_alive
+                else "lease expired after the agent died"
             )
-            self.tell(
+            self.report(
                 "acted",
                 ",".join(self._groups[slot][0] for slot in slots),
                 reason,
-                f"{(done - deadline) / 1e6:+.2f} ms" if deadline else "long past",
-                left or "verified",
+                f"{(done - deadline) / 1e6:+.2f} ms from deadline"
+                if deadline
+                else "no valid lease",
+                remaining or "removal verified",
             )
-        return left, to_kill_s
+        return remaining, to_kill_s
 
     def _kill(self, slots: list[int], now: int) -> float:
-        """Kill what has outlived its time; return in how many seconds the next has, or 0."""
-        ahead, lapsed = [], self._words[LAPSED]
+        """Kill overdue groups. Return the seconds until the next one is due, or 0 if none is."""
+        ahead, expired_at = [], self._page[EXPIRED_AT]
         for slot in slots:
             name, _, _, after, paths = self._groups[slot]
-            at_once = self._ordered == signal.SIGTERM and not self._agent_lives
-            if now < lapsed + after and paths and not at_once:
-                ahead.append((lapsed + after - now) / 1e9)
+            at_once = self._signal == signal.SIGTERM and not self._agent_alive
+            if now < expired_at + after and paths and not at_once:
+                ahead.append((expired_at + after - now) / 1e9)
             elif (
-                self._killed.get(slot) != lapsed
-                and self._ordered != signal.SIGUSR1
+                self._killed.get(slot) != expired_at
+                and self._signal != signal.SIGUSR1
                 and (ended := list(filter(None, [kill(self._mount, path) for path in paths])))
             ):
-                self._killed[slot] = lapsed  # once: what runs there later has no part in it
-                self.tell("killed", name, f"{(now - lapsed) / 1e9:.2f} s", ", ".join(ended))
+                # Kill only once per expiry, because later processes belong to a new lease.
+                self._killed[slot] = expired_at
+                self.report("killed", name, f"{(now - expired_at) / 1e9:.2f} s", ", ".join(ended))
         return min(ahead, default=0.0)
 
     def _withdraw(self, slots: list[int]) -> str:
         groups = [self._groups[slot] for slot in slots]
         try:
-            left = self._kernel.withdraw(
+            remaining = self._kernel.withdraw(
                 b"".join(group[1] for group in groups),
                 {address for group in groups for address in group[2]},
             )
         except OSError as error:
             return f"not verified: {error}"
-        return "still there: " + ", ".join(map(_text, sorted(left))) if left else ""
+        return "still present: " + ", ".join(map(_text, sorted(remaining))) if remaining else ""
 
     def _sleep(self, pause: float | None) -> None:
-        """Sleep until the deadline (or for the pause), a message or a signal.
+        """Sleep until the deadline, or for `pause` seconds, unless a message or signal arrives.
 
-        A deadline that has moved is slept for again at once: what else changes comes as a message.
+        If only the deadline has moved, the sleep continues. All other changes come with a message.
         """
-        watched: list[socket.socket | int] = [self._bell]
-        if self._agent_lives:
+        watched: list[socket.socket | int] = [self._wakeup]
+        if self._agent_alive:
             watched.append(self._link)
         guards = pause is None and bool(self._armed())
         while True:
             if guards:
-                ahead = self._words[DEADLINE] - time.monotonic_ns()
+                ahead = self._page[DEADLINE] - time.monotonic_ns()
                 pause = min(max(ahead, 0) / 1e9, 3600.0)
             ready, _, _ = select.select(watched, [], [], pause)
-            if ready or not guards or time.monotonic_ns() >= self._words[DEADLINE]:
+            if ready or not guards or time.monotonic_ns() >= self._page[DEADLINE]:
                 break
-        if self._bell in ready:
-            os.read(self._bell, 64)
+        if self._wakeup in ready:
+            os.read(self._wakeup, 64)
 
 
 def _text(address: bytes) -> str:
@@ -365,10 +373,10 @@ def _text(address: bytes) -> str:
 
 
 def take_priority() -> str:
-    """Ask for SCHED_FIFO; return what was got, in words.
+    """Request SCHED_FIFO, and return a description of the resulting scheduling policy.
 
-    A finite RLIMIT_RTTIME would have the kernel kill a process that computes for long without a
-    system call (getrlimit(2)): it is lifted, or else the priority is not taken.
+    RLIMIT_RTTIME is lifted first, because it would let the kernel kill a busy real-time process
+    (getrlimit(2)). If it cannot be lifted, the priority is not requested.
     """
     try:
         resource.setrlimit(resource.RLIMIT_RTTIME, (resource.RLIM_INFINITY,) * 2)
@@ -379,7 +387,7 @@ def take_priority() -> str:
 
 
 def lock_memory() -> str:
-    """Lock all pages, present and future, into memory (mlockall(2)); say in words if so."""
+    """Lock all current and future pages (mlockall(2)). Return a description of the result."""
     libc = ctypes.CDLL(None, use_errno=True)
     libc.malloc_trim(0)
     if libc.mlockall(MCL_CURRENT | MCL_FUTURE):
@@ -387,35 +395,35 @@ def lock_memory() -> str:
     return "locked"
 
 
-def begin(link: socket.socket) -> Switch:
-    """Take over the page and the lock from the agent, prepare everything. Raises OSError."""
+def begin(link: socket.socket) -> Deadman:
+    """Receive the shared page and the lock from the agent. Raises OSError."""
     link.settimeout(5)
     message, descriptors, _, _ = socket.recv_fds(link, 64, 3)
     if message != HELLO or len(descriptors) < 2:
-        raise OSError("no greeting from an agent")
+        raise OSError("the first message on standard input is not from a hamgr agent")
     page, lock, *mount = descriptors
-    fcntl.lockf(lock, fcntl.LOCK_EX | fcntl.LOCK_NB, 1, SWITCH_BYTE)
-    words = memoryview(mmap.mmap(page, PAGE)).cast("q")
-    words[ACTING] = 0
+    fcntl.lockf(lock, fcntl.LOCK_EX | fcntl.LOCK_NB, 1, DEADMAN_BYTE)
+    page_fields = memoryview(mmap.mmap(page, PAGE)).cast("q")
+    page_fields[ACTING] = 0
     link.setblocking(False)
-    return Switch(link, words, Kernel(), mount[0] if mount else -1)
+    return Deadman(link, page_fields, Kernel(), mount[0] if mount else -1)
 
 
 def main() -> int:
-    """Run as the switch of the agent at the other end of standard input."""
+    """Run the deadman for the agent that is connected to standard input."""
     for ignored in (signal.SIGINT, signal.SIGHUP, signal.SIGPIPE):
         signal.signal(ignored, signal.SIG_IGN)
     link = socket.socket(fileno=0)
     try:
-        switch = begin(link)
+        deadman = begin(link)
     except OSError as error:
-        os.write(2, f"hamgr dead-man's switch: cannot start: {error}\n".encode())
+        os.write(2, f"hamgr deadman: cannot start: {error}\n".encode())
         return 2
-    for order in (signal.SIGTERM, signal.SIGABRT, signal.SIGUSR1):
-        signal.signal(order, switch.act_at_once)
+    for signal_number in (signal.SIGTERM, signal.SIGABRT, signal.SIGUSR1):
+        signal.signal(signal_number, deadman.handle_signal)
     namespace = os.stat("/proc/self/ns/net").st_ino
-    switch.tell("ready", str(os.getpid()), str(namespace), take_priority(), lock_memory())
-    return switch.run()
+    deadman.report("ready", str(os.getpid()), str(namespace), take_priority(), lock_memory())
+    return deadman.run()
 
 
 if __name__ == "__main__":

@@ -418,6 +418,7 @@ class KernelAddress(Struct, frozen=True, kw_only=True):
 class AdapterStatus(Struct, frozen=True, kw_only=True):
     """Status data from the adapters. `hamgr.control` describes the fields of the same names."""
 
+    is_realtime: bool
     realtime: str
     memory_locked: bool
     deadman_alive: bool

@@ -1,1 +1,1 @@
-"""The outside world: one module or package for each thing, each implementing one port."""
+"""Implementations of the ports: one module or package for each external system."""

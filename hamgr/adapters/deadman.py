@@ -1,12 +1,9 @@
-"""The process of the dead-man's switch: started, greeted, ended.
+"""The agent's side of the deadman (hamgr.deadman): starting, updating and supervising it.
 
-Implements the port Switch: feeds the dead-man's switch (hamgr.deadman) and keeps one alive.
-
-The switch is started by systemd where its socket unit listens (hamgr-deadman.socket gives each
-connection a process in a control group of its own, which outlives whatever kills the agent's),
-else as a child of the agent. Both get the same on standard input: one end of a socket.
-The shared page belongs to the agent, so a switch that takes the place of a dead one finds deadline
-and arming as they are.
+If hamgr-deadman.socket is listening, systemd starts the deadman in its own control group, where it
+survives anything that kills the agent's unit. Otherwise the agent starts it as a child. In both
+cases its standard input is a socket to the agent. The agent owns the shared memory page, so a
+replacement deadman finds the current deadline and armed groups.
 """
 
 import asyncio
@@ -28,19 +25,19 @@ from msgspec import Struct
 
 from hamgr import deadman
 from hamgr.adapters.process import cgroup
-from hamgr.adapters.runtime.periodic import Errand
+from hamgr.adapters.runtime.periodic import PeriodicTask
 from hamgr.model.events import DeadlineSet
 from hamgr.model.types import Duration, GroupName, Instant
 from hamgr.ports import Post
 
 READY_WITHIN_S = 5.0
 
-logger = logging.getLogger("hamgr.switch")
+logger = logging.getLogger("hamgr.deadman")
 
 
 @dataclass(frozen=True, kw_only=True)
-class Running:
-    """One switch process that said that it is ready."""
+class RunningDeadman:
+    """A deadman process that has reported that it is ready."""
 
     link: socket.socket
     pidfd: int
@@ -51,7 +48,7 @@ class Running:
     child: subprocess.Popen[bytes] | None
 
     async def end(self, within_s: float) -> None:
-        """Wait so long for its end, kill it then, and reap it."""
+        """Wait up to `within_s` seconds for the process to exit, then kill it. Reap a child."""
         gone = asyncio.Event()
         loop = asyncio.get_running_loop()
         loop.add_reader(self.pidfd, gone.set)
@@ -67,51 +64,51 @@ class Running:
             self.child.wait()
 
     def kill(self) -> None:
-        """Kill it; safe against a process id that was given anew."""
+        """Kill the process through its pidfd, which is safe against process id reuse."""
         with suppress(ProcessLookupError):
             signal.pidfd_send_signal(self.pidfd, signal.SIGKILL)
 
     def release(self) -> None:
-        """Close what leads to it, after its end."""
+        """Close the pidfd and the socket after the process has exited."""
         os.close(self.pidfd)
         self.link.close()
 
 
-async def launch(path: Path, shared: Sequence[int]) -> Running:
-    """Start a switch and wait until it is ready. Raises OSError if it does not get there.
+async def launch(path: Path, shared: Sequence[int]) -> RunningDeadman:
+    """Start a deadman and wait until it is ready. Raises OSError if that fails.
 
-    path is where its socket unit listens; without that, a child is the second best. shared are the
-    descriptors that greet it (see `deadman`).
+    `path` is the socket of hamgr-deadman.socket. If it is unusable, a child process is started
+    instead. `shared` holds the file descriptors for the first message (see hamgr.deadman).
     """
     if path.is_socket():  # noqa: ASYNC240 - one stat in /run
         try:
             return await _from_unit(path, shared)
         except OSError as error:
             logger.warning(
-                "no dead-man's switch at %s (%s): it will share the agent's control "
-                "group, and its end if that is killed as a whole",
+                "cannot start the deadman through %s (%s); it will run in the agent's control "
+                "group and be killed together with it; check hamgr-deadman.socket",
                 path,
                 error,
             )
     return await _as_child(shared)
 
 
-async def _from_unit(path: Path, shared: Sequence[int]) -> Running:
-    """Have systemd start one: it does for each connection."""
+async def _from_unit(path: Path, shared: Sequence[int]) -> RunningDeadman:
+    """Connect to the socket unit, which makes systemd start one deadman per connection."""
     link = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
     try:
         link.setblocking(False)
         await asyncio.get_running_loop().sock_connect(link, str(path))
-        return await _greet(link, shared, "own unit", None)
+        return await _handshake(link, shared, "own unit", None)
     except OSError:
         link.close()
         raise
 
 
-async def _as_child(shared: Sequence[int]) -> Running:
+async def _as_child(shared: Sequence[int]) -> RunningDeadman:
     link, child = _spawn()
     try:
-        return await _greet(link, shared, "child", child)
+        return await _handshake(link, shared, "child", child)
     except OSError:
         link.close()
         child.kill()
@@ -119,18 +116,18 @@ async def _as_child(shared: Sequence[int]) -> Running:
         raise
 
 
-async def _greet(
+async def _handshake(
     link: socket.socket, shared: Sequence[int], home: str, child: subprocess.Popen[bytes] | None
-) -> Running:
+) -> RunningDeadman:
     socket.send_fds(link, [deadman.HELLO], list(shared))
     async with asyncio.timeout(READY_WITHIN_S):
         answer = await asyncio.get_running_loop().sock_recv(link, deadman.LARGEST)
     if not answer:
-        raise OSError("the process ended before it was ready; it says why in its own log")
+        raise OSError("the process exited before it was ready; see its log for the reason")
     _, process, namespace, scheduling, memory = answer.decode().split("\t")
     if int(namespace) != os.stat("/proc/self/ns/net").st_ino:
-        raise OSError("it is in another network namespace, where it can do nothing for this agent")
-    return Running(
+        raise OSError("it runs in another network namespace and cannot remove this node's VIPs")
+    return RunningDeadman(
         link=link,
         pidfd=os.pidfd_open(int(process)),
         process=int(process),
@@ -142,14 +139,14 @@ async def _greet(
 
 
 def _spawn() -> tuple[socket.socket, subprocess.Popen[bytes]]:
-    """Start a child in a session of its own, with nothing of ours but one end of a socket."""
-    link, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+    """Start a child in its own session. It inherits only one end of a socket pair."""
+    link, child_end = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
     link.setblocking(False)
     try:
-        with theirs:
+        with child_end:
             child = subprocess.Popen(
                 [sys.executable, *deadman.OPTIONS, deadman.__file__],
-                stdin=theirs.fileno(),
+                stdin=child_end.fileno(),
                 stdout=subprocess.DEVNULL,
                 env=deadman.ENVIRONMENT,
                 cwd="/",
@@ -162,24 +159,25 @@ def _spawn() -> tuple[socket.socket, subprocess.Popen[bytes]]:
 
 
 SOCKET_NAME = "deadman.sock"
-"""In the run directory: where hamgr-deadman.socket listens."""
+"""The socket in the run directory on which hamgr-deadman.socket listens."""
 ANSWERS_WITHIN_S = 5.0
-"""A switch that has not answered for so long is taken for hung, killed and replaced."""
+"""A deadman that does not answer within this time is killed and replaced."""
 DISARMS_WITHIN_S = 0.05
-"""An act takes under 1 ms; a switch that takes so long over one is stopped or starved."""
+"""Removing VIPs takes under 1 ms. A deadman that needs this long is stopped or starved."""
 RETRY_S = 1.0
 PING = -1
-"""The serial of a question that only asks whether the switch is alive."""
+"""The serial number of a confirmation request that only checks liveness."""
 
 
-class SwitchFacts(Struct, frozen=True, kw_only=True):
-    """What status tells of the switch."""
+class DeadmanState(Struct, frozen=True, kw_only=True):
+    """The state of the deadman, for `hamgr status`."""
 
     alive: bool
     process: int = 0
     home: str = ""
-    """Where it runs. "own unit": whatever ends the agent, it stays. "child": under systemd it may
-    be killed with the agent's control group, and the clean-up withdraws instead."""
+    """Where it runs: "own unit" if it survives the agent's unit, or "child" if systemd may kill it
+    together with the agent. In that case, the cleanup removes the VIPs instead.
+    """
     scheduling: str = ""
     memory: str = ""
     deaths: int = 0
@@ -187,17 +185,17 @@ class SwitchFacts(Struct, frozen=True, kw_only=True):
     last_act: str = ""
 
 
-class Promise(NamedTuple):
-    """When nothing of a group's services runs any more, and what holds their processes."""
+class KillRule(NamedTuple):
+    """When the deadman kills the processes of a group, and where it finds them."""
 
     after: Duration = 0
-    """From the deadline on."""
+    """Nanoseconds after the lease deadline."""
     control_groups: tuple[str, ...] = ()
-    """Below the directory of all of them."""
+    """Paths relative to the cgroup v2 mount point."""
 
 
-class SwitchProcess:
-    """The dead-man's switch of this agent."""
+class DeadmanProcess:
+    """Controls this agent's deadman process. Implements the Deadman port."""
 
     def __init__(
         self,
@@ -207,12 +205,12 @@ class SwitchProcess:
         run_dir: Path,
         lock_fd: int,
         on_death: Callable[[str], None] = lambda reason: None,
-        promise: Callable[[GroupName], Promise] = lambda group: Promise(),
+        promise: Callable[[GroupName], KillRule] = lambda group: KillRule(),
     ) -> None:
-        """Make the shared page; lock_fd is the run directory's lock file (RunLock.fileno).
+        """Create the shared page. `lock_fd` is the run directory's lock file (RunLock.fileno).
 
-        on_death is told why, in the loop's thread, at once when a switch died; the next one is
-        being started then. promise is asked whenever a group is armed.
+        `on_death` is called in the event loop, with a message, as soon as the deadman dies. A
+        replacement is then started. `promise` is called whenever a group is armed.
         """
         self._slots: dict[GroupName, int] = {}
         self._messages: dict[GroupName, tuple[bytes, ...]] = {}
@@ -220,30 +218,30 @@ class SwitchProcess:
         self._promise = promise
         self._post, self._on_death = post, on_death
         self._run_dir = run_dir
-        page = os.memfd_create("hamgr-switch")
+        page = os.memfd_create("hamgr-deadman")
         os.ftruncate(page, deadman.PAGE)
-        self._words = memoryview(mmap.mmap(page, deadman.PAGE)).cast("q")
+        self._page = memoryview(mmap.mmap(page, deadman.PAGE)).cast("q")
         mount = cgroup.mount_point()
         self._shared = (
             page,
             lock_fd,
             *(() if mount is None else (os.open(mount, os.O_DIRECTORY | os.O_CLOEXEC),)),
         )
-        self._asked: dict[int, float] = {}
-        self._running: Running | None = None
+        self._unconfirmed: dict[int, float] = {}
+        self._running: RunningDeadman | None = None
         self.configure(groups)
-        self._dead: Running | None = None
-        self._keeper: asyncio.Task[None] | None = None
-        self.checking = Errand(ANSWERS_WITHIN_S / 2, self._check)
+        self._dead: RunningDeadman | None = None
+        self._supervisor: asyncio.Task[None] | None = None
+        self.checking = PeriodicTask(ANSWERS_WITHIN_S / 2, self._check)
         self._died = asyncio.Event()
         self._closing = False
         self._deaths = self._acts = 0
         self._last_act = ""
 
     def configure(self, groups: Sequence[GroupName]) -> None:
-        """Guard these groups from now on, each once it is loaded; those that go must be disarmed.
+        """Set the groups to guard. Removed groups must have been disarmed.
 
-        Raises ValueError if they are too many.
+        Raises ValueError if there are more groups than the shared page can hold.
         """
         if len(groups) > deadman.SLOTS:
             raise ValueError(f"at most {deadman.SLOTS} groups, not {len(groups)}")
@@ -259,31 +257,31 @@ class SwitchProcess:
             self._load(group)
 
     async def start(self) -> None:
-        """Start the process, wait until it is ready, and keep one alive from then on.
+        """Start the deadman, wait until it is ready, and replace it whenever it dies.
 
-        Raises OSError if it cannot start. Does nothing if one is alive.
+        Does nothing if it has already been started. Raises OSError if it cannot start.
         """
-        if self._keeper is None:
+        if self._supervisor is None:
             await self._begin()
-            self._keeper = asyncio.create_task(self._keep(), name="keeper of the switch")
+            self._supervisor = asyncio.create_task(self._supervise(), name="deadman supervisor")
             self.checking.start()
 
     @property
     def alive(self) -> bool:
-        """Whether there is a switch: without one, this layer is missing."""
+        """Whether a deadman process is running."""
         return self._running is not None
 
     @property
-    def facts(self) -> SwitchFacts:
-        """What status tells."""
-        past = SwitchFacts(
+    def facts(self) -> DeadmanState:
+        """The current state of the deadman."""
+        past = DeadmanState(
             alive=False, deaths=self._deaths, acts=self._acts, last_act=self._last_act
         )
         now = self._running
         return (
             past
             if now is None
-            else SwitchFacts(
+            else DeadmanState(
                 alive=True,
                 process=now.process,
                 home=now.home,
@@ -296,165 +294,166 @@ class SwitchProcess:
         )
 
     def load(self, group: GroupName, messages: tuple[bytes, ...]) -> None:
-        """Hand over the group's RTM_DELADDR messages in place of those before; in force on return.
+        """Replace the RTM_DELADDR messages of a group. They are in effect on return.
 
-        Raises ValueError if they are more than a message can hold (about 1,000 addresses).
+        Raises ValueError if they exceed the message size limit (about 1,000 addresses).
         """
         self._messages[group] = messages
         self._load(group)
 
     def set_deadline(self, deadline: Instant, serial: int, confirm: bool) -> None:
-        """Hand over the deadline; DeadlineSet when the switch says that it has seen it.
+        """Publish the lease deadline. With `confirm`, post DeadlineSet once the deadman has it.
 
-        Without confirm it is one store. A lowered one rings besides: the switch may be asleep
-        until the old one. What a dying switch has not confirmed the next one does.
+        Normally this is one write to shared memory. An earlier deadline also wakes the deadman,
+        which may be sleeping until the old one. If the deadman dies, its replacement sends the
+        confirmation.
         """
-        lowered = deadline < self._words[deadman.DEADLINE]
-        self._words[deadman.DEADLINE] = deadline
+        lowered = deadline < self._page[deadman.DEADLINE]
+        self._page[deadman.DEADLINE] = deadline
         if confirm:
-            self._ask(serial)
+            self._request_confirmation(serial)
         elif lowered:
             self._send(deadman.POKE)
 
     def arm(self, group: GroupName) -> None:
-        """From now on withdraw this group's addresses at the deadline, and keep its promise."""
+        """Make the deadman remove this group's VIPs, and kill its processes, after the deadline."""
         self._load(group)
-        self._words[deadman.ARMED + self._slots[group]] = 1
+        self._page[deadman.ARMED + self._slots[group]] = 1
         self._send(deadman.POKE)
 
     def disarm(self, group: GroupName) -> None:
-        """Leave this group alone; a withdrawal that is under way is over on return."""
-        self._words[deadman.ARMED + self._slots[group]] = 0
+        """Stop guarding a group. A VIP removal that is in progress has finished on return."""
+        self._page[deadman.ARMED + self._slots[group]] = 0
         self._send(deadman.POKE)
         deadline = time.monotonic() + DISARMS_WITHIN_S
-        while self._running and self._words[deadman.ACTING]:
+        while self._running and self._page[deadman.ACTING]:
             if time.monotonic() > deadline:
                 self._running.kill()
                 return
             time.sleep(0.0002)
 
     def armed(self) -> frozenset[GroupName]:
-        """Return the groups that are armed: guarded if the switch is alive."""
+        """Return the groups that are armed."""
         return frozenset(
-            group for group, slot in self._slots.items() if self._words[deadman.ARMED + slot]
+            group for group, slot in self._slots.items() if self._page[deadman.ARMED + slot]
         )
 
     async def close(self) -> None:
-        """End the process in order; what is still armed is withdrawn at once."""
+        """Stop the deadman. It first removes the VIPs of all groups that are still armed."""
         self.checking.stop()
-        if self._keeper:
-            self._keeper.cancel()
+        if self._supervisor:
+            self._supervisor.cancel()
             with suppress(asyncio.CancelledError):
-                await self._keeper
-            self._keeper = None
+                await self._supervisor
+            self._supervisor = None
         self._closing = True
         self._send(deadman.QUIT)
         running = self._running
         if running:
             await running.end(deadman.LAST_TRY)
             while self._running:
-                self._hear(running)
+                self._receive(running)
             running.release()
 
     def _load(self, group: GroupName) -> None:
-        """Hand over what is new of a group."""
+        """Send a group's VIPs and kill rule to the deadman if they have changed."""
         after, control_groups = self._promise(group)
-        words = "\0".join((group, *control_groups)).encode()
-        load = deadman.LOAD_HEAD.pack(deadman.LOAD, self._slots[group], after, len(words)) + (
-            words + b"".join(self._messages.get(group, ()))
+        names = "\0".join((group, *control_groups)).encode()
+        load = deadman.LOAD_HEAD.pack(deadman.LOAD, self._slots[group], after, len(names)) + (
+            names + b"".join(self._messages.get(group, ()))
         )
         if len(load) > deadman.LARGEST:
-            raise ValueError(f"group {group} has more addresses than the switch can hold")
+            raise ValueError(f"group {group} has more VIPs than the deadman can guard")
         if load != self._loads.get(group):
             self._loads[group] = load
             self._send(load)
 
-    async def _keep(self) -> None:
-        """Replace a switch that died."""
+    async def _supervise(self) -> None:
+        """Replace the deadman whenever it dies."""
         while True:
             await self._died.wait()
             try:
-                await self._bury()
+                await self._reap()
                 await self._begin()
             except OSError as error:
-                logger.error("cannot start the dead-man's switch: %s", error)
+                logger.error("cannot start the deadman, retrying: %s", error)
                 await asyncio.sleep(RETRY_S)
 
     def _check(self) -> None:
-        """Kill a switch that hangs."""
-        oldest = min(self._asked.values(), default=time.monotonic())
+        """Kill the deadman if it has stopped answering, and otherwise ping it."""
+        oldest = min(self._unconfirmed.values(), default=time.monotonic())
         if time.monotonic() - oldest > ANSWERS_WITHIN_S and self._running:
             logger.error(
-                "the dead-man's switch (process %d) does not answer", self._running.process
+                "the deadman (process %d) does not answer; replacing it", self._running.process
             )
             self._running.kill()
         elif self._running:
-            self._ask(PING)
+            self._request_confirmation(PING)
 
-    def _ask(self, serial: int) -> None:
-        self._asked.setdefault(serial, time.monotonic())
+    def _request_confirmation(self, serial: int) -> None:
+        self._unconfirmed.setdefault(serial, time.monotonic())
         self._send(deadman.CONFIRM + str(serial).encode())
 
     async def _begin(self) -> None:
-        """Start a switch and give it all that there is to know. Raises OSError."""
+        """Start a deadman and send it the current state. Raises OSError."""
         running = await launch(self._run_dir / SOCKET_NAME, self._shared)
         self._running = running
         self._died.clear()
-        asyncio.get_running_loop().add_reader(running.link, self._hear, running)
+        asyncio.get_running_loop().add_reader(running.link, self._receive, running)
         for load in self._loads.values():
             self._send(load)
         self._send(deadman.POKE)
-        questions = list(self._asked)
-        self._asked.clear()
-        for serial in questions:
-            self._ask(serial)
+        serials = list(self._unconfirmed)
+        self._unconfirmed.clear()
+        for serial in serials:
+            self._request_confirmation(serial)
         logger.info(
-            "the dead-man's switch is ready: process %d, %s, %s, memory %s",
+            "the deadman is ready: process %d, %s, %s, memory %s",
             running.process,
             running.home,
             running.scheduling,
             running.memory,
         )
 
-    def _hear(self, running: Running) -> None:
+    def _receive(self, running: RunningDeadman) -> None:
         try:
             message = running.link.recv(deadman.LARGEST)
         except BlockingIOError:
             return
         except ConnectionError:
             message = b""
-        what, *facts = message.decode().split("\t")
-        if what == "seen":
-            self._asked.pop(int(facts[0]), None)
+        kind, *facts = message.decode().split("\t")
+        if kind == "seen":
+            self._unconfirmed.pop(int(facts[0]), None)
             if int(facts[0]) != PING:
                 self._post(DeadlineSet(serial=int(facts[0])))
-        elif what == "acted":
+        elif kind == "acted":
             self._acts += 1
-            groups, reason, after, result = facts
-            self._last_act = f"{groups} ({reason}, {after}): {result}"
-            logger.warning("the dead-man's switch withdrew %s", self._last_act)
-        elif what == "killed":
+            groups, cause, delay, result = facts
+            self._last_act = f"{groups} ({cause}, {delay}): {result}"
+            logger.warning("the deadman removed the VIPs of group %s", self._last_act)
+        elif kind == "killed":
             logger.warning(
-                "group %s had not stopped %s after its lease: the dead-man's switch killed %s",
+                "group %s was still running %s after its lease expired, so the deadman killed %s",
                 *facts,
             )
         elif not message:
             self._lost(running)
 
-    def _lost(self, running: Running) -> None:
+    def _lost(self, running: RunningDeadman) -> None:
         asyncio.get_running_loop().remove_reader(running.link)
         self._running = None
         if self._closing:
             return
         self._dead = running
         self._deaths += 1
-        reason = f"the dead-man's switch (process {running.process}) died; starting another"
+        reason = f"the deadman (process {running.process}) died; starting a new one"
         logger.error("%s", reason)
         self._on_death(reason)
         self._died.set()
 
-    async def _bury(self) -> None:
-        """Wait until the last one has let go of the lock, which the next one needs."""
+    async def _reap(self) -> None:
+        """Wait until the dead process has released the lock that its replacement needs."""
         dead, self._dead = self._dead, None
         if dead:
             await dead.end(0)
@@ -466,7 +465,7 @@ class SwitchProcess:
         try:
             self._running.link.send(message)
         except BlockingIOError:
-            # Hundreds of messages unread: stopped or hung. What it has not read, the next one gets.
+            # Hundreds of messages are unread, so it is hung. Its replacement gets the full state.
             self._running.kill()
         except ConnectionError:
-            logger.debug("the dead-man's switch is dying: its end will be read in a moment")
+            logger.debug("the deadman has closed its socket; its exit will be handled next")

@@ -1,9 +1,8 @@
-"""Implements the port Store: what a node keeps on its own disk, each thing in a file of its own.
+"""The node's persistent state, as JSON files in the state directory. Implements the Store port.
 
-Writes are atomic and durable: a new file is written and synchronised, renamed over the old one,
-and the directory is synchronised (rename(2), fsync(2)). A file that cannot be read as what it
-should be is refused, never guessed at: an incarnation that is given twice, or a maintenance that is
-forgotten, would break what the protocol rests on.
+Writes are atomic and durable (rename(2), fsync(2)). A damaged file is an error and is never
+replaced by a default, because reusing an incarnation or forgetting maintenance mode would be
+unsafe.
 """
 
 import os
@@ -24,46 +23,43 @@ class StoreError(OSError):
 
 
 class Incarnation(Struct, frozen=True, forbid_unknown_fields=True):
-    """incarnation.json: the last one that was given."""
+    """The contents of incarnation.json: the last incarnation number issued."""
 
     incarnation: int
 
 
-class Facts(Struct, frozen=True, forbid_unknown_fields=True):
-    """facts.json: which cluster's data was seen, and how new (rule 25)."""
+class SeenRevision(Struct, frozen=True, forbid_unknown_fields=True):
+    """The contents of facts.json: the cluster id and the newest plan revision seen (rule 25)."""
 
     cluster_id: str
     revision: int
 
 
 class InMaintenance(Struct, frozen=True, forbid_unknown_fields=True):
-    """maintenance.json: the epoch in place of each group in maintenance here (rule 22)."""
+    """The contents of maintenance.json: the groups in maintenance here, with epochs (rule 22)."""
 
     groups: dict[GroupName, Epoch]
     vips: dict[GroupName, tuple[str, ...]] = {}
-    """Its addresses when the maintenance began; the configuration may be another by now."""
+    """The VIPs of each group when maintenance began. The configuration may have changed since."""
     boot: str = ""
-    """The boot of the machine in which that was written last."""
+    """The boot id at the time of the last write."""
 
 
 class Configuration(Struct, frozen=True, forbid_unknown_fields=True):
-    """configuration.json: the document that this node goes by, as it was applied."""
+    """The contents of configuration.json: the applied configuration that this node uses."""
 
     revision: int
     document: str
     """The TOML text."""
     former: tuple[str, ...] = ()
-    """Documents before it, as long as something that only they name may be left here."""
+    """Earlier configurations, kept while something that only they define may still be running."""
 
 
 NOT_APPLIED = Configuration(0, "")
 
 
-def this_boot() -> str:
-    """Return the kernel's name of this boot of the machine; nothing if it does not tell.
-
-    /proc/sys/kernel/random/boot_id: see random(4).
-    """
+def current_boot_id() -> str:
+    """Return the kernel's boot id (random(4)), or "" if it is unavailable."""
     try:
         return Path("/proc/sys/kernel/random/boot_id").read_text().strip()
     except OSError:
@@ -71,7 +67,7 @@ def this_boot() -> str:
 
 
 def load_configuration(state_dir: Path) -> Configuration:
-    """Return what was kept there; of revision 0 if no document ever was. Raises StoreError."""
+    """Return the saved configuration, with revision 0 if there is none. Raises StoreError."""
     return _read(state_dir / "configuration.json", Configuration, NOT_APPLIED)
 
 
@@ -85,11 +81,11 @@ class DirectoryStore:
         *,
         boot: str = "",
     ) -> None:
-        """Make the directory (0700) if it is missing, and read what is there.
+        """Create the directory (mode 0700) if needed, and read its files.
 
-        vips: the addresses of each group, to be kept with its maintenance.
-        boot: which boot of the machine this is (see `this_boot`).
-        Raises StoreError if it cannot be had, or if a file in it is garbage.
+        `vips` holds each group's addresses, which are saved when the group enters maintenance.
+        `boot` is the current boot id. Raises StoreError if the directory is unusable or a file is
+        damaged.
         """
         self._dir, self._boot = state_dir, boot
         self._vips = vips or {}
@@ -98,84 +94,83 @@ class DirectoryStore:
             state_dir.chmod(0o700)
         except OSError as error:
             raise StoreError(
-                f"cannot have the state directory {state_dir}: {error.strerror}; "
-                f"mount its disk, make it the agent's own, or name another with "
-                f"--state-dir"
+                f"cannot use the state directory {state_dir}: {error.strerror}; mount its file "
+                "system, correct its owner, or choose another directory with --state-dir"
             ) from error
-        self._facts = _read(self._dir / "facts.json", Facts, Facts("", 0))
+        self._facts = _read(self._dir / "facts.json", SeenRevision, SeenRevision("", 0))
         self._maintenance = _read(self._dir / "maintenance.json", InMaintenance, InMaintenance({}))
         _read(self._dir / "incarnation.json", Incarnation, Incarnation(0))
         self._configuration = load_configuration(state_dir)
 
     def configure(self, vips: Mapping[GroupName, tuple[str, ...]]) -> None:
-        """Keep these addresses with the maintenances that begin from now on."""
+        """Set the VIPs to save for groups that enter maintenance from now on."""
         self._vips = vips
 
     def configuration(self) -> Configuration:
-        """Return what was kept; of revision 0 if no document was ever applied here."""
+        """Return the saved configuration, with revision 0 if there is none."""
         return self._configuration
 
-    def save_configuration(self, kept: Configuration) -> None:
-        """Keep it, on disk on return. Raises StoreError."""
-        if kept != self._configuration:
-            self._keep("configuration.json", kept)
-            self._configuration = kept
+    def save_configuration(self, value: Configuration) -> None:
+        """Save the applied configuration durably. Raises StoreError."""
+        if value != self._configuration:
+            self._save("configuration.json", value)
+            self._configuration = value
 
     def next_incarnation(self, above: int) -> int:
-        """Return a new incarnation, greater than any before and `above`, on disk already.
+        """Save and return an incarnation greater than `above` and all earlier ones.
 
-        Raises StoreError; then there is no incarnation to live in.
+        Raises StoreError, in which case the engine must not start.
         """
         last = _read(self._dir / "incarnation.json", Incarnation, Incarnation(0))
         new = Incarnation(max(last.incarnation, above) + 1)
-        self._keep("incarnation.json", new)
+        self._save("incarnation.json", new)
         return new.incarnation
 
     def revision(self) -> tuple[str, int]:
-        """Return the cluster id and plan revision kept, or ("", 0)."""
+        """Return the saved cluster id and plan revision, or ("", 0)."""
         return self._facts.cluster_id, self._facts.revision
 
     def save_revision(self, cluster_id: str, revision: int) -> None:
-        """Keep them, atomically. Raises StoreError."""
-        facts = Facts(cluster_id, revision)
+        """Save the cluster id and plan revision durably. Raises StoreError."""
+        facts = SeenRevision(cluster_id, revision)
         if facts != self._facts:
-            self._keep("facts.json", facts)
+            self._save("facts.json", facts)
             self._facts = facts
 
     def maintenance(self) -> Mapping[GroupName, Epoch]:
-        """Return the groups that are in maintenance here, with the epoch that is in place."""
+        """Return the groups that are in maintenance on this node, with their epochs."""
         return dict(self._maintenance.groups)
 
     @property
     def rebooted(self) -> bool:
-        """Tell whether the machine was booted since a maintenance was kept: nothing runs on."""
+        """Whether the machine has rebooted since the maintenance state was saved."""
         return self._maintenance.boot not in ("", self._boot)
 
     def save_maintenance(self, group: GroupName, epoch: Epoch, on: bool) -> None:
-        """Keep it, on disk on return. Raises StoreError."""
+        """Save durably that a group enters or leaves maintenance. Raises StoreError."""
         groups, vips = dict(self._maintenance.groups), dict(self._maintenance.vips)
         if on:
             groups[group], vips[group] = epoch, self._vips.get(group, ())
         else:
             groups.pop(group, None)
             vips.pop(group, None)
-        kept = InMaintenance(groups, vips, self._boot)
-        if kept != self._maintenance:
-            self._keep("maintenance.json", kept)
-            self._maintenance = kept
+        value = InMaintenance(groups, vips, self._boot)
+        if value != self._maintenance:
+            self._save("maintenance.json", value)
+            self._maintenance = value
 
-    def kept_vips(self) -> Mapping[GroupName, tuple[str, ...]]:
-        """Return the addresses that each group in maintenance here had when that began."""
+    def maintenance_vips(self) -> Mapping[GroupName, tuple[str, ...]]:
+        """Return the VIPs that each group in maintenance had when it entered maintenance."""
         return {group: self._maintenance.vips.get(group, ()) for group in self._maintenance.groups}
 
-    def _keep(self, name: str, value: Struct) -> None:
+    def _save(self, name: str, value: Struct) -> None:
         path = self._dir / name
         try:
             self._write(path, msgspec.json.encode(value) + b"\n")
         except OSError as error:
             raise StoreError(
-                f"cannot write {path}: {error.strerror}; free its disk or give it "
-                f"to the agent's user"
+                f"cannot write {path}: {error.strerror}; free some disk space, or correct the "
+                "directory's owner"
             ) from error
 
     @staticmethod
@@ -202,7 +197,6 @@ def _read(path: Path, kind: type[T], missing: T) -> T:
         raise StoreError(f"cannot read {path}: {error.strerror}") from error
     except (msgspec.DecodeError, UnicodeDecodeError) as error:
         raise StoreError(
-            f"{path} is not what it should be ({error}); nothing is guessed: restore it from "
-            f"a backup, or make sure that nothing of this cluster runs on this node and "
-            f"remove it"
+            f"{path} is damaged ({error}); restore it from a backup, or make sure that none of "
+            "this cluster's services run on this node and then delete it"
         ) from error

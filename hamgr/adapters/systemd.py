@@ -1,9 +1,9 @@
-"""Talks to the service manager and the journal, if there are any; never waits for either.
+"""Non-blocking notifications to systemd and non-blocking logging to the journal.
 
-sd_notify(3) and the journal's native protocol are each one datagram to a Unix socket. They are
-sent here, without blocking: a call of libsystemd blocks while journald does not read (frozen, disk
-full), and the Python binding holds the interpreter lock meanwhile, so that no thread would help:
-the lease would be lost to a log line. What cannot be sent at once is dropped and counted.
+sd_notify(3) and the journal's native protocol each send one datagram to a Unix socket. This module
+sends them itself and counts those that cannot be sent immediately. systemd-python cannot be used
+here, not even from a thread: its calls block while the receiver does not read, and they hold the
+interpreter lock meanwhile. A stalled journald would then freeze the agent and expire its lease.
 """
 
 import logging
@@ -19,26 +19,26 @@ from hamgr.model.types import MICROSECOND, Duration
 
 JOURNAL = "/run/systemd/journal/socket"
 LONGEST = 32 * 1024
-"""Bytes of a field of the journal; what is longer is cut: a datagram has to hold the entry."""
+"""The maximum size of a journal field in bytes. Longer values are truncated."""
 PIPE_BUF = 4096
-"""A pipe that poll(2) calls writable takes so much without blocking (pipe(7))."""
+"""The number of bytes that a writable pipe accepts without blocking (pipe(7))."""
 
 _SYSLOG = ((logging.CRITICAL, 2), (logging.ERROR, 3), (logging.WARNING, 4), (logging.INFO, 6))
 
 
 class Notifier:
-    """The service manager that started this process with Type=notify, if one did."""
+    """Sends sd_notify(3) messages, if systemd started this process with Type=notify."""
 
     def __init__(self, environment: dict[str, str] | None = None) -> None:
-        """Take over NOTIFY_SOCKET and WATCHDOG_USEC, and remove them, so that no child has them."""
+        """Read NOTIFY_SOCKET and WATCHDOG_USEC, and remove them so that no child inherits them."""
         variables = os.environ if environment is None else environment
         address = variables.pop("NOTIFY_SOCKET", "")
         watchdog = int(variables.pop("WATCHDOG_USEC", "0"))
         owner = variables.pop("WATCHDOG_PID", str(os.getpid()))
         self.watchdog: Duration = watchdog * MICROSECOND if owner == str(os.getpid()) else 0
-        """WatchdogSec; 0 if nobody watches this process."""
+        """The unit's WatchdogSec in nanoseconds, or 0 if it is not set for this process."""
         self.lost = 0
-        """Messages that the manager did not take at once."""
+        """The number of messages that could not be sent immediately."""
         self._socket: socket.socket | None = None
         if address:
             self._socket = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)
@@ -47,13 +47,13 @@ class Notifier:
 
     @property
     def managed(self) -> bool:
-        """Whether there is one: what it started it may also kill."""
+        """Whether systemd supervises this process."""
         return self._socket is not None
 
     def notify(self, state: str) -> None:
-        """Send assignments, one a line: READY=1, STATUS=…, STOPPING=1, WATCHDOG=1.
+        """Send newline-separated assignments, such as READY=1 or WATCHDOG=1.
 
-        RELOADING=1 needs MONOTONIC_USEC=… beside it, or managers since 253 wait for it.
+        Since systemd 253, RELOADING=1 must be accompanied by MONOTONIC_USEC.
         """
         if self._socket is None:
             return
@@ -64,9 +64,10 @@ class Notifier:
 
 
 class JournalHandler(logging.Handler):
-    """Sends log records to journald with fields: HAMGR_GROUP, HAMGR_NODE, HAMGR_REASON and so on.
+    """Sends log records to journald with structured HAMGR_* fields.
 
-    The fields are a record's extras "group", "node", "reason", and each of the mapping "facts".
+    The fields come from the record's extras "group", "node" and "reason", and from each entry of
+    its extra "facts".
     """
 
     def __init__(self, path: str = JOURNAL, identifier: str = "hamgr") -> None:
@@ -77,7 +78,7 @@ class JournalHandler(logging.Handler):
         self._path = path
         self._identifier = identifier
         self.lost = 0
-        """Records that journald did not take at once."""
+        """The number of records that could not be sent immediately."""
 
     def emit(self, record: logging.LogRecord) -> None:
         """Send one entry, or count it as lost."""
@@ -109,7 +110,7 @@ class JournalHandler(logging.Handler):
 
 
 class StreamHandler(logging.Handler):
-    """Writes log records to standard error, unless nobody reads there: then it counts them."""
+    """Writes log records to standard error, and drops them if the write would block."""
 
     def __init__(self, stream: TextIO | None = None) -> None:
         super().__init__()
@@ -117,7 +118,7 @@ class StreamHandler(logging.Handler):
         self._poll = select.poll()
         self._poll.register(self._stream.fileno(), select.POLLOUT)
         self.lost = 0
-        """Records that could not be written at once."""
+        """The number of records that were dropped."""
 
     def emit(self, record: logging.LogRecord) -> None:
         """Write one line, or count it as lost."""
@@ -132,7 +133,7 @@ class StreamHandler(logging.Handler):
 
 
 def hamgr_fields(extras: Mapping[str, Any]) -> dict[str, str]:
-    """Return the journal fields of a record's extras; those that are empty are left out."""
+    """Return the HAMGR_* journal fields for a log record's extras, omitting empty ones."""
     values = {name: extras[name] for name in ("group", "node", "reason") if extras.get(name)}
     facts = extras.get("facts")
     if isinstance(facts, dict):
@@ -141,7 +142,7 @@ def hamgr_fields(extras: Mapping[str, Any]) -> dict[str, str]:
 
 
 def journal_field(name: str, value: str) -> bytes:
-    """Return one field as journald reads it (systemd, JOURNAL_NATIVE_PROTOCOL)."""
+    """Encode one field in systemd's native journal protocol."""
     data = value.encode(errors="replace")[:LONGEST]
     if b"\n" in data:
         return name.encode() + b"\n" + struct.pack("<Q", len(data)) + data + b"\n"
@@ -149,7 +150,7 @@ def journal_field(name: str, value: str) -> bytes:
 
 
 def log_handler() -> JournalHandler | StreamHandler:
-    """Return the handler that fits: the journal if standard error leads there, else that."""
+    """Return a journal handler if standard error goes to the journal, or else a stream handler."""
     if _stderr_is_journal():
         return JournalHandler()
     handler = StreamHandler()
@@ -158,6 +159,6 @@ def log_handler() -> JournalHandler | StreamHandler:
 
 
 def _stderr_is_journal() -> bool:
-    """Compare with JOURNAL_STREAM (systemd.exec(5)): device and inode of what leads to journald."""
+    """Return whether standard error matches JOURNAL_STREAM (systemd.exec(5))."""
     here = os.fstat(2)
     return os.environ.get("JOURNAL_STREAM") == f"{here.st_dev}:{here.st_ino}"

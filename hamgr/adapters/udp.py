@@ -1,13 +1,11 @@
-"""Heartbeats over every ring: one UDP socket for each of the node's addresses.
+"""The UDP transport for heartbeats, with one socket per ring.
 
-Ring n joins the n-th addresses of all nodes. A socket is bound to its ring's own address, so what
-is sent over a ring leaves from there, and one cut ring does not disturb another. A bound socket
-outlives its interface going down and its address being removed and added again; an address that
-is not there yet (early at boot) is tried again every second.
+Ring n consists of the n-th address of every node. Each socket is bound to this node's address on
+its ring, so a failure of one ring does not affect another. If the address does not exist yet,
+binding is retried every second.
 
-Nothing that the network does raises here: it is counted. A wake-up takes a bounded number of
-datagrams, so that a flood cannot hold up the timers on which leases rest; the source address
-and the first bytes are looked at before anything is computed.
+Network errors are counted, not raised. Each wake-up reads a limited number of datagrams, so that a
+flood cannot delay the lease timers.
 """
 
 import asyncio
@@ -27,18 +25,17 @@ from hamgr.ports import Post
 log = logging.getLogger(__name__)
 
 DRAINED_MAX = 64
-"""Datagrams taken in one wake-up of the loop: some 0.3 ms of work when all are authentic."""
+"""Maximum number of datagrams read per wake-up, which takes about 0.3 ms."""
 BIND_AGAIN_S = 1.0
 RECEIVE_BUFFER = 256 * 1024
-"""Bytes. About a hundred datagrams of full size, with the kernel's own overhead."""
+"""Receive buffer size in bytes: about 100 full-size datagrams including kernel overhead."""
 TRAFFIC_CLASS = 0xC0
-"""DSCP CS6, network control (RFC 2474, RFC 4594): switches queue heartbeats before bulk data."""
+"""DSCP CS6, network control (RFC 2474, RFC 4594), so that switches prioritize heartbeats."""
 PRIORITY = 6
-"""The highest SO_PRIORITY that needs no privilege (socket(7)): ahead of bulk in the own queue."""
-LATELY_S = 60
+"""The highest SO_PRIORITY that needs no privilege (socket(7))."""
+WINDOW_S = 60
 OUTAGE = 50
-"""Heartbeats in a row that are missing on a ring: no loss on a ring that works, but one that did
-not, and works again. At 20 % loss as many are never missing in a row by chance."""
+"""A gap of this many heartbeats counts as a ring outage, not as packet loss."""
 
 
 class UdpTransport:
@@ -52,9 +49,9 @@ class UdpTransport:
         wire: HeartbeatCodec,
         post: Post,
     ) -> None:
-        """`addresses` are those of every node, this one included, in the order of the rings.
+        """`addresses` holds the addresses of all nodes, including this one, in ring order.
 
-        Raises KeyError if this node has none, ValueError if one is not a numeric address.
+        Raises KeyError if this node is missing, and ValueError if an address is not numeric.
         """
         self._node = node
         self._port = port
@@ -62,15 +59,15 @@ class UdpTransport:
         self._wire = wire
         self._post = post
         self.add: Callable[[NodeName, Heartbeat], Heartbeat] = lambda to, heartbeat: heartbeat
-        """Puts into each heartbeat to a node what else it is to carry."""
+        """A hook that adds data, such as attribute updates, to each outgoing heartbeat."""
         self._sockets: list[socket.socket | None] = [None] * len(self._own)
         self._counters: Counter[str] = Counter()
-        self._lately = _Lately()
-        self._rings = _Lately()
+        self._recent_drops = _WindowCounter()
+        self._rings = _WindowCounter()
         self._newest: dict[tuple[NodeName, int], tuple[int, int, int]] = {}
-        """Incarnation, sequence and part of the newest datagram of each peer on each ring."""
+        """The incarnation, sequence and fragment of the newest datagram, by peer and ring."""
         self._keys: dict[NodeName, bytes] = {}
-        """What the last authentic datagram of each peer says of its keys."""
+        """The key identifiers in each peer's last authenticated datagram."""
         self._binding: list[asyncio.Task[None]] = []
 
     def _route(self, addresses: Mapping[NodeName, tuple[str, ...]]) -> None:
@@ -86,9 +83,9 @@ class UdpTransport:
         }
 
     def configure(self, addresses: Mapping[NodeName, tuple[str, ...]]) -> None:
-        """Send to and hear these nodes from now on, over these rings.
+        """Switch to a new set of nodes and addresses. Raises like the constructor.
 
-        A ring on which this node's own address stays is not disturbed. Raises as the constructor.
+        The socket of a ring stays open if this node's address on it is unchanged.
         """
         before = list(zip(self._own, self._sockets, strict=True))
         self._route(addresses)
@@ -104,10 +101,10 @@ class UdpTransport:
         self._sockets += [None] * (len(self._own) - len(self._sockets))
         for ring, sock in enumerate(self._sockets):
             if sock is None and not self._reopened(ring):
-                self._binding.append(asyncio.create_task(self._open_when_there(ring)))
+                self._binding.append(asyncio.create_task(self._retry_open(ring)))
 
     def _reopened(self, ring: int) -> bool:
-        """Open a ring's socket now, if that can be: else it is tried again."""
+        """Try to open a ring's socket and return whether it succeeded. Errors are counted."""
         try:
             return self._open(ring)
         except OSError as error:
@@ -115,22 +112,22 @@ class UdpTransport:
             return False
 
     async def start(self) -> None:
-        """Open one socket a ring; an address that is not there yet is bound when it comes.
+        """Open one socket per ring. An address that does not exist yet is bound later.
 
-        Raises OSError if an own address is there but cannot be bound.
+        Raises OSError if an existing address cannot be bound.
         """
         for ring, (_, end) in enumerate(self._own):
             try:
-                there = self._open(ring)
+                is_bound = self._open(ring)
             except OSError:
                 await self.close()
                 raise
-            if not there:
-                log.warning("ring %d: address %s is not on this machine yet", ring, end[0])
-                self._binding.append(asyncio.create_task(self._open_when_there(ring)))
+            if not is_bound:
+                log.warning("ring %d: local address %s does not exist yet; waiting", ring, end[0])
+                self._binding.append(asyncio.create_task(self._retry_open(ring)))
 
     def send(self, to: NodeName, heartbeat: Heartbeat) -> None:
-        """Send at once over every ring; what cannot be sent is counted by peer, ring and error."""
+        """Send a heartbeat on every ring. Failures are counted by peer, ring and error."""
         datagram = self._wire.encode(self.add(to, heartbeat), to)
         for ring, (_, end) in enumerate(self._peers.get(to, ())):
             sock = self._sockets[ring]
@@ -145,13 +142,13 @@ class UdpTransport:
                 self._counters["sent"] += 1
 
     def use(self, wire: HeartbeatCodec) -> None:
-        """Sign and accept with other keys, from the next datagram on."""
+        """Use a codec with different keys for all further datagrams."""
         self._wire = wire
 
     def keys(self) -> dict[NodeName, tuple[str, ...]]:
-        """Return the fingerprints of every node's keys, the one that signs first.
+        """Return the key fingerprints of each node, with the signing key first.
 
-        Of a peer it is what its last authentic heartbeat said; one that was never heard is missing.
+        A peer's keys come from its last authenticated heartbeat. Peers without one are omitted.
         """
         return {
             self._node: self._wire.keys,
@@ -159,22 +156,26 @@ class UdpTransport:
         }
 
     def counters(self) -> Mapping[str, int]:
-        """Return what was sent, unsent by peer, ring and error, received, and dropped by reason.
+        """Return the counters of sent, unsent, received, dropped, lost and repeated datagrams.
 
-        Lost, by peer and ring, are the numbers that were passed over on that ring: each sender
-        counts its heartbeats to each receiver. What comes late counts as lost, and as repeated.
-        Repeated are those that came again, or late, on the ring on which they came before: what was
-        duplicated on the way, and replays. They are received, and left to the engine (rule 3).
+        `lost` counts gaps in the sequence numbers, by peer and ring. `repeated` counts duplicated,
+        late or replayed datagrams, which are still passed to the engine (rule 3). A late datagram
+        counts as both.
         """
         return dict(self._counters)
 
-    def dropped_lately(self) -> Mapping[str, int]:
-        """Return what was dropped or repeated in the last minute: `<reason>.<peer>`, `source`."""
-        return self._lately.sum()
+    def recent_drops(self) -> Mapping[str, int]:
+        """Return the last minute's dropped and repeated datagrams by `<reason>.<peer>`.
 
-    def rings_lately(self) -> Mapping[str, int]:
-        """Return how many heartbeats came, and were lost on the way, on each ring in the last
-        minute: `heard.<peer>.<ring>`, `lost.<peer>.<ring>`. The silence of a ring is no loss."""
+        The key `source` counts datagrams from unknown addresses.
+        """
+        return self._recent_drops.sum()
+
+    def recent_ring_counts(self) -> Mapping[str, int]:
+        """Return the last minute's counts `heard.<peer>.<ring>` and `lost.<peer>.<ring>`.
+
+        An outage of a whole ring does not count as loss.
+        """
         return self._rings.sum()
 
     async def close(self) -> None:
@@ -190,11 +191,11 @@ class UdpTransport:
                 self._sockets[ring] = None
 
     def _open(self, ring: int) -> bool:
-        """Return whether the ring's own address is there. Raises OSError for any other fault."""
+        """Bind a ring's socket. Return False if its address does not exist, or raise OSError."""
         family, end = self._own[ring]
         sock = socket.socket(family, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK)
         try:
-            _prefer(sock, family)
+            _set_options(sock, family)
             sock.bind(end)
         except OSError as error:
             sock.close()
@@ -205,11 +206,11 @@ class UdpTransport:
         asyncio.get_running_loop().add_reader(sock.fileno(), self._drain, sock, ring)
         return True
 
-    async def _open_when_there(self, ring: int) -> None:
+    async def _retry_open(self, ring: int) -> None:
         while True:
             await asyncio.sleep(BIND_AGAIN_S)
             if self._reopened(ring):
-                log.info("ring %d: address %s is there now", ring, self._own[ring][1][0])
+                log.info("ring %d: bound to local address %s", ring, self._own[ring][1][0])
                 return
 
     def _drain(self, sock: socket.socket, ring: int) -> None:
@@ -223,35 +224,35 @@ class UdpTransport:
                 return
             peer = self._sources.get(source[0])
             if peer is not None:
-                self._take(datagram, ring, peer)
+                self._receive(datagram, ring, peer)
             else:
                 self._counters["dropped.source"] += 1
-                self._lately.count("source")
+                self._recent_drops.count("source")
 
-    def _take(self, datagram: bytes, ring: int, peer: NodeName) -> None:
+    def _receive(self, datagram: bytes, ring: int, peer: NodeName) -> None:
         heartbeat = self._wire.decode(datagram, self._node)
         if isinstance(heartbeat, DropReason):
             self._counters[f"dropped.{heartbeat.value}"] += 1
-            self._lately.count(f"{heartbeat.value}.{peer}")
+            self._recent_drops.count(f"{heartbeat.value}.{peer}")
             return
         self._counters["received"] += 1
         if heartbeat.sender == peer:
-            self._number(heartbeat, ring, datagram[KEYS])
+            self._track_sequence(heartbeat, ring, datagram[KEYS])
         self._post(HeartbeatReceived(heartbeat=heartbeat, ring=ring))
 
-    def _number(self, heartbeat: Heartbeat, ring: int, keys: bytes) -> None:
-        """Look at the number of a heartbeat: what does it repeat, and what was lost before it?"""
+    def _track_sequence(self, heartbeat: Heartbeat, ring: int, keys: bytes) -> None:
+        """Update the loss and repetition counters from a heartbeat's sequence number."""
         peer = heartbeat.sender
         number = (heartbeat.incarnation, heartbeat.sequence, heartbeat.fragment)
         newest = self._newest.get((peer, ring), (0, 0, 0))
         if number <= newest:
             self._counters["repeated"] += 1
-            self._lately.count(f"repeated.{peer}")
+            self._recent_drops.count(f"repeated.{peer}")
             return
         self._newest[peer, ring] = number
         self._keys[peer] = keys
         if number[:2] == newest[:2]:
-            return  # another part of it
+            return  # This is another fragment of the same heartbeat.
         self._rings.count(f"heard.{peer}.{ring}")
         lost = heartbeat.sequence - newest[1] - 1
         if heartbeat.incarnation == newest[0] and lost:
@@ -260,20 +261,20 @@ class UdpTransport:
                 self._rings.count(f"lost.{peer}.{ring}", lost)
 
 
-class _Lately:
-    """Counts over the last minute, second by second."""
+class _WindowCounter:
+    """Counters over a sliding window of one minute."""
 
     def __init__(self) -> None:
-        self._seconds: deque[tuple[int, Counter[str]]] = deque(maxlen=LATELY_S)
+        self._seconds: deque[tuple[int, Counter[str]]] = deque(maxlen=WINDOW_S)
 
-    def count(self, what: str, how_many: int = 1) -> None:
+    def count(self, name: str, amount: int = 1) -> None:
         second = time.monotonic_ns() // SECOND
         if not self._seconds or self._seconds[-1][0] != second:
             self._seconds.append((second, Counter()))
-        self._seconds[-1][1][what] += how_many
+        self._seconds[-1][1][name] += amount
 
     def sum(self) -> dict[str, int]:
-        since = time.monotonic_ns() // SECOND - LATELY_S
+        since = time.monotonic_ns() // SECOND - WINDOW_S
         found: Counter[str] = Counter()
         for second, counted in self._seconds:
             if second > since:
@@ -293,11 +294,12 @@ def _endpoint(address: str, port: int) -> tuple[socket.AddressFamily, tuple[str,
     except socket.gaierror as error:
         raise ValueError(f"{address!r} is not a numeric address: {error.strerror}") from error
     family, _, _, _, end = found[0]
-    return family, end  # type: ignore[return-value]  # IPv6 has two more fields, all opaque here
+    # type: ignore[return-value]  # the extra IPv6 fields are passed through unchanged
+    return family, end  # type: ignore[return-value]
 
 
-def _prefer(sock: socket.socket, family: socket.AddressFamily) -> None:
-    """Mark the traffic. The traffic class comes first: setting it resets the priority (ip(7))."""
+def _set_options(sock: socket.socket, family: socket.AddressFamily) -> None:
+    """Set the buffer size and priority. IP_TOS comes first because it resets SO_PRIORITY."""
     sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, RECEIVE_BUFFER)
     if family == socket.AF_INET6:
         sock.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 1)

@@ -78,6 +78,7 @@ class StatusReporter:
             started_ago_s=round((time.monotonic_ns() - self._started_at) / SECOND, 3),
             phase=phase,
             reason=reason,
+            is_realtime=adapters.is_realtime,
             realtime=adapters.realtime,
             memory_locked=adapters.memory_locked,
             deadman_alive=adapters.deadman_alive,

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import click
 
-from hamgr.adapters.runtime.lock import AgentRunsError
+from hamgr.adapters.runtime.lock import AgentAlreadyRunningError
 from hamgr.cli.options import STATE_DIR
 from hamgr.client.agent import RUN_DIR
 from hamgr.config.load import (
@@ -103,6 +103,6 @@ def agent(
     except (ConfigError, IdentityError, SecretFileError) as error:
         click.echo(error, err=True)
         sys.exit(EX_CONFIG)
-    except (AgentRunsError, OSError) as error:
+    except (AgentAlreadyRunningError, OSError) as error:
         click.echo(f"hamgr agent: {error}", err=True)
         sys.exit(1)

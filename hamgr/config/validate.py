@@ -765,8 +765,8 @@ SESSION_MIN = 1 * SECOND
 _TIMING_REMEDIES = {
     "interval": ", because ordinary scheduling delays would otherwise make leases expire",
     "lease": ", or one lost heartbeat would stop all groups; raise lease or lower interval",
-    "failure_timeout": ", so that the old holder's lease expires before the successor starts, even if "
-    "a clock is being slewed; raise failure_timeout or lower lease",
+    "failure_timeout": ", so that the old holder's lease expires before the successor starts, "
+    "even if a clock is being slewed; raise failure_timeout or lower lease",
     "lease_ttl": ", so that the lease can outlast a ZooKeeper election; raise lease_ttl",
 }
 """The reason and remedy that complete the message for each violated timing rule."""

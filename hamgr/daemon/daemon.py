@@ -8,7 +8,7 @@ from contextlib import closing
 import hamgr
 from hamgr.adapters.runtime.lock import RunLock
 from hamgr.adapters.runtime.realtime import RealTime, become_realtime
-from hamgr.adapters.runtime.timer import Alarm
+from hamgr.adapters.runtime.timer import PreciseTimer
 from hamgr.adapters.store import DirectoryStore
 from hamgr.adapters.systemd import Notifier, log_handler
 from hamgr.adapters.watchdog.orphan import Leftover
@@ -48,7 +48,7 @@ def run(startup: StartupConfig) -> int:
     lock = RunLock(startup.run_dir)
     lock.take()
     _check_maintenance(startup, create_store(startup))
-    lock.end_old_switch()
+    lock.stop_previous_deadman()
     realtime = become_realtime()
     sys.setswitchinterval(GIL_SWITCH_INTERVAL_S)
     return asyncio.run(_run_agent(startup, lock, realtime))
@@ -68,7 +68,7 @@ def cleanup(startup: StartupConfig) -> None:
         store, watchdog = create_store(startup), Leftover(startup.run_dir)
         # The old deadman keeps running during the cleanup, to enforce stop_within (rule 14).
         asyncio.run(_run_cleanup(startup, store, watchdog))
-        lock.end_old_switch(is_clean=True)
+        lock.stop_previous_deadman(is_clean=True)
         watchdog.cleanup_done()
         _check_maintenance(startup, store)
     finally:
@@ -101,7 +101,7 @@ async def _run_agent(startup: StartupConfig, lock: RunLock, realtime: RealTime) 
         revision=startup.revision, document=startup.text, digest=digest(startup.config)
     )
     config = loaded_config(record, startup.config, startup.merged, has_former=bool(startup.former))
-    with closing(Alarm()) as alarm:
+    with closing(PreciseTimer()) as alarm:
         adapters = Adapters(startup, lock, post)
         agent = Agent(info, config, adapters.ports(alarm, realtime), adapters.drivers.attributes)
         adapters.connect_engine(agent.current_engine)
@@ -126,7 +126,7 @@ async def _run_cleanup(startup: StartupConfig, store: DirectoryStore, watchdog: 
             services=drivers,
             store=store,
             calls=calls,
-            exempt=groups_exempt_from_cleanup(startup.config, store.kept_vips()),
+            exempt=groups_exempt_from_cleanup(startup.config, store.maintenance_vips()),
         )
         limit = GRACE + max_service_time(merged_spec)
         await feed_watchdog_during(job.run_under_systemd(Notifier().notify, limit), watchdog)

@@ -6,15 +6,15 @@ from collections.abc import Callable
 from ipaddress import ip_address
 from pathlib import Path
 
-from hamgr.adapters.deadman import Promise, SwitchProcess
+from hamgr.adapters.deadman import DeadmanProcess, KillRule
 from hamgr.adapters.fence import Devices, FenceTestRecords
 from hamgr.adapters.net.addresses import Addresses
 from hamgr.adapters.net.interfaces import look
 from hamgr.adapters.net.vip import Vip
 from hamgr.adapters.runtime.lock import RunLock
-from hamgr.adapters.runtime.realtime import Garbage, RealTime
-from hamgr.adapters.runtime.timer import Alarm
-from hamgr.adapters.store import Configuration, DirectoryStore, this_boot
+from hamgr.adapters.runtime.realtime import ManualCollector, RealTime
+from hamgr.adapters.runtime.timer import PreciseTimer
+from hamgr.adapters.store import Configuration, DirectoryStore, current_boot_id
 from hamgr.adapters.systemd import Notifier
 from hamgr.adapters.udp import UdpTransport
 from hamgr.adapters.watchdog import KernelWatchdog
@@ -67,7 +67,7 @@ class Adapters:
         self._loop = asyncio.get_running_loop()
         self._codec = _create_codec(config)
         self.notifier = Notifier()
-        self.garbage = Garbage()
+        self.garbage = ManualCollector()
         attributes = create_attributes(startup)
         gossip = AttributeGossip(startup.node, attributes)
         self.transport = UdpTransport(
@@ -91,7 +91,7 @@ class Adapters:
         )
         attributes.publish = self.coordinator.attributes_changed
         self.fence_tests.publish = self.coordinator.fence_tests_changed
-        self.deadman = SwitchProcess(
+        self.deadman = DeadmanProcess(
             tuple(self._merged.group),
             post,
             run_dir=startup.run_dir,
@@ -104,7 +104,7 @@ class Adapters:
         self.devices = Devices(configured_devices(config), post)
         self.store = create_store(startup)
 
-    def ports(self, alarm: Alarm, realtime: RealTime) -> Ports:
+    def ports(self, alarm: PreciseTimer, realtime: RealTime) -> Ports:
         """Return the ports through which the agent uses these adapters."""
         return Ports(
             transport=self.transport,
@@ -237,18 +237,18 @@ class Adapters:
         for group, messages in self.addresses.withdrawal_messages().items():
             self.deadman.load(group, messages)
 
-    def _kill_policy(self, name: GroupName) -> Promise:
+    def _kill_policy(self, name: GroupName) -> KillRule:
         """Return when the deadman must kill a group's services, and their cgroups (rule 14)."""
         group = self._merged.group.get(name)
         if group is None or not group.stop_within:
-            return Promise()
-        return Promise(kill_delay(group.stop_within), self.drivers.control_groups(name))
+            return KillRule()
+        return KillRule(kill_delay(group.stop_within), self.drivers.control_groups(name))
 
 
 class _Runtime:
     """Implements `hamgr.ports.Runtime`."""
 
-    def __init__(self, adapters: Adapters, alarm: Alarm) -> None:
+    def __init__(self, adapters: Adapters, alarm: PreciseTimer) -> None:
         self._adapters, self._alarm = adapters, alarm
 
     @property
@@ -308,6 +308,7 @@ class _Diagnostics:
         adapters = self._adapters
         transport, deadman = adapters.transport, adapters.deadman.facts
         return AdapterStatus(
+            is_realtime=self._realtime.is_realtime,
             realtime=self._realtime.scheduling,
             memory_locked=self._realtime.memory_locked,
             deadman_alive=adapters.deadman.alive,
@@ -316,8 +317,8 @@ class _Diagnostics:
             keys=transport.keys(),
             counters={
                 "heartbeats": dict(transport.counters()),
-                "dropped_last_minute": dict(transport.dropped_lately()),
-                "rings_last_minute": dict(transport.rings_lately()),
+                "dropped_last_minute": dict(transport.recent_drops()),
+                "rings_last_minute": dict(transport.recent_ring_counts()),
                 "deadman": {"deaths": deadman.deaths, "acts": deadman.acts},
                 "garbage": {"longest_us": adapters.garbage.longest // 1000},
             },
@@ -326,7 +327,7 @@ class _Diagnostics:
 
 def create_store(startup: StartupConfig) -> DirectoryStore:
     """Return the adapter for the state directory."""
-    return DirectoryStore(startup.state_dir, _vips_by_group(startup.config), boot=this_boot())
+    return DirectoryStore(startup.state_dir, _vips_by_group(startup.config), boot=current_boot_id())
 
 
 def create_attributes(startup: StartupConfig) -> SharedAttributes:
@@ -334,7 +335,7 @@ def create_attributes(startup: StartupConfig) -> SharedAttributes:
     attributes = SharedAttributes(
         startup.node,
         drivers_config(startup.config).node_attributes,
-        boot_id(startup.run_dir, this_boot()),
+        boot_id(startup.run_dir, current_boot_id()),
         AttributeFile(startup.state_dir),
     )
     # Values that are set before the first heartbeat need a timestamp too.
@@ -369,7 +370,7 @@ def missing_in_maintenance(config: Config, store: DirectoryStore) -> tuple[Confi
 
     Raises OSError if the state directory or the kernel's addresses cannot be read.
     """
-    saved = store.kept_vips()
+    saved = store.maintenance_vips()
     saved_vips = [
         Vip(address, ip_address(address).max_prefixlen, None)
         for addresses in saved.values()

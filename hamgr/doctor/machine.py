@@ -118,7 +118,7 @@ def _networkmanager(interface: str) -> Finding:
 def real_time(agent: AgentStatus) -> Iterator[Finding]:
     """Check that the agent has real-time priority and locked memory."""
     process = agent.process
-    if process.realtime.startswith("ordinary"):
+    if not process.is_realtime:
         yield warning(
             "agent",
             f"has no real-time priority: {process.realtime}; on a busy machine it may lose its "

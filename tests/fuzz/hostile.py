@@ -63,7 +63,7 @@ class Receiver:
         self.peers.now = self.now
         peer, ring, datagram = self.peers.next()
         before = self.transport._counters["received"]
-        self.transport._take(datagram, ring, peer)
+        self.transport._receive(datagram, ring, peer)
         if self.transport._counters["received"] > before:
             self.peers.accepted(peer)
 

@@ -26,7 +26,7 @@ from hamgr.adapters.net.kernel import Found, Kernel
 from hamgr.adapters.net.lan import Announcer, Lan, Paced
 from hamgr.adapters.net.netlink import Monitor, Presence
 from hamgr.adapters.net.vip import Nic, Place, Vip
-from hamgr.adapters.runtime.periodic import Errand
+from hamgr.adapters.runtime.periodic import PeriodicTask
 from hamgr.model.events import AddressesAdded, AddressesDisturbed, AddressesRemoved
 from hamgr.model.types import (
     NEVER,
@@ -250,7 +250,7 @@ class Addresses:
         self._groups = {name: Group(name, vips) for name, vips in groups.items()}
         self._own()
         self._post, self._interfaces_changed = post, interfaces_changed
-        self.renewal = Errand(renewal_s, self._renew)
+        self.renewal = PeriodicTask(renewal_s, self._renew)
         self._deadline: Instant = NEVER
         self._trouble = ""
         self._contested: dict[Vip, str] = {}

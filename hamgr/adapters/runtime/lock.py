@@ -1,11 +1,9 @@
-"""The lock of a run directory: one agent at a time, and none while an old switch is still armed.
+"""The run directory's lock, which admits one agent and one deadman at a time.
 
-One file, two bytes, each a POSIX record lock (fcntl(2)): byte 0 is the agent's, byte 1 the
-dead-man's switch's. The kernel drops a lock when its process ends, however it ends, tells who
-holds it (F_GETLK), and never hands it to a child: so nothing stale can be left, and no file with a
-process id has to be believed. The switch locks its byte itself, through the descriptor that it is
-given; a process that has the file open twice would lose its lock on closing either, so this module
-opens it once.
+The lock file has two POSIX record locks (fcntl(2)): byte 0 for the agent and byte 1 for the
+deadman. The kernel releases a lock when its process exits and reports its holder (F_GETLK), so
+there is no PID file that could go stale. Closing any descriptor of the file releases the process's
+locks, so this module opens it only once.
 """
 
 import contextlib
@@ -17,53 +15,51 @@ import struct
 import time
 from pathlib import Path
 
-from hamgr.deadman import SWITCH_BYTE
+from hamgr.deadman import DEADMAN_BYTE
 
 AGENT_BYTE = 0
 _FLOCK = struct.Struct("@hhqqi4x")
 """struct flock on 64-bit Linux: type, whence, start, length, process."""
 
 
-class AgentRunsError(Exception):
-    """Another agent lives on this run directory."""
+class AgentAlreadyRunningError(Exception):
+    """Another agent is using this run directory."""
 
 
 class RunLock:
-    """Held by an agent (or a clean-up) from its start to the end of its process."""
+    """The lock that an agent or a cleanup holds for the lifetime of its process."""
 
     def __init__(self, run_dir: Path) -> None:
-        """Open the lock file in the run directory, which is made if it is missing (0700).
-
-        Raises OSError if it cannot be written.
-        """
+        """Open the lock file, creating the run directory (mode 0700) if needed. Raises OSError."""
         run_dir.mkdir(mode=0o700, parents=True, exist_ok=True)
         self.path = run_dir / "lock"
         self._fd = os.open(self.path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
 
     def fileno(self) -> int:
-        """Return the descriptor that the switch is to lock."""
+        """Return the file descriptor, which the deadman uses to take its own lock."""
         return self._fd
 
     def take(self) -> None:
-        """Become the agent of this run directory. Raises AgentRunsError if there is one."""
+        """Take the agent's lock. Raises AgentRunsError if another agent holds it."""
         try:
             fcntl.lockf(self._fd, fcntl.LOCK_EX | fcntl.LOCK_NB, 1, AGENT_BYTE)
         except (BlockingIOError, PermissionError):
-            raise AgentRunsError(
-                f"another agent (process {self._holder(AGENT_BYTE)}) runs with {self.path.parent}; "
-                f"stop it, or give this one its own --run-dir"
+            raise AgentAlreadyRunningError(
+                f"another agent (process {self._holder(AGENT_BYTE)}) is using {self.path.parent}; "
+                "stop it, or give this agent its own --run-dir",
             ) from None
 
-    def end_old_switch(self, within_s: float = 5.0, *, is_clean: bool = False) -> int:
-        """End the switch of an agent that is gone; return its process id, 0 if there was none.
+    def stop_previous_deadman(self, within_s: float = 5.0, *, is_clean: bool = False) -> int:
+        """Stop the deadman of a previous agent. Return its process id, or 0 if there is none.
 
-        SIGTERM has it withdraw what is still armed, kill the services that it promised to, and
-        exit; it is killed after half of the time if it does not (it was stopped or hangs), and the
-        caller's own clean-up has to do the rest. `is_clean`: nothing is left that it has to end.
-        Call only with the lock taken: then no living agent can depend on it. Raises OSError if it
-        cannot be ended.
+        On SIGTERM, the deadman removes its armed VIPs, kills their services and exits. If
+        `is_clean`, the services have already stopped and it kills nothing. A deadman that does not
+        exit in half of `within_s` is killed, and the caller's cleanup must then do its work.
+
+        Call this only after `take`, so that no running agent depends on that deadman. Raises
+        OSError if it does not exit.
         """
-        old = self._holder(SWITCH_BYTE)
+        old = self._holder(DEADMAN_BYTE)
         if old is None:
             return 0
         with contextlib.suppress(ProcessLookupError):
@@ -72,17 +68,17 @@ class RunLock:
                 self._end(old, pidfd, within_s, signal.SIGUSR1 if is_clean else signal.SIGTERM)
             finally:
                 os.close(pidfd)
-        if self._holder(SWITCH_BYTE) is not None:
-            raise OSError(f"the dead-man's switch of an earlier agent (process {old}) does not end")
+        if self._holder(DEADMAN_BYTE) is not None:
+            raise OSError(f"the deadman of a previous agent (process {old}) does not exit")
         return old
 
     def close(self) -> None:
-        """Give the lock up."""
+        """Release the lock."""
         os.close(self._fd)
 
     def _end(self, old: int, pidfd: int, within_s: float, first: signal.Signals) -> None:
         for order in (first, signal.SIGKILL):
-            if self._holder(SWITCH_BYTE) != old:
+            if self._holder(DEADMAN_BYTE) != old:
                 return
             signal.pidfd_send_signal(pidfd, order)
             deadline = time.monotonic() + within_s / 2
@@ -90,7 +86,7 @@ class RunLock:
                 return
 
     def _holder(self, byte: int) -> int | None:
-        """Return the process that holds this byte, None if it is free or our own."""
+        """Return the id of the other process that has locked this byte, or None."""
         asked = _FLOCK.pack(fcntl.F_WRLCK, os.SEEK_SET, byte, 1, 0)
         kind, _, _, _, process = _FLOCK.unpack(fcntl.fcntl(self._fd, fcntl.F_GETLK, asked))
         return None if kind == fcntl.F_UNLCK else int(process)

@@ -1,10 +1,10 @@
-"""Makes the agent a process that runs when it must: priority, memory, garbage at idle moments.
+"""Real-time priority, memory locking and manual garbage collection for the agent.
 
-What is not allowed (no privilege, no container right) is said in words and done without: a lease
-does not depend on it, only how seldom it is lost.
+If a privilege is missing, the agent reports that and continues. Safety does not depend on these
+settings. They only make it less likely that a delay expires the lease.
 
-Children inherit none of it: SCHED_RESET_ON_FORK gives them the ordinary class back (sched(7)),
-memory locks end at fork and exec (mlock(2)).
+Child processes inherit neither the priority (SCHED_RESET_ON_FORK, sched(7)) nor the memory locks
+(mlock(2)).
 """
 
 import contextlib
@@ -24,35 +24,38 @@ from msgspec import Struct
 from hamgr.model.types import Duration, Instant
 
 PRIORITY = 40
-"""SCHED_RR priority: below the dead-man's switch (41), above everything ordinary."""
+"""The SCHED_RR priority: below the deadman (41) and above all ordinary processes."""
 OOM_SCORE = -900
-"""oom_score_adj: among the last to be killed for memory, but before the switch (-1000)."""
+"""The oom_score_adj of the agent. The OOM killer chooses it late, but before the deadman."""
 THREAD_STACK = 512 * 1024
-"""Bytes. A locked process has the whole stack of each thread in memory: 8 MiB by default."""
+"""Thread stack size in bytes. Locking would keep the whole default of 8 MiB in memory."""
 
 _MCL_CURRENT, _MCL_FUTURE = 1, 2
 _CAP_IPC_LOCK = 14
 
 
 class RealTime(Struct, frozen=True, kw_only=True):
-    """What was got, in words for status: "SCHED_RR 40", or "ordinary (why)"."""
+    """The settings that the process obtained, as shown by `hamgr status`."""
 
     scheduling: str
+    """Either "SCHED_RR 40" or "ordinary (REASON)"."""
+    is_realtime: bool
     memory: str
-    """"locked", or "not locked (why)"."""
+    """Either "locked" or "not locked (REASON)"."""
     memory_locked: bool
     oom: str
 
 
 def become_realtime() -> RealTime:
-    """Take real-time priority, lock all memory, step back in the queue of the OOM killer.
+    """Request real-time priority, lock all memory and lower the OOM score.
 
-    Call it before any thread is started: it sets the size of their stacks.
+    Call this before starting any thread, because it sets the thread stack size.
     """
     scheduling = _schedule()
     refused = _lock_memory()
     return RealTime(
         scheduling=scheduling,
+        is_realtime=bool(os.sched_getparam(0).sched_priority),
         oom=_protect_from_oom(),
         memory_locked=not refused,
         memory=f"not locked ({refused})" if refused else "locked",
@@ -60,10 +63,10 @@ def become_realtime() -> RealTime:
 
 
 def _schedule() -> str:
-    """Take SCHED_RR; first lift RLIMIT_RTTIME, or stay in the ordinary class.
+    """Request SCHED_RR, and return a description of the resulting scheduling policy.
 
-    With a finite limit the kernel kills a real-time process that computes for so long without a
-    system call that blocks (getrlimit(2)): on a busy machine it would kill a healthy agent.
+    RLIMIT_RTTIME is lifted first, because it would let the kernel kill a healthy agent on a busy
+    machine (getrlimit(2)). If it cannot be lifted, the priority is not requested.
     """
     unlimited = (resource.RLIM_INFINITY, resource.RLIM_INFINITY)
     try:
@@ -78,10 +81,10 @@ def _schedule() -> str:
 
 
 def _lock_memory() -> str:
-    """Lock present and future pages (mlockall(2)); return why not, "" if done.
+    """Lock current and future pages (mlockall(2)). Return the reason for a failure, or "".
 
-    Under a finite RLIMIT_MEMLOCK without the capability the lock might be granted now and make an
-    allocation fail later: then none is taken.
+    With a finite RLIMIT_MEMLOCK and no CAP_IPC_LOCK, nothing is locked, because a later allocation
+    could fail.
     """
     limit = resource.getrlimit(resource.RLIMIT_MEMLOCK)[0]
     if limit != resource.RLIM_INFINITY and not _capable(_CAP_IPC_LOCK):
@@ -100,10 +103,7 @@ def _capable(capability: int) -> bool:
 
 
 def _protect_from_oom() -> str:
-    """Lower oom_score_adj; return what it is now.
-
-    Lowering needs CAP_SYS_RESOURCE (proc(5)); without it, what was set from outside stays.
-    """
+    """Lower oom_score_adj if CAP_SYS_RESOURCE permits (proc(5)), and return its value."""
     path = Path("/proc/self/oom_score_adj")
     with contextlib.suppress(PermissionError):
         if int(path.read_text()) > OOM_SCORE:
@@ -111,21 +111,21 @@ def _protect_from_oom() -> str:
     return path.read_text().strip()
 
 
-class Garbage:
-    """The collector of cycles, run by hand: the loop names the moments.
+class ManualCollector:
+    """Runs Python's cycle collector only when the event loop asks for it.
 
-    After settle() nothing collects by itself, so no collection can come between evidence and
-    address; gc.callbacks see every collection, so that a test (and status) can tell.
+    After `settle`, automatic collection is off, so no collection can delay a failover. All
+    collections are recorded for status and tests.
     """
 
     def __init__(self, clock: Callable[[], Instant] = time.monotonic_ns, keep: int = 256) -> None:
         self._clock = clock
         self._began: Instant = 0
         self.collections: deque[tuple[Instant, Instant]] = deque(maxlen=keep)
-        """Begin and end of the newest collections, whoever asked for them."""
+        """The start and end times of the most recent collections."""
 
     def settle(self) -> None:
-        """At the end of the start: freeze what is there for good, and stop automatic collection."""
+        """Freeze the objects created during startup, and disable automatic collection."""
         if self._watch not in gc.callbacks:
             gc.callbacks.append(self._watch)
         gc.collect()
@@ -133,12 +133,12 @@ class Garbage:
         gc.disable()
 
     def collect(self) -> None:
-        """Collect now: an idle moment, with room before the next deadline."""
+        """Run a collection. Call this only when no deadline is near."""
         gc.collect()
 
     @property
     def longest(self) -> Duration:
-        """The longest of the collections kept, in nanoseconds."""
+        """The duration of the longest recorded collection, in nanoseconds."""
         return max((ended - began for began, ended in self.collections), default=0)
 
     def _watch(self, phase: str, info: dict[str, Any]) -> None:

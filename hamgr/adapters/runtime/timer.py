@@ -1,9 +1,8 @@
-"""One timer that is not late: timerfd_create(2), on CLOCK_MONOTONIC.
+"""A precise one-shot timer on CLOCK_MONOTONIC, using timerfd_create(2).
 
-Theory. The timers of asyncio end a wait in epoll_wait(2), which counts in milliseconds and rounds
-up: on average half a millisecond late, and two nodes that miss the same heartbeat accuse its sender
-up to one apart. A timer that is itself a file descriptor is exact to some microseconds. Python has
-it from 3.13 on (os.timerfd_create); this is the same by way of the C library.
+asyncio's timers rely on epoll_wait(2), which rounds up to whole milliseconds and would delay
+failure detection by 0.5 ms on average. A timerfd is accurate to microseconds. It is called through
+ctypes because os.timerfd_create needs Python 3.13.
 """
 
 import asyncio
@@ -19,42 +18,43 @@ _TFD_TIMER_ABSTIME = 1
 _libc = ctypes.CDLL(None, use_errno=True)
 
 
-class Alarm:
-    """Calls back once, at an instant. Runs in one event loop."""
+class PreciseTimer:
+    """A one-shot timer that calls back in the event loop."""
 
     def __init__(self) -> None:
-        """Make it, in the event loop that it will run in. Raises OSError."""
+        """Create the timer in the running event loop. Raises OSError."""
         self._descriptor = _libc.timerfd_create(time.CLOCK_MONOTONIC, _TFD_NONBLOCK | _TFD_CLOEXEC)
         if self._descriptor < 0:
             raise _error()
         self._setting = (ctypes.c_long * 4)()
-        """struct itimerspec: the interval, which is none, and the instant."""
+        """A struct itimerspec: the repeat interval, which stays zero, and the expiry time."""
         self._callback: Callable[[], None] | None = None
-        asyncio.get_running_loop().add_reader(self._descriptor, self._ring)
+        asyncio.get_running_loop().add_reader(self._descriptor, self._expired)
 
-    def call_at(self, when: Instant, callback: Callable[[], None]) -> "Alarm":
-        """Call back then, and not when it was set for before. An instant that is past is now."""
+    def call_at(self, when: Instant, callback: Callable[[], None]) -> "PreciseTimer":
+        """Schedule `callback` at `when` (monotonic nanoseconds), replacing any earlier setting."""
         self._callback = callback
-        self._setting[2], self._setting[3] = divmod(max(when, 1), SECOND)  # 0 would be never
+        # 0 would disarm the timer.
+        self._setting[2], self._setting[3] = divmod(max(when, 1), SECOND)
         if _libc.timerfd_settime(self._descriptor, _TFD_TIMER_ABSTIME, self._setting, None) < 0:
             raise _error()
         return self
 
     def cancel(self) -> None:
-        """Do not call back. It may wake the loop all the same."""
+        """Cancel the callback. The timer may still wake the event loop."""
         self._callback = None
 
     def close(self) -> None:
-        """Give it back; it calls back no more."""
+        """Cancel the callback and close the timer."""
         self._callback = None
         asyncio.get_running_loop().remove_reader(self._descriptor)
         os.close(self._descriptor)
 
-    def _ring(self) -> None:
+    def _expired(self) -> None:
         try:
             os.read(self._descriptor, 8)
         except BlockingIOError:
-            return  # set anew since it rang
+            return  # The timer was set again after it expired.
         callback, self._callback = self._callback, None
         if callback is not None:
             callback()

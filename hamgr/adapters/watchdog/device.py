@@ -1,4 +1,4 @@
-"""One watchdog device of the kernel (watchdog-api.rst in its documentation, linux/watchdog.h)."""
+"""Access to a kernel watchdog device (watchdog-api.rst and linux/watchdog.h)."""
 
 import array
 import fcntl
@@ -16,36 +16,36 @@ _WDIOF_MAGICCLOSE = 0x0100
 _INFO = struct.Struct("=II32s")
 """struct watchdog_info: options, firmware version, identity."""
 FIRST = os.makedev(10, 130)
-"""/dev/watchdog: another way to the first of the devices."""
+"""The device number of /dev/watchdog, which is an alias of /dev/watchdog0."""
 SYSFS = Path("/sys")
 
 logger = logging.getLogger("hamgr.watchdog")
 
 
 class Device(Protocol):
-    """An open watchdog device: it counts since it was opened. All raise OSError."""
+    """An open, and therefore running, watchdog device. All methods can raise OSError."""
 
     identity: str
 
     def set_timeout(self, seconds: int) -> int:
-        """Have it reset the machine after so long without feeding; return what was granted."""
+        """Set the timeout, and return the number of seconds that the driver granted."""
 
     def feed(self) -> None:
-        """Start its timeout over."""
+        """Restart the timeout."""
 
     def close(self, *, stop: bool) -> None:
-        """Close it; with `stop` it counts no more, else the machine is reset."""
+        """Close the device. Unless `stop` is true, it keeps running and resets the machine."""
 
 
 class KernelDevice:
-    """One of the kernel."""
+    """A watchdog device of the kernel."""
 
     def __init__(self, path: str) -> None:
-        """Open it, which starts it, if it can be stopped again. Raises OSError."""
+        """Open and thereby start the device. Raises OSError, also if it could never be stopped."""
         if attribute(path, "nowayout") == "1":
             raise OSError(
-                "its driver was loaded with nowayout: it cannot be closed again, and "
-                "each stop of hamgr would reset the machine"
+                "its driver was loaded with nowayout, so every stop of hamgr would reset "
+                "the machine; load the driver with nowayout=0"
             )
         self._fd = os.open(path, os.O_WRONLY | os.O_CLOEXEC)
         self.identity = "unknown"
@@ -56,24 +56,24 @@ class KernelDevice:
             self.identity = name.split(b"\0")[0].decode(errors="replace")
             if not options & _WDIOF_MAGICCLOSE:
                 logger.warning(
-                    "%s (%s) stops whenever it is closed: it does not cover an agent "
-                    "that is killed",
+                    "watchdog %s (%s) stops whenever it is closed, so it cannot reset the "
+                    "machine after the agent is killed",
                     path,
                     self.identity,
                 )
 
     def set_timeout(self, seconds: int) -> int:
-        """As Device says. A driver may round."""
+        """Set the timeout, and return the granted seconds, which the driver may have rounded."""
         granted = array.array("i", [seconds])
         fcntl.ioctl(self._fd, _WDIOC_SETTIMEOUT, granted, True)
         return granted[0]
 
     def feed(self) -> None:
-        """As Device says. Any byte but the magic one."""
+        """Restart the timeout by writing a byte other than the magic "V"."""
         os.write(self._fd, b"\0")
 
     def close(self, *, stop: bool) -> None:
-        """As Device says."""
+        """Close the device, first writing the magic "V" if it should stop."""
         try:
             if stop:
                 os.write(self._fd, b"V")
@@ -85,7 +85,7 @@ Opener = Callable[[str], Device]
 
 
 def attribute(device: str, name: str) -> str:
-    """Return what sysfs says of a device (sysfs-class-watchdog), "" if nothing."""
+    """Return a sysfs attribute of a device (sysfs-class-watchdog), or "" if it is missing."""
     number = os.stat(device).st_rdev
     folder = (
         SYSFS / "class/watchdog/watchdog0"

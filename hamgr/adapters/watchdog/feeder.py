@@ -1,8 +1,7 @@
-"""Holds the device in a thread of its own, since a driver may wait for its hardware.
+"""The thread that operates the watchdog device, because a driver may block on its hardware.
 
-ipmi_watchdog, for one, asks a management controller for each feeding. The thread does only what it
-is told: no feeding of its own. It has the priority of the process's first thread: starved, it would
-reset the machine.
+For example, ipmi_watchdog contacts the management controller for each feed. The thread feeds only
+on request. It runs at the main thread's priority, because starving it would reset the machine.
 """
 
 import logging
@@ -17,7 +16,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from hamgr.adapters.watchdog.device import Device, Opener
-from hamgr.adapters.watchdog.orphan import Mark
+from hamgr.adapters.watchdog.orphan import MarkerFile
 from hamgr.model.types import SECOND, Duration, Instant
 from hamgr.ports import WatchdogStatus
 
@@ -27,49 +26,49 @@ logger = logging.getLogger("hamgr.watchdog")
 
 
 class Settings(Struct, frozen=True, kw_only=True):
-    """What the configuration says."""
+    """The [watchdog] settings."""
 
     device: str
     timeout: Duration
-    """Whole seconds: the kernel counts so."""
+    """The timeout in nanoseconds. It must be a whole number of seconds."""
 
 
-class Holder:
-    """The thread, what it can be told to do, and what of it the loop may look at."""
+class Feeder:
+    """A worker thread for the device. `open`, `feed` and `close` must run through `submit`."""
 
     def __init__(self, run_dir: Path, opens: Opener, clock: Callable[[], Instant]) -> None:
         self._run_dir, self._opens, self._clock = run_dir, opens, clock
-        self._held: tuple[Device, Mark] | None = None
+        self._held: tuple[Device, MarkerFile] | None = None
         self._settings: Settings | None = None
-        """By which it is held."""
+        """The settings with which the device was opened."""
         self._jobs: queue.SimpleQueue[Callable[[], None] | None] = queue.SimpleQueue()
         self._thread: threading.Thread | None = None
         self.facts = WatchdogStatus()
 
     def start(self) -> None:
-        """Start the thread, if it does not run: nothing of this is left for later."""
+        """Start the thread unless it is already running."""
         if self._thread is None:
             self._thread = threading.Thread(target=self._work, name="hamgr-watchdog", daemon=True)
             self._thread.start()
 
     def submit(self, job: Callable[[], None]) -> None:
-        """Have the thread do it, after all that it was told before."""
+        """Queue a job for the thread. Jobs run in order."""
         self._jobs.put(job)
 
     @property
     def idle(self) -> bool:
-        """Whether all that was submitted has at least begun."""
+        """Whether every submitted job has at least started."""
         return self._jobs.empty()
 
     def join(self) -> None:
-        """Wait for the end of all that was submitted, for a while, and end the thread."""
+        """Stop the thread, waiting up to CLOSES_WITHIN_S for the submitted jobs."""
         if self._thread is not None:
             self._jobs.put(None)
             self._thread.join(CLOSES_WITHIN_S)
             self._thread = None
 
     def open(self, settings: Settings) -> None:
-        """Job: hold the device with these settings, if it can be had."""
+        """Open the device with these settings. A failure is logged and recorded in `facts`."""
         if self._held is not None and settings == self._settings:
             return
         self.close()
@@ -79,7 +78,7 @@ class Holder:
             self._fails(settings.device, f"cannot be opened: {error.strerror or error}")
 
     def feed(self, until: Instant) -> None:
-        """Job: feed it, unless that instant has passed meanwhile."""
+        """Feed the device, unless the time `until` has passed while the job was queued."""
         if self._held is None or self._clock() >= until:
             return
         device, mark = self._held
@@ -89,27 +88,27 @@ class Holder:
         except OSError as error:
             self._held = None
             self._fails(self.facts.device, f"cannot be fed: {error}")
-            mark.let_be()
+            mark.close_and_keep()
             with suppress(OSError):
                 device.close(stop=False)
 
     def close(self) -> None:
-        """Job: stop it, nothing needs it any more."""
+        """Stop and close the device."""
         if self._held is None:
             return
         (device, mark), self._held = self._held, None
         try:
             device.close(stop=True)
         except OSError as error:
-            mark.let_be()
+            mark.close_and_keep()
             self._fails(self.facts.device, f"cannot be closed: {error}")
             return
         mark.erase()
         self.facts = replace(self.facts, held=False)
-        logger.info("%s is closed: nothing needs it", self.facts.device)
+        logger.info("watchdog %s is stopped because no group is active", self.facts.device)
 
     def _take(self, settings: Settings) -> None:
-        mark = Mark(self._run_dir, settings.device)
+        mark = MarkerFile(self._run_dir, settings.device)
         try:
             device = self._opens(settings.device)
             try:
@@ -125,16 +124,16 @@ class Holder:
             device=settings.device, identity=device.identity, timeout_s=granted, held=True
         )
         logger.info(
-            "%s (%s) is open: without feeding it resets this machine after %d s",
+            "watchdog %s (%s) is running and resets this machine if it is not fed for %d s",
             settings.device,
             device.identity,
             granted,
         )
 
-    def _fails(self, device: str, trouble: str) -> None:
-        if trouble != self.facts.error:
-            logger.error("%s %s", device, trouble)
-        self.facts = WatchdogStatus(device=device, error=trouble)
+    def _fails(self, device: str, error: str) -> None:
+        if error != self.facts.error:
+            logger.error("watchdog %s %s", device, error)
+        self.facts = WatchdogStatus(device=device, error=error)
 
     def _work(self) -> None:
         with suppress(OSError):
@@ -144,13 +143,13 @@ class Holder:
         while (job := self._jobs.get()) is not None:
             try:
                 job()
-            except Exception:  # a bug of ours, which must not starve what can still be fed
-                logger.exception("a bug of hamgr, in what holds the watchdog device")
+            except Exception:  # A bug in one job must not stop later feeds.
+                logger.exception("internal error in the watchdog thread; please report this bug")
 
 
 def _grant(device: Device, seconds: int) -> int:
-    """Set the timeout; return what was granted, which is not more. Raises OSError."""
+    """Set the timeout and return the granted seconds. Raises OSError if they exceed it."""
     granted = device.set_timeout(seconds)
     if granted > seconds:
-        raise OSError(f"it grants {granted} s, not {seconds}")
+        raise OSError(f"the driver set a timeout of {granted} s instead of {seconds} s")
     return granted

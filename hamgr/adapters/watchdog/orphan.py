@@ -1,7 +1,7 @@
-"""What is left of a holder that is gone: a device that counts, and a file that says so.
+"""Recovery of a watchdog device that a dead agent left running.
 
-The file is in the run directory from before the device is opened until it is closed in order. It
-holds the instant until which the device might be fed, as of the last feeding, and its path.
+A marker file exists in the run directory from before the device is opened until it has been
+stopped. It holds the time until which the device may be fed, and the device's path.
 """
 
 import logging
@@ -14,40 +14,40 @@ from hamgr.model.types import MILLISECOND, Duration, Instant
 
 MARKER = "watchdog"
 EVERY: Duration = 500 * MILLISECOND
-"""Between two feedings by who cleans up: half of the shortest timeout that there is."""
+"""The feed interval during a cleanup: half of the shortest possible timeout."""
 _INSTANT = "%020d\n"
 
 logger = logging.getLogger("hamgr.watchdog")
 
 
-class Mark:
-    """The file, written by who holds the device. In a directory in memory, as a rule."""
+class MarkerFile:
+    """The marker file, written by the process that holds the device."""
 
     def __init__(self, run_dir: Path, device: str) -> None:
-        """Raises OSError."""
+        """Create the file. Raises OSError."""
         self._path = run_dir / MARKER
         self._fd = os.open(self._path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, 0o600)
         os.write(self._fd, (_INSTANT % 0 + device).encode())
 
     def fed(self, until: Instant) -> None:
-        """It is fed now, and may be until then."""
+        """Record the time until which the device may be fed."""
         os.pwrite(self._fd, (_INSTANT % until).encode(), 0)
 
     def erase(self) -> None:
-        """It is closed."""
+        """Delete the file after the device has been stopped."""
         self._path.unlink(missing_ok=True)
-        self.let_be()
+        self.close_and_keep()
 
-    def let_be(self) -> None:
-        """It is left open."""
+    def close_and_keep(self) -> None:
+        """Close the file but keep it, because the device is still running."""
         os.close(self._fd)
 
 
 class Leftover:
-    """A device that a process which is gone has left counting, if there is one.
+    """The device that a dead agent left running, if there is one.
 
-    Who cleans up feeds it as long as the one who is gone might have, and stops it when nothing of
-    ours runs any more. What cannot be opened now is gone, or in other hands.
+    The cleanup feeds it for as long as that agent could have, and stops it once no service is
+    running. A device that cannot be opened is assumed to be gone or in use by another process.
     """
 
     def __init__(self, run_dir: Path, opens: Opener = KernelDevice) -> None:
@@ -60,7 +60,7 @@ class Leftover:
             self._until = int(until)
 
     def progress(self, now: Instant) -> None:
-        """Cleaning goes on."""
+        """Feed the device during the cleanup, if a feed is due and still allowed."""
         if not self.name or now >= self._until or now - self._fed < EVERY:
             return
         self._fed = now
@@ -71,7 +71,7 @@ class Leftover:
             self._give_up(error)
 
     def cleanup_done(self) -> None:
-        """Nothing of ours runs."""
+        """Stop the device, because the cleanup has verified that no service is running."""
         if not self.name:
             return
         try:
@@ -79,11 +79,11 @@ class Leftover:
         except OSError as error:
             self._give_up(error)
             return
-        logger.info("%s is closed: nothing of what it guarded runs", self.name)
+        logger.info("watchdog %s is stopped because the cleanup is complete", self.name)
         self._forget()
 
     def _give_up(self, error: OSError) -> None:
-        logger.warning("%s was left open, and cannot be had: %s", self.name, error)
+        logger.warning("watchdog %s was left running but cannot be used: %s", self.name, error)
         self._forget()
 
     def _forget(self) -> None:

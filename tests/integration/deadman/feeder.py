@@ -16,7 +16,7 @@ import time
 from pathlib import Path
 from typing import Any
 
-from hamgr.adapters.deadman import Promise, SwitchProcess
+from hamgr.adapters.deadman import DeadmanProcess, KillRule
 from hamgr.adapters.runtime.lock import RunLock
 
 
@@ -41,7 +41,7 @@ def deletion(cidr: str, interface: str) -> bytes:
 
 
 class Feeder:
-    def __init__(self, switch: SwitchProcess, promises: dict[str, Promise]) -> None:
+    def __init__(self, switch: DeadmanProcess, promises: dict[str, KillRule]) -> None:
         self.switch, self.promises = switch, promises
         self.over = asyncio.Event()
         self._commands = open(0, "rb", buffering=0, closefd=False)  # noqa: SIM115
@@ -57,7 +57,7 @@ class Feeder:
             return switch.set_deadline(0, 6, False)
         if command == "promise":
             group, after_ms, control_group = rest
-            self.promises[group] = Promise(int(after_ms * 1e6), (control_group,))
+            self.promises[group] = KillRule(int(after_ms * 1e6), (control_group,))
             return None
         if command == "facts":
             facts = switch.facts
@@ -86,20 +86,20 @@ async def main() -> None:
     run_dir, *groups = sys.argv[1:]
     lock = RunLock(Path(run_dir))
     lock.take()
-    old = lock.end_old_switch()
+    old = lock.stop_previous_deadman()
     vips: dict[str, list[tuple[str, str]]] = {}
     for text in groups:
         name, _, where = text.partition("=")
         cidr, _, interface = where.partition("@")
         vips.setdefault(name, []).append((cidr, interface))
-    promises: dict[str, Promise] = {}
-    switch = SwitchProcess(
+    promises: dict[str, KillRule] = {}
+    switch = DeadmanProcess(
         list(vips),
         lambda event: say(event=repr(event)),
         run_dir=lock.path.parent,
         lock_fd=lock.fileno(),
         on_death=lambda reason: say(death=reason),
-        promise=lambda group: promises.get(group, Promise()),
+        promise=lambda group: promises.get(group, KillRule()),
     )
     for name, addresses in vips.items():
         switch.load(name, tuple(deletion(*address) for address in addresses))

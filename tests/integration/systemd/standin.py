@@ -14,7 +14,7 @@ import sys
 import time
 from pathlib import Path
 
-from hamgr.adapters.deadman import Promise, SwitchProcess
+from hamgr.adapters.deadman import DeadmanProcess, KillRule
 from hamgr.adapters.process import cgroup
 from hamgr.adapters.process.client import CommandRunner, cgroup_name
 from hamgr.adapters.runtime.lock import RunLock
@@ -42,10 +42,10 @@ async def agent() -> None:
     notifier = Notifier()
     lock = RunLock(RUN)
     lock.take()
-    lock.end_old_switch()
+    lock.stop_previous_deadman()
     logger.info("%s", become_realtime())
-    promise = Promise(200_000_000, (f"{cgroup.current()}/{cgroup_name('crm')}",))
-    switch = SwitchProcess(
+    promise = KillRule(200_000_000, (f"{cgroup.current()}/{cgroup_name('crm')}",))
+    switch = DeadmanProcess(
         ["crm"],
         lambda event: None,
         run_dir=RUN,
@@ -79,7 +79,7 @@ async def agent() -> None:
 def cleanup() -> None:
     time.sleep(1)
     there = has_vip()
-    old = RunLock(RUN).end_old_switch()
+    old = RunLock(RUN).stop_previous_deadman()
     logger.info("cleanup found the address: %s, a switch: %s", there, bool(old))
 
 

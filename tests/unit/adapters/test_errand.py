@@ -3,7 +3,7 @@
 import asyncio
 import time
 
-from hamgr.adapters.runtime.periodic import Errand
+from hamgr.adapters.runtime.periodic import PeriodicTask
 
 EVERY_S = 0.1
 
@@ -14,7 +14,7 @@ def runs(occasions_s: tuple[float, ...], for_s: float) -> list[float]:
 
     async def story() -> None:
         began = time.monotonic()
-        errand = Errand(EVERY_S, lambda: ran.append(time.monotonic() - began))
+        errand = PeriodicTask(EVERY_S, lambda: ran.append(time.monotonic() - began))
         errand.start()
         for at in occasions_s:
             await asyncio.sleep(began + at - time.monotonic())

@@ -13,13 +13,13 @@ import pytest
 
 from hamgr import deadman
 from hamgr.adapters.runtime import realtime
-from hamgr.adapters.runtime.realtime import Garbage
+from hamgr.adapters.runtime.realtime import ManualCollector
 
 ROOT = Path(__file__).resolve().parents[3]
 
 PROGRAM = """
 import json, os, re, resource, subprocess, sys, threading
-from hamgr.adapters.realtime import become_realtime
+from hamgr.adapters.runtime.realtime import become_realtime
 got = become_realtime()
 status = open("/proc/self/status").read()
 def kib(field): return int(re.search(field + r":\\s+(\\d+)", status)[1])
@@ -101,7 +101,7 @@ def test_the_switch_goes_first():
 
 @pytest.fixture
 def garbage():
-    before, made = list(gc.callbacks), Garbage()
+    before, made = list(gc.callbacks), ManualCollector()
     made.settle()
     yield made
     gc.callbacks[:] = before
@@ -109,7 +109,7 @@ def garbage():
     gc.enable()
 
 
-def collections(garbage: Garbage, since: int, until: int) -> int:
+def collections(garbage: ManualCollector, since: int, until: int) -> int:
     """How many collections overlapped this time."""
     return sum(began < until and ended > since for began, ended in garbage.collections)
 

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from hamgr.adapters.store import DirectoryStore, StoreError, this_boot
+from hamgr.adapters.store import DirectoryStore, StoreError, current_boot_id
 
 ROOT = Path(__file__).resolve().parents[3]
 
@@ -47,16 +47,16 @@ def test_facts_and_maintenance_outlive_the_agent(tmp_path):
 def test_with_a_maintenance_the_addresses_are_kept_that_the_group_had(tmp_path):
     DirectoryStore(tmp_path, {"crm": ("10.0.0.100",)}).save_maintenance("crm", 4, True)
     store = DirectoryStore(tmp_path, {"crm": ("10.0.0.101",), "web": ("10.0.0.102",)})
-    assert store.kept_vips() == {"crm": ("10.0.0.100",)}
+    assert store.maintenance_vips() == {"crm": ("10.0.0.100",)}
     store.save_maintenance("web", 5, True)
     store.save_maintenance("crm", 4, False)
-    assert DirectoryStore(tmp_path).kept_vips() == {"web": ("10.0.0.102",)}
+    assert DirectoryStore(tmp_path).maintenance_vips() == {"web": ("10.0.0.102",)}
 
 
 def test_a_maintenance_that_was_kept_without_addresses_is_read(tmp_path):
     (tmp_path / "maintenance.json").write_text('{"groups": {"crm": 4}}')
     store = DirectoryStore(tmp_path)
-    assert store.maintenance() == {"crm": 4} and store.kept_vips() == {"crm": ()}
+    assert store.maintenance() == {"crm": 4} and store.maintenance_vips() == {"crm": ()}
 
 
 @pytest.mark.parametrize("name", ["incarnation.json", "facts.json", "maintenance.json"])
@@ -142,4 +142,4 @@ def test_a_boot_in_between_is_noticed(tmp_path):
 
 
 def test_this_boot_is_named_alike_as_long_as_it_lasts():
-    assert this_boot() == this_boot() != ""
+    assert current_boot_id() == current_boot_id() != ""

@@ -78,7 +78,7 @@ def test_what_is_not_ours_is_counted_by_reason() -> None:
                 "dropped.cluster": 1,
                 "received": 1,
             }
-            assert both.node["n2"].dropped_lately() == {
+            assert both.node["n2"].recent_drops() == {
                 "source": 1,
                 "foreign.n1": 2,
                 "mac.n1": 2,
@@ -103,7 +103,7 @@ def test_a_replay_is_counted_and_the_copy_over_another_ring_is_none() -> None:
                     sock.sendto(WIRE.encode(said, "n2"), (both.addresses["n2"][1], both.port))
                     await both.inbox["n2"].next()
             assert both.node["n2"].counters() == {"received": 7, "repeated": 3}
-            assert both.node["n2"].dropped_lately() == {"repeated.n1": 3}
+            assert both.node["n2"].recent_drops() == {"repeated.n1": 3}
 
     asyncio.run(story())
 
@@ -140,7 +140,7 @@ def test_what_is_lost_on_a_ring_is_counted_by_the_gaps_in_its_numbers() -> None:
             assert lost() == {"lost.n1.0": 4, "lost.n1.1": 6}
             await says(14 + OUTAGE + 1, 1)
             assert lost()["lost.n1.1"] == 6 + OUTAGE
-            assert both.node["n2"].rings_lately() == {
+            assert both.node["n2"].recent_ring_counts() == {
                 "heard.n1.0": 7,
                 "lost.n1.0": 4,
                 "heard.n1.1": 3,
@@ -197,10 +197,10 @@ def test_what_was_dropped_is_told_for_a_minute(monkeypatch: pytest.MonkeyPatch) 
                     sock.sendto(b"noise", (target, both.port))
                 both.node["n1"].send("n2", heartbeat("n1"))
                 await both.inbox["n2"].next()
-                assert both.node["n2"].dropped_lately().get("foreign.n1") == told
+                assert both.node["n2"].recent_drops().get("foreign.n1") == told
                 clock += 31 * SECOND if told == 1 else 60 * SECOND
             clock += 60 * SECOND
-            assert both.node["n2"].dropped_lately() == {}
+            assert both.node["n2"].recent_drops() == {}
             assert both.node["n2"].counters()["dropped.foreign"] == 3
 
     asyncio.run(story())

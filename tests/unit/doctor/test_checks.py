@@ -579,7 +579,7 @@ CASES: list[tuple[str, dict[str, Any], Severity, str, str]] = [
     ),
     (
         "real time",
-        {"agent": process(realtime="ordinary (Operation not permitted)")},
+        {"agent": process(is_realtime=False, realtime="ordinary (Operation not permitted)")},
         WARNING,
         "agent",
         "no real-time priority: ordinary (Operation not permitted)",

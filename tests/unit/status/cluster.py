@@ -106,6 +106,7 @@ def status(view: Snapshot | None = None, **changes: Any) -> AgentStatus:
             version="0.1.0",
             started_ago_s=86400.0,
             phase="running",
+            is_realtime=True,
             realtime="SCHED_RR 40",
             memory_locked=True,
             worst_lateness_ms=6.3,
