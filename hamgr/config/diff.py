@@ -96,7 +96,7 @@ def moved_services(old: Config, new: Config) -> tuple[ConfigIssue, ...]:
         identity: (group.nodes, name, service.name)
         for name, group in old.group.items()
         for service in removed_services(group, new.group.get(name))
-        if (identity := _identity(service))
+        if (identity := _identity(service)) is not None
         and _is_unique(identity, old)
         and _is_unique(identity, new)
     }

@@ -265,6 +265,7 @@ def test_invalid_attribute_is_rejected(node: str, name: str, value: str, reason:
     assert n1.names() == ("n1", CLUSTER_RECORD) and n1.of("n1") == {"disk": "ssd"}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "count, size, reason",
     [
