@@ -13,7 +13,7 @@ import click
 import pytest
 from click.testing import CliRunner
 
-from hamgr.client.agent import SOCKET
+from hamgr.control import SOCKET
 
 Agent = Callable[[bytes], Path]
 REQUEST_FILE = "request"

@@ -259,7 +259,7 @@ def test_what_cannot_be_applied_is_refused_and_nothing_happens(scene: Scene) -> 
         (
             text.replace('interface = "ring1"', 'interface = "nowhere"'),
             REFUSED,
-            "this node rejected it: app: ",
+            "this node cannot use the configuration: app: ",
         ),
     ):
         came = apply(lab, bad)

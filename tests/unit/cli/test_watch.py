@@ -17,7 +17,7 @@ import pytest
 from rich.text import Text
 
 from hamgr.cli.screen import fit
-from hamgr.client.agent import SOCKET
+from hamgr.control import SOCKET
 from tests.support.fake_agent import Agent
 from tests.support.netns import interrupts
 from tests.unit.status import cluster
