@@ -174,14 +174,16 @@ def test_any_driver_gets_notifications_topology_and_replay(
         async with running(load_config(tmp_path, "promotable = true"), tmp_path) as node:
             nodes = ("n1", "n2")
             node.manager.set_topology_source(lambda: ClusterTopology(nodes=nodes, online=nodes))
-            node.manager.tell(NotifyReplicas(group="web", node="n2", action="promote", epoch=2))
+            node.manager.notify_replicas(
+                NotifyReplicas(group="web", node="n2", action="promote", epoch=2)
+            )
             node.attributes.set("n1", "disk", "ssd", Lifetime.FOREVER)
             expected = [
                 ServiceScored(group="web", service="shop", score=2),
                 AttributeChanged(name="disk", value="ssd"),
             ]
             assert node.posted() == expected
-            node.manager.retell()
+            node.manager.repost_state()
             assert node.posted() == expected
             result = await node.run("promote")
             assert not result.ok and "RuntimeError" in result.reason
