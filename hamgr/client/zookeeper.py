@@ -14,7 +14,7 @@ import msgspec
 from kazoo.exceptions import BadVersionError, KazooException, NoAuthError, NoNodeError
 
 from hamgr.adapters.fence.last_tests import record_of
-from hamgr.adapters.zookeeper import Happened, NotAnswered, NotSent, Tree, connected
+from hamgr.adapters.zookeeper import NotAnswered, NotSent, TimedHistoryEntry, Tree, connected
 from hamgr.client.agent import Progress
 from hamgr.config.schema import Config
 from hamgr.config.wiring import zookeeper_access
@@ -61,7 +61,7 @@ def nodes_by_mac(sessions: Mapping[NodeName, Sequence[str]]) -> dict[str, NodeNa
     return {mac: node for node, macs in sessions.items() for mac in macs}
 
 
-def read_history(config: Config, limit: int) -> list[Happened]:
+def read_history(config: Config, limit: int) -> list[TimedHistoryEntry]:
     """Return the newest `limit` history records, oldest first."""
     return _with_tree(config, lambda tree: tree.history(limit))
 

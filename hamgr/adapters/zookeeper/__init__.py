@@ -1,21 +1,21 @@
-"""The records in ZooKeeper: `ZooKeeper` follows and writes them, `connected` looks once."""
+"""Access to the cluster's records: `ZooKeeper` for the agent, `connected` for commands."""
 
-from hamgr.adapters.zookeeper.access import OPEN, Access, AccessError, tls_in_words
+from hamgr.adapters.zookeeper.access import OPEN, Access, AccessError, describe_tls_error
 from hamgr.adapters.zookeeper.client import NotSent
 from hamgr.adapters.zookeeper.coordinator import ZooKeeper
 from hamgr.adapters.zookeeper.session import NotAnswered, deadline_for
-from hamgr.adapters.zookeeper.tree import Happened, Tree, connected
+from hamgr.adapters.zookeeper.tree import TimedHistoryEntry, Tree, connected
 
 __all__ = [
     "OPEN",
     "Access",
     "AccessError",
-    "Happened",
+    "TimedHistoryEntry",
     "NotAnswered",
     "NotSent",
     "Tree",
     "ZooKeeper",
     "connected",
     "deadline_for",
-    "tls_in_words",
+    "describe_tls_error",
 ]

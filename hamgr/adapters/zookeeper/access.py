@@ -1,4 +1,4 @@
-"""How a client shows itself to ZooKeeper's servers, what it demands of them, and who may write."""
+"""TLS, SASL and ACL settings for ZooKeeper, and messages for connection failures."""
 
 import ssl
 from collections.abc import Callable
@@ -9,45 +9,45 @@ from kazoo.exceptions import AuthFailedError, SASLException, SessionClosedRequir
 from kazoo.security import ACL, make_acl
 
 REFUSALS = (AuthFailedError, SASLException, SessionClosedRequireSaslError)
-"""What kazoo raises when a server does not take us for who we say we are."""
+"""The exceptions that kazoo raises when a server rejects the login."""
 
 
 CLOSED = (ConnectionResetError, BrokenPipeError, ssl.SSLEOFError)
-"""What a connection raises that the other side has closed, TLS or not."""
+"""The exceptions for a connection that the server has closed, with or without TLS."""
 
 
 class HandshakeError(Exception):
-    """No TLS came about; the cause says why. No OSError, of which kazoo keeps the bare words."""
+    """The TLS handshake failed. It is not an OSError, because kazoo would discard the cause."""
 
 
 class AccessError(Exception):
-    """A file of ours cannot be used; the message names it, the fault and the remedy."""
+    """A local certificate, key or password file is unusable. The message gives the remedy."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class Access:
-    """What the configuration says of it.
+    """The security settings of a ZooKeeper client.
 
-    The functions read files, each time anew: what is renewed there is used from the next connection
-    on. They run in kazoo's thread, and raise AccessError.
+    The functions read their files at each call, so a renewed file is used for the next connection.
+    They run in kazoo's thread and raise AccessError.
     """
 
     tls: Callable[[], ssl.SSLContext] | None = None
-    """Gives what servers are verified by and this node's certificate; None: no TLS."""
+    """Returns the TLS context. None disables TLS."""
     user: str = ""
-    """For SASL (DIGEST-MD5); empty: none."""
+    """The SASL (DIGEST-MD5) user name. Empty disables SASL."""
     password: Callable[[], str] = str
     set_acls: bool = False
-    """Everything that is made can be written by the user alone."""
+    """If true, only `user` may write the znodes that this client creates."""
 
     def acl(self) -> list[ACL] | None:
-        """Return the access list of the cluster's records; None: they are anybody's."""
+        """Return the ACL for the cluster's znodes, or None for ZooKeeper's open default."""
         if not self.set_acls:
             return None
         return [make_acl("sasl", self.user, all=True), make_acl("world", "anyone", read=True)]
 
     def sasl(self) -> dict[str, Any] | None:
-        """Return kazoo's options for SASL. Raises AccessError without a password."""
+        """Return kazoo's SASL options. Raises AccessError if the password cannot be read."""
         if not self.user:
             return None
         return {"mechanism": "DIGEST-MD5", "username": self.user, "password": self.password()}
@@ -60,48 +60,48 @@ class Access:
 
 
 OPEN = Access()
-"""As ZooKeeper is without configuration: anybody may come, and write."""
+"""The settings for a ZooKeeper without TLS, authentication or ACLs."""
 
 
-def in_words(error: BaseException, access: Access) -> str:
-    """Return what a server, or a file of ours, refuses and what to do; empty if it is no refusal.
+def describe_refusal(error: BaseException, access: Access) -> str:
+    """Describe why a connection was refused, with a remedy. Return "" for other errors.
 
-    It is said of the server, except where a file is at fault.
+    Except for an AccessError, the text continues a sentence that begins with the server's name.
     """
     cause = error.__cause__ or error.__context__
     match error:
         case HandshakeError():
-            return tls_in_words(cause)
+            return describe_tls_error(cause)
         case SessionClosedRequireSaslError() if not access.user:
-            return "lets nobody in without SASL: set user and password_file in [zookeeper]"
+            return "requires SASL; set user and password_file in [zookeeper]"
         case SASLException():
-            return "has no users for SASL: it must be started with a JAAS file (docs/zookeeper.md)"
+            return "has no SASL users; start it with a JAAS file (docs/how-to/secure-zookeeper.md)"
         case AuthFailedError() | SessionClosedRequireSaslError():
             return (
-                f"does not let user {access.user} in: password_file must hold the password "
-                "that the server has for this user"
+                f"rejects the login of user {access.user}; make sure that password_file holds "
+                "the password that is set on the server"
             )
         case AccessError():
             return str(error)
         case _ if cause is None or isinstance(cause, CLOSED):
-            wants = "does not accept cert_file" if access.tls else "wants TLS (ca_file)"
-            return f"closes the connection before it answers: it has no quorum, or {wants}"
+            cause_text = "rejects cert_file" if access.tls else "requires TLS (ca_file)"
+            return f"closed the connection; it has no quorum yet, or it {cause_text}"
         case _ if isinstance(cause, ssl.SSLError):
-            return tls_in_words(cause)
+            return describe_tls_error(cause)
     return ""
 
 
-def tls_in_words(error: BaseException | None) -> str:
-    """Tell whose certificate it is that the other side does not accept."""
+def describe_tls_error(error: BaseException | None) -> str:
+    """Describe a TLS failure, naming the side whose certificate was rejected."""
     if isinstance(error, ssl.SSLCertVerificationError):
         return (
-            f"shows a certificate that does not hold ({error.verify_message}): ca_file must "
-            "have its signer, and it must name the server as the configuration does"
+            f"presents a certificate that cannot be verified ({error.verify_message}); ca_file "
+            "must contain its CA, and it must contain the server name used in the configuration"
         )
     if isinstance(error, ssl.SSLError) and "ALERT" in (error.reason or ""):
         alert = str(error.reason).partition("ALERT_")[2].replace("_", " ").lower()
         return (
             f"does not accept this node's certificate ({alert}): cert_file must be valid, and "
-            "signed by whom the server trusts"
+            "signed by a CA that the server trusts"
         )
-    return f"does not speak TLS ({error}): its secureClientPort must be in the configuration"
+    return f"does not use TLS on this port ({error}); configure the server's secureClientPort"

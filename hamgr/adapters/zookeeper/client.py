@@ -1,18 +1,13 @@
-"""kazoo without its surprises: one thread, one order, nothing queued, nothing sent late.
+"""Subclasses of kazoo's client and handler with stricter ordering and timeouts.
 
-What is changed, and why:
-
-- kazoo (since 2.7) keeps requests while it has no connection and sends them when it has one
-  again. Here they are refused, and the check is atomic with the loss of the connection.
-- kazoo runs callbacks in two more threads, so that an answer can overtake the event that came
-  before it. Here answers, watches and changes of state all go to the event loop, in the order
-  in which the connection's thread met them.
-- A dead server is noticed by the kernel too (TCP_USER_TIMEOUT); a connection attempt may not last
-  as long as a session; and what a closed connection has not sent yet is thrown away (SO_LINGER 0)
-  instead of reaching a server that comes back.
-- With TLS, kazoo trusts whom the operating system trusts as well, and waits for the kernel to
-  announce an answer that TLS has decrypted along with the one before. Here ca_file alone counts,
-  and such an answer is read at once.
+- kazoo 2.7 and later queue requests while disconnected and send them after reconnecting. This
+  client refuses them, atomically with the loss of the connection.
+- kazoo runs callbacks in two extra threads, so a response can overtake an earlier event. Here,
+  responses, watches and state changes all reach the event loop in their original order.
+- TCP_USER_TIMEOUT detects a dead server, connection attempts have a short timeout, and SO_LINGER 0
+  discards unsent data so that it cannot reach a server later.
+- With TLS, kazoo also trusts the system's CAs, and can leave a decrypted response unread in the TLS
+  buffer. This client trusts only ca_file and reads buffered data immediately.
 """
 
 import asyncio
@@ -31,15 +26,15 @@ from kazoo.protocol.serialization import GetData
 from kazoo.protocol.states import KeeperState
 
 from hamgr.adapters.zookeeper.access import OPEN, Access, HandshakeError
-from hamgr.adapters.zookeeper.connection import TamedConnection
+from hamgr.adapters.zookeeper.connection import LoginConnection
 
 
 class NotSent(ConnectionError):
-    """The request was never sent, since no connection was there."""
+    """The request was not sent because there was no connection."""
 
 
 class _LoopQueue:
-    """Where kazoo puts callbacks: they run in the event loop, in order."""
+    """A replacement for kazoo's callback queues that runs callbacks in the event loop."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self._loop = loop
@@ -53,24 +48,24 @@ class _LoopQueue:
 
 
 class LoopHandler(SequentialThreadingHandler):  # type: ignore[misc]  # kazoo has no types
-    """kazoo's handler (its plug-in point for threads, queues and sockets) for an asyncio loop."""
+    """A kazoo handler that delivers callbacks to an asyncio loop and creates the sockets."""
 
     running = True
 
     def __init__(
-        self, loop: asyncio.AbstractEventLoop, patience_s: float, access: Access = OPEN
+        self, loop: asyncio.AbstractEventLoop, timeout_s: float, access: Access = OPEN
     ) -> None:
         super().__init__()
         self.completion_queue = self.callback_queue = _LoopQueue(loop)
-        self._patience_s = patience_s
+        self._timeout_s = timeout_s
         self._access = access
         self._connection: socket.socket | None = None
 
     def start(self) -> None:
-        """Start no worker threads: the loop does their work."""
+        """Do nothing, because the event loop replaces kazoo's worker threads."""
 
     def stop(self) -> None:
-        """Stop nothing, see `start`."""
+        """Do nothing, because there are no worker threads."""
 
     def dispatch_callback(self, callback: Any) -> None:
         """Run a watch callback in the loop."""
@@ -79,14 +74,14 @@ class LoopHandler(SequentialThreadingHandler):  # type: ignore[misc]  # kazoo ha
     def create_connection(
         self, address: tuple[str, int], *, hostname: str, timeout: float, **_: Any
     ) -> socket.socket:
-        """Connect within the patience; unsent and unacknowledged data do not outlive it.
+        """Open a connection, with TLS if configured. kazoo's own TLS options are ignored.
 
-        Raises OSError, HandshakeError and AccessError. kazoo's own options for TLS are not used.
+        Raises OSError, HandshakeError or AccessError.
         """
         context = self._access.tls() if self._access.tls is not None else None
-        patience = min(timeout, self._patience_s)
-        sock: socket.socket = super().create_connection(address, timeout=patience)
-        sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, int(self._patience_s * 1000))
+        connect_timeout = min(timeout, self._timeout_s)
+        sock: socket.socket = super().create_connection(address, timeout=connect_timeout)
+        sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, int(self._timeout_s * 1000))
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
         if context is not None:
             sock = _encrypted(sock, context, hostname)
@@ -94,19 +89,21 @@ class LoopHandler(SequentialThreadingHandler):  # type: ignore[misc]  # kazoo ha
         return sock
 
     def select(self, readable: Sequence[Any], *others: Any, **options: Any) -> Any:
-        """Wait until a socket is ready; one with decrypted data is so at once."""
-        decrypted = [one for one in readable if isinstance(one, ssl.SSLSocket) and one.pending()]
+        """Wait until a socket is ready. A TLS socket with buffered data counts as readable."""
+        decrypted = [
+            sock for sock in readable if isinstance(sock, ssl.SSLSocket) and sock.pending()
+        ]
         if not decrypted:
             return super().select(readable, *others, **options)
-        rest = [one for one in readable if one not in decrypted]
+        rest = [sock for sock in readable if sock not in decrypted]
         ready, *more = super().select(rest, [], [], 0)
         return decrypted + ready, *more
 
     def cut(self) -> None:
-        """Break the connection, whatever its thread waits for."""
+        """Shut the connection down, which unblocks kazoo's connection thread."""
         if self._connection is not None:
-            with contextlib.suppress(OSError):  # broken already, which is all that is wanted
-                # Not SSLSocket.shutdown: that ends the decryption under the thread that reads.
+            with contextlib.suppress(OSError):  # It may already be closed.
+                # SSLSocket.shutdown would drop the TLS state while the other thread is reading.
                 socket.socket.shutdown(self._connection, socket.SHUT_RDWR)
 
 
@@ -128,8 +125,8 @@ class _GetBytes(GetData):  # type: ignore[misc]  # kazoo has no types
         return data or b"", stat
 
 
-class TamedClient(KazooClient):  # type: ignore[misc]  # kazoo has no types
-    """A KazooClient that refuses requests while it has no connection, or is not let in yet."""
+class StrictClient(KazooClient):  # type: ignore[misc]  # kazoo has no types
+    """A KazooClient that refuses requests until it is connected and authenticated."""
 
     def __init__(
         self,
@@ -139,21 +136,21 @@ class TamedClient(KazooClient):  # type: ignore[misc]  # kazoo has no types
         failed: Callable[[str, str], None],
         **options: Any,
     ) -> None:
-        """`failed` is told which server does not let us in, and why; in the handler's loop."""
+        """`failed(server, reason)` is called in the event loop after each refused connection."""
         self._gate = threading.RLock()
         self._introducing = False
         super().__init__(handler=handler, default_acl=access.acl(), **options)
-        self._connection = TamedConnection(
+        self._connection = LoginConnection(
             self,
             access,
-            lambda *word: handler.completion_queue.put(functools.partial(failed, *word)),
+            lambda *arguments: handler.completion_queue.put(functools.partial(failed, *arguments)),
             retry_sleeper=self._conn_retry.copy(),
             logger=self.logger,
         )
 
     @contextlib.contextmanager
     def unannounced(self) -> Iterator[None]:
-        """Tell of the connection that is made inside only when it is through."""
+        """Delay the CONNECTED state until the enclosed block, which logs in, has succeeded."""
         self._introducing = True
         try:
             yield
@@ -171,7 +168,7 @@ class TamedClient(KazooClient):  # type: ignore[misc]  # kazoo has no types
             return super()._call(request, result)
 
     def _session_callback(self, state: Any) -> None:
-        """Change state. Under the gate, so that no request slips in behind the lost connection."""
+        """Change state under the lock, so that no request is queued after a disconnect."""
         with self._gate:
             if not (self._introducing and state == KeeperState.CONNECTED):
                 super()._session_callback(state)

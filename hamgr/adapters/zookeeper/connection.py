@@ -1,9 +1,8 @@
-"""kazoo's connection, that counts as one only when the server has let us in.
+"""A kazoo connection handler that reports success only after the server accepts the login.
 
-kazoo says CONNECTED before it logs in, and a server that wants a login may say so at the first
-request only; both would be told as an ensemble that comes and goes. kazoo ends for good at the
-first server that refuses a login, and dies of errors it does not expect, where the next server may
-have the right password already. And it says why to its log alone.
+kazoo reports CONNECTED before it logs in, although a server may refuse the first request. It also
+stops permanently after one refused login, although the next server may accept the password, and it
+only logs the reason. This handler tries the next server and reports each refusal.
 """
 
 from collections.abc import Callable
@@ -13,31 +12,38 @@ from kazoo.exceptions import ConnectionDropped, SASLException
 from kazoo.protocol.connection import ConnectionHandler
 from kazoo.protocol.serialization import SASL, Exists
 
-from hamgr.adapters.zookeeper.access import REFUSALS, Access, AccessError, HandshakeError, in_words
+from hamgr.adapters.zookeeper.access import (
+    REFUSALS,
+    Access,
+    AccessError,
+    HandshakeError,
+    describe_refusal,
+)
 
 _SASL_STEPS = 3
-"""Of a login by DIGEST-MD5 (RFC 2831, section 2.1). A server without users answers each with
-nothing, and kazoo would go on with it for ever."""
+"""The number of steps of a DIGEST-MD5 login (RFC 2831, section 2.1). A server without SASL users
+sends empty replies, which kazoo would answer forever.
+"""
 
 
-class TamedConnection(ConnectionHandler):  # type: ignore[misc]  # kazoo has no types
-    """Goes from server to server until one lets us in; runs in kazoo's thread."""
+class LoginConnection(ConnectionHandler):  # type: ignore[misc]  # kazoo has no types
+    """Tries the servers in turn until one accepts the login. Runs in kazoo's thread."""
 
     def __init__(
         self, client: Any, access: Access, failed: Callable[[str, str], None], **options: Any
     ) -> None:
-        """`failed` is told which server did not let us in, and why; empty: it does not answer.
+        """`failed(server, reason)` is called in kazoo's thread after each failed attempt.
 
-        In kazoo's thread, and once an attempt.
+        The reason is empty if the server did not answer.
         """
         super().__init__(client, **options)
         self._access = access
         self._failed = failed
 
     def _connect(self, host: str, hostip: str, port: int) -> Any:
-        """Connect and log in. Raises ConnectionDropped, upon which the next server is tried.
+        """Connect and log in. Raises ConnectionDropped, which makes kazoo try the next server.
 
-        kazoo raises RuntimeError for an answer to another request than the one before.
+        RuntimeError is caught because kazoo raises it for a response with an unexpected id.
         """
         server = f"{f'[{host}]' if ':' in host else host}:{port}"
         try:
@@ -47,7 +53,7 @@ class TamedConnection(ConnectionHandler):  # type: ignore[misc]  # kazoo has no 
                 self._invoke(timeouts[1] / 1000, Exists("/", None), xid=1)  # milliseconds
                 return timeouts
         except (ConnectionDropped, HandshakeError, AccessError, RuntimeError, *REFUSALS) as error:
-            reason = in_words(error, self._access)
+            reason = describe_refusal(error, self._access)
             if reason and not isinstance(error, AccessError):
                 reason = f"{server} {reason}"
             self._failed(server, reason)
@@ -58,5 +64,5 @@ class TamedConnection(ConnectionHandler):  # type: ignore[misc]  # kazoo has no 
 
     def _submit(self, request: Any, timeout: float, xid: int | None = None) -> Any:
         if isinstance(request, SASL) and xid is not None and xid > _SASL_STEPS:
-            raise SASLException("the server offers nothing")
+            raise SASLException("the server does not complete the SASL exchange")
         return super()._submit(request, timeout, xid)

@@ -1,12 +1,10 @@
-"""Follows the records in ZooKeeper, and writes them: the port Coordinator.
+"""Watches and writes the cluster's records in ZooKeeper. Implements the Coordinator port.
 
-Three folders are watched for what appears in them, and every record for its changes; a record
-that is missing needs no watch, since its folder tells when it appears. Watches do not outlive a
-connection: after each one everything is read again, and told again.
+Three parent znodes are watched for new children, and each existing record for changes. Watches do
+not survive a connection, so all records are read and posted again after each reconnect.
 
-What a reader may rely on: a new session is made by a write that its server has seen, and a
-connection that continues a session is refused by servers that are behind it, so nothing older
-is read than was read before (ZooKeeper's single system image).
+Reads never go back in time. A server that lags behind refuses to continue a session, and a new
+session begins with a write that its server has seen (ZooKeeper's single system image).
 """
 
 import asyncio
@@ -28,10 +26,16 @@ from kazoo.exceptions import (
 from hamgr.adapters.zookeeper.access import OPEN, Access
 from hamgr.adapters.zookeeper.client import NotSent
 from hamgr.adapters.zookeeper.permission import DENIED, Permission
-from hamgr.adapters.zookeeper.presence import Announcing
+from hamgr.adapters.zookeeper.presence import SessionRecord
 from hamgr.adapters.zookeeper.session import DEADLINE_S, NotAnswered, Session
-from hamgr.adapters.zookeeper.shared_records import Board, Owner
-from hamgr.adapters.zookeeper.tree import ATTRIBUTES, FENCE_TESTS, Happened, Tree, read_of
+from hamgr.adapters.zookeeper.shared_records import Owner, SharedRecords
+from hamgr.adapters.zookeeper.tree import (
+    ATTRIBUTES,
+    FENCE_TESTS,
+    TimedHistoryEntry,
+    Tree,
+    decode_read,
+)
 from hamgr.model.codec import encode
 from hamgr.model.effects import Op, Write
 from hamgr.model.events import RecordRead, WriteAnswered, ZooKeeperChanged
@@ -43,13 +47,13 @@ log = logging.getLogger(__name__)
 
 SESSION_TIMEOUT_S = 4.0
 READ_AGAIN_S = 0.2
-"""Before a read that was not answered is repeated, while the connection lasts."""
+"""The delay before an unanswered read is retried on the same connection."""
 
 _WATCHED = (ROOT, MEMBERS, REQUESTS)
 _FIXED = (ROOT, LEADER, PLAN, CONFIG)
 _CONFLICT = (BadVersionError, NoNodeError, NodeExistsError, NotEmptyError)
 _BYSTANDERS = (RolledBackError, RuntimeInconsistency)
-"""What a failed transaction says of the operations that did not fail themselves."""
+"""The results of the other operations in a transaction in which one operation failed."""
 
 
 class ZooKeeper:
@@ -70,14 +74,14 @@ class ZooKeeper:
         attributes: Owner | None = None,
         fence_tests: Owner | None = None,
     ) -> None:
-        """`nodes` are those whose seats are told of even while they are missing.
+        """`hosts` are "host:port" strings. Raises ValueError if `cluster` is not a valid znode
+        name.
 
-        `macs` gives the MACs with which this node answers for VIPs, for the record of its session.
-        `attributes` owns the records of nodes' attributes, `fence_tests` those of fence tests.
-
-        `hosts` are "host:port". Raises ValueError if the cluster's name cannot be a path.
+        The member records of `nodes` are posted even if they do not exist. `macs` returns this
+        node's MAC addresses for its session record. `attributes` and `fence_tests` manage the
+        shared records of node attributes and fence tests.
         """
-        self._seats = tuple(member_path(name) for name in nodes)
+        self._member_paths = tuple(member_path(name) for name in nodes)
         self._post = post
         self._session_timeout_s = session_timeout_s
         self._new_session = functools.partial(
@@ -94,29 +98,30 @@ class ZooKeeper:
         self._tree = Tree(cluster, self._current)
         self._prefix = self._tree.at(ROOT) + "/"
         self._permission = Permission(self._tree, access, self._submit, self._permitted)
-        self._announcing = Announcing(node, self._tree, macs)
-        self._boards = {
-            folder: Board(self._tree, folder, owner)
+        self._presence = SessionRecord(node, self._tree, macs)
+        self._shared = {
+            folder: SharedRecords(self._tree, folder, owner)
             for folder, owner in ((ATTRIBUTES, attributes), (FENCE_TESTS, fence_tests))
             if owner is not None
         }
         self._connected = False
         self._usable = False
-        """As last told: connected, and with permission to write."""
-        self._words: dict[str, str] = {}
-        """Why each server did not let us in when it was tried last, since we were connected last;
-        empty: it did not answer. The newest last."""
+        """The state last posted to the engine: connected and permitted to write."""
+        self._refusals: dict[str, str] = {}
+        """The last refusal by each server during the current outage, oldest first. An empty reason
+        means that the server did not answer.
+        """
         self._logged: set[str] = set()
-        self._away: asyncio.TimerHandle | None = None
+        self._replace_timer: asyncio.TimerHandle | None = None
         self._known: dict[str, tuple[bytes, int, int]] = {}
-        self._told: dict[str, None] = {}
+        self._posted: dict[str, None] = {}
 
     async def start(self) -> None:
-        """Begin to connect; return without waiting for it."""
+        """Start connecting, and return without waiting."""
         self._begin()
 
     def write(self, write: Write) -> None:
-        """Send one transaction; exactly one WriteAnswered follows, within the deadline."""
+        """Send a transaction. Exactly one WriteAnswered is posted within the call deadline."""
         assert all(op.version >= 0 for op in write.ops if op.kind != "create"), write
         future = (
             _not_sent(self._permission.reason)
@@ -126,60 +131,60 @@ class ZooKeeper:
         future.add_done_callback(functools.partial(self._wrote, write))
 
     def read(self, paths: tuple[str, ...]) -> None:
-        """Read these records again, all for none; RecordRead follows for each that can be read."""
+        """Read these records again, or all if `paths` is empty. Each posts a RecordRead."""
         if not paths:
             self._known.clear()
-            self._follow()
+            self._watch_all()
         for path in paths:
-            self._read(path, tell_all=True)
+            self._read(path, force=True)
 
-    async def history(self, limit: int) -> list[Happened]:
-        """Return the last entries of the history, the oldest first. Raises as Tree does."""
+    async def history(self, limit: int) -> list[TimedHistoryEntry]:
+        """Return the last `limit` history entries, oldest first. Raises like Tree."""
         return await self._tree.history(limit)
 
     def announce_again(self) -> None:
-        """Write the record of the session again, if what it says of this node has changed."""
+        """Update this node's session record if its contents have changed."""
         if self._session is not None and self._connected:
-            self._announcing.begin(self._session)
+            self._presence.begin(self._session)
 
     def attributes_changed(self, name: str) -> None:
-        """Have a record of attributes written as soon as that can be, if its owner wants it."""
+        """Schedule a write of the attribute record `name`, if it needs one."""
         self._touch(ATTRIBUTES, name)
 
     def fence_tests_changed(self, name: str) -> None:
-        """Have the record of a fence test written likewise."""
+        """Schedule a write of the fence test record `name`, if it needs one."""
         self._touch(FENCE_TESTS, name)
 
     def _touch(self, folder: str, name: str) -> None:
-        if folder in self._boards:
-            self._boards[folder].touch(name)
+        if folder in self._shared:
+            self._shared[folder].touch(name)
 
     @property
     def access_error(self) -> str:
-        """In words, who does not let this node in, or write, and why; empty if nobody refuses."""
+        """The reason why ZooKeeper refuses this node's connection or writes, or "" if none."""
         if self._permission.reason:
             return self._permission.reason
-        reason = next(filter(None, reversed(self._words.values())), "")
-        silent = ", ".join(server for server, word in self._words.items() if not word)
+        reason = next(filter(None, reversed(self._refusals.values())), "")
+        silent = ", ".join(server for server, refusal in self._refusals.items() if not refusal)
         return f"{reason}; no answer from {silent}" if reason and silent else reason
 
     @property
     def tree(self) -> Tree:
-        """The same records, to be looked at call by call."""
+        """Direct access to the records through the agent's session."""
         return self._tree
 
     async def close(self, within_s: float) -> None:
-        """End the session; whatever happens, return within that many seconds."""
+        """Close the session, and return within `within_s` seconds in any case."""
         session, self._session = self._session, None
         self._connected = False
         self._permission.stop()
         self._stop_following()
-        if self._away is not None:
-            self._away.cancel()
+        if self._replace_timer is not None:
+            self._replace_timer.cancel()
         if session is not None:
             await session.close(within_s)
 
-    # ---- the session
+    # Session
 
     def _begin(self) -> None:
         session = self._new_session()
@@ -188,58 +193,58 @@ class ZooKeeper:
         self._expect_connection()
 
     def _expect_connection(self) -> None:
-        """Replace a client that has no connection for so long that its session is over anyway."""
+        """Replace the client if it stays disconnected for two session timeouts."""
         loop = asyncio.get_running_loop()
-        self._away = loop.call_later(2 * self._session_timeout_s, self._replace)
+        self._replace_timer = loop.call_later(2 * self._session_timeout_s, self._replace)
 
     def _replace(self) -> None:
         session, self._session = self._session, None
-        assert session is not None and self._away is not None
-        self._away.cancel()
+        assert session is not None and self._replace_timer is not None
+        self._replace_timer.cancel()
         session.abandon()
         self._lost()
         self._begin()
 
     def _stalled(self, session: Session) -> None:
         if session is self._session:
-            log.warning("ZooKeeper does not answer: giving this connection up for another")
+            log.warning("ZooKeeper does not answer; reconnecting")
             self._replace()
 
     def _changed(self, session: Session, connected: bool) -> None:
         if session is not self._session:
             return
-        assert self._away is not None
-        self._away.cancel()
+        assert self._replace_timer is not None
+        self._replace_timer.cancel()
         self._lost()
         if not connected:
             self._expect_connection()
             return
         self._connected = True
         self._known.clear()
-        self._words.clear()
+        self._refusals.clear()
         self._logged.clear()
-        self._tell_usable()
+        self._post_usable()
         self._permission.ask()
-        self._announcing.begin(session)
-        self._follow()
-        for board in self._boards.values():
-            board.begin(session)
+        self._presence.begin(session)
+        self._watch_all()
+        for records in self._shared.values():
+            records.begin(session)
 
     def _lost(self) -> None:
         self._permission.stop()
         self._stop_following()
         self._connected = False
-        self._tell_usable()
+        self._post_usable()
 
     def _stop_following(self) -> None:
-        self._announcing.cancel()
-        for board in self._boards.values():
-            board.stop()
+        self._presence.cancel()
+        for records in self._shared.values():
+            records.stop()
 
-    def _tell_usable(self) -> None:
-        """Tell what the engine can build on: where nothing can be written, nothing can be planned.
+    def _post_usable(self) -> None:
+        """Post whether ZooKeeper is usable, which requires a connection and write permission.
 
-        Records are followed all the same while they can be read.
+        Records are still watched while they are only readable.
         """
         usable = self._connected and not self._permission.reason
         if usable != self._usable:
@@ -247,19 +252,19 @@ class ZooKeeper:
             self._post(ZooKeeperChanged(connected=usable))
 
     def _permitted(self) -> None:
-        """Take in that this node may write again, or not any more."""
-        self._tell_usable()
+        """Handle a change of this node's write permission."""
+        self._post_usable()
         if self._usable:
             self.announce_again()
 
     def _failed(self, session: Session, server: str, reason: str) -> None:
-        """Keep the last word of each server; say once in an outage what it has against us."""
+        """Record a server's refusal, and log each distinct reason once per outage."""
         if session is self._session and not self._connected:
             if reason and reason not in self._logged:
                 log.warning("ZooKeeper: %s", reason)
                 self._logged.add(reason)
-            self._words.pop(server, None)
-            self._words[server] = reason
+            self._refusals.pop(server, None)
+            self._refusals[server] = reason
 
     def _current(self) -> Session:
         if self._session is None or not self._connected:
@@ -272,13 +277,13 @@ class ZooKeeper:
         except NotSent as error:
             return _not_sent(str(error))
 
-    # ---- following
+    # Watching
 
-    def _follow(self) -> None:
-        """Read everything, the folders first: from then on they tell of what appears."""
+    def _watch_all(self) -> None:
+        """Read and watch everything. Parents come first, so that no new child is missed."""
         for folder in _WATCHED:
             self._list(folder)
-        for path in dict.fromkeys((*_FIXED, *self._seats, *self._told)):
+        for path in dict.fromkeys((*_FIXED, *self._member_paths, *self._posted)):
             self._read(path)
 
     def _list(self, folder: str) -> None:
@@ -294,56 +299,56 @@ class ZooKeeper:
         if error is not None:
             if isinstance(error, NoNodeError) and self._usable:
                 self._permission.ask()
-            self._again(error, folder or "the root", functools.partial(self._list, folder))
+            self._retry_read(error, folder or "the root", functools.partial(self._list, folder))
             return
         for name in sorted(future.result()):
             path = f"{folder}/{name}" if folder else name
-            if (folder or path in _FIXED) and path not in self._told:
+            if (folder or path in _FIXED) and path not in self._posted:
                 self._read(path)
 
-    def _read(self, path: str, tell_all: bool = False) -> None:
+    def _read(self, path: str, force: bool = False) -> None:
         future = self._submit(
             lambda zk: zk.get_async(self._tree.at(path), watch=self._record_changed)
         )
-        future.add_done_callback(functools.partial(self._got, self._session, path, tell_all))
+        future.add_done_callback(functools.partial(self._on_read, self._session, path, force))
 
-    def _got(
-        self, session: Session | None, path: str, tell_all: bool, future: "asyncio.Future[Any]"
+    def _on_read(
+        self, session: Session | None, path: str, force: bool, future: "asyncio.Future[Any]"
     ) -> None:
         error = future.exception()
         if session is not self._session or not self._connected:
             return
         if error is not None and not isinstance(error, NoNodeError):
-            self._again(error, path, functools.partial(self._read, path, tell_all))
+            self._retry_read(error, path, functools.partial(self._read, path, force))
             return
         data, version, changed = b"", -1, -1
         if error is None:
             data, stat = future.result()
             version, changed = stat.version, stat.mzxid
-        news = self._known.get(path) != (data, version, changed)
+        is_changed = self._known.get(path) != (data, version, changed)
         self._known[path] = (data, version, changed)
-        if news or tell_all:
-            self._tell(path, data, version, news)
+        if is_changed or force:
+            self._post_record(path, data, version, is_changed)
 
-    def _tell(self, path: str, data: bytes, version: int, news: bool) -> None:
+    def _post_record(self, path: str, data: bytes, version: int, is_changed: bool) -> None:
         try:
             read = RecordRead(path=path, record=None, version=-1)
             if version >= 0:
-                read = read_of(path, data, version)
+                read = decode_read(path, data, version)
         except msgspec.MsgspecError as error:
-            if news:
-                log.error("record %r in ZooKeeper cannot be read: %s", path, error)
+            if is_changed:
+                log.error("ignoring the unreadable ZooKeeper record %r: %s", path, error)
             return
         if version < 0:
-            self._told.pop(path, None)
+            self._posted.pop(path, None)
         else:
-            self._told[path] = None
+            self._posted[path] = None
         self._post(read)
 
-    def _again(self, error: BaseException, what: str, read: Any) -> None:
-        """Repeat a read without an answer: its watch may be missing as well."""
+    def _retry_read(self, error: BaseException, what: str, read: Any) -> None:
+        """Retry a failed read, because its watch may not have been set either."""
         if not isinstance(error, NotSent | NotAnswered | NoNodeError):
-            log.error("%s in ZooKeeper cannot be read: %r", what, error)
+            log.error("cannot read %s from ZooKeeper, retrying: %r", what, error)
         session = self._session
         asyncio.get_running_loop().call_later(
             READ_AGAIN_S, lambda: read() if session is self._session and self._connected else None
@@ -360,7 +365,7 @@ class ZooKeeper:
     def _relative(self, path: str) -> str:
         return path.removeprefix(self._prefix) if path.startswith(self._prefix) else ROOT
 
-    # ---- writing
+    # Writing
 
     def _transaction(self, ops: tuple[Op, ...], client: Any) -> Any:
         transaction = client.transaction()
@@ -368,7 +373,8 @@ class ZooKeeper:
             path = self._tree.at(op.path)
             data = encode(op.record) if op.record is not None else b""
             if op.kind == "create" and op.path == ROOT:
-                transaction.set_data(path, data, version=0)  # the folder, as it was made
+                # The root exists already, without data.
+                transaction.set_data(path, data, version=0)
             elif op.kind == "create":
                 transaction.create(path, data)
             elif op.kind == "set":
@@ -400,7 +406,7 @@ def _not_sent(reason: str) -> "asyncio.Future[Any]":
 
 
 def _failure(results: list[Any]) -> BaseException | None:
-    """Return what made a transaction fail, if anything did."""
+    """Return the error that caused a transaction to fail, or None."""
     errors = [result for result in results if isinstance(result, Exception)]
     causes = [error for error in errors if not isinstance(error, _BYSTANDERS)]
     return next(iter(causes or errors), None)
@@ -417,7 +423,7 @@ def _outcome(error: BaseException | None) -> Outcome:
 
 
 def _version(op: Op, result: Any) -> int:
-    """Return the version that an operation left: a new record's is 0, and of others it is said."""
+    """Return a record's version after an operation, or -1 for checks and deletes."""
     if op.kind == "set" or (op.kind == "create" and op.path == ROOT):
         return int(result.version)
     return 0 if op.kind == "create" else -1

@@ -1,12 +1,11 @@
-"""Whether this node may write the cluster's records, and that nobody else may.
+"""Tracks whether this node may write the cluster's records, and applies ACLs to them.
 
-It is asked by making the cluster's folders: they are there, or have to be. A server looks at the
-parent's access list before it says that a folder exists, so the answer tells what is allowed, and
-nothing is written for it. A write that is denied ends the permission; then it is asked for again
-every few seconds.
+The permission is probed by creating the cluster's parent znodes. A server checks the ACL before it
+reports that a znode exists, so the probe writes nothing in the normal case. After a denied write,
+the probe is repeated every few seconds.
 
-With `protect` every node of the cluster gets the access list that new ones are made with, once in
-an agent's life: those that are older than the protection have another one.
+With `set_acls`, each agent applies the cluster's ACL to all existing znodes once, because they may
+predate that setting.
 """
 
 import asyncio
@@ -36,41 +35,41 @@ ASK_AGAIN_S = 5.0
 DENIED = (NoAuthError, InvalidACLError, BadArgumentsError)
 _FOLDERS = (ROOT, MEMBERS, REQUESTS, HISTORY, SESSIONS, ATTRIBUTES, FENCE_TESTS)
 _OUTSIDE = 2
-"""BASE and ROOT are made in folders that may be others'; what is in ROOT is the cluster's."""
+"""The number of leading probe paths (BASE and ROOT) whose parent may belong to another user."""
 
 Submit = Callable[[Callable[[Any], Any]], "asyncio.Future[Any]"]
-"""Makes one call on the kazoo client; its future fails as Session.submit says."""
+"""Submits one call to the kazoo client, like Session.submit."""
 
 
 class Permission:
-    """What the servers have shown so far."""
+    """The write permission of this node, as observed in the servers' responses."""
 
     def __init__(
         self, tree: Tree, access: Access, submit: Submit, changed: Callable[[], None]
     ) -> None:
-        """`changed` is called when `why` has become, or is no longer, empty."""
+        """`changed` is called whenever the permission is lost or regained."""
         self._tree = tree
         self._access = access
         self._submit = submit
         self._changed = changed
-        self._asked: asyncio.Future[list[Any]] | None = None
+        self._probe: asyncio.Future[list[Any]] | None = None
         self._again: asyncio.TimerHandle | None = None
         self._protecting: asyncio.Task[None] | None = None
         self._protected = not access.set_acls
         self.reason = ""
-        """In words, why this node may not write; empty while nothing says so."""
+        """The reason why this node may not write. Empty if no write has been denied."""
 
     def ask(self) -> None:
-        """Make the folders that are missing; submitted on return, judged when answered."""
+        """Probe the permission by creating any missing parent znodes. Does not wait."""
         self._pause()
         paths = (BASE, *map(self._tree.at, _FOLDERS))
         made = [self._submit(functools.partial(_create, path)) for path in paths]
-        self._asked = asyncio.gather(*made, return_exceptions=True)
-        self._asked.add_done_callback(self._made)
+        self._probe = asyncio.gather(*made, return_exceptions=True)
+        self._probe.add_done_callback(self._on_probed)
 
     def denied(self, error: BaseException) -> None:
-        """Take in that a write was denied."""
-        self._deny(f"this node may not write there: {_remedy(error, self._access.user)}")
+        """Record that a write was denied."""
+        self._deny(f"this node is not allowed to write: {_remedy(error, self._access.user)}")
 
     def _deny(self, reason: str) -> None:
         self._ask_later()
@@ -80,9 +79,9 @@ class Permission:
             self._changed()
 
     def stop(self) -> None:
-        """Ask nothing any more, until told to."""
+        """Stop probing until `ask` is called again."""
         self._pause()
-        self._asked = None
+        self._probe = None
         if self._protecting is not None:
             self._protecting.cancel()
 
@@ -94,22 +93,22 @@ class Permission:
         self._pause()
         self._again = asyncio.get_running_loop().call_later(ASK_AGAIN_S, self.ask)
 
-    def _made(self, answers: "asyncio.Future[list[Any]]") -> None:
-        if answers is not self._asked or answers.cancelled():
+    def _on_probed(self, answers: "asyncio.Future[list[Any]]") -> None:
+        if answers is not self._probe or answers.cancelled():
             return
         found = answers.result()
         inside = found[_OUTSIDE:]
-        if any(isinstance(one, NotSent | NotAnswered) for one in found):
+        if any(isinstance(result, NotSent | NotAnswered) for result in found):
             self._ask_later()
             return
-        outside = [one for one in found[:_OUTSIDE] if isinstance(one, DENIED)]
-        if denied := [one for one in inside if isinstance(one, DENIED)]:
+        outside = [result for result in found[:_OUTSIDE] if isinstance(result, DENIED)]
+        if denied := [result for result in inside if isinstance(result, DENIED)]:
             self.denied(denied[0])
-        elif outside and any(isinstance(one, NoNodeError) for one in inside):
-            user = f"user {self._access.user}" if self._access.user else "anybody"
+        elif outside and any(isinstance(result, NoNodeError) for result in inside):
+            user = f"user {self._access.user}" if self._access.user else "all clients"
             self._deny(
-                f"this node may not make {self._tree.at(ROOT)}: {BASE} is another user's, "
-                f"who must make it and let {user} write there"
+                f"this node is not allowed to create {self._tree.at(ROOT)}, because {BASE} "
+                f"belongs to another user; that user must create it and grant access to {user}"
             )
         else:
             self._allow()
@@ -117,43 +116,43 @@ class Permission:
     def _allow(self) -> None:
         if self.reason:
             self.reason = ""
-            log.info("ZooKeeper lets this node write again")
+            log.info("this node is allowed to write to ZooKeeper again")
             self._changed()
         if not self._protected and (self._protecting is None or self._protecting.done()):
             self._protecting = asyncio.create_task(self._protect())
 
     async def _protect(self) -> None:
-        """Give the access list to what has another one; all of it again if it is interrupted."""
+        """Set the cluster's ACL on every znode. An interrupted pass is repeated later."""
         acl, count, denied = self._access.acl(), 0, []
-        assert acl is not None, "there is something to protect with"
+        assert acl is not None, "set_acls is enabled"
         try:
             async for path in self._nodes():
                 try:
-                    count += await self._give(path, acl)
+                    count += await self._set_acl(path, acl)
                 except NoAuthError:
                     denied.append(path)
         except (NotSent, NotAnswered):
             return
         except KazooException as error:
-            log.error("the cluster's records in ZooKeeper cannot be protected: %r", error)
+            log.error("cannot set ACLs on the cluster's records in ZooKeeper: %r", error)
             return
         self._protected = True
         if count:
             log.info(
-                "%d nodes in ZooKeeper can be written by user %s alone now",
+                "set ACLs on %d znodes; only user %s can write them now",
                 count,
                 self._access.user,
             )
-        if theirs := [path for path in denied if path != BASE]:
+        if foreign := [path for path in denied if path != BASE]:
             log.error(
-                "in ZooKeeper %s cannot be protected, since another user owns it: whoever "
-                "that is must give it to user %s",
-                ", ".join(theirs),
+                "cannot set the ACL of %s, because another ZooKeeper user owns it; that user "
+                "must grant all permissions to user %s",
+                ", ".join(foreign),
                 self._access.user,
             )
 
     async def _nodes(self) -> AsyncIterator[str]:
-        """Yield every path of the cluster, and at the end the folder of all clusters."""
+        """Yield the path of every znode of the cluster, and finally BASE."""
         paths = [self._tree.at(ROOT)]
         while paths:
             path = paths.pop()
@@ -165,15 +164,15 @@ class Permission:
             paths += [f"{path}/{name}" for name in sorted(names)]
         yield BASE
 
-    async def _give(self, path: str, acl: list[ACL]) -> bool:
-        """Return whether a node had another access list. Raises NoAuthError if it is not ours."""
+    async def _set_acl(self, path: str, acl: list[ACL]) -> bool:
+        """Set a znode's ACL, and return whether it changed. Raises NoAuthError if not allowed."""
         try:
             found, _ = await self._submit(lambda zk: zk.get_acls_async(path))
             if set(found) == set(acl):
                 return False
             await self._submit(lambda zk: zk.set_acls_async(path, acl))
         except NoNodeError:
-            return False  # it went meanwhile
+            return False  # The znode has been deleted.
         return True
 
 
@@ -187,11 +186,9 @@ def _list(path: str, client: Any) -> Any:
 
 def _remedy(error: BaseException, user: str) -> str:
     if isinstance(error, InvalidACLError):
-        return "the server knows no users of SASL, its authProvider.sasl must be set"
+        return "SASL is not enabled on the server; set its authProvider.sasl"
     if not isinstance(error, NoAuthError):
         return repr(error)
     if user:
-        return (
-            f"the records are not user {user}'s, [zookeeper] must name the user who they belong to"
-        )
-    return "the records are protected, user and password_file must be set in [zookeeper]"
+        return f"the records do not belong to user {user}; set user in [zookeeper] to their owner"
+    return "the records are protected by ACLs; set user and password_file in [zookeeper]"

@@ -1,6 +1,6 @@
-"""A node's session record: who has a session just now, for people and for telling MACs apart.
+"""The ephemeral session record of a node, with its version and MAC addresses.
 
-It is ephemeral, and no rule rests on it.
+`hamgr status` uses it. No protocol rule depends on it.
 """
 
 import asyncio
@@ -21,34 +21,34 @@ from hamgr.model.types import NodeName
 log = logging.getLogger(__name__)
 
 
-class Announcing:
-    """Keeps the record of the present session up; one attempt at a time."""
+class SessionRecord:
+    """Creates and updates the session record of this node."""
 
     def __init__(self, node: NodeName, tree: Tree, macs: Callable[[], Sequence[str]]) -> None:
-        """`macs` gives the MACs with which this node answers for VIPs."""
+        """`macs` returns the MAC addresses with which this node answers for VIPs."""
         self._node = node
         self._path = tree.at(f"{SESSIONS}/{node}")
         self._macs = macs
         self._task: asyncio.Task[None] | None = None
 
     def begin(self, session: Session) -> None:
-        """Put the record of a session up, or write it again if what it says has changed."""
+        """Start creating or updating the record, cancelling any earlier attempt."""
         self.cancel()
         self._task = asyncio.create_task(self._announce(session))
 
     def cancel(self) -> None:
-        """Give up what is under way."""
+        """Cancel the current attempt."""
         if self._task is not None:
             self._task.cancel()
 
     async def done(self) -> None:
-        """Return when what was begun has ended."""
+        """Wait until the current attempt has finished."""
         if self._task is not None:
             await self._task
 
     async def _announce(self, session: Session) -> None:
-        """Put up the ephemeral record of this session, in place of one that an earlier one left."""
-        said = msgspec.json.encode(
+        """Write this session's record, replacing one that an earlier session left."""
+        payload = msgspec.json.encode(
             {
                 "format": FORMAT,
                 "node": self._node,
@@ -60,17 +60,17 @@ class Announcing:
             while await _other_owner(session, self._path):
                 with contextlib.suppress(NodeExistsError):
                     await session.submit(
-                        lambda zk: zk.create_async(self._path, said, ephemeral=True)
+                        lambda zk: zk.create_async(self._path, payload, ephemeral=True)
                     )
             data, stat = await session.submit(lambda zk: zk.get_async(self._path))
-            if data != said:
-                await session.submit(lambda zk: zk.set_async(self._path, said, stat.version))
+            if data != payload:
+                await session.submit(lambda zk: zk.set_async(self._path, payload, stat.version))
         except (KazooException, NotSent, NotAnswered) as error:
-            log.warning("%s is not announced in ZooKeeper: %r", self._node, error)
+            log.warning("cannot write the session record of %s: %r", self._node, error)
 
 
 async def _other_owner(session: Session, path: str) -> bool:
-    """Return whether an ephemeral record is not this session's; another one's is removed."""
+    """Return whether the record must be created. A record of another session is deleted."""
     stat = await session.submit(lambda zk: zk.exists_async(path))
     if stat is None or stat.ephemeralOwner == session.id:
         return stat is None

@@ -1,9 +1,8 @@
-"""One kazoo client behind futures: every call is refused at once or over by its deadline.
+"""A kazoo client behind asyncio futures, with a deadline for every call.
 
-A client whose calls stay without any answer is reported as stalled: its server hangs, its
-network is cut, or its thread is stuck. kazoo itself would not notice as long as calls are made
-(it takes every request for a ping). Nothing here rests on the session's timeout, asked or
-negotiated: kazoo pings by it, and a client that stays away for long is replaced.
+A client whose calls all go unanswered is reported as stalled. kazoo would not notice this while
+calls are being made, because it treats each request as a ping. Nothing here depends on the session
+timeout.
 """
 
 import asyncio
@@ -27,21 +26,22 @@ from kazoo.protocol.states import KazooState
 from kazoo.retry import KazooRetry
 
 from hamgr.adapters.zookeeper.access import OPEN, Access
-from hamgr.adapters.zookeeper.client import LoopHandler, NotSent, TamedClient
+from hamgr.adapters.zookeeper.client import LoopHandler, NotSent, StrictClient
 from hamgr.model.timing import Timing
 from hamgr.model.types import SECOND
 
 log = logging.getLogger(__name__)
 kazoo_log = logging.getLogger("hamgr.kazoo")
-kazoo_log.setLevel(logging.ERROR)  # else a line for every attempt, all through an outage
+kazoo_log.setLevel(logging.ERROR)  # kazoo would otherwise log every attempt during an outage.
 
 DEADLINE_S = 1.0
-"""Of a call, at most."""
+"""The maximum time for one call, in seconds."""
 IN_FLIGHT_MAX = 200
-"""Calls without an answer. kazoo wakes its thread through a socket pair that holds some 270 bytes
-of one call each; beyond that the loop itself would wait for a stuck thread."""
+"""The maximum number of unanswered calls. kazoo wakes its thread with one byte per call through a
+socket pair that holds about 270. Beyond that, a stuck thread would block the event loop.
+"""
 SESSION_MIN_S = 1.0
-"""kazoo cannot hold shorter sessions: it sleeps up to 0.4 s at random between pings."""
+"""kazoo cannot keep shorter sessions alive, because it sleeps up to 0.4 s between pings."""
 
 _LOST = (
     AuthFailedError,
@@ -55,15 +55,15 @@ _LOST = (
 
 
 def deadline_for(timing: Timing) -> float:
-    """Return the seconds that a call may take.
+    """Return the time limit for one call, in seconds.
 
-    Half the claim at most: a renewal that hangs leaves time for another through another server.
+    It is at most half of lease_ttl, so that a hung lease renewal can be retried on another server.
     """
     return min(DEADLINE_S, timing.lease_ttl / SECOND / 2)
 
 
 class NotAnswered(TimeoutError):
-    """The request may have been sent, and no answer came, or not in time."""
+    """No response arrived in time. The request may or may not have been executed."""
 
 
 class Session:
@@ -80,10 +80,10 @@ class Session:
         deadline_s: float = DEADLINE_S,
         access: Access = OPEN,
     ) -> None:
-        """`failed` is told at each attempt which server does not let us in, and why in words; with
-        none where it does not answer.
+        """Create the client. Raises ValueError if `timeout_s` is too short.
 
-        It, `changed` and `stalled` are called in the loop. Raises ValueError for a bad timeout.
+        The callbacks run in the event loop. `failed` receives the server and the reason after each
+        failed connection attempt. The reason is empty if the server did not answer.
         """
         if timeout_s < SESSION_MIN_S:
             raise ValueError(f"a ZooKeeper session must last at least {SESSION_MIN_S:g} s")
@@ -94,16 +94,16 @@ class Session:
         self._failed = failed
         self._waiting: dict[asyncio.Future[Any], asyncio.TimerHandle] = {}
         self._in_flight = 0
-        self._heard = self._loop.time()
-        self._over = False
+        self._last_response = self._loop.time()
+        self._closed = False
         self._handler = LoopHandler(self._loop, deadline_s, access)
-        self._client = TamedClient(
+        self._client = StrictClient(
             hosts=",".join(hosts),
             timeout=timeout_s,
             handler=self._handler,
             logger=kazoo_log,
             access=access,
-            failed=self._not_let_in,
+            failed=self._on_refused,
             connection_retry=KazooRetry(
                 max_tries=-1,
                 delay=0.05,
@@ -116,39 +116,41 @@ class Session:
 
     @property
     def id(self) -> int:
-        """ZooKeeper's id of this session, 0 without a connection."""
+        """The ZooKeeper session id, or 0 without a connection."""
         known = self._client.client_id
         return int(known[0]) if known and known[0] else 0
 
     def start(self) -> None:
-        """Begin to connect; `changed` tells when it has."""
+        """Start connecting. `changed` is called when the connection is established."""
         self._client.start_async()
 
     def submit(self, call: Callable[[Any], Any]) -> "asyncio.Future[Any]":
-        """Make one call on the kazoo client; in the order in which they are made.
+        """Submit one call to the kazoo client. Calls are sent in order.
 
-        The future ends with the server's result or error (a KazooException), with NotSent, or,
-        at the latest by the deadline, with NotAnswered.
+        The future yields the server's result. It fails with a KazooException, with NotSent, or with
+        NotAnswered at the deadline.
         """
         future: asyncio.Future[Any] = self._loop.create_future()
-        if self._over or self._in_flight >= IN_FLIGHT_MAX:
+        if self._closed or self._in_flight >= IN_FLIGHT_MAX:
             future.set_exception(NotSent("no connection to ZooKeeper"))
             return future
         sent = self._loop.time()
         result = call(self._client)
         self._in_flight += 1
-        self._waiting[future] = self._loop.call_later(self._deadline_s, self._late, future, sent)
+        self._waiting[future] = self._loop.call_later(
+            self._deadline_s, self._on_deadline, future, sent
+        )
         result.rawlink(functools.partial(self._answered, future))
         return future
 
     def abandon(self) -> None:
-        """Break the connection and forget the client; what waits ends with NotAnswered."""
+        """Break the connection and discard the client. Pending calls fail with NotAnswered."""
         self._end()
         self._handler.cut()
         self._stop_client(None)
 
     async def close(self, within_s: float) -> None:
-        """End the session in order, so that what is ephemeral goes at once; return in time."""
+        """Close the session, which deletes its ephemeral znodes. Returns within `within_s`."""
         self._end()
         ended = asyncio.Event()
         self._stop_client(ended)
@@ -159,42 +161,42 @@ class Session:
             self._handler.cut()
 
     def _end(self) -> None:
-        self._over = True
+        self._closed = True
         self._client.remove_listener(self._state_changed)
         for future in list(self._waiting):
-            self._fail(future, "the connection was given up")
+            self._fail(future, "the connection was closed")
 
     def _stop_client(self, ended: asyncio.Event | None) -> None:
-        """kazoo joins its thread when it stops, and waits up to 10 s for it: not in the loop."""
+        """Stop the client in a separate thread, because kazoo can block for up to 10 s."""
 
         def stop() -> None:
             try:
                 self._client.stop()
                 self._client.close()
             except (KazooException, OSError) as error:
-                log.warning("a ZooKeeper client did not stop: %s", error)
+                log.warning("cannot stop the ZooKeeper client: %s", error)
             if ended is not None:
                 self._handler.completion_queue.put(ended.set)
 
         threading.Thread(target=stop, name="zookeeper-stop", daemon=True).start()
 
     def _state_changed(self, state: Any) -> None:
-        """Runs in kazoo's thread."""
+        """Pass a state change from kazoo's thread to the event loop."""
         self._handler.completion_queue.put(
-            functools.partial(self._tell, state == KazooState.CONNECTED)
+            functools.partial(self._notify, state == KazooState.CONNECTED)
         )
 
-    def _tell(self, connected: bool) -> None:
-        if not self._over:
+    def _notify(self, connected: bool) -> None:
+        if not self._closed:
             self._changed(self, connected)
 
-    def _not_let_in(self, server: str, reason: str) -> None:
-        if not self._over:
+    def _on_refused(self, server: str, reason: str) -> None:
+        if not self._closed:
             self._failed(self, server, reason)
 
-    def _late(self, future: "asyncio.Future[Any]", sent: float) -> None:
+    def _on_deadline(self, future: "asyncio.Future[Any]", sent: float) -> None:
         self._fail(future, f"no answer in {self._deadline_s:g} s")
-        if self._heard < sent and not self._over:
+        if self._last_response < sent and not self._closed:
             self._stalled(self)
 
     def _fail(self, future: "asyncio.Future[Any]", reason: str) -> None:
@@ -207,7 +209,7 @@ class Session:
         error = result.exception
         lost = isinstance(error, _LOST)
         if not lost and not isinstance(error, NotSent):
-            self._heard = self._loop.time()
+            self._last_response = self._loop.time()
         timer = self._waiting.pop(future, None)
         if timer is not None:
             timer.cancel()

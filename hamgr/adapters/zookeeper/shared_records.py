@@ -1,10 +1,9 @@
-"""Small records that every node of the cluster may write: followed, and merged into what is there.
+"""Small records that any node may write, kept consistent by merging and compare-and-set.
 
-A folder of the cluster's tree, one record a name. Whoever owns them says what a record is to be,
-given what it is (`Owner.merged`); it is written by compare-and-set on the version that was read, so
-what others wrote meanwhile is merged anew and never lost. What changes while a write is under way,
-or within WAIT_S, goes into one write. Nothing is kept for later but by the owner: after an outage
-everything is read again, and the owner asked.
+The records are the children of one znode. An `Owner` computes the new contents of a record from its
+current contents. If another node wrote first, the record is read and merged again, so no update is
+lost. Changes within WAIT_S are combined into one write. After an outage, all records are read and
+merged again.
 """
 
 import asyncio
@@ -23,44 +22,44 @@ from hamgr.adapters.zookeeper.tree import Tree
 log = logging.getLogger(__name__)
 
 WAIT_S = 0.05
-"""Between the first change and its write: an agent's action makes several, some 10 ms apart."""
+"""The delay before a write, which combines the changes of one resource agent action."""
 AGAIN_S = 0.5
-"""Before what was not answered is tried again, while the connection lasts."""
+"""The delay before an unanswered call is retried on the same connection."""
 DENIED_S = 5.0
-"""Before a write that was denied is tried again, as with `permission`."""
+"""The delay before a denied write is retried."""
 _CONFLICT = (BadVersionError, NodeExistsError, NoNodeError)
 
 
 class Owner(Protocol):
-    """Whose records they are; called in the loop's thread."""
+    """The component that holds the local state of the records. It is called in the event loop."""
 
     def names(self) -> tuple[str, ...]:
-        """Return the records to look at even if the folder does not list them."""
+        """Return the names of the records to read even if they do not exist yet."""
 
     def read(self, name: str, data: bytes | None) -> None:
-        """Take in what a record is; None: there is none."""
+        """Process the current contents of a record. None means that it does not exist."""
 
     def merged(self, name: str, data: bytes | None) -> bytes | None:
-        """Return what the record shall be, given what it is; None: leave it."""
+        """Return the new contents of a record, given its current data, or None for no change."""
 
 
-class Board:
-    """Follows and writes the records while there is a connection."""
+class SharedRecords:
+    """Watches and writes one set of shared records while there is a connection."""
 
     def __init__(self, tree: Tree, folder: str, owner: Owner) -> None:
         self._tree, self._folder, self._owner = tree, folder, owner
         self._session: Session | None = None
-        self._turn = 0
-        """Counts connections: what an earlier one answers is not taken in."""
+        self._connection = 0
+        """A connection counter, used to ignore responses from earlier connections."""
         self._known: dict[str, tuple[bytes | None, int]] = {}
-        """By name: the record and its version, as last read or written."""
+        """The data and version of each record, as last read or written."""
         self._reading: set[str] = set()
         self._busy: set[str] = set()
         self._due: dict[str, asyncio.TimerHandle] = {}
-        self._complained = False
+        self._error_logged = False
 
     def begin(self, session: Session) -> None:
-        """Read everything over a new connection, and write what is left to write."""
+        """Read all records on a new connection, and write any pending changes."""
         self.stop()
         self._session = session
         self._list()
@@ -68,8 +67,8 @@ class Board:
             self._read(name)
 
     def stop(self) -> None:
-        """There is no connection any more."""
-        self._turn += 1
+        """Forget all state after the connection is lost."""
+        self._connection += 1
         self._session = None
         self._known.clear()
         self._reading.clear()
@@ -79,12 +78,12 @@ class Board:
         self._due.clear()
 
     def touch(self, name: str) -> None:
-        """Ask the owner soon whether a record is to be written."""
+        """Schedule a merge of a record, and a write if the merge changes it."""
         if name not in self._due:
             self._later(WAIT_S, name, self._write)
 
     def _later(self, seconds: float, name: str, then: Callable[[str], None]) -> None:
-        """Do this later, in place of what else was to be done with the record."""
+        """Schedule an action for a record, replacing any action that is already scheduled."""
         if self._session is None:
             return
         if name in self._due:
@@ -97,23 +96,25 @@ class Board:
         self._due[name] = asyncio.get_running_loop().call_later(seconds, due)
 
     def _call(self, call: Callable[[Any], Any], then: Callable[[Any], None]) -> None:
-        """Make a call; `then` gets its future, unless the connection is another one by then."""
+        """Submit a call, and pass its future to `then` unless the connection has changed."""
         if self._session is None:
             return
-        turn, future = self._turn, self._session.submit(call)
+        connection, future = self._connection, self._session.submit(call)
 
         def done(answered: "asyncio.Future[Any]") -> None:
-            answered.exception()  # it is known of, whoever it concerns
-            if turn == self._turn:
+            answered.exception()  # Retrieve the exception so that asyncio does not log it.
+            if connection == self._connection:
                 then(answered)
 
         future.add_done_callback(done)
 
     def _watch(self, then: Callable[[], None]) -> Callable[[Any], None]:
-        turn = self._turn
-        return lambda event: then() if turn == self._turn and event.path is not None else None
+        connection = self._connection
+        return lambda event: (
+            then() if connection == self._connection and event.path is not None else None
+        )
 
-    # ---- following
+    # Watching
 
     def _list(self) -> None:
         watch = self._watch(self._list)
@@ -123,7 +124,7 @@ class Board:
 
     def _listed(self, answered: "asyncio.Future[Any]") -> None:
         if answered.exception() is not None:
-            # Of a node that may not write, the folder may be missing as long as that lasts.
+            # The parent may be missing as long as this node is not allowed to create it.
             self._later(AGAIN_S, "", lambda _: self._list())
             return
         for name in sorted(answered.result()):
@@ -135,32 +136,32 @@ class Board:
         watch = self._watch(partial(self._read, name))
         self._call(
             lambda zk: zk.get_async(self._tree.at(f"{self._folder}/{name}"), watch=watch),
-            partial(self._got, name),
+            partial(self._on_read, name),
         )
 
-    def _got(self, name: str, answered: "asyncio.Future[Any]") -> None:
+    def _on_read(self, name: str, answered: "asyncio.Future[Any]") -> None:
         self._reading.discard(name)
         error = answered.exception()
         if error is not None and not isinstance(error, NoNodeError):
-            self._failed(error, f"{self._folder}/{name} cannot be read")
+            self._failed(error, f"cannot read {self._folder}/{name}")
             self._later(AGAIN_S, name, self._read)
             return
         data, version = None, -1
         if error is None:
             data, stat = answered.result()
             version = stat.version
-        self._take(name, data, version)
+        self._store(name, data, version)
         self._write(name)
 
-    def _take(self, name: str, data: bytes | None, version: int) -> None:
+    def _store(self, name: str, data: bytes | None, version: int) -> None:
         self._known[name] = (data, version)
         self._owner.read(name, data)
 
-    # ---- writing
+    # Writing
 
     def _write(self, name: str) -> None:
         if name in self._reading or name in self._busy:
-            return  # it is looked at again afterwards
+            return  # The pending call merges the record again when it completes.
         if name not in self._known:
             self._read(name)
             return
@@ -181,23 +182,23 @@ class Board:
         self._busy.discard(name)
         error = answered.exception()
         if isinstance(error, DENIED):
-            self._failed(error, f"{self._folder}/{name} may not be written")
+            self._failed(error, f"not allowed to write {self._folder}/{name}")
             self._later(DENIED_S, name, self._read)
         elif isinstance(error, _CONFLICT):
             self._read(name)
         elif error is not None:
-            self._failed(error, f"{self._folder}/{name} cannot be written")
+            self._failed(error, f"cannot write {self._folder}/{name}")
             self._later(AGAIN_S, name, self._read)
         else:
-            self._complained = False
+            self._error_logged = False
             created = isinstance(answered.result(), str)
-            self._take(name, data, 0 if created else answered.result().version)
+            self._store(name, data, 0 if created else answered.result().version)
             if created:
-                self._read(name)  # nothing watches it yet
+                self._read(name)  # A new record has no watch yet.
             else:
                 self.touch(name)
 
     def _failed(self, error: BaseException, what: str) -> None:
-        if not self._complained and not isinstance(error, NotSent | NotAnswered):
-            self._complained = True
+        if not self._error_logged and not isinstance(error, NotSent | NotAnswered):
+            self._error_logged = True
             log.error("ZooKeeper: %s: %r", what, error)

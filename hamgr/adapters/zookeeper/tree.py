@@ -1,4 +1,4 @@
-"""Where the records are in ZooKeeper, and coroutines that look at them once."""
+"""The layout of a cluster's znodes, and one-off reads and writes of its records."""
 
 import asyncio
 from collections.abc import AsyncIterator, Callable, Sequence
@@ -19,93 +19,90 @@ from hamgr.model.records import History as HistoryRecord
 BASE = "/hamgr"
 SESSIONS = "sessions"
 ATTRIBUTES = "attributes"
-"""A record for each node whose attributes were ever set, and one for the cluster."""
+"""The parent of the attribute records: one per node, and one for the whole cluster."""
 FENCE_TESTS = "fence-tests"
-"""A record for each node whose fence devices were ever tested, and were well."""
+"""The parent of the fence test records: one per node that has passed a test."""
 _DIGITS_MAX = 18
-"""Of a number by which an entry of the history is named; what is longer is none of ours."""
+"""The maximum length of a history entry's numeric name. Longer names are ignored."""
 
 
-class Happened(NamedTuple):
-    """One line of history, with the wall-clock time at which ZooKeeper created it."""
+class TimedHistoryEntry(NamedTuple):
+    """One history entry, with the wall-clock time at which ZooKeeper created it."""
 
     created_ms: int
     record: HistoryRecord
 
 
 class Tree:
-    """The tree of one cluster, read and written call by call.
+    """Direct reads and writes of one cluster's records.
 
-    Every call raises NotSent without a connection, NotAnswered when no answer came in time, and
-    a KazooException for whatever else the server says no to.
+    Every call raises NotSent without a connection, NotAnswered after a timeout, and a
+    KazooException for any other error from the server.
     """
 
     def __init__(self, cluster: str, session: Callable[[], Session]) -> None:
-        """`session` returns the one to use now. Raises ValueError if the name cannot be a path."""
+        """`session` returns the current session. Raises ValueError for an invalid name."""
         if not cluster or "/" in cluster or cluster in (".", ".."):
             raise ValueError(f"a cluster cannot be named {cluster!r}")
         self._root = f"{BASE}/{cluster}"
         self._session = session
 
     def at(self, path: str) -> str:
-        """Return ZooKeeper's path of a record or folder."""
+        """Return the absolute ZooKeeper path for a path relative to the cluster's root."""
         return f"{self._root}/{path}" if path else self._root
 
     async def record(self, path: str) -> RecordRead:
-        """Read one record. Raises msgspec.MsgspecError as well, if it is not what belongs there."""
+        """Read one record. Also raises msgspec.MsgspecError if its data is invalid."""
         try:
             data, stat = await self._get(path)
         except NoNodeError:
             return RecordRead(path=path, record=None, version=-1)
-        return read_of(path, data, stat.version)
+        return decode_read(path, data, stat.version)
 
     async def names(self, folder: str) -> list[str]:
-        """Return what lies in a folder, sorted; nothing if there is no such folder."""
+        """Return the sorted children of a znode, or an empty list if it does not exist."""
         try:
             found = await self._session().submit(lambda zk: zk.get_children_async(self.at(folder)))
         except NoNodeError:
             return []
         return sorted(found)
 
-    async def history(self, limit: int) -> list[Happened]:
-        """Return the last entries that can be read, the oldest first."""
+    async def history(self, limit: int) -> list[TimedHistoryEntry]:
+        """Return the readable entries among the last `limit` of the history, oldest first."""
         revisions = sorted(
             int(name)
             for name in await self.names(HISTORY)
             if name.isdecimal() and len(name) <= _DIGITS_MAX
         )
         paths = [f"{HISTORY}/{revision}" for revision in revisions[-limit:]]
-        found = await asyncio.gather(*(self._happened(path) for path in paths))
+        found = await asyncio.gather(*(self._history_entry(path) for path in paths))
         return [entry for entry in found if entry is not None]
 
     async def sessions(self) -> dict[str, dict[str, Any]]:
-        """Return what the agents say of themselves, by node, that have a session just now.
-
-        Nothing of one whose words cannot be read.
-        """
+        """Return the session record of each connected agent. An unreadable record is empty."""
         return await self._fields(SESSIONS)
 
     async def fence_tests(self) -> dict[str, dict[str, Any]]:
-        """Return the fields of each record of a fence test, by node; none if it is unreadable."""
+        """Return the fields of each node's fence test record. An unreadable record is empty."""
         return await self._fields(FENCE_TESTS)
 
     async def _fields(self, folder: str) -> dict[str, dict[str, Any]]:
-        said = {}
+        records = {}
         for name in await self.names(folder):
             try:
                 data, _ = await self._get(f"{folder}/{name}")
             except NoNodeError:
-                continue  # it left meanwhile
+                continue  # The record has been deleted.
             try:
-                said[name] = parse_json(data)
+                records[name] = parse_json(data)
             except msgspec.MsgspecError:
-                said[name] = {}
-        return said
+                records[name] = {}
+        return records
 
     async def create(self, path: str, record: Record) -> None:
-        """Write a new record, such as an operator's request. Raises FileExistsError if it is there.
+        """Create a record, such as an operator's request. Raises FileExistsError if it exists.
 
-        After NotAnswered it may be there or not: read it.
+        After NotAnswered, read the record to find out whether it was created.
         """
         try:
             await self._session().submit(lambda zk: zk.create_async(self.at(path), encode(record)))
@@ -113,7 +110,7 @@ class Tree:
             raise FileExistsError(path) from None
 
     async def put(self, path: str, record: Record, version: int) -> None:
-        """Write a record in the place of the one of this version. Raises BadVersionError."""
+        """Replace a record if it has this version. Raises BadVersionError otherwise."""
         await self._session().submit(
             lambda zk: zk.set_async(self.at(path), encode(record), version)
         )
@@ -121,20 +118,20 @@ class Tree:
     async def _get(self, path: str) -> Any:
         return await self._session().submit(lambda zk: zk.get_async(self.at(path)))
 
-    async def _happened(self, path: str) -> Happened | None:
+    async def _history_entry(self, path: str) -> TimedHistoryEntry | None:
         try:
             data, stat = await self._get(path)
             record = decode(path, data)
         except (NoNodeError, msgspec.MsgspecError):
-            return None  # capped meanwhile, or of a version that writes it otherwise
+            return None  # The entry has been pruned, or has another format.
         assert isinstance(record, HistoryRecord)
-        return Happened(stat.ctime, record)
+        return TimedHistoryEntry(stat.ctime, record)
 
 
-def read_of(path: str, data: bytes, version: int) -> RecordRead:
-    """Return what was read. Raises msgspec.MsgspecError if it is no such record.
+def decode_read(path: str, data: bytes, version: int) -> RecordRead:
+    """Decode a znode into a RecordRead event. Raises msgspec.MsgspecError for invalid data.
 
-    A root without data is the folder that agents make before there is a record.
+    A root znode without data counts as missing, because agents create it before its record.
     """
     if path == ROOT and not data:
         return RecordRead(path=path, record=None, version=-1)
@@ -150,24 +147,24 @@ async def connected(
     session_timeout_s: float = 4.0,
     access: Access = OPEN,
 ) -> AsyncIterator[Tree]:
-    """Give a tree with a session of its own, for as long as a command needs it.
+    """Yield a Tree with its own session, for use by a command.
 
-    Raises NotSent when no server takes the connection in time, and at once if a file of ours
-    cannot be used; it tells who refuses what.
+    Raises NotSent, with the reason, if a local certificate or password file is unusable or if no
+    server accepts the connection within `within_s` seconds.
     """
     try:
         access.check()
     except AccessError as error:
         raise NotSent(str(error)) from error
     up = asyncio.Event()
-    words: dict[str, str] = {}
+    refusals: dict[str, str] = {}
     session = Session(
         hosts,
         timeout_s=session_timeout_s,
         access=access,
-        changed=lambda _, there: up.set() if there else up.clear(),
+        changed=lambda _, is_connected: up.set() if is_connected else up.clear(),
         stalled=lambda _: None,
-        failed=lambda _, server, reason: words.update({server: reason}),
+        failed=lambda _, server, reason: refusals.update({server: reason}),
     )
     tree = Tree(cluster, lambda: session)
     session.start()
@@ -177,8 +174,8 @@ async def connected(
                 await up.wait()
         except TimeoutError:
             raise NotSent(
-                "; ".join(dict.fromkeys(filter(None, words.values())))
-                or f"no ZooKeeper server of {', '.join(hosts)} takes a connection in {within_s:g} s"
+                "; ".join(dict.fromkeys(filter(None, refusals.values())))
+                or f"no ZooKeeper server ({', '.join(hosts)}) answered within {within_s:g} s"
             ) from None
         yield tree
     finally:

@@ -76,9 +76,11 @@ def _server(tls: ssl.SSLContext | None, address: Address) -> Server:
             "node's certificate (cert_file), or it is shutting down",
         )
     except ssl.SSLError as error:
-        from hamgr.adapters.zookeeper import tls_in_words  # Imported here because it loads kazoo.
+        from hamgr.adapters.zookeeper import (
+            describe_tls_error,  # Imported here because it loads kazoo.
+        )
 
-        return Server(name=str(address), refusal=tls_in_words(error))
+        return Server(name=str(address), refusal=describe_tls_error(error))
     except OSError as error:
         return Server(name=str(address), fault=error.strerror or str(error))
     return Server(

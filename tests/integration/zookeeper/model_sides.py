@@ -125,7 +125,7 @@ class RealSide:
     async def settle(self) -> None:
         """Wait for all pending events. A server sends them before it replies to a sync."""
         for node in self.clients.values():
-            await node.zk._announcing.done()
+            await node.zk._presence.done()
         for _ in range(ROUNDS):
             await asyncio.gather(
                 *(

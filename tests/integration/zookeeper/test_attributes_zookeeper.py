@@ -108,7 +108,7 @@ async def test_of_what_many_set_at_once_nothing_is_lost(server: Server) -> None:
     async with shared(server, *GIVEN) as nodes:
         for number in range(20):
             for node in nodes:
-                node.set("n1", f"{node.coordinator.zk._announcing._node}-{number}", "1", FOREVER)
+                node.set("n1", f"{node.coordinator.zk._presence._node}-{number}", "1", FOREVER)
             await asyncio.sleep(0.01)  # so that some of it is written meanwhile
         for node in nodes:
             await node.until(lambda node=node: len(node.of("n1")) == 61)  # type: ignore[misc]

@@ -338,6 +338,6 @@ async def test_the_session_record_tells_the_macs_that_the_node_has_now(server: S
         path = n1.zk.tree.at("sessions/n1")
         before = await session.submit(lambda zk: zk.exists_async(path))
         n1.zk.announce_again()
-        await n1.zk._announcing.done()
+        await n1.zk._presence.done()
         after = await session.submit(lambda zk: zk.exists_async(path))
         assert after.version == before.version, "written although nothing had changed"

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 from kazoo.exceptions import ConnectionDropped
 
-from hamgr.adapters.zookeeper.access import Access, HandshakeError, in_words
+from hamgr.adapters.zookeeper.access import Access, HandshakeError, describe_refusal
 from hamgr.adapters.zookeeper.client import LoopHandler
 from hamgr.lab import certificates
 from hamgr.options.secrets import client_context
@@ -137,5 +137,5 @@ def test_a_connection_that_was_closed_after_the_handshake_did_speak_tls(
     """With TLS 1.3 that is how a server refuses a certificate, if its word for it is lost."""
     dropped = ConnectionDropped("socket connection error")
     dropped.__cause__ = cause()
-    said = in_words(dropped, Access(tls=ssl.create_default_context))
+    said = describe_refusal(dropped, Access(tls=ssl.create_default_context))
     assert said.endswith("it has no quorum, or does not accept cert_file")
