@@ -25,7 +25,7 @@ from tests.integration.deadman.feeder import deletion
 RUN, STATE = Path("/run/hamgr"), Path("/var/lib/hamgr")
 VIP = "10.99.0.100/24"
 SERVICE = ("/bin/sh", "-c", "sleep 1000 >/dev/null 2>&1 & echo $! >/run/service")
-logger = logging.getLogger("hamgr.engine.engine")
+logger = logging.getLogger("hamgr.engine")
 
 
 def address(*command: str) -> str:

@@ -309,7 +309,8 @@ class ScriptRunner:
             key=lambda request: request.id,
         )
         return [
-            f"{request.id} {request.kind} {request.state}: {request.reason}" for request in requests
+            f"{request.id} {request.kind} {request.state}: {request.reason}".removesuffix(": ")
+            for request in requests
         ]
 
     def _show_active(self) -> list[str]:
