@@ -12,7 +12,7 @@ from tests.bench.figures import Results
 from tests.bench.settings import HAMGR, KEEPALIVED, SETTINGS, USUAL
 from tests.bench.table import text
 from tests.bench.turns import alone, take, turns
-from tests.integration.lab.traces import traces
+from tests.integration.lab.leftovers import leftovers
 
 pytestmark = [
     pytest.mark.lab,
@@ -34,7 +34,7 @@ def results() -> Iterator[Results]:
     with alone(OTHERS_END_WITHIN_S):
         for turn in turns(SAMPLE, 1, settings):
             take(turn, found, print)
-            assert traces(turn.setting.spec(turn.shape).name) == {}
+            assert leftovers(turn.setting.spec(turn.shape).name) == {}
     yield found
 
 

@@ -7,17 +7,17 @@ import pytest
 
 if TYPE_CHECKING:
     from hamgr.lab.lab import Lab
-    from tests.integration.lab.scene import Scene
+    from tests.integration.lab.harness import Harness
 
-pytest.register_assert_rewrite("tests.integration.lab.scene")
+pytest.register_assert_rewrite("tests.integration.lab.harness")
 
 
 @pytest.fixture
-def scene(lab: "Lab") -> "Iterator[Scene]":
+def harness(lab: "Lab") -> "Iterator[Harness]":
     """The module's lab, ready for the next fault; everything is healed afterwards."""
-    from tests.integration.lab.scene import healed
+    from tests.integration.lab.harness import healing_harness
 
-    with healed(lab) as found:
+    with healing_harness(lab) as found:
         yield found
 
 

@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from hamgr.lab.lab import Lab
-from tests.integration.lab.five import LONG_S, said, states, wait
+from tests.integration.lab.services import LONG_WAIT_S, cli_output, service_states, wait
 
 NODES = ("n1", "n2", "n3")
 VIP = "10.77.1.100"
@@ -112,12 +112,12 @@ class Parts(NamedTuple):
                 attribute(self.lab, successor, "master-app-db", owner),
             )
 
-        wait(ready, self.plan, 2 * LONG_S)
+        wait(ready, self.plan, 2 * LONG_WAIT_S)
         owner, successor = self.plan()
         [third] = set(NODES) - {owner, successor}
         wait(
-            lambda: states(self.lab, owner).get("db") == "promoted",
-            lambda: said(self.lab, owner, "status"),
+            lambda: service_states(self.lab, owner).get("db") == "promoted",
+            lambda: cli_output(self.lab, owner, "status"),
         )
         return owner, successor, third
 
@@ -132,6 +132,6 @@ def attribute(lab: Lab, node: str, name: str, asked: str = "") -> str:
 def wait_attribute(lab: Lab, node: str, name: str, value: str, asked: str = "") -> None:
     wait(
         lambda: attribute(lab, node, name, asked) == value,
-        lambda: said(lab, asked or node, "attribute", node),
-        2 * LONG_S,
+        lambda: cli_output(lab, asked or node, "attribute", node),
+        2 * LONG_WAIT_S,
     )

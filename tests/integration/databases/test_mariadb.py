@@ -30,8 +30,14 @@ from tests.integration.databases.databases import (
     started,
     wait_attribute,
 )
-from tests.integration.lab.five import LONG_S, said, states, wait, wait_said
-from tests.integration.lab.scene import raised
+from tests.integration.lab.harness import running_lab
+from tests.integration.lab.services import (
+    LONG_WAIT_S,
+    cli_output,
+    service_states,
+    wait,
+    wait_for_output,
+)
 
 pytestmark = [
     pytest.mark.lab,
@@ -169,10 +175,14 @@ class Cluster(NamedTuple):
             return [
                 name
                 for name, node in self.lab.nodes.items()
-                if node.status() and states(self.lab, name).get("db") == "promoted"
+                if node.status() and service_states(self.lab, name).get("db") == "promoted"
             ]
 
-        wait(lambda: len(found()) == 1, lambda: said(self.lab, "n2", "explain", "app"), 2 * LONG_S)
+        wait(
+            lambda: len(found()) == 1,
+            lambda: cli_output(self.lab, "n2", "explain", "app"),
+            2 * LONG_WAIT_S,
+        )
         return found()[0]
 
     def replicates(self, node: str, primary: str) -> None:
@@ -193,7 +203,7 @@ class Cluster(NamedTuple):
             lambda: (
                 self.lab.nodes[node].tail("agent") + self.sql(node, "show slave status\\G", node)
             ),
-            LONG_S,
+            LONG_WAIT_S,
         )
 
     def has(self, node: str, total: str) -> None:
@@ -208,7 +218,7 @@ def three(agent: str, **how: int) -> Iterator[Cluster]:
     with disks() as base:
         created(base)
         own = group(base, service(base, agent))
-        with raised(f"my{agent[1]}", own=own, agents=False, **how) as lab:
+        with running_lab(f"my{agent[1]}", own=own, agents=False, **how) as lab:
             started(lab, *NODES)
             for name in {*lab.nodes} - {*NODES}:
                 lab.start_agent(name)
@@ -243,7 +253,7 @@ def test_mariadb_on_three_nodes() -> None:
             wait_attribute(lab, node, WAITING, "", owner)
             assert attribute(lab, node, SCORE, owner) == ("100" if node == owner else "")
         owner, third = crashes(cluster, owner)
-        wait_said(lab, owner, "app has no heir", "status")
+        wait_for_output(lab, owner, "app has no heir", "status")
         lab.hamgr(owner, "attribute", third, SCORE, "100", "--reboot")
         owner, successor, third = cluster.parts.settled()
         switches_over(cluster, owner, successor, third)
@@ -267,8 +277,8 @@ def crashes(cluster: Cluster, owner: str) -> tuple[str, str]:
     query = "select answer, @@read_only from kept.t"
     wait(
         lambda: cluster.sql(asking, query).split() == ["42", "0"],
-        lambda: said(lab, asking, "explain", "app"),
-        LONG_S,
+        lambda: cli_output(lab, asking, "explain", "app"),
+        LONG_WAIT_S,
     )
     sys.stdout.write(f"after a crash: {time.monotonic() - began:.1f} s without (pytest -rP)\n")
     successor = cluster.promoted()

@@ -28,8 +28,8 @@ from tests.integration.databases.databases import (
     started,
     wait_attribute,
 )
-from tests.integration.lab.five import said, wait, wait_said
-from tests.integration.lab.scene import raised
+from tests.integration.lab.harness import running_lab
+from tests.integration.lab.services import cli_output, wait, wait_for_output
 
 pytestmark = [
     pytest.mark.lab,
@@ -167,7 +167,7 @@ def cluster() -> Iterator[Cluster]:
     """Its agents are started one by one: the first promotion takes longer than a lab waits."""
     with disks() as base:
         created(base)
-        with raised("pg", own=group(base, service(base)), agents=False) as lab:
+        with running_lab("pg", own=group(base, service(base)), agents=False) as lab:
             started(lab, *NODES)
             yield Cluster(lab, base)
 
@@ -176,7 +176,7 @@ def test_postgresql_on_three_nodes(cluster: Cluster) -> None:
     lab = cluster.lab
     owner, successor, third = cluster.parts.settled("100")
     cluster.streams(owner, successor, third)
-    shown = wait_said(
+    shown = wait_for_output(
         lab,
         third,
         f"{third} is not fit to be heir of app: service db reports a promotion score of -1000000",
@@ -186,7 +186,9 @@ def test_postgresql_on_three_nodes(cluster: Cluster) -> None:
     cluster.sql(third, "create table kept as select 42 as answer")
     began = time.monotonic()
     lab.crash(owner)
-    wait(lambda: answer(cluster, third) == "42", lambda: said(lab, successor, "explain", "app"))
+    wait(
+        lambda: answer(cluster, third) == "42", lambda: cli_output(lab, successor, "explain", "app")
+    )
     sys.stdout.write(f"after a crash: {time.monotonic() - began:.1f} s without (pytest -rP)\n")
     assert cluster.sql(third, "select pg_is_in_recovery()") == "f"
     comes_back(cluster, owner, successor, third)
@@ -204,7 +206,7 @@ def test_maintenance_ends_beside_replicas_and_not_beside_a_second_primary(cluste
     lab.output(
         third, [*POSTGRES, PG_BIN / "pg_ctl", "promote", "-D", cluster.base / third / "data"]
     )
-    assert f"app on {third}: service db is promoted" in said(
+    assert f"app on {third}: service db is promoted" in cli_output(
         lab, owner, "maintenance", "off", "--yes"
     )
     assert answer(cluster, successor) == "42"
@@ -230,12 +232,12 @@ def test_without_zookeeper_no_replica_is_promoted_that_the_primary_has_lost(
     wait_attribute(lab, third, SCORE, "100", third)
     cluster.sql(third, "insert into kept values (43)")
     lab.crash(owner)
-    shown = wait_said(lab, successor, f"{owner} is", "status")
+    shown = wait_for_output(lab, successor, f"{owner} is", "status")
     sys.stdout.write(shown)
     lab.zookeeper_up(successor, third)
     wait(
         lambda: answer(cluster, successor, "sum(answer)") == "85",
-        lambda: said(lab, successor, "explain", "app"),
+        lambda: cli_output(lab, successor, "explain", "app"),
     )
     assert cluster.parts.plan()[0] == third
 
@@ -252,9 +254,9 @@ def test_a_replica_that_a_cut_link_keeps_from_the_primary_is_not_promoted(cluste
     lab.crash(owner)
     wait(
         lambda: answer(cluster, third, "sum(answer)") == "85",
-        lambda: said(lab, third, "explain", "app"),
+        lambda: cli_output(lab, third, "explain", "app"),
     )
-    wait(lambda: cluster.parts.plan()[0] == third, lambda: said(lab, third, "history"))
+    wait(lambda: cluster.parts.plan()[0] == third, lambda: cli_output(lab, third, "history"))
 
 
 def answer(cluster: Cluster, node: str, asked: str = "answer") -> str:
@@ -287,8 +289,8 @@ def comes_back(cluster: Cluster, old: str, owner: str, successor: str) -> None:
     started(lab, old)
     locked = f"{cluster.base}/disk/tmp/PGSQL.lock"
     for words in (["status"], ["explain", "app"], ["why-not", "app", old]):
-        wait_said(lab, old, "My data may be inconsistent", *words)
-    assert locked in said(lab, old, "status")
+        wait_for_output(lab, old, "My data may be inconsistent", *words)
+    assert locked in cli_output(lab, old, "status")
     for node in (owner, successor):
         assert attribute(lab, old, STATUS, node) == "DISCONNECT"
         assert attribute(lab, old, "app-db-status", node) != "PRI", "that was before the boot"
@@ -306,7 +308,7 @@ def switches_over(cluster: Cluster) -> None:
     done = lab.hamgr(owner, "switchover", "app", "--yes")
     assert done.returncode == 0, done.stdout + done.stderr
     assert cluster.sql(third, "select sum(answer), pg_is_in_recovery() from kept") == "85|f"
-    wait_said(lab, owner, "PGSQL.lock", "status")
+    wait_for_output(lab, owner, "PGSQL.lock", "status")
     wait_attribute(lab, third, SCORE, "100", successor)
     (cluster.base / owner / "tmp" / "PGSQL.lock").unlink()
     assert lab.hamgr(owner, "clear", "app", "--yes").returncode == 0

@@ -40,7 +40,7 @@ from tests.integration.fencing.fenced import (
     shared,
 )
 from tests.integration.fencing.power import DEAF, HANGS, LATE, REFUSES, WELL
-from tests.integration.lab.five import start_again, wait
+from tests.integration.lab.services import restart_killed_agent, wait
 
 CRASH, FREEZE, ISOLATE, STUCK = "crashes", "freezes", "is isolated", "cannot stop"
 AWAY = "away"
@@ -109,14 +109,14 @@ def go_on(room: Room, fault: Fault, since: Instant, owner: str) -> None:
         return any(node != owner for node in room.active(_GROUP))
 
     def told(reason: Code) -> bool:
-        return bool(room.told(since, reason))
+        return bool(room.logged(since, reason))
 
     if fault.fencer_killed:
         wait(lambda: told(Code.FENCING), lambda: "nobody fences", _WITHIN_S)
-        fencer = room.told(since, Code.FENCING)[0].node
+        fencer = room.logged(since, Code.FENCING)[0].node
         with suppress(LabError):  # it has just been cut off itself
             room.lab.kill_agent(fencer)
-            start_again(room.lab, fencer)
+            restart_killed_agent(room.lab, fencer)
     wait(lambda: taken() or told(Code.FENCE_FAILED), lambda: "nobody took over", _WITHIN_S)
     room.power.mend()
     wait(taken, lambda: f"nobody took over: {room.active(_GROUP)}", _WITHIN_S)

@@ -32,8 +32,8 @@ from tests.integration.fencing.power import (
     WELL,
     Did,
 )
-from tests.integration.lab.five import LIMITS, group, hook, wait
-from tests.integration.lab.scene import Scene, raised, settled
+from tests.integration.lab.harness import Harness, running_lab, settled_harness
+from tests.integration.lab.services import LIMITS, group_toml, hook_toml, wait
 
 NODES = ("n1", "n2", "n3")
 ROOM = "n4"
@@ -68,18 +68,18 @@ def text(folder: Path) -> str:
         for name, node in BOARDS.items()
     )
     required = f'fencing = "required"\n{_NOW}'
-    web = hook("web", "webs", 'on_failure = "fence"\n')
+    web = hook_toml("web", "webs", 'on_failure = "fence"\n')
     return "".join(
         (
             "[fencing]\nmax_per_hour = 1000\n",
             boards,
             f'[fence.{STRIP}]\ncommand = "{ask}"\nnodes = {{ n1 = "1", n2 = "2", n3 = "3" }}\n'
             f'level = 2\ntimeout = "{TIMEOUT}"\nretries = 0\n',
-            group("app", "n1 n2 n3", f'vips = ["10.77.1.100/24"]\n{required}'),
-            hook("app", "apps"),
-            group("db", "n1 n3 n2", f'vips = ["10.77.1.101/24"]\n{_OTHER}{required}'),
-            hook("db", "dbs"),
-            group("web", "n2 n1 n3", f'vips = ["10.77.1.102/24"]\n{_NOW}'),
+            group_toml("app", "n1 n2 n3", f'vips = ["10.77.1.100/24"]\n{required}'),
+            hook_toml("app", "apps"),
+            group_toml("db", "n1 n3 n2", f'vips = ["10.77.1.101/24"]\n{_OTHER}{required}'),
+            hook_toml("db", "dbs"),
+            group_toml("web", "n2 n1 n3", f'vips = ["10.77.1.102/24"]\n{_NOW}'),
             web.replace(LIMITS, LIMITS.replace("max_restarts = 1", "max_restarts = 0")),
         )
     )
@@ -137,7 +137,7 @@ def powered(purpose: str, folder: Path) -> Iterator[tuple[Lab, Power]]:
     secret = folder / PASSWORD_FILE
     secret.touch(mode=0o600)
     secret.write_text(f"{PASSWORD}\n")
-    with raised(purpose, own=text(folder), nodes=7, bystanders=4) as lab:
+    with running_lab(purpose, own=text(folder), nodes=7, bystanders=4) as lab:
         hands = Power(lab, folder)
         hands.conduct(WELL)
         for device in DEVICES:
@@ -178,7 +178,7 @@ class Chronicle:
         self._thread = threading.Thread(target=self._follow, daemon=True)
         self._thread.start()
 
-    def told(self, since: Instant, *reasons: Code) -> list[Told]:
+    def logged(self, since: Instant, *reasons: Code) -> list[Told]:
         """Return what was reported for these reasons, in order."""
         self._read()
         with self._reading:
@@ -205,22 +205,22 @@ class Chronicle:
 class Room(NamedTuple):
     """A settled cluster, and what can cut its nodes off."""
 
-    scene: Scene
+    harness: Harness
     power: Power
     chronicle: Chronicle
 
     @property
     def lab(self) -> Lab:
-        return self.scene.lab
+        return self.harness.lab
 
     def holder(self, name: str) -> str:
         """Return on which node a group is by the newest plan."""
-        found = self.scene._replace(group=name).plan["holder"]
+        found = self.harness._replace(group=name).plan["holder"]
         return str(found["node"]) if found else ""
 
-    def told(self, since: Instant, *reasons: Code) -> list[Told]:
+    def logged(self, since: Instant, *reasons: Code) -> list[Told]:
         """Return what agents that answer have reported."""
-        return self.chronicle.told(since, *reasons)
+        return self.chronicle.logged(since, *reasons)
 
     def active(self, name: str) -> list[str]:
         """Return the nodes whose agents answer, and say that the group is active there."""
@@ -242,18 +242,18 @@ class Room(NamedTuple):
 
     def wait_told(self, since: Instant, reason: Code, within_s: float = 30.0) -> Told:
         """Wait until an agent has reported this, and return the first report."""
-        wait(lambda: self.told(since, reason), lambda: f"nobody said {reason.name}", within_s)
-        return self.told(since, reason)[0]
+        wait(lambda: self.logged(since, reason), lambda: f"nobody said {reason.name}", within_s)
+        return self.logged(since, reason)[0]
 
 
 @contextmanager
 def room(lab: Lab, hands: Power) -> Iterator[Room]:
     """Have the cluster settled; whatever was done to it, it is healed afterwards."""
     try:
-        with settled(lab) as scene:
+        with settled_harness(lab) as harness:
             chronicle = Chronicle(lab)
             try:
-                yield Room(scene, hands, chronicle)
+                yield Room(harness, hands, chronicle)
             finally:
                 chronicle.close()
     finally:
@@ -270,7 +270,7 @@ def heal(lab: Lab, hands: Power) -> None:
 
 def confirmed_first(room: Room, owner: str, since: Instant, *groups: str) -> None:
     """Assert that one node had one fence of the owner confirmed, and groups started only then."""
-    [fenced] = room.told(since, Code.FENCED)
+    [fenced] = room.logged(since, Code.FENCED)
     assert fenced.facts["peer"] == owner
     assert all(did.at < fenced.at for did in room.power.cuts(since))
     for name in groups:
@@ -279,7 +279,7 @@ def confirmed_first(room: Room, owner: str, since: Instant, *groups: str) -> Non
             for run in room.lab.hook_runs()
             if run.begin > since and (run.group, run.action) == (name, "start")
         ]
-        started = [one for one in room.told(since, Code.STARTING) if one.group == name]
+        started = [one for one in room.logged(since, Code.STARTING) if one.group == name]
         assert began and began[0].begin > fenced.at and began[0].node != owner
         assert started and all(one.at > fenced.at for one in started)
 
@@ -297,7 +297,9 @@ def shared(room: Room) -> Duration:
     """
     now, vips = time.monotonic_ns(), room.lab.spec.vips_of
     return max(
-        watch.shared(room.scene.eyes.tenures(vip), now) for name in REQUIRED for vip in vips(name)
+        watch.shared(room.harness.watcher.tenures(vip), now)
+        for name in REQUIRED
+        for vip in vips(name)
     )
 
 

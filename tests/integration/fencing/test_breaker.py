@@ -6,7 +6,7 @@ import os
 import pytest
 
 from hamgr.lab.lab import Lab
-from tests.integration.lab.scene import raised
+from tests.integration.lab.harness import running_lab
 
 pytestmark = [
     pytest.mark.lab,
@@ -40,7 +40,7 @@ def ask(lab: Lab, node: str, *words: str) -> None:
 def test_nodes_are_cut_off_and_can_run_services_when_they_are_back() -> None:
     """Also if whoever switched them on has been booted since: what a node has for itself does not
     go with the node whose device started it."""
-    with raised("breaker", own=OWN) as lab:
+    with running_lab("breaker", own=OWN) as lab:
         lab.heal()
         for node, by in (("n1", "n2"), ("n2", "n3"), ("n3", "n1")):
             ask(lab, by, "fence", node)

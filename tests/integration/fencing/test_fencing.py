@@ -33,13 +33,8 @@ from tests.integration.fencing.power import (
     LATE,
     REFUSES,  # noqa: E402
 )
-from tests.integration.lab.five import (
-    here,
-    said,
-    wait,
-    wait_said,  # noqa: E402
-)
-from tests.integration.lab.scene import operate  # noqa: E402
+from tests.integration.lab.harness import run_operation  # noqa: E402
+from tests.integration.lab.services import cli_output, node_dir, wait, wait_for_output
 
 pytestmark = [
     pytest.mark.lab,
@@ -72,7 +67,7 @@ def other(*than: str) -> str:
 
 
 def successor(at: Room, name: str) -> str:
-    found = at.scene._replace(group=name).plan["successor"]
+    found = at.harness._replace(group=name).plan["successor"]
     return str(found["node"]) if found else ""
 
 
@@ -93,7 +88,7 @@ def back(at: Room, node: str, since: Instant) -> None:
 def on_one_node(at: Room, node: str, *names: str) -> None:
     for name in names:
         if at.holder(name) != node:
-            operate(at.scene, node, "switchover", name, "--to", node)
+            run_operation(at.harness, node, "switchover", name, "--to", node)
 
 
 def test_two_heirs_of_a_crashed_node_go_by_one_fence(at: Room) -> None:
@@ -105,10 +100,10 @@ def test_two_heirs_of_a_crashed_node_go_by_one_fence(at: Room) -> None:
     since = at.lab.crash("n1")
     assert (at.wait_elsewhere("app", "n1"), at.wait_elsewhere("db", "n1")) == ("n2", "n3")
     confirmed_first(at, "n1", since, "app", "db")
-    assert len(at.told(since, Code.FENCING)) == 1
-    assert {one.node for one in at.told(since, Code.WAITING_FOR_FENCING)} == {"n2", "n3"}
+    assert len(at.logged(since, Code.FENCING)) == 1
+    assert {one.node for one in at.logged(since, Code.WAITING_FOR_FENCING)} == {"n2", "n3"}
     assert at.power.cuts(since) == [], "the board said that it was off already"
-    wait_said(at.lab, "n2", "n1 was fenced", "history")
+    wait_for_output(at.lab, "n2", "n1 was fenced", "history")
     back(at, "n1", since)
     assert at.active("app") == ["n2"] and at.active("db") == ["n3"]
     one_owner(at, since, "n1")
@@ -122,26 +117,27 @@ def test_an_owner_that_still_runs_is_cut_off_before_anything_starts(at: Room, ho
     confirmed_first(at, owner, since, "app")
     [cut] = at.power.cuts(since)
     assert (cut.node, cut.device) == (owner, f"ipmi-{owner}")
-    assert f"app stays on {target}" in wait_said(at.lab, target, "stays on", "explain", "app")
-    assert "declared dead" in said(at.lab, target, "why-not", "app", owner)
-    wait_said(at.lab, target, f"{owner} was fenced", "history")
+    assert f"app stays on {target}" in wait_for_output(at.lab, target, "stays on", "explain", "app")
+    assert "declared dead" in cli_output(at.lab, target, "why-not", "app", owner)
+    wait_for_output(at.lab, target, f"{owner} was fenced", "history")
     one_owner(at, since)
 
 
 def test_who_cannot_stop_a_group_is_fenced_and_comes_back_as_a_plain_member(at: Room) -> None:
     owner, since = at.holder("app"), time.monotonic_ns()
     at.lab.hook(owner, "stop", FAIL, "apps")
-    operate(at.scene, other(owner), "switchover", "app")
+    run_operation(at.harness, other(owner), "switchover", "app")
     target = at.wait_elsewhere("app", owner)
     confirmed_first(at, owner, since, "app")
-    reason = at.told(since, Code.FENCING)[0].facts["cause"]
+    reason = at.logged(since, Code.FENCING)[0].facts["cause"]
     assert reason.startswith("it cannot get rid of app: apps does not stop: exit status 1")
-    wait_said(at.lab, target, f"app: {owner} cannot get rid of it", "history")
+    wait_for_output(at.lab, target, f"app: {owner} cannot get rid of it", "history")
     at.lab.mend_hooks()
     back(at, owner, since)
     assert at.active("app") == [target]
-    assert f"app is not placed on {owner}: the group is already running on {target}" in wait_said(
-        at.lab, target, "failback is disabled", "why-not", "app", owner
+    assert (
+        f"app is not placed on {owner}: the group is already running on {target}"
+        in wait_for_output(at.lab, target, "failback is disabled", "why-not", "app", owner)
     )
     assert len(at.power.cuts(since)) == 1
     one_owner(at, since)
@@ -160,17 +156,17 @@ def test_a_real_cycle_is_measured_and_shown_by_every_node(at: Room) -> None:
     [cut] = at.power.cuts(since)
     assert cut.node == owner
     for node in NODES:
-        wait_said(at.lab, node, " ago, cycle", "status")
+        wait_for_output(at.lab, node, " ago, cycle", "status")
 
 
 def test_a_service_that_asks_for_it_has_its_node_fenced(at: Room) -> None:
     owner, since = at.holder("web"), time.monotonic_ns()
-    (here(at.lab, owner) / "web-webs").unlink()
+    (node_dir(at.lab, owner) / "web-webs").unlink()
     target = at.wait_elsewhere("web", owner)
     confirmed_first(at, owner, since, "web")
-    reason = at.told(since, Code.FENCING)[0].facts["cause"]
+    reason = at.logged(since, Code.FENCING)[0].facts["cause"]
     assert reason.startswith("it failed to stop web: service webs failed and requires fencing")
-    wait_said(at.lab, target, f"web: {owner} failed to stop the group", "history")
+    wait_for_output(at.lab, target, f"web: {owner} failed to stop the group", "history")
     one_owner(at, since)
 
 
@@ -182,18 +178,18 @@ def test_where_no_device_answers_only_an_operators_word_releases_a_group(at: Roo
     at.power.network(up=False)
     since = lab.crash(owner)
     at.wait_told(since, Code.FENCE_FAILED)
-    wait_said(
+    wait_for_output(
         lab, asks, f"if {owner} is switched off, say so: hamgr fence --confirm {owner}", "status"
     )
     waits_for = successor(at, "app") if at.holder("app") == owner else at.holder("app")
-    wait_said(lab, waits_for, f"{owner} has not been fenced", "explain", "app")
-    wait_said(lab, waits_for, f"{owner} has not been fenced", "why-not", "app", waits_for)
+    wait_for_output(lab, waits_for, f"{owner} has not been fenced", "explain", "app")
+    wait_for_output(lab, waits_for, f"{owner} has not been fenced", "why-not", "app", waits_for)
     assert at.active("app") == []
     word = time.monotonic_ns()
-    operate(at.scene, asks, "fence", "--confirm", owner)
+    run_operation(at.harness, asks, "fence", "--confirm", owner)
     target = at.wait_elsewhere("app", owner)
-    assert all(one.at > word for one in at.told(since, Code.STARTING) if one.group == "app")
-    wait_said(lab, target, f"app: {owner} is down by the word of ", "history")
+    assert all(one.at > word for one in at.logged(since, Code.STARTING) if one.group == "app")
+    wait_for_output(lab, target, f"app: {owner} is down by the word of ", "history")
     one_owner(at, since, owner)
 
 
@@ -213,7 +209,7 @@ def test_nothing_starts_until_a_device_does_what_it_says(at: Room, how: str) -> 
     since = at.lab.freeze_all(owner)
     failed = at.wait_told(since, Code.FENCE_FAILED)
     assert failed.facts["cause"].startswith("strip ")
-    first, second = at.told(since, Code.FENCING)[:2]
+    first, second = at.logged(since, Code.FENCING)[:2]
     assert (first.facts["devices"], second.facts["devices"]) == (f"ipmi-{owner}", STRIP)
     assert second.facts["cause"].startswith(f"ipmi-{owner} ")
     assert at.active("app") == []
@@ -245,7 +241,7 @@ def test_who_is_off_is_switched_on_though_whoever_cut_it_off_died(at: Room) -> N
     at.power.conduct(KEEPS, f"ipmi-{owner}")
     since = at.lab.freeze_all(owner)
     at.wait_elsewhere("app", owner)
-    fencer = at.told(since, Code.FENCED)[0].node
+    fencer = at.logged(since, Code.FENCED)[0].node
     at.lab.crash(fencer)
     assert at.wait_told(since, Code.POWERING_ON).facts["peer"] == owner
     at.power.mend()
@@ -269,15 +265,15 @@ def test_a_node_that_starts_clean_waits_for_a_word_after_an_operator_had_it_fenc
     applied = lab.hamgr(asks, "config", "apply", str(clean), "--yes")
     assert applied.returncode == 0, applied.stdout + applied.stderr
     try:
-        operate(at.scene, asks, "fence", owner)
+        run_operation(at.harness, asks, "fence", owner)
         at.wait_elsewhere("app", owner)
         confirmed_first(at, owner, since, "app")
-        assert at.told(since, Code.FENCING)[0].facts["cause"] == "requested by an operator"
-        wait_said(lab, asks, f"in standby until `hamgr resume {owner}`", "history")
+        assert at.logged(since, Code.FENCING)[0].facts["cause"] == "requested by an operator"
+        wait_for_output(lab, asks, f"in standby until `hamgr resume {owner}`", "history")
         back(at, owner, since)
-        wait_said(lab, asks, "in standby", "why-not", "app", owner)
-        operate(at.scene, asks, "resume", owner)
-        wait_said(lab, asks, "failback is disabled", "why-not", "app", owner)
+        wait_for_output(lab, asks, "in standby", "why-not", "app", owner)
+        run_operation(at.harness, asks, "resume", owner)
+        wait_for_output(lab, asks, "failback is disabled", "why-not", "app", owner)
         one_owner(at, since)
     finally:
         lab.hamgr(asks, "config", "apply", str(base), "--yes")

@@ -16,15 +16,15 @@ from hamgr.lab.lab import Lab
 from hamgr.lab.spec import LabSpec, vips
 from hamgr.model.reasons import Code
 from hamgr.model.types import MILLISECOND
-from tests.integration.lab.scene import (
-    HANDED_OVER,
-    SOON_S,
-    UNNOTICED_MS,
-    Scene,
-    noticed_nothing,
-    operate,
-    raised,
-    took_over,
+from tests.integration.lab.harness import (
+    MAX_JITTER_MS,
+    RELEASED,
+    WAIT_S,
+    Harness,
+    assert_took_over,
+    assert_uninterrupted,
+    run_operation,
+    running_lab,
 )
 
 pytestmark = [
@@ -40,18 +40,18 @@ PLAIN = LabSpec(groups=2).group_names[1]
 
 @pytest.fixture(scope="module")
 def lab() -> Iterator[Lab]:
-    with raised("apply", nodes=4, groups=2, hooks=True) as lab:
+    with running_lab("apply", nodes=4, groups=2, hooks=True) as lab:
         yield lab
 
 
 @pytest.fixture(autouse=True)
-def as_it_was(scene: Scene) -> Iterator[None]:
+def as_it_was(harness: Harness) -> Iterator[None]:
     """The cluster goes by its own file again after each test, however that has ended."""
     yield
-    scene.lab.heal()
-    for node in scene.lab.nodes.values():
+    harness.lab.heal()
+    for node in harness.lab.nodes.values():
         node.wait_agent()
-    until(scene.lab, lambda: apply(scene.lab, base(scene.lab)).returncode == DONE)
+    until(harness.lab, lambda: apply(harness.lab, base(harness.lab)).returncode == DONE)
 
 
 def base(lab: Lab) -> str:
@@ -103,8 +103,8 @@ def plan(lab: Lab) -> dict:
     return lab.nodes["n1"].status()["snapshot"]["plan"]
 
 
-def test_what_is_new_comes_and_the_rest_notices_nothing(scene: Scene) -> None:
-    lab, owner, since = scene.lab, scene.client.served_by, time.monotonic_ns()
+def test_what_is_new_comes_and_the_rest_notices_nothing(harness: Harness) -> None:
+    lab, owner, since = harness.lab, harness.client.served_by, time.monotonic_ns()
     vip = vips("app")[0]
     text = base(lab).replace(f'vips = ["{vip}/24"', f'vips = ["{beside(1)}/24", "{vip}/24"')
     text = text.replace('interval = "500ms"', 'interval = "300ms"')
@@ -123,23 +123,23 @@ def test_what_is_new_comes_and_the_rest_notices_nothing(scene: Scene) -> None:
     done(lab, text)
     assert len(digests(lab)) == 1
     with lab.probe(beside(1)) as first, lab.probe(beside(2)) as second:
-        assert first.wait_served(SOON_S) == owner
-        assert second.wait_served(SOON_S) == "n2"
+        assert first.wait_served(WAIT_S) == owner
+        assert second.wait_served(WAIT_S) == "n2"
         verdict, _ = diff(lab, text)
         assert verdict == 0
         gone = done(lab, base(lab))
         assert "web goes: it is stopped on n2, and its addresses are withdrawn" in gone
-        first.wait_silent(SOON_S)
-        second.wait_silent(SOON_S)
-    assert not scene.told(since, Code.STARTING, Code.STOPPING, Code.LEASE_EXPIRED) or {
-        one.group for one in scene.told(since, Code.STARTING, Code.STOPPING)
+        first.wait_silent(WAIT_S)
+        second.wait_silent(WAIT_S)
+    assert not harness.logged(since, Code.STARTING, Code.STOPPING, Code.LEASE_EXPIRED) or {
+        one.group for one in harness.logged(since, Code.STARTING, Code.STOPPING)
     } == {"web"}
-    noticed_nothing(scene, owner, since)
+    assert_uninterrupted(harness, owner, since)
 
 
-def test_what_runs_everywhere_goes_though_it_takes_its_time_to_stop(scene: Scene) -> None:
+def test_what_runs_everywhere_goes_though_it_takes_its_time_to_stop(harness: Harness) -> None:
     """The drivers know it until then: the second service is stopped long after the first."""
-    lab, owner, since = scene.lab, scene.client.served_by, time.monotonic_ns()
+    lab, owner, since = harness.lab, harness.client.served_by, time.monotonic_ns()
     there = [lab.directory / f"{name}-is-up" for name in ("proxy", "log")]
     text = (
         base(lab)
@@ -155,15 +155,15 @@ def test_what_runs_everywhere_goes_though_it_takes_its_time_to_stop(scene: Scene
     said = done(lab, base(lab))
     assert "lb goes: it is stopped on n2" in said and "stopping removed services on n2" in said
     assert not any(path.exists() for path in there), "it is done when that has stopped"
-    noticed_nothing(scene, owner, since)
+    assert_uninterrupted(harness, owner, since)
 
 
-def test_what_is_said_to_move_moves_just_there_and_waits_for_no_lease(scene: Scene) -> None:
+def test_what_is_said_to_move_moves_just_there_and_waits_for_no_lease(harness: Harness) -> None:
     """The group without hooks: with them it would be away for as long as they take, too."""
-    lab, stays = scene.lab, scene.client.served_by
+    lab, stays = harness.lab, harness.client.served_by
     with lab.probe(vips(PLAIN)[0]) as client:
-        owner, since = client.wait_served(SOON_S), time.monotonic_ns()
-        moving = scene._replace(client=client, group=PLAIN)
+        owner, since = client.wait_served(WAIT_S), time.monotonic_ns()
+        moving = harness._replace(client=client, group=PLAIN)
         successor = moving.plan["successor"]["node"]
         others, its_own = base(lab).split(f"[group.{PLAIN}]")
         text = f"{others}[group.{PLAIN}]" + re.sub(
@@ -177,16 +177,16 @@ def test_what_is_said_to_move_moves_just_there_and_waits_for_no_lease(scene: Sce
         }
         assert client.served_by == owner, "the difference changes nothing"
         done(lab, text)
-        assert moving.served_elsewhere(owner) == successor
-        took_over(moving, successor, owner, since, HANDED_OVER)
+        assert moving.wait_moved_from(owner) == successor
+        assert_took_over(moving, successor, owner, since, RELEASED)
         seen = moving.finish()
-        assert seen.nodes == [owner, successor] and seen.outage().ms < UNNOTICED_MS
-    noticed_nothing(scene, stays, since)
-    assert scene.shared() == 0
+        assert seen.nodes == [owner, successor] and seen.outage().ms < MAX_JITTER_MS
+    assert_uninterrupted(harness, stays, since)
+    assert harness.shared() == 0
 
 
-def test_times_shrink_and_grow_under_a_client(scene: Scene) -> None:
-    lab, owner, since = scene.lab, scene.client.served_by, time.monotonic_ns()
+def test_times_shrink_and_grow_under_a_client(harness: Harness) -> None:
+    lab, owner, since = harness.lab, harness.client.served_by, time.monotonic_ns()
     for interval, lease, detection in ((50, 135, 172), (100, 280, 350)):
         said = done(lab, base(lab).replace('"100ms"', f'"{interval}ms"'))
         assert f"the times become interval {interval} ms" in said
@@ -196,23 +196,23 @@ def test_times_shrink_and_grow_under_a_client(scene: Scene) -> None:
             lease * MILLISECOND,
             detection * MILLISECOND,
         )
-        scene.look_on(1.0)
+        harness.keep_writing(1.0)
     rights = plan(lab)["groups"]["app"]
     chosen = {rights[right]["node"] for right in ("holder", "successor")}
-    assert not [one for one in scene.told(since, Code.LEASE_EXPIRED) if one.node in chosen]
-    assert not [one for one in scene.told(since, Code.SUSPECTED) if one.facts["peer"] in chosen]
-    noticed_nothing(scene, owner, since)
+    assert not [one for one in harness.logged(since, Code.LEASE_EXPIRED) if one.node in chosen]
+    assert not [one for one in harness.logged(since, Code.SUSPECTED) if one.facts["peer"] in chosen]
+    assert_uninterrupted(harness, owner, since)
 
 
-def test_a_voter_goes_and_comes_again(scene: Scene) -> None:
-    lab, owner, since = scene.lab, scene.client.served_by, time.monotonic_ns()
+def test_a_voter_goes_and_comes_again(harness: Harness) -> None:
+    lab, owner, since = harness.lab, harness.client.served_by, time.monotonic_ns()
     assert owner != "n4"
     text = re.sub(r"\[node\.n4\]\n.*\n\n", "", base(lab)).replace(', "n4"', "")
     if "n4" in json.dumps(plan(lab)["groups"]):
         refused = apply(lab, text)
         assert refused.returncode == UNUSABLE
         assert "put it in standby first (hamgr standby n4)" in refused.stdout
-        operate(scene, "n1", "standby", "n4")
+        run_operation(harness, "n1", "standby", "n4")
     lab.nodes["n4"].stop_agent()
     said = done(lab, text)
     assert "the voters become n1, n2, n3, now n1, n2, n3, n4" in said
@@ -226,12 +226,12 @@ def test_a_voter_goes_and_comes_again(scene: Scene) -> None:
     assert "n4 is new" in said
     assert sorted(plan(lab)["voters"]["names"]) == ["n1", "n2", "n3", "n4"]
     until(lab, lambda: lab.nodes["n4"].status()["process"]["config_refused"] == "")
-    operate(scene, "n1", "resume", "n4")
-    noticed_nothing(scene, owner, since)
+    run_operation(harness, "n1", "resume", "n4")
+    assert_uninterrupted(harness, owner, since)
 
 
-def test_what_cannot_be_applied_is_refused_and_nothing_happens(scene: Scene) -> None:
-    lab, owner, since = scene.lab, scene.client.served_by, time.monotonic_ns()
+def test_what_cannot_be_applied_is_refused_and_nothing_happens(harness: Harness) -> None:
+    lab, owner, since = harness.lab, harness.client.served_by, time.monotonic_ns()
     before, text = digests(lab), base(lab)
     for bad, status, reason in (
         (text.replace("[heartbeat]", "[heartbet]"), UNUSABLE, "heartbet: unknown key"),
@@ -265,24 +265,24 @@ def test_what_cannot_be_applied_is_refused_and_nothing_happens(scene: Scene) -> 
         came = apply(lab, bad)
         assert came.returncode == status and reason in came.stdout, came.stdout + came.stderr
     assert digests(lab) == before
-    noticed_nothing(scene, owner, since)
+    assert_uninterrupted(harness, owner, since)
 
 
-def test_of_two_that_apply_at_once_the_later_is_refused(scene: Scene) -> None:
-    lab = scene.lab
+def test_of_two_that_apply_at_once_the_later_is_refused(harness: Harness) -> None:
+    lab = harness.lab
     mine, theirs = (base(lab).replace('"500ms"', f'"{span}"') for span in ("400ms", "600ms"))
     with asked(lab, "n2", written(lab, mine)) as (process, answer):
         done(lab, theirs)
         answer(b"y\n")
-        told, _ = process.communicate(timeout=SOON_S)
+        told, _ = process.communicate(timeout=WAIT_S)
     assert process.returncode == REFUSED
     assert re.search(r"refused: meanwhile \S+@\S+ applied another document", told.decode())
     verdict, _ = diff(lab, theirs)
     assert verdict == 0
 
 
-def test_without_an_agent_it_goes_through_zookeeper(scene: Scene) -> None:
-    lab, owner, since = scene.lab, scene.client.served_by, time.monotonic_ns()
+def test_without_an_agent_it_goes_through_zookeeper(harness: Harness) -> None:
+    lab, owner, since = harness.lab, harness.client.served_by, time.monotonic_ns()
     host = next(name for name in ("n3", "n2") if name != owner)
     lab.nodes[host].stop_agent()
     before = digests(lab)
@@ -293,7 +293,7 @@ def test_without_an_agent_it_goes_through_zookeeper(scene: Scene) -> None:
     lab.nodes[host].start_agent()
     lab.nodes[host].wait_agent()
     until(lab, lambda: len(digests(lab)) == 1 and digests(lab).isdisjoint(before))
-    noticed_nothing(scene, owner, since)
+    assert_uninterrupted(harness, owner, since)
 
 
 INTRUDER = """
@@ -323,9 +323,9 @@ zk.stop()
     ids=["another", "long number", "deep", "the same"],
 )
 def test_what_somebody_without_the_key_has_written_is_no_configuration(
-    scene: Scene, change: str
+    harness: Harness, change: str
 ) -> None:
-    lab, owner, since = scene.lab, scene.client.served_by, time.monotonic_ns()
+    lab, owner, since = harness.lab, harness.client.served_by, time.monotonic_ns()
     before = digests(lab)
     pids = {name: node.agent_pid() for name, node in lab.nodes.items()}
     lab.output("n1", [sys.executable, "-c", INTRUDER, "127.0.0.1:2181", lab.spec.name, change])
@@ -345,7 +345,7 @@ def test_what_somebody_without_the_key_has_written_is_no_configuration(
         lab,
         lambda: not any(node.status()["process"]["config_refused"] for node in lab.nodes.values()),
     )
-    noticed_nothing(scene, owner, since)
+    assert_uninterrupted(harness, owner, since)
 
 
 class asked:

@@ -19,9 +19,20 @@ from hamgr.lab.spec import CLIENT, GROUP, address
 from hamgr.model.codec import HeartbeatCodec
 from hamgr.model.heartbeat import Heartbeat
 from hamgr.model.reasons import Code
-from tests.integration.lab.apart import raised_apart, small_state_dir, start_apart
-from tests.integration.lab.scene import Scene, another, noticed_nothing, operate, raised, settled
+from tests.integration.lab.harness import (
+    Harness,
+    assert_uninterrupted,
+    other_node,
+    run_operation,
+    running_lab,
+    settled_harness,
+)
 from tests.integration.lab.test_lab import wait
+from tests.integration.lab.wrapped_agents import (
+    running_wrapped_lab,
+    small_state_dir,
+    start_wrapped_agent,
+)
 
 pytestmark = [
     pytest.mark.lab,
@@ -54,13 +65,13 @@ FAKETIME = "/usr/lib/*/faketime/libfaketime.so.1"
 
 @pytest.fixture(scope="module")
 def lab() -> Iterator[Lab]:
-    with raised("bad") as whole:
+    with running_lab("bad") as whole:
         yield whole
 
 
 @pytest.fixture
-def scene(lab: Lab) -> Iterator[Scene]:
-    with settled(lab) as found:
+def harness(lab: Lab) -> Iterator[Harness]:
+    with settled_harness(lab) as found:
         yield found
 
 
@@ -81,8 +92,8 @@ def log(lab: Lab, node: str) -> str:
     return lab.nodes[node].log(AGENT).read_text()
 
 
-def nobody_was_accused(scene: Scene) -> None:
-    assert scene.told(0, Code.SUSPECTED, Code.LEASE_EXPIRED) == []
+def nobody_was_accused(harness: Harness) -> None:
+    assert harness.logged(0, Code.SUSPECTED, Code.LEASE_EXPIRED) == []
 
 
 def heartbeat(sender: str) -> Heartbeat:
@@ -105,11 +116,11 @@ def heartbeat(sender: str) -> Heartbeat:
 
 
 def test_datagrams_that_are_no_heartbeats_are_counted_and_told_and_cost_nothing(
-    lab: Lab, scene: Scene
+    lab: Lab, harness: Harness
 ) -> None:
     """From a peer's own address: garbage, cut short, huge, of another cluster, format or key."""
     serving = owner(lab)
-    peer = another(scene, serving)
+    peer = other_node(harness, serving)
     keys = read_keys(lab.directory / KEY)
     good = HeartbeatCodec(lab.spec.name, keys).encode(heartbeat(peer), serving)
     bad = {
@@ -145,12 +156,12 @@ def test_datagrams_that_are_no_heartbeats_are_counted_and_told_and_cost_nothing(
         "from addresses of no node",
     ):
         assert words in told
-    nobody_was_accused(scene)
-    noticed_nothing(scene, serving)
+    nobody_was_accused(harness)
+    assert_uninterrupted(harness, serving)
 
 
 def test_a_plan_of_a_newer_version_is_refused_in_words_and_its_unknown_fields_are_kept(
-    lab: Lab, scene: Scene
+    lab: Lab, harness: Harness
 ) -> None:
     serving = owner(lab)
     path = f"/hamgr/{lab.spec.name}/plan"
@@ -172,21 +183,21 @@ def test_a_plan_of_a_newer_version_is_refused_in_words_and_its_unknown_fields_ar
                 "hamgr wrote it, in format 2" in log(lab, node)
             )
         )
-    scene.look_on(1)
+    harness.keep_writing(1)
     assert change(format=1) == {**before, "format": 2}, "nobody has written over it"
     lab.wait_settled()
-    nobody_was_accused(scene)
-    noticed_nothing(scene, serving)
-    with settled(lab) as later:
-        operate(later, serving, "switchover", GROUP)
+    nobody_was_accused(harness)
+    assert_uninterrupted(harness, serving)
+    with settled_harness(lab) as later:
+        run_operation(later, serving, "switchover", GROUP)
         assert change()["mood"] == "good", "an older version keeps what it does not know"
 
 
 def test_without_zookeeper_an_agent_starts_says_so_and_the_client_is_served_on(
-    lab: Lab, scene: Scene
+    lab: Lab, harness: Harness
 ) -> None:
     serving = owner(lab)
-    node = another(scene, serving)
+    node = other_node(harness, serving)
     lab.stop_agent(node)
     lab.zookeeper_down()
     try:
@@ -199,16 +210,16 @@ def test_without_zookeeper_an_agent_starts_says_so_and_the_client_is_served_on(
                 )
             )
         )
-        scene.look_on(2)
+        harness.keep_writing(2)
     finally:
         lab.zookeeper_up()
     lab.wait_settled()
     assert survey(lab, node)["health"] == "healthy"
-    noticed_nothing(scene, serving)
+    assert_uninterrupted(harness, serving)
 
 
 def test_a_full_disk_under_the_state_directory_is_told_and_nothing_moves() -> None:
-    with raised_apart("full", small_state_dir) as lab, settled(lab) as scene:
+    with running_wrapped_lab("full", small_state_dir) as lab, settled_harness(lab) as harness:
         serving = owner(lab)
         pid = lab.nodes[serving].agent_pid()
         disk = Path(f"/proc/{pid}/root{lab.nodes[serving].state_dir}")
@@ -222,12 +233,12 @@ def test_a_full_disk_under_the_state_directory_is_told_and_nothing_moves() -> No
                 in log(lab, serving)
             )
         )
-        scene.look_on(3)
-        nobody_was_accused(scene)
+        harness.keep_writing(3)
+        nobody_was_accused(harness)
         assert survey(lab, serving)["health"] == "healthy"
-        noticed_nothing(scene, serving)
-        with settled(lab) as later:
-            target = operate(later, serving, "switchover", GROUP)
+        assert_uninterrupted(harness, serving)
+        with settled_harness(lab) as later:
+            target = run_operation(later, serving, "switchover", GROUP)
             assert target["state"] == "done", "it needs nothing new on this disk"
             later.finish()
 
@@ -259,25 +270,25 @@ def faked(node: Node) -> Sequence[str]:
 def test_a_wall_clock_set_back_an_hour_is_told_and_nothing_moves(lab: Lab) -> None:
     node = lab.nodes[another_of(lab, owner(lab))]
     lab.stop_agent(node.name)
-    start_apart(node, faked)
+    start_wrapped_agent(node, faked)
     try:
-        with settled(lab) as before:
-            operate(before, node.name, "switchover", GROUP, "--to", node.name)
+        with settled_harness(lab) as before:
+            run_operation(before, node.name, "switchover", GROUP, "--to", node.name)
             before.finish()
-        with settled(lab) as scene:
+        with settled_harness(lab) as harness:
             (node.directory / "clock").write_text("-3600")
             wait(lambda: "the wall clock jumped back by 3" in log(lab, node.name))
-            scene.look_on(3)
-            nobody_was_accused(scene)
+            harness.keep_writing(3)
+            nobody_was_accused(harness)
             assert owner(lab) == node.name
-            noticed_nothing(scene, node.name)
+            assert_uninterrupted(harness, node.name)
         told = lab.hamgr(
             node.name, "history", "--local", "--json", "--state-dir", str(node.state_dir)
         ).stdout.splitlines()
         at = [json.loads(line)["monotonic_ns"] for line in told]
         assert at == sorted(at), "the order of what happened does not rest on the wall clock"
-        with settled(lab) as after:
-            operate(after, node.name, "switchover", GROUP)
+        with settled_harness(lab) as after:
+            run_operation(after, node.name, "switchover", GROUP)
             after.finish()
     finally:
         lab.stop_agent(node.name)

@@ -17,9 +17,9 @@ from hamgr.lab.lab import Lab
 from hamgr.lab.node import EXEC
 from hamgr.lab.report import NodeReport, report, rows
 from hamgr.lab.spec import CLIENT, VIP
-from tests.integration.lab.scene import SOON_S
+from tests.integration.lab.harness import WAIT_S
+from tests.integration.lab.leftovers import lab_processes, leftovers
 from tests.integration.lab.test_lab import wait
-from tests.integration.lab.traces import inhabitants, traces
 
 pytestmark = [pytest.mark.lab, pytest.mark.skipif(os.geteuid() != 0, reason="needs root")]
 
@@ -60,9 +60,9 @@ def lab() -> Iterator[Lab]:
         for process in killed:
             process.kill()
             process.wait()
-        left = inhabitants(name)
+        left = lab_processes(name)
         assert said(name, "down") == f"lab {name} is down\n"
-        assert traces(name) == {}
+        assert leftovers(name) == {}
         assert [one for one in left if one.alive] == []
         gone = hamgr_lab(name, "down")
         assert (gone.returncode, gone.stderr) == (1, f"Error: there is no lab {name}\n")
@@ -193,8 +193,8 @@ def test_probe_tells_of_an_outage_in_words_and_in_json(lab: Lab) -> None:
     ]
     assert probe[1].stderr is not None and f"{old} answers" in probe[1].stderr.readline()
     assert fault(lab, "crash", old) == f"{old} has no power\n"
-    lines = probe[0].communicate(timeout=SOON_S)[0].splitlines()
-    found: dict[str, Any] = json.loads(probe[1].communicate(timeout=SOON_S)[0])
+    lines = probe[0].communicate(timeout=WAIT_S)[0].splitlines()
+    found: dict[str, Any] = json.loads(probe[1].communicate(timeout=WAIT_S)[0])
     assert [process.returncode for process in probe] == [0, 0]
     new = owner(lab)
     change = next(gap for gap in found["outages"] if gap["after"] != gap["before"])
@@ -238,4 +238,4 @@ def test_the_demo_tells_of_three_failovers_by_phase_and_leaves_nothing(tmp_path:
         assert sum(told[act]["phases"].values()) == pytest.approx(told[act]["outage_ms"], abs=0.1)
         assert told[act]["timeline"][-1]["what"] == "first reply"
     name = re.match(r"lab (\w+):", first)
-    assert name is not None and traces(name[1]) == {}
+    assert name is not None and leftovers(name[1]) == {}

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from hamgr.lab.lab import Lab
-from tests.integration.lab.scene import raised
+from tests.integration.lab.harness import running_lab
 from tests.integration.lab.test_lab import wait
 
 pytestmark = [
@@ -24,7 +24,7 @@ LOSS_PERCENT = 30
 
 @pytest.fixture(scope="module")
 def lab() -> Iterator[Lab]:
-    with raised("doc") as whole:
+    with running_lab("doc") as whole:
         yield whole
 
 

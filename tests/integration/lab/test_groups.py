@@ -9,17 +9,17 @@ import pytest
 
 from hamgr.lab.lab import Lab
 from hamgr.lab.spec import LabSpec, vips
-from tests.integration.lab.scene import (
-    CUT_OFF,
-    FAILOVER_MS,
-    HANDED_OVER,
-    SOON_S,
-    Scene,
-    healed,
-    noticed_nothing,
-    operate,
-    raised,
-    took_over,
+from tests.integration.lab.harness import (
+    EVICTED,
+    MAX_FAILOVER_MS,
+    RELEASED,
+    WAIT_S,
+    Harness,
+    assert_took_over,
+    assert_uninterrupted,
+    healing_harness,
+    run_operation,
+    running_lab,
 )
 
 pytestmark = [pytest.mark.lab, pytest.mark.skipif(os.geteuid() != 0, reason="needs root")]
@@ -35,30 +35,30 @@ class Cluster(NamedTuple):
 
 @pytest.fixture(scope="module")
 def cluster() -> Iterator[Cluster]:
-    with raised("group", groups=2) as lab:
-        with healed(lab) as scene:
+    with running_lab("group", groups=2) as lab:
+        with healing_harness(lab) as harness:
             began = {
-                group: scene._replace(group=group).plan["holder"]["node"] for group in (ONE, TWO)
+                group: harness._replace(group=group).plan["holder"]["node"] for group in (ONE, TWO)
             }
         yield Cluster(lab, began)
 
 
 @pytest.fixture
-def scenes(cluster: Cluster) -> Iterator[tuple[Scene, Scene]]:
+def harnesses(cluster: Cluster) -> Iterator[tuple[Harness, Harness]]:
     """The same cluster, seen with the eyes of either group."""
-    with healed(cluster.lab) as one, cluster.lab.probe(vips(TWO)[0]) as client:
-        client.wait_served(SOON_S)
+    with healing_harness(cluster.lab) as one, cluster.lab.probe(vips(TWO)[0]) as client:
+        client.wait_served(WAIT_S)
         yield one, one._replace(client=client, group=TWO)
 
 
-def move(scene: Scene, target: str) -> None:
+def move(harness: Harness, target: str) -> None:
     """Have a group on this node."""
-    owner, since = scene.client.served_by, time.monotonic_ns()
+    owner, since = harness.client.served_by, time.monotonic_ns()
     if owner != target:
-        operate(scene, target, "switchover", scene.group, "--to", target)
-        assert scene.served_elsewhere(owner) == target
-        took_over(scene, target, owner, since, HANDED_OVER)
-        scene.lab.wait_settled()
+        run_operation(harness, target, "switchover", harness.group, "--to", target)
+        assert harness.wait_moved_from(owner) == target
+        assert_took_over(harness, target, owner, since, RELEASED)
+        harness.lab.wait_settled()
 
 
 def test_each_starts_on_the_node_that_it_prefers(cluster: Cluster) -> None:
@@ -66,33 +66,33 @@ def test_each_starts_on_the_node_that_it_prefers(cluster: Cluster) -> None:
 
 
 def test_the_crash_of_one_owner_moves_its_group_and_the_other_feels_nothing(
-    scenes: tuple[Scene, Scene],
+    harnesses: tuple[Harness, Harness],
 ) -> None:
-    one, two = scenes
+    one, two = harnesses
     move(one, "n1")
     move(two, "n2")
-    with one.lab.watch() as eyes, one.lab.probe(vips(TWO)[0]) as client:
-        client.wait_served(SOON_S, by=["n2"])
+    with one.lab.watch() as watcher, one.lab.probe(vips(TWO)[0]) as client:
+        client.wait_served(WAIT_S, by=["n2"])
         successor, since = one.plan["successor"]["node"], time.monotonic_ns()
         one.lab.crash("n1")
-        assert one.served_elsewhere("n1") == successor
-        took_over(one, successor, "n1", since, CUT_OFF)
+        assert one.wait_moved_from("n1") == successor
+        assert_took_over(one, successor, "n1", since, EVICTED)
         one.lab.heal()
-        noticed_nothing(two._replace(client=client, eyes=eyes), "n2", since)
+        assert_uninterrupted(two._replace(client=client, watcher=watcher), "n2", since)
     assert one.shared() == 0
-    assert one.finish().outage(since).ms < FAILOVER_MS
+    assert one.finish().outage(since).ms < MAX_FAILOVER_MS
 
 
 def test_the_crash_of_the_owner_of_both_moves_both_each_to_its_own_heir(
-    scenes: tuple[Scene, Scene],
+    harnesses: tuple[Harness, Harness],
 ) -> None:
-    one, two = scenes
+    one, two = harnesses
     owner = one.client.served_by
     move(two, owner)
-    heirs, since = [scene.plan["successor"]["node"] for scene in scenes], time.monotonic_ns()
+    heirs, since = [harness.plan["successor"]["node"] for harness in harnesses], time.monotonic_ns()
     one.lab.crash(owner)
-    assert [scene.served_elsewhere(owner) for scene in scenes] == heirs
-    for scene, successor in zip(scenes, heirs, strict=True):
-        took_over(scene, successor, owner, since, CUT_OFF)
-        assert scene.finish().outage(since).ms < FAILOVER_MS
+    assert [harness.wait_moved_from(owner) for harness in harnesses] == heirs
+    for harness, successor in zip(harnesses, heirs, strict=True):
+        assert_took_over(harness, successor, owner, since, EVICTED)
+        assert harness.finish().outage(since).ms < MAX_FAILOVER_MS
     assert one.shared() == 0

@@ -16,7 +16,14 @@ from hamgr.lab.lab import Lab
 from hamgr.lab.node import AGENT
 from hamgr.lab.spec import GROUP, VIP, VIP6, LabError, LabSpec
 from hamgr.model.types import NEVER, Instant
-from tests.integration.lab.scene import SOON_S, Scene, another, operate, raised, settled
+from tests.integration.lab.harness import (
+    WAIT_S,
+    Harness,
+    other_node,
+    run_operation,
+    running_lab,
+    settled_harness,
+)
 
 pytestmark = [
     pytest.mark.lab,
@@ -29,36 +36,41 @@ LONG_S = 30.0
 
 @pytest.fixture(scope="module")
 def lab() -> Iterator[Lab]:
-    with raised("hook", hooks=True) as whole:
+    with running_lab("hook", hooks=True) as whole:
         yield whole
 
 
 @pytest.fixture
-def fresh() -> Iterator[Scene]:
+def fresh() -> Iterator[Harness]:
     """A cluster where no holder has released of its own accord: that is not done twice a minute."""
-    with raised("fresh", hooks=True) as lab, settled(lab) as found:
+    with running_lab("fresh", hooks=True) as lab, settled_harness(lab) as found:
         yield found
 
 
-def runs(scene: Scene, action: str, since: Instant, node: str = "") -> list[HookRun]:
+def runs(harness: Harness, action: str, since: Instant, node: str = "") -> list[HookRun]:
     return [
         run
-        for run in scene.lab.hook_runs()
+        for run in harness.lab.hook_runs()
         if run.action == action and run.begin > since and node in ("", run.node)
     ]
 
 
 def wait_run(
-    scene: Scene, action: str, since: Instant, node: str = "", ended: bool = False, count: int = 1
+    harness: Harness,
+    action: str,
+    since: Instant,
+    node: str = "",
+    ended: bool = False,
+    count: int = 1,
 ) -> HookRun:
     """Return the last of so many runs, as soon as it has begun, or ended."""
 
     def found() -> list[HookRun]:
-        return [run for run in runs(scene, action, since, node) if not ended or run.end < NEVER]
+        return [run for run in runs(harness, action, since, node) if not ended or run.end < NEVER]
 
     wait(
         lambda: len(found()) >= count,
-        lambda: f"{count} runs of {action} on {node or 'any node'}: {scene.lab.hook_runs()}",
+        lambda: f"{count} runs of {action} on {node or 'any node'}: {harness.lab.hook_runs()}",
     )
     return found()[count - 1]
 
@@ -70,9 +82,9 @@ def wait(reached: Callable[[], bool], what: Callable[[], str]) -> None:
         time.sleep(0.01)
 
 
-def group_on(scene: Scene, node: str) -> dict[str, Any]:
+def group_on(harness: Harness, node: str) -> dict[str, Any]:
     """Return what an agent shows of the group on its own node."""
-    status = scene.lab.nodes[node].status()
+    status = harness.lab.nodes[node].status()
     assert status is not None and status["snapshot"] is not None
     found: dict[str, Any] = next(
         one for one in status["snapshot"]["groups"] if one["name"] == GROUP
@@ -80,33 +92,35 @@ def group_on(scene: Scene, node: str) -> dict[str, Any]:
     return found
 
 
-def last_address(scene: Scene, node: str) -> tuple[Instant, Instant]:
+def last_address(harness: Harness, node: str) -> tuple[Instant, Instant]:
     """Return from when to when a node had addresses, the last time."""
     tenures = [
-        [one for one in scene.eyes.tenures(vip) if one.node == node][-1] for vip in (VIP, VIP6)
+        [one for one in harness.watcher.tenures(vip) if one.node == node][-1] for vip in (VIP, VIP6)
     ]
     return min(one.begin for one in tenures), max(one.end for one in tenures)
 
 
-def never_two_at_once(scene: Scene, since: Instant) -> bool:
+def never_two_at_once(harness: Harness, since: Instant) -> bool:
     """Tell whether each promote began after every demote elsewhere that was due before it."""
-    promotes = sorted(runs(scene, "promote", since), key=lambda run: run.begin)
+    promotes = sorted(runs(harness, "promote", since), key=lambda run: run.begin)
     return all(
         one.epoch < two.epoch
         and any(
             demote.ok and one.begin < demote.end <= two.begin
-            for demote in runs(scene, "demote", since, one.node)
+            for demote in runs(harness, "demote", since, one.node)
         )
         for one, two in zip(promotes, promotes[1:], strict=False)
         if one.node != two.node
     )
 
 
-def test_after_a_crash_the_heirs_promote_has_a_higher_epoch_and_nobodys_wish(scene: Scene) -> None:
-    owner, plan, since = scene.client.served_by, scene.plan, time.monotonic_ns()
-    scene.lab.crash(owner)
-    assert scene.served_elsewhere(owner) == plan["successor"]["node"]
-    (promote,) = runs(scene, "promote", since)
+def test_after_a_crash_the_heirs_promote_has_a_higher_epoch_and_nobodys_wish(
+    harness: Harness,
+) -> None:
+    owner, plan, since = harness.client.served_by, harness.plan, time.monotonic_ns()
+    harness.lab.crash(owner)
+    assert harness.wait_moved_from(owner) == plan["successor"]["node"]
+    (promote,) = runs(harness, "promote", since)
     assert (promote.node, promote.epoch, promote.planned) == (
         plan["successor"]["node"],
         plan["successor"]["epoch"],
@@ -114,35 +128,35 @@ def test_after_a_crash_the_heirs_promote_has_a_higher_epoch_and_nobodys_wish(sce
     )
     assert promote.epoch > plan["holder"]["epoch"]
     assert promote.facts["role"] == "active" and promote.facts["from"] == owner
-    assert promote.ok and promote.end < last_address(scene, promote.node)[0]
-    assert runs(scene, "demote", since) == []
-    scene.lab.heal()
-    cleaned = wait_run(scene, "demote", since, owner, ended=True)
+    assert promote.ok and promote.end < last_address(harness, promote.node)[0]
+    assert runs(harness, "demote", since) == []
+    harness.lab.heal()
+    cleaned = wait_run(harness, "demote", since, owner, ended=True)
     assert cleaned.ok and cleaned.epoch == 0, "whoever comes back stops what may be left first"
 
 
-def test_a_switchover_demotes_the_old_before_it_promotes_the_new(scene: Scene) -> None:
-    owner, plan, since = scene.client.served_by, scene.plan, time.monotonic_ns()
-    operate(scene, owner, "switchover", GROUP)
-    target = scene.served_elsewhere(owner)
-    (demote,), (promote,) = runs(scene, "demote", since), runs(scene, "promote", since)
+def test_a_switchover_demotes_the_old_before_it_promotes_the_new(harness: Harness) -> None:
+    owner, plan, since = harness.client.served_by, harness.plan, time.monotonic_ns()
+    run_operation(harness, owner, "switchover", GROUP)
+    target = harness.wait_moved_from(owner)
+    (demote,), (promote,) = runs(harness, "demote", since), runs(harness, "promote", since)
     assert (demote.node, demote.epoch) == (owner, plan["holder"]["epoch"])
     assert (promote.node, promote.epoch) == (target, plan["successor"]["epoch"])
     assert demote.planned and promote.planned
     assert (promote.facts["from"], promote.facts["to"]) == (owner, target)
-    assert last_address(scene, owner)[1] < demote.begin, "the address leaves first"
+    assert last_address(harness, owner)[1] < demote.begin, "the address leaves first"
     assert demote.ok and promote.ok
     assert demote.end < promote.begin
-    assert promote.end < last_address(scene, target)[0]
-    assert scene.shared() == 0
+    assert promote.end < last_address(harness, target)[0]
+    assert harness.shared() == 0
 
 
 def test_a_monitor_that_fails_is_mended_on_the_spot_first_and_moves_the_group_then(
-    fresh: Scene,
+    fresh: Harness,
 ) -> None:
     owner, since = fresh.client.served_by, time.monotonic_ns()
     fresh.lab.hook(owner, "monitor", FAIL)
-    target = fresh.served_elsewhere(owner)
+    target = fresh.wait_moved_from(owner)
     failed, mended = runs(fresh, "monitor", since, owner)[-2:], runs(fresh, "promote", since)
     assert [run.ok for run in failed] == [False, False]
     assert [run.node for run in mended] == [owner, target]
@@ -152,14 +166,14 @@ def test_a_monitor_that_fails_is_mended_on_the_spot_first_and_moves_the_group_th
 
 
 def test_a_promote_that_fails_on_the_heir_is_tried_again_and_then_the_third_serves(
-    fresh: Scene,
+    fresh: Harness,
 ) -> None:
     owner, successor, since = (
         fresh.client.served_by,
         fresh.plan["successor"]["node"],
         time.monotonic_ns(),
     )
-    third = another(fresh, owner, successor)
+    third = other_node(fresh, owner, successor)
     fresh.lab.hook(successor, "promote", FAIL)
     fresh.lab.crash(owner)
     fresh.client.wait_served(LONG_S, by=[third])
@@ -167,12 +181,12 @@ def test_a_promote_that_fails_on_the_heir_is_tried_again_and_then_the_third_serv
     assert [run.node for run in tries] == [successor, successor, third]
     assert [run.ok for run in tries] == [False, False, True]
     assert never_two_at_once(fresh, since)
-    assert successor not in [tenure.node for tenure in fresh.eyes.tenures(VIP)]
+    assert successor not in [tenure.node for tenure in fresh.watcher.tenures(VIP)]
     assert fresh.finish().nodes == [owner, third]
 
 
 def test_a_promote_that_fails_everywhere_leaves_a_clear_reason_and_ends_well_at_last(
-    fresh: Scene,
+    fresh: Harness,
 ) -> None:
     owner, since = fresh.client.served_by, time.monotonic_ns()
     others = [name for name in fresh.lab.nodes if name != owner]
@@ -205,54 +219,56 @@ def test_a_promote_that_fails_everywhere_leaves_a_clear_reason_and_ends_well_at_
     assert fresh.client.wait_served(LONG_S) in fresh.lab.nodes
 
 
-def test_while_a_demote_hangs_nothing_starts_elsewhere_and_status_says_why(scene: Scene) -> None:
-    owner, plan, since = scene.client.served_by, scene.plan, time.monotonic_ns()
-    scene.lab.hook(owner, "demote", HANG)
-    ask_for_switchover(scene, owner)
-    wait_run(scene, "demote", since, owner, count=2)
-    shown = group_on(scene, owner)
+def test_while_a_demote_hangs_nothing_starts_elsewhere_and_status_says_why(
+    harness: Harness,
+) -> None:
+    owner, plan, since = harness.client.served_by, harness.plan, time.monotonic_ns()
+    harness.lab.hook(owner, "demote", HANG)
+    ask_for_switchover(harness, owner)
+    wait_run(harness, "demote", since, owner, count=2)
+    shown = group_on(harness, owner)
     assert shown["phase"] == "stopping" and shown["done"] < plan["holder"]["epoch"]
     assert shown["services"][0]["reason"] == "no answer in 2 s"
     told = f"diary of app is demoting on {owner}: no answer in 2 s"
-    assert told in scene.lab.hamgr(owner, "status").stdout
-    assert runs(scene, "promote", since) == []
-    assert scene.client.served_by == ""
-    first = runs(scene, "demote", since)[0]
+    assert told in harness.lab.hamgr(owner, "status").stdout
+    assert runs(harness, "promote", since) == []
+    assert harness.client.served_by == ""
+    first = runs(harness, "demote", since)[0]
     assert first.end == NEVER, "killed at its timeout"
-    scene.lab.heal()
-    demote = wait_run(scene, "demote", since, owner, ended=True)
-    promote = wait_run(scene, "promote", since, ended=True)
+    harness.lab.heal()
+    demote = wait_run(harness, "demote", since, owner, ended=True)
+    promote = wait_run(harness, "promote", since, ended=True)
     assert demote.ok and demote.end < promote.begin
-    assert scene.shared() == 0
+    assert harness.shared() == 0
 
 
 def test_an_agent_killed_while_it_promotes_leaves_nothing_behind_and_another_promotes(
-    scene: Scene,
+    harness: Harness,
 ) -> None:
     owner, successor, since = (
-        scene.client.served_by,
-        scene.plan["successor"]["node"],
+        harness.client.served_by,
+        harness.plan["successor"]["node"],
         time.monotonic_ns(),
     )
-    scene.lab.hook(successor, "promote", HANG)
-    ask_for_switchover(scene, owner)
-    stuck = wait_run(scene, "promote", since, successor)
-    scene.lab.kill_agent(successor)
-    target = scene.client.wait_served(SOON_S, other_than=[successor])
-    promote = wait_run(scene, "promote", since, target, ended=True)
+    harness.lab.hook(successor, "promote", HANG)
+    ask_for_switchover(harness, owner)
+    stuck = wait_run(harness, "promote", since, successor)
+    harness.lab.kill_agent(successor)
+    target = harness.client.wait_served(WAIT_S, other_than=[successor])
+    promote = wait_run(harness, "promote", since, target, ended=True)
     assert promote.ok and promote.epoch > stuck.epoch
-    assert [run.end for run in runs(scene, "promote", since, successor)] == [NEVER]
-    assert successor not in [tenure.node for tenure in scene.eyes.tenures(VIP)]
+    assert [run.end for run in runs(harness, "promote", since, successor)] == [NEVER]
+    assert successor not in [tenure.node for tenure in harness.watcher.tenures(VIP)]
     restarted = time.monotonic_ns()
-    scene.lab.start_agent(successor)
-    cleaned = wait_run(scene, "demote", restarted, successor, ended=True)
+    harness.lab.start_agent(successor)
+    cleaned = wait_run(harness, "demote", restarted, successor, ended=True)
     assert cleaned.ok and cleaned.epoch == 0
-    assert scene.shared() == 0
+    assert harness.shared() == 0
 
 
-def ask_for_switchover(scene: Scene, node: str) -> None:
+def ask_for_switchover(harness: Harness, node: str) -> None:
     """Ask for a switchover that does not come to its end yet."""
-    scene.lab.hamgr(node, "switchover", GROUP, "--yes", "--timeout", "1")
+    harness.lab.hamgr(node, "switchover", GROUP, "--yes", "--timeout", "1")
 
 
 def test_a_lab_without_hooks_has_none_to_break(lab: Lab) -> None:

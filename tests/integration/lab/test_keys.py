@@ -17,9 +17,9 @@ from hamgr.lab.lab import Lab
 from hamgr.lab.node import AGENT
 from hamgr.model.codec import fingerprint
 from hamgr.model.reasons import Code
-from tests.integration.lab.apart import own_etc, raised_apart
-from tests.integration.lab.scene import noticed_nothing, settled
+from tests.integration.lab.harness import assert_uninterrupted, settled_harness
 from tests.integration.lab.test_lab import wait
+from tests.integration.lab.wrapped_agents import private_key_dir, running_wrapped_lab
 
 pytestmark = [
     pytest.mark.lab,
@@ -31,14 +31,15 @@ pytestmark = [
 @pytest.fixture(scope="module")
 def lab() -> Iterator[Lab]:
     """Each node has a key file of its own."""
-    with raised_apart("keys", own_etc) as whole:
+    with running_wrapped_lab("keys", private_key_dir) as whole:
         yield whole
 
 
 def key(lab: Lab, node: str, *words: str | Path) -> subprocess.CompletedProcess[str]:
     """Run `hamgr key` where the node's key file is."""
     return lab._captured(
-        node, [*own_etc(lab.nodes[node]), sys.executable, "-m", "hamgr", "key", *map(str, words)]
+        node,
+        [*private_key_dir(lab.nodes[node]), sys.executable, "-m", "hamgr", "key", *map(str, words)],
     )
 
 
@@ -84,7 +85,7 @@ def test_a_key_is_replaced_step_by_step_and_no_heartbeat_is_missed(
     new_key(file)
     new = fingerprint(read_keys(file)[0])
     (old,) = map(fingerprint, read_keys(key_file(lab, "n1")))
-    with settled(lab) as scene:
+    with settled_harness(lab) as harness:
         before, serving = dropped(lab), owner(lab)
         stages = ((("add", file), [old, new]), (("use", new), [new, old]), (("drop", old), [new]))
         for words, keys in stages:
@@ -106,8 +107,8 @@ def test_a_key_is_replaced_step_by_step_and_no_heartbeat_is_missed(
             (new,)
         }
         assert dropped(lab) == before == {}
-        assert scene.told(0, Code.SUSPECTED, Code.LEASE_EXPIRED) == []
-        noticed_nothing(scene, serving)
+        assert harness.logged(0, Code.SUSPECTED, Code.LEASE_EXPIRED) == []
+        assert_uninterrupted(harness, serving)
 
 
 def test_a_node_that_has_the_old_key_only_is_named(lab: Lab, tmp_path: Path) -> None:
@@ -118,7 +119,7 @@ def test_a_node_that_has_the_old_key_only_is_named(lab: Lab, tmp_path: Path) -> 
     new_key(tmp_path / "new.key")
     both = (tmp_path / "new.key").read_text() + old
     new, former = (fingerprint(bytes.fromhex(line)) for line in both.split())
-    with settled(lab) as scene:
+    with settled_harness(lab) as harness:
         for node in lab.nodes:
             if node != late:
                 key_file(lab, node).write_text(both)
@@ -140,14 +141,14 @@ def test_a_node_that_has_the_old_key_only_is_named(lab: Lab, tmp_path: Path) -> 
         step(lab, late, "use", new)
         for node in lab.nodes:
             step(lab, node, "drop", former)
-        noticed_nothing(scene, serving)
+        assert_uninterrupted(harness, serving)
 
 
 def test_a_bad_key_file_is_refused_in_words_and_the_old_keys_stay(lab: Lab) -> None:
     serving = owner(lab)
     node, file = another_of(lab, serving), key_file(lab, another_of(lab, serving))
     right, keys = file.read_text(), shown(lab, serving)
-    with settled(lab) as scene:
+    with settled_harness(lab) as harness:
         try:
             for text, mode, reason in (
                 ("not a key\n", 0o600, "is not made of hex digits"),
@@ -168,7 +169,7 @@ def test_a_bad_key_file_is_refused_in_words_and_the_old_keys_stay(lab: Lab) -> N
         finally:
             file.write_text(right)
             file.chmod(0o600)
-        noticed_nothing(scene, serving)
+        assert_uninterrupted(harness, serving)
 
 
 def reload(lab: Lab, node: str) -> None:

@@ -20,7 +20,7 @@ from hamgr.lab.netns import open_socket
 from hamgr.lab.node import EXEC, Node
 from hamgr.lab.report import report
 from hamgr.lab.spec import CLIENT, VIP, LabError, LabSpec, Owner, address, directory
-from tests.integration.lab.traces import inhabitants, traces
+from tests.integration.lab.leftovers import lab_processes, leftovers
 from tests.support.netns import interrupts
 
 pytestmark = [
@@ -43,7 +43,7 @@ def lab() -> Iterator[Lab]:
     name = name_of("net")
     with Lab.raised(LabSpec(name=name, agents=False)) as raised:
         yield raised
-    assert traces(name) == {}
+    assert leftovers(name) == {}
 
 
 @pytest.fixture(autouse=True)
@@ -149,11 +149,11 @@ def test_a_crash_takes_links_processes_and_addresses_and_a_boot_brings_the_disk_
     node = lab.nodes["n2"]
     disk = node.state_dir / "kept"
     disk.write_text("x")
-    with lab.watch() as eyes, lab.probe(address("n2", 1)) as client:
+    with lab.watch() as watcher, lab.probe(address("n2", 1)) as client:
         client.wait_served(PROBE_S)
-        eyes.wait_owners(VIP, ["n2"], PROBE_S)
+        watcher.wait_owners(VIP, ["n2"], PROBE_S)
         lab.crash("n2")
-        eyes.wait_owners(VIP, [], PROBE_S)
+        watcher.wait_owners(VIP, [], PROBE_S)
         client.wait_silent(PROBE_S)
         assert not node.cgroup.populated
         assert {found.name: found.power for found in report(lab).nodes} == {
@@ -163,7 +163,7 @@ def test_a_crash_takes_links_processes_and_addresses_and_a_boot_brings_the_disk_
         }
         lab.boot("n2")
         client.wait_served(PROBE_S)
-        assert eyes.owners(VIP) == [], "addresses do not survive a reboot"
+        assert watcher.owners(VIP) == [], "addresses do not survive a reboot"
     assert disk.exists()
 
 
@@ -256,16 +256,16 @@ def test_the_ensemble_elects_anew_when_its_leader_is_killed(lab: Lab) -> None:
 
 def test_the_watch_sees_an_address_on_two_nodes(lab: Lab) -> None:
     add, remove = (["ip", "address", verb, f"{VIP}/24", "dev", "ring1"] for verb in ("add", "del"))
-    with lab.watch() as eyes:
+    with lab.watch() as watcher:
         lab.output("n1", add)
-        eyes.wait_owners(VIP, ["n1"], PROBE_S)
+        watcher.wait_owners(VIP, ["n1"], PROBE_S)
         lab.output("n2", add)
-        eyes.wait_owners(VIP, ["n1", "n2"], PROBE_S)
+        watcher.wait_owners(VIP, ["n1", "n2"], PROBE_S)
         lab.output("n1", remove)
-        eyes.wait_owners(VIP, ["n2"], PROBE_S)
+        watcher.wait_owners(VIP, ["n2"], PROBE_S)
         lab.output("n2", remove)
-        eyes.wait_owners(VIP, [], PROBE_S)
-        one, two = eyes.tenures(VIP)
+        watcher.wait_owners(VIP, [], PROBE_S)
+        one, two = watcher.tenures(VIP)
     assert watch.owners_at_most([one, two]) == 2
     assert watch.shared([one, two], time.monotonic_ns()) == one.end - two.earliest > 0
 
@@ -304,13 +304,13 @@ def test_labs_side_by_side_do_not_feel_each_other(lab: Lab) -> None:
         assert share_answered(lab, "client", "n2")[0] > 0.9
         with pytest.raises(LabError, match="is up"):
             Lab.up(LabSpec(name=name, zookeeper=False, agents=False))
-    assert traces(name) == {}
-    assert traces(lab.spec.name)["namespaces"] != []
+    assert leftovers(name) == {}
+    assert leftovers(lab.spec.name)["namespaces"] != []
 
 
 MOMENTS: dict[str, Callable[[str], bool]] = {
     "its record is written": lambda name: (directory(name) / "lab.json").exists(),
-    "namespaces are being made": lambda name: bool(traces(name).get("namespaces")),
+    "namespaces are being made": lambda name: bool(leftovers(name).get("namespaces")),
     "the network is there": lambda name: (directory(name) / "hamgr.toml").exists(),
     "ZooKeeper is starting": lambda name: Cgroup.of_lab(name).below("n1", "zookeeper").populated,
     "the agents are starting": lambda name: runs(name, "n1", Node.agent_pid),
@@ -334,7 +334,7 @@ def killed(process: subprocess.Popen[bytes], name: str) -> Iterator[list[Owner]]
     with cleanup.registry():
         process.kill()
         process.wait()
-        yield inhabitants(name)
+        yield lab_processes(name)
 
 
 @pytest.mark.parametrize("moment", MOMENTS, ids=str)
@@ -344,14 +344,14 @@ def test_nothing_is_left_after_lab_up_was_killed(moment: str) -> None:
     try:
         wait(lambda: MOMENTS[moment](name))
         with killed(process, name) as left:
-            assert traces(name), "killed too early to show anything"
+            assert leftovers(name), "killed too early to show anything"
         done = subprocess.run(
             [sys.executable, "-m", "hamgr", "lab", "down", "--name", name],
             check=False,
             capture_output=True,
         )
         assert done.returncode == 0, done.stderr
-        assert traces(name) == {}
+        assert leftovers(name) == {}
         assert [one for one in left if one.alive] == []
     finally:
         process.kill()
@@ -376,10 +376,10 @@ def test_the_next_lab_sweeps_what_a_killed_command_left_of_a_whole_one() -> None
         process.wait()
     assert set(parts.values()) == {3}, parts
     with Lab.raised(LabSpec(name=following, zookeeper=False, agents=False)):
-        assert traces(name) == {}
+        assert leftovers(name) == {}
         assert [one for one in left if one.alive] == []
-        assert traces(following)["namespaces"] != []
-    assert traces(following) == {}
+        assert leftovers(following)["namespaces"] != []
+    assert leftovers(following) == {}
 
 
 def command_line(process: Owner) -> list[str]:
@@ -401,4 +401,4 @@ def test_a_lab_that_is_up_outlives_its_command_and_a_sweep(tmp_path: Path) -> No
     finally:
         with cleanup.registry():
             cleanup.remove(name)
-    assert traces(name) == {}
+    assert leftovers(name) == {}

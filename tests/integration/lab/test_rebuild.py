@@ -13,7 +13,14 @@ import pytest
 from hamgr.lab.lab import Lab
 from hamgr.model.reasons import Code
 from hamgr.model.records import EPOCHS_SKIPPED
-from tests.integration.lab.scene import CUT_OFF, Scene, noticed_nothing, raised, settled, took_over
+from tests.integration.lab.harness import (
+    EVICTED,
+    Harness,
+    assert_took_over,
+    assert_uninterrupted,
+    running_lab,
+    settled_harness,
+)
 from tests.integration.lab.test_lab import wait
 
 pytestmark = [
@@ -28,7 +35,7 @@ LOST = "ZooKeeper's data cannot be built on"
 
 @pytest.fixture(scope="module")
 def lab() -> Iterator[Lab]:
-    with raised("reb") as whole:
+    with running_lab("reb") as whole:
         yield whole
 
 
@@ -57,34 +64,34 @@ def with_other_data(lab: Lab, change: Callable[[Path], object]) -> None:
         wait(lambda node=node: LOST in problems(lab, node))
 
 
-def rebuilt(lab: Lab, scene: Scene) -> None:
-    before = scene.plan["holder"]
+def rebuilt(lab: Lab, harness: Harness) -> None:
+    before = harness.plan["holder"]
     done = lab.hamgr(ASKED, "rebuild", "--yes")
     assert done.returncode == 0, done.stdout + done.stderr
     assert "rebuild: done: plan " in done.stdout
     lab.wait_settled()
-    assert scene.plan["holder"] == before, "under its own epoch, as before"
-    assert scene.plan["successor"]["epoch"] > before["epoch"]
+    assert harness.plan["holder"] == before, "under its own epoch, as before"
+    assert harness.plan["successor"]["epoch"] > before["epoch"]
     wait(lambda: status(lab)["health"] == "healthy")
 
 
 def test_data_that_is_lost_moves_nothing_and_is_written_anew(lab: Lab) -> None:
-    with settled(lab) as scene:
-        owner, since = scene.client.served_by, time.monotonic_ns()
+    with settled_harness(lab) as harness:
+        owner, since = harness.client.served_by, time.monotonic_ns()
         with_other_data(lab, shutil.rmtree)
         assert "the cluster's root record is missing" in problems(lab, ASKED)
         assert "run `hamgr rebuild` on one node" in problems(lab, ASKED)
-        rebuilt(lab, scene)
-        assert not scene.told(since, Code.STARTING, Code.STOPPING)
-        noticed_nothing(scene, owner)
+        rebuilt(lab, harness)
+        assert not harness.logged(since, Code.STARTING, Code.STOPPING)
+        assert_uninterrupted(harness, owner)
 
 
 @pytest.mark.slow
 def test_a_restored_copy_is_not_believed_and_a_node_that_died_has_to_be_vouched_for(
     lab: Lab,
 ) -> None:
-    with settled(lab) as scene:
-        owner, successor = scene.client.served_by, scene.plan["successor"]["node"]
+    with settled_harness(lab) as harness:
+        owner, successor = harness.client.served_by, harness.plan["successor"]["node"]
         third = next(node for node in lab.nodes if node not in (owner, successor))
         copies = {}
         lab.zookeeper_down()
@@ -116,9 +123,9 @@ def test_a_restored_copy_is_not_believed_and_a_node_that_died_has_to_be_vouched_
         done = lab.hamgr(successor, "rebuild", "--down", third, "--yes")
         assert done.returncode == 0, done.stdout + done.stderr
         lab.heal()
-        assert not scene.told(since, Code.STARTING, Code.STOPPING)
-        assert scene.client.served_by == successor
-        assert scene.shared() == 0
+        assert not harness.logged(since, Code.STARTING, Code.STOPPING)
+        assert harness.client.served_by == successor
+        assert harness.shared() == 0
 
 
 def test_data_that_is_in_order_is_not_rebuilt(lab: Lab) -> None:
@@ -131,11 +138,11 @@ def test_data_that_is_in_order_is_not_rebuilt(lab: Lab) -> None:
 
 
 def test_after_a_rebuild_a_crash_is_survived_as_before(lab: Lab) -> None:
-    with settled(lab) as scene:
-        owner, successor = scene.client.served_by, scene.plan["successor"]["node"]
+    with settled_harness(lab) as harness:
+        owner, successor = harness.client.served_by, harness.plan["successor"]["node"]
         since = time.monotonic_ns()
         lab.crash(owner)
-        assert scene.served_elsewhere(owner) == successor
-        took_over(scene, successor, owner, since, CUT_OFF)
+        assert harness.wait_moved_from(owner) == successor
+        assert_took_over(harness, successor, owner, since, EVICTED)
         lab.heal()
-        assert scene.shared() == 0
+        assert harness.shared() == 0

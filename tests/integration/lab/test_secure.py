@@ -13,16 +13,16 @@ from hamgr.lab import certificates, secured
 from hamgr.lab.document import FILE
 from hamgr.lab.lab import Lab
 from hamgr.lab.spec import CLIENT, GROUP
-from tests.integration.lab.scene import (
-    CUT_OFF,
-    FAILOVER_MS,
-    HANDED_OVER,
-    UNNOTICED_MS,
-    Scene,
-    another,
-    operate,
-    raised,
-    took_over,
+from tests.integration.lab.harness import (
+    EVICTED,
+    MAX_FAILOVER_MS,
+    MAX_JITTER_MS,
+    RELEASED,
+    Harness,
+    assert_took_over,
+    other_node,
+    run_operation,
+    running_lab,
 )
 
 pytestmark = [
@@ -61,61 +61,61 @@ print(json.dumps(said))
 
 @pytest.fixture(scope="module")
 def lab() -> Iterator[Lab]:
-    with raised("sec", secure=True) as whole:
+    with running_lab("sec", secure=True) as whole:
         yield whole
 
 
-def test_a_crash_and_a_switchover_go_as_they_do_elsewhere(scene: Scene) -> None:
+def test_a_crash_and_a_switchover_go_as_they_do_elsewhere(harness: Harness) -> None:
     owner, successor, since = (
-        scene.client.served_by,
-        scene.plan["successor"]["node"],
+        harness.client.served_by,
+        harness.plan["successor"]["node"],
         time.monotonic_ns(),
     )
-    scene.lab.crash(owner)
-    assert scene.served_elsewhere(owner) == successor
-    took_over(scene, successor, owner, since, CUT_OFF)
-    scene.lab.heal()
-    crashed = scene.finish()
+    harness.lab.crash(owner)
+    assert harness.wait_moved_from(owner) == successor
+    assert_took_over(harness, successor, owner, since, EVICTED)
+    harness.lab.heal()
+    crashed = harness.finish()
     assert crashed.nodes == [owner, successor]
-    assert crashed.outage().ms < FAILOVER_MS
-    with scene.lab.probe() as client:
+    assert crashed.outage().ms < MAX_FAILOVER_MS
+    with harness.lab.probe() as client:
         client.wait_served(10, by=[successor])
-        third, again = another(scene, owner, successor), time.monotonic_ns()
-        operate(scene, third, "switchover", GROUP, "--to", third)
-        moved = scene._replace(client=client)
-        assert moved.served_elsewhere(successor) == third
-        took_over(moved, third, successor, again, HANDED_OVER)
-        assert moved.finish().outage().ms < UNNOTICED_MS
-    assert scene.shared() == 0
+        third, again = other_node(harness, owner, successor), time.monotonic_ns()
+        run_operation(harness, third, "switchover", GROUP, "--to", third)
+        moved = harness._replace(client=client)
+        assert moved.wait_moved_from(successor) == third
+        assert_took_over(moved, third, successor, again, RELEASED)
+        assert moved.finish().outage().ms < MAX_JITTER_MS
+    assert harness.shared() == 0
 
 
-def test_commands_go_to_zookeeper_themselves_when_the_agent_is_down(scene: Scene) -> None:
-    owner = scene.client.served_by
-    node = another(scene, owner)
-    scene.lab.stop_agent(node)
-    done = scene.lab.hamgr(node, "status", "--json")
+def test_commands_go_to_zookeeper_themselves_when_the_agent_is_down(harness: Harness) -> None:
+    owner = harness.client.served_by
+    node = other_node(harness, owner)
+    harness.lab.stop_agent(node)
+    done = harness.lab.hamgr(node, "status", "--json")
     survey = json.loads(done.stdout)
     assert (done.returncode, survey["source"], survey["groups"][0]["holder"]) == (
         1,
         "zookeeper",
         owner,
     )
-    target = another(scene, owner, node)
-    answer = operate(scene, node, "switchover", GROUP, "--to", target)
+    target = other_node(harness, owner, node)
+    answer = run_operation(harness, node, "switchover", GROUP, "--to", target)
     assert answer["source"] == "zookeeper"
-    assert scene.served_elsewhere(owner) == target
-    assert f"{owner} is handing over to {target}" in scene.lab.hamgr(node, "history").stdout
+    assert harness.wait_moved_from(owner) == target
+    assert f"{owner} is handing over to {target}" in harness.lab.hamgr(node, "history").stdout
 
 
-def test_the_doctor_asks_zookeepers_servers_by_tls(scene: Scene) -> None:
-    told = json.loads(scene.lab.hamgr("n1", "doctor", "--json").stdout)
+def test_the_doctor_asks_zookeepers_servers_by_tls(harness: Harness) -> None:
+    told = json.loads(harness.lab.hamgr("n1", "doctor", "--json").stdout)
     found = {(one["check"], one["severity"]) for one in told["findings"]}
     assert {severity for check, severity in found if check in ("servers", "leader")} == {"ok"}
     assert "fault" not in {severity for _, severity in found}
 
 
-def test_who_has_no_user_reads_every_record_and_writes_none(scene: Scene) -> None:
-    lab = scene.lab
+def test_who_has_no_user_reads_every_record_and_writes_none(harness: Harness) -> None:
+    lab = harness.lab
     hosts = f"10.77.1.11:{secured.PORT}"
     said = json.loads(
         lab.output(
@@ -135,20 +135,20 @@ def test_who_has_no_user_reads_every_record_and_writes_none(scene: Scene) -> Non
     assert len(said[f"{root}/plan"]) == 4, "written to, put below, opened and deleted"
 
 
-def test_a_document_whose_files_are_missing_is_not_applied(scene: Scene) -> None:
-    file = scene.lab.directory / "elsewhere.toml"
-    text = (scene.lab.directory / FILE).read_text()
+def test_a_document_whose_files_are_missing_is_not_applied(harness: Harness) -> None:
+    file = harness.lab.directory / "elsewhere.toml"
+    text = (harness.lab.directory / FILE).read_text()
     file.write_text(text.replace(secured.PASSWORD, "nowhere"))
-    done = scene.lab.hamgr("n1", "config", "apply", "--yes", str(file))
+    done = harness.lab.hamgr("n1", "config", "apply", "--yes", str(file))
     assert done.returncode != 0
     assert "zookeeper.password_file: " in done.stdout + done.stderr
     assert "nowhere: cannot be read: No such file or directory" in done.stdout + done.stderr
 
 
-def test_an_agent_with_a_wrong_password_says_so_and_nothing_moves(scene: Scene) -> None:
-    owner = scene.client.served_by
-    node = another(scene, owner)
-    lab = scene.lab
+def test_an_agent_with_a_wrong_password_says_so_and_nothing_moves(harness: Harness) -> None:
+    owner = harness.client.served_by
+    node = other_node(harness, owner)
+    lab = harness.lab
     file = lab.directory / secured.PASSWORD
     right = file.read_text()
     lab.stop_agent(node)
@@ -169,7 +169,7 @@ def test_an_agent_with_a_wrong_password_says_so_and_nothing_moves(scene: Scene) 
         file.write_text(right)
     lab.start_agent(node)
     lab.wait_settled()
-    assert scene.finish().nodes == [owner]
+    assert harness.finish().nodes == [owner]
 
 
 def refusal(lab: Lab, node: str) -> str:
@@ -177,17 +177,17 @@ def refusal(lab: Lab, node: str) -> str:
     return status["zookeeper_error"] if status is not None else ""
 
 
-def test_nothing_listens_without_tls_and_secrets_are_root_s(scene: Scene) -> None:
-    for name in scene.lab.spec.servers:
-        listening = scene.lab.output(name, ["ss", "-Hltn"]).split()
+def test_nothing_listens_without_tls_and_secrets_are_root_s(harness: Harness) -> None:
+    for name in harness.lab.spec.servers:
+        listening = harness.lab.output(name, ["ss", "-Hltn"]).split()
         assert any(word.endswith(f":{secured.PORT}") for word in listening)
         assert not any(word.endswith(":2181") for word in listening)
     private = [
         path
-        for path in scene.lab.directory.rglob("*")
+        for path in harness.lab.directory.rglob("*")
         if path.suffix in (".key", ".password") or "store" in path.name or path.name == "jaas.conf"
     ]
     assert len(private) == 1 + 1 + 5 + 3 + 1, "cluster key, password, 5 keys, 3 stores, users"
     assert [str(path) for path in private if path.stat().st_mode & 0o77] == []
-    assert f"{certificates.CA}.pem" in (scene.lab.directory / FILE).read_text()
-    assert CLIENT in scene.lab.spec.hosts
+    assert f"{certificates.CA}.pem" in (harness.lab.directory / FILE).read_text()
+    assert CLIENT in harness.lab.spec.hosts

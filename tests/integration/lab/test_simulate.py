@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from hamgr.lab.spec import GROUP
-from tests.integration.lab.scene import another, raised, settled
+from tests.integration.lab.harness import other_node, running_lab, settled_harness
 
 pytestmark = [
     pytest.mark.lab,
@@ -26,21 +26,21 @@ def successor(snapshot: dict[str, Any]) -> str:
 
 
 def test_who_is_foretold_to_take_over_takes_over() -> None:
-    with raised("simu") as lab, settled(lab) as scene:
-        owner = scene.client.served_by
-        asked = another(scene, owner)
+    with running_lab("simu") as lab, settled_harness(lab) as harness:
+        owner = harness.client.served_by
+        asked = other_node(harness, owner)
         done = lab.hamgr(asked, "simulate", "--crash", owner, "--json")
         told = json.loads(done.stdout)
         assert done.returncode == 1, done.stderr
         assert (told["differences"], told["broken"]) == ([], "")
         (fate,) = told["groups"]
         assert (fate["name"], fate["before"]) == (GROUP, owner)
-        assert scene.plan["holder"]["node"] == owner, "nothing was touched"
+        assert harness.plan["holder"]["node"] == owner, "nothing was touched"
         lab.crash(owner)
-        assert scene.served_elsewhere(owner) == fate["after"]
+        assert harness.wait_moved_from(owner) == fate["after"]
         lab.wait_status(
             lambda seen: successor(seen) == fate["successor"], "do not name the heir foretold"
         )
-        assert abs(scene.finish().outage().ms - fate["downtime_ms"]) < MODEL_MS
+        assert abs(harness.finish().outage().ms - fate["downtime_ms"]) < MODEL_MS
         again = lab.hamgr(fate["after"], "simulate", "--zookeeper-down", "--json")
         assert again.returncode == 0, again.stdout + again.stderr

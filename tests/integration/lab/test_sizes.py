@@ -9,7 +9,13 @@ import pytest
 from hamgr.config.load import parse
 from hamgr.lab.document import text
 from hamgr.lab.spec import LabSpec
-from tests.integration.lab.scene import CUT_OFF, FAILOVER_MS, raised, settled, took_over
+from tests.integration.lab.harness import (
+    EVICTED,
+    MAX_FAILOVER_MS,
+    assert_took_over,
+    running_lab,
+    settled_harness,
+)
 
 needs_root = pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
 
@@ -47,11 +53,11 @@ def test_a_bystander_is_no_part_of_the_cluster() -> None:
 @pytest.mark.long
 @needs_root
 def test_two_nodes_alone_fail_over_through_zookeeper() -> None:
-    with raised("two", bystanders=1) as lab, settled(lab) as scene:
-        owner = scene.client.served_by
+    with running_lab("two", bystanders=1) as lab, settled_harness(lab) as harness:
+        owner = harness.client.served_by
         lab.crash(owner)
-        assert {owner, scene.served_elsewhere(owner)} == {"n1", "n2"}
-        assert scene.tenures("n3") == [] and scene.shared() == 0
+        assert {owner, harness.wait_moved_from(owner)} == {"n1", "n2"}
+        assert harness.tenures("n3") == [] and harness.shared() == 0
         lab.heal()
 
 
@@ -59,14 +65,14 @@ def test_two_nodes_alone_fail_over_through_zookeeper() -> None:
 @pytest.mark.long
 @needs_root
 def test_with_two_nodes_and_a_witness_the_other_takes_over_as_fast() -> None:
-    with raised("witness", witnesses=1) as lab, settled(lab) as scene:
-        owner = scene.client.served_by
+    with running_lab("witness", witnesses=1) as lab, settled_harness(lab) as harness:
+        owner = harness.client.served_by
         at = lab.crash(owner)
-        target = scene.served_elsewhere(owner)
+        target = harness.wait_moved_from(owner)
         assert {owner, target} == {"n1", "n2"}
-        took_over(scene, target, owner, at, CUT_OFF)
-        assert scene.finish().outage(at).ms < FAILOVER_MS
-        assert scene.tenures("n3") == [] and scene.shared() == 0
+        assert_took_over(harness, target, owner, at, EVICTED)
+        assert harness.finish().outage(at).ms < MAX_FAILOVER_MS
+        assert harness.tenures("n3") == [] and harness.shared() == 0
 
 
 @pytest.mark.lab
@@ -74,7 +80,7 @@ def test_with_two_nodes_and_a_witness_the_other_takes_over_as_fast() -> None:
 @pytest.mark.slow
 @needs_root
 def test_eight_nodes_settle_of_which_the_last_does_not_vote() -> None:
-    with raised("eight", nodes=8) as lab:
+    with running_lab("eight", nodes=8) as lab:
         shown = json.loads(lab.hamgr("n8", "status", "--json").stdout)
     assert (shown["health"], shown["voters"], shown["voters_reachable"]) == ("healthy", 7, 7)
     assert [node["name"] for node in shown["nodes"] if not node["voter"]] == ["n8"]

@@ -13,7 +13,7 @@ from hamgr.lab.document import KEY
 from hamgr.lab.lab import Lab
 from hamgr.lab.network import interface
 from hamgr.lab.spec import CLIENT, VIP, VIP6
-from tests.integration.lab.scene import raised
+from tests.integration.lab.harness import running_lab
 from tests.integration.lab.test_lab import wait
 
 pytestmark = [
@@ -37,7 +37,7 @@ print(json.dumps({{address: "".join(reply.node for reply in probe.replies)
 
 @pytest.fixture(scope="module")
 def lab() -> Iterator[Lab]:
-    with raised("stat") as whole:
+    with running_lab("stat") as whole:
         yield whole
 
 

@@ -28,7 +28,7 @@ class Eye:
         self._pid = folder / "pid"
         spaces = {machine: lan.namespace(machine) for machine in lan.machines}
         noting = ["sh", "-c", 'echo $$ > "$0"; exec "$@"', str(self._pid)]
-        self.eyes = Watch(
+        self.watcher = Watch(
             [
                 "ip",
                 "netns",
@@ -62,7 +62,7 @@ class Eye:
 def eye(tmp_path: Path) -> Iterator[Eye]:
     with Segment("a", "b") as lan:
         found = Eye(lan, tmp_path)
-        with found.eyes:
+        with found.watcher:
             yield found
 
 
@@ -72,13 +72,13 @@ def test_an_address_that_moves_while_nobody_looks_is_never_on_two_nodes(
     eye: Eye, origin: str, target: str, vip: str
 ) -> None:
     eye.put(origin, vip)
-    eye.eyes.wait_owners(vip, [origin], PATIENCE_S)
+    eye.watcher.wait_owners(vip, [origin], PATIENCE_S)
     with eye.late():
         eye.take(origin, vip)
         eye.put(target, vip)
         time.sleep(0.2)  # IPv6: the kernel tells of an address when it is usable
-    eye.eyes.wait_owners(vip, [target], PATIENCE_S)
-    found = eye.eyes.tenures(vip)
+    eye.watcher.wait_owners(vip, [target], PATIENCE_S)
+    found = eye.watcher.tenures(vip)
     assert [one.node for one in found] == [origin, target]
     assert watch.owners_at_most(found) == 1
     assert watch.shared(found, time.monotonic_ns()) == 0
@@ -89,14 +89,14 @@ def test_an_address_on_two_nodes_while_nobody_looks_is_seen_and_counted_in_full(
     eye: Eye, origin: str, target: str
 ) -> None:
     eye.put(origin)
-    eye.eyes.wait_owners(VIP, [origin], PATIENCE_S)
+    eye.watcher.wait_owners(VIP, [origin], PATIENCE_S)
     with eye.late():
         before = time.monotonic_ns()
         eye.put(target)
         eye.take(origin)
         both = time.monotonic_ns() - before
-    eye.eyes.wait_owners(VIP, [target], PATIENCE_S)
-    found = eye.eyes.tenures(VIP)
+    eye.watcher.wait_owners(VIP, [target], PATIENCE_S)
+    found = eye.watcher.tenures(VIP)
     assert [one.node for one in found] == [origin, target]
     assert watch.owners_at_most(found) == 2
     assert watch.shared(found, time.monotonic_ns()) >= both
@@ -107,8 +107,8 @@ def test_it_says_by_how_much_it_was_late(eye: Eye) -> None:
         before = time.monotonic_ns()
         eye.put("a")
         done = time.monotonic_ns()
-    eye.eyes.wait_owners(VIP, ["a"], PATIENCE_S)
-    (found,) = eye.eyes.tenures(VIP)
+    eye.watcher.wait_owners(VIP, ["a"], PATIENCE_S)
+    (found,) = eye.watcher.tenures(VIP)
     assert found.earliest <= before < done < found.begin
     assert found.begin_late > 50 * MILLISECOND
 
@@ -119,13 +119,13 @@ def test_what_is_there_already_is_told_first_and_other_namespaces_are_none_of_it
     with Segment("a", "b", "other") as lan:
         lan.ip("a", f"address add {VIP}/24 dev eth0")
         lan.machines = ("a", "b")
-        with Eye(lan, tmp_path).eyes as eyes:
-            assert eyes.owners(VIP) == ["a"]
+        with Eye(lan, tmp_path).watcher as watcher:
+            assert watcher.owners(VIP) == ["a"]
             for machine in ("other", "switch"):
                 lan.ip(machine, f"address add {VIP}/24 dev lo")
             lan.ip("b", f"address add {VIP}/24 dev eth0")
-            eyes.wait_owners(VIP, ["a", "b"], PATIENCE_S)
-            assert [(one.node, one.end) for one in eyes.tenures(VIP)] == [
+            watcher.wait_owners(VIP, ["a", "b"], PATIENCE_S)
+            assert [(one.node, one.end) for one in watcher.tenures(VIP)] == [
                 ("a", NEVER),
                 ("b", NEVER),
             ]
@@ -135,9 +135,9 @@ def test_what_is_there_already_is_told_first_and_other_namespaces_are_none_of_it
 def test_a_watcher_that_ended_by_itself_vouches_for_nothing(eye: Eye) -> None:
     eye.signal(signal.SIGKILL)
     with pytest.raises(LabError, match="ended before"):
-        eye.eyes.wait_owners(VIP, ["a"], PATIENCE_S)
+        eye.watcher.wait_owners(VIP, ["a"], PATIENCE_S)
     with pytest.raises(LabError, match="has ended by itself"):
-        eye.eyes.tenures(VIP)
-    eye.eyes.close()
+        eye.watcher.tenures(VIP)
+    eye.watcher.close()
     with pytest.raises(LabError, match="has ended by itself"):
-        eye.eyes.owners(VIP)
+        eye.watcher.owners(VIP)

@@ -15,9 +15,20 @@ import pytest
 from hamgr.lab.hook import HANG
 from hamgr.lab.lab import Lab
 from hamgr.model.types import SECOND, Duration, Instant
-from tests.integration.lab.asked import hand_over, wait_told, wait_told_out
-from tests.integration.lab.five import PROMOTE, group, hook, never_two, runs, wait
-from tests.integration.lab.scene import SOON_S, Scene, raised, settled
+from tests.integration.lab.control_requests import (
+    request_switchover,
+    wait_for_explanation,
+    wait_until_excluded,
+)
+from tests.integration.lab.harness import WAIT_S, Harness, running_lab, settled_harness
+from tests.integration.lab.services import (
+    PROMOTE,
+    group_toml,
+    hook_runs,
+    hook_toml,
+    ran_exclusively,
+    wait,
+)
 
 pytestmark = [pytest.mark.lab, pytest.mark.skipif(os.geteuid() != 0, reason="needs root")]
 
@@ -26,10 +37,10 @@ HOME = {"app": "n1", "app2": "n2"}
 GROUPS = (
     "".join(
         (
-            group("app", "n1 n2 n3", 'vips = ["10.77.1.100/24"]\nstop_within = "0s"\n'),
-            hook("app", "pg", PROMOTE),
-            group("app2", "n2 n1 n3", 'vips = ["10.77.1.101/24"]\nstop_within = "0s"\n'),
-            hook("app2", "web"),
+            group_toml("app", "n1 n2 n3", 'vips = ["10.77.1.100/24"]\nstop_within = "0s"\n'),
+            hook_toml("app", "pg", PROMOTE),
+            group_toml("app2", "n2 n1 n3", 'vips = ["10.77.1.101/24"]\nstop_within = "0s"\n'),
+            hook_toml("app2", "web"),
         )
     )
     .replace('"300ms"', '"2s"')
@@ -43,13 +54,13 @@ class Pair(NamedTuple):
     """Both groups, each with a client of its own."""
 
     lab: Lab
-    groups: dict[str, Scene]
+    groups: dict[str, Harness]
 
     def heirs(self) -> dict[str, str]:
         """Return the heir of each group; empty while it has none that has power."""
         found = {
-            name: (scene.plan["successor"] or {"node": ""})["node"]
-            for name, scene in self.groups.items()
+            name: (harness.plan["successor"] or {"node": ""})["node"]
+            for name, harness in self.groups.items()
         }
         return {
             name: "" if successor in self.lab.faults.off else successor
@@ -67,8 +78,8 @@ class Pair(NamedTuple):
 @pytest.fixture(scope="module")
 def cluster() -> Iterator[Pair]:
     with (
-        raised("heirs", own=GROUPS, nodes=6, bystanders=3) as lab,
-        settled(lab) as app,
+        running_lab("heirs", own=GROUPS, nodes=6, bystanders=3) as lab,
+        settled_harness(lab) as app,
         lab.probe("10.77.1.101") as client,
     ):
         yield Pair(lab, {"app": app, "app2": app._replace(client=client, group="app2")})
@@ -77,10 +88,10 @@ def cluster() -> Iterator[Pair]:
 @pytest.fixture
 def pair(cluster: Pair) -> Iterator[Pair]:
     """Both groups at home."""
-    for name, scene in cluster.groups.items():
-        if scene.client.served_by != HOME[name]:
-            hand_over(cluster.lab, name, HOME[name])
-        scene.client.wait_served(SOON_S, by=[HOME[name]])
+    for name, harness in cluster.groups.items():
+        if harness.client.served_by != HOME[name]:
+            request_switchover(cluster.lab, name, HOME[name])
+        harness.client.wait_served(WAIT_S, by=[HOME[name]])
     wait(lambda: cluster.heirs() == {"app": "n2", "app2": "n1"}, cluster.heirs)
     cluster.lab.wait_settled()
     yield cluster
@@ -104,16 +115,18 @@ def test_both_survive_the_crash_of_any_node_and_then_of_another(
         for name, successor in pair.heirs().items():
             ways[name] += [successor] if ways[name][-1] == crashed else []
         lab.crash(crashed)
-        for name, scene in pair.groups.items():
-            scene.client.wait_served(SOON_S, by=ways[name][-1:])
-            wait_told_out(lab, ways[name][-1], name, crashed)
+        for name, harness in pair.groups.items():
+            harness.client.wait_served(WAIT_S, by=ways[name][-1:])
+            wait_until_excluded(lab, ways[name][-1], name, crashed)
     [last] = set(NODES) - {first, second}
-    for name, scene in pair.groups.items():
+    for name, harness in pair.groups.items():
         assert pair.way(name, since) == ways[name], "nothing else moves"
-        assert ways[name][-1] == last and scene.shared() == 0
-        wait_told(lab, last, name, f"{name} stays on {last}: ")
-    assert never_two(pair.groups["app"], "pg", since, "promote", "demote", crashed=(first, second))
-    assert never_two(pair.groups["app"], "web", since, crashed=(first, second))
+        assert ways[name][-1] == last and harness.shared() == 0
+        wait_for_explanation(lab, last, name, f"{name} stays on {last}: ")
+    assert ran_exclusively(
+        pair.groups["app"], "pg", since, "promote", "demote", crashed=(first, second)
+    )
+    assert ran_exclusively(pair.groups["app"], "web", since, crashed=(first, second))
 
 
 def took(lab: Lab, node: str, action: str, since: Instant) -> Duration:
@@ -136,11 +149,11 @@ def took(lab: Lab, node: str, action: str, since: Instant) -> Duration:
 def test_a_switchover_is_as_short_as_the_promotion_of_what_waits_as_a_replica(pair: Pair) -> None:
     lab, app, since = pair.lab, pair.groups["app"], time.monotonic_ns()
     lab.hook("n2", "promote", HANG, "pg")
-    hand_over(lab, "app", "n2")
-    wait(lambda: runs(lab, "pg", "promote", since, "n2"), lambda: lab.hook_runs()[-9:])
-    app.look_on(1)  # so long does this promotion take
+    request_switchover(lab, "app", "n2")
+    wait(lambda: hook_runs(lab, "pg", "promote", since, "n2"), lambda: lab.hook_runs()[-9:])
+    app.keep_writing(1)  # so long does this promotion take
     lab.mend_hooks()
-    app.client.wait_served(SOON_S, by=["n2"])
+    app.client.wait_served(WAIT_S, by=["n2"])
     demote, promote = (
         took(lab, node, action, since) for node, action in (("n1", "demote"), ("n2", "promote"))
     )
@@ -148,4 +161,4 @@ def test_a_switchover_is_as_short_as_the_promotion_of_what_waits_as_a_replica(pa
     [new] = [one for one in app.tenures("n2") if one.begin > since]
     assert promote > SECOND
     assert promote < new.begin - old.end < demote + 1.25 * promote
-    assert runs(lab, "pg", "start", since) == [] == runs(lab, "pg", "stop", since)
+    assert hook_runs(lab, "pg", "start", since) == [] == hook_runs(lab, "pg", "stop", since)

@@ -14,8 +14,8 @@ from hamgr.lab.cgroup import Cgroup
 from hamgr.lab.lab import Lab
 from hamgr.lab.own import home
 from hamgr.lab.spec import LabError, LabSpec, directory
-from tests.integration.lab.scene import raised
-from tests.integration.lab.traces import traces
+from tests.integration.lab.harness import running_lab
+from tests.integration.lab.leftovers import leftovers
 from tests.integration.systemd.systemd_node import skip_unless_it_runs
 from tests.support.netns import eventually
 
@@ -32,7 +32,7 @@ UNITS = {
 @pytest.fixture(scope="module")
 def lab() -> Iterator[Lab]:
     skip_unless_it_runs()
-    with raised("booted", zookeeper=False, agents=False, systemd=True, units=UNITS) as whole:
+    with running_lab("booted", zookeeper=False, agents=False, systemd=True, units=UNITS) as whole:
         yield whole
 
 
@@ -106,7 +106,7 @@ def test_no_systemd_is_no_lab_and_the_reason_is_said(monkeypatch: pytest.MonkeyP
         r"systemd-nspawn is not installed \(Debian: systemd-container\)",
     ):
         Lab.up(spec)
-    assert traces(spec.name) == {}
+    assert leftovers(spec.name) == {}
 
 
 def test_a_systemd_that_does_not_boot_is_no_lab_and_its_last_words_are_said(
@@ -118,7 +118,7 @@ def test_a_systemd_that_does_not_boot_is_no_lab_and_its_last_words_are_said(
     spec = LabSpec(name=f"tsick{os.getpid()}", zookeeper=False, agents=False, systemd=True)
     with pytest.raises(LabError, match="(?s)n1: systemd has ended.*no room"):
         Lab.up(spec)
-    assert traces(spec.name) == {}
+    assert leftovers(spec.name) == {}
 
 
 @pytest.mark.parametrize("name", ["here", "a/b.service", "x.conf"])
@@ -169,13 +169,13 @@ def test_nothing_is_left_after_the_command_was_killed(tmp_path: Path) -> None:
             process.kill()
             process.wait()
             assert (directory(name) / "n2/root/etc/systemd/system/mine.service").exists()
-            assert {"mounts", "groups", "processes"} <= traces(name).keys()
+            assert {"mounts", "groups", "processes"} <= leftovers(name).keys()
         subprocess.run(
             [sys.executable, "-m", "hamgr", "lab", "down", "--name", name],
             check=True,
             stdout=subprocess.DEVNULL,
         )
-        assert traces(name) == {}
+        assert leftovers(name) == {}
     finally:
         process.kill()
         process.wait()
@@ -191,14 +191,14 @@ def test_an_interrupt_while_a_lab_goes_leaves_nothing_of_it(
     forget, began = booted.forget, []
 
     def interrupted(name: str) -> None:
-        began.append(traces(name))
+        began.append(leftovers(name))
         if len(began) == 1:
             raise KeyboardInterrupt
         forget(name)
 
     with (
         pytest.raises(KeyboardInterrupt),
-        raised("interrupt", zookeeper=False, agents=False, systemd=True),
+        running_lab("interrupt", zookeeper=False, agents=False, systemd=True),
     ):
         monkeypatch.setattr(booted, "forget", interrupted)
     assert {"namespaces", "mounts", "files"} <= began[0].keys()

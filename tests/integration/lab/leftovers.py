@@ -10,7 +10,7 @@ from hamgr.lab.netns import NETNS
 from hamgr.lab.spec import Owner, directory
 
 
-def traces(name: str) -> dict[str, list[str]]:
+def leftovers(name: str) -> dict[str, list[str]]:
     """Return namespaces, mounts, processes, control groups and files of one lab."""
     words = (f"hamgrlab-{name}-", f"/hamgr-lab/{name}/")
     mounts = Path("/proc/self/mountinfo").read_text().splitlines()
@@ -20,7 +20,7 @@ def traces(name: str) -> dict[str, list[str]]:
         "processes": [
             str(process)
             for process in Path("/proc").glob("[0-9]*")
-            if any(word in text for text in marks(process) for word in words)
+            if any(word in text for text in process_strings(process) for word in words)
         ],
         "groups": [
             str(tree / LABS / name)
@@ -33,7 +33,7 @@ def traces(name: str) -> dict[str, list[str]]:
     return {kind: things for kind, things in found.items() if things}
 
 
-def marks(process: Path) -> Iterator[str]:
+def process_strings(process: Path) -> Iterator[str]:
     """Yield what gives a process away: its command line and open files. A zombie has neither.
 
     The command line of a dead-man's switch names no lab, but its log is in the lab's directory.
@@ -48,7 +48,7 @@ def marks(process: Path) -> Iterator[str]:
         return
 
 
-def inhabitants(name: str) -> list[Owner]:
+def lab_processes(name: str) -> list[Owner]:
     """Return every process of a lab, so that it can be told later whether it still runs."""
     found = [Owner.of(pid) for pid in Cgroup.of_lab(name).pids()]
     return [process for process in found if process.alive]

@@ -6,9 +6,9 @@ from contextlib import contextmanager
 from hamgr.lab.document import FILE, KEY
 from hamgr.lab.lab import Lab
 from hamgr.lab.node import AGENT, Node
-from tests.integration.lab.scene import raised
+from tests.integration.lab.harness import running_lab
 
-Wrap = Callable[[Node], Sequence[str]]
+Wrapper = Callable[[Node], Sequence[str]]
 """The words before `hamgr agent` on a node: a program that runs what follows it."""
 _BOUND = 'mount --bind "$0" "$1" && shift && exec "$@"'
 _TMPFS = 'mount -t tmpfs -o "size=$1" tmpfs "$0" && shift && exec "$@"'
@@ -16,18 +16,18 @@ _APART = ("unshare", "--mount", "--propagation", "private", "sh", "-c")
 
 
 @contextmanager
-def raised_apart(purpose: str, wrap: Wrap) -> Iterator[Lab]:
+def running_wrapped_lab(purpose: str, wrap: Wrapper) -> Iterator[Lab]:
     """Raise a lab whose agents are started in a way of their own, and wait until it is settled."""
-    with raised(purpose, agents=False) as lab:
+    with running_lab(purpose, agents=False) as lab:
         for node in lab.nodes.values():
-            start_apart(node, wrap)
+            start_wrapped_agent(node, wrap)
         for node in lab.nodes.values():
             node.wait_agent()
         lab.wait_settled()
         yield lab
 
 
-def start_apart(node: Node, wrap: Wrap) -> None:
+def start_wrapped_agent(node: Node, wrap: Wrapper) -> None:
     """Start a node's agent in a way of its own."""
     node.cgroup.below(AGENT).start(
         node.namespace, [*wrap(node), *node.agent_command()], node.log(AGENT)
@@ -39,7 +39,7 @@ def small_state_dir(node: Node) -> Sequence[str]:
     return *_APART, _TMPFS, str(node.state_dir), "256k"
 
 
-def own_etc(node: Node) -> Sequence[str]:
+def private_key_dir(node: Node) -> Sequence[str]:
     """Give a node a directory of its own where the lab has the key that all share.
 
     It is bound over a directory, since a file that is mounted cannot be replaced by another one.

@@ -9,14 +9,14 @@ import pytest
 
 from hamgr.adapters.process import cgroup
 from hamgr.lab.lab import Lab
-from tests.integration.lab.five import group, here
-from tests.integration.lab.scene import raised, settled
+from tests.integration.lab.harness import running_lab, settled_harness
+from tests.integration.lab.services import group_toml, node_dir
 from tests.integration.systemd.systemd_node import skip_unless_it_runs
 
 pytestmark = [pytest.mark.lab, pytest.mark.skipif(os.geteuid() != 0, reason="needs root")]
 
 STUBBORN = (
-    group("app", "n1 n2 n3", 'vips = ["10.77.1.100/24"]\nstop_within = "2s"\n')
+    group_toml("app", "n1 n2 n3", 'vips = ["10.77.1.100/24"]\nstop_within = "2s"\n')
     + """
 [[group.app.service]]
 name = "work"
@@ -31,12 +31,12 @@ stop = ["/bin/sh", "-c", "! kill -0 $(cat '{here}/work.pid' || echo none)"]
 def test_it_is_killed_there_before_another_node_starts_it(
     befalls: Callable[[Lab, str], object],
 ) -> None:
-    with raised("stubborn", own=STUBBORN) as lab, settled(lab) as scene:
-        owner = scene.client.served_by
-        process = os.pidfd_open(int((here(lab, owner) / "work.pid").read_text()))
+    with running_lab("stubborn", own=STUBBORN) as lab, settled_harness(lab) as harness:
+        owner = harness.client.served_by
+        process = os.pidfd_open(int((node_dir(lab, owner) / "work.pid").read_text()))
         try:
             befalls(lab, owner)
-            assert scene.served_elsewhere(owner)
+            assert harness.wait_moved_from(owner)
             assert select.select([process], [], [], 0)[0], "it runs on two nodes"
         finally:
             os.close(process)
@@ -46,9 +46,9 @@ def test_it_is_killed_there_before_another_node_starts_it(
 
 def test_in_maintenance_it_outlives_the_agent_and_the_next_one_takes_it_back() -> None:
     """A node's disk may be mounted by it: what was started has to be left alone, and found."""
-    with raised("kept", own=STUBBORN) as lab, settled(lab) as scene:
-        owner = scene.client.served_by
-        pid = (here(lab, owner) / "work.pid").read_text()
+    with running_lab("kept", own=STUBBORN) as lab, settled_harness(lab) as harness:
+        owner = harness.client.served_by
+        pid = (node_dir(lab, owner) / "work.pid").read_text()
         assert lab.hamgr(owner, "maintenance", "on", "--yes").returncode == 0
         for name in lab.nodes:
             lab.stop_agent(name)
@@ -56,13 +56,13 @@ def test_in_maintenance_it_outlives_the_agent_and_the_next_one_takes_it_back() -
         lab.wait_status(lambda snapshot: snapshot["zookeeper"], "do not reach ZooKeeper")
         assert lab.hamgr(owner, "maintenance", "off", "--yes").returncode == 0
         lab.wait_settled()
-        assert scene.client.served_by == owner
-        assert (here(lab, owner) / "work.pid").read_text() == pid
+        assert harness.client.served_by == owner
+        assert (node_dir(lab, owner) / "work.pid").read_text() == pid
         os.kill(int(pid), 0)
 
 
 UNIT = (
-    group("app", "n1 n2 n3", 'vips = ["10.77.1.100/24"]\nstop_within = "2s"\n')
+    group_toml("app", "n1 n2 n3", 'vips = ["10.77.1.100/24"]\nstop_within = "2s"\n')
     + """
 [[group.app.service]]
 name = "work"
@@ -80,14 +80,14 @@ TimeoutStopSec=infinity
 def test_so_is_a_unit_that_nobody_is_left_to_stop() -> None:
     skip_unless_it_runs()
     with (
-        raised("deaf", own=UNIT, systemd=True, units={"stubborn.service": DEAF}) as lab,
-        settled(lab) as scene,
+        running_lab("deaf", own=UNIT, systemd=True, units={"stubborn.service": DEAF}) as lab,
+        settled_harness(lab) as harness,
     ):
-        owner = scene.client.served_by
+        owner = harness.client.served_by
         [living] = _processes(lab, owner)
         assert living.read_text()
         lab.kill_agent(owner)
-        assert scene.served_elsewhere(owner)
+        assert harness.wait_moved_from(owner)
         assert not any(file.read_text() for file in _processes(lab, owner)), "it runs on two nodes"
         lab.heal()
         lab.wait_settled()

@@ -18,28 +18,38 @@ from hamgr.lab.hook import HANG
 from hamgr.lab.lab import Lab
 from hamgr.lab.node import AGENT
 from hamgr.model.types import NEVER
-from tests.integration.lab.asked import hand_over, wait_told, wait_told_out
-from tests.integration.lab.five import (
+from tests.integration.lab.control_requests import (
+    request_switchover,
+    wait_for_explanation,
+    wait_until_excluded,
+)
+from tests.integration.lab.harness import Harness, other_node, running_lab, settled_harness
+from tests.integration.lab.leftovers import process_strings
+from tests.integration.lab.services import (
     APP,
     HANGS,
-    LONG_S,
+    LONG_WAIT_S,
     REPLICAS,
     UNITS,
-    did,
-    group_on,
-    here,
-    mend,
-    never_two,
-    runs,
-    spoil,
-    start_again,
-    there,
-    units_together,
+    actions_on,
+    break_unit,
+    clear_service_faults,
+    group_status,
+    has_state_file,
+    hook_runs,
+    node_dir,
+    ran_exclusively,
+    restart_killed_agent,
+    unit_overlaps,
     wait,
 )
-from tests.integration.lab.scene import Scene, another, raised, settled
-from tests.integration.lab.test_services import DOWN, UP, all_on, heir_of, running
-from tests.integration.lab.traces import marks
+from tests.integration.lab.test_services import (
+    DOWN,
+    UP,
+    running,
+    wait_active_on,
+    wait_for_successor,
+)
 from tests.integration.systemd.systemd_node import skip_unless_it_runs
 
 pytestmark = [pytest.mark.lab, pytest.mark.skipif(os.geteuid() != 0, reason="needs root")]
@@ -59,14 +69,17 @@ def gated(text: str) -> str:
 
 
 @pytest.fixture(scope="module")
-def cluster() -> Iterator[Scene]:
+def cluster() -> Iterator[Harness]:
     skip_unless_it_runs()
-    with raised("killed", own=gated(APP), systemd=True, units=UNITS) as lab, settled(lab) as scene:
-        yield scene
+    with (
+        running_lab("killed", own=gated(APP), systemd=True, units=UNITS) as lab,
+        settled_harness(lab) as harness,
+    ):
+        yield harness
 
 
 @pytest.fixture
-def scene(cluster: Scene) -> Iterator[Scene]:
+def harness(cluster: Harness) -> Iterator[Harness]:
     yield cluster
     release(cluster.lab)
     cluster.lab.heal()
@@ -74,12 +87,12 @@ def scene(cluster: Scene) -> Iterator[Scene]:
 
 def hold(lab: Lab, node: str, action: str, service: str) -> None:
     """Have an action of a node not come to its end."""
-    gate = here(lab, node) / f"{service}.gate"
+    gate = node_dir(lab, node) / f"{service}.gate"
     if service in AGENTS:
         gate.unlink(missing_ok=True)
         os.mkfifo(gate)
     elif service == "cache":
-        spoil(lab, node, action, HANGS)
+        break_unit(lab, node, action, HANGS)
     else:
         lab.hook(node, action, HANG, service)
 
@@ -87,7 +100,7 @@ def hold(lab: Lab, node: str, action: str, service: str) -> None:
 def act_unheard(lab: Lab, node: str, service: str) -> None:
     """Let a held resource agent do its work while hamgr's own stands still, and hears nothing."""
     lab.freeze(node)
-    reader = os.open(here(lab, node) / f"{service}.gate", os.O_RDONLY | os.O_NONBLOCK)
+    reader = os.open(node_dir(lab, node) / f"{service}.gate", os.O_RDONLY | os.O_NONBLOCK)
     try:
         wait(lambda: is_active(lab, node, service), lambda: f"{service} is not active on {node}")
     finally:
@@ -95,27 +108,29 @@ def act_unheard(lab: Lab, node: str, service: str) -> None:
 
 
 def release(lab: Lab) -> None:
-    mend(lab)
+    clear_service_faults(lab)
     for node in lab.nodes:
         for name in AGENTS:
-            (here(lab, node) / f"{name}.gate").unlink(missing_ok=True)
+            (node_dir(lab, node) / f"{name}.gate").unlink(missing_ok=True)
 
 
 def is_held(lab: Lab, node: str, action: str, service: str, since: int) -> bool:
     """Tell whether the action is under way: asked for, and its process there."""
-    if did(lab, node, since)[-1:] != [f"{action} {service}"]:
+    if actions_on(lab, node, since)[-1:] != [f"{action} {service}"]:
         return False
     if service not in AGENTS:
-        return service == "cache" or bool(runs(lab, service, action, since, node))
+        return service == "cache" or bool(hook_runs(lab, service, action, since, node))
     processes = (Path("/proc") / str(pid) for pid in lab.nodes[node].cgroup.below(AGENT).pids())
-    return any(f"/{AGENTS[service]} {action}" in text for one in processes for text in marks(one))
+    return any(
+        f"/{AGENTS[service]} {action}" in text for one in processes for text in process_strings(one)
+    )
 
 
 def is_active(lab: Lab, node: str, service: str) -> bool:
     """Tell whether a service is on a node as only one may be, by its own state file."""
     if service != "data":
-        return there(lab, node, service)
-    state = here(lab, node) / "data.state"
+        return has_state_file(lab, node, service)
+    state = node_dir(lab, node) / "data.state"
     return state.exists() and state.read_text() == "Promoted\n"
 
 
@@ -146,30 +161,37 @@ def never_twice(lab: Lab) -> Iterator[None]:
     [pytest.param(step, marks=[] if step in SAMPLE else pytest.mark.slow) for step in (*UP, *DOWN)],
 )
 def test_the_next_agent_knows_where_the_one_was_that_was_killed_in_this_step(
-    scene: Scene, step: str
+    harness: Harness, step: str
 ) -> None:
-    lab, (action, service) = scene.lab, step.split()
-    owner, successor, since = scene.client.served_by, heir_of(scene), time.monotonic_ns()
+    lab, (action, service) = harness.lab, step.split()
+    owner, successor, since = (
+        harness.client.served_by,
+        wait_for_successor(harness),
+        time.monotonic_ns(),
+    )
     victim = successor if step in UP else owner
-    other = another(scene, victim)
+    other = other_node(harness, victim)
     with never_twice(lab):
         hold(lab, victim, action, service)
-        hand_over(lab, "app", successor)
-        wait(lambda: is_held(lab, victim, action, service, since), lambda: did(lab, victim, since))
+        request_switchover(lab, "app", successor)
+        wait(
+            lambda: is_held(lab, victim, action, service, since),
+            lambda: actions_on(lab, victim, since),
+        )
         if step in UP and service in AGENTS:
             act_unheard(lab, victim, service)
         lab.kill_agent(victim)
-        wait_told_out(lab, other, "app", victim)
+        wait_until_excluded(lab, other, "app", victim)
         release(lab)
-        gone = start_again(lab, victim)
-        wait(lambda: group_on(lab, victim, "app"), lambda: lab.nodes[victim].tail(AGENT))
-        assert running(scene, victim) <= set(REPLICAS) and not is_active(lab, victim, "data")
-        final = scene.client.wait_served(LONG_S)
-        all_on(scene, final)
+        gone = restart_killed_agent(lab, victim)
+        wait(lambda: group_status(lab, victim, "app"), lambda: lab.nodes[victim].tail(AGENT))
+        assert running(harness, victim) <= set(REPLICAS) and not is_active(lab, victim, "data")
+        final = harness.client.wait_served(LONG_WAIT_S)
+        wait_active_on(harness, final)
     assert [node for node in lab.nodes if is_active(lab, node, "data")] == [final]
-    wait_told(lab, other, "app", f"app stays on {final}: ")
-    killed = [run for run in runs(lab, service, action, since, victim) if run.end == NEVER]
+    wait_for_explanation(lab, other, "app", f"app stays on {final}: ")
+    killed = [run for run in hook_runs(lab, service, action, since, victim) if run.end == NEVER]
     assert len(killed) == (service in ("disk", "queue"))
-    assert never_two(scene, "disk", since, killed=gone)
-    assert never_two(scene, "queue", since, "promote", "demote", killed=gone)
-    assert units_together(lab) == [] and scene.shared() == 0
+    assert ran_exclusively(harness, "disk", since, killed=gone)
+    assert ran_exclusively(harness, "queue", since, "promote", "demote", killed=gone)
+    assert unit_overlaps(lab) == [] and harness.shared() == 0

@@ -11,7 +11,14 @@ from msgspec.structs import replace
 from hamgr.lab import document, secured, zookeeper
 from hamgr.lab.lab import Lab
 from hamgr.lab.node import ZOOKEEPER
-from tests.integration.lab.scene import Scene, another, noticed_nothing, operate, raised, settled
+from tests.integration.lab.harness import (
+    Harness,
+    assert_uninterrupted,
+    other_node,
+    run_operation,
+    running_lab,
+    settled_harness,
+)
 
 pytestmark = [
     pytest.mark.lab,
@@ -37,60 +44,60 @@ CLOSED = f"[('sasl', '{secured.USER}', 31), ('world', 'anyone', 1)]"
 
 
 @pytest.fixture
-def scene() -> Iterator[Scene]:
-    with raised("later") as lab, settled(lab) as found:
+def harness() -> Iterator[Harness]:
+    with running_lab("later") as lab, settled_harness(lab) as found:
         yield found
 
 
-def test_an_open_zookeeper_is_secured_under_a_running_cluster(scene: Scene) -> None:
-    lab, owner = scene.lab, scene.client.served_by
+def test_an_open_zookeeper_is_secured_under_a_running_cluster(harness: Harness) -> None:
+    lab, owner = harness.lab, harness.client.served_by
     secure = replace(lab.spec, secure=True)
     zookeeper.make_secrets(secure)
     for name in lab.spec.servers:
         lab.nodes[name].spec = secure
         lines = [line for line in secured.lines(lab.directory, name) if "uorum" not in line]
         more = "\n".join((f"secureClientPort={secured.PORT}", *lines, ""))
-        restart_server(scene, name, more)
+        restart_server(harness, name, more)
     whole = document.text(secure, lab.directory)
-    restart_agents(scene, whole.replace("set_acls = true\n", ""))
+    restart_agents(harness, whole.replace("set_acls = true\n", ""))
     assert set(lists(lab)) == {OPEN}
-    restart_agents(scene, whole)
+    restart_agents(harness, whole)
     assert set(lists(lab)) == {CLOSED}
     for name in lab.spec.servers:
-        restart_server(scene, name, without=f"\nclientPort={zookeeper.PORT}")
+        restart_server(harness, name, without=f"\nclientPort={zookeeper.PORT}")
     assert lab.hamgr(owner, "status").returncode == 0
-    noticed_nothing(scene, owner)
-    target = another(scene, owner)
-    operate(scene, owner, "switchover", "app", "--to", target)
+    assert_uninterrupted(harness, owner)
+    target = other_node(harness, owner)
+    run_operation(harness, owner, "switchover", "app", "--to", target)
     lab.wait_settled()
-    assert scene.shared() == 0
+    assert harness.shared() == 0
 
 
-def restart_server(scene: Scene, name: str, more: str = "", without: str = "") -> None:
+def restart_server(harness: Harness, name: str, more: str = "", without: str = "") -> None:
     """Change lines of a server's configuration, and have it back before going on."""
-    node = scene.lab.nodes[name]
+    node = harness.lab.nodes[name]
     node.kill_zookeeper()
     file = node.directory / ZOOKEEPER / "zoo.cfg"
     assert without in file.read_text()
     file.write_text(file.read_text().replace(without, "") + more)
     node.start_zookeeper()
     node.wait_zookeeper()
-    scene.lab.wait_settled()
+    harness.lab.wait_settled()
 
 
-def restart_agents(scene: Scene, text: str) -> None:
+def restart_agents(harness: Harness, text: str) -> None:
     """Apply a new file and restart all agents; in maintenance, so that nothing moves."""
-    lab = scene.lab
+    lab = harness.lab
     (lab.directory / document.FILE).write_text(text)
     applied = lab.hamgr(next(iter(lab.nodes)), "config", "apply", "--yes")
     assert applied.returncode == 0, applied.stdout + applied.stderr
     assert "counts on each node from its agent's next start on" in applied.stdout
-    operate(scene, next(iter(lab.nodes)), "maintenance", "on")
+    run_operation(harness, next(iter(lab.nodes)), "maintenance", "on")
     for name in lab.nodes:
         lab.stop_agent(name)
         lab.start_agent(name)
         lab.wait_status(lambda snapshot: snapshot["zookeeper"], "do not reach ZooKeeper")
-    operate(scene, next(iter(lab.nodes)), "maintenance", "off")
+    run_operation(harness, next(iter(lab.nodes)), "maintenance", "off")
     lab.wait_settled()
 
 

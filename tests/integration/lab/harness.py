@@ -15,37 +15,37 @@ from hamgr.lab.timeline import Told, reports
 from hamgr.lab.watch import Tenure, Watch
 from hamgr.model.reasons import Code
 from hamgr.model.types import NEVER, Instant
-from tests.integration.lab.traces import traces
+from tests.integration.lab.leftovers import leftovers
 
-SOON_S = 15.0
-UNNOTICED_MS = 150.0
+WAIT_S = 15.0
+MAX_JITTER_MS = 150.0
 """What a busy machine makes a client wait at times. Nothing that waits for a lease, which takes 280
 ms, to run out is as short."""
-FAILOVER_MS = 2000.0
+MAX_FAILOVER_MS = 2000.0
 """A failover takes 350 ms to notice and no more than some to act. One that waits for a claim or the
 lifetime of an address in the kernel, 2 s each, or for a session of ZooKeeper, takes longer."""
-HANDED_OVER = "{} released"
-CUT_OFF = "the holder {} was evicted"
+RELEASED = "{} released"
+EVICTED = "the holder {} was evicted"
 """Why another one takes over, in the words of its recorder: the owner's own, or despite it."""
 
 
 @contextmanager
-def raised(purpose: str, **how: Any) -> Iterator[Lab]:
+def running_lab(purpose: str, **how: Any) -> Iterator[Lab]:
     """Raise a lab under a name of its own; whatever the test did, it leaves nothing behind."""
     spec = LabSpec(name=f"t{purpose}{os.getpid()}", **how)
     try:
         with Lab.raised(spec) as lab:
             yield lab
     finally:
-        assert traces(spec.name) == {}
+        assert leftovers(spec.name) == {}
 
 
-class Scene(NamedTuple):
+class Harness(NamedTuple):
     """A settled cluster, a client that writes, and the eye on the kernels."""
 
     lab: Lab
     client: Probe
-    eyes: Watch
+    watcher: Watch
     group: str = GROUP
     """The one whose VIP the client writes to."""
 
@@ -57,14 +57,14 @@ class Scene(NamedTuple):
         group: dict[str, Any] = newest["groups"][self.group]
         return group
 
-    def served_elsewhere(self, than: str) -> str:
+    def wait_moved_from(self, than: str) -> str:
         """Wait until another node serves; return it, once it alone has both addresses."""
-        target = self.client.wait_served(SOON_S, other_than=[than])
+        target = self.client.wait_served(WAIT_S, other_than=[than])
         for vip in self.lab.spec.vips_of(self.group):
-            self.eyes.wait_owners(vip, [target], SOON_S)
+            self.watcher.wait_owners(vip, [target], WAIT_S)
         return target
 
-    def told(self, since: Instant, *reasons: Code) -> list[Told]:
+    def logged(self, since: Instant, *reasons: Code) -> list[Told]:
         """Return what agents that answer have reported, for these reasons, in the last seconds."""
         return [
             one for one in reports(self.lab.recorders()) if one.at > since and one.reason in reasons
@@ -74,15 +74,18 @@ class Scene(NamedTuple):
         """Return who had which of the group's addresses, and when."""
         vips = self.lab.spec.vips_of(self.group)
         return [
-            tenure for vip in vips for tenure in self.eyes.tenures(vip) if node in ("", tenure.node)
+            tenure
+            for vip in vips
+            for tenure in self.watcher.tenures(vip)
+            if node in ("", tenure.node)
         ]
 
     def shared(self) -> int:
         """Return for how many nanoseconds an address was on two nodes."""
         now = time.monotonic_ns()
-        return max(watch.shared(self.eyes.tenures(vip), now) for vip in self.lab.spec.vips)
+        return max(watch.shared(self.watcher.tenures(vip), now) for vip in self.lab.spec.vips)
 
-    def look_on(self, seconds: float) -> None:
+    def keep_writing(self, seconds: float) -> None:
         """Let the client write for a while: that nothing happens can only be waited for."""
         for _ in self.client.follow(seconds):
             pass
@@ -93,55 +96,57 @@ class Scene(NamedTuple):
 
 
 @contextmanager
-def settled(lab: Lab) -> Iterator[Scene]:
+def settled_harness(lab: Lab) -> Iterator[Harness]:
     """Have a scene on a settled cluster."""
     lab.wait_settled()
-    with lab.watch() as eyes, lab.probe() as client:
-        client.wait_served(SOON_S)
-        yield Scene(lab, client, eyes)
+    with lab.watch() as watcher, lab.probe() as client:
+        client.wait_served(WAIT_S)
+        yield Harness(lab, client, watcher)
 
 
 @contextmanager
-def healed(lab: Lab) -> Iterator[Scene]:
+def healing_harness(lab: Lab) -> Iterator[Harness]:
     """Have a scene on a settled cluster that is used again: everything is healed afterwards."""
     try:
-        with settled(lab) as scene:
-            yield scene
+        with settled_harness(lab) as harness:
+            yield harness
     finally:
         lab.heal()
 
 
-def operate(scene: Scene, node: str, *words: str) -> dict[str, Any]:
-    done = scene.lab.hamgr(node, *words, "--yes", "--json")
+def run_operation(harness: Harness, node: str, *words: str) -> dict[str, Any]:
+    done = harness.lab.hamgr(node, *words, "--yes", "--json")
     answer: dict[str, Any] = json.loads(done.stdout)
     assert done.returncode == 0 and answer["state"] == "done", done.stdout + done.stderr
     return answer
 
 
-def another(scene: Scene, *than: str) -> str:
-    return next(name for name in scene.lab.nodes if name not in than)
+def other_node(harness: Harness, *than: str) -> str:
+    return next(name for name in harness.lab.nodes if name not in than)
 
 
-def took_over(scene: Scene, target: str, owner: str, since: Instant, reason: str) -> None:
+def assert_took_over(
+    harness: Harness, target: str, owner: str, since: Instant, reason: str
+) -> None:
     """Assert that a node started once, and on this evidence about the owner."""
     (start,) = [
         one
-        for one in scene.told(since, Code.STARTING)
-        if (one.node, one.group) == (target, scene.group)
+        for one in harness.logged(since, Code.STARTING)
+        if (one.node, one.group) == (target, harness.group)
     ]
     assert start.facts["cause"].startswith(reason.format(owner))
-    if reason == HANDED_OVER:
+    if reason == RELEASED:
         accusers = [
             one.node
-            for one in scene.told(since, Code.SUSPECTED)
+            for one in harness.logged(since, Code.SUSPECTED)
             if one.facts["peer"] == owner and one.at < start.at
         ]
         assert accusers == [], "that took over when the owner was silent, not at its word"
 
 
-def noticed_nothing(scene: Scene, owner: str, since: Instant = 0) -> None:
+def assert_uninterrupted(harness: Harness, owner: str, since: Instant = 0) -> None:
     """Assert that the owner has had its addresses all the time; ends the client."""
-    assert [(one.node, one.end) for one in scene.tenures()] == [(owner, NEVER)] * 2
-    seen = scene.finish()
+    assert [(one.node, one.end) for one in harness.tenures()] == [(owner, NEVER)] * 2
+    seen = harness.finish()
     assert seen.nodes == [owner]
-    assert seen.outage(since).ms < UNNOTICED_MS
+    assert seen.outage(since).ms < MAX_JITTER_MS
