@@ -1,4 +1,4 @@
-"""Ways into a ZooKeeper that wants to know who comes, for tests: the right one and others."""
+"""Valid and invalid client settings for a secured ZooKeeper."""
 
 import asyncio
 from collections.abc import AsyncIterator, Iterator
@@ -16,9 +16,9 @@ from tests.support.zookeeper import Server
 
 
 def keys(server: Server, **changes: Any) -> ZooKeeperSettings:
-    """Return [zookeeper] as it must be for a server, with changes; None takes a key out."""
+    """Return valid [zookeeper] settings for a server, with changes. None removes a key."""
     folder = server.secrets
-    assert folder is not None, "an open server wants no keys"
+    assert folder is not None, "the server must be a secure one"
     right: dict[str, Any] = {
         "ca_file": f"{folder}/{certificates.CA}.pem",
         "cert_file": f"{folder}/{secured.CLIENT}.pem",
@@ -31,7 +31,7 @@ def keys(server: Server, **changes: Any) -> ZooKeeperSettings:
 
 
 NOBODY: dict[str, Any] = {"user": None, "password_file": None, "set_acls": False}
-"""Changes: TLS alone."""
+"""The changes that leave only TLS, without a login."""
 
 
 def access(server: Server, **changes: Any) -> Access:
@@ -40,7 +40,7 @@ def access(server: Server, **changes: Any) -> Access:
 
 @contextmanager
 def client(server: Server, **options: Any) -> Iterator[Any]:
-    """Have a bare kazoo client of a secure server; without options it has no user."""
+    """Yield a plain kazoo client for a secure server. By default it does not log in."""
     way = keys(server)
     found = KazooClient(
         **{
@@ -61,13 +61,13 @@ def client(server: Server, **options: Any) -> Iterator[Any]:
 
 
 def as_user(server: Server) -> dict[str, Any]:
-    """Return the options of such a client that make it the cluster's user."""
+    """Return the options with which such a client logs in as the cluster's user."""
     return {"sasl_options": access(server).sasl()}
 
 
 @asynccontextmanager
 async def beside(server: Server, **options: Any) -> AsyncIterator[Any]:
-    """Have such a client beside a running loop, which kazoo's own waiting would stop."""
+    """Yield such a client without blocking the running event loop."""
     manager = client(server, **options)
     found = await asyncio.to_thread(manager.__enter__)
     try:
@@ -77,7 +77,7 @@ async def beside(server: Server, **options: Any) -> AsyncIterator[Any]:
 
 
 def below(zk: Any, path: str) -> list[str]:
-    """Return a path and all below it."""
+    """Return a path and all of its descendants."""
     return [
         path,
         *(one for name in sorted(zk.get_children(path)) for one in below(zk, f"{path}/{name}")),
@@ -85,12 +85,12 @@ def below(zk: Any, path: str) -> list[str]:
 
 
 def lists(zk: Any, path: str) -> dict[str, list[ACL]]:
-    """Return the access list of a path and of all below it."""
+    """Return the ACL of a path and of each descendant."""
     return {one: zk.get_acls(one)[0] for one in below(zk, path)}
 
 
 def content(zk: Any, path: str) -> dict[str, tuple[bytes, int]]:
-    """Return what is written at a path and below it, with versions."""
+    """Return the data and version of a path and of each descendant."""
     return {
         one: (found[0], found[1].version) for one in below(zk, path) for found in (zk.get(one),)
     }

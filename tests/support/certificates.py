@@ -1,4 +1,4 @@
-"""Certificates for tests that nobody would make on purpose."""
+"""Invalid certificates for tests."""
 
 import subprocess
 from pathlib import Path
@@ -7,7 +7,7 @@ from hamgr.lab import certificates
 
 
 def expired(folder: Path, name: str) -> None:
-    """Make a certificate that expired yesterday, signed by the folder's own."""
+    """Create a certificate that expired yesterday, signed by the CA in `folder`."""
     ca = folder / certificates.CA
     for argv in (
         [

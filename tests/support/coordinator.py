@@ -1,4 +1,4 @@
-"""A node's eyes on ZooKeeper, for tests: everything that the adapter told, in order."""
+"""A ZooKeeper adapter for tests that records the events that it posts."""
 
 import asyncio
 import uuid
@@ -23,9 +23,9 @@ DONE, CONFLICT, UNKNOWN, REFUSED = (
 
 
 class Node:
-    """One adapter and everything that it told, in order; can be awaited.
+    """One adapter and the events that it has posted, in order.
 
-    It is patient, so that a busy machine does not look like an outage; tests of outages are not.
+    Its default timeouts are long, so that a busy machine does not look like an outage.
     """
 
     def __init__(self, cluster: str, hosts: list[str], name: str = "n1", **options: Any) -> None:
@@ -46,7 +46,7 @@ class Node:
         self._news.set()
 
     async def until(self, seen: Callable[[Event], bool], since: int = 0) -> Event:
-        """Return the first event of this kind since then, waiting for it if need be."""
+        """Return the first matching event from index `since` on, waiting for it if necessary."""
         async with asyncio.timeout(TIMEOUT_S):
             while True:
                 for event in self.told[since:]:
@@ -69,7 +69,7 @@ class Node:
         return answered
 
     async def change(self, up: bool, since: int = 0) -> int:
-        """Wait until the connection is up or down; return where that is in the story."""
+        """Wait until the connection is up or down, and return the index of that event."""
         return self.told.index(
             await self.until(lambda e: e == ZooKeeperChanged(connected=up), since), since
         )
@@ -128,25 +128,25 @@ def lead(term: int, version: int) -> Op:
 SEAT = MemberRecord(incarnation=1, generation=1, state=MemberState.ZK_LEASE, by="n1")
 
 
-def story(told: Callable[..., Coroutine[Any, Any, None]]) -> Callable[..., None]:
-    """Run a test that is a coroutine of the servers."""
+def story(body: Callable[..., Coroutine[Any, Any, None]]) -> Callable[..., None]:
+    """Turn a coroutine function that takes a server into a test function."""
 
     def test(server: Server) -> None:
-        asyncio.run(told(server))
+        asyncio.run(body(server))
 
-    test.__name__, test.__doc__ = told.__name__, told.__doc__
+    test.__name__, test.__doc__ = body.__name__, body.__doc__
     return test
 
 
 def outage(count: int) -> Callable[..., Callable[[], None]]:
-    """Run a test with servers of its own, which it may kill and freeze."""
+    """Turn a coroutine function into a test with its own servers, which it may disrupt."""
 
-    def of(told: Callable[..., Coroutine[Any, Any, None]]) -> Callable[[], None]:
+    def of(body: Callable[..., Coroutine[Any, Any, None]]) -> Callable[[], None]:
         def test() -> None:
             with ensemble(count) as servers:
-                asyncio.run(told(servers))
+                asyncio.run(body(servers))
 
-        test.__name__, test.__doc__ = told.__name__, told.__doc__
+        test.__name__, test.__doc__ = body.__name__, body.__doc__
         return test
 
     return of

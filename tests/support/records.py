@@ -1,4 +1,4 @@
-"""Records as they lie in ZooKeeper, and a stand-in for the session that reads them."""
+"""A fake ZooKeeper session that serves fixed records."""
 
 from types import SimpleNamespace
 from typing import Any
@@ -9,13 +9,15 @@ from hamgr.adapters.zookeeper import Tree
 
 
 class Records:
-    """A session in which a few records are there; stands for the client, too.
+    """Acts as both the session and the kazoo client.
 
-    A path is a keyword with two underscores in the place of each slash.
+    Each keyword argument is a path, with two underscores for each slash.
     """
 
-    def __init__(self, **said: bytes) -> None:
-        self.said = {f"/hamgr/crm/{path.replace('__', '/')}": data for path, data in said.items()}
+    def __init__(self, **data_by_path: bytes) -> None:
+        self.data_by_path = {
+            f"/hamgr/crm/{path.replace('__', '/')}": data for path, data in data_by_path.items()
+        }
 
     async def submit(self, call: Any) -> Any:
         found = call(self)
@@ -25,15 +27,17 @@ class Records:
 
     def get_children_async(self, folder: str) -> list[str]:
         return [
-            path.removeprefix(f"{folder}/") for path in self.said if path.startswith(f"{folder}/")
+            path.removeprefix(f"{folder}/")
+            for path in self.data_by_path
+            if path.startswith(f"{folder}/")
         ]
 
     def get_async(self, path: str) -> Any:
-        data = self.said.get(path)
+        data = self.data_by_path.get(path)
         return None if data is None else (data, SimpleNamespace(version=0, ctime=1))
 
 
-def tree(**said: bytes) -> Tree:
-    """Return the tree of cluster crm with these records, by path, and no others."""
-    records: Any = Records(**said)
+def tree(**data_by_path: bytes) -> Tree:
+    """Return the tree of cluster "crm" with exactly these records."""
+    records: Any = Records(**data_by_path)
     return Tree("crm", lambda: records)

@@ -1,4 +1,4 @@
-"""Real ZooKeeper servers for tests: on loopback addresses of their own, killed by process id."""
+"""Real ZooKeeper servers for tests, each on its own loopback address."""
 
 import contextlib
 import os
@@ -34,14 +34,14 @@ JAVA = [
     "-cp",
     ":".join(f"{JARS}/{jar}" for jar in ("zookeeper.jar", "slf4j-simple.jar", *secured.JARS)),
 ]
-"""A server dies with its test, also when that is cut off in the middle."""
+"""Makes a server exit with the test process, even if that process is killed."""
 CLIENT_PORT, PEER_PORT, ELECTION_PORT = 2181, 2888, 3888
 START_S = 90
-"""Three servers need 2.3 s on a quiet machine, and 22 s have been seen on a busy one."""
+"""Three servers start in 2.3 s on an idle machine, and have needed 22 s on a busy one."""
 
 
 class Server:
-    """One server of an ensemble. It has the usual ports, on an address of its own."""
+    """One server of an ensemble, with the usual ports on its own address."""
 
     def __init__(
         self,
@@ -56,7 +56,7 @@ class Server:
         self.address = addresses[number]
         self._inside = ["ip", "netns", "exec", namespace] if namespace else []
         self.secrets = folder if secure else None
-        """Where certificates and password are, if it wants any."""
+        """The directory of the certificates and the password, if the server is secured."""
         self._folder = folder / str(number)
         self._folder.mkdir()
         self._process: subprocess.Popen[bytes] | None = None
@@ -103,7 +103,7 @@ class Server:
 
     @property
     def host(self) -> str:
-        """Where clients connect to."""
+        """The client address, as "host:port"."""
         return f"{self.address}:{self.port}"
 
     def start(self) -> None:
@@ -125,7 +125,7 @@ class Server:
             )
 
     def signal(self, number: signal.Signals) -> None:
-        """Send it; a stop is waited for."""
+        """Send a signal. For SIGSTOP, wait until the process has stopped."""
         assert self._process is not None
         pid = self._process.pid
         os.kill(pid, number)
@@ -133,19 +133,19 @@ class Server:
             eventually(lambda: frozen(pid))
 
     def kill(self) -> None:
-        """Kill -9, as a power cut would; frozen or not."""
+        """Kill the server with SIGKILL, even if it is stopped."""
         if self._process is not None:
             self._process.kill()
             self._process.wait()
             self._process = None
 
     def wipe(self) -> None:
-        """Lose all data, as after a disk was replaced."""
+        """Delete all data, as after a disk replacement."""
         assert self._process is None
         shutil.rmtree(self._folder / "version-2")
 
     def mode(self) -> str:
-        """Return standalone, leader, follower, or nothing while it does not serve."""
+        """Return "standalone", "leader" or "follower", or "" if the server is not serving."""
         return next(
             (
                 line.removeprefix("Mode: ")
@@ -162,7 +162,7 @@ class Server:
         ]
 
     def _ask(self, question: str) -> str:
-        """Return the answer to a four-letter word, nothing if there is none."""
+        """Return the answer to a four-letter command, or "" if there is none."""
         with contextlib.suppress(OSError), self._connection() as sock:
             sock.sendall(question.encode())
             return b"".join(iter(lambda: sock.recv(4096), b"")).decode()
@@ -175,7 +175,7 @@ class Server:
         return secured.client_context(self.secrets).wrap_socket(sock, server_hostname=self.address)
 
     def wait(self) -> None:
-        """Wait until it serves."""
+        """Wait until the server is serving requests."""
         end = time.monotonic() + START_S
         while not self.mode():
             assert time.monotonic() < end, (self._folder / "log").read_text()[-3000:]
@@ -191,10 +191,10 @@ def ensemble(
     lines: Sequence[str] = (),
     machines: Sequence[tuple[str, str]] = (),
 ) -> Iterator[list[Server]]:
-    """Run servers for a while; nothing of them is left afterwards, whatever happens.
+    """Yield running servers, and always remove them afterwards.
 
-    secure: with TLS and SASL alone. lines: further ones of zoo.cfg. machines: for each server its
-    address and its network namespace, where they shall have their own.
+    `secure` requires TLS and SASL. `lines` are added to zoo.cfg. `machines` optionally gives each
+    server's address and network namespace.
     """
     net = f"127.{random.randrange(1, 255)}.{random.randrange(256)}"
     first = random.randrange(1, 250 - count)
@@ -202,7 +202,7 @@ def ensemble(
     addresses = [address for address, _ in places]
     folder = Path(tempfile.mkdtemp(prefix=f"hamgr-test-zookeeper-{os.getpid()}-"))
     if secure:
-        # What servers on loopback addresses say to each other comes from 127.0.0.1.
+        # Connections between servers on loopback addresses come from 127.0.0.1.
         secured.prepare(
             folder,
             {str(number): [address, "127.0.0.1"] for number, address in enumerate(addresses)},

@@ -13,7 +13,7 @@ import pytest
 
 from tests.integration.agent.machine import Machine
 from tests.support.netns import PATIENCE_S, eventually, frozen
-from tests.unit.adapters.dog import Dog
+from tests.unit.adapters.dog import WatchdogFifo
 
 ROOT = Path(__file__).parents[3]
 TIMEOUT_S = 2
@@ -24,7 +24,7 @@ QUIET_S = TIMEOUT_S
 
 @pytest.fixture
 def dog(machine: Machine):
-    made = Dog(machine.folder / "dog")
+    made = WatchdogFifo(machine.folder / "dog")
     machine.config.write_text(
         machine.config.read_text()
         .replace(
@@ -76,7 +76,7 @@ def send(machine: Machine, number: signal.Signals, *, deadman: bool = False) -> 
 
 @pytest.mark.sample
 def test_device_is_open_while_a_group_is_active_and_closed_at_shutdown(
-    machine: Machine, dog: Dog
+    machine: Machine, dog: WatchdogFifo
 ) -> None:
     start(machine)
     dog.until_fed(3)
@@ -95,7 +95,7 @@ def test_device_is_open_while_a_group_is_active_and_closed_at_shutdown(
     assert dog.until_closed() == "magic"
 
 
-def test_device_is_closed_during_maintenance(machine: Machine, dog: Dog) -> None:
+def test_device_is_closed_during_maintenance(machine: Machine, dog: WatchdogFifo) -> None:
     start(machine)
     dog.until_fed()
     machine.enter_maintenance()
@@ -107,14 +107,14 @@ def test_device_is_closed_during_maintenance(machine: Machine, dog: Dog) -> None
 
 
 def test_frozen_agent_stops_feeding_and_cleanup_closes_the_device(
-    machine: Machine, dog: Dog
+    machine: Machine, dog: WatchdogFifo
 ) -> None:
     start(machine)
     dog.until_fed()
     send(machine, signal.SIGSTOP)
     dog.drain()
     eventually(lambda: not machine.has_vip())
-    assert not dog.hears(QUIET_S), "the deadman must not feed the device"
+    assert not dog.receive(QUIET_S), "the deadman must not feed the device"
     machine.kill_all()
     assert dog.until_closed() == "died"
     done = machine.hamgr("agent", "--cleanup", *machine.arguments())
@@ -122,7 +122,7 @@ def test_frozen_agent_stops_feeding_and_cleanup_closes_the_device(
     assert dog.until_closed() == "magic"
 
 
-def test_slow_cleanup_feeds_the_device(machine: Machine, dog: Dog) -> None:
+def test_slow_cleanup_feeds_the_device(machine: Machine, dog: WatchdogFifo) -> None:
     start(machine)
     dog.until_fed()
     machine.kill_all()
@@ -145,18 +145,18 @@ def test_slow_cleanup_feeds_the_device(machine: Machine, dog: Dog) -> None:
     assert cleanup.wait(PATIENCE_S) == 0
 
 
-def test_failed_cleanup_leaves_the_device_running(machine: Machine, dog: Dog) -> None:
+def test_failed_cleanup_leaves_the_device_running(machine: Machine, dog: WatchdogFifo) -> None:
     start(machine)
     machine.kill_all()
     assert dog.until_closed() == "died"
     machine.set_demote_script("exit 1")
     assert machine.hamgr("agent", "--cleanup", *machine.arguments()).returncode != 0
     dog.drain()
-    assert b"V" not in dog.heard
+    assert b"V" not in dog.received
 
 
 def test_hanging_stop_after_lease_expiry_ends_the_feeding(
-    machine: Machine, dog: Dog, with_zk_lease: None
+    machine: Machine, dog: WatchdogFifo, with_zk_lease: None
 ) -> None:
     start(machine)
     dog.until_fed()
@@ -164,12 +164,12 @@ def test_hanging_stop_after_lease_expiry_ends_the_feeding(
     expire_lease(machine)
     eventually(lambda: machine.hooks()[-1] == "demote" and machine.phase() == "stopping")
     dog.drain()
-    assert not dog.hears(QUIET_S)
+    assert not dog.receive(QUIET_S)
     assert machine.status()["watchdog"]["held"], "the device must stay open"
 
 
 def test_timely_stop_after_lease_expiry_closes_the_device(
-    machine: Machine, dog: Dog, with_zk_lease: None
+    machine: Machine, dog: WatchdogFifo, with_zk_lease: None
 ) -> None:
     start(machine)
     dog.until_fed()
@@ -178,7 +178,7 @@ def test_timely_stop_after_lease_expiry_closes_the_device(
     dog.until_fed()
 
 
-def test_frozen_deadman_does_not_end_the_feeding(machine: Machine, dog: Dog) -> None:
+def test_frozen_deadman_does_not_end_the_feeding(machine: Machine, dog: WatchdogFifo) -> None:
     start(machine)
     send(machine, signal.SIGSTOP, deadman=True)
     dog.until_fed(6)
@@ -189,7 +189,7 @@ def test_frozen_deadman_does_not_end_the_feeding(machine: Machine, dog: Dog) -> 
 
 @pytest.mark.parametrize(("demote", "end"), [("exit 0", "magic"), ("exit 1", "died")])
 def test_bug_resets_the_machine_only_if_the_cleanup_fails(
-    machine: Machine, dog: Dog, demote: str, end: str
+    machine: Machine, dog: WatchdogFifo, demote: str, end: str
 ) -> None:
     start(
         machine,
@@ -210,7 +210,7 @@ Engine._decide = failing
     assert dog.until_closed() == end
 
 
-def test_device_follows_the_applied_configuration(machine: Machine, dog: Dog) -> None:
+def test_device_follows_the_applied_configuration(machine: Machine, dog: WatchdogFifo) -> None:
     with_it = machine.config.read_text()
     without = with_it.replace(f'device = "{dog.path}"\ntimeout = "{TIMEOUT_S}s"\n', "")
     machine.config.write_text(without)
@@ -228,7 +228,7 @@ def test_device_follows_the_applied_configuration(machine: Machine, dog: Dog) ->
     assert machine.phase() == "active"
 
 
-def test_startup_closes_a_device_that_was_left_open(machine: Machine, dog: Dog) -> None:
+def test_startup_closes_a_device_that_was_left_open(machine: Machine, dog: WatchdogFifo) -> None:
     start(machine)
     dog.until_fed()
     machine.kill_all()

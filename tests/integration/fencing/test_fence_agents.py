@@ -12,7 +12,7 @@ from hamgr.adapters.fence import AGENTS, AgentUnknownError, Catalogue, Device, c
 from hamgr.adapters.fence.metadata import Metadata, MetadataError, parse
 from hamgr.config.load import parse as parse_file
 from hamgr.model.types import Power
-from tests.unit.adapters.fencing import Asked, Told, once, story
+from tests.unit.adapters.fencing import Asked, FixedSecret, once, story
 from tests.unit.config.files import GOOD
 
 WITHOUT = {"fence_ack_manual"}
@@ -52,7 +52,7 @@ def device(
         agent=agent,
         plugs={"n1": ""} if plugs is None else plugs,
         options=options,
-        secrets={secret: Told("x")} if secret else {},
+        secrets={secret: FixedSecret("x")} if secret else {},
     )
 
 

@@ -11,7 +11,7 @@ from hamgr.adapters.fence import AGENTS, Device
 from hamgr.model.events import DeviceAnswered
 from hamgr.model.types import SECOND, Power
 from tests.support.netns import Segment
-from tests.unit.adapters.fencing import Asked, Told, story
+from tests.unit.adapters.fencing import Asked, FixedSecret, story
 
 pytest.importorskip("pyghmi", reason="the board needs pyghmi")
 from tests.support import bmc  # noqa: E402 # only with pyghmi
@@ -63,7 +63,7 @@ class Room:
                 "power_wait": "0",
                 **options,
             },
-            secrets={"password": Told(password)},
+            secrets={"password": FixedSecret(password)},
         )
         self.lan.call("n2", story, then, device)
 

@@ -1,11 +1,8 @@
-"""A stand-in for a watchdog device: a FIFO, whose other end records what the kernel would see.
+"""A FIFO that stands in for a watchdog device and records what the kernel would see.
 
-Every feeding is a byte there, the magic close is a "V" before the end, and a process that dies is
-the end without it. The device's own code is used as it is; only ioctl(2), which a FIFO has not, is
-answered by `pretend`, in the process that opens it.
-
-What it cannot show: that an unfed device resets, that it starts to count when opened and again when
-a process dies, what a driver grants, who may open it besides. tests/vm shows these.
+Each feed is one byte, and a magic close is a "V" before end of file. The real device code is used,
+and only ioctl(2) is replaced, by `pretend`. tests/integration/vm covers the actual reset and the
+behaviour of real drivers.
 """
 
 import fcntl
@@ -23,7 +20,7 @@ MAGICCLOSE = 0x0100
 
 
 def pretend(granted: int = 0) -> None:
-    """Answer for the device in this process from now on: any timeout, or always the same one."""
+    """Replace ioctl in this process. It grants the requested timeout, or always `granted`."""
     real = fcntl.ioctl
 
     def ioctl(fd: int, request: int, argument: Any = 0, mutate: bool = True) -> Any:
@@ -38,47 +35,47 @@ def pretend(granted: int = 0) -> None:
     setattr(fcntl, "ioctl", ioctl)  # noqa: B010 - mypy knows fcntl's overloads
 
 
-class Dog:
-    """The other end."""
+class WatchdogFifo:
+    """The reading end of the FIFO."""
 
     def __init__(self, path: Path) -> None:
         os.mkfifo(path)
         self.path = path
         self._fd = os.open(path, os.O_RDONLY | os.O_NONBLOCK)
-        self.heard = b""
-        """All bytes since it was opened last; "." is its end, as often as it ended."""
+        self.received = b""
+        """All bytes received, with a "." for each end of file."""
 
-    def hears(self, within_s: float = PATIENCE_S) -> bool:
-        """Wait for the next bytes, or the end; False if nothing comes."""
+    def receive(self, within_s: float = PATIENCE_S) -> bool:
+        """Wait for more bytes or end of file. Return False after a timeout."""
         poll = select.poll()
         poll.register(self._fd, select.POLLIN)
         if not poll.poll(within_s * 1000):
             return False
         data = os.read(self._fd, 65536)
         if data:
-            self.heard += data
-        else:  # the end is told again and again until it is opened anew: listen anew
-            self.heard += b"."
+            self.received += data
+        else:  # End of file repeats until the FIFO is reopened.
+            self.received += b"."
             os.close(self._fd)
             self._fd = os.open(self.path, os.O_RDONLY | os.O_NONBLOCK)
         return True
 
     def until_fed(self, times: int = 1) -> None:
-        """Wait until it has been fed so often from now on."""
-        fed = self.heard.count(b"\0") + times
-        while self.heard.count(b"\0") < fed:
-            assert self.hears(), f"not fed: {self.heard!r}"
+        """Wait for this many further feeds."""
+        fed = self.received.count(b"\0") + times
+        while self.received.count(b"\0") < fed:
+            assert self.receive(), f"not fed: {self.received!r}"
 
     def until_closed(self) -> str:
-        """Wait for the end; return how it came: magic, or died."""
-        before = self.heard.count(b".")
-        while self.heard.count(b".") == before:
-            assert self.hears(), f"not closed: {self.heard!r}"
-        return "magic" if self.heard.endswith(b"V.") else "died"
+        """Wait until the device is closed. Return "magic" or "died"."""
+        before = self.received.count(b".")
+        while self.received.count(b".") == before:
+            assert self.receive(), f"not closed: {self.received!r}"
+        return "magic" if self.received.endswith(b"V.") else "died"
 
     def drain(self) -> None:
-        """Take in what has been said until now."""
-        while self.hears(0):
+        """Read everything that has been written so far."""
+        while self.receive(0):
             pass
 
     def close(self) -> None:

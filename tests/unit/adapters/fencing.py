@@ -20,7 +20,7 @@ LONG = 60 * SECOND
 
 
 @dataclass(frozen=True)
-class Told:
+class FixedSecret:
     """A secret with a fixed value."""
 
     text: str

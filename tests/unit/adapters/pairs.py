@@ -1,4 +1,4 @@
-"""Two transports on the rings of loopback, for tests of heartbeats over real sockets."""
+"""Two UDP transports on loopback, for tests with real sockets."""
 
 import asyncio
 import random
@@ -34,7 +34,7 @@ def heartbeat(sender: str, sequence: int = 1) -> Heartbeat:
 
 
 class Inbox:
-    """Where a transport posts to; can be awaited."""
+    """Collects the events that a transport posts."""
 
     def __init__(self) -> None:
         self.events: asyncio.Queue[Event] = asyncio.Queue()

@@ -10,7 +10,16 @@ from hamgr.adapters.fence.devices import ABORTED
 from hamgr.adapters.fence.output import MASK
 from hamgr.model.events import DeviceAnswered
 from hamgr.model.types import MILLISECOND, SECOND, Power
-from tests.unit.adapters.fencing import Asked, Told, dies, once, running, scripted, story, written
+from tests.unit.adapters.fencing import (
+    Asked,
+    FixedSecret,
+    dies,
+    once,
+    running,
+    scripted,
+    story,
+    written,
+)
 
 SECRET = "tr0ub4dor \\&3'"
 
@@ -86,7 +95,7 @@ def test_command_receives_options_on_stdin_and_the_action_in_its_environment(
     device = scripted(
         f"env > {tmp_path}/env; cat > {tmp_path}/told",
         options={"ip": "10.0.0.9"},
-        secrets={"password": Told(SECRET)},
+        secrets={"password": FixedSecret(SECRET)},
     )
     assert once(device, "status").ok
     run_actions = (tmp_path / "told").read_text().splitlines()
@@ -132,7 +141,9 @@ def test_device_without_plugs_receives_no_plug_option(tmp_path: Path) -> None:
 )
 def test_a_secret_in_an_error_is_hidden(form: str) -> None:
     script = f"PW=$(sed -n 's/^password=//p'); {form}; exit 1"
-    device = scripted("", command=("/bin/bash", "-c", script), secrets={"password": Told(SECRET)})
+    device = scripted(
+        "", command=("/bin/bash", "-c", script), secrets={"password": FixedSecret(SECRET)}
+    )
     answer = once(device)
     assert not answer.ok
     assert (
@@ -145,13 +156,13 @@ def test_secret_at_the_start_of_truncated_output_is_hidden() -> None:
         "PW=$(sed -n 's/^password=//p'); printf '%s' \"$PW\"; head -c 4090 /dev/zero | "
         "tr '\\0' a; exit 1"
     )
-    answer = once(scripted(script, secrets={"password": Told(SECRET)}))
+    answer = once(scripted(script, secrets={"password": FixedSecret(SECRET)}))
     assert answer.reason == "exit status 1: " + "a" * 300
 
 
 def test_no_secret_appears_in_arguments_or_environment(tmp_path: Path) -> None:
     script = f"cat /proc/$$/cmdline /proc/$$/environ > {tmp_path}/seen; cat > {tmp_path}/told"
-    assert once(scripted(script, secrets={"password": Told(SECRET)})).ok
+    assert once(scripted(script, secrets={"password": FixedSecret(SECRET)})).ok
     assert SECRET in (tmp_path / "told").read_text()
     assert SECRET not in (tmp_path / "seen").read_text()
 

@@ -1,4 +1,4 @@
-"""What a node keeps on disk: real files, real processes killed while they write."""
+"""The state directory, tested with real files and with processes killed during a write."""
 
 import json
 import os
@@ -21,7 +21,7 @@ def test_an_incarnation_is_never_given_twice(tmp_path):
     assert DirectoryStore(tmp_path).next_incarnation(0) == 3
 
 
-def test_an_incarnation_is_above_what_the_seat_says(tmp_path):
+def test_incarnation_exceeds_the_given_minimum(tmp_path):
     store = DirectoryStore(tmp_path)
     assert store.next_incarnation(41) == 42
     assert store.next_incarnation(7) == 43
@@ -32,7 +32,7 @@ def test_an_incarnation_is_on_disk_before_it_is_used(tmp_path):
     assert json.loads((tmp_path / "incarnation.json").read_text()) == {"incarnation": given}
 
 
-def test_facts_and_maintenance_outlive_the_agent(tmp_path):
+def test_revision_and_maintenance_survive_a_restart(tmp_path):
     store = DirectoryStore(tmp_path)
     assert (store.revision(), store.maintenance()) == (("", 0), {})
     store.save_revision("c0ffee", 17)
@@ -44,7 +44,7 @@ def test_facts_and_maintenance_outlive_the_agent(tmp_path):
     assert again.maintenance() == {"web": 9}
 
 
-def test_with_a_maintenance_the_addresses_are_kept_that_the_group_had(tmp_path):
+def test_vips_are_saved_with_the_maintenance_state(tmp_path):
     DirectoryStore(tmp_path, {"crm": ("10.0.0.100",)}).save_maintenance("crm", 4, True)
     store = DirectoryStore(tmp_path, {"crm": ("10.0.0.101",), "web": ("10.0.0.102",)})
     assert store.maintenance_vips() == {"crm": ("10.0.0.100",)}
@@ -53,7 +53,7 @@ def test_with_a_maintenance_the_addresses_are_kept_that_the_group_had(tmp_path):
     assert DirectoryStore(tmp_path).maintenance_vips() == {"web": ("10.0.0.102",)}
 
 
-def test_a_maintenance_that_was_kept_without_addresses_is_read(tmp_path):
+def test_maintenance_file_without_vips_is_accepted(tmp_path):
     (tmp_path / "maintenance.json").write_text('{"groups": {"crm": 4}}')
     store = DirectoryStore(tmp_path)
     assert store.maintenance() == {"crm": 4} and store.maintenance_vips() == {"crm": ()}
@@ -75,7 +75,7 @@ def test_a_directory_that_cannot_be_made_is_named_with_a_remedy(tmp_path):
     assert str(tmp_path / "file" / "state") in str(refused.value)
 
 
-def test_a_full_disk_is_told_and_leaves_what_was_kept(tmp_path):
+def test_full_disk_is_reported_and_keeps_the_old_state(tmp_path):
     """A process with RLIMIT_FSIZE 0 cannot write a byte, as on a full disk."""
     DirectoryStore(tmp_path).save_revision("c0ffee", 17)
     program = (
@@ -89,20 +89,20 @@ def test_a_full_disk_is_told_and_leaves_what_was_kept(tmp_path):
         "    except StoreError as error: print(error)\n"
         "print(store.revision())\n"
     )
-    said = subprocess.run(
+    message = subprocess.run(
         [sys.executable, "-c", program, str(tmp_path)],
         check=True,
         text=True,
         capture_output=True,
         env={"PYTHONPATH": str(ROOT)},
     ).stdout
-    assert f"cannot write {tmp_path}/facts.json" in said
-    assert f"cannot write {tmp_path}/incarnation.json" in said
-    assert "('c0ffee', 17)" in said
+    assert f"cannot write {tmp_path}/facts.json" in message
+    assert f"cannot write {tmp_path}/incarnation.json" in message
+    assert "('c0ffee', 17)" in message
     assert DirectoryStore(tmp_path).revision() == ("c0ffee", 17)
 
 
-def test_a_writer_that_is_killed_leaves_the_old_or_the_new_never_half(tmp_path):
+def test_killed_writer_leaves_a_complete_old_or_new_file(tmp_path):
     program = (
         "import sys; from pathlib import Path\n"
         "from hamgr.adapters.store import DirectoryStore\n"
@@ -120,19 +120,19 @@ def test_a_writer_that_is_killed_leaves_the_old_or_the_new_never_half(tmp_path):
         for _ in range(20):
             writer.stdout.readline()
         writer.send_signal(signal.SIGKILL)
-        said = writer.communicate()[0].split("\n")
-        given = max((int(line) for line in said[:-1]), default=0)
+        message = writer.communicate()[0].split("\n")
+        given = max((int(line) for line in message[:-1]), default=0)
         assert DirectoryStore(tmp_path).next_incarnation(0) > given
 
 
-def test_nobody_else_may_look_into_the_directory(tmp_path):
+def test_state_directory_is_private(tmp_path):
     state = tmp_path / "state"
     state.mkdir(mode=0o755)
     DirectoryStore(state)
     assert os.stat(state).st_mode & 0o777 == 0o700
 
 
-def test_a_boot_in_between_is_noticed(tmp_path):
+def test_reboot_is_detected(tmp_path):
     DirectoryStore(tmp_path, boot="one").save_maintenance("crm", 4, True)
     assert not DirectoryStore(tmp_path, boot="one").rebooted
     store = DirectoryStore(tmp_path, boot="two")
@@ -141,5 +141,5 @@ def test_a_boot_in_between_is_noticed(tmp_path):
     assert not store.rebooted
 
 
-def test_this_boot_is_named_alike_as_long_as_it_lasts():
+def test_boot_id_is_stable():
     assert current_boot_id() == current_boot_id() != ""

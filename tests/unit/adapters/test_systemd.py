@@ -1,7 +1,6 @@
-"""What the agent says to the service manager and the journal.
+"""Messages to systemd and the journal, received by a socket of the test.
 
-Here a socket of the test stands in for either (this machine may run neither); the real ones are in
-test_systemd_unit.py.
+tests/integration/systemd uses the real ones.
 """
 
 import logging
@@ -36,7 +35,7 @@ def logger():
     level, propagate = made.level, made.propagate
     made.setLevel(logging.INFO)
     made.propagate = False
-    made.disabled = False  # a tool that configured logging in this process may have left it so
+    made.disabled = False  # Another tool that configured logging may have disabled it.
     yield made
     made.setLevel(level)
     made.propagate = propagate
@@ -45,7 +44,7 @@ def logger():
         handler.close()
 
 
-def test_the_manager_hears_what_is_told(listener):
+def test_notification_reaches_the_socket(listener):
     environment = {"NOTIFY_SOCKET": listener.getsockname()}
     Notifier(environment).notify("READY=1\nSTATUS=standby for crm")
     assert listener.recv(1000) == b"READY=1\nSTATUS=standby for crm"
@@ -84,7 +83,7 @@ def test_no_child_inherits_the_managers_socket(listener):
     assert "WATCHDOG" not in seen
 
 
-def test_the_watchdog_is_ours_only_if_it_names_us():
+def test_watchdog_interval_applies_only_to_the_named_process():
     assert Notifier({"WATCHDOG_USEC": "5000000"}).watchdog == 5 * SECOND
     assert Notifier({"WATCHDOG_USEC": "5000000", "WATCHDOG_PID": "1"}).watchdog == 0
     assert (
@@ -99,7 +98,7 @@ def test_without_a_manager_nothing_happens():
     assert (notifier.watchdog, notifier.lost) == (0, 0)
 
 
-def test_a_manager_that_does_not_read_or_is_gone_holds_nothing_up(listener):
+def test_stalled_or_missing_manager_does_not_block(listener):
     notifier = Notifier({"NOTIFY_SOCKET": listener.getsockname()})
     for _ in range(10_000):
         notifier.notify("WATCHDOG=1")
@@ -114,7 +113,7 @@ def entry(listener) -> dict[bytes, bytes]:
     return dict(line.split(b"=", 1) for line in listener.recv(65536).splitlines())
 
 
-def test_a_report_of_the_engine_becomes_fields_of_the_journal(listener, logger):
+def test_engine_log_record_becomes_journal_fields(listener, logger):
     logger.addHandler(JournalHandler(listener.getsockname()))
     report(
         Log(
@@ -123,26 +122,27 @@ def test_a_report_of_the_engine_becomes_fields_of_the_journal(listener, logger):
             node="n1",
         )
     )
-    said = entry(listener)
+    message = entry(listener)
     assert (
-        said[b"MESSAGE"] == b"crm: n1: starting (epoch 7): the plan assigns the group to this node"
+        message[b"MESSAGE"]
+        == b"crm: n1: starting (epoch 7): the plan assigns the group to this node"
     )
-    assert {name: value for name, value in said.items() if name.startswith(b"HAMGR_")} == {
+    assert {name: value for name, value in message.items() if name.startswith(b"HAMGR_")} == {
         b"HAMGR_GROUP": b"crm",
         b"HAMGR_NODE": b"n1",
         b"HAMGR_REASON": b"STARTING",
         b"HAMGR_EPOCH": b"7",
         b"HAMGR_CAUSE": b"the plan assigns the group to this node",
     }
-    assert (said[b"PRIORITY"], said[b"SYSLOG_IDENTIFIER"]) == (b"6", b"hamgr")
+    assert (message[b"PRIORITY"], message[b"SYSLOG_IDENTIFIER"]) == (b"6", b"hamgr")
 
 
-def test_what_does_not_apply_is_no_field(listener, logger):
+def test_empty_extras_are_omitted(listener, logger):
     logger.addHandler(JournalHandler(listener.getsockname()))
     report(Log(reason=Code.LEASE_EXPIRED(generation=2, cause=Code.NO_ACKS())))
-    said = entry(listener)
-    assert b"HAMGR_GROUP" not in said
-    assert said[b"PRIORITY"] == b"4"
+    message = entry(listener)
+    assert b"HAMGR_GROUP" not in message
+    assert message[b"PRIORITY"] == b"4"
 
 
 def test_a_message_of_several_lines_stays_one_entry(listener, logger):
@@ -153,7 +153,7 @@ def test_a_message_of_several_lines_stays_one_entry(listener, logger):
     )
 
 
-def test_a_journal_that_does_not_read_holds_nothing_up(listener, logger):
+def test_stalled_journal_does_not_block(listener, logger):
     handler = JournalHandler(listener.getsockname())
     logger.addHandler(handler)
     for _ in range(5_000):
@@ -161,14 +161,14 @@ def test_a_journal_that_does_not_read_holds_nothing_up(listener, logger):
     assert handler.lost > 0
 
 
-def test_a_message_that_is_far_too_long_is_cut(listener, logger):
+def test_oversized_message_is_truncated(listener, logger):
     handler = JournalHandler(listener.getsockname())
     logger.addHandler(handler)
     logger.info("x" * 10_000_000)
     assert handler.lost == 0
 
 
-def test_standard_error_that_nobody_reads_holds_nothing_up(logger):
+def test_unread_standard_error_does_not_block(logger):
     reader, writer = os.pipe()
     try:
         with os.fdopen(writer, "w") as stream:

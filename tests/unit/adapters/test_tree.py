@@ -1,4 +1,4 @@
-"""What a look at the records finds, with a stand-in for the session."""
+"""Reads of unusual znodes, through a fake session."""
 
 import asyncio
 
@@ -7,7 +7,7 @@ from tests.support.records import tree
 DEEP = b"[" * 100_000 + b"]" * 100_000
 
 
-def test_a_session_that_says_nothing_readable_is_a_session_all_the_same() -> None:
+def test_unreadable_session_record_still_counts_as_a_session() -> None:
     found = tree(
         sessions__n1=b'{"macs": ["02:00:00:00:00:01"]}',
         sessions__n2=b"",
@@ -22,7 +22,7 @@ def test_a_session_that_says_nothing_readable_is_a_session_all_the_same() -> Non
     }
 
 
-def test_what_is_no_number_is_no_entry_of_the_history() -> None:
+def test_history_ignores_non_numeric_names() -> None:
     found = tree(
         history__7=b'{"revision": 7, "by": "n1", "lines": ["it moved"]}',
         **{f"history__{'1' * 5000}": b"{}", "history__x": b"{}"},

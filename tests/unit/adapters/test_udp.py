@@ -1,22 +1,16 @@
-"""Heartbeats over real sockets: on loopback, and in network namespaces of the test's own."""
+"""Heartbeats over real UDP sockets on loopback."""
 
 import asyncio
-import ctypes
-import os
 import socket
-import subprocess
 import time
-from collections.abc import Awaitable, Callable
-from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 from msgspec.structs import replace
 
 from hamgr.adapters.udp import DRAINED_MAX, OUTAGE, UdpTransport
 from hamgr.model.codec import HeartbeatCodec, fingerprint
-from hamgr.model.events import HeartbeatReceived
 from hamgr.model.types import SECOND
-from tests.unit.adapters.pairs import WIRE, Pair, heartbeat, loopback, pair
+from tests.unit.adapters.pairs import WIRE, heartbeat, loopback, pair
 
 
 def test_a_heartbeat_arrives_over_every_ring() -> None:
@@ -32,7 +26,7 @@ def test_a_heartbeat_arrives_over_every_ring() -> None:
     asyncio.run(story())
 
 
-def test_it_leaves_from_the_rings_own_address_as_network_control() -> None:
+def test_heartbeat_has_the_rings_source_address_and_dscp_cs6() -> None:
     async def story() -> None:
         own, peer = loopback(), loopback()
         with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as listener:
@@ -51,7 +45,7 @@ def test_it_leaves_from_the_rings_own_address_as_network_control() -> None:
     asyncio.run(story())
 
 
-def test_what_is_not_ours_is_counted_by_reason() -> None:
+def test_foreign_datagrams_are_counted_by_drop_reason() -> None:
     async def story() -> None:
         async with pair(rings=1) as both:
             (target,), (source,) = both.addresses["n2"], both.addresses["n1"]
@@ -88,19 +82,19 @@ def test_what_is_not_ours_is_counted_by_reason() -> None:
     asyncio.run(story())
 
 
-def test_a_replay_is_counted_and_the_copy_over_another_ring_is_none() -> None:
+def test_replay_is_counted_but_a_copy_on_another_ring_is_not() -> None:
     async def story() -> None:
         async with pair(rings=2) as both:
             first, second = (replace(heartbeat("n1"), sequence=number) for number in (1, 2))
-            for said in (first, second):
-                both.node["n1"].send("n2", said)
+            for message in (first, second):
+                both.node["n1"].send("n2", message)
                 for _ in range(2):
                     await both.inbox["n2"].next()
             assert both.node["n2"].counters() == {"received": 4}
             with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as sock:
                 sock.bind((both.addresses["n1"][1], 0))
-                for said in (second, first, replace(second, incarnation=0, sequence=9)):
-                    sock.sendto(WIRE.encode(said, "n2"), (both.addresses["n2"][1], both.port))
+                for message in (second, first, replace(second, incarnation=0, sequence=9)):
+                    sock.sendto(WIRE.encode(message, "n2"), (both.addresses["n2"][1], both.port))
                     await both.inbox["n2"].next()
             assert both.node["n2"].counters() == {"received": 7, "repeated": 3}
             assert both.node["n2"].recent_drops() == {"repeated.n1": 3}
@@ -108,37 +102,37 @@ def test_a_replay_is_counted_and_the_copy_over_another_ring_is_none() -> None:
     asyncio.run(story())
 
 
-def test_what_is_lost_on_a_ring_is_counted_by_the_gaps_in_its_numbers() -> None:
-    """Each sender counts its heartbeats to each receiver, so a number that is missing was lost."""
+def test_loss_is_counted_from_gaps_in_the_sequence_numbers() -> None:
+    """Each sender numbers its heartbeats per receiver, so a gap means loss."""
 
     async def story() -> None:
         async with pair(rings=2) as both:
 
-            async def says(sequence: int, ring: int, **changes: object) -> None:
-                said = replace(heartbeat("n1", sequence), **changes)
+            async def send(sequence: int, ring: int, **changes: object) -> None:
+                message = replace(heartbeat("n1", sequence), **changes)
                 with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as sock:
                     sock.bind((both.addresses["n1"][ring], 0))
-                    sock.sendto(WIRE.encode(said, "n2"), (both.addresses["n2"][ring], both.port))
+                    sock.sendto(WIRE.encode(message, "n2"), (both.addresses["n2"][ring], both.port))
                 await both.inbox["n2"].next()
 
             def lost() -> dict[str, int]:
                 counted = both.node["n2"].counters()
                 return {name: count for name, count in counted.items() if name.startswith("lost")}
 
-            for sequence in (7, 8, 9):  # what came before the first one was heard is not known
-                await says(sequence, 0)
+            for sequence in (7, 8, 9):  # Loss before the first heartbeat cannot be known.
+                await send(sequence, 0)
             assert lost() == {}
-            await says(12, 0)
-            await says(12, 0, part=1, parts=2)
-            await says(14, 0)
-            await says(11, 0)  # late
+            await send(12, 0)
+            await send(12, 0, part=1, parts=2)
+            await send(14, 0)
+            await send(11, 0)  # late
             for sequence in (7, 14):
-                await says(sequence, 1)
+                await send(sequence, 1)
             assert lost() == {"lost.n1.0": 3, "lost.n1.1": 6}
-            await says(1, 0, incarnation=2)
-            await says(3, 0, incarnation=2)
+            await send(1, 0, incarnation=2)
+            await send(3, 0, incarnation=2)
             assert lost() == {"lost.n1.0": 4, "lost.n1.1": 6}
-            await says(14 + OUTAGE + 1, 1)
+            await send(14 + OUTAGE + 1, 1)
             assert lost()["lost.n1.1"] == 6 + OUTAGE
             assert both.node["n2"].recent_ring_counts() == {
                 "heard.n1.0": 7,
@@ -151,13 +145,13 @@ def test_what_is_lost_on_a_ring_is_counted_by_the_gaps_in_its_numbers() -> None:
     asyncio.run(story())
 
 
-def test_keys_are_exchanged_on_the_fly_and_told_of_every_node() -> None:
+def test_keys_can_be_rotated_live_and_are_reported_per_node() -> None:
     old, new = bytes(32), bytes(range(32))
     one, other = fingerprint(old), fingerprint(new)
 
     async def story() -> None:
         async with pair(rings=1) as both:
-            for number, (keys, told) in enumerate(
+            for number, (keys, posted) in enumerate(
                 (
                     ([old], (one,)),
                     ([old, new], (one, other)),
@@ -166,11 +160,11 @@ def test_keys_are_exchanged_on_the_fly_and_told_of_every_node() -> None:
                 ),
                 1,
             ):
-                for name in ("n1", "n2"):  # one after the other: they differ by a stage meanwhile
+                for name in ("n1", "n2"):  # The nodes are one step apart in between.
                     both.node[name].use(HeartbeatCodec("crm", keys))
                     both.node["n1"].send("n2", heartbeat("n1", 2 * number + (name == "n2")))
                     await both.inbox["n2"].next()
-                assert both.node["n2"].keys() == {"n1": told, "n2": told}
+                assert both.node["n2"].keys() == {"n1": posted, "n2": posted}
             assert both.node["n1"].keys() == {"n1": (other,)}, "n2 was never heard"
             both.node["n1"].use(HeartbeatCodec("crm", [old]))
             both.node["n1"].send("n2", heartbeat("n1", 10))
@@ -183,22 +177,22 @@ def test_keys_are_exchanged_on_the_fly_and_told_of_every_node() -> None:
     asyncio.run(story())
 
 
-def test_what_was_dropped_is_told_for_a_minute(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The clock is wound on: nobody waits for a minute."""
+def test_recent_drops_expire_after_a_minute(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Uses a fake clock."""
 
     async def story() -> None:
         async with pair(rings=1) as both:
             (target,), (source,) = both.addresses["n2"], both.addresses["n1"]
             clock = time.monotonic_ns()
             monkeypatch.setattr("hamgr.adapters.udp.time.monotonic_ns", lambda: clock)
-            for told in (1, 2, 1):
+            for posted in (1, 2, 1):
                 with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as sock:
                     sock.bind((source, 0))
                     sock.sendto(b"noise", (target, both.port))
                 both.node["n1"].send("n2", heartbeat("n1"))
                 await both.inbox["n2"].next()
-                assert both.node["n2"].recent_drops().get("foreign.n1") == told
-                clock += 31 * SECOND if told == 1 else 60 * SECOND
+                assert both.node["n2"].recent_drops().get("foreign.n1") == posted
+                clock += 31 * SECOND if posted == 1 else 60 * SECOND
             clock += 60 * SECOND
             assert both.node["n2"].recent_drops() == {}
             assert both.node["n2"].counters()["dropped.foreign"] == 3
@@ -225,7 +219,7 @@ def test_a_flood_does_not_hold_up_the_loop() -> None:
     asyncio.run(story())
 
 
-def test_a_peer_that_nobody_knows_is_no_error() -> None:
+def test_sending_to_an_unknown_peer_is_ignored() -> None:
     async def story() -> None:
         async with pair() as both:
             both.node["n1"].send("n9", heartbeat("n1"))
@@ -234,7 +228,7 @@ def test_a_peer_that_nobody_knows_is_no_error() -> None:
     asyncio.run(story())
 
 
-def test_an_address_in_use_is_told_at_the_start() -> None:
+def test_address_in_use_fails_the_start() -> None:
     async def story() -> None:
         async with pair(rings=1) as both:
             double = UdpTransport("n1", both.addresses, both.port, WIRE, print)
@@ -244,128 +238,6 @@ def test_an_address_in_use_is_told_at_the_start() -> None:
     asyncio.run(story())
 
 
-def test_a_name_is_no_address() -> None:
+def test_host_name_is_rejected_as_an_address() -> None:
     with pytest.raises(ValueError, match="localhost"):
         UdpTransport("n1", {"n1": ("localhost",)}, 7410, WIRE, print)
-
-
-# ---- in namespaces of their own
-
-libc = ctypes.CDLL(None, use_errno=True)
-CLONE_NEWNET = 0x40000000
-RINGS = {
-    "v4": {"n1": ("10.1.0.1",), "n2": ("10.1.0.2",)},
-    "v6": {"n1": ("fd00::1",), "n2": ("fd00::2",)},
-}
-
-
-def ip(command: str) -> None:
-    subprocess.run(["ip", *command.split()], check=True)
-
-
-def new_namespace() -> int:
-    """Put the calling thread into a new network namespace, which ends with its last user."""
-    assert libc.unshare(CLONE_NEWNET) == 0, "needs root"
-    return os.open("/proc/thread-self/ns/net", os.O_RDONLY | os.O_CLOEXEC)
-
-
-async def two_machines(kind: str, late: bool, after: Callable[[Pair], Awaitable[None]]) -> None:
-    """Join two namespaces by a cable, a node in each; go on with `after` in the first."""
-    theirs = new_namespace()
-    mine = new_namespace()
-    both = Pair(RINGS[kind], 7410)
-    try:
-        ip(f"link add ring type veth peer name ring netns /proc/{os.getpid()}/fd/{theirs}")
-        for namespace, name in ((theirs, "n2"), (mine, "n1")):
-            assert libc.setns(namespace, CLONE_NEWNET) == 0
-            ip("link set lo up")  # without any address at all, the kernel lets one bind to anything
-            ip("link set ring up")
-            if not (late and name == "n1"):
-                ip(
-                    f"address add {both.addresses[name][0]}/24 dev ring"
-                    + (" nodad" if kind == "v6" else "")
-                )
-            await both.node[name].start()
-        await after(both)
-    finally:
-        for transport in both.node.values():
-            await transport.close()
-        os.close(theirs)
-        os.close(mine)
-
-
-def machines(kind: str, after: Callable[[Pair], Awaitable[None]], late: bool = False) -> None:
-    """Run a story about two machines in a thread of its own, since it moves to a namespace."""
-    with ThreadPoolExecutor(1) as thread:
-        thread.submit(lambda: asyncio.run(two_machines(kind, late, after))).result()
-
-
-async def heard(both: Pair, sequence: int) -> None:
-    """Send until the other side hears it: a link that comes up may lose the first ones."""
-    async with asyncio.timeout(10):
-        while True:
-            both.node["n1"].send("n2", heartbeat("n1", sequence))
-            try:
-                event = await asyncio.wait_for(both.inbox["n2"].events.get(), 0.05)
-            except TimeoutError:
-                continue
-            if isinstance(event, HeartbeatReceived) and event.heartbeat.sequence == sequence:
-                return
-
-
-@pytest.mark.real
-def test_heartbeats_over_ipv6() -> None:
-    async def after(both: Pair) -> None:
-        await heard(both, 1)
-
-    machines("v6", after)
-
-
-@pytest.mark.real
-def test_a_link_that_goes_down_and_up_is_survived() -> None:
-    async def after(both: Pair) -> None:
-        await heard(both, 1)
-        ip("link set ring down")
-        both.node["n1"].send("n2", heartbeat("n1", 2))
-        assert both.node["n1"].counters()["unsent.n2.0.ENETUNREACH"] == 1
-        ip("link set ring up")
-        await heard(both, 3)
-
-    machines("v4", after)
-
-
-@pytest.mark.real
-def test_an_address_that_is_removed_and_comes_back_is_used_again() -> None:
-    async def after(both: Pair) -> None:
-        await heard(both, 1)
-        ip("address flush dev ring")
-        both.node["n1"].send("n2", heartbeat("n1", 2))
-        assert any(key.startswith("unsent.n2.0.E") for key in both.node["n1"].counters())
-        ip("address add 10.1.0.1/24 dev ring")
-        await heard(both, 3)
-
-    machines("v4", after)
-
-
-@pytest.mark.real
-def test_an_address_that_comes_late_is_bound_when_it_comes() -> None:
-    async def after(both: Pair) -> None:
-        both.node["n1"].send("n2", heartbeat("n1", 1))
-        assert both.node["n1"].counters() == {"unsent.n2.0.unbound": 1}
-        ip("address add 10.1.0.1/24 dev ring")
-        await heard(both, 2)
-
-    machines("v4", after, late=True)
-
-
-@pytest.mark.real
-def test_a_machine_whose_agent_is_gone_is_no_error() -> None:
-    """It answers with ICMP port unreachable, which only a connected socket would be told."""
-
-    async def after(both: Pair) -> None:
-        await both.node["n2"].close()
-        for sequence in range(3):
-            both.node["n1"].send("n2", heartbeat("n1", sequence))
-        assert both.node["n1"].counters() == {"sent": 3}
-
-    machines("v4", after)

@@ -1,4 +1,4 @@
-"""Another configuration, while heartbeats go on over the sockets that stay."""
+"""Configuration changes of the UDP transport while heartbeats continue."""
 
 import asyncio
 
@@ -6,7 +6,7 @@ from hamgr.adapters.udp import UdpTransport
 from tests.unit.adapters.pairs import WIRE, Inbox, heartbeat, loopback, pair
 
 
-def test_peers_come_and_go_on_sockets_that_stay() -> None:
+def test_adding_and_removing_peers_keeps_the_sockets() -> None:
     async def run() -> None:
         async with pair(rings=1) as both:
             n1, n2 = both.node["n1"], both.node["n2"]
@@ -37,7 +37,7 @@ def test_peers_come_and_go_on_sockets_that_stay() -> None:
     asyncio.run(run())
 
 
-def test_a_ring_comes_and_another_moves_while_the_first_goes_on() -> None:
+def test_adding_or_changing_a_ring_does_not_disturb_the_first() -> None:
     async def run() -> None:
         async with pair(rings=2) as both:
             n1, n2 = both.node["n1"], both.node["n2"]
