@@ -1,6 +1,6 @@
-"""`python -m tests.bench`: hamgr and keepalived in the same lab, faults from outside, figures.
+"""Benchmark hamgr against Keepalived by injecting the same faults into identical labs.
 
-make bench SCENARIOS=node_crash,isolate RUNS=5
+Example: `make bench SCENARIOS=node_crash,isolate RUNS=5`
 """
 
 import os
@@ -23,28 +23,40 @@ _OTHERS_END_WITHIN_S = 3600.0
 def _scenarios(context: click.Context, option: click.Parameter, value: str) -> tuple[str, ...]:
     names = tuple(name for name in value.split(",") if name) or NAMES
     if unknown := set(names) - set(NAMES):
-        raise click.BadParameter(f"{', '.join(sorted(unknown))}: there are {', '.join(NAMES)}")
+        raise click.BadParameter(
+            f"unknown scenario {', '.join(sorted(unknown))}; choose from {', '.join(NAMES)}"
+        )
     return names
 
 
 @click.command()
-@click.option("--scenarios", default="", callback=_scenarios, help="With commas; all if not given.")
-@click.option("--runs", default=0, type=click.IntRange(0), help="Of each; 0: each has its number.")
+@click.option(
+    "--scenarios",
+    default="",
+    callback=_scenarios,
+    help="Comma-separated scenario names. Default: all.",
+)
+@click.option(
+    "--runs",
+    default=0,
+    type=click.IntRange(0),
+    help="Runs per scenario. 0 uses the default of each scenario.",
+)
 @click.option(
     "--json",
     "file",
     default="build/bench.json",
     show_default=True,
     type=click.Path(path_type=Path),
-    help="Where the figures are written.",
+    help="File to which the results are written.",
 )
-@click.option("--judge", is_flag=True, help="Exit with 1 if a limit is not reached.")
+@click.option("--judge", is_flag=True, help="Exit with status 1 if a limit is exceeded.")
 def main(scenarios: tuple[str, ...], runs: int, file: Path, judge: bool) -> None:
-    """Measure; print tables and verdicts. Exit status 1 also when a run came to nothing."""
+    """Run the benchmark and print the results. Exit with status 1 if a run fails."""
     if os.geteuid() != 0:
-        raise click.ClickException("network namespaces need root")
+        raise click.ClickException("the benchmark creates network namespaces; run it as root")
     if not keepalived.available():
-        raise click.ClickException("keepalived is missing: run .ci/setup --tests")
+        raise click.ClickException("keepalived is not installed; run `.ci/setup --suites bench`")
     signal.signal(signal.SIGTERM, lambda number, frame: sys.exit(128 + number))
     results = Results()
     try:
@@ -57,21 +69,21 @@ def main(scenarios: tuple[str, ...], runs: int, file: Path, judge: bool) -> None
     for line in table.text(results):
         click.echo(line)
     click.echo()
-    found = verdicts(results)
-    for verdict in found:
-        click.echo(verdict)
-    missed = sum(not verdict.reached for verdict in found)
+    checks = verdicts(results)
+    for check in checks:
+        click.echo(check)
+    missed = sum(not check.reached for check in checks)
     click.echo(
-        f"{len(found) - missed} of {len(found)} limits kept, "
-        f"{len(results.failures)} runs failed; {file}"
+        f"{len(checks) - missed} of {len(checks)} limits met, "
+        f"{len(results.failures)} runs failed; results written to {file}"
     )
     sys.exit(1 if results.failures or judge and missed else 0)
 
 
 def _measure(results: Results, scenarios: tuple[str, ...], runs: int) -> None:
-    todo = turns(scenarios, runs)
-    _say(f"about {sum(turn.seconds for turn in todo) / 60:.0f} minutes")
-    for turn in todo:
+    batches = turns(scenarios, runs)
+    _say(f"estimated duration: {sum(turn.seconds for turn in batches) / 60:.0f} minutes")
+    for turn in batches:
         take(turn, results, _say)
 
 

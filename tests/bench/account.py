@@ -1,4 +1,4 @@
-"""From everything that was seen of one fault to the figures of the run."""
+"""Compute the result of a benchmark run from its raw observations."""
 
 from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
@@ -22,33 +22,33 @@ from tests.bench.pulse import Standstill
 from tests.bench.settings import Setting
 
 Recorders = dict[str, list[dict[str, Any]]]
-"""The newest entries of each node's flight recorder, taken when the client was served anew."""
+"""Recent flight recorder entries by node, read when the client received replies again."""
 
 
 class Observed(NamedTuple):
-    """What client, kernels, recorders and switch saw."""
+    """Raw data of one run, from the client, the kernels, the flight recorders and the switch."""
 
     course: Course
     dead: Mapping[str, Instant]
-    """Nodes without power, and since when."""
+    """Time of the power loss, by crashed node."""
     served: bool
-    """Whether the client was served when the fault was mended."""
+    """Whether the client was receiving replies when the fault ended."""
     seen: Record
     tenures: Mapping[str, list[Tenure]]
-    """By address."""
+    """Periods in which a node held a VIP, by address."""
     recorders: Recorders
     heartbeats_per_s: float | None
     busy_percent: float
     still: Sequence[Standstill] = ()
-    """When the machine itself stood still."""
+    """Periods in which the host did not run one of the CPUs."""
 
 
 def account(setting: Setting, scenario: str, number: int, observed: Observed) -> Run:
-    """Return the figures of a run."""
+    """Return the metrics of run `number` of a scenario."""
     course, seen = observed.course, observed.seen
-    found = silences(seen.in_time, course.fault, course.end, observed.still)
-    gap = _passing(seen, course)
-    passed = gap and passage(
+    gaps = silences(seen.in_time, course.fault, course.end, observed.still)
+    gap = _failover_gap(seen, course)
+    failover = gap and passage(
         gap, observed.tenures[VIP], observed.recorders, (course.fault, "fault")
     )
     return Run(
@@ -56,25 +56,25 @@ def account(setting: Setting, scenario: str, number: int, observed: Observed) ->
         interval_ms=setting.interval_ms,
         scenario=scenario,
         run=number,
-        outage_ms=outage_ms(found, course),
-        down_ms=down_ms(found),
-        healed_down_ms=down_ms(found, course.mended),
+        outage_ms=outage_ms(gaps, course),
+        down_ms=down_ms(gaps),
+        healed_down_ms=down_ms(gaps, course.mended),
         served=observed.served,
         two_owners_ms=two_owners_ms(observed.tenures, observed.dead, course.end),
         takeovers=takeovers(observed.tenures[VIP], course.fault),
-        phases=_phases(gap, passed, observed.tenures[VIP]) if gap and passed else {},
-        timeline=tuple(lines(passed)) if passed and observed.recorders else (),
+        phases=_phases(gap, failover, observed.tenures[VIP]) if gap and failover else {},
+        timeline=tuple(lines(failover)) if failover and observed.recorders else (),
         heartbeats_per_s=observed.heartbeats_per_s,
         busy_percent=observed.busy_percent,
-        still_ms=still_ms(found),
+        still_ms=still_ms(gaps),
     )
 
 
-def _passing(seen: Record, course: Course) -> Gap | None:
-    """Return the longest silence before the fault was mended after which another node served.
+def _failover_gap(seen: Record, course: Course) -> Gap | None:
+    """Return the longest gap that began before the fault ended and led to a different node.
 
-    The longest of all may be another one: a machine that stood still for some milliseconds keeps a
-    client waiting longer than a switchover does.
+    Return None if there is no such gap. The longest gap overall can be a different one, because a
+    CPU stall of a few milliseconds delays the client more than a switchover does.
     """
     return max(
         (
@@ -87,14 +87,15 @@ def _passing(seen: Record, course: Course) -> Gap | None:
     )
 
 
-def _phases(gap: Gap, passed: Passage, tenures: list[Tenure]) -> dict[str, float]:
-    """Take an outage apart: as the recorders tell, or into the two phases that the kernels tell of.
+def _phases(gap: Gap, failover: Passage, tenures: list[Tenure]) -> dict[str, float]:
+    """Split an outage into phases and return their durations in milliseconds.
 
-    The latter also where what led to the outage began before the client noticed: then the phases
-    of the recorders do not add up to it.
+    Use the phases from the flight recorders if they add up to the outage. They do not if the
+    failover began before the client's last reply. In that case, and for Keepalived, split the
+    outage at the time when the kernel added the VIP.
     """
-    if passed.phases and min(passed.phases.values()) >= 0:
-        return passed.phases
+    if failover.phases and min(failover.phases.values()) >= 0:
+        return failover.phases
     address = arrival(gap, tenures, gap.start)
     if address is None or address.at <= gap.start:
         return {}

@@ -1,4 +1,4 @@
-"""A system under test: what the benchmark asks of it, and hamgr's way to do that."""
+"""The interface of a system under test, and its implementation for hamgr."""
 
 import time
 from typing import Any, Protocol
@@ -16,50 +16,53 @@ _UDP_HEADER, _PROTOCOL_AT, _UDP = 8, 9, 17
 
 
 class Contender(Protocol):
-    """One system in its lab."""
+    """A cluster manager that runs in a lab.
+
+    The methods that inject a fault return the time of the injection.
+    """
 
     setting: Setting
     lab: Lab
     part: str
-    """The control group of its processes on each node."""
+    """Name of the cgroup that contains the system's processes on each node."""
 
     def wait_ready(self) -> None:
-        """Return once it is fit for the next fault. Raises LabError if that takes too long."""
+        """Wait until the system is ready for the next fault. Raise LabError on timeout."""
 
     def restore(self) -> None:
-        """Mend whatever is broken, and wait until it is ready."""
+        """Remove all faults and wait until the system is ready."""
 
     def recorders(self) -> dict[str, list[dict[str, Any]]]:
-        """Return what its nodes have recorded lately; nothing where they record nothing."""
+        """Return recent flight recorder entries by node, or {} if the system has no recorder."""
 
     def heartbeat(self, packet: bytes) -> bool:
-        """Tell whether an IPv4 packet is one that it sends once an interval."""
+        """Return whether an IPv4 packet is a periodic heartbeat of this system."""
 
     def switch_over(self, owner: str) -> Instant:
-        """Move the address away, as planned work does; return when that was asked for."""
+        """Request a planned move of the VIP away from its holder."""
 
     def stop(self, owner: str) -> Instant:
-        """Stop the system on a node in order."""
+        """Shut the system down cleanly on a node."""
 
     def kill(self, owner: str) -> Instant:
-        """SIGKILL the process that decides, and leave those beside it alone."""
+        """Send SIGKILL to the main process only."""
 
     def freeze(self, owner: str) -> Instant:
-        """SIGSTOP the process that decides, and leave those beside it alone."""
+        """Send SIGSTOP to the main process only."""
 
     def freeze_all(self, owner: str) -> Instant:
-        """Stop all its processes on a node at once."""
+        """Freeze all processes of the system on a node at the same time."""
 
 
 class Hamgr:
-    """hamgr, as the lab runs it."""
+    """The hamgr agents of a lab."""
 
     part = AGENT
 
     def __init__(self, setting: Setting, lab: Lab) -> None:
         self.setting = setting
         self.lab = lab
-        self._wire = HeartbeatCodec(lab.spec.name, read_keys(lab.directory / document.KEY))
+        self._codec = HeartbeatCodec(lab.spec.name, read_keys(lab.directory / document.KEY))
         self._nodes = {
             address(node, ring): node
             for node in lab.spec.node_names
@@ -67,11 +70,11 @@ class Hamgr:
         }
 
     def wait_ready(self) -> None:
-        """Return once the cluster is settled."""
+        """Wait until the cluster has settled."""
         self.lab.wait_settled()
 
     def restore(self) -> None:
-        """Heal the lab."""
+        """Remove all faults from the lab."""
         self.lab.heal()
 
     def recorders(self) -> dict[str, list[dict[str, Any]]]:
@@ -79,37 +82,37 @@ class Hamgr:
         return self.lab.recorders()
 
     def heartbeat(self, packet: bytes) -> bool:
-        """Tell whether it is a heartbeat, and no answer to one: those come at any time."""
+        """Return whether the packet is a periodic heartbeat. Replies are not periodic."""
         target = self._nodes.get(".".join(map(str, packet[16:20])))
         if packet[_PROTOCOL_AT] != _UDP or target is None:
             return False
-        found = self._wire.decode(packet[(packet[0] & 15) * 4 + _UDP_HEADER :], target)
-        return not isinstance(found, DropReason) and not found.is_reply
+        decoded = self._codec.decode(packet[(packet[0] & 15) * 4 + _UDP_HEADER :], target)
+        return not isinstance(decoded, DropReason) and not decoded.is_reply
 
     def switch_over(self, owner: str) -> Instant:
-        """Ask for a switchover on the owner, as an operator does."""
+        """Run `hamgr switchover` on the holder."""
         return self.move(owner)
 
-    def move(self, owner: str, *where: str) -> Instant:
-        """Ask for a switchover, to a node if words for that are given."""
+    def move(self, owner: str, *arguments: str) -> Instant:
+        """Run `hamgr switchover` with extra arguments. Raise LabError if it fails."""
         at = time.monotonic_ns()
-        done = self.lab.hamgr(owner, "switchover", GROUP, *where, "--yes")
-        if done.returncode:
-            raise LabError(f"the switchover failed: {done.stdout}{done.stderr}")
+        result = self.lab.hamgr(owner, "switchover", GROUP, *arguments, "--yes")
+        if result.returncode:
+            raise LabError(f"the switchover failed: {result.stdout}{result.stderr}")
         return at
 
     def stop(self, owner: str) -> Instant:
-        """SIGTERM the agent."""
+        """Send SIGTERM to the agent."""
         return self.lab.stop_agent(owner)
 
     def kill(self, owner: str) -> Instant:
-        """Kill the agent; its switch lives."""
+        """Kill the agent. The deadman keeps running."""
         return self.lab.kill_agent(owner)
 
     def freeze(self, owner: str) -> Instant:
-        """Stop the agent; its switch goes on."""
+        """Freeze the agent. The deadman keeps running."""
         return self.lab.freeze(owner)
 
     def freeze_all(self, owner: str) -> Instant:
-        """Stop agent and switch."""
+        """Freeze the agent and the deadman."""
         return self.lab.freeze_all(owner)

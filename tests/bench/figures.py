@@ -1,6 +1,7 @@
-"""What a run comes to, from what the client and the kernels saw: the shape of build/bench.json.
+"""Benchmark metrics and the schema of build/bench.json.
 
-Nothing here is asked of the system under test. Instants are nanoseconds of CLOCK_MONOTONIC.
+The metrics come from the client and the kernels, not from the system under test. Instants are
+nanoseconds of CLOCK_MONOTONIC.
 """
 
 from collections.abc import Collection, Iterator, Mapping, Sequence
@@ -18,69 +19,66 @@ from tests.bench.pulse import Standstill, still_between
 
 
 class Run(Struct, frozen=True, kw_only=True):
-    """One fault in one system, and what came of it. All times in milliseconds."""
+    """The result of injecting one fault into one system. Times are in milliseconds."""
 
     system: str
     interval_ms: float
     scenario: str
     run: int
     outage_ms: float
-    """The longest time without a reply among those that began before the fault was mended."""
+    """The longest gap between replies that began before the fault ended."""
     down_ms: float
-    """All times without a reply that were longer than 10 ms, from the fault until the system was
-    ready again and had been looked at for a while."""
+    """The sum of all gaps longer than 10 ms, from the fault to the end of the observation."""
     two_owners_ms: float
     takeovers: int
-    """How often the address came to another node than the one that had it last."""
+    """The number of times that the VIP moved to a different node."""
     healed_down_ms: float
-    """The part of down_ms that lies after the fault was mended."""
+    """The part of `down_ms` after the fault ended."""
     served: bool
-    """Whether the client was served when the fault was mended."""
+    """Whether the client was receiving replies when the fault ended."""
     phases: dict[str, float] = {}
-    """What the longest silence after which another node served was made of, where that can be told:
-    the outage, unless the machine stood still for longer."""
+    """Durations of the phases of the failover gap; empty if they are unknown."""
     heartbeats_per_s: float | None = None
-    """Heartbeats that a node sent in a second of the fault, on average; where they are counted."""
+    """Mean heartbeat rate per node during the fault; None if the scenario does not count it."""
     still_ms: float = 0.0
-    """How long the machine itself stood still in silences of more than 10 ms: not counted above."""
+    """CPU stall time within gaps longer than 10 ms. The other times exclude it."""
     busy_percent: float
-    """Of all processors, by whatever ran on this machine from the fault to the end."""
+    """Utilization of all CPUs by all processes, from the fault to the end of the observation."""
     timeline: tuple[str, ...] = ()
-    """What the nodes recorded of that silence."""
+    """The events that the nodes recorded during the failover gap."""
 
 
 class System(Struct, frozen=True, kw_only=True):
-    """What a system costs while nothing happens. Per node; the owner's, unless it says others."""
+    """Resource usage of an idle system. Values are for the VIP holder unless noted otherwise."""
 
     system: str
     interval_ms: float
     cpu_percent: float
-    """Of one core."""
+    """Percent of one core."""
     pss_mib: float
-    """What the nodes of this one machine share, as libraries, is divided among them."""
+    """Proportional set size. Shared pages, such as libraries, are divided among the lab's nodes."""
     packets_per_s: float
-    """Heartbeats sent."""
+    """Heartbeats sent per second."""
     packets_per_s_mean: float
-    """The mean of all nodes."""
+    """Heartbeats sent per second, averaged over all nodes."""
     cpu_percent_others: float
-    """The mean of the nodes without the address."""
+    """Mean CPU usage of the nodes that do not hold the VIP."""
     rss_mib: float
-    """The same with what is shared counted whole for each process: the most that it can come to on
-    a machine of its own."""
+    """Resident set size summed over the processes, an upper bound for a dedicated machine."""
     locked_mib: float
     """Memory that cannot be paged out (VmLck)."""
     all_packets_per_s: float
-    """Everything that the owner's node sent: for hamgr with ZooKeeper's server and client."""
+    """All packets sent per second. For hamgr, this includes ZooKeeper traffic."""
     seconds: float
-    """How long it was looked at."""
+    """Duration of the measurement."""
     busy_percent: float
-    """Of all processors, by whatever ran on this machine meanwhile."""
+    """Utilization of all CPUs by all processes during the measurement."""
     zookeeper_writes: int | None = None
-    """Transactions of the ensemble meanwhile; None: the system needs none."""
+    """ZooKeeper transactions during the measurement; None if the system does not use ZooKeeper."""
 
 
 class Failure(Struct, frozen=True, kw_only=True):
-    """A run that came to nothing."""
+    """A run that failed or was skipped, and therefore has no metrics."""
 
     system: str
     interval_ms: float
@@ -89,7 +87,7 @@ class Failure(Struct, frozen=True, kw_only=True):
 
 
 class Results(Struct, kw_only=True):
-    """Everything that a benchmark measured."""
+    """All results of a benchmark."""
 
     schema: int = 1
     runs: list[Run] = []
@@ -97,17 +95,17 @@ class Results(Struct, kw_only=True):
     failures: list[Failure] = []
 
     def save(self, path: Path) -> None:
-        """Write it as JSON, whole or not at all."""
+        """Write the results to `path` as JSON, replacing the file atomically."""
         path.parent.mkdir(parents=True, exist_ok=True)
-        fresh = path.with_suffix(".new")
-        fresh.write_bytes(msgspec.json.format(msgspec.json.encode(self)) + b"\n")
-        fresh.replace(path)
+        temporary = path.with_suffix(".new")
+        temporary.write_bytes(msgspec.json.format(msgspec.json.encode(self)) + b"\n")
+        temporary.replace(path)
 
 
 class Silence(NamedTuple):
-    """The client had no reply between two instants.
+    """A period in which the client received no reply.
 
-    The time in which the machine stood still is not counted: nobody could have replied.
+    Durations exclude CPU stalls, because no system can reply during a stall.
     """
 
     start: Instant
@@ -116,17 +114,17 @@ class Silence(NamedTuple):
 
     @property
     def length(self) -> Duration:
-        """Its length."""
+        """The duration of the gap without CPU stalls."""
         return self.after(self.start)
 
     def after(self, instant: Instant) -> Duration:
-        """Return the length of the part that lies after an instant."""
+        """Return the duration of the part of the gap after `instant`, without CPU stalls."""
         start = max(self.start, instant)
         return max(0, self.end - start - still_between(self.still, start, self.end))
 
 
 class Course(NamedTuple):
-    """The instants of one run, in their order."""
+    """When the fault was injected, when it was removed, and when the observation ended."""
 
     fault: Instant
     mended: Instant
@@ -136,54 +134,59 @@ class Course(NamedTuple):
 def silences(
     replies: Sequence[Acknowledged], since: Instant, end: Instant, still: Sequence[Standstill] = ()
 ) -> list[Silence]:
-    """Return what lay between replies and ended after an instant; the last one may go on to end."""
+    """Return the gaps between consecutive replies that end after `since`.
+
+    The last gap extends from the last reply to `end`.
+    """
     times = [reply.at for reply in replies] + [end]
     return [
-        Silence(one, two, [span for span in still if span.end > one and span.start < two])
-        for one, two in pairwise(times)
-        if two > since
+        Silence(start, stop, [span for span in still if span.end > start and span.start < stop])
+        for start, stop in pairwise(times)
+        if stop > since
     ]
 
 
-def still_ms(found: Collection[Silence]) -> float:
-    """Return what was not counted of all silences that a client would have noticed."""
+def still_ms(gaps: Collection[Silence]) -> float:
+    """Return the CPU stall time within gaps longer than SHORTEST_GAP, in milliseconds."""
     return _ms(
-        sum(one.end - one.start - one.length for one in found if one.end - one.start > SHORTEST_GAP)
+        sum(gap.end - gap.start - gap.length for gap in gaps if gap.end - gap.start > SHORTEST_GAP)
     )
 
 
-def outage_ms(found: Collection[Silence], course: Course) -> float:
-    """Return the longest silence that began before the fault was mended."""
-    return _ms(max((one.length for one in found if one.start < course.mended), default=0))
+def outage_ms(gaps: Collection[Silence], course: Course) -> float:
+    """Return the longest gap that began before the fault ended, in milliseconds."""
+    return _ms(max((gap.length for gap in gaps if gap.start < course.mended), default=0))
 
 
-def down_ms(found: Collection[Silence], since: Instant = 0) -> float:
-    """Return the sum of all silences that are longer than a client notices, or of what is after.
+def down_ms(gaps: Collection[Silence], since: Instant = 0) -> float:
+    """Return the total time after `since` of gaps longer than SHORTEST_GAP, in milliseconds.
 
-    A silence that a fault brings about begins before the instant of the fault, which is that by
-    which everything had been done.
+    `since` defaults to 0 rather than the time of the fault. That time is taken when the injection
+    is complete, so the gap that the fault causes begins earlier.
     """
-    return _ms(sum(one.after(since) for one in found if one.length > SHORTEST_GAP))
+    return _ms(sum(gap.after(since) for gap in gaps if gap.length > SHORTEST_GAP))
 
 
 def takeovers(tenures: Collection[Tenure], since: Instant) -> int:
-    """Return how often, after an instant, the address came to another node than the last one."""
-    ordered = sorted(tenures, key=lambda one: one.begin)
-    return sum(two.begin > since and one.node != two.node for one, two in pairwise(ordered))
+    """Return the number of times that the VIP moved to a different node after `since`."""
+    ordered = sorted(tenures, key=lambda period: period.begin)
+    return sum(new.begin > since and old.node != new.node for old, new in pairwise(ordered))
 
 
 def two_owners_ms(
     tenures: Mapping[str, Sequence[Tenure]], dead: Mapping[str, Instant], end: Instant
 ) -> float:
-    """Return for how long an address (the worst of them) was on two nodes.
+    """Return the longest total time for which any VIP was on two nodes, in milliseconds.
 
-    A node without power has no address from that instant on, whenever the lab gets round to taking
-    its interfaces away.
+    A crashed node stops counting as a holder at the time of the crash, even if the lab removes its
+    interfaces later.
     """
-    return _ms(max(shared(list(_living(found, dead)), end) for found in tenures.values()))
+    return _ms(
+        max(shared(list(_truncate_at_crash(periods, dead)), end) for periods in tenures.values())
+    )
 
 
-def _living(tenures: Sequence[Tenure], dead: Mapping[str, Instant]) -> Iterator[Tenure]:
+def _truncate_at_crash(tenures: Sequence[Tenure], dead: Mapping[str, Instant]) -> Iterator[Tenure]:
     for tenure in tenures:
         at = dead.get(tenure.node)
         died = at is not None and tenure.begin < at < tenure.end

@@ -1,4 +1,4 @@
-"""What the lab's switch sees of a node: when it sends a heartbeat, and how many frames it sends."""
+"""Observe heartbeats and count frames on the lab's Ethernet switch."""
 
 import json
 import select
@@ -13,13 +13,13 @@ from hamgr.lab.lab import Lab
 from hamgr.lab.spec import SWITCH, LabError, namespace
 from hamgr.model.types import SECOND, Instant
 
-Heartbeats = Callable[[bytes], bool]
-"""Tells from the packet, beginning with its IPv4 header, whether it is a regular heartbeat."""
+HeartbeatFilter = Callable[[bytes], bool]
+"""Returns whether a packet, starting at its IPv4 header, is a periodic heartbeat."""
 _ETH_P_ALL, _ETH_P_IP = 3, 0x0800
 _ETHERNET = struct.Struct("!6s6sH")
 _TABLE = "bridge bench"
 _BUFFER = 1 << 20
-"""Bytes. Enough for what the client's requests leave in it while a heartbeat is waited for."""
+"""Receive buffer in bytes, large enough for the client traffic between two heartbeats."""
 
 
 class Counted(NamedTuple):
@@ -30,20 +30,23 @@ class Counted(NamedTuple):
 
 
 def count(lab: Lab) -> None:
-    """Have the switch count, from now on, what each node sends, before any of it is lost."""
+    """Install nftables counters for the frames of each node, ahead of the rules that drop frames."""
     names = [name for node in lab.spec.node_names for name in (f"{node}-heartbeats", f"{node}-all")]
     counters = "\n".join(f"counter {name} {{ }}" for name in names)
     rules = [
-        f'iifname "{node}-r*" {what} counter name {node}-{kind}'
+        f'iifname "{node}-r*" {selector} counter name {node}-{kind}'
         for node in lab.spec.node_names
-        for what, kind in (("", "all"), *((match, "heartbeats") for match in network.HEARTBEATS))
+        for selector, kind in (
+            ("", "all"),
+            *((match, "heartbeats") for match in network.HEARTBEATS),
+        )
     ]
     chain = "\n".join(("type filter hook prerouting priority -400; policy accept;", *rules))
     _nft(lab, "-f", "-", script=f"table {_TABLE} {{\n{counters}\nchain sent {{\n{chain}\n}}\n}}\n")
 
 
 def counted(lab: Lab) -> dict[str, Counted]:
-    """Return what each node has sent so far."""
+    """Return the frame counters by node."""
     listed = json.loads(_nft(lab, "-j", "list", "counters", "table", *_TABLE.split()))
     packets = {
         entry["counter"]["name"]: entry["counter"]["packets"]
@@ -57,26 +60,28 @@ def counted(lab: Lab) -> dict[str, Counted]:
 
 
 def wait_heartbeat(
-    lab: Lab, node: str, ring: int, heartbeats: Heartbeats, within_s: float
+    lab: Lab, node: str, ring: int, heartbeats: HeartbeatFilter, within_s: float
 ) -> Instant:
-    """Return when a node has sent its next heartbeat. Raises LabError if it sends none."""
+    """Wait for the node's next heartbeat and return its time. Raise LabError on timeout."""
     with netns.open_socket(
         namespace(lab.spec.name, SWITCH),
         socket.AF_PACKET,
         socket.SOCK_RAW,
         socket.htons(_ETH_P_ALL),
     ) as sock:
-        # Of a bridge's port, only sockets for all protocols see what comes in.
+        # On a bridge port, only ETH_P_ALL sockets receive incoming frames.
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, _BUFFER)
         sock.bind((network.port(node, ring), _ETH_P_ALL))
         end = time.monotonic_ns() + int(within_s * SECOND)
         while (left := end - time.monotonic_ns()) > 0:
-            if select.select([sock], [], [], left / SECOND)[0] and _is_one(sock, heartbeats):
+            if select.select([sock], [], [], left / SECOND)[0] and _receive_heartbeat(
+                sock, heartbeats
+            ):
                 return time.monotonic_ns()
-    raise LabError(f"{node} sends no heartbeat within {within_s:g} s")
+    raise LabError(f"{node} sent no heartbeat within {within_s:g} s")
 
 
-def _is_one(sock: socket.socket, heartbeats: Heartbeats) -> bool:
+def _receive_heartbeat(sock: socket.socket, heartbeats: HeartbeatFilter) -> bool:
     frame, (_, _, kind, *_) = sock.recvfrom(2048)
     if kind == socket.PACKET_OUTGOING or len(frame) < _ETHERNET.size:
         return False
@@ -84,6 +89,6 @@ def _is_one(sock: socket.socket, heartbeats: Heartbeats) -> bool:
     return ip and heartbeats(frame[_ETHERNET.size :])
 
 
-def _nft(lab: Lab, *words: str, script: str = "") -> str:
+def _nft(lab: Lab, *arguments: str, script: str = "") -> str:
     space = netns.NETNS / namespace(lab.spec.name, SWITCH)
-    return netns.run("nsenter", f"--net={space}", "nft", *words, script=script)
+    return netns.run("nsenter", f"--net={space}", "nft", *arguments, script=script)

@@ -1,4 +1,4 @@
-"""What a system costs while nothing happens: processor, memory, packets, ZooKeeper's writes."""
+"""Measure the CPU, memory, network and ZooKeeper usage of an idle system."""
 
 import re
 import time
@@ -16,9 +16,9 @@ from tests.bench.frames import Counted
 from tests.bench.settings import HAMGR, USUAL, Setting
 
 NAME = "idle"
-"""Among the scenarios."""
+"""The name that selects this measurement in `--scenarios`."""
 _MINUTE_S, _SECONDS = 60.0, 20.0
-_CALM_S = 3.0
+_SETTLE_S = 3.0
 _KIB = 1024
 
 
@@ -30,29 +30,29 @@ class _Sample(NamedTuple):
 
 
 def seconds(setting: Setting) -> float:
-    """Return how long is looked on: a whole minute where the limits hold, one of them on writes."""
+    """Return the duration of the measurement in seconds: a minute where the limits apply."""
     return _MINUTE_S if (setting.system, setting.interval) == (HAMGR, USUAL) else _SECONDS
 
 
 def measure(contender: Contender, seconds: float) -> System:
-    """Look on for a while. No client asks for anything meanwhile."""
+    """Measure resource usage for `seconds`, without client traffic."""
     contender.wait_ready()
-    owner = _owner(contender)
-    time.sleep(_CALM_S)
+    owner = _holder(contender)
+    time.sleep(_SETTLE_S)
     before, busy = _sample(contender), Busy.now()
     time.sleep(seconds)
     after = _sample(contender)
-    passed_s = (after.at - before.at) / SECOND
+    elapsed_s = (after.at - before.at) / SECOND
     cpu = {
-        node: (after.cpu_us[node] - before.cpu_us[node]) / (passed_s * 1e6) * 100
+        node: (after.cpu_us[node] - before.cpu_us[node]) / (elapsed_s * 1e6) * 100
         for node in before.cpu_us
     }
     sent = {
-        node: (after.sent[node].heartbeats - before.sent[node].heartbeats) / passed_s
+        node: (after.sent[node].heartbeats - before.sent[node].heartbeats) / elapsed_s
         for node in before.sent
     }
     others = [node for node in cpu if node != owner]
-    everything = (after.sent[owner].all - before.sent[owner].all) / passed_s
+    all_packets = (after.sent[owner].all - before.sent[owner].all) / elapsed_s
     writes = (
         after.transactions - before.transactions
         if after.transactions is not None and before.transactions is not None
@@ -61,7 +61,7 @@ def measure(contender: Contender, seconds: float) -> System:
     return System(
         system=contender.setting.system,
         interval_ms=contender.setting.interval / MILLISECOND,
-        seconds=round(passed_s, 1),
+        seconds=round(elapsed_s, 1),
         cpu_percent=round(cpu[owner], 3),
         cpu_percent_others=round(sum(cpu[node] for node in others) / len(others), 3),
         pss_mib=_memory(contender, owner, "smaps_rollup", "Pss"),
@@ -69,17 +69,17 @@ def measure(contender: Contender, seconds: float) -> System:
         locked_mib=_memory(contender, owner, "status", "VmLck"),
         packets_per_s=round(sent[owner], 1),
         packets_per_s_mean=round(sum(sent.values()) / len(sent), 1),
-        all_packets_per_s=round(everything, 1),
+        all_packets_per_s=round(all_packets, 1),
         zookeeper_writes=writes,
         busy_percent=Busy.now().percent_since(busy),
     )
 
 
-def _owner(contender: Contender) -> str:
+def _holder(contender: Contender) -> str:
     with contender.lab.watch() as eyes:
         owners = eyes.owners(VIP)
     if len(owners) != 1:
-        raise LabError(f"{contender.setting}: {VIP} is on {owners}")
+        raise LabError(f"{contender.setting}: expected {VIP} on one node, found it on {owners}")
     return owners[0]
 
 
@@ -93,23 +93,23 @@ def _sample(contender: Contender) -> _Sample:
 
 
 def _transactions(contender: Contender) -> int | None:
-    """Return the number of ZooKeeper's last transaction, by its leader; None without one."""
+    """Return the last transaction number of the ZooKeeper leader, or None if there is no leader."""
     lab = contender.lab
     leader = lab.zookeeper_leader()
     return zookeeper.last_transaction(lab.spec, leader) if leader else None
 
 
 def _cpu_us(stat: Path) -> int:
-    """Return the processor time of a control group and what lived below it, in microseconds."""
-    (found,) = re.findall(r"^usage_usec (\d+)$", stat.read_text(), re.MULTILINE)
-    return int(found)
+    """Return the CPU time of a cgroup and its descendants, in microseconds."""
+    (usage,) = re.findall(r"^usage_usec (\d+)$", stat.read_text(), re.MULTILINE)
+    return int(usage)
 
 
 def _memory(contender: Contender, node: str, file: str, field: str) -> float:
-    """Return a field of all processes of the system on a node, from proc(5), in MiB."""
+    """Return a memory field from /proc, summed over the system's processes on a node, in MiB."""
     pattern = re.compile(rf"^{field}:\s+(\d+) kB$", re.MULTILINE)
     texts = (
         Path(f"/proc/{pid}/{file}").read_text()
         for pid in contender.lab.nodes[node].cgroup.below(contender.part).pids()
     )
-    return round(sum(int(one) for text in texts for one in pattern.findall(text)) / _KIB, 2)
+    return round(sum(int(kib) for text in texts for kib in pattern.findall(text)) / _KIB, 2)

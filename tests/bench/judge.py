@@ -1,4 +1,4 @@
-"""The limits that hamgr has set itself, each with what was measured."""
+"""Check benchmark results against hamgr's performance limits."""
 
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
@@ -9,14 +9,14 @@ from tests.bench.settings import HAMGR, KEEPALIVED
 from tests.bench.table import Side, of, outage
 
 KERNEL_LIFETIME_MS = 2000 + 1250
-"""valid_lft, and the second and a quarter by which the kernel may be late."""
+"""The VIP's valid_lft, plus the 1.25 s by which the kernel can be late in removing it."""
 _TWO_OWNERS_MS = {"process_freeze": 20, "process_kill": 20, "all_freeze": KERNEL_LIFETIME_MS}
-"""How long the address may be on two nodes; never in any other scenario."""
+"""How long a VIP may be on two nodes, in milliseconds. The limit is 0 in other scenarios."""
 _INTERVALS = (100.0, 20.0)
 
 
 class Verdict(NamedTuple):
-    """One limit, and whether it was kept."""
+    """A measured value, its upper limit, and an optional stricter goal."""
 
     what: str
     figure: float
@@ -25,45 +25,55 @@ class Verdict(NamedTuple):
 
     @property
     def reached(self) -> bool:
-        """Whether the figure is within the limit."""
+        """Whether the value is within the limit."""
         return self.figure <= self.limit
 
     def __str__(self) -> str:
         goal = "" if self.goal is None else f", goal {self.goal:g}"
-        state = "ok" if self.reached else "not reached"
+        state = "ok" if self.reached else "limit exceeded"
         if self.reached and self.goal is not None and self.figure > self.goal:
-            state = "ok, short of the goal"
+            state = "ok, goal missed"
         return f"{self.what}: {self.figure:.3g} (limit {self.limit:g}{goal}): {state}"
 
 
 def verdicts(results: Results) -> list[Verdict]:
-    """Return a verdict on everything that was measured; what was not has none."""
+    """Return a check for each limit for which the results contain a measurement."""
     return [
-        verdict
-        for part in (_crashes, _orders, _owners, _edges, _loss, _costs, _failures)
-        for verdict in part(results)
+        check
+        for checker in (
+            _crashes,
+            _planned_moves,
+            _duplicate_addresses,
+            _recovery,
+            _loss,
+            _idle_usage,
+            _failures,
+        )
+        for check in checker(results)
     ]
 
 
-def _worst(what: Callable[[Run], float], runs: Sequence[Run]) -> float:
-    return max(what(run) for run in runs)
+def _worst(metric: Callable[[Run], float], runs: Sequence[Run]) -> float:
+    return max(metric(run) for run in runs)
 
 
-def _ours(interval_ms: float) -> Side:
+def _hamgr_at(interval_ms: float) -> Side:
     return HAMGR, interval_ms
 
 
-def _ratio(results: Results, one: tuple[str, Side], two: tuple[str, Side]) -> Iterator[float]:
-    """Yield how the median outage of one compares with that of the other, if there are both."""
-    first, second = of(results, *one), of(results, *two)
+def _ratio(
+    results: Results, numerator: tuple[str, Side], denominator: tuple[str, Side]
+) -> Iterator[float]:
+    """Yield the ratio of two median outages, or nothing if either has no runs."""
+    first, second = of(results, *numerator), of(results, *denominator)
     if first and second:
         yield outage(first) / outage(second)
 
 
 def _crashes(results: Results) -> Iterator[Verdict]:
     for ms in _INTERVALS:
-        plain = ("node_crash", _ours(ms))
-        for ratio in _ratio(results, plain, ("node_crash", (KEEPALIVED, ms))):
+        baseline = ("node_crash", _hamgr_at(ms))
+        for ratio in _ratio(results, baseline, ("node_crash", (KEEPALIVED, ms))):
             yield Verdict(f"node_crash at {ms:g} ms, hamgr / keepalived", ratio, 1.0, 0.9)
         for name in (
             "node_crash_zk_leader",
@@ -72,17 +82,17 @@ def _crashes(results: Results) -> Iterator[Verdict]:
             "witness",
             "deaf_active",
         ):
-            for ratio in _ratio(results, (name, _ours(ms)), plain):
+            for ratio in _ratio(results, (name, _hamgr_at(ms)), baseline):
                 yield Verdict(f"{name} at {ms:g} ms / node_crash", ratio, 1.1)
-    defaults = ("node_crash", _ours(100)), ("node_crash", (KEEPALIVED, 1000.0))
+    defaults = ("node_crash", _hamgr_at(100)), ("node_crash", (KEEPALIVED, 1000.0))
     for ratio in _ratio(results, *defaults):
         yield Verdict("node_crash at the defaults, hamgr / keepalived", ratio, 0.12)
 
 
-def _orders(results: Results) -> Iterator[Verdict]:
+def _planned_moves(results: Results) -> Iterator[Verdict]:
     for name in ("planned_switchover", "graceful_stop", "vip_link_cut"):
         for ms in _INTERVALS:
-            if runs := of(results, name, _ours(ms)):
+            if runs := of(results, name, _hamgr_at(ms)):
                 yield Verdict(
                     f"{name} at {ms:g} ms, median in ms",
                     outage(runs),
@@ -91,10 +101,10 @@ def _orders(results: Results) -> Iterator[Verdict]:
                 )
 
 
-def _owners(results: Results) -> Iterator[Verdict]:
+def _duplicate_addresses(results: Results) -> Iterator[Verdict]:
     for name in dict.fromkeys(run.scenario for run in results.runs):
         for ms in _INTERVALS:
-            if runs := of(results, name, _ours(ms)):
+            if runs := of(results, name, _hamgr_at(ms)):
                 yield Verdict(
                     f"{name} at {ms:g} ms, address on two nodes, worst in ms",
                     _worst(lambda run: run.two_owners_ms, runs),
@@ -102,23 +112,21 @@ def _owners(results: Results) -> Iterator[Verdict]:
                 )
 
 
-def _edges(results: Results) -> Iterator[Verdict]:
+def _recovery(results: Results) -> Iterator[Verdict]:
     for ms in _INTERVALS:
-        if runs := of(results, "isolate", _ours(ms)):
+        if runs := of(results, "isolate", _hamgr_at(ms)):
             yield Verdict(
-                f"isolate at {ms:g} ms, client down after it heals, worst in ms",
+                f"isolate at {ms:g} ms, downtime after the partition ends, worst in ms",
                 _worst(lambda run: run.healed_down_ms, runs),
                 20,
             )
     for name in ("two_voters", "crash_early", "crash_twice"):
-        if runs := of(results, name, _ours(100)):
-            yield Verdict(
-                f"{name}, runs in which nobody served again", sum(not run.served for run in runs), 0
-            )
+        if runs := of(results, name, _hamgr_at(100)):
+            yield Verdict(f"{name}, runs without recovery", sum(not run.served for run in runs), 0)
 
 
 def _loss(results: Results) -> Iterator[Verdict]:
-    if runs := of(results, "loss20", _ours(100)):
+    if runs := of(results, "loss20", _hamgr_at(100)):
         moved = sum(run.takeovers > 0 for run in runs)
         yield Verdict("loss20 at 100 ms, share of the runs with a takeover", moved / len(runs), 0.1)
         yield Verdict(
@@ -128,30 +136,32 @@ def _loss(results: Results) -> Iterator[Verdict]:
         )
 
 
-def _costs(results: Results) -> Iterator[Verdict]:
-    for one in results.systems:
-        if (one.system, one.interval_ms) == _ours(100):
-            yield Verdict("idle at 100 ms, percent of a core", one.cpu_percent, 1.5, 1.0)
-            yield Verdict("idle at 100 ms, PSS in MiB", one.pss_mib, 80, 60)
-            yield Verdict("idle at 100 ms, memory that is not locked", _unlocked(one), 0)
-            if one.zookeeper_writes is not None:
+def _idle_usage(results: Results) -> Iterator[Verdict]:
+    for usage in results.systems:
+        if (usage.system, usage.interval_ms) == _hamgr_at(100):
+            yield Verdict("idle at 100 ms, percent of a core", usage.cpu_percent, 1.5, 1.0)
+            yield Verdict("idle at 100 ms, PSS in MiB", usage.pss_mib, 80, 60)
+            yield Verdict("idle at 100 ms, memory that is not locked", _unlocked(usage), 0)
+            if usage.zookeeper_writes is not None:
                 yield Verdict(
-                    f"idle, writes to ZooKeeper in {one.seconds:.0f} s", one.zookeeper_writes, 0
+                    f"idle, writes to ZooKeeper in {usage.seconds:.0f} s", usage.zookeeper_writes, 0
                 )
 
 
 def _failures(results: Results) -> Iterator[Verdict]:
-    """Yield one for each scenario in which not every run of ours came to a figure.
+    """Yield a failing check for each scenario in which a run of hamgr failed.
 
-    Where nobody serves again in time, there is no run that could say so.
+    A run that times out before service resumes has no metrics, so no other check covers it.
     """
-    ours = Counter(
-        (one.scenario, one.interval_ms) for one in results.failures if one.system == HAMGR
+    counts = Counter(
+        (failure.scenario, failure.interval_ms)
+        for failure in results.failures
+        if failure.system == HAMGR
     )
-    for (name, ms), count in ours.items():
-        yield Verdict(f"{name} at {ms:g} ms, runs that came to nothing", count, 0)
+    for (name, ms), count in counts.items():
+        yield Verdict(f"{name} at {ms:g} ms, failed runs", count, 0)
 
 
-def _unlocked(one: System) -> float:
-    """Return 1 if less is locked than is in memory; what is locked counts shared pages whole."""
-    return float(one.locked_mib < one.pss_mib)
+def _unlocked(usage: System) -> float:
+    """Return 1 if less memory is locked than the PSS, else 0. VmLck counts shared pages in full."""
+    return float(usage.locked_mib < usage.pss_mib)

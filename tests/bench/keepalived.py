@@ -1,10 +1,9 @@
-"""Debian's keepalived in the lab: the same nodes, the same two addresses, the same treatment.
+"""Run Debian's Keepalived in the lab, on the same nodes and with the same two VIPs as hamgr.
 
-It is set up for the comparison as its manual advises for speed: VRRPv3 with adverts in unicast,
-real-time priority and locked memory as hamgr has them. Two traps are minded: all nodes share one
-/run, so each has PID files of its own; and with a real-time priority keepalived limits the time
-that it may compute without blocking (RLIMIT_RTTIME, 10 ms unless told otherwise), by which the
-kernel then kills it on a busy machine. The limit here is a minute.
+Keepalived is configured for speed: VRRPv3, unicast advertisements, and the same real-time priority
+and memory locking as hamgr. Each node has its own PID files, because all nodes share /run.
+RLIMIT_RTTIME is raised to one minute, because with Keepalived's default of 10 ms the kernel kills
+it on a busy machine.
 """
 
 import json
@@ -28,12 +27,12 @@ PART = "keepalived"
 _PARENT, _CHILD, _LEAVE = "parent.pid", "vrrp.pid", "leave"
 _VRRP, _PROTOCOL_AT = 112, 9
 _RT_PRIORITY = 40
-"""SCHED_RR, as hamgr's agent."""
+"""SCHED_RR priority, equal to that of the hamgr agent."""
 _RTTIME_US = 60_000_000
 _READY_WITHIN_S, _STEP_S = 30.0, 0.02
-_CALM_INTERVALS = 4
-"""Longer than its master-down interval (3 and the skew): by then whoever meant to take over has."""
-_CALM_S = 0.3
+_STABLE_INTERVALS = 4
+"""Longer than the master down interval (3 intervals plus skew), so any takeover is complete."""
+_STABLE_S = 0.3
 _STATES = re.compile(r"\(app\) Entering (\w+) STATE")
 
 
@@ -75,12 +74,12 @@ vrrp_instance app {{
 
 
 def available() -> str:
-    """Return where the program is; empty when the package is not installed."""
+    """Return the path of the keepalived binary, or "" if it is not installed."""
     return shutil.which("keepalived") or ""
 
 
 def configuration(setting: Setting, lab: Lab, node: str) -> str:
-    """Return the configuration file of a node."""
+    """Return the contents of keepalived.conf for a node."""
     ring, interface = setting.advert_ring, network.interface(1)
     peers = "\n".join(
         f"        {address(peer, ring)}" for peer in lab.spec.node_names if peer != node
@@ -103,7 +102,7 @@ def configuration(setting: Setting, lab: Lab, node: str) -> str:
 
 
 class Keepalived:
-    """keepalived on every node of a lab."""
+    """The Keepalived processes on all nodes of a lab."""
 
     part = PART
 
@@ -111,35 +110,36 @@ class Keepalived:
         self.setting = setting
         self.lab = lab
         self._stopping: list[str] = []
-        """Told to stop in order, which takes a second or so: longer than some faults last."""
+        """Nodes that received SIGTERM. Shutdown takes about a second, longer than some faults."""
 
     def start(self) -> None:
-        """Start it where it does not run."""
+        """Start Keepalived on each node where it is not running."""
         for name, node in self.lab.nodes.items():
             if not _group(node).populated:
                 file = node.directory / "keepalived.conf"
                 file.write_text(configuration(self.setting, self.lab, name))
                 (node.directory / _LEAVE).write_text("0")
-                for left in (_PARENT, _CHILD):  # a reboot empties /run; a killed parent may be a
-                    (node.directory / left).unlink(missing_ok=True)  # zombie for a while
+                # Remove stale PID files as a reboot would. A killed parent can still be a zombie.
+                for pid_file in (_PARENT, _CHILD):
+                    (node.directory / pid_file).unlink(missing_ok=True)
                 _group(node).start(node.namespace, _command(node, file), node.log(PART))
 
     def wait_ready(self) -> None:
-        """Return once one node has the address, all others are backups, and that has lasted."""
-        calm_s = _CALM_S + _CALM_INTERVALS * self.setting.interval / SECOND
+        """Wait for a stable state with one master. Raise LabError on timeout."""
+        stable_s = _STABLE_S + _STABLE_INTERVALS * self.setting.interval / SECOND
         end, since, last = time.monotonic() + _READY_WITHIN_S, time.monotonic(), ""
-        while last == "" or time.monotonic() - since < calm_s:
+        while last == "" or time.monotonic() - since < stable_s:
             if time.monotonic() > end:
                 raise LabError(
-                    f"{self.setting}: no one master within {_READY_WITHIN_S:g} s\n"
+                    f"{self.setting}: no stable master within {_READY_WITHIN_S:g} s\n"
                     + "\n".join(node.tail(PART) for node in self.lab.nodes.values())
                 )
             time.sleep(_STEP_S)
-            if (now := self._owner()) != last:
+            if (now := self._master()) != last:
                 last, since = now, time.monotonic()
 
     def restore(self) -> None:
-        """Mend the lab, start what does not run, and have everybody take part again."""
+        """Remove all faults, restart stopped processes, and wait for a stable master."""
         self.lab.heal()
         for node in self.lab.nodes.values():
             group = _group(node)
@@ -153,47 +153,47 @@ class Keepalived:
         self.wait_ready()
 
     def recorders(self) -> dict[str, list[dict[str, Any]]]:
-        """Return nothing: it keeps a log, without monotonic times."""
+        """Return {}, because Keepalived's log has no monotonic timestamps."""
         return {}
 
     def heartbeat(self, packet: bytes) -> bool:
-        """Tell whether it is an advert."""
+        """Return whether the packet is a VRRP advertisement."""
         return packet[_PROTOCOL_AT] == _VRRP
 
     def switch_over(self, owner: str) -> Instant:
-        """Have a tracked file put the owner into FAULT, as a maintenance script does."""
+        """Put the master into the FAULT state through a tracked file."""
         at = time.monotonic_ns()
         (self.lab.nodes[owner].directory / _LEAVE).write_text("1")
         return at
 
     def stop(self, owner: str) -> Instant:
-        """SIGTERM the parent, as systemd does."""
+        """Send SIGTERM to the parent process, as systemd does."""
         self._stopping.append(owner)
         return self._signal(owner, _PARENT, signal.SIGTERM)
 
     def kill(self, owner: str) -> Instant:
-        """Kill the VRRP child, which decides and sends; its parent lives."""
+        """Kill the VRRP child process. The parent keeps running."""
         return self._signal(owner, _CHILD, signal.SIGKILL)
 
     def freeze(self, owner: str) -> Instant:
-        """Stop the VRRP child; its parent goes on."""
+        """Send SIGSTOP to the VRRP child process. The parent keeps running."""
         return self._signal(owner, _CHILD, signal.SIGSTOP)
 
     def freeze_all(self, owner: str) -> Instant:
-        """Stop parent and child."""
+        """Freeze the parent and the child process."""
         at = time.monotonic_ns()
         _group(self.lab.nodes[owner]).freeze(True)
         return at
 
-    def _owner(self) -> str:
-        """Return who has the address, if it is one alone and all others are its backups."""
+    def _master(self) -> str:
+        """Return the only holder of the VIP if it is MASTER and all others are BACKUP, else ""."""
         nodes = self.lab.nodes.values()
         owners = [node.name for node in nodes if _has_address(node)]
         states = {node.name: _state(node) for node in nodes}
-        calm = all(
+        stable = all(
             state == ("MASTER" if name in owners else "BACKUP") for name, state in states.items()
         )
-        return owners[0] if len(owners) == 1 and calm else ""
+        return owners[0] if len(owners) == 1 and stable else ""
 
     def _signal(self, name: str, file: str, number: signal.Signals) -> Instant:
         node = self.lab.nodes[name]
@@ -225,13 +225,13 @@ def _group(node: Node) -> Cgroup:
 
 
 def _has_address(node: Node) -> bool:
-    shown = netns.run("ip", "-n", node.namespace, "-json", "address", "show", "to", VIP)
-    return any(link.get("addr_info") for link in json.loads(shown))
+    output = netns.run("ip", "-n", node.namespace, "-json", "address", "show", "to", VIP)
+    return any(link.get("addr_info") for link in json.loads(output))
 
 
 def _state(node: Node) -> str:
-    """Return the last state that the log tells of; empty before the first."""
+    """Return the last VRRP state in the node's log, or "" if there is none yet."""
     with suppress(FileNotFoundError):
-        if found := _STATES.findall(node.log(PART).read_text(errors="replace")):
-            return str(found[-1])
+        if states := _STATES.findall(node.log(PART).read_text(errors="replace")):
+            return str(states[-1])
     return ""

@@ -1,10 +1,11 @@
-"""When this machine stood still: on a virtual one, its host may give a processor to somebody else.
+"""Detect CPU stalls, which occur when a hypervisor gives a virtual CPU to another guest.
 
-On each processor a process of the highest priority sleeps a millisecond at a time and writes down
-each time that it woke late by more than two: then nothing else ran there either. What a client
-waits meanwhile is nobody's outage, whichever system is measured.
+A real-time process on each CPU sleeps for 1 ms at a time and records every wakeup that is more than
+2 ms late. No other process can have run on that CPU in the meantime, so the benchmark excludes this
+time from the outage of either system.
 
-Run as `python -m tests.bench.pulse CPU FILE`; it ends when its standard input closes.
+The monitor process is `python -m tests.bench.stalls CPU FILE`. It exits when its standard input is
+closed.
 """
 
 import gc
@@ -23,24 +24,24 @@ from hamgr.model.types import MILLISECOND, Duration, Instant
 
 _ROW = struct.Struct("!QQ")
 _PRIORITY = 98
-"""Of SCHED_FIFO: 99 is the kernel's own."""
+"""SCHED_FIFO priority. Priority 99 is left to kernel threads."""
 _SLEEP: Duration = MILLISECOND
 _LATE: Duration = 2 * MILLISECOND
 
 
 class Standstill(NamedTuple):
-    """Nothing ran on one of the processors between these instants."""
+    """A period in which one of the CPUs ran no process."""
 
     start: Instant
     end: Instant
 
 
 class Pulse:
-    """Watches all processors until it is closed."""
+    """A context manager that runs one monitor process per CPU."""
 
-    def __init__(self, folder: Path) -> None:
-        self._files = {cpu: folder / f"pulse-{cpu}" for cpu in sorted(os.sched_getaffinity(0))}
-        self._watching = [
+    def __init__(self, directory: Path) -> None:
+        self._files = {cpu: directory / f"pulse-{cpu}" for cpu in sorted(os.sched_getaffinity(0))}
+        self._processes = [
             subprocess.Popen(
                 [sys.executable, "-m", __name__, str(cpu), str(file)],
                 stdin=subprocess.PIPE,
@@ -61,48 +62,48 @@ class Pulse:
         self.finish()
 
     def wait_beating(self) -> None:
-        """Return when every processor is watched."""
-        for process in self._watching:
+        """Wait until all monitor processes have started."""
+        for process in self._processes:
             assert process.stdout is not None
             process.stdout.readline()
 
     def finish(self) -> list[Standstill]:
-        """End it and return when any processor stood still, one after the other."""
-        for process in self._watching:
+        """Stop the monitor processes and return the merged stalls of all CPUs, in order."""
+        for process in self._processes:
             assert process.stdin is not None and process.stdout is not None
             process.stdin.close()
             process.wait()
             process.stdout.close()
-        found = [
+        stalls = [
             Standstill(*row)
             for file in self._files.values()
             for row in _ROW.iter_unpack(file.read_bytes())
         ]
-        return merged(found)
+        return merged(stalls)
 
 
-def merged(found: Collection[Standstill]) -> list[Standstill]:
-    """Return the same times as spans that do not overlap, in order."""
+def merged(stalls: Collection[Standstill]) -> list[Standstill]:
+    """Merge overlapping stalls and return them in chronological order."""
     spans: list[Standstill] = []
-    for one in sorted(found):
-        if spans and one.start <= spans[-1].end:
-            spans[-1] = Standstill(spans[-1].start, max(one.end, spans[-1].end))
+    for stall in sorted(stalls):
+        if spans and stall.start <= spans[-1].end:
+            spans[-1] = Standstill(spans[-1].start, max(stall.end, spans[-1].end))
         else:
-            spans.append(one)
+            spans.append(stall)
     return spans
 
 
 def still_between(spans: Sequence[Standstill], start: Instant, end: Instant) -> Duration:
-    """Return for how long of the time between two instants a processor stood still."""
-    return sum(max(0, min(one.end, end) - max(one.start, start)) for one in spans)
+    """Return the total stall time between `start` and `end`."""
+    return sum(max(0, min(stall.end, end) - max(stall.start, start)) for stall in spans)
 
 
 def main(cpu: int, file: Path) -> None:
-    """Watch one processor."""
+    """Monitor one CPU until standard input is closed, then write its stalls to `file`."""
     gc.disable()
     os.sched_setaffinity(0, {cpu})
     os.sched_setscheduler(0, os.SCHED_FIFO, os.sched_param(_PRIORITY))
-    sys.stdout.write("beating\n")
+    sys.stdout.write("ready\n")
     sys.stdout.flush()
     rows = bytearray()
     slept, stdin = time.monotonic_ns(), sys.stdin.fileno()

@@ -1,8 +1,8 @@
-"""Heartbeats, bytes and engine CPU of one node, against the size of the cluster.
+"""Measure how heartbeat traffic and engine CPU time grow with the size of the cluster.
 
-`python -m tests.bench.scale` runs real engines in virtual time, seven voters and the rest workers,
-and prints a table: what is counted is one second of a calm cluster. `python -m tests.bench.scale
-groups` prints what engines take to plan and take over when a node of many groups is lost.
+`python -m tests.bench.scale` runs real engines in virtual time, with at most seven voters, and
+measures one second of steady state. `python -m tests.bench.scale groups` measures the time to plan
+and to take over after a node with many groups fails.
 """
 
 import math
@@ -22,27 +22,27 @@ from tests.unit.engine.cluster import HEARTBEAT_LATENCY, Cluster
 
 SIZES = (3, 7, 16, 100, 1000)
 GROUPS = ((3, 100), (3, 1000), (7, 1000))
-"""(nodes, groups)."""
-WIRE = HeartbeatCodec("scale", [b"k" * 32])
+"""Pairs of node count and group count."""
+CODEC = HeartbeatCodec("scale", [b"k" * 32])
 JOINING = 6 * SECOND
 MEASURED = SECOND
 UDP_AND_IP_BYTES = 28
 
 
 class Counted(Cluster):
-    """A cluster that counts what each node sends and receives, and what its engine costs."""
+    """A cluster that counts the heartbeats, bytes and engine CPU time of each node."""
 
     def __init__(self, spec: ClusterSpec) -> None:
         super().__init__(spec)
         self.took_ns = 0
-        """The last call of an engine."""
+        """CPU time of the most recent engine call."""
         self.cpu_ns: Counter[str] = Counter()
         self.sent: Counter[str] = Counter()
         self.received: Counter[str] = Counter()
         self.bytes: Counter[str] = Counter()
 
-    def forget(self) -> None:
-        """Begin to count anew."""
+    def reset_counters(self) -> None:
+        """Reset all counters."""
         for counter in (self.cpu_ns, self.sent, self.received, self.bytes):
             counter.clear()
 
@@ -62,7 +62,7 @@ class Counted(Cluster):
         if not isinstance(effect, SendHeartbeat):
             super()._carry_out(node, engine, effect)
             return
-        size = len(WIRE.encode(effect.heartbeat, effect.to)) + UDP_AND_IP_BYTES
+        size = len(CODEC.encode(effect.heartbeat, effect.to)) + UDP_AND_IP_BYTES
         event = HeartbeatReceived(heartbeat=effect.heartbeat)
         self.sent[node] += 1
         self.received[effect.to] += 1
@@ -71,10 +71,11 @@ class Counted(Cluster):
         self.after(HEARTBEAT_LATENCY, lambda: self.deliver(effect.to, event), node)
 
 
-def spec_of(nodes: int) -> ClusterSpec:
-    """Return a cluster of seven voters at most, with a group for every three workers (or nodes).
+def spec_with_nodes(nodes: int) -> ClusterSpec:
+    """Return a cluster with at most seven voters and one group per three workers.
 
-    A thousand nodes have the groups of a hundred, so that nothing but the nodes grows.
+    A cluster without workers runs its groups on the voters. Only the first 100 nodes run groups, so
+    that larger clusters differ in the node count alone.
     """
     names = [f"node-{number:04}" for number in range(nodes)]
     workers = names[VOTERS_MAX:100] or names
@@ -90,17 +91,20 @@ def spec_of(nodes: int) -> ClusterSpec:
 
 
 def measure(nodes: int) -> list[tuple[str, float, float, float, float]]:
-    """Return for a voter and a worker (mean): sent, received, KiB, engine ms, each a second."""
-    cluster = Counted(spec_of(nodes))
+    """Return one row each for voters and workers, with mean values per node and second.
+
+    A row is (kind, heartbeats sent, heartbeats received, KiB, engine CPU time in ms).
+    """
+    cluster = Counted(spec_with_nodes(nodes))
     for node in cluster.spec.nodes:
         cluster.boot(node.name)
         cluster.advance(1 * MILLISECOND)
     cluster.advance(JOINING)
-    cluster.forget()
+    cluster.reset_counters()
     cluster.advance(MEASURED)
     rows = []
     for kind, votes in (("voter", True), ("worker", False)):
-        chosen = [one.name for one in cluster.spec.nodes if one.voter is votes]
+        chosen = [node.name for node in cluster.spec.nodes if node.voter is votes]
         if chosen:
             share = len(chosen) * MEASURED / SECOND
             rows.append(
@@ -116,7 +120,7 @@ def measure(nodes: int) -> list[tuple[str, float, float, float, float]]:
 
 
 class Timed(Counted):
-    """A cluster that notes how long the longest calls of engines take, by what they led to."""
+    """A cluster that records the longest engine call for each kind of effect."""
 
     def __init__(self, spec: ClusterSpec) -> None:
         super().__init__(spec)
@@ -148,7 +152,10 @@ def with_groups(nodes: int, groups: int) -> ClusterSpec:
 
 
 def measure_groups(nodes: int, groups: int) -> tuple[float, float, int]:
-    """Return, of the loss of one node: longest ms to plan, to take over; bytes of the plan."""
+    """Crash one node and return (planning ms, takeover ms, size of the plan in bytes).
+
+    The times are those of the longest single engine call.
+    """
     cluster = Timed(with_groups(nodes, groups))
     for node in cluster.spec.nodes:
         cluster.boot(node.name)
@@ -166,33 +173,33 @@ def measure_groups(nodes: int, groups: int) -> tuple[float, float, int]:
 
 
 def main(sizes: tuple[int, ...] = SIZES) -> None:
-    """Print the table, and a plot of the heartbeats with a mark for each doubling."""
-    say = sys.stdout.write
+    """Print the table by cluster size and a logarithmic plot of the heartbeat rate."""
+    write = sys.stdout.write
     plot: dict[str, list[str]] = {"worker": [], "voter": []}
-    say("| nodes | one | heartbeats sent/s | received/s | KiB/s | engine, ms of CPU/s |\n")
-    say("| --- | --- | --- | --- | --- | --- |\n")
+    write("| nodes | role | heartbeats sent/s | received/s | KiB/s | engine, ms of CPU/s |\n")
+    write("| --- | --- | --- | --- | --- | --- |\n")
     for nodes in sizes:
         for kind, sent, received, kib, cpu in measure(nodes):
-            say(f"| {nodes} | {kind} | {sent:.0f} | {received:.0f} | {kib:.0f} | {cpu:.1f} |\n")
+            write(f"| {nodes} | {kind} | {sent:.0f} | {received:.0f} | {kib:.0f} | {cpu:.1f} |\n")
             marks = "#" * round(math.log2(sent))
             plot[kind].append(f"{kind:6} {nodes:5} {marks:14} {sent:.0f}")
             sys.stdout.flush()
-    say("\n" + "\n".join((*plot["worker"], *plot["voter"])) + "\n")
+    write("\n" + "\n".join((*plot["worker"], *plot["voter"])) + "\n")
 
 
-def tell_groups() -> None:
-    """Print the other table."""
-    say = sys.stdout.write
-    say("| nodes | groups | planning, ms | taking over, ms | plan record, KiB |\n")
-    say("| --- | --- | --- | --- | --- |\n")
+def print_group_table() -> None:
+    """Print the table by group count."""
+    write = sys.stdout.write
+    write("| nodes | groups | planning, ms | taking over, ms | plan record, KiB |\n")
+    write("| --- | --- | --- | --- | --- |\n")
     for nodes, groups in GROUPS:
-        plan, over, size = measure_groups(nodes, groups)
-        say(f"| {nodes} | {groups} | {plan:.1f} | {over:.1f} | {size / 1024:.0f} |\n")
+        plan, takeover, size = measure_groups(nodes, groups)
+        write(f"| {nodes} | {groups} | {plan:.1f} | {takeover:.1f} | {size / 1024:.0f} |\n")
         sys.stdout.flush()
 
 
 if __name__ == "__main__":
     if sys.argv[1:] == ["groups"]:
-        tell_groups()
+        print_group_table()
     else:
         main(tuple(map(int, sys.argv[1:])) or SIZES)

@@ -1,4 +1,4 @@
-"""The faults, as data: what is done, to whom, how long it lasts, in which labs, and how often."""
+"""The benchmark scenarios: the fault, its duration, the lab topology and the number of runs."""
 
 import time
 from collections.abc import Callable, Mapping
@@ -29,7 +29,7 @@ _EARLY_S = 1.0
 
 
 class Stage(NamedTuple):
-    """A system that is ready, its client, the eye on its kernels, and the node with the address."""
+    """The system under test, the probing client, the address watcher and the current VIP holder."""
 
     contender: Contender
     client: Probe
@@ -38,35 +38,35 @@ class Stage(NamedTuple):
 
 
 class Cause(NamedTuple):
-    """What was done: when, and which nodes have had no power since when."""
+    """The time of a fault injection, and the time of the power loss of each crashed node."""
 
     at: Instant
     dead: Mapping[str, Instant] = {}
 
 
 class Scenario(Struct, frozen=True, kw_only=True):
-    """One fault."""
+    """A fault and the conditions under which it is measured."""
 
     name: str
     what: str
     fault: Callable[[Stage], Cause]
     prepare: Callable[[Contender], None] = lambda contender: None
     hold_s: float = 0.5
-    """How long the fault lasts at least; six intervals are added, so that the slow notice it."""
+    """Minimum duration of the fault. Six heartbeat intervals are added to allow for detection."""
     until_served: bool = False
-    """Whether it lasts until the client is served again, however long that takes."""
+    """Whether the fault lasts until the client receives replies again."""
     after_s: float = 0.3
-    """How long is looked on once it is mended and the system is ready."""
+    """How long the observation continues after the system has recovered."""
     shape: Shape = Shape()
     turn: int = 1
-    """Scenarios of one turn run in one lab, and the systems change places between the turns."""
+    """Scenarios with the same batch number and topology share a lab."""
     counted: bool = False
-    """Whether the heartbeats are counted while it lasts."""
+    """Whether heartbeats are counted during the fault."""
     runs: Mapping[tuple[str, int], int]
-    """How often for each (system, interval), by default."""
+    """Default number of runs for each (system, interval)."""
 
     def hold(self, setting: Setting) -> float:
-        """Return how long it lasts, in seconds."""
+        """Return the duration of the fault in seconds."""
         return self.hold_s + 6 * setting.interval / SECOND
 
 
@@ -77,7 +77,7 @@ def _runs(
     highest: int = 0,
     second_ring: int = 0,
 ) -> dict[tuple[str, int], int]:
-    """Say how often: at 100 and 20 ms, and for keepalived also at 1 s."""
+    """Build `Scenario.runs` from run counts at 100 ms, 20 ms and (for Keepalived) 1 s."""
     counts = [
         *((HAMGR, each) for each in zip((USUAL, SHORT), hamgr, strict=True)),
         *((KEEPALIVED, each) for each in zip((USUAL, SHORT, LONG), keepalived, strict=True)),
@@ -90,8 +90,8 @@ def _runs(
 # Faults
 
 
-def _of_lab(name: str) -> Callable[[Stage], Cause]:
-    """Have the lab do something to the owner, by the name of its method."""
+def _lab_fault(name: str) -> Callable[[Stage], Cause]:
+    """Return a fault that calls the named `Lab` method for the VIP holder."""
 
     def fault(stage: Stage) -> Cause:
         return Cause(getattr(stage.contender.lab, name)(stage.owner))
@@ -99,8 +99,8 @@ def _of_lab(name: str) -> Callable[[Stage], Cause]:
     return fault
 
 
-def _of_system(name: str) -> Callable[[Stage], Cause]:
-    """Have the system do something on the owner, by the name of its method."""
+def _system_fault(name: str) -> Callable[[Stage], Cause]:
+    """Return a fault that calls the named method of the system under test for the VIP holder."""
 
     def fault(stage: Stage) -> Cause:
         return Cause(getattr(stage.contender, name)(stage.owner))
@@ -114,7 +114,7 @@ def _crash(stage: Stage) -> Cause:
 
 
 def _crash_early(stage: Stage) -> Cause:
-    """Start the whole cluster, and a second after the client is first served cut the power."""
+    """Restart all agents and crash the holder one second after it first replies."""
     nodes = stage.contender.lab.nodes
     for name in nodes:
         stage.contender.stop(name)
@@ -127,12 +127,12 @@ def _crash_early(stage: Stage) -> Cause:
 
 
 def _crash_twice(stage: Stage) -> Cause:
-    """Cut the owner's power, and that of the next one as soon as it serves."""
+    """Crash the holder, then crash the next holder as soon as it replies."""
     first = _crash(stage)
     owner = stage.client.wait_served(_SERVED_WITHIN_S, other_than=[stage.owner])
     second = _crash(stage._replace(owner=owner))
     if second.at - first.at > 2 * SECOND:
-        raise LabError("it took more than two seconds from one crash to the next")
+        raise LabError("the second crash came more than 2 s after the first")
     return Cause(first.at, {**first.dead, **second.dead})
 
 
@@ -140,12 +140,12 @@ def _loss(stage: Stage) -> Cause:
     return Cause(stage.contender.lab.lose(_LOSS_PERCENT, heartbeats=True))
 
 
-# What must be so before
+# Preconditions
 
 
-def _own(contender: Contender, node: str) -> None:
-    """Have a node own the address, and the cluster settled."""
-    assert isinstance(contender, Hamgr), "only hamgr can be told where to go"
+def _move_vip(contender: Contender, node: str) -> None:
+    """Move the VIP to `node` and wait until the cluster has settled."""
+    assert isinstance(contender, Hamgr), "only hamgr supports a switchover to a given node"
     with contender.lab.watch() as eyes:
         owners = eyes.owners(VIP)
         if owners != [node]:
@@ -154,24 +154,26 @@ def _own(contender: Contender, node: str) -> None:
     contender.wait_ready()
 
 
-def _own_with_leader(contender: Contender) -> None:
-    _own(contender, contender.lab.zookeeper_leader())
+def _move_to_zookeeper_leader(contender: Contender) -> None:
+    _move_vip(contender, contender.lab.zookeeper_leader())
 
 
-def _own_without_leader(contender: Contender) -> None:
-    """An election of ZooKeeper's is another scenario."""
+def _move_off_zookeeper_leader(contender: Contender) -> None:
+    """Move the VIP off the ZooKeeper leader, so that the crash causes no ZooKeeper election."""
     leader = contender.lab.zookeeper_leader()
-    _own(contender, next(node for node in contender.lab.spec.group_nodes if node != leader))
+    _move_vip(contender, next(node for node in contender.lab.spec.group_nodes if node != leader))
 
 
-def _own_without_server(contender: Contender) -> None:
-    """With two of three servers gone ZooKeeper is down, and that is another scenario."""
-    _own(contender, contender.lab.spec.node_names[-1])
+def _move_off_zookeeper_servers(contender: Contender) -> None:
+    """Move the VIP to a node without a ZooKeeper server, so that ZooKeeper keeps its quorum."""
+    _move_vip(contender, contender.lab.spec.node_names[-1])
 
 
 def _zookeeper_down(contender: Contender) -> None:
     contender.lab.zookeeper_down()
-    contender.lab.wait_status(lambda snapshot: not snapshot["zookeeper"], "do not miss ZooKeeper")
+    contender.lab.wait_status(
+        lambda snapshot: not snapshot["zookeeper"], "still report ZooKeeper as available"
+    )
 
 
 _FIVE = Shape(nodes=5)
@@ -182,20 +184,20 @@ _TWO_VOTERS = Shape(bystanders=1)
 SCENARIOS = (
     Scenario(
         name="node_crash",
-        what="links and processes of the owner gone at once",
+        what="the holder loses its links and processes at the same time",
         fault=_crash,
         runs=_runs(hamgr=(10, 10), keepalived=(10, 10, 10), highest=5),
     ),
     Scenario(
         name="node_crash_zk_leader",
-        what="the owner also ran ZooKeeper's leader",
+        what="node_crash of a holder that also runs the ZooKeeper leader",
         fault=_crash,
-        prepare=_own_with_leader,
+        prepare=_move_to_zookeeper_leader,
         runs=_runs(hamgr=(10, 2)),
     ),
     Scenario(
         name="node_crash_zk_down",
-        what="all of ZooKeeper was killed before",
+        what="node_crash while all ZooKeeper servers are down",
         fault=_crash,
         prepare=_zookeeper_down,
         runs=_runs(hamgr=(10, 2)),
@@ -203,65 +205,65 @@ SCENARIOS = (
     Scenario(
         name="planned_switchover",
         what="an operator moves the address",
-        fault=_of_system("switch_over"),
+        fault=_system_fault("switch_over"),
         runs=_runs(hamgr=(10, 10), keepalived=(10, 10, 3), highest=5),
     ),
     Scenario(
         name="graceful_stop",
-        what="the owner's daemon is stopped in order",
-        fault=_of_system("stop"),
+        what="the daemon on the holder shuts down cleanly",
+        fault=_system_fault("stop"),
         runs=_runs(hamgr=(5, 3), keepalived=(5, 3, 2), highest=2),
     ),
     Scenario(
         name="isolate",
-        what="the owner is cut off on all rings, with carrier",
+        what="the holder is partitioned on all rings but keeps its carrier",
         turn=2,
-        fault=_of_lab("isolate"),
+        fault=_lab_fault("isolate"),
         hold_s=3.0,
         after_s=6.5,
         runs=_runs(hamgr=(3, 2), keepalived=(3, 2, 1)),
     ),
     Scenario(
         name="deaf_active",
-        what="the owner sends, and receives nothing",
+        what="all packets to the holder are dropped",
         turn=2,
-        fault=_of_lab("deafen"),
+        fault=_lab_fault("deafen"),
         hold_s=3.0,
         after_s=2.0,
         runs=_runs(hamgr=(3, 1), keepalived=(3, 1, 1)),
     ),
     Scenario(
         name="mute_active",
-        what="the owner receives, and nothing that it sends arrives",
+        what="all packets from the holder are dropped",
         turn=2,
-        fault=_of_lab("mute"),
+        fault=_lab_fault("mute"),
         hold_s=3.0,
         after_s=2.0,
         runs=_runs(hamgr=(3, 1), keepalived=(3, 1, 1)),
     ),
     Scenario(
         name="process_freeze",
-        what="SIGSTOP of the process that decides",
+        what="the main process on the holder receives SIGSTOP",
         turn=2,
-        fault=_of_system("freeze"),
+        fault=_system_fault("freeze"),
         hold_s=3.0,
         after_s=1.0,
         runs=_runs(hamgr=(3, 1), keepalived=(3, 1, 1)),
     ),
     Scenario(
         name="process_kill",
-        what="SIGKILL of the process that decides",
+        what="the main process on the holder receives SIGKILL",
         turn=2,
-        fault=_of_system("kill"),
+        fault=_system_fault("kill"),
         hold_s=3.0,
         after_s=1.0,
         runs=_runs(hamgr=(3, 1), keepalived=(3, 1, 1)),
     ),
     Scenario(
         name="all_freeze",
-        what="all processes of the system on the owner stand still",
+        what="all processes of the system on the holder are frozen",
         turn=2,
-        fault=_of_system("freeze_all"),
+        fault=_system_fault("freeze_all"),
         hold_s=4.5,
         after_s=1.0,
         runs=_runs(hamgr=(3, 1), keepalived=(3, 1, 1)),
@@ -270,7 +272,7 @@ SCENARIOS = (
         name="vip_link_cut",
         what="two rings, the VIP's interface loses carrier",
         turn=3,
-        fault=_of_lab("cut"),
+        fault=_lab_fault("cut"),
         hold_s=1.0,
         shape=_TWO_RINGS,
         runs=_runs(hamgr=(5, 2), keepalived=(3, 2, 1), second_ring=2),
@@ -285,10 +287,10 @@ SCENARIOS = (
     ),
     Scenario(
         name="crash_twice",
-        what="five nodes; the next owner crashes as soon as it serves",
+        what="with five nodes, the next holder also crashes as soon as it replies",
         turn=4,
         fault=_crash_twice,
-        prepare=_own_without_server,
+        prepare=_move_off_zookeeper_servers,
         until_served=True,
         shape=_FIVE,
         runs=_runs(hamgr=(3, 0)),
@@ -303,10 +305,10 @@ SCENARIOS = (
     ),
     Scenario(
         name="two_voters",
-        what="node_crash with two nodes alone, ZooKeeper's leader lives",
+        what="node_crash with two voters; the ZooKeeper leader survives",
         turn=4,
         fault=_crash,
-        prepare=_own_without_leader,
+        prepare=_move_off_zookeeper_leader,
         until_served=True,
         shape=_TWO_VOTERS,
         runs=_runs(hamgr=(5, 0)),
@@ -330,4 +332,4 @@ SCENARIOS = (
         runs=_runs(hamgr=(10, 1), keepalived=(2, 1, 0)),
     ),
 )
-"""In the order of their turns."""
+"""Ordered by batch number."""

@@ -1,4 +1,4 @@
-"""What is compared: which system, with which interval and which priorities, on what kind of lab."""
+"""The systems, heartbeat intervals and lab topologies that the benchmark compares."""
 
 import os
 
@@ -9,12 +9,13 @@ from hamgr.model.types import MILLISECOND, SECOND, Duration
 
 HAMGR, KEEPALIVED = "hamgr", "keepalived"
 HIGHEST, SECOND_RING = "keepalived-254", "keepalived-ring2"
-"""Kinds of keepalived that are shown, and judge nobody: with the priorities that make it quickest,
-and with adverts on another ring than the VIP's, whose interface it tracks."""
+"""Keepalived variants that are reported but not used for limits. The first has the priorities that
+give the fastest failover. The second advertises on ring 2 and tracks the VIP's interface.
+"""
 
 
 class Shape(Struct, frozen=True, kw_only=True):
-    """The lab that a scenario needs."""
+    """The lab topology that a scenario needs."""
 
     nodes: int = 3
     rings: int = 1
@@ -24,15 +25,15 @@ class Shape(Struct, frozen=True, kw_only=True):
 
 
 class Setting(Struct, frozen=True, kw_only=True):
-    """One system as it is set up."""
+    """A system under test and its configuration."""
 
     system: str
     interval: Duration
-    """Between two heartbeats, or adverts (advert_int)."""
+    """Time between heartbeats, or Keepalived's advert_int."""
     priorities: tuple[int, ...] = (110, 100, 90)
-    """keepalived's, in the order of the nodes."""
+    """VRRP priorities, in node order."""
     advert_ring: int = 1
-    """keepalived's adverts go over this one; hamgr's heartbeats over all that there are."""
+    """The ring for VRRP advertisements. hamgr sends heartbeats on all rings."""
 
     @property
     def interval_ms(self) -> float:
@@ -43,8 +44,8 @@ class Setting(Struct, frozen=True, kw_only=True):
         return f"{self.system} at {self.interval_ms:g} ms"
 
     def spec(self, shape: Shape) -> LabSpec:
-        """Return the lab for it; keepalived needs no ZooKeeper, so none runs beside it."""
-        ours = self.system == HAMGR
+        """Return the lab specification. Labs for Keepalived run no agents and no ZooKeeper."""
+        is_hamgr = self.system == HAMGR
         return LabSpec(
             name=f"bench{os.getpid()}",
             nodes=shape.nodes,
@@ -52,13 +53,13 @@ class Setting(Struct, frozen=True, kw_only=True):
             witnesses=shape.witnesses,
             bystanders=shape.bystanders,
             interval=self.interval,
-            agents=ours,
-            zookeeper=ours,
+            agents=is_hamgr,
+            zookeeper=is_hamgr,
         )
 
 
 SHORT, USUAL, LONG = 20 * MILLISECOND, 100 * MILLISECOND, SECOND
-"""USUAL is hamgr's default, LONG is keepalived's."""
+"""The default interval is 100 ms for hamgr and 1 s for Keepalived."""
 
 SETTINGS = (
     Setting(system=HAMGR, interval=USUAL),
@@ -72,4 +73,4 @@ SETTINGS = (
     ),
     Setting(system=SECOND_RING, interval=USUAL, advert_ring=2),
 )
-"""In the order of their turns: those that are compared stand side by side."""
+"""In execution order. Settings that are compared run consecutively, under similar load."""

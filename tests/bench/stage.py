@@ -1,4 +1,4 @@
-"""One run: a system that is ready, a fault at a known moment, and all that was seen of it."""
+"""Execute one benchmark run: inject a fault, observe its effects and restore the system."""
 
 import time
 
@@ -16,11 +16,11 @@ from tests.bench.scenarios import Cause, Scenario, Stage
 _SERVED_WITHIN_S = 20.0
 _HEARTBEAT_WITHIN_S = 5.0
 _GOLDEN = 0.6180339887
-"""Its multiples, without their whole part, fill an interval evenly, however many there are."""
+"""The fractional parts of multiples of the golden ratio are evenly spread for any run count."""
 
 
 def perform(contender: Contender, scenario: Scenario, number: int) -> Run:
-    """Do one run and leave the system mended. Raises LabError when something does not come."""
+    """Execute one run, restore the system and return the metrics. Raise LabError on timeout."""
     contender.wait_ready()
     scenario.prepare(contender)
     with (
@@ -30,7 +30,7 @@ def perform(contender: Contender, scenario: Scenario, number: int) -> Run:
     ):
         stage = Stage(contender, client, eyes, client.wait_served(_SERVED_WITHIN_S))
         pulse.wait_beating()
-        _come_between_heartbeats(stage, number)
+        _wait_for_offset(stage, number)
         observed = _observe(stage, scenario)
         return account(
             contender.setting, scenario.name, number, observed._replace(still=pulse.finish())
@@ -40,15 +40,15 @@ def perform(contender: Contender, scenario: Scenario, number: int) -> Run:
 def _observe(stage: Stage, scenario: Scenario) -> Observed:
     contender = stage.contender
     busy, sent = Busy.now(), _sent(stage, scenario)
-    cause = scenario.fault(stage)
-    recorders = _last(stage, scenario, cause)
+    injection = scenario.fault(stage)
+    recorders = _hold_fault(stage, scenario, injection)
     mended, served = time.monotonic_ns(), bool(stage.client.served_by)
-    rate = _rate(sent, _sent(stage, scenario), (mended - cause.at) / SECOND)
+    rate = _rate(sent, _sent(stage, scenario), (mended - injection.at) / SECOND)
     contender.restore()
     time.sleep(scenario.after_s)
     return Observed(
-        course=Course(cause.at, mended, time.monotonic_ns()),
-        dead=cause.dead,
+        course=Course(injection.at, mended, time.monotonic_ns()),
+        dead=injection.dead,
         served=served,
         seen=stage.client.finish(),
         tenures={vip: stage.eyes.tenures(vip) for vip in (VIP, VIP6)},
@@ -58,11 +58,12 @@ def _observe(stage: Stage, scenario: Scenario) -> Observed:
     )
 
 
-def _come_between_heartbeats(stage: Stage, number: int) -> None:
-    """Wait for a moment that lies elsewhere between two heartbeats of the owner in each run.
+def _wait_for_offset(stage: Stage, number: int) -> None:
+    """Sleep until an offset after the holder's next heartbeat that depends on the run number.
 
-    Detection counts from the last heartbeat, so an outage depends on that moment by as much as one
-    interval. The same even spread for every system spares many runs.
+    Failure detection counts from the last heartbeat, so the outage varies with this offset by up to
+    one interval. Using the same evenly spread offsets for each system reduces the number of runs
+    needed.
     """
     setting = stage.contender.setting
     at = frames.wait_heartbeat(
@@ -76,15 +77,18 @@ def _come_between_heartbeats(stage: Stage, number: int) -> None:
     time.sleep(max(0, until - time.monotonic_ns()) / SECOND)
 
 
-def _last(stage: Stage, scenario: Scenario, cause: Cause) -> Recorders:
-    """Let the fault last; return what the nodes had recorded when the client was served anew."""
+def _hold_fault(stage: Stage, scenario: Scenario, injection: Cause) -> Recorders:
+    """Wait for the duration of the fault and return the flight recorder entries.
+
+    The entries are read when another node first replies. They are empty if no other node does.
+    """
     recorders: Recorders = {}
-    end = cause.at + int(scenario.hold(stage.contender.setting) * SECOND)
-    patience_s = (end - time.monotonic_ns()) / SECOND
+    end = injection.at + int(scenario.hold(stage.contender.setting) * SECOND)
+    timeout_s = (end - time.monotonic_ns()) / SECOND
     try:
         stage.client.wait_served(
-            max(patience_s, _SERVED_WITHIN_S) if scenario.until_served else patience_s,
-            other_than=set(cause.dead) or {stage.owner},
+            max(timeout_s, _SERVED_WITHIN_S) if scenario.until_served else timeout_s,
+            other_than=set(injection.dead) or {stage.owner},
         )
         recorders = stage.contender.recorders()
     except LabError:
@@ -98,9 +102,9 @@ def _sent(stage: Stage, scenario: Scenario) -> dict[str, Counted]:
     return frames.counted(stage.contender.lab) if scenario.counted else {}
 
 
-def _rate(before: dict[str, Counted], after: dict[str, Counted], passed_s: float) -> float | None:
-    """Return the heartbeats that a node sent in a second, on average; None if not counted."""
+def _rate(before: dict[str, Counted], after: dict[str, Counted], elapsed_s: float) -> float | None:
+    """Return the mean heartbeats per node and second, or None if they were not counted."""
     if not before:
         return None
     heartbeats = sum(after[node].heartbeats - before[node].heartbeats for node in before)
-    return round(heartbeats / len(before) / passed_s, 2)
+    return round(heartbeats / len(before) / elapsed_s, 2)

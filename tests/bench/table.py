@@ -1,4 +1,4 @@
-"""The results in words: one table for each comparison, then what each system costs."""
+"""Format benchmark results as text tables."""
 
 from collections.abc import Iterable, Iterator, Sequence
 from statistics import median
@@ -12,28 +12,28 @@ Side = tuple[str, float]
 
 
 class Comparison(NamedTuple):
-    """hamgr and another, side by side."""
+    """The two settings that one table compares."""
 
     title: str
     ours: Side
     theirs: Side
-    alone: bool = False
-    """Whether scenarios stand here that only hamgr has runs of."""
+    include_unpaired: bool = False
+    """Whether the table includes scenarios that ran only for hamgr."""
 
 
 COMPARISONS = (
-    Comparison("Both at 100 ms", (HAMGR, 100), (KEEPALIVED, 100), alone=True),
-    Comparison("Both at 20 ms", (HAMGR, 20), (KEEPALIVED, 20), alone=True),
+    Comparison("Both at 100 ms", (HAMGR, 100), (KEEPALIVED, 100), include_unpaired=True),
+    Comparison("Both at 20 ms", (HAMGR, 20), (KEEPALIVED, 20), include_unpaired=True),
     Comparison("Both at their defaults: 100 ms and 1 s", (HAMGR, 100), (KEEPALIVED, 1000)),
-    Comparison("Not judged: priorities 254, 253, 252 at 100 ms", (HAMGR, 100), (HIGHEST, 100)),
-    Comparison("Not judged: priorities 254, 253, 252 at 20 ms", (HAMGR, 20), (HIGHEST, 20)),
+    Comparison("No limits: priorities 254, 253, 252 at 100 ms", (HAMGR, 100), (HIGHEST, 100)),
+    Comparison("No limits: priorities 254, 253, 252 at 20 ms", (HAMGR, 20), (HIGHEST, 20)),
     Comparison(
-        "Not judged: adverts over the second ring, the VIP's interface tracked, 100 ms",
+        "No limits: advertisements on ring 2, VIP interface tracked, 100 ms",
         (HAMGR, 100),
         (SECOND_RING, 100),
     ),
 )
-_HEAD = (
+_HEADER = (
     "scenario",
     "system",
     "runs",
@@ -43,17 +43,17 @@ _HEAD = (
     "ratio",
     "down",
     "after heal",
-    "two owners",
+    "two holders",
     "takeovers",
-    "still",
+    "stalled",
     "busy",
 )
 _LEGEND = (
-    "(times in ms; down, after heal, takeovers: median; two owners: the worst; still: how "
-    "long the machine itself stood still, in the worst run, not counted; busy: all of this "
-    "machine, whoever kept it so)"
+    "(Times are in ms. down, after heal and takeovers are medians. two holders and stalled are "
+    "maxima. stalled is CPU stall time, which the other times exclude. busy is the CPU load of "
+    "the whole machine.)"
 )
-_COSTS = (
+_USAGE_HEADER = (
     "system",
     "interval",
     "CPU %",
@@ -85,25 +85,25 @@ def outage(runs: Sequence[Run]) -> float:
 
 
 def phases(runs: Iterable[Run]) -> dict[str, float]:
-    """Return the median of each phase, in milliseconds, over the runs that tell of it."""
-    found: dict[str, list[float]] = {}
+    """Return the median duration of each phase in milliseconds, over the runs that have it."""
+    durations: dict[str, list[float]] = {}
     for run in runs:
         for name, ms in run.phases.items():
-            found.setdefault(name, []).append(ms)
-    return {name: median(times) for name, times in found.items()}
+            durations.setdefault(name, []).append(ms)
+    return {name: median(times) for name, times in durations.items()}
 
 
 def text(results: Results) -> Iterator[str]:
-    """Yield the lines of everything but the verdicts."""
+    """Yield the lines of the report, without the limit checks."""
     names = list(dict.fromkeys(run.scenario for run in results.runs))
     for comparison in COMPARISONS:
         if rows := list(_rows(results, names, comparison)):
             yield from ("", comparison.title, _LEGEND)
-            yield from _aligned([_HEAD, *rows])
+            yield from _aligned([_HEADER, *rows])
     if results.systems:
-        yield from ("", "Idle, per node: the owner, and the mean of the others")
-        yield from _aligned([_COSTS, *map(_costs, results.systems)])
-    yield from _beats(results)
+        yield from ("", "Idle usage of the VIP holder (others, mean: averages per node)")
+        yield from _aligned([_USAGE_HEADER, *map(_usage_row, results.systems)])
+    yield from _heartbeat_rates(results)
     for failure in results.failures:
         yield from (
             "",
@@ -115,13 +115,13 @@ def text(results: Results) -> Iterator[str]:
 def _rows(results: Results, names: list[str], comparison: Comparison) -> Iterator[tuple[str, ...]]:
     for name in names:
         ours, theirs = of(results, name, comparison.ours), of(results, name, comparison.theirs)
-        if ours and (theirs or comparison.alone) or theirs:
+        if ours and (theirs or comparison.include_unpaired) or theirs:
             ratio = outage(ours) / outage(theirs) if ours and theirs and outage(theirs) else None
-            yield from _side(name, ours, ratio)
-            yield from _side("" if ours else name, theirs, None)
+            yield from _setting_rows(name, ours, ratio)
+            yield from _setting_rows("" if ours else name, theirs, None)
 
 
-def _side(name: str, runs: list[Run], ratio: float | None) -> Iterator[tuple[str, ...]]:
+def _setting_rows(name: str, runs: list[Run], ratio: float | None) -> Iterator[tuple[str, ...]]:
     if not runs:
         return
     times = [run.outage_ms for run in runs]
@@ -146,42 +146,44 @@ def _side(name: str, runs: list[Run], ratio: float | None) -> Iterator[tuple[str
             "",
             f"  {unserved} of {len(runs)} not served when the fault ended",
         )
-    if told := phases(runs):
+    if medians := phases(runs):
         yield (
             "",
-            "  " + "  ".join(f"{phase} {ms:.1f}" for phase, ms in told.items()),
+            "  " + "  ".join(f"{phase} {ms:.1f}" for phase, ms in medians.items()),
         )
 
 
-def _costs(one: System) -> tuple[str, ...]:
-    writes = "-" if one.zookeeper_writes is None else str(one.zookeeper_writes)
+def _usage_row(usage: System) -> tuple[str, ...]:
+    writes = "-" if usage.zookeeper_writes is None else str(usage.zookeeper_writes)
     return (
-        one.system,
-        f"{one.interval_ms:g} ms",
-        f"{one.cpu_percent:.2f}",
-        f"{one.cpu_percent_others:.2f}",
-        f"{one.pss_mib:.1f}",
-        f"{one.rss_mib:.1f}",
-        f"{one.locked_mib:.1f}",
-        f"{one.packets_per_s:.1f}",
-        f"{one.packets_per_s_mean:.1f}",
-        f"{one.all_packets_per_s:.1f}",
+        usage.system,
+        f"{usage.interval_ms:g} ms",
+        f"{usage.cpu_percent:.2f}",
+        f"{usage.cpu_percent_others:.2f}",
+        f"{usage.pss_mib:.1f}",
+        f"{usage.rss_mib:.1f}",
+        f"{usage.locked_mib:.1f}",
+        f"{usage.packets_per_s:.1f}",
+        f"{usage.packets_per_s_mean:.1f}",
+        f"{usage.all_packets_per_s:.1f}",
         writes,
-        f"{one.seconds:.0f}",
-        f"{one.busy_percent:.0f} %",
+        f"{usage.seconds:.0f}",
+        f"{usage.busy_percent:.0f} %",
     )
 
 
-def _beats(results: Results) -> Iterator[str]:
-    """Tell how many heartbeats more are sent while some are lost."""
-    idle = {(one.system, one.interval_ms): one.packets_per_s_mean for one in results.systems}
+def _heartbeat_rates(results: Results) -> Iterator[str]:
+    """Yield lines that compare the heartbeat rate under packet loss with the idle rate."""
+    idle = {
+        (usage.system, usage.interval_ms): usage.packets_per_s_mean for usage in results.systems
+    }
     for run in results.runs:
         side = (run.system, run.interval_ms)
         if run.heartbeats_per_s is not None and run.run == 0:
             counted = [
-                one.heartbeats_per_s
-                for one in of(results, run.scenario, side)
-                if one.heartbeats_per_s is not None
+                other.heartbeats_per_s
+                for other in of(results, run.scenario, side)
+                if other.heartbeats_per_s is not None
             ]
             usual = f", {idle[side]:.1f} when idle" if side in idle else ""
             yield (
@@ -191,12 +193,12 @@ def _beats(results: Results) -> Iterator[str]:
 
 
 def _aligned(rows: Sequence[tuple[str, ...]]) -> Iterator[str]:
-    """Yield rows under their heads: words to the left, figures to the right.
+    """Yield the rows as aligned lines, with two left-aligned columns and the rest right-aligned.
 
-    A row of two is a remark, which may be as long as it likes.
+    A row with two cells is a note and does not affect the column widths.
     """
-    whole = [row for row in rows if len(row) > 2]
-    widths = [max(len(row[column]) for row in whole) for column in range(len(whole[0]))]
+    full_rows = [row for row in rows if len(row) > 2]
+    widths = [max(len(row[column]) for row in full_rows) for column in range(len(full_rows[0]))]
     for row in rows:
         if len(row) == 2:
             yield f"{'':{widths[0]}}  {row[1]}"

@@ -1,4 +1,4 @@
-"""All runs in their order: the systems take turns in labs of their own, one lab at a time."""
+"""Schedule benchmark runs in batches. Each batch runs one system in a new lab."""
 
 import fcntl
 import itertools
@@ -25,31 +25,30 @@ LOCK = Path("/run/hamgr-bench.lock")
 NAMES = (idle.NAME, *(scenario.name for scenario in SCENARIOS))
 _LAB_S = {True: 10.0, False: 2.0}
 _READY_S = {True: 3.0, False: 2.0}
-"""What it takes about to raise a lab, and to have a system ready again: hamgr's (with ZooKeeper),
-and keepalived's, to which four of its intervals are added."""
+"""Estimated seconds to start a lab and to recover from a fault. The key is True for hamgr."""
 _STEP_S = 0.2
 _FAILURES = 2
-"""So many failures of one system in one turn, and the rest of that turn is left out."""
-Say = Callable[[str], None]
+"""After this many failures, the remaining runs of a batch are skipped."""
+Logger = Callable[[str], None]
 
 
 class Turn(Struct, frozen=True):
-    """What one system does in one lab."""
+    """The runs of one system in one lab."""
 
     setting: Setting
     shape: Shape
     runs: tuple[tuple[Scenario, int], ...]
-    """Which scenarios, how often."""
+    """Pairs of scenario and run count."""
     idle_s: float = 0.0
-    """For how long its costs are measured; 0: not."""
+    """Duration of the idle measurement; 0 disables it."""
 
     @property
     def seconds(self) -> float:
-        """About how long it takes."""
-        ours = self.setting.system == HAMGR
-        ready_s = _READY_S[ours] + (0 if ours else 4 * self.setting.interval / SECOND)
+        """The estimated duration of the batch."""
+        is_hamgr = self.setting.system == HAMGR
+        ready_s = _READY_S[is_hamgr] + (0 if is_hamgr else 4 * self.setting.interval / SECOND)
         return (
-            _LAB_S[ours]
+            _LAB_S[is_hamgr]
             + self.idle_s
             + sum(
                 count * (ready_s + scenario.hold(self.setting) + scenario.after_s)
@@ -59,27 +58,27 @@ class Turn(Struct, frozen=True):
 
 
 @contextmanager
-def alone(within_s: float, say: Say = lambda text: None) -> Iterator[None]:
-    """Have no other benchmark run beside this one. Raises LabError if one does not end in time."""
+def alone(within_s: float, log: Logger = lambda text: None) -> Iterator[None]:
+    """Hold the machine-wide benchmark lock. Raise LabError if it is not free in `within_s`."""
     descriptor = os.open(LOCK, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
     try:
         end = time.monotonic() + within_s
-        while not _locked(descriptor):
+        while not _try_lock(descriptor):
             if time.monotonic() > end:
-                raise LabError(f"another benchmark runs: it holds {LOCK}")
-            say("another benchmark runs: waiting for its end")
-            say = _mute
+                raise LabError(f"another benchmark is running and holds {LOCK}")
+            log("waiting for another benchmark to finish")
+            log = _discard
             time.sleep(_STEP_S)
         yield
     finally:
         os.close(descriptor)
 
 
-def _mute(text: str) -> None:
-    """Say it no second time."""
+def _discard(text: str) -> None:
+    """Discard a message."""
 
 
-def _locked(descriptor: int) -> bool:
+def _try_lock(descriptor: int) -> bool:
     try:
         fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
     except BlockingIOError:
@@ -90,30 +89,34 @@ def _locked(descriptor: int) -> bool:
 def turns(
     names: Collection[str] = NAMES, runs: int = 0, settings: Sequence[Setting] = SETTINGS
 ) -> list[Turn]:
-    """Return what is to be done; `runs` other than 0 takes the place of each scenario's number."""
+    """Return the batches for the named scenarios. A nonzero `runs` overrides their run counts."""
     labs = dict.fromkeys((scenario.turn, scenario.shape) for scenario in SCENARIOS)
-    found = []
+    batches = []
     for (number, shape), setting in itertools.product(labs, settings):
         kind = (setting.system, setting.interval)
         wanted = tuple(
-            (one, runs or one.runs[kind])
-            for one in SCENARIOS
-            if (one.turn, one.shape) == (number, shape) and one.name in names and kind in one.runs
+            (scenario, runs or scenario.runs[kind])
+            for scenario in SCENARIOS
+            if (scenario.turn, scenario.shape) == (number, shape)
+            and scenario.name in names
+            and kind in scenario.runs
         )
-        costs = (
+        measure_idle = (
             number == 1
             and idle.NAME in names
             and setting.system != HIGHEST
             and setting.advert_ring == 1
         )
-        if wanted or costs:
-            found.append(Turn(setting, shape, wanted, idle.seconds(setting) if costs else 0.0))
-    return found
+        if wanted or measure_idle:
+            batches.append(
+                Turn(setting, shape, wanted, idle.seconds(setting) if measure_idle else 0.0)
+            )
+    return batches
 
 
 @contextmanager
 def raised(setting: Setting, shape: Shape) -> Iterator[Contender]:
-    """Have a system in a lab of its own, ready for faults."""
+    """Start a system in a new lab, and remove the lab on exit."""
     with Lab.raised(setting.spec(shape)) as lab:
         frames.count(lab)
         if setting.system == HAMGR:
@@ -124,10 +127,11 @@ def raised(setting: Setting, shape: Shape) -> Iterator[Contender]:
             yield contender
 
 
-def take(turn: Turn, results: Results, say: Say) -> None:
-    """Do everything of a turn. A run that fails is noted, and the next one has a fresh lab.
+def take(turn: Turn, results: Results, log: Logger) -> None:
+    """Execute a batch and add its results to `results`.
 
-    So is each that is left out: a figure of some runs must not pass for one of all.
+    A failed run is recorded as a failure, and the next run gets a new lab. Skipped runs are also
+    recorded as failures, so that partial results cannot be taken for complete ones.
     """
     steps = _steps(turn)
     failures = 0
@@ -135,19 +139,21 @@ def take(turn: Turn, results: Results, say: Say) -> None:
         try:
             with raised(turn.setting, turn.shape) as contender:
                 while steps:
-                    _step(contender, steps[0], turn, results, say)
+                    _run_step(contender, steps[0], turn, results, log)
                     del steps[0]
-        except (LabError, OSError) as error:  # a system that dies cuts the connections to it
+        except (LabError, OSError) as error:  # OSError: a crashed system resets its connections.
             failures += 1
             reason = (
                 str(error) if isinstance(error, LabError) else f"{type(error).__name__}: {error}"
             )
-            _failed(turn, _name(steps.pop(0)) if steps else "the end", reason, results, say)
+            _record_failure(
+                turn, _name(steps.pop(0)) if steps else "teardown", reason, results, log
+            )
     for step in steps:
-        _failed(turn, _name(step), f"left out, after {failures} failures", results, say)
+        _record_failure(turn, _name(step), f"skipped after {failures} failures", results, log)
 
 
-def _failed(turn: Turn, name: str, reason: str, results: Results, say: Say) -> None:
+def _record_failure(turn: Turn, name: str, reason: str, results: Results, log: Logger) -> None:
     results.failures.append(
         Failure(
             system=turn.setting.system,
@@ -156,11 +162,11 @@ def _failed(turn: Turn, name: str, reason: str, results: Results, say: Say) -> N
             reason=reason,
         )
     )
-    say(f"{turn.setting}  {name}: {reason.splitlines()[0]}")
+    log(f"{turn.setting}  {name}: {reason.splitlines()[0]}")
 
 
 Step = tuple[Scenario | None, int]
-"""A run by its number, or, without a scenario, the measuring of costs."""
+"""A scenario and a run number. None as the scenario selects the idle measurement."""
 
 
 def _steps(turn: Turn) -> list[Step]:
@@ -172,17 +178,17 @@ def _name(step: Step) -> str:
     return step[0].name if step[0] is not None else idle.NAME
 
 
-def _step(contender: Contender, step: Step, turn: Turn, results: Results, say: Say) -> None:
+def _run_step(contender: Contender, step: Step, turn: Turn, results: Results, log: Logger) -> None:
     scenario, number = step
     if scenario is None:
         costs = idle.measure(contender, turn.idle_s)
         results.systems.append(costs)
-        say(f"{turn.setting}  idle  {costs.cpu_percent:.2f} % of a core, {costs.pss_mib:.1f} MiB")
+        log(f"{turn.setting}  idle  {costs.cpu_percent:.2f} % of a core, {costs.pss_mib:.1f} MiB")
         return
     run = perform(contender, scenario, number)
     results.runs.append(run)
     owners = f", on two nodes for {run.two_owners_ms:.1f} ms" if run.two_owners_ms else ""
-    say(
+    log(
         f"{turn.setting}  {scenario.name} {number}  outage {run.outage_ms:.1f} ms, "
         f"down {run.down_ms:.0f} ms, takeovers {run.takeovers}{owners}"
     )

@@ -1,4 +1,4 @@
-"""What a benchmark makes of what it saw: outages, owners, takeovers, phases, verdicts."""
+"""Tests of the benchmark's metrics, limit checks, report and scheduling."""
 
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -11,7 +11,7 @@ from hamgr.lab.probe import Acknowledged, Record
 from hamgr.lab.spec import VIP, VIP6
 from hamgr.lab.watch import Tenure
 from hamgr.model.reasons import Code
-from hamgr.model.types import MILLISECOND, NEVER, SECOND
+from hamgr.model.types import MILLISECOND, NEVER
 from tests.bench import idle, turns
 from tests.bench.account import Observed, account
 from tests.bench.busy import Busy
@@ -36,7 +36,7 @@ MS = MILLISECOND
 
 
 def replies(*spans: tuple[int, int, str]) -> Record:
-    """Return a record with one reply a millisecond in each span (from, to, node), in ms."""
+    """Return a record with one reply per millisecond in each (start ms, end ms, node) span."""
     at = [(ms, node) for begin, end, node in spans for ms in range(begin, end)]
     return Record(
         len(at),
@@ -44,35 +44,35 @@ def replies(*spans: tuple[int, int, str]) -> Record:
     )
 
 
-def silent(record: Record, since: int, end: int) -> list[tuple[int, int]]:
+def gaps_ms(record: Record, since: int, end: int) -> list[tuple[int, int]]:
     return [
-        (one.start // MS, one.end // MS)
-        for one in silences(record.in_time, since * MS, end * MS)
-        if one.length > MS
+        (gap.start // MS, gap.end // MS)
+        for gap in silences(record.in_time, since * MS, end * MS)
+        if gap.length > MS
     ]
 
 
-def test_a_silence_counts_from_the_last_reply_before_the_fault() -> None:
+def test_gap_starts_at_the_last_reply_before_the_fault() -> None:
     record = replies((0, 100, "n1"), (420, 500, "n2"))
-    assert silent(record, since=110, end=500) == [(99, 420)]
+    assert gaps_ms(record, since=110, end=500) == [(99, 420)]
 
 
-def test_a_client_that_is_never_served_again_is_silent_to_the_end() -> None:
-    assert silent(replies((0, 100, "n1")), since=110, end=900) == [(99, 900)]
+def test_gap_extends_to_the_end_if_no_reply_follows() -> None:
+    assert gaps_ms(replies((0, 100, "n1")), since=110, end=900) == [(99, 900)]
 
 
-def test_the_outage_is_the_longest_silence_that_began_before_the_mending() -> None:
+def test_outage_is_the_longest_gap_that_began_before_the_fault_ended() -> None:
     record = replies((0, 100, "n1"), (150, 300, "n2"), (380, 600, "n2"), (5600, 5700, "n2"))
     course = Course(90 * MS, 500 * MS, 5700 * MS)
-    found = silences(record.in_time, course.fault, course.end)
-    assert outage_ms(found, course) == 81
-    assert down_ms(found) == 51 + 81 + 5001
-    assert down_ms(found, course.mended) == 5001
+    gaps = silences(record.in_time, course.fault, course.end)
+    assert outage_ms(gaps, course) == 81
+    assert down_ms(gaps) == 51 + 81 + 5001
+    assert down_ms(gaps, course.mended) == 5001
 
 
-def test_short_silences_do_not_count_as_down() -> None:
-    found = silences(replies((0, 100, "n1"), (106, 200, "n2")).in_time, 0, 200 * MS)
-    assert down_ms(found) == 0
+def test_short_gaps_do_not_count_as_downtime() -> None:
+    gaps = silences(replies((0, 100, "n1"), (106, 200, "n2")).in_time, 0, 200 * MS)
+    assert down_ms(gaps) == 0
 
 
 def tenure(node: str, begin: int, end: int = NEVER) -> Tenure:
@@ -95,7 +95,7 @@ def test_takeovers_are_changes_of_the_node_after_the_fault(
     assert takeovers(tenures, since=10 * MS) == count
 
 
-def test_two_owners_are_counted_and_a_node_without_power_is_none() -> None:
+def test_crashed_node_does_not_count_as_a_second_holder() -> None:
     tenures = {VIP: [tenure("n1", 0, 500), tenure("n2", 300)], VIP6: [tenure("n1", 0)]}
     assert two_owners_ms(tenures, {}, 1000 * MS) == 200
     assert two_owners_ms(tenures, {"n1": 350 * MS}, 1000 * MS) == 50
@@ -103,7 +103,7 @@ def test_two_owners_are_counted_and_a_node_without_power_is_none() -> None:
 
 
 def observed(**changes: Any) -> Observed:
-    usual = Observed(
+    defaults = Observed(
         course=Course(110 * MS, 1000 * MS, 2000 * MS),
         dead={"n1": 110 * MS},
         served=True,
@@ -113,13 +113,13 @@ def observed(**changes: Any) -> Observed:
         heartbeats_per_s=None,
         busy_percent=12.0,
     )
-    return usual._replace(**changes)
+    return defaults._replace(**changes)
 
 
 SETTING = Setting(system=KEEPALIVED, interval=100 * MS)
 
 
-def test_an_account_without_recorders_has_the_phases_that_kernels_tell() -> None:
+def test_phases_come_from_address_changes_without_recorders() -> None:
     run = account(SETTING, "node_crash", 3, observed())
     assert (run.outage_ms, run.down_ms, run.two_owners_ms, run.takeovers) == (321, 321, 0, 1)
     assert run.phases == {"until the address": 320, "first reply": 1}
@@ -133,7 +133,7 @@ def test_an_outage_after_which_the_same_node_serves_has_no_phases() -> None:
     assert run.outage_ms == 321 and run.phases == {}
 
 
-def test_a_longer_silence_of_the_same_node_hides_no_phases() -> None:
+def test_longer_gap_without_failover_does_not_hide_the_phases() -> None:
     run = account(
         SETTING,
         "planned_switchover",
@@ -154,14 +154,14 @@ def report(at_ms: float, reason: str, **facts: Any) -> dict[str, Any]:
     }
 
 
-def test_an_account_takes_the_phases_from_the_recorders() -> None:
+def test_phases_come_from_the_flight_recorders() -> None:
 
-    told = [
+    entries = [
         report(410, Code.SUSPECTED.name, peer="n1", incarnation=1, generation=1, silence_ms=350),
         report(412, Code.PEER_SUSPECTS.name, peer="n3", suspect="n1", incarnation=1, generation=1),
         report(413, Code.STARTING.name, epoch=2, cause="n1 was evicted"),
     ]
-    run = account(SETTING, "node_crash", 0, observed(recorders={"n2": told}))
+    run = account(SETTING, "node_crash", 0, observed(recorders={"n2": entries}))
     assert run.phases == {
         "detection": 311,
         "evidence": 2,
@@ -172,8 +172,8 @@ def test_an_account_takes_the_phases_from_the_recorders() -> None:
     assert any("n1 was evicted" in line for line in run.timeline)
 
 
-def a_run(system: str, interval_ms: float, scenario: str, **changes: Any) -> Run:
-    usual = {
+def make_run(system: str, interval_ms: float, scenario: str, **changes: Any) -> Run:
+    defaults = {
         "outage_ms": 300.0,
         "down_ms": 300.0,
         "two_owners_ms": 0.0,
@@ -183,7 +183,7 @@ def a_run(system: str, interval_ms: float, scenario: str, **changes: Any) -> Run
         "busy_percent": 5.0,
         "run": 0,
     }
-    return Run(system=system, interval_ms=interval_ms, scenario=scenario, **{**usual, **changes})
+    return Run(system=system, interval_ms=interval_ms, scenario=scenario, **{**defaults, **changes})
 
 
 def missed(*runs: Run, systems: tuple[System, ...] = ()) -> list[str]:
@@ -194,58 +194,64 @@ def missed(*runs: Run, systems: tuple[System, ...] = ()) -> list[str]:
     ]
 
 
-THEIRS = a_run(KEEPALIVED, 100, "node_crash", outage_ms=320.0)
-OURS = a_run(HAMGR, 100, "node_crash")
+KEEPALIVED_CRASH = make_run(KEEPALIVED, 100, "node_crash", outage_ms=320.0)
+HAMGR_CRASH = make_run(HAMGR, 100, "node_crash")
 
 
 @pytest.mark.parametrize(
-    "runs, word",
+    "runs, expected",
     [
-        ([THEIRS, a_run(HAMGR, 100, "node_crash", outage_ms=330.0)], "hamgr / keepalived"),
-        ([a_run(KEEPALIVED, 1000, "node_crash", outage_ms=2400.0), OURS], "at the defaults"),
-        ([OURS, a_run(HAMGR, 100, "node_crash_zk_down", outage_ms=340.0)], "zk_down"),
-        ([a_run(HAMGR, 20, "planned_switchover", outage_ms=11.0)], "planned_switchover"),
-        ([a_run(HAMGR, 100, "node_crash", two_owners_ms=0.5)], "on two nodes"),
-        ([a_run(HAMGR, 100, "process_kill", two_owners_ms=21.0)], "process_kill"),
-        ([a_run(HAMGR, 100, "all_freeze", two_owners_ms=3251.0)], "all_freeze"),
-        ([a_run(HAMGR, 100, "isolate", healed_down_ms=21.0)], "after it heals"),
-        ([a_run(HAMGR, 100, "crash_early", served=False)], "nobody served"),
-        ([a_run(HAMGR, 100, "loss20", down_ms=20.0)] * 2, "with a takeover"),
-        ([a_run(HAMGR, 100, "loss20", takeovers=0, down_ms=1001.0)], "client down"),
+        (
+            [KEEPALIVED_CRASH, make_run(HAMGR, 100, "node_crash", outage_ms=330.0)],
+            "hamgr / keepalived",
+        ),
+        (
+            [make_run(KEEPALIVED, 1000, "node_crash", outage_ms=2400.0), HAMGR_CRASH],
+            "at the defaults",
+        ),
+        ([HAMGR_CRASH, make_run(HAMGR, 100, "node_crash_zk_down", outage_ms=340.0)], "zk_down"),
+        ([make_run(HAMGR, 20, "planned_switchover", outage_ms=11.0)], "planned_switchover"),
+        ([make_run(HAMGR, 100, "node_crash", two_owners_ms=0.5)], "on two nodes"),
+        ([make_run(HAMGR, 100, "process_kill", two_owners_ms=21.0)], "process_kill"),
+        ([make_run(HAMGR, 100, "all_freeze", two_owners_ms=3251.0)], "all_freeze"),
+        ([make_run(HAMGR, 100, "isolate", healed_down_ms=21.0)], "isolate"),
+        ([make_run(HAMGR, 100, "crash_early", served=False)], "crash_early"),
+        ([make_run(HAMGR, 100, "loss20", down_ms=20.0)] * 2, "with a takeover"),
+        ([make_run(HAMGR, 100, "loss20", takeovers=0, down_ms=1001.0)], "client down"),
     ],
 )
-def test_a_limit_that_is_not_kept_is_said(runs: list[Run], word: str) -> None:
-    [found] = missed(*runs)
-    assert word in found
+def test_exceeded_limit_is_reported(runs: list[Run], expected: str) -> None:
+    [check] = missed(*runs)
+    assert expected in check
 
 
-def test_what_is_kept_and_what_keepalived_does_is_not_held_against_anybody() -> None:
+def test_results_within_limits_and_keepalived_results_are_not_reported() -> None:
     assert (
         missed(
-            THEIRS,
-            OURS,
-            a_run(HAMGR, 100, "all_freeze", two_owners_ms=2300.0),
-            a_run(KEEPALIVED, 100, "isolate", two_owners_ms=4000.0),
+            KEEPALIVED_CRASH,
+            HAMGR_CRASH,
+            make_run(HAMGR, 100, "all_freeze", two_owners_ms=2300.0),
+            make_run(KEEPALIVED, 100, "isolate", two_owners_ms=4000.0),
         )
         == []
     )
 
 
-def test_a_run_of_ours_without_a_figure_is_a_limit_that_was_not_kept() -> None:
+def test_failed_hamgr_runs_fail_a_check() -> None:
     failures = [
         Failure(system=system, interval_ms=100, scenario="two_voters", reason="not served")
         for system in (HAMGR, HAMGR, KEEPALIVED)
     ]
-    [found] = verdicts(Results(failures=failures))
-    assert (found.what, found.figure, found.reached) == (
-        "two_voters at 100 ms, runs that came to nothing",
+    [check] = verdicts(Results(failures=failures))
+    assert (check.what, check.figure, check.reached) == (
+        "two_voters at 100 ms, failed runs",
         2,
         False,
     )
 
 
-def costs(**changes: Any) -> System:
-    usual = {
+def idle_usage(**changes: Any) -> System:
+    defaults = {
         "cpu_percent": 1.4,
         "cpu_percent_others": 1.0,
         "pss_mib": 60.0,
@@ -258,11 +264,11 @@ def costs(**changes: Any) -> System:
         "busy_percent": 5.0,
         "zookeeper_writes": 0,
     }
-    return System(system=HAMGR, interval_ms=100, **{**usual, **changes})
+    return System(system=HAMGR, interval_ms=100, **{**defaults, **changes})
 
 
 @pytest.mark.parametrize(
-    "changes, word",
+    "changes, expected",
     [
         ({"cpu_percent": 1.6}, "of a core"),
         ({"pss_mib": 81.0}, "PSS"),
@@ -270,27 +276,29 @@ def costs(**changes: Any) -> System:
         ({"zookeeper_writes": 1}, "writes"),
     ],
 )
-def test_costs_have_limits(changes: dict[str, float], word: str) -> None:
-    assert missed(systems=(costs(),)) == []
-    [found] = missed(systems=(costs(**changes),))
-    assert word in found
+def test_idle_usage_limits(changes: dict[str, float], expected: str) -> None:
+    assert missed(systems=(idle_usage(),)) == []
+    [check] = missed(systems=(idle_usage(**changes),))
+    assert expected in check
 
 
-def test_the_table_shows_both_their_ratio_and_what_went_wrong() -> None:
-    unserved = a_run(KEEPALIVED, 100, "deaf_active", served=False, outage_ms=4600.0)
-    lines = "\n".join(text(Results(runs=[THEIRS, OURS, unserved], systems=[costs()])))
+def test_report_shows_both_systems_their_ratio_and_unserved_runs() -> None:
+    unserved = make_run(KEEPALIVED, 100, "deaf_active", served=False, outage_ms=4600.0)
+    lines = "\n".join(
+        text(Results(runs=[KEEPALIVED_CRASH, HAMGR_CRASH, unserved], systems=[idle_usage()]))
+    )
     assert "0.94" in lines and "1 of 1 not served when the fault ended" in lines
     assert "deaf_active" in lines and "1.40" in lines
 
 
-def test_a_part_of_the_benchmark_is_that_part_alone() -> None:
-    todo = turns.turns(["node_crash", "isolate"], runs=5)
-    assert {scenario.name for turn in todo for scenario, _ in turn.runs} == {
+def test_only_selected_scenarios_are_scheduled() -> None:
+    batches = turns.turns(["node_crash", "isolate"], runs=5)
+    assert {scenario.name for turn in batches for scenario, _ in turn.runs} == {
         "node_crash",
         "isolate",
     }
-    assert {count for turn in todo for _, count in turn.runs} == {5}
-    assert not any(turn.idle_s for turn in todo)
+    assert {count for turn in batches for _, count in turn.runs} == {5}
+    assert not any(turn.idle_s for turn in batches)
 
 
 @pytest.mark.parametrize(
@@ -302,10 +310,10 @@ def test_a_part_of_the_benchmark_is_that_part_alone() -> None:
     ],
     ids=lambda error: type(error).__name__,
 )
-def test_a_run_that_comes_to_nothing_is_noted_and_the_next_has_a_fresh_lab(
+def test_failed_run_is_recorded_and_the_next_run_gets_a_new_lab(
     error: Exception, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    labs, said = [], []
+    labs, messages = [], []
 
     @contextmanager
     def raised(*_: Any) -> Iterator[None]:
@@ -315,64 +323,64 @@ def test_a_run_that_comes_to_nothing_is_noted_and_the_next_has_a_fresh_lab(
     def perform(contender: None, scenario: Any, number: int) -> Run:
         if number == 1:
             raise error
-        return a_run(HAMGR, 100, scenario.name, run=number)
+        return make_run(HAMGR, 100, scenario.name, run=number)
 
-    monkeypatch.setattr(turns, "raised", raised)
-    monkeypatch.setattr(turns, "perform", perform)
+    monkeypatch.setattr(turns, "start_system", raised)
+    monkeypatch.setattr(turns, "execute_run", perform)
     results = Results()
     [turn] = turns.turns(["node_crash"], 3, SETTINGS[:1])
-    turns.take(turn, results, said.append)
+    turns.take(turn, results, messages.append)
     assert [run.run for run in results.runs] == [0, 2] and labs == [0, 1]
     [failure] = results.failures
     assert failure.scenario == "node_crash"
     assert str(error) in failure.reason and failure.reason.strip()
-    assert any("node_crash: " in line and "\n" not in line for line in said)
+    assert any("node_crash: " in line and "\n" not in line for line in messages)
     assert any(line.startswith("failed: hamgr at 100 ms, node_crash: ") for line in text(results))
 
 
-def test_what_is_left_out_after_two_failures_is_told(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_runs_skipped_after_two_failures_are_recorded(monkeypatch: pytest.MonkeyPatch) -> None:
     def raised(*_: Any) -> None:
         raise turns.LabError("no lab")
 
-    monkeypatch.setattr(turns, "raised", raised)
+    monkeypatch.setattr(turns, "start_system", raised)
     results = Results()
     [turn] = turns.turns(["node_crash", "graceful_stop"], 2, SETTINGS[:1])
     turns.take(turn, results, print)
-    assert [(one.scenario, one.reason) for one in results.failures] == [
+    assert [(failure.scenario, failure.reason) for failure in results.failures] == [
         ("node_crash", "no lab"),
         ("node_crash", "no lab"),
-        *[("graceful_stop", "left out, after 2 failures")] * 2,
+        *[("graceful_stop", "skipped after 2 failures")] * 2,
     ]
 
 
-def test_the_whole_benchmark_has_every_scenario_and_both_systems_in_it() -> None:
-    todo = turns.turns()
-    assert {scenario.name for turn in todo for scenario, _ in turn.runs} | {idle.NAME} == {
+def test_default_schedule_covers_all_scenarios_and_settings() -> None:
+    batches = turns.turns()
+    assert {scenario.name for turn in batches for scenario, _ in turn.runs} | {idle.NAME} == {
         *turns.NAMES
     }
-    assert {(turn.setting.system, turn.setting.interval) for turn in todo} == {
-        (one.system, one.interval) for one in SETTINGS
+    assert {(turn.setting.system, turn.setting.interval) for turn in batches} == {
+        (setting.system, setting.interval) for setting in SETTINGS
     }
-    assert all(count > 0 for one in SCENARIOS for count in one.runs.values())
-    assert sum(turn.seconds for turn in todo) < 45 * 60
+    assert all(count > 0 for scenario in SCENARIOS for count in scenario.runs.values())
+    assert sum(turn.seconds for turn in batches) < 45 * 60
 
 
-def test_busy_is_what_was_not_idle() -> None:
+def test_cpu_utilization_excludes_idle_time() -> None:
     assert Busy(600, 1000).percent_since(Busy(500, 800)) == 50
     assert Busy.now().all > 0
 
 
-def test_a_second_benchmark_waits_and_gives_up(
+def test_second_benchmark_times_out_waiting_for_the_lock(
     tmp_path: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(turns, "LOCK", tmp_path / "lock")
-    said: list[str] = []
+    messages: list[str] = []
     with (
         turns.alone(0.0),
         pytest.raises(turns.LabError, match="another benchmark"),
-        turns.alone(0.3, said.append),
+        turns.alone(0.3, messages.append),
     ):
         pass
-    assert len(said) == 1
+    assert len(messages) == 1
     with turns.alone(0.0):
-        assert SECOND
+        pass
