@@ -89,7 +89,7 @@ def _service(directory: Path) -> str:
     return (
         f'[[group.{GROUP}.service]]\nname = "{SERVICE}"\n'
         f"promote = {command}\ndemote = {command}\n"
-        f'promote_timeout = "10s"\ndemote_timeout = "2s"\nrestarts = 1\nwindow = "5s"\n'
+        f'promote_timeout = "10s"\ndemote_timeout = "2s"\nmax_restarts = 1\nrestart_window = "5s"\n'
         f'monitor = {{ command = {command}, interval = "500ms" }}\n'
     )
 

@@ -1,5 +1,7 @@
-"""What operators ask for, over the control socket: it takes a millisecond, where a command of
-theirs first has to start a Python. The words are the same."""
+"""Send operator requests directly to an agent's control socket.
+
+A request takes about a millisecond, whereas a CLI command must first start a Python interpreter.
+"""
 
 from threading import Thread
 from typing import Any
@@ -7,37 +9,39 @@ from typing import Any
 from hamgr.client.operations import new_request_id
 from hamgr.lab import control
 from hamgr.lab.lab import Lab
-from tests.integration.lab.services import wait
+from tests.integration.lab.services import DOWN_REASONS, wait
 
 
 def send_request(lab: Lab, node: str, request: dict[str, Any]) -> dict[str, Any]:
-    """Return what a node's agent answers; nothing when it does not."""
+    """Return the reply of a node's agent, or an empty dict if it does not respond."""
     return control.ask(lab.nodes[node].run_dir, request)
 
 
 def explanation(lab: Lab, node: str, group: str, about: str = "") -> str:
-    """Return what `hamgr explain` prints on a node, or `hamgr why-not` about another one."""
-    answer = send_request(lab, node, {"do": "explain", "group": group, "node": about})
-    return "\n".join(answer["explanation"]["lines"]) if answer else ""
+    """Return the text of `hamgr explain` on a node, or of `hamgr why-not` if `about` is set."""
+    reply = send_request(lab, node, {"do": "explain", "group": group, "node": about})
+    return "\n".join(reply["explanation"]["lines"]) if reply else ""
 
 
 def wait_for_explanation(lab: Lab, node: str, group: str, text: str) -> None:
-    """Wait until these words are in what a node explains of a group."""
+    """Wait until a node's explanation of a group contains the text."""
     wait(lambda: text in explanation(lab, node, group), lambda: explanation(lab, node, group))
 
 
-def wait_until_excluded(lab: Lab, node: str, group: str, silent: str) -> None:
-    """Wait until a node explains why another one cannot have a group: nobody hears it."""
+def wait_until_excluded(lab: Lab, node: str, group: str, down_node: str) -> None:
+    """Wait until a node excludes `down_node` from a group because it is unreachable or dead."""
 
-    def reached() -> bool:
-        said = explanation(lab, node, group, silent).partition("\n")[0]
-        return f" on {silent}: " in said and ("not heard" in said or "fell silent" in said)
+    def is_excluded() -> bool:
+        headline = explanation(lab, node, group, down_node).partition("\n")[0]
+        return f" on {down_node}: " in headline and any(
+            reason in headline for reason in DOWN_REASONS
+        )
 
-    wait(reached, lambda: explanation(lab, node, group, silent))
+    wait(is_excluded, lambda: explanation(lab, node, group, down_node))
 
 
 def request_switchover(lab: Lab, group: str, target: str) -> None:
-    """Ask for a switchover, and do not wait for its end."""
+    """Request a switchover without waiting for it to finish."""
     request = {"id": new_request_id(), "kind": "switchover", "group": group, "node": target}
     Thread(
         target=send_request,
@@ -46,8 +50,8 @@ def request_switchover(lab: Lab, group: str, target: str) -> None:
 
 
 def set_attribute(lab: Lab, node: str, name: str, value: str | None) -> None:
-    """Set an attribute of a node, as `hamgr attribute` does; None: delete it."""
-    answer = send_request(
+    """Set a node attribute as `hamgr attribute` does. A value of None deletes it."""
+    reply = send_request(
         lab, node, {"do": "attributes", "node": node, "name": name, "value": value}
     )
-    assert "attributes" in answer, answer
+    assert "attributes" in reply, reply

@@ -1,4 +1,4 @@
-"""A cluster that is ready for the next fault, a client of it, and the eye on its kernels."""
+"""Start a lab for a test, and observe it with a writing client and a watcher of its VIPs."""
 
 import json
 import os
@@ -19,20 +19,26 @@ from tests.integration.lab.leftovers import leftovers
 
 WAIT_S = 15.0
 MAX_JITTER_MS = 150.0
-"""What a busy machine makes a client wait at times. Nothing that waits for a lease, which takes 280
-ms, to run out is as short."""
+"""The longest pause that a busy machine causes for a client. Waiting for a lease to expire (280 ms)
+always takes longer.
+"""
 MAX_FAILOVER_MS = 2000.0
-"""A failover takes 350 ms to notice and no more than some to act. One that waits for a claim or the
-lifetime of an address in the kernel, 2 s each, or for a session of ZooKeeper, takes longer."""
+"""Upper limit for a failover. Detection takes 350 ms and the takeover a few more. A failover
+exceeds this limit if it waits for a ZooKeeper lease (2 s), the kernel's address lifetime (2 s) or a
+ZooKeeper session.
+"""
 RELEASED = "{} released"
 EVICTED = "the holder {} was evicted"
-"""Why another one takes over, in the words of its recorder: the owner's own, or despite it."""
+"""How the logged cause of a takeover begins. The placeholder is the previous holder."""
 
 
 @contextmanager
-def running_lab(purpose: str, **how: Any) -> Iterator[Lab]:
-    """Raise a lab under a name of its own; whatever the test did, it leaves nothing behind."""
-    spec = LabSpec(name=f"t{purpose}{os.getpid()}", **how)
+def running_lab(purpose: str, **options: Any) -> Iterator[Lab]:
+    """Run a lab with a unique name, and assert afterwards that it left nothing on the machine.
+
+    The keyword arguments are fields of `LabSpec`.
+    """
+    spec = LabSpec(name=f"t{purpose}{os.getpid()}", **options)
     try:
         with Lab.raised(spec) as lab:
             yield lab
@@ -41,13 +47,13 @@ def running_lab(purpose: str, **how: Any) -> Iterator[Lab]:
 
 
 class Harness(NamedTuple):
-    """A settled cluster, a client that writes, and the eye on the kernels."""
+    """A settled cluster, a client that writes continuously, and a watcher of the VIPs."""
 
     lab: Lab
     client: Probe
     watcher: Watch
     group: str = GROUP
-    """The one whose VIP the client writes to."""
+    """The group whose VIP the client writes to."""
 
     @property
     def plan(self) -> dict[str, Any]:
@@ -57,21 +63,23 @@ class Harness(NamedTuple):
         group: dict[str, Any] = newest["groups"][self.group]
         return group
 
-    def wait_moved_from(self, than: str) -> str:
-        """Wait until another node serves; return it, once it alone has both addresses."""
-        target = self.client.wait_served(WAIT_S, other_than=[than])
+    def wait_moved_from(self, excluded: str) -> str:
+        """Wait until another node serves the client and alone has all VIPs. Return that node."""
+        target = self.client.wait_served(WAIT_S, other_than=[excluded])
         for vip in self.lab.spec.vips_of(self.group):
             self.watcher.wait_owners(vip, [target], WAIT_S)
         return target
 
-    def logged(self, since: Instant, *reasons: Code) -> list[Told]:
-        """Return what agents that answer have reported, for these reasons, in the last seconds."""
+    def logged(self, since: Instant, *codes: Code) -> list[Told]:
+        """Return the log entries with these codes after `since`, from all agents that respond."""
         return [
-            one for one in reports(self.lab.recorders()) if one.at > since and one.reason in reasons
+            entry
+            for entry in reports(self.lab.recorders())
+            if entry.at > since and entry.reason in codes
         ]
 
     def tenures(self, node: str = "") -> list[Tenure]:
-        """Return who had which of the group's addresses, and when."""
+        """Return the periods in which the group's VIPs were on `node`, or on any node."""
         vips = self.lab.spec.vips_of(self.group)
         return [
             tenure
@@ -81,23 +89,23 @@ class Harness(NamedTuple):
         ]
 
     def shared(self) -> int:
-        """Return for how many nanoseconds an address was on two nodes."""
+        """Return the longest total time that a VIP was on two nodes, in nanoseconds."""
         now = time.monotonic_ns()
         return max(watch.shared(self.watcher.tenures(vip), now) for vip in self.lab.spec.vips)
 
     def keep_writing(self, seconds: float) -> None:
-        """Let the client write for a while: that nothing happens can only be waited for."""
+        """Let the client write for this long, to give an unwanted event time to happen."""
         for _ in self.client.follow(seconds):
             pass
 
     def finish(self) -> Record:
-        """End the client; what it had acknowledged stands in a ledger."""
+        """Stop the client and return the record of its writes."""
         return self.client.finish()
 
 
 @contextmanager
 def settled_harness(lab: Lab) -> Iterator[Harness]:
-    """Have a scene on a settled cluster."""
+    """Wait until the cluster has settled, then yield a harness whose client is being served."""
     lab.wait_settled()
     with lab.watch() as watcher, lab.probe() as client:
         client.wait_served(WAIT_S)
@@ -106,7 +114,7 @@ def settled_harness(lab: Lab) -> Iterator[Harness]:
 
 @contextmanager
 def healing_harness(lab: Lab) -> Iterator[Harness]:
-    """Have a scene on a settled cluster that is used again: everything is healed afterwards."""
+    """Like `settled_harness`, but heal all faults afterwards so that the lab can be reused."""
     try:
         with settled_harness(lab) as harness:
             yield harness
@@ -114,39 +122,40 @@ def healing_harness(lab: Lab) -> Iterator[Harness]:
         lab.heal()
 
 
-def run_operation(harness: Harness, node: str, *words: str) -> dict[str, Any]:
-    done = harness.lab.hamgr(node, *words, "--yes", "--json")
-    answer: dict[str, Any] = json.loads(done.stdout)
-    assert done.returncode == 0 and answer["state"] == "done", done.stdout + done.stderr
+def run_operation(harness: Harness, node: str, *args: str) -> dict[str, Any]:
+    """Run an operator command on a node, assert that it succeeds, and return its JSON output."""
+    result = harness.lab.hamgr(node, *args, "--yes", "--json")
+    answer: dict[str, Any] = json.loads(result.stdout)
+    assert result.returncode == 0 and answer["state"] == "done", result.stdout + result.stderr
     return answer
 
 
-def other_node(harness: Harness, *than: str) -> str:
-    return next(name for name in harness.lab.nodes if name not in than)
+def other_node(harness: Harness, *excluded: str) -> str:
+    return next(name for name in harness.lab.nodes if name not in excluded)
 
 
 def assert_took_over(
-    harness: Harness, target: str, owner: str, since: Instant, reason: str
+    harness: Harness, target: str, holder: str, since: Instant, reason: str
 ) -> None:
-    """Assert that a node started once, and on this evidence about the owner."""
+    """Assert that `target` started the group exactly once, for the reason RELEASED or EVICTED."""
     (start,) = [
-        one
-        for one in harness.logged(since, Code.STARTING)
-        if (one.node, one.group) == (target, harness.group)
+        entry
+        for entry in harness.logged(since, Code.STARTING)
+        if (entry.node, entry.group) == (target, harness.group)
     ]
-    assert start.facts["cause"].startswith(reason.format(owner))
+    assert start.facts["cause"].startswith(reason.format(holder))
     if reason == RELEASED:
-        accusers = [
-            one.node
-            for one in harness.logged(since, Code.SUSPECTED)
-            if one.facts["peer"] == owner and one.at < start.at
+        suspecting_nodes = [
+            entry.node
+            for entry in harness.logged(since, Code.SUSPECTED)
+            if entry.facts["peer"] == holder and entry.at < start.at
         ]
-        assert accusers == [], "that took over when the owner was silent, not at its word"
+        assert suspecting_nodes == [], "the takeover followed a suspicion instead of a release"
 
 
-def assert_uninterrupted(harness: Harness, owner: str, since: Instant = 0) -> None:
-    """Assert that the owner has had its addresses all the time; ends the client."""
-    assert [(one.node, one.end) for one in harness.tenures()] == [(owner, NEVER)] * 2
-    seen = harness.finish()
-    assert seen.nodes == [owner]
-    assert seen.outage(since).ms < MAX_JITTER_MS
+def assert_uninterrupted(harness: Harness, holder: str, since: Instant = 0) -> None:
+    """Stop the client, and assert that the holder kept its VIPs and served without an outage."""
+    assert [(tenure.node, tenure.end) for tenure in harness.tenures()] == [(holder, NEVER)] * 2
+    record = harness.finish()
+    assert record.nodes == [holder]
+    assert record.outage(since).ms < MAX_JITTER_MS

@@ -1,4 +1,4 @@
-"""What of a lab is on this machine: counted before and after, so that nothing is left behind."""
+"""Find the resources that a lab has on this machine, to verify that it cleans up."""
 
 import os
 from collections.abc import Iterator
@@ -11,16 +11,16 @@ from hamgr.lab.spec import Owner, directory
 
 
 def leftovers(name: str) -> dict[str, list[str]]:
-    """Return namespaces, mounts, processes, control groups and files of one lab."""
-    words = (f"hamgrlab-{name}-", f"/hamgr-lab/{name}/")
+    """Return a lab's namespaces, mounts, processes, cgroups and files. Empty kinds are omitted."""
+    patterns = (f"hamgrlab-{name}-", f"/hamgr-lab/{name}/")
     mounts = Path("/proc/self/mountinfo").read_text().splitlines()
     found = {
         "namespaces": [path.name for path in NETNS.glob(f"hamgrlab-{name}-*")],
-        "mounts": [line for line in mounts if any(word in line for word in words)],
+        "mounts": [line for line in mounts if any(pattern in line for pattern in patterns)],
         "processes": [
             str(process)
             for process in Path("/proc").glob("[0-9]*")
-            if any(word in text for text in process_strings(process) for word in words)
+            if any(pattern in text for text in process_strings(process) for pattern in patterns)
         ],
         "groups": [
             str(tree / LABS / name)
@@ -30,25 +30,25 @@ def leftovers(name: str) -> dict[str, list[str]]:
         "files": [str(path) for path in [directory(name)] if path.exists()]
         + [str(path) for path in Path("/run/systemd/nspawn").glob(f"*/hamgrlab-{name}-*")],
     }
-    return {kind: things for kind, things in found.items() if things}
+    return {kind: items for kind, items in found.items() if items}
 
 
 def process_strings(process: Path) -> Iterator[str]:
-    """Yield what gives a process away: its command line and open files. A zombie has neither.
+    """Yield the command line and the open files of a process. A zombie has neither.
 
-    The command line of a dead-man's switch names no lab, but its log is in the lab's directory.
+    The deadman's command line does not name the lab, but its log file is in the lab's directory.
     """
     try:
         yield (process / "cmdline").read_text(errors="replace").replace("\0", " ")
         for link in (process / "fd").iterdir():
             yield os.readlink(link)
-    except (FileNotFoundError, ProcessLookupError):  # it has ended meanwhile
+    except (FileNotFoundError, ProcessLookupError):  # The process has exited.
         return
-    except PermissionError:  # not even root may look into it: no lab has such processes
+    except PermissionError:  # Root can inspect every process of a lab, so this is not one.
         return
 
 
 def lab_processes(name: str) -> list[Owner]:
-    """Return every process of a lab, so that it can be told later whether it still runs."""
+    """Return the running processes of a lab, so that a test can check later that they ended."""
     found = [Owner.of(pid) for pid in Cgroup.of_lab(name).pids()]
     return [process for process in found if process.alive]

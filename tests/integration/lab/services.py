@@ -1,8 +1,8 @@
-"""A lab with groups of our own: five ordered services of three drivers, and a balancer beside.
+"""Configuration and helpers for labs that run services.
 
-Each node has state files of its own, so what runs where can be seen without asking an agent; the
-hooks of all nodes record themselves on one clock, and the flight recorders tell the actions of
-every driver on the same one.
+The standard setup is a group of five ordered services that use three drivers, and a load balancer
+that runs as a clone. Each node has its own state files, so a test can see where a service runs
+without asking an agent. Hook logs and flight recorders of all nodes share one monotonic clock.
 """
 
 import json
@@ -20,7 +20,7 @@ from tests.integration.lab.harness import Harness
 LONG_WAIT_S = 30.0
 APP_SERVICES = ("disk", "data", "queue", "cache", "work")
 REPLICAS = ("data", "queue")
-"""Promotable: they are started on every node."""
+"""The promotable services, which run on every node."""
 LIMITS = 'max_restarts = 1\nrestart_window = "10s"\nstart_timeout = "2s"\npromote_timeout = "2s"\n'
 DOWN_LIMITS = 'demote_timeout = "2s"\nstop_timeout = "2s"\n'
 MONITOR = 'monitor = { command = "{hook}", interval = "300ms" }\n'
@@ -28,29 +28,31 @@ START = 'start = "{hook}"\nstop = "{hook}"\n'
 PROMOTE = 'promotable = true\npromote = "{hook}"\ndemote = "{hook}"\n'
 
 
-def group_toml(name: str, nodes: str, more: str = "") -> str:
-    """Return a group's own table: its nodes as a line of words."""
-    return f"[group.{name}]\nnodes = {json.dumps(nodes.split())}\n{more}"
+def group_toml(name: str, nodes: str, extra: str = "") -> str:
+    """Return the TOML table of a group. `nodes` is a space-separated list."""
+    return f"[group.{name}]\nnodes = {json.dumps(nodes.split())}\n{extra}"
 
 
-def hook_toml(group_toml: str, name: str, more: str = "", monitor: str = MONITOR) -> str:
-    """Return a service whose actions record themselves."""
-    return f'[[group.{group_toml}.service]]\nname = "{name}"\n{START}{more}{monitor}{LIMITS}{DOWN_LIMITS}'
-
-
-def ocf_toml(group_toml: str, name: str, agent: str, more: str = "") -> str:
-    """Return a service of a resource agent, whose state is in a file of the node's own."""
+def hook_toml(group: str, name: str, extra: str = "", monitor: str = MONITOR) -> str:
+    """Return the TOML table of a hook service that logs each of its actions."""
     return (
-        f'[[group.{group_toml}.service]]\nname = "{name}"\ndriver = "ocf"\nagent = "{agent}"\n'
-        f'parameters = {{ state = "{{here}}/{name}.state" }}\n'
-        f'{more}monitor = {{ interval = "500ms" }}\n{LIMITS.replace("2s", "10s")}'
+        f'[[group.{group}.service]]\nname = "{name}"\n{START}{extra}{monitor}{LIMITS}{DOWN_LIMITS}'
     )
 
 
-def unit_toml(group_toml: str, name: str) -> str:
-    """Return a service that is a unit, of the same name."""
+def ocf_toml(group: str, name: str, agent: str, extra: str = "") -> str:
+    """Return the TOML table of an OCF service with a separate state file on each node."""
     return (
-        f'[[group.{group_toml}.service]]\nname = "{name}"\ndriver = "systemd"\n'
+        f'[[group.{group}.service]]\nname = "{name}"\ndriver = "ocf"\nagent = "{agent}"\n'
+        f'parameters = {{ state = "{{here}}/{name}.state" }}\n'
+        f'{extra}monitor = {{ interval = "500ms" }}\n{LIMITS.replace("2s", "10s")}'
+    )
+
+
+def unit_toml(group: str, name: str) -> str:
+    """Return the TOML table of a service for the systemd unit of the same name."""
+    return (
+        f'[[group.{group}.service]]\nname = "{name}"\ndriver = "systemd"\n'
         f'unit = "{name}.service"\nmax_restarts = 1\nrestart_window = "10s"\n'
         'start_timeout = "2s"\nstop_timeout = "2s"\n'
     )
@@ -64,27 +66,27 @@ APP = (
     + unit_toml("app", "cache")
     + ocf_toml("app", "work", "ocf:pacemaker:Dummy")
 )
-"""hook, ocf, hook, systemd, ocf; the second and the third are promotable."""
+"""A group with the services in APP_SERVICES."""
 
 BALANCER = (
     group_toml("lb", "n1 n2 n3", 'mode = "clone"\n')
     + hook_toml("lb", "door", monitor=MONITOR.replace("300ms", "2s"))
     + unit_toml("lb", "proxy")
 )
-"""On every node, whatever befalls the other group."""
+"""A clone group that failures of the group "app" must not affect."""
 
 FAILS, HANGS = "fails", "hangs"
-_NOTE = "read up rest </proc/uptime; echo {} $$up >>{{here}}/cache.log"
+_LOG_UPTIME = "read up rest </proc/uptime; echo {} $$up >>{{here}}/cache.log"
 UNITS = {
     "cache.service": f"""[Unit]
 StartLimitIntervalSec=0
 [Service]
-ExecStartPre=/bin/sh -c '{_NOTE.format("begin")}; touch {{here}}/cache.state'
+ExecStartPre=/bin/sh -c '{_LOG_UPTIME.format("begin")}; touch {{here}}/cache.state'
 ExecStartPre=/bin/sh -c 'while test -e {{here}}/start-{HANGS}; do sleep 0.02; done'
 ExecStartPre=/usr/bin/test ! -e {{here}}/start-{FAILS}
 ExecStart=/bin/sleep infinity
 ExecStop=/bin/sh -c 'while test -e {{here}}/stop-{HANGS}; do sleep 0.02; done'
-ExecStopPost=/bin/sh -c 'rm -f {{here}}/cache.state; {_NOTE.format("end")}'
+ExecStopPost=/bin/sh -c 'rm -f {{here}}/cache.state; {_LOG_UPTIME.format("end")}'
 TimeoutSec=infinity
 """,
     "proxy.service": """[Service]
@@ -93,12 +95,13 @@ ExecStart=/bin/sleep infinity
 ExecStopPost=/bin/rm -f {here}/proxy.state
 """,
 }
-"""The first goes as the files of its node say, and notes when anything of it began and ended, on
-the one clock of all nodes; the second tells which start of it is running."""
+"""Unit files. cache.service fails or hangs when `break_unit` has created a control file, and logs
+the uptime at which it starts and stops. proxy.service records its invocation ID.
+"""
 
 
 class ServiceAction(NamedTuple):
-    """One action of one service, as an agent's flight recorder has it."""
+    """A service action taken from an agent's flight recorder."""
 
     at: Instant
     node: str
@@ -106,22 +109,22 @@ class ServiceAction(NamedTuple):
     action: str
 
 
-def service_actions(lab: Lab, since: Instant, group_toml: str = "app") -> list[ServiceAction]:
-    """Return what agents that answer have had done, monitors and probes aside, in order."""
+def service_actions(lab: Lab, since: Instant, group: str = "app") -> list[ServiceAction]:
+    """Return the actions of all responding agents in time order, without monitors and probes."""
     return sorted(
         ServiceAction(entry["at"], node, fields["service"], fields["action"])
         for node, entries in lab.recorders().items()
         for entry in entries
         for name, fields in entry["effects"]
         if name == "RunService"
-        and fields["group"] == group_toml
+        and fields["group"] == group
         and entry["at"] > since
         and fields["action"] not in ("monitor", "probe")
     )
 
 
 def service_changes(lab: Lab, node: str, service: str, since: Instant) -> list[str]:
-    """Return what an agent was told of a service that nobody had asked about."""
+    """Return the state changes that a driver reported unasked, each as "state: reason"."""
     return [
         f"{entry['fields']['found']}: {entry['fields']['reason']}"
         for entry in lab.nodes[node].recorder()
@@ -131,17 +134,17 @@ def service_changes(lab: Lab, node: str, service: str, since: Instant) -> list[s
     ]
 
 
-def actions_on(lab: Lab, node: str, since: Instant, group_toml: str = "app") -> list[str]:
-    """Return the actions of a node in order, as "start disk"."""
+def actions_on(lab: Lab, node: str, since: Instant, group: str = "app") -> list[str]:
+    """Return a node's service actions in order, such as "start disk"."""
     return [
         f"{act.action} {act.service}"
-        for act in service_actions(lab, since, group_toml)
+        for act in service_actions(lab, since, group)
         if act.node == node
     ]
 
 
 def hook_runs(lab: Lab, service: str, action: str, since: Instant, node: str = "") -> list[HookRun]:
-    """Return the runs of a hook."""
+    """Return the runs of a hook that began after `since`, on `node` or on any node."""
     return [
         run
         for run in lab.hook_runs()
@@ -154,139 +157,150 @@ def hook_runs(lab: Lab, service: str, action: str, since: Instant, node: str = "
 def finished_hook_runs(
     lab: Lab, service: str, action: str, since: Instant, node: str = ""
 ) -> list[HookRun]:
-    """Return those that have ended by themselves."""
+    """Return the runs of a hook that have exited without being killed."""
     return [run for run in hook_runs(lab, service, action, since, node) if run.end < NEVER]
 
 
 def wait(
-    reached: Callable[[], Any], what: Callable[[], object], within_s: float = LONG_WAIT_S
+    condition: Callable[[], Any],
+    describe: Callable[[], object] = lambda: "timed out",
+    within_s: float = LONG_WAIT_S,
 ) -> None:
-    """Return once it is so."""
+    """Poll until `condition` is true. On timeout, fail with the message from `describe`."""
     end = time.monotonic() + within_s
-    while not reached():
-        assert time.monotonic() < end, what()
+    while not condition():
+        assert time.monotonic() < end, describe()
         time.sleep(0.02)
 
 
 def node_dir(lab: Lab, node: str) -> Path:
-    """Return the directory that a node has for itself."""
+    """Return the node's private directory, which is `{here}` in the configuration."""
     return lab.nodes[node].own_dir
 
 
-def has_state_file(lab: Lab, node: str, service: str, group_toml: str = "app") -> bool:
-    """Tell whether a service has its state file on a node: whatever any agent thinks."""
+def has_state_file(lab: Lab, node: str, service: str, group: str = "app") -> bool:
+    """Return whether the service's state file exists on the node."""
     return any(
-        (node_dir(lab, node) / name).exists()
-        for name in (f"{group_toml}-{service}", f"{service}.state")
+        (node_dir(lab, node) / name).exists() for name in (f"{group}-{service}", f"{service}.state")
     )
 
 
-def group_status(lab: Lab, node: str, group_toml: str) -> dict[str, Any]:
-    """Return what an agent shows of a group on its own node; nothing if it does not answer."""
+def group_status(lab: Lab, node: str, group: str) -> dict[str, Any]:
+    """Return an agent's local status of a group, or an empty dict if it does not respond."""
     status = lab.nodes[node].status()
     groups = status["snapshot"]["groups"] if status and status["snapshot"] else ()
-    return next((one for one in groups if one["name"] == group_toml), {})
+    return next((group for group in groups if group["name"] == group), {})
 
 
-def break_unit(lab: Lab, node: str, action: str, how: str) -> None:
-    """Have the unit of the group fail, or hang, on a node."""
-    (node_dir(lab, node) / f"{action}-{how}").touch()
+def break_unit(lab: Lab, node: str, action: str, fault: str) -> None:
+    """Make the start or stop of cache.service fail (FAILS) or hang (HANGS) on a node."""
+    (node_dir(lab, node) / f"{action}-{fault}").touch()
 
 
 def clear_service_faults(lab: Lab) -> None:
-    """Let hooks and units go well again."""
+    """Remove all faults that were injected into hooks and units."""
     lab.mend_hooks()
     for node in lab.nodes:
-        for name in (f"{action}-{how}" for action in ("start", "stop") for how in (FAILS, HANGS)):
+        for name in (
+            f"{action}-{fault}" for action in ("start", "stop") for fault in (FAILS, HANGS)
+        ):
             (node_dir(lab, node) / name).unlink(missing_ok=True)
 
 
 def unit_overlaps(lab: Lab) -> list[str]:
-    """Return who began to start the unit of the group before another one's had ended."""
+    """Describe each start of cache.service that began before it had stopped on another node."""
     notes = [
-        (float(at), what, node)
+        (float(at), event, node)
         for node in lab.nodes
-        for what, at in map(str.split, _notes(node_dir(lab, node) / "cache.log"))
+        for event, at in map(str.split, _log_lines(node_dir(lab, node) / "cache.log"))
     ]
-    up, found = "", []
-    # What ends and begins in the same hundredth of a second did so in this order.
-    for _, what, node in sorted(notes, key=lambda note: (note[0], note[1] == "begin")):
-        if what == "begin":
-            found += [f"{node} beside {up}"] if up not in ("", node) else []
-            up = node
-        elif node == up:
-            up = ""
-    return found
+    active_node, result = "", []
+    # The uptime has a resolution of 10 ms. Within one tick, sort an end before a begin.
+    for _, event, node in sorted(notes, key=lambda note: (note[0], note[1] == "begin")):
+        if event == "begin":
+            result += (
+                [f"{node} started while running on {active_node}"]
+                if active_node not in ("", node)
+                else []
+            )
+            active_node = node
+        elif node == active_node:
+            active_node = ""
+    return result
 
 
-def _notes(log: Path) -> list[str]:
+def _log_lines(log: Path) -> list[str]:
     return log.read_text().splitlines() if log.exists() else []
 
 
 def balancer_instances(lab: Lab) -> dict[str, tuple[str, str]]:
-    """Return, for each node, which start of the balancer's services is running there."""
-    found = {}
+    """Return a value per node that changes when a service of the load balancer restarts there.
+
+    The value has an element for each service, which is empty if that service is not running.
+    """
+    result = {}
     for node in lab.nodes:
-        begun = [
+        starts = [
             run.begin
             for run in lab.hook_runs()
             if (run.node, run.service) == (node, "door") and run.action != "monitor"
         ]
-        kept = node_dir(lab, node) / "proxy.state"
-        found[node] = (
-            kept.read_text() if kept.exists() else "",
-            f"{len(begun)} actions" if has_state_file(lab, node, "door", "lb") else "",
+        state_file = node_dir(lab, node) / "proxy.state"
+        result[node] = (
+            state_file.read_text() if state_file.exists() else "",
+            f"{len(starts)} actions" if has_state_file(lab, node, "door", "lb") else "",
         )
-    return found
+    return result
 
 
-def service_states(lab: Lab, node: str, group_toml: str = "app") -> dict[str, str]:
+def service_states(lab: Lab, node: str, group: str = "app") -> dict[str, str]:
     """Return the state of each service of a group on a node."""
     return {
-        one["name"]: one["state"] for one in group_status(lab, node, group_toml).get("services", ())
+        service["name"]: service["state"]
+        for service in group_status(lab, node, group).get("services", ())
     }
 
 
-def cli_output(lab: Lab, node: str, *words: str) -> str:
-    """Return what a command of operators prints on a node."""
-    done = lab.hamgr(node, *words)
-    return done.stdout + done.stderr
+def cli_output(lab: Lab, node: str, *args: str) -> str:
+    """Run hamgr on a node and return its standard output and standard error."""
+    result = lab.hamgr(node, *args)
+    return result.stdout + result.stderr
 
 
-def wait_for_output(lab: Lab, node: str, text: str, *words: str, or_else: str = "") -> str:
-    """Return what a command prints, once these words are in it, or those others."""
-    told = [""]
+def wait_for_output(lab: Lab, node: str, text: str, *args: str, or_else: str = "") -> str:
+    """Repeat a hamgr command until its output contains `text` or `or_else`. Return the output."""
+    output = [""]
 
-    def reached() -> bool:
-        told[0] = cli_output(lab, node, *words)
-        return text in told[0] or (bool(or_else) and or_else in told[0])
+    def condition() -> bool:
+        output[0] = cli_output(lab, node, *args)
+        return text in output[0] or (bool(or_else) and or_else in output[0])
 
-    wait(reached, lambda: f"{text!r} is not in\n{told[0]}")
-    return told[0]
+    wait(condition, lambda: f"{text!r} is not in\n{output[0]}")
+    return output[0]
 
 
 DOWN_REASONS = ("unreachable", "declared dead")
-"""Why a group is not placed on a node that is down: before, and after, the plan says so."""
+"""Why a node that is down is excluded, before and after the plan declares it dead."""
 STAYS = "it is already running there and failback is disabled"
-"""Why a group stays on a node that is up."""
+"""Why a group stays on a healthy holder."""
 
 
-def why_not(lab: Lab, asked: str, group_toml: str, node: str) -> str:
-    """Return the reason that a node gives why a group is not placed on another one."""
-    first, *_ = cli_output(lab, asked, "why-not", group_toml, node).splitlines()
-    before, found, reason = first.partition(f"{group_toml} is not placed on {node}: ")
-    assert found and not before, first
+def why_not(lab: Lab, host: str, group: str, node: str) -> str:
+    """Run `hamgr why-not` on `host` and return the reason why the group is not on `node`."""
+    first, *_ = cli_output(lab, host, "why-not", group, node).splitlines()
+    before, result, reason = first.partition(f"{group} is not placed on {node}: ")
+    assert result and not before, first
     return reason
 
 
 def restart_killed_agent(lab: Lab, node: str) -> Instant:
-    """Start an agent that was killed, as systemd does: when nothing that it started is left.
+    """Restart a killed agent after all its child processes have exited, as systemd does.
 
-    Return since when nothing is.
+    Return the time at which no process was left.
     """
     wait(
         lambda: not lab.nodes[node].cgroup.below(AGENT).populated,
-        lambda: f"{node}: the switch, or a hook, outlives the agent",
+        lambda: f"{node}: the deadman or a hook is still running",
     )
     at = time.monotonic_ns()
     lab.start_agent(node)
@@ -302,18 +316,19 @@ def ran_exclusively(
     crashed: tuple[str, ...] = (),
     killed: Instant = NEVER,
 ) -> bool:
-    """Tell whether each node began only after the one before it had undone that, or had died.
+    """Return whether each node began `action` only after the previous node had finished `undo`.
 
-    Or after its beginning had been killed, which undoes a hook as well.
+    No `undo` is required from a node in `crashed`, or if the previous node's hook was killed.
+    `killed` is the time by which killed hooks were gone.
     """
-    begun = hook_runs(harness.lab, service, action, since)
+    starts = hook_runs(harness.lab, service, action, since)
     return all(
         any(
-            run.ok and one.begin < run.end <= two.begin
-            for run in hook_runs(harness.lab, service, undo, since, one.node)
+            run.ok and earlier.begin < run.end <= later.begin
+            for run in hook_runs(harness.lab, service, undo, since, earlier.node)
         )
-        or one.node in crashed
-        or (one.end == NEVER and killed <= two.begin)
-        for one, two in zip(begun, begun[1:], strict=False)
-        if one.node != two.node
+        or earlier.node in crashed
+        or (earlier.end == NEVER and killed <= later.begin)
+        for earlier, later in zip(starts, starts[1:], strict=False)
+        if earlier.node != later.node
     )

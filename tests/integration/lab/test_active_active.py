@@ -1,10 +1,9 @@
-"""Two groups, active on two of three nodes, and each the other's heir: what that is good for.
+"""Test two groups that run on different nodes, each with the other's holder as its successor.
 
-ZooKeeper is on three more nodes, which outlive them. app is on n1, and its one service waits as a
-replica on the others; app2 is on n2.
+The cluster has three nodes, and ZooKeeper runs on three more. The group app runs on n1 and has a
+promotable service. The group app2 runs on n2.
 """
 
-import os
 import time
 from collections.abc import Iterator
 from itertools import groupby, permutations
@@ -30,10 +29,8 @@ from tests.integration.lab.services import (
     wait,
 )
 
-pytestmark = [pytest.mark.lab, pytest.mark.skipif(os.geteuid() != 0, reason="needs root")]
-
 NODES = ("n1", "n2", "n3")
-HOME = {"app": "n1", "app2": "n2"}
+PREFERRED = {"app": "n1", "app2": "n2"}
 GROUPS = (
     "".join(
         (
@@ -47,38 +44,40 @@ GROUPS = (
     .replace('_timeout = "2s"', '_timeout = "30s"')
 )
 SAMPLE = ("n1", "n2")
-"""What continuous integration has time for: both groups move."""
+"""The crash order that CI runs. It moves both groups."""
 
 
 class Pair(NamedTuple):
-    """Both groups, each with a client of its own."""
+    """A harness with its own client for each group."""
 
     lab: Lab
     groups: dict[str, Harness]
 
-    def heirs(self) -> dict[str, str]:
-        """Return the heir of each group; empty while it has none that has power."""
-        found = {
+    def successors(self) -> dict[str, str]:
+        """Return each group's successor, or an empty string if it has none that is powered on."""
+        result = {
             name: (harness.plan["successor"] or {"node": ""})["node"]
             for name, harness in self.groups.items()
         }
         return {
             name: "" if successor in self.lab.faults.off else successor
-            for name, successor in found.items()
+            for name, successor in result.items()
         }
 
-    def way(self, name: str, since: Instant) -> list[str]:
-        """Return the nodes that have had a group's address since then, in order."""
-        found = sorted(
-            (one.begin, one.node) for one in self.groups[name].tenures() if one.end > since
+    def holders(self, name: str, since: Instant) -> list[str]:
+        """Return the nodes that have had the group's VIP after `since`, in order."""
+        result = sorted(
+            (tenure.begin, tenure.node)
+            for tenure in self.groups[name].tenures()
+            if tenure.end > since
         )
-        return [node for node, _ in groupby(node for _, node in found)]
+        return [node for node, _ in groupby(node for _, node in result)]
 
 
 @pytest.fixture(scope="module")
 def cluster() -> Iterator[Pair]:
     with (
-        running_lab("heirs", own=GROUPS, nodes=6, bystanders=3) as lab,
+        running_lab("active", own=GROUPS, nodes=6, bystanders=3) as lab,
         settled_harness(lab) as app,
         lab.probe("10.77.1.101") as client,
     ):
@@ -87,12 +86,12 @@ def cluster() -> Iterator[Pair]:
 
 @pytest.fixture
 def pair(cluster: Pair) -> Iterator[Pair]:
-    """Both groups at home."""
+    """The cluster with each group on its preferred node."""
     for name, harness in cluster.groups.items():
-        if harness.client.served_by != HOME[name]:
-            request_switchover(cluster.lab, name, HOME[name])
-        harness.client.wait_served(WAIT_S, by=[HOME[name]])
-    wait(lambda: cluster.heirs() == {"app": "n2", "app2": "n1"}, cluster.heirs)
+        if harness.client.served_by != PREFERRED[name]:
+            request_switchover(cluster.lab, name, PREFERRED[name])
+        harness.client.wait_served(WAIT_S, by=[PREFERRED[name]])
+    wait(lambda: cluster.successors() == {"app": "n2", "app2": "n1"}, cluster.successors)
     cluster.lab.wait_settled()
     yield cluster
     cluster.lab.heal()
@@ -101,27 +100,25 @@ def pair(cluster: Pair) -> Iterator[Pair]:
 @pytest.mark.parametrize(
     "first, second",
     [
-        pytest.param(*two, marks=[] if two == SAMPLE else pytest.mark.slow)
-        for two in permutations(NODES, 2)
+        pytest.param(*order, marks=pytest.mark.sample if order == SAMPLE else [])
+        for order in permutations(NODES, 2)
     ],
 )
-def test_both_survive_the_crash_of_any_node_and_then_of_another(
-    pair: Pair, first: str, second: str
-) -> None:
+def test_both_groups_survive_two_successive_crashes(pair: Pair, first: str, second: str) -> None:
     lab, since = pair.lab, time.monotonic_ns()
-    ways = {name: [node] for name, node in HOME.items()}
+    expected_holders = {name: [node] for name, node in PREFERRED.items()}
     for crashed in (first, second):
-        wait(lambda: all(pair.heirs().values()), pair.heirs)
-        for name, successor in pair.heirs().items():
-            ways[name] += [successor] if ways[name][-1] == crashed else []
+        wait(lambda: all(pair.successors().values()), pair.successors)
+        for name, successor in pair.successors().items():
+            expected_holders[name] += [successor] if expected_holders[name][-1] == crashed else []
         lab.crash(crashed)
         for name, harness in pair.groups.items():
-            harness.client.wait_served(WAIT_S, by=ways[name][-1:])
-            wait_until_excluded(lab, ways[name][-1], name, crashed)
+            harness.client.wait_served(WAIT_S, by=expected_holders[name][-1:])
+            wait_until_excluded(lab, expected_holders[name][-1], name, crashed)
     [last] = set(NODES) - {first, second}
     for name, harness in pair.groups.items():
-        assert pair.way(name, since) == ways[name], "nothing else moves"
-        assert ways[name][-1] == last and harness.shared() == 0
+        assert pair.holders(name, since) == expected_holders[name], "unexpected move"
+        assert expected_holders[name][-1] == last and harness.shared() == 0
         wait_for_explanation(lab, last, name, f"{name} stays on {last}: ")
     assert ran_exclusively(
         pair.groups["app"], "pg", since, "promote", "demote", crashed=(first, second)
@@ -129,8 +126,8 @@ def test_both_survive_the_crash_of_any_node_and_then_of_another(
     assert ran_exclusively(pair.groups["app"], "web", since, crashed=(first, second))
 
 
-def took(lab: Lab, node: str, action: str, since: Instant) -> Duration:
-    """Return how long an action of app took for its agent: the start of a command counts."""
+def action_duration(lab: Lab, node: str, action: str, since: Instant) -> Duration:
+    """Return the duration of an action of app as the agent saw it, including process startup."""
     entries = [entry for entry in lab.nodes[node].recorder() if entry["at"] > since]
     [(run, begin)] = [
         (fields["run"], entry["at"])
@@ -146,19 +143,21 @@ def took(lab: Lab, node: str, action: str, since: Instant) -> Duration:
     return int(end - begin)
 
 
-def test_a_switchover_is_as_short_as_the_promotion_of_what_waits_as_a_replica(pair: Pair) -> None:
+@pytest.mark.sample
+def test_switchover_takes_only_demote_and_promote_time(pair: Pair) -> None:
     lab, app, since = pair.lab, pair.groups["app"], time.monotonic_ns()
     lab.hook("n2", "promote", HANG, "pg")
     request_switchover(lab, "app", "n2")
     wait(lambda: hook_runs(lab, "pg", "promote", since, "n2"), lambda: lab.hook_runs()[-9:])
-    app.keep_writing(1)  # so long does this promotion take
+    app.keep_writing(1)  # The promotion hangs for this long.
     lab.mend_hooks()
     app.client.wait_served(WAIT_S, by=["n2"])
     demote, promote = (
-        took(lab, node, action, since) for node, action in (("n1", "demote"), ("n2", "promote"))
+        action_duration(lab, node, action, since)
+        for node, action in (("n1", "demote"), ("n2", "promote"))
     )
-    [old] = [one for one in app.tenures("n1") if one.end > since]
-    [new] = [one for one in app.tenures("n2") if one.begin > since]
+    [old] = [tenure for tenure in app.tenures("n1") if tenure.end > since]
+    [new] = [tenure for tenure in app.tenures("n2") if tenure.begin > since]
     assert promote > SECOND
     assert promote < new.begin - old.end < demote + 1.25 * promote
     assert hook_runs(lab, "pg", "start", since) == [] == hook_runs(lab, "pg", "stop", since)

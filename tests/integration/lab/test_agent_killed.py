@@ -1,8 +1,8 @@
-"""An agent killed in the middle of each step of five ordered services of three drivers.
+"""Kill an agent during each of the ten steps of a switchover of five ordered services.
 
-Ten steps, five up and five down, in one cluster that goes on through all of them. A step of a
-switchover is held, and the agent that takes it dies. The next one has to know where it was, also
-when a resource agent has started or promoted something, and nobody was told.
+Each test stalls one start or stop step and kills the agent that runs it. The restarted agent must
+find the actual state of the services, even if a resource agent completed an action whose result was
+never recorded. All tests share one cluster.
 """
 
 import os
@@ -50,18 +50,17 @@ from tests.integration.lab.test_services import (
     wait_active_on,
     wait_for_successor,
 )
-from tests.integration.systemd.systemd_node import skip_unless_it_runs
-
-pytestmark = [pytest.mark.lab, pytest.mark.skipif(os.geteuid() != 0, reason="needs root")]
 
 AGENTS = {"data": "Stateful", "work": "Dummy"}
-"""Both write each call to their `envfile`: a pipe that nobody reads holds them."""
+"""The resource agent of each OCF service. Both write every call to their `envfile`, so a FIFO
+without a reader blocks them.
+"""
 SAMPLE = ("promote data", "start work", "stop cache")
-"""What continuous integration has time for."""
+"""The steps that CI runs."""
 
 
 def gated(text: str) -> str:
-    """Give resource agents a gate, and no call beside that of a step; no timeout ends anything."""
+    """Add an `envfile` to the resource agents, disable notifications and raise the timeouts."""
     for name in AGENTS:
         text = text.replace(f'/{name}.state"', f'/{name}.state", envfile = "{{here}}/{name}.gate"')
     text = text.replace('Stateful"\n', 'Stateful"\nnotify = false\n')
@@ -70,7 +69,6 @@ def gated(text: str) -> str:
 
 @pytest.fixture(scope="module")
 def cluster() -> Iterator[Harness]:
-    skip_unless_it_runs()
     with (
         running_lab("killed", own=gated(APP), systemd=True, units=UNITS) as lab,
         settled_harness(lab) as harness,
@@ -81,12 +79,12 @@ def cluster() -> Iterator[Harness]:
 @pytest.fixture
 def harness(cluster: Harness) -> Iterator[Harness]:
     yield cluster
-    release(cluster.lab)
+    unstall(cluster.lab)
     cluster.lab.heal()
 
 
-def hold(lab: Lab, node: str, action: str, service: str) -> None:
-    """Have an action of a node not come to its end."""
+def stall(lab: Lab, node: str, action: str, service: str) -> None:
+    """Make a service action hang on a node."""
     gate = node_dir(lab, node) / f"{service}.gate"
     if service in AGENTS:
         gate.unlink(missing_ok=True)
@@ -97,8 +95,8 @@ def hold(lab: Lab, node: str, action: str, service: str) -> None:
         lab.hook(node, action, HANG, service)
 
 
-def act_unheard(lab: Lab, node: str, service: str) -> None:
-    """Let a held resource agent do its work while hamgr's own stands still, and hears nothing."""
+def finish_unobserved(lab: Lab, node: str, service: str) -> None:
+    """Freeze the hamgr agent and let the blocked resource agent finish its action."""
     lab.freeze(node)
     reader = os.open(node_dir(lab, node) / f"{service}.gate", os.O_RDONLY | os.O_NONBLOCK)
     try:
@@ -107,27 +105,29 @@ def act_unheard(lab: Lab, node: str, service: str) -> None:
         os.close(reader)
 
 
-def release(lab: Lab) -> None:
+def unstall(lab: Lab) -> None:
     clear_service_faults(lab)
     for node in lab.nodes:
         for name in AGENTS:
             (node_dir(lab, node) / f"{name}.gate").unlink(missing_ok=True)
 
 
-def is_held(lab: Lab, node: str, action: str, service: str, since: int) -> bool:
-    """Tell whether the action is under way: asked for, and its process there."""
+def is_stalled(lab: Lab, node: str, action: str, service: str, since: int) -> bool:
+    """Return whether the agent has requested the action and its process is running."""
     if actions_on(lab, node, since)[-1:] != [f"{action} {service}"]:
         return False
     if service not in AGENTS:
         return service == "cache" or bool(hook_runs(lab, service, action, since, node))
     processes = (Path("/proc") / str(pid) for pid in lab.nodes[node].cgroup.below(AGENT).pids())
     return any(
-        f"/{AGENTS[service]} {action}" in text for one in processes for text in process_strings(one)
+        f"/{AGENTS[service]} {action}" in text
+        for process in processes
+        for text in process_strings(process)
     )
 
 
 def is_active(lab: Lab, node: str, service: str) -> bool:
-    """Tell whether a service is on a node as only one may be, by its own state file."""
+    """Return whether the state file shows the service as started, or as promoted for "data"."""
     if service != "data":
         return has_state_file(lab, node, service)
     state = node_dir(lab, node) / "data.state"
@@ -135,55 +135,56 @@ def is_active(lab: Lab, node: str, service: str) -> bool:
 
 
 @contextmanager
-def never_twice(lab: Lab) -> Iterator[None]:
-    """Look all the time where services are active: none may be on two nodes at once."""
-    over, twice = Event(), set[str]()
+def assert_exclusive(lab: Lab) -> Iterator[None]:
+    """Poll the state files in a thread, and assert that no service is active on two nodes."""
+    finished, violations = Event(), set[str]()
 
-    def look() -> None:
-        while not over.wait(0.002):
+    def poll() -> None:
+        while not finished.wait(0.002):
             for service in ("disk", "data", "cache", "work"):
                 nodes = [node for node in lab.nodes if is_active(lab, node, service)]
                 if len(nodes) > 1 and all(is_active(lab, node, service) for node in nodes):
-                    twice.add(f"{service} on {nodes}")
+                    violations.add(f"{service} on {nodes}")
 
-    looking = Thread(target=look)
-    looking.start()
+    poller = Thread(target=poll)
+    poller.start()
     try:
         yield
     finally:
-        over.set()
-        looking.join()
-    assert not twice
+        finished.set()
+        poller.join()
+    assert not violations
 
 
 @pytest.mark.parametrize(
     "step",
-    [pytest.param(step, marks=[] if step in SAMPLE else pytest.mark.slow) for step in (*UP, *DOWN)],
+    [
+        pytest.param(step, marks=pytest.mark.sample if step in SAMPLE else [])
+        for step in (*UP, *DOWN)
+    ],
 )
-def test_the_next_agent_knows_where_the_one_was_that_was_killed_in_this_step(
-    harness: Harness, step: str
-) -> None:
+def test_restarted_agent_recovers_from_kill_during_step(harness: Harness, step: str) -> None:
     lab, (action, service) = harness.lab, step.split()
-    owner, successor, since = (
+    holder, successor, since = (
         harness.client.served_by,
         wait_for_successor(harness),
         time.monotonic_ns(),
     )
-    victim = successor if step in UP else owner
+    victim = successor if step in UP else holder
     other = other_node(harness, victim)
-    with never_twice(lab):
-        hold(lab, victim, action, service)
+    with assert_exclusive(lab):
+        stall(lab, victim, action, service)
         request_switchover(lab, "app", successor)
         wait(
-            lambda: is_held(lab, victim, action, service, since),
+            lambda: is_stalled(lab, victim, action, service, since),
             lambda: actions_on(lab, victim, since),
         )
         if step in UP and service in AGENTS:
-            act_unheard(lab, victim, service)
+            finish_unobserved(lab, victim, service)
         lab.kill_agent(victim)
         wait_until_excluded(lab, other, "app", victim)
-        release(lab)
-        gone = restart_killed_agent(lab, victim)
+        unstall(lab)
+        killed_at = restart_killed_agent(lab, victim)
         wait(lambda: group_status(lab, victim, "app"), lambda: lab.nodes[victim].tail(AGENT))
         assert running(harness, victim) <= set(REPLICAS) and not is_active(lab, victim, "data")
         final = harness.client.wait_served(LONG_WAIT_S)
@@ -192,6 +193,6 @@ def test_the_next_agent_knows_where_the_one_was_that_was_killed_in_this_step(
     wait_for_explanation(lab, other, "app", f"app stays on {final}: ")
     killed = [run for run in hook_runs(lab, service, action, since, victim) if run.end == NEVER]
     assert len(killed) == (service in ("disk", "queue"))
-    assert ran_exclusively(harness, "disk", since, killed=gone)
-    assert ran_exclusively(harness, "queue", since, "promote", "demote", killed=gone)
+    assert ran_exclusively(harness, "disk", since, killed=killed_at)
+    assert ran_exclusively(harness, "queue", since, "promote", "demote", killed=killed_at)
     assert unit_overlaps(lab) == [] and harness.shared() == 0

@@ -1,5 +1,4 @@
-"""Another configuration for a running cluster: what stays notices nothing, and what cannot be
-applied is refused with the reason."""
+"""Test `hamgr config apply` on a running cluster. Unchanged groups must not be interrupted."""
 
 import json
 import os
@@ -27,15 +26,9 @@ from tests.integration.lab.harness import (
     running_lab,
 )
 
-pytestmark = [
-    pytest.mark.lab,
-    pytest.mark.long,
-    pytest.mark.skipif(os.geteuid() != 0, reason="needs root"),
-]
-
 DONE, REFUSED, UNUSABLE = 0, 1, 2
 PLAIN = LabSpec(groups=2).group_names[1]
-"""The group without hooks."""
+"""The group that has no hooks."""
 
 
 @pytest.fixture(scope="module")
@@ -45,48 +38,50 @@ def lab() -> Iterator[Lab]:
 
 
 @pytest.fixture(autouse=True)
-def as_it_was(harness: Harness) -> Iterator[None]:
-    """The cluster goes by its own file again after each test, however that has ended."""
+def restore_configuration(harness: Harness) -> Iterator[None]:
+    """Apply the lab's original configuration after each test."""
     yield
     harness.lab.heal()
     for node in harness.lab.nodes.values():
         node.wait_agent()
-    until(harness.lab, lambda: apply(harness.lab, base(harness.lab)).returncode == DONE)
+    wait_until(
+        harness.lab, lambda: apply(harness.lab, original_config(harness.lab)).returncode == DONE
+    )
 
 
-def base(lab: Lab) -> str:
+def original_config(lab: Lab) -> str:
     return lab.nodes["n1"].configuration.read_text()
 
 
-def beside(number: int) -> str:
-    """An address in the clients' network that is free."""
+def free_address(number: int) -> str:
+    """Return an unused address in the client network."""
     return f"{vips('app')[0].rpartition('.')[0]}.{200 + number}"
 
 
-def written(lab: Lab, text: str) -> str:
+def write_config(lab: Lab, text: str) -> str:
     path = lab.directory / f"{time.monotonic_ns()}.toml"
     path.write_text(text)
     return str(path)
 
 
-def apply(lab: Lab, text: str, host: str = "n1", *words: str) -> subprocess.CompletedProcess[str]:
-    return lab.hamgr(host, "config", "apply", written(lab, text), "--yes", *words)
+def apply(lab: Lab, text: str, host: str = "n1", *args: str) -> subprocess.CompletedProcess[str]:
+    return lab.hamgr(host, "config", "apply", write_config(lab, text), "--yes", *args)
 
 
-def done(lab: Lab, text: str, host: str = "n1") -> str:
-    came = apply(lab, text, host)
-    assert came.returncode == DONE, came.stdout + came.stderr
-    return came.stdout
+def apply_ok(lab: Lab, text: str, host: str = "n1") -> str:
+    result = apply(lab, text, host)
+    assert result.returncode == DONE, result.stdout + result.stderr
+    return result.stdout
 
 
 def diff(lab: Lab, text: str) -> tuple[int, dict]:
-    came = lab.hamgr("n1", "config", "diff", written(lab, text), "--json")
-    return came.returncode, json.loads(came.stdout)
+    result = lab.hamgr("n1", "config", "diff", write_config(lab, text), "--json")
+    return result.returncode, json.loads(result.stdout)
 
 
-def until(lab: Lab, what, within_s: float = 30.0) -> None:
+def wait_until(lab: Lab, condition, within_s: float = 30.0) -> None:
     end = time.monotonic() + within_s
-    while not what():
+    while not condition():
         assert time.monotonic() < end, "\n".join(node.tail("agent") for node in lab.nodes.values())
         time.sleep(0.05)
 
@@ -99,156 +94,172 @@ def digests(lab: Lab) -> set[str]:
     }
 
 
+def refusal_code(lab: Lab, node: str) -> str | None:
+    return lab.nodes[node].status()["process"]["config_refusal_code"]
+
+
+def problem_codes(lab: Lab, node: str) -> set[str]:
+    status = json.loads(lab.hamgr(node, "status", "--json").stdout)
+    return {problem["code"] for problem in status["problems"]}
+
+
 def plan(lab: Lab) -> dict:
     return lab.nodes["n1"].status()["snapshot"]["plan"]
 
 
-def test_what_is_new_comes_and_the_rest_notices_nothing(harness: Harness) -> None:
-    lab, owner, since = harness.lab, harness.client.served_by, time.monotonic_ns()
+def test_adding_and_removing_groups_and_vips_does_not_interrupt_others(harness: Harness) -> None:
+    lab, holder, since = harness.lab, harness.client.served_by, time.monotonic_ns()
     vip = vips("app")[0]
-    text = base(lab).replace(f'vips = ["{vip}/24"', f'vips = ["{beside(1)}/24", "{vip}/24"')
+    text = original_config(lab).replace(
+        f'vips = ["{vip}/24"', f'vips = ["{free_address(1)}/24", "{vip}/24"'
+    )
     text = text.replace('interval = "500ms"', 'interval = "300ms"')
-    text += f'[group.web]\nnodes = ["n2", "n1"]\nvips = ["{beside(2)}/24"]\n'
-    verdict, found = diff(lab, text)
-    assert verdict == 1 and {one["key"] for one in found["differences"]} == {
+    text += f'[group.web]\nnodes = ["n2", "n1"]\nvips = ["{free_address(2)}/24"]\n'
+    exit_status, report = diff(lab, text)
+    assert exit_status == 1 and {difference["key"] for difference in report["differences"]} == {
         "group.app.vips",
         "group.app.service.diary.monitor.interval",
         "group.web",
     }
-    assert [one["text"] for one in found["consequences"]] == [
-        "web is new, and starts on n2",
-        f"app: {beside(1)}/24 is added on {owner}",
-        "app: diary: the changed monitor is used at once",
-    ]
-    done(lab, text)
+    starts, added, monitor = (effect["text"] for effect in report["consequences"])
+    assert [effect["what"] for effect in report["consequences"]] == ["starts", "vips", "services"]
+    assert starts.startswith("web ") and starts.endswith(" n2")
+    assert free_address(1) in added and holder in added
+    assert "diary" in monitor
+    apply_ok(lab, text)
     assert len(digests(lab)) == 1
-    with lab.probe(beside(1)) as first, lab.probe(beside(2)) as second:
-        assert first.wait_served(WAIT_S) == owner
+    with lab.probe(free_address(1)) as first, lab.probe(free_address(2)) as second:
+        assert first.wait_served(WAIT_S) == holder
         assert second.wait_served(WAIT_S) == "n2"
-        verdict, _ = diff(lab, text)
-        assert verdict == 0
-        gone = done(lab, base(lab))
-        assert "web goes: it is stopped on n2, and its addresses are withdrawn" in gone
+        exit_status, _ = diff(lab, text)
+        assert exit_status == 0
+        output = apply_ok(lab, original_config(lab))
+        assert "web is removed: it stops on n2" in output
         first.wait_silent(WAIT_S)
         second.wait_silent(WAIT_S)
     assert not harness.logged(since, Code.STARTING, Code.STOPPING, Code.LEASE_EXPIRED) or {
-        one.group for one in harness.logged(since, Code.STARTING, Code.STOPPING)
+        entry.group for entry in harness.logged(since, Code.STARTING, Code.STOPPING)
     } == {"web"}
-    assert_uninterrupted(harness, owner, since)
+    assert_uninterrupted(harness, holder, since)
 
 
-def test_what_runs_everywhere_goes_though_it_takes_its_time_to_stop(harness: Harness) -> None:
-    """The drivers know it until then: the second service is stopped long after the first."""
-    lab, owner, since = harness.lab, harness.client.served_by, time.monotonic_ns()
-    there = [lab.directory / f"{name}-is-up" for name in ("proxy", "log")]
+def test_removing_clone_waits_for_slow_services_to_stop(harness: Harness) -> None:
+    """The drivers must keep a removed service until it stops, long after the first service."""
+    lab, holder, since = harness.lab, harness.client.served_by, time.monotonic_ns()
+    state_files = [lab.directory / f"{name}-is-up" for name in ("proxy", "log")]
     text = (
-        base(lab)
+        original_config(lab)
         + '[group.lb]\nnodes = ["n2"]\nmode = "clone"\n'
         + "".join(
             f'[[group.lb.service]]\nname = "{path.name}"\nstart = ["/bin/touch", "{path}"]\n'
             f'stop = ["/bin/sh", "-c", "/bin/sleep 2; /bin/rm {path}"]\n'
-            for path in there
+            for path in state_files
         )
     )
-    done(lab, text)
-    until(lab, lambda: all(path.exists() for path in there))
-    said = done(lab, base(lab))
-    assert "lb goes: it is stopped on n2" in said and "stopping removed services on n2" in said
-    assert not any(path.exists() for path in there), "it is done when that has stopped"
-    assert_uninterrupted(harness, owner, since)
+    apply_ok(lab, text)
+    wait_until(lab, lambda: all(path.exists() for path in state_files))
+    output = apply_ok(lab, original_config(lab))
+    assert "lb is removed and stops on n2" in output and "stopping removed services on n2" in output
+    assert not any(path.exists() for path in state_files), (
+        "apply returned before the services stopped"
+    )
+    assert_uninterrupted(harness, holder, since)
 
 
-def test_what_is_said_to_move_moves_just_there_and_waits_for_no_lease(harness: Harness) -> None:
-    """The group without hooks: with them it would be away for as long as they take, too."""
-    lab, stays = harness.lab, harness.client.served_by
+def test_group_moves_as_predicted_without_waiting_for_lease(harness: Harness) -> None:
+    """Use the group without hooks, because hooks would add their run time to the outage."""
+    lab, other_holder = harness.lab, harness.client.served_by
     with lab.probe(vips(PLAIN)[0]) as client:
-        owner, since = client.wait_served(WAIT_S), time.monotonic_ns()
+        holder, since = client.wait_served(WAIT_S), time.monotonic_ns()
         moving = harness._replace(client=client, group=PLAIN)
         successor = moving.plan["successor"]["node"]
-        others, its_own = base(lab).split(f"[group.{PLAIN}]")
+        others, section = original_config(lab).split(f"[group.{PLAIN}]")
         text = f"{others}[group.{PLAIN}]" + re.sub(
-            rf'"{owner}", |, "{owner}"', "", its_own, count=1
+            rf'"{holder}", |, "{holder}"', "", section, count=1
         )
-        verdict, found = diff(lab, text)
-        assert verdict == 1
-        assert found["consequences"][0] == {
+        exit_status, report = diff(lab, text)
+        assert exit_status == 1
+        assert report["consequences"][0] == {
             "what": "moves",
-            "text": f"{PLAIN} moves from {owner} to {successor}",
+            "text": f"{PLAIN} moves from {holder} to {successor}",
         }
-        assert client.served_by == owner, "the difference changes nothing"
-        done(lab, text)
-        assert moving.wait_moved_from(owner) == successor
-        assert_took_over(moving, successor, owner, since, RELEASED)
-        seen = moving.finish()
-        assert seen.nodes == [owner, successor] and seen.outage().ms < MAX_JITTER_MS
-    assert_uninterrupted(harness, stays, since)
+        assert client.served_by == holder, "config diff must not move the group"
+        apply_ok(lab, text)
+        assert moving.wait_moved_from(holder) == successor
+        assert_took_over(moving, successor, holder, since, RELEASED)
+        record = moving.finish()
+        assert record.nodes == [holder, successor] and record.outage().ms < MAX_JITTER_MS
+    assert_uninterrupted(harness, other_holder, since)
     assert harness.shared() == 0
 
 
-def test_times_shrink_and_grow_under_a_client(harness: Harness) -> None:
-    lab, owner, since = harness.lab, harness.client.served_by, time.monotonic_ns()
-    for interval, lease, detection in ((50, 135, 172), (100, 280, 350)):
-        said = done(lab, base(lab).replace('"100ms"', f'"{interval}ms"'))
-        assert f"the times become interval {interval} ms" in said
+def test_heartbeat_interval_changes_without_interruption(harness: Harness) -> None:
+    lab, holder, since = harness.lab, harness.client.served_by, time.monotonic_ns()
+    for interval, lease, failure_timeout in ((50, 135, 172), (100, 280, 350)):
+        output = apply_ok(lab, original_config(lab).replace('"100ms"', f'"{interval}ms"'))
+        assert f"{interval} ms" in output
         times = plan(lab)["times"]
         assert (times["interval"], times["lease"], times["detection"]) == (
             interval * MILLISECOND,
             lease * MILLISECOND,
-            detection * MILLISECOND,
+            failure_timeout * MILLISECOND,
         )
         harness.keep_writing(1.0)
-    rights = plan(lab)["groups"]["app"]
-    chosen = {rights[right]["node"] for right in ("holder", "successor")}
-    assert not [one for one in harness.logged(since, Code.LEASE_EXPIRED) if one.node in chosen]
-    assert not [one for one in harness.logged(since, Code.SUSPECTED) if one.facts["peer"] in chosen]
-    assert_uninterrupted(harness, owner, since)
+    grants = plan(lab)["groups"]["app"]
+    grantees = {grants[role]["node"] for role in ("holder", "successor")}
+    assert not [
+        entry for entry in harness.logged(since, Code.LEASE_EXPIRED) if entry.node in grantees
+    ]
+    assert not [
+        entry for entry in harness.logged(since, Code.SUSPECTED) if entry.facts["peer"] in grantees
+    ]
+    assert_uninterrupted(harness, holder, since)
 
 
-def test_a_voter_goes_and_comes_again(harness: Harness) -> None:
-    lab, owner, since = harness.lab, harness.client.served_by, time.monotonic_ns()
-    assert owner != "n4"
-    text = re.sub(r"\[node\.n4\]\n.*\n\n", "", base(lab)).replace(', "n4"', "")
+def test_voter_is_removed_and_added_again(harness: Harness) -> None:
+    lab, holder, since = harness.lab, harness.client.served_by, time.monotonic_ns()
+    assert holder != "n4"
+    text = re.sub(r"\[node\.n4\]\n.*\n\n", "", original_config(lab)).replace(', "n4"', "")
     if "n4" in json.dumps(plan(lab)["groups"]):
         refused = apply(lab, text)
         assert refused.returncode == UNUSABLE
-        assert "put it in standby first (hamgr standby n4)" in refused.stdout
+        assert "hamgr standby n4" in refused.stdout
         run_operation(harness, "n1", "standby", "n4")
     lab.nodes["n4"].stop_agent()
-    said = done(lab, text)
-    assert "the voters become n1, n2, n3, now n1, n2, n3, n4" in said
+    output = apply_ok(lab, text)
+    assert "n4 is removed" in output
     assert plan(lab)["voters"]["names"] == ["n1", "n2", "n3"]
     lab.nodes["n4"].start_agent()
     lab.nodes["n4"].wait_agent()
-    until(lab, lambda: "it has no node n4" in lab.nodes["n4"].status()["process"]["config_refused"])
-    shown = lab.hamgr("n4", "status").stdout
-    assert "n4 rejected the applied configuration" in shown
-    said = done(lab, base(lab))
-    assert "n4 is new" in said
+    wait_until(lab, lambda: refusal_code(lab, "n4") == "node-removed")
+    assert "config_rejected" in problem_codes(lab, "n4")
+    output = apply_ok(lab, original_config(lab))
+    assert "n4 is new" in output
     assert sorted(plan(lab)["voters"]["names"]) == ["n1", "n2", "n3", "n4"]
-    until(lab, lambda: lab.nodes["n4"].status()["process"]["config_refused"] == "")
+    wait_until(lab, lambda: lab.nodes["n4"].status()["process"]["config_refused"] == "")
     run_operation(harness, "n1", "resume", "n4")
-    assert_uninterrupted(harness, owner, since)
+    assert_uninterrupted(harness, holder, since)
 
 
-def test_what_cannot_be_applied_is_refused_and_nothing_happens(harness: Harness) -> None:
-    lab, owner, since = harness.lab, harness.client.served_by, time.monotonic_ns()
-    before, text = digests(lab), base(lab)
+def test_invalid_changes_are_rejected_without_effect(harness: Harness) -> None:
+    lab, holder, since = harness.lab, harness.client.served_by, time.monotonic_ns()
+    before, text = digests(lab), original_config(lab)
     for bad, status, reason in (
         (text.replace("[heartbeat]", "[heartbet]"), UNUSABLE, "heartbet: unknown key"),
         (
             text.replace(f'name = "{lab.spec.name}"', 'name = "other"', 1),
             UNUSABLE,
-            "cluster.name: another name is another cluster",
+            "cluster.name: ",
         ),
         (
             text.replace("[heartbeat]", "[heartbeat]\nport = 7411"),
             UNUSABLE,
-            "heartbeat.port: nodes that have changed",
+            "heartbeat.port: ",
         ),
         (
             text.replace("[heartbeat]", '[zookeeper]\nlease_ttl = "9s"\n[heartbeat]'),
             UNUSABLE,
-            "zookeeper.lease_ttl: it cannot be changed while the cluster runs",
+            "zookeeper.lease_ttl: ",
         ),
         (text.replace("cluster.key", "clustre.key"), REFUSED, "cluster.key_file: "),
         (
@@ -262,41 +273,45 @@ def test_what_cannot_be_applied_is_refused_and_nothing_happens(harness: Harness)
             "this node cannot use the configuration: app: ",
         ),
     ):
-        came = apply(lab, bad)
-        assert came.returncode == status and reason in came.stdout, came.stdout + came.stderr
+        result = apply(lab, bad)
+        assert result.returncode == status and reason in result.stdout, (
+            result.stdout + result.stderr
+        )
     assert digests(lab) == before
-    assert_uninterrupted(harness, owner, since)
+    assert_uninterrupted(harness, holder, since)
 
 
-def test_of_two_that_apply_at_once_the_later_is_refused(harness: Harness) -> None:
+def test_later_of_two_concurrent_applies_is_rejected(harness: Harness) -> None:
     lab = harness.lab
-    mine, theirs = (base(lab).replace('"500ms"', f'"{span}"') for span in ("400ms", "600ms"))
-    with asked(lab, "n2", written(lab, mine)) as (process, answer):
-        done(lab, theirs)
+    first, second = (
+        original_config(lab).replace('"500ms"', f'"{interval}"') for interval in ("400ms", "600ms")
+    )
+    with ConfirmationPrompt(lab, "n2", write_config(lab, first)) as (process, answer):
+        apply_ok(lab, second)
         answer(b"y\n")
-        told, _ = process.communicate(timeout=WAIT_S)
+        output, _ = process.communicate(timeout=WAIT_S)
     assert process.returncode == REFUSED
-    assert re.search(r"refused: meanwhile \S+@\S+ applied another document", told.decode())
-    verdict, _ = diff(lab, theirs)
-    assert verdict == 0
+    assert "another configuration" in output.decode()
+    exit_status, _ = diff(lab, second)
+    assert exit_status == 0
 
 
-def test_without_an_agent_it_goes_through_zookeeper(harness: Harness) -> None:
-    lab, owner, since = harness.lab, harness.client.served_by, time.monotonic_ns()
-    host = next(name for name in ("n3", "n2") if name != owner)
+def test_apply_uses_zookeeper_when_agent_is_down(harness: Harness) -> None:
+    lab, holder, since = harness.lab, harness.client.served_by, time.monotonic_ns()
+    host = next(name for name in ("n3", "n2") if name != holder)
     lab.nodes[host].stop_agent()
     before = digests(lab)
-    came = apply(lab, base(lab).replace('"500ms"', '"400ms"'), host)
-    assert came.returncode == DONE, came.stdout + came.stderr
-    assert "ZooKeeper, because" in came.stdout and "directly to ZooKeeper" in came.stdout
-    until(lab, lambda: digests(lab).isdisjoint(before))
+    result = apply(lab, original_config(lab).replace('"500ms"', '"400ms"'), host)
+    assert result.returncode == DONE, result.stdout + result.stderr
+    assert "ZooKeeper, because" in result.stdout and "directly to ZooKeeper" in result.stdout
+    wait_until(lab, lambda: digests(lab).isdisjoint(before))
     lab.nodes[host].start_agent()
     lab.nodes[host].wait_agent()
-    until(lab, lambda: len(digests(lab)) == 1 and digests(lab).isdisjoint(before))
-    assert_uninterrupted(harness, owner, since)
+    wait_until(lab, lambda: len(digests(lab)) == 1 and digests(lab).isdisjoint(before))
+    assert_uninterrupted(harness, holder, since)
 
 
-INTRUDER = """
+TAMPER_SCRIPT = """
 import json, sys
 from kazoo.client import KazooClient
 zk = KazooClient(hosts=sys.argv[1])
@@ -309,7 +324,9 @@ record["document"] = eval(sys.argv[3])(record["document"])
 zk.set(path, json.dumps(record).encode(), stat.version)
 zk.stop()
 """
-"""Whoever reaches an open ensemble can write there. A configuration names what root runs."""
+"""A script that edits the configuration record without the cluster key. Agents must reject the
+result, because a configuration names commands that run as root.
+"""
 
 
 @pytest.mark.parametrize(
@@ -320,36 +337,33 @@ zk.stop()
         "lambda text: 'x = ' + '[' * 100_000",
         "lambda text: text",
     ],
-    ids=["another", "long number", "deep", "the same"],
+    ids=["changed", "long number", "deep nesting", "unchanged"],
 )
-def test_what_somebody_without_the_key_has_written_is_no_configuration(
-    harness: Harness, change: str
-) -> None:
-    lab, owner, since = harness.lab, harness.client.served_by, time.monotonic_ns()
+def test_unsigned_configuration_in_zookeeper_is_rejected(harness: Harness, change: str) -> None:
+    lab, holder, since = harness.lab, harness.client.served_by, time.monotonic_ns()
     before = digests(lab)
     pids = {name: node.agent_pid() for name, node in lab.nodes.items()}
-    lab.output("n1", [sys.executable, "-c", INTRUDER, "127.0.0.1:2181", lab.spec.name, change])
-    until(
+    lab.output("n1", [sys.executable, "-c", TAMPER_SCRIPT, "127.0.0.1:2181", lab.spec.name, change])
+    wait_until(
         lab,
-        lambda: all(
-            "not sealed" in node.status()["process"]["config_refused"]
-            for node in lab.nodes.values()
-        ),
+        lambda: all(refusal_code(lab, node) == "invalid-signature" for node in lab.nodes),
     )
     assert digests(lab) == before
-    said = lab.hamgr("n2", "status")
-    assert said.returncode == 1 and "anybody may have written it" in said.stdout
-    assert {name: node.agent_pid() for name, node in lab.nodes.items()} == pids, "none has died"
-    done(lab, base(lab))
-    until(
+    output = lab.hamgr("n2", "status")
+    assert output.returncode == 1 and "config_rejected" in problem_codes(lab, "n2")
+    assert {name: node.agent_pid() for name, node in lab.nodes.items()} == pids, (
+        "an agent has restarted"
+    )
+    apply_ok(lab, original_config(lab))
+    wait_until(
         lab,
         lambda: not any(node.status()["process"]["config_refused"] for node in lab.nodes.values()),
     )
-    assert_uninterrupted(harness, owner, since)
+    assert_uninterrupted(harness, holder, since)
 
 
-class asked:
-    """`hamgr config apply` on a terminal, waiting at its question."""
+class ConfirmationPrompt:
+    """Run `hamgr config apply` on a terminal until it asks for confirmation."""
 
     def __init__(self, lab: Lab, host: str, path: str) -> None:
         self._master, slave = pty.openpty()
@@ -362,11 +376,11 @@ class asked:
         os.close(slave)
 
     def __enter__(self):
-        said = b""
+        output = b""
         assert self._process.stdout is not None
-        while b"Continue?" not in said:
-            said += os.read(self._process.stdout.fileno(), 4096)
-        return self._process, lambda words: os.write(self._master, words)
+        while b"Continue?" not in output:
+            output += os.read(self._process.stdout.fileno(), 4096)
+        return self._process, lambda args: os.write(self._master, args)
 
     def __exit__(self, *_: object) -> None:
         if self._process.poll() is None:

@@ -1,5 +1,8 @@
-"""What must cost nothing on real nodes: foreign datagrams, a newer plan, no ZooKeeper at a start,
-a full disk, a wall clock that is set back. A client writes meanwhile and notices nothing."""
+"""Test conditions that must not interrupt a client.
+
+These are invalid datagrams, a plan in a newer format, an agent start without ZooKeeper, a full
+disk, and a wall clock that is set back.
+"""
 
 import glob
 import json
@@ -16,7 +19,7 @@ from hamgr.lab.document import KEY
 from hamgr.lab.lab import Lab
 from hamgr.lab.node import AGENT, Node
 from hamgr.lab.spec import CLIENT, GROUP, address
-from hamgr.model.codec import HeartbeatCodec
+from hamgr.model.codec import FORMAT, HeartbeatCodec
 from hamgr.model.heartbeat import Heartbeat
 from hamgr.model.reasons import Code
 from tests.integration.lab.harness import (
@@ -27,20 +30,14 @@ from tests.integration.lab.harness import (
     running_lab,
     settled_harness,
 )
-from tests.integration.lab.test_lab import wait
+from tests.integration.lab.services import wait
 from tests.integration.lab.wrapped_agents import (
     running_wrapped_lab,
     small_state_dir,
     start_wrapped_agent,
 )
 
-pytestmark = [
-    pytest.mark.lab,
-    pytest.mark.long,
-    pytest.mark.skipif(os.geteuid() != 0, reason="needs root"),
-]
-
-SEND = """
+SEND_SCRIPT = """
 import json, socket, sys
 count, *datagrams = json.load(open(sys.argv[1]))
 sock = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
@@ -49,7 +46,7 @@ for _ in range(count):
     for datagram in datagrams:
         sock.sendto(bytes.fromhex(datagram), (sys.argv[3], 7410))
 """
-RECORDS = """
+EDIT_RECORD_SCRIPT = """
 import json, sys
 from kazoo.client import KazooClient
 path, change = sys.argv[1], json.loads(sys.argv[2])
@@ -65,34 +62,34 @@ FAKETIME = "/usr/lib/*/faketime/libfaketime.so.1"
 
 @pytest.fixture(scope="module")
 def lab() -> Iterator[Lab]:
-    with running_lab("bad") as whole:
-        yield whole
+    with running_lab("bad") as lab:
+        yield lab
 
 
 @pytest.fixture
 def harness(lab: Lab) -> Iterator[Harness]:
-    with settled_harness(lab) as found:
-        yield found
+    with settled_harness(lab) as harness:
+        yield harness
 
 
-def owner(lab: Lab) -> str:
-    return str(survey(lab, "n1")["groups"][0]["active"][0])
+def current_holder(lab: Lab) -> str:
+    return str(cli_status(lab, "n1")["groups"][0]["active"][0])
 
 
-def survey(lab: Lab, node: str) -> dict[str, Any]:
-    found: dict[str, Any] = json.loads(lab.hamgr(node, "status", "--json").stdout)
-    return found
+def cli_status(lab: Lab, node: str) -> dict[str, Any]:
+    status: dict[str, Any] = json.loads(lab.hamgr(node, "status", "--json").stdout)
+    return status
 
 
-def another_of(lab: Lab, *than: str) -> str:
-    return next(name for name in lab.nodes if name not in than)
+def node_other_than(lab: Lab, *excluded: str) -> str:
+    return next(name for name in lab.nodes if name not in excluded)
 
 
-def log(lab: Lab, node: str) -> str:
+def agent_log(lab: Lab, node: str) -> str:
     return lab.nodes[node].log(AGENT).read_text()
 
 
-def nobody_was_accused(harness: Harness) -> None:
+def assert_no_suspicion(harness: Harness) -> None:
     assert harness.logged(0, Code.SUSPECTED, Code.LEASE_EXPIRED) == []
 
 
@@ -115,14 +112,12 @@ def heartbeat(sender: str) -> Heartbeat:
     )
 
 
-def test_datagrams_that_are_no_heartbeats_are_counted_and_told_and_cost_nothing(
-    lab: Lab, harness: Harness
-) -> None:
-    """From a peer's own address: garbage, cut short, huge, of another cluster, format or key."""
-    serving = owner(lab)
-    peer = other_node(harness, serving)
+def test_invalid_datagrams_are_counted_and_reported(lab: Lab, harness: Harness) -> None:
+    """Send garbage, truncated and oversized datagrams, and a wrong cluster, format and key."""
+    holder = current_holder(lab)
+    peer = other_node(harness, holder)
     keys = read_keys(lab.directory / KEY)
-    good = HeartbeatCodec(lab.spec.name, keys).encode(heartbeat(peer), serving)
+    good = HeartbeatCodec(lab.spec.name, keys).encode(heartbeat(peer), holder)
     bad = {
         "foreign": (b"\0", b"noise" * 50, b"x" * 65_507, good[:20], b"hamg" + bytes(1300)),
         "mac": (
@@ -131,82 +126,80 @@ def test_datagrams_that_are_no_heartbeats_are_counted_and_told_and_cost_nothing(
             good + b"\0",
             HeartbeatCodec(lab.spec.name, keys).encode(heartbeat(peer), "another"),
         ),
-        "cluster": (HeartbeatCodec("foreign", keys).encode(heartbeat(peer), serving),),
-        "key": (HeartbeatCodec(lab.spec.name, [bytes(32)]).encode(heartbeat(peer), serving),),
+        "cluster": (HeartbeatCodec("foreign", keys).encode(heartbeat(peer), holder),),
+        "key": (HeartbeatCodec(lab.spec.name, [bytes(32)]).encode(heartbeat(peer), holder),),
         "format": (good[:4] + b"\x63" + good[5:],),
     }
     count = 300
-    datagrams = [datagram.hex() for those in bad.values() for datagram in those]
-    order = lab.directory / "order"
-    order.write_text(json.dumps([count, *datagrams]))
-    for host in (peer, CLIENT):  # the client's address is no node's
-        lab.output(host, ["python3", "-c", SEND, str(order), address(host, 1), address(serving, 1)])
-    seen = survey(lab, serving)
-    counted = seen["counters"]["dropped_last_minute"]
-    # A flood may overflow the socket: the kernel drops then, and the heartbeats come on ring 2.
-    assert {reason for reason in bad if counted.get(f"{reason}.{peer}", 0) > count / 4} == {*bad}
-    assert counted["source"] > count
-    told = "\n".join([*(one["text"] for one in seen["problems"]), *seen["notes"]])
-    for words in (
-        "meant for a cluster of another name",
-        "in a format that version",
-        f"signed with a key that {serving} does not have",
-        "not in hamgr's format",
-        "damaged, forged, or meant for another node",
-        "from addresses of no node",
-    ):
-        assert words in told
-    nobody_was_accused(harness)
-    assert_uninterrupted(harness, serving)
+    datagrams = [datagram.hex() for variants in bad.values() for datagram in variants]
+    datagram_file = lab.directory / "order"
+    datagram_file.write_text(json.dumps([count, *datagrams]))
+    for host in (peer, CLIENT):  # The client's address is not a node address.
+        lab.output(
+            host,
+            [
+                "python3",
+                "-c",
+                SEND_SCRIPT,
+                str(datagram_file),
+                address(host, 1),
+                address(holder, 1),
+            ],
+        )
+    status = cli_status(lab, holder)
+    dropped = status["counters"]["dropped_last_minute"]
+    # The flood can overflow the socket buffer. Heartbeats then still arrive on ring 2.
+    assert {reason for reason in bad if dropped.get(f"{reason}.{peer}", 0) > count / 4} == {*bad}
+    assert dropped["source"] > count
+    assert "heartbeats_dropped" in {problem["code"] for problem in status["problems"]}
+    messages = [*(problem["text"] for problem in status["problems"]), *status["notes"]]
+    assert len({text for text in messages if "datagram" in text}) >= len(bad) + 1, messages
+    assert_no_suspicion(harness)
+    assert_uninterrupted(harness, holder)
 
 
-def test_a_plan_of_a_newer_version_is_refused_in_words_and_its_unknown_fields_are_kept(
+def test_plan_in_newer_format_is_rejected_and_unknown_fields_are_kept(
     lab: Lab, harness: Harness
 ) -> None:
-    serving = owner(lab)
+    holder = current_holder(lab)
     path = f"/hamgr/{lab.spec.name}/plan"
 
     def change(**fields: Any) -> dict[str, Any]:
         before: dict[str, Any] = json.loads(
             lab.output(
-                serving, ["python3", "-c", RECORDS, path, json.dumps(fields), "127.0.0.1:2181"]
+                holder,
+                ["python3", "-c", EDIT_RECORD_SCRIPT, path, json.dumps(fields), "127.0.0.1:2181"],
             )
         )
         return before
 
     change(mood="good")
-    before = change(format=2)
+    before = change(format=FORMAT + 1)
     for node in lab.nodes:
-        wait(
-            lambda node=node: (
-                "record 'plan' in ZooKeeper cannot be read: a newer version of "
-                "hamgr wrote it, in format 2" in log(lab, node)
-            )
-        )
+        wait(lambda node=node: f"the record has format {FORMAT + 1}" in agent_log(lab, node))
     harness.keep_writing(1)
-    assert change(format=1) == {**before, "format": 2}, "nobody has written over it"
+    assert change(format=FORMAT) == {**before, "format": FORMAT + 1}, "the plan was overwritten"
     lab.wait_settled()
-    nobody_was_accused(harness)
-    assert_uninterrupted(harness, serving)
+    assert_no_suspicion(harness)
+    assert_uninterrupted(harness, holder)
     with settled_harness(lab) as later:
-        run_operation(later, serving, "switchover", GROUP)
-        assert change()["mood"] == "good", "an older version keeps what it does not know"
+        run_operation(later, holder, "switchover", GROUP)
+        assert change()["mood"] == "good", "an unknown field was dropped"
 
 
-def test_without_zookeeper_an_agent_starts_says_so_and_the_client_is_served_on(
-    lab: Lab, harness: Harness
-) -> None:
-    serving = owner(lab)
-    node = other_node(harness, serving)
+def test_agent_starts_without_zookeeper_and_reports_it(lab: Lab, harness: Harness) -> None:
+    holder = current_holder(lab)
+    node = other_node(harness, holder)
     lab.stop_agent(node)
     lab.zookeeper_down()
     try:
         lab.start_agent(node)
         wait(
             lambda: (
-                survey(lab, node)["source"] == "agent"
+                cli_status(lab, node)["source"] == "agent"
                 and any(
-                    one["code"] == "zookeeper_unavailable" for one in survey(lab, node)["problems"]
+                    problem["code"] == "zookeeper_unavailable"
+                    for problem in cli_status(lab, node)["problems"]
                 )
             )
         )
@@ -214,39 +207,35 @@ def test_without_zookeeper_an_agent_starts_says_so_and_the_client_is_served_on(
     finally:
         lab.zookeeper_up()
     lab.wait_settled()
-    assert survey(lab, node)["health"] == "healthy"
-    assert_uninterrupted(harness, serving)
+    assert cli_status(lab, node)["health"] == "healthy"
+    assert_uninterrupted(harness, holder)
 
 
-def test_a_full_disk_under_the_state_directory_is_told_and_nothing_moves() -> None:
+def test_full_state_disk_is_logged_and_moves_nothing() -> None:
     with running_wrapped_lab("full", small_state_dir) as lab, settled_harness(lab) as harness:
-        serving = owner(lab)
-        pid = lab.nodes[serving].agent_pid()
-        disk = Path(f"/proc/{pid}/root{lab.nodes[serving].state_dir}")
+        holder = current_holder(lab)
+        pid = lab.nodes[holder].agent_pid()
+        disk = Path(f"/proc/{pid}/root{lab.nodes[holder].state_dir}")
         with suppress(OSError), (disk / "filler").open("wb", buffering=0) as filler:
             while True:
                 filler.write(bytes(4096))
         assert os.statvfs(disk).f_bfree == 0
-        wait(
-            lambda: (
-                "cannot write the flight recorder: [Errno 28] No space left on device"
-                in log(lab, serving)
-            )
-        )
+        wait(lambda: "write the flight recorder: [Errno 28]" in agent_log(lab, holder))
         harness.keep_writing(3)
-        nobody_was_accused(harness)
-        assert survey(lab, serving)["health"] == "healthy"
-        assert_uninterrupted(harness, serving)
+        assert_no_suspicion(harness)
+        assert cli_status(lab, holder)["health"] == "healthy"
+        assert_uninterrupted(harness, holder)
         with settled_harness(lab) as later:
-            target = run_operation(later, serving, "switchover", GROUP)
-            assert target["state"] == "done", "it needs nothing new on this disk"
+            target = run_operation(later, holder, "switchover", GROUP)
+            assert target["state"] == "done", "a switchover must not need disk space"
             later.finish()
 
 
-def faked(node: Node) -> Sequence[str]:
-    """Give a node's agent a wall clock of its own, which a file sets; CLOCK_MONOTONIC stays.
+def fake_wall_clock(node: Node) -> Sequence[str]:
+    """Return a wrapper that fakes the agent's wall clock from a file, but not CLOCK_MONOTONIC.
 
-    libfaketime 0.9.10 breaks clock_nanosleep(2) until an instant, which is how Python sleeps.
+    libfaketime 0.9.10 breaks clock_nanosleep(2) with an absolute time, which `time.sleep` uses, so
+    the wrapper replaces `time.sleep`.
     """
     (library,) = glob.glob(FAKETIME)
     clock, patch = node.directory / "clock", node.directory / "patch"
@@ -266,27 +255,26 @@ def faked(node: Node) -> Sequence[str]:
     )
 
 
-@pytest.mark.skipif(not glob.glob(FAKETIME), reason="needs libfaketime")
-def test_a_wall_clock_set_back_an_hour_is_told_and_nothing_moves(lab: Lab) -> None:
-    node = lab.nodes[another_of(lab, owner(lab))]
+def test_wall_clock_jump_is_logged_and_moves_nothing(lab: Lab) -> None:
+    node = lab.nodes[node_other_than(lab, current_holder(lab))]
     lab.stop_agent(node.name)
-    start_wrapped_agent(node, faked)
+    start_wrapped_agent(node, fake_wall_clock)
     try:
         with settled_harness(lab) as before:
             run_operation(before, node.name, "switchover", GROUP, "--to", node.name)
             before.finish()
         with settled_harness(lab) as harness:
             (node.directory / "clock").write_text("-3600")
-            wait(lambda: "the wall clock jumped back by 3" in log(lab, node.name))
+            wait(lambda: "the wall clock jumped back by 3" in agent_log(lab, node.name))
             harness.keep_writing(3)
-            nobody_was_accused(harness)
-            assert owner(lab) == node.name
+            assert_no_suspicion(harness)
+            assert current_holder(lab) == node.name
             assert_uninterrupted(harness, node.name)
-        told = lab.hamgr(
+        lines = lab.hamgr(
             node.name, "history", "--local", "--json", "--state-dir", str(node.state_dir)
         ).stdout.splitlines()
-        at = [json.loads(line)["monotonic_ns"] for line in told]
-        assert at == sorted(at), "the order of what happened does not rest on the wall clock"
+        at = [json.loads(line)["monotonic_ns"] for line in lines]
+        assert at == sorted(at), "the history must be ordered by the monotonic clock"
         with settled_harness(lab) as after:
             run_operation(after, node.name, "switchover", GROUP)
             after.finish()

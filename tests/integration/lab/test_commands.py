@@ -1,4 +1,4 @@
-"""`hamgr lab` as people type it: what each command does, prints, and ends with."""
+"""Test the effects, output and exit status of the `hamgr lab` commands."""
 
 import json
 import os
@@ -19,40 +19,38 @@ from hamgr.lab.report import NodeReport, report, rows
 from hamgr.lab.spec import CLIENT, VIP
 from tests.integration.lab.harness import WAIT_S
 from tests.integration.lab.leftovers import lab_processes, leftovers
-from tests.integration.lab.test_lab import wait
-
-pytestmark = [pytest.mark.lab, pytest.mark.skipif(os.geteuid() != 0, reason="needs root")]
+from tests.integration.lab.services import wait
 
 
-def hamgr_lab(name: str, *words: str) -> subprocess.CompletedProcess[str]:
-    """Run a command to its end; `--name` goes before what `exec` runs."""
-    return subprocess.run(argv(name, *words), check=False, capture_output=True, text=True)
+def hamgr_lab(name: str, *args: str) -> subprocess.CompletedProcess[str]:
+    """Run a `hamgr lab` command on the named lab and wait for it to exit."""
+    return subprocess.run(argv(name, *args), check=False, capture_output=True, text=True)
 
 
-def argv(name: str, *words: str) -> list[str]:
-    size = 2 if words[0] == "fault" else 1
-    return [sys.executable, "-m", "hamgr", "lab", *words[:size], "--name", name, *words[size:]]
+def argv(name: str, *args: str) -> list[str]:
+    size = 2 if args[0] == "fault" else 1
+    return [sys.executable, "-m", "hamgr", "lab", *args[:size], "--name", name, *args[size:]]
 
 
-def said(name: str, *words: str) -> str:
-    done = hamgr_lab(name, *words)
-    assert done.returncode == 0, done.stdout + done.stderr
-    return done.stdout
+def lab_output(name: str, *args: str) -> str:
+    result = hamgr_lab(name, *args)
+    assert result.returncode == 0, result.stdout + result.stderr
+    return result.stdout
 
 
 @pytest.fixture(scope="module")
 def lab() -> Iterator[Lab]:
-    """A whole lab, with hooks, raised and taken down by commands, some of them killed meanwhile."""
+    """A lab with hooks, managed by CLI commands. `down` must clean up after killed commands."""
     name = f"tcmd{os.getpid()}"
     try:
-        told = said(name, "up", "--hooks")
-        assert told.splitlines()[-1] == (
+        output = lab_output(name, "up", "--hooks")
+        assert output.splitlines()[-1] == (
             f"lab {name} is up in /run/hamgr-lab/{name}: try hamgr lab status --name {name}"
         )
         yield Lab.find(name)
         killed = [
-            subprocess.Popen(argv(name, *words), stdout=subprocess.DEVNULL)
-            for words in (("exec", "n1", "--", "sleep", "1000"), ("probe", "--seconds", "1000"))
+            subprocess.Popen(argv(name, *args), stdout=subprocess.DEVNULL)
+            for args in (("exec", "n1", "--", "sleep", "1000"), ("probe", "--seconds", "1000"))
         ]
         wait(
             lambda: all(Cgroup.of_lab(name).below(host, EXEC).populated for host in ("n1", CLIENT))
@@ -60,46 +58,52 @@ def lab() -> Iterator[Lab]:
         for process in killed:
             process.kill()
             process.wait()
-        left = lab_processes(name)
-        assert said(name, "down") == f"lab {name} is down\n"
+        processes = lab_processes(name)
+        assert lab_output(name, "down") == f"lab {name} is down\n"
         assert leftovers(name) == {}
-        assert [one for one in left if one.alive] == []
-        gone = hamgr_lab(name, "down")
-        assert (gone.returncode, gone.stderr) == (1, f"Error: there is no lab {name}\n")
+        assert [process for process in processes if process.alive] == []
+        second_down = hamgr_lab(name, "down")
+        assert (second_down.returncode, second_down.stderr) == (
+            1,
+            f"Error: there is no lab {name}\n",
+        )
     finally:
         with cleanup.registry():
             cleanup.remove(name)
 
 
-def seen(lab: Lab, node: str) -> NodeReport:
-    return next(one for one in report(lab).nodes if one.name == node)
+def node_report(lab: Lab, node: str) -> NodeReport:
+    return next(entry for entry in report(lab).nodes if entry.name == node)
 
 
 def rows_of(lab: Lab) -> dict[str, tuple[str, ...]]:
-    """Return the row of each node in `hamgr lab status`."""
+    """Return the rows of `hamgr lab status` by node name."""
     return {row[0]: row for row in rows(report(lab))}
 
 
-def owner(lab: Lab) -> str:
-    return next(one.name for one in report(lab).nodes if VIP in one.vips)
+def current_holder(lab: Lab) -> str:
+    return next(entry.name for entry in report(lab).nodes if VIP in entry.vips)
 
 
-def fault(lab: Lab, *words: str) -> str:
-    return said(lab.spec.name, "fault", *words)
+def fault(lab: Lab, *args: str) -> str:
+    return lab_output(lab.spec.name, "fault", *args)
 
 
-def test_exec_runs_a_command_there_and_passes_its_end_on(lab: Lab) -> None:
+@pytest.mark.sample
+def test_exec_returns_output_and_exit_status(lab: Lab) -> None:
     name = lab.spec.name
-    shown = json.loads(said(name, "exec", "n2", "--", "hamgr", "status", "--json"))
+    shown = json.loads(lab_output(name, "exec", "n2", "--", "hamgr", "status", "--json"))
     assert (shown["node"], shown["health"]) == ("n2", "healthy")
     assert hamgr_lab(name, "exec", CLIENT, "--", "sh", "-c", "exit 7").returncode == 7
     assert hamgr_lab(name, "exec", "n1", "--", "sh", "-c", "kill -9 $$").returncode == 128 + 9
-    nowhere = hamgr_lab(name, "exec", "n9", "--", "true")
-    assert (nowhere.returncode, nowhere.stderr) == (1, "Error: no node n9; there are n1, n2, n3\n")
+    unknown_node = hamgr_lab(name, "exec", "n9", "--", "true")
+    assert (unknown_node.returncode, unknown_node.stderr) == (
+        1,
+        "Error: no node n9; there are n1, n2, n3\n",
+    )
 
 
-@pytest.mark.long
-def test_network_faults_say_what_they_did_status_repeats_it_and_heal_ends_it(lab: Lab) -> None:
+def test_network_faults_are_listed_in_status_until_healed(lab: Lab) -> None:
     faults = {
         ("cut", "n3", "--ring", "2"): "n3 has no carrier on ring 2",
         ("isolate", "n3"): "n3 is isolated",
@@ -110,21 +114,20 @@ def test_network_faults_say_what_they_did_status_repeats_it_and_heal_ends_it(lab
         ("loss", "3", "--heartbeats"): "3 % of the heartbeats are lost",
         ("hook", "n1", "demote", "fail"): "demote fails on n1",
     }
-    for words, told in faults.items():
-        assert fault(lab, *words) == told + "\n"
-    shown = said(lab.spec.name, "status").splitlines()
+    for args, expected in faults.items():
+        assert fault(lab, *args) == expected + "\n"
+    shown = lab_output(lab.spec.name, "status").splitlines()
     assert {line.removeprefix("fault: ") for line in shown if line.startswith("fault: ")} == {
         *faults.values()
     }
-    assert said(lab.spec.name, "heal") == "healed\n"
+    assert lab_output(lab.spec.name, "heal") == "healed\n"
     assert not lab.faults
     lab.wait_settled(within_s=0)
 
 
-@pytest.mark.long
-def test_faults_of_a_nodes_power_and_processes_say_what_they_did_and_did_it(lab: Lab) -> None:
-    node = next(name for name in lab.nodes if name != owner(lab))
-    for word, told, agent, switch in (
+def test_power_and_process_faults_take_effect(lab: Lab) -> None:
+    node = next(name for name in lab.nodes if name != current_holder(lab))
+    for command, expected, agent, deadman in (
         ("freeze", f"the agent of {node} stands still", "stopped", "running"),
         ("thaw", f"the agent of {node} goes on", "running", "running"),
         ("freeze-all", f"the agent of {node} and its switch stand still", "frozen", "frozen"),
@@ -135,19 +138,20 @@ def test_faults_of_a_nodes_power_and_processes_say_what_they_did_and_did_it(lab:
         ("crash", f"{node} has no power", "down", "down"),
         ("boot", f"{node} has power again", "running", "running"),
     ):
-        assert fault(lab, word, node) == told + "\n"
-        wait(lambda states=(agent, switch): rows_of(lab)[node][2:4] == states)
-        assert seen(lab, node).power == (word != "crash")
+        assert fault(lab, command, node) == expected + "\n"
+        wait(lambda states=(agent, deadman): rows_of(lab)[node][2:4] == states)
+        assert node_report(lab, node).power == (command != "crash")
     lab.wait_settled()
-    switch = lab.nodes[node].switch_pid()
-    assert switch is not None
+    deadman = lab.nodes[node].switch_pid()
+    assert deadman is not None
     assert fault(lab, "kill-switch", node) == f"the dead-man's switch of {node} is killed\n"
-    wait(lambda: lab.nodes[node].switch_pid() not in (None, switch))
+    wait(lambda: lab.nodes[node].switch_pid() not in (None, deadman))
     lab.heal()
 
 
+@pytest.mark.sample
 @pytest.mark.parametrize(
-    "words, told",
+    "args, expected",
     [
         (("crash", "n9"), "no node n9; there are n1, n2, n3"),
         (("boot", "n1"), "n1 has power already"),
@@ -157,51 +161,49 @@ def test_faults_of_a_nodes_power_and_processes_say_what_they_did_and_did_it(lab:
     ],
     ids=str,
 )
-def test_a_fault_that_cannot_be_is_refused_and_nothing_is_done(
-    lab: Lab, words: tuple[str, ...], told: str
+def test_invalid_fault_is_rejected_without_effect(
+    lab: Lab, args: tuple[str, ...], expected: str
 ) -> None:
-    done = hamgr_lab(lab.spec.name, "fault", *words)
-    assert (done.returncode, done.stdout, done.stderr) == (1, "", f"Error: {told}\n")
+    result = hamgr_lab(lab.spec.name, "fault", *args)
+    assert (result.returncode, result.stdout, result.stderr) == (1, "", f"Error: {expected}\n")
     assert not lab.faults
 
 
-@pytest.mark.long
-def test_zookeeper_goes_and_comes(lab: Lab) -> None:
+def test_zookeeper_down_and_up(lab: Lab) -> None:
     leader = fault(lab, "zookeeper-leader").strip()
-    assert seen(lab, leader).zookeeper == "leader"
+    assert node_report(lab, leader).zookeeper == "leader"
     assert fault(lab, "zookeeper-down", leader) == f"ZooKeeper is killed on {leader}\n"
-    assert seen(lab, leader).zookeeper == "down"
+    assert node_report(lab, leader).zookeeper == "down"
     assert fault(lab, "zookeeper-down") == "ZooKeeper is killed on n1, n2, n3\n"
     assert fault(lab, "zookeeper-leader") == "none\n"
     assert fault(lab, "zookeeper-up") == "ZooKeeper serves on n1, n2, n3\n"
-    assert {one.zookeeper for one in report(lab).nodes} == {"leader", "follower"}
+    assert {entry.zookeeper for entry in report(lab).nodes} == {"leader", "follower"}
     lab.heal()
 
 
-@pytest.mark.long
-def test_probe_tells_of_an_outage_in_words_and_in_json(lab: Lab) -> None:
+def test_probe_reports_outage_as_text_and_json(lab: Lab) -> None:
     lab.wait_settled()
-    old = owner(lab)
+    old = current_holder(lab)
     probe = [
         subprocess.Popen(
-            argv(lab.spec.name, "probe", "--seconds", "3", *words),
+            argv(lab.spec.name, "probe", "--seconds", "3", *args),
             stdout=subprocess.PIPE,
             stderr=subprocess.PIPE,
             text=True,
         )
-        for words in ((), ("--json",))
+        for args in ((), ("--json",))
     ]
     assert probe[1].stderr is not None and f"{old} answers" in probe[1].stderr.readline()
     assert fault(lab, "crash", old) == f"{old} has no power\n"
     lines = probe[0].communicate(timeout=WAIT_S)[0].splitlines()
-    found: dict[str, Any] = json.loads(probe[1].communicate(timeout=WAIT_S)[0])
+    summary: dict[str, Any] = json.loads(probe[1].communicate(timeout=WAIT_S)[0])
     assert [process.returncode for process in probe] == [0, 0]
-    new = owner(lab)
-    change = next(gap for gap in found["outages"] if gap["after"] != gap["before"])
-    assert found["schema"] == 1 and found["nodes"] == [old, new]
+    new = current_holder(lab)
+    change = next(gap for gap in summary["outages"] if gap["after"] != gap["before"])
+    assert summary["schema"] == 1 and summary["nodes"] == [old, new]
     assert (change["before"], change["after"]) == (old, new)
     assert change["ms"] == (change["end"] - change["start"]) / 1e6 > 0
-    assert 0 < found["acknowledged"] < found["sent"]
+    assert 0 < summary["acknowledged"] < summary["sent"]
     assert f"{old} answers no more" in "\n".join(lines)
     assert any(
         line.startswith("outage ") and line.endswith(f" ms: {old}, then {new}") for line in lines
@@ -210,32 +212,35 @@ def test_probe_tells_of_an_outage_in_words_and_in_json(lab: Lab) -> None:
     lab.heal()
 
 
-def test_the_demo_tells_of_three_failovers_by_phase_and_leaves_nothing(tmp_path: Path) -> None:
+@pytest.mark.sample
+def test_demo_reports_three_failovers_and_cleans_up(tmp_path: Path) -> None:
     file = tmp_path / "build" / "demo.json"
-    done = subprocess.run(
+    result = subprocess.run(
         [sys.executable, "-m", "hamgr", "lab", "demo", "--json", str(file)],
         check=False,
         capture_output=True,
         text=True,
     )
-    assert done.returncode == 0, done.stdout + done.stderr
-    first, *_, last = done.stdout.splitlines()
+    assert result.returncode == 0, result.stdout + result.stderr
+    first, *_, last = result.stdout.splitlines()
     assert re.fullmatch(
         r"demo: ok  crash \d+ ms  switchover \d+ ms  without ZooKeeper \d+ ms"
         r"  owners at most 1",
         last,
     )
-    told = json.loads(file.read_text())
-    assert told["ok"] and told["owners_max"] == 1 and told["writes"]["lost"] == 0
-    accused = ["detection", "evidence", "decision", "address", "first reply"]
+    summary = json.loads(file.read_text())
+    assert summary["ok"] and summary["owners_max"] == 1 and summary["writes"]["lost"] == 0
+    eviction_phases = ["detection", "evidence", "decision", "address", "first reply"]
     phases = {
-        "crash": accused,
-        "without_zookeeper": accused,
+        "crash": eviction_phases,
+        "without_zookeeper": eviction_phases,
         "switchover": ["stop", "word", "address", "first reply"],
     }
-    for act, names in phases.items():
-        assert list(told[act]["phases"]) == names
-        assert sum(told[act]["phases"].values()) == pytest.approx(told[act]["outage_ms"], abs=0.1)
-        assert told[act]["timeline"][-1]["what"] == "first reply"
+    for scenario, names in phases.items():
+        assert list(summary[scenario]["phases"]) == names
+        assert sum(summary[scenario]["phases"].values()) == pytest.approx(
+            summary[scenario]["outage_ms"], abs=0.1
+        )
+        assert summary[scenario]["timeline"][-1]["what"] == "first reply"
     name = re.match(r"lab (\w+):", first)
     assert name is not None and leftovers(name[1]) == {}

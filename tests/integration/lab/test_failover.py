@@ -1,12 +1,11 @@
-"""Real agents, real ZooKeeper, real addresses: each failure, and what the client notices of it.
+"""Test failovers with real agents, ZooKeeper and VIPs, as a client sees them.
 
-Every test begins with a settled cluster and ends with everything healed. The address may be on
-two nodes only where agent and switch are frozen both, and then no longer than its lifetime in the
-kernel: 2 s, which the kernel checks once a second (1.25 s more at worst).
+Each test starts with a settled cluster and heals all faults afterwards. A VIP may be on two nodes
+only if both the agent and the deadman are frozen, and then only for its kernel lifetime. That is 2
+s, plus up to 1.25 s until the kernel checks it.
 """
 
 import json
-import os
 import time
 from collections.abc import Callable, Iterator
 from typing import Any
@@ -34,77 +33,78 @@ from tests.integration.lab.harness import (
 )
 from tests.integration.lab.leftovers import leftovers
 
-pytestmark = [pytest.mark.lab, pytest.mark.skipif(os.geteuid() != 0, reason="needs root")]
-
 KERNEL_LIFETIME = 2 * SECOND + 1250 * MILLISECOND
 FOREVER = 2**32 - 1
-"""A lifetime that never ends (rtnetlink(7), INFINITY_LIFE_TIME)."""
-LONGER_THAN_DETECTION_S = 0.5
-LONGER_THAN_A_CLAIM_S = 2.5
+"""The infinite address lifetime (INFINITY_LIFE_TIME in rtnetlink(7))."""
+LONGER_THAN_FAILURE_TIMEOUT_S = 0.5
+LONGER_THAN_LEASE_TTL_S = 2.5
 LOSS_PERCENT = 20
-"""Of each ring, each way: enough to lose words, too little for an accusation to be likely."""
+"""Loss per ring and direction. It drops some messages but is unlikely to cause a suspicion."""
 
 
 @pytest.fixture(scope="module")
 def lab() -> Iterator[Lab]:
-    with running_lab("fail") as whole:
-        yield whole
+    with running_lab("fail") as lab:
+        yield lab
 
 
-def evidence(harness: Harness, node: str, since: Instant) -> Instant:
-    """Return when a node that has taken over first heard why it may: accusation or `done`."""
-    told = harness.logged(since, Code.SUSPECTED, Code.PEER_SUSPECTS, Code.STARTING)
-    return min(one.at for one in told if one.node == node)
+def evidence_time(harness: Harness, node: str, since: Instant) -> Instant:
+    """Return when the new holder first learned of a suspicion or release of the old holder."""
+    entries = harness.logged(since, Code.SUSPECTED, Code.PEER_SUSPECTS, Code.STARTING)
+    return min(item.at for item in entries if item.node == node)
 
 
 def collected_while_taking_over(harness: Harness, node: str, since: Instant) -> bool:
-    """Tell whether a node collected garbage between evidence and its last address."""
+    """Return whether a garbage collection ran between that evidence and the last VIP's addition."""
     address = max(tenure.begin for tenure in harness.tenures(node))
     status = harness.lab.nodes[node].status()
-    assert status is not None and status["process"]["collections"], "the start ends with one"
-    heard = evidence(harness, node, since)
+    assert status is not None and status["process"]["collections"], (
+        "the agent collects once at startup"
+    )
+    evidence_at = evidence_time(harness, node, since)
     return any(
-        began < address and ended > heard for began, ended in status["process"]["collections"]
+        began < address and ended > evidence_at for began, ended in status["process"]["collections"]
     )
 
 
-def test_no_garbage_is_collected_between_evidence_and_address(harness: Harness) -> None:
+@pytest.mark.sample
+def test_no_garbage_collection_during_takeover(harness: Harness) -> None:
     for _ in range(2):
-        for way in (crash, switch_over):
-            owner, since = harness.client.served_by, time.monotonic_ns()
-            way(harness, owner)
-            target = harness.wait_moved_from(owner)
-            assert not collected_while_taking_over(harness, target, since), way.__name__
+        for trigger in (crash, switch_over):
+            holder, since = harness.client.served_by, time.monotonic_ns()
+            trigger(harness, holder)
+            target = harness.wait_moved_from(holder)
+            assert not collected_while_taking_over(harness, target, since), trigger.__name__
             harness.lab.heal()
 
 
-def crash(harness: Harness, owner: str) -> None:
-    harness.lab.crash(owner)
+def crash(harness: Harness, holder: str) -> None:
+    harness.lab.crash(holder)
 
 
-def switch_over(harness: Harness, owner: str) -> None:
-    run_operation(harness, owner, "switchover", GROUP)
+def switch_over(harness: Harness, holder: str) -> None:
+    run_operation(harness, holder, "switchover", GROUP)
 
 
-def test_after_a_crash_the_heir_serves(harness: Harness) -> None:
-    owner, successor = harness.client.served_by, harness.plan["successor"]["node"]
+@pytest.mark.sample
+def test_successor_takes_over_after_crash(harness: Harness) -> None:
+    holder, successor = harness.client.served_by, harness.plan["successor"]["node"]
     with harness.lab.probe(VIP6) as second_client:
-        second_client.wait_served(WAIT_S, by=[owner])
+        second_client.wait_served(WAIT_S, by=[holder])
         since = time.monotonic_ns()
-        harness.lab.crash(owner)
-        assert harness.wait_moved_from(owner) == successor
+        harness.lab.crash(holder)
+        assert harness.wait_moved_from(holder) == successor
         second_client.wait_served(WAIT_S, by=[successor])
-        assert_took_over(harness, successor, owner, since, EVICTED)
-        for seen in (harness.finish(), second_client.finish()):
-            assert seen.nodes == [owner, successor]
-            assert seen.outage().ms < MAX_FAILOVER_MS
+        assert_took_over(harness, successor, holder, since, EVICTED)
+        for record in (harness.finish(), second_client.finish()):
+            assert record.nodes == [holder, successor]
+            assert record.outage().ms < MAX_FAILOVER_MS
     [group] = json.loads(harness.lab.hamgr(successor, "status", "--json").stdout)["groups"]
-    assert f"{owner} was evicted" in group["reason"], (
-        "power was cut, so nobody can have handed over"
-    )
+    assert f"{holder} was evicted" in group["reason"], "a crashed node cannot hand over"
     assert harness.shared() == 0
 
 
+@pytest.mark.sample
 @pytest.mark.parametrize(
     "fault, reason",
     [
@@ -117,115 +117,129 @@ def test_after_a_crash_the_heir_serves(harness: Harness) -> None:
     ],
     ids=lambda value: getattr(value, "__name__", ""),
 )
-def test_an_owner_that_cannot_go_on_lets_go_before_another_takes_over(
+def test_failing_holder_removes_vips_before_takeover(
     harness: Harness, fault: Callable[[Lab, str], int], reason: str
 ) -> None:
-    owner, since = harness.client.served_by, time.monotonic_ns()
-    fault(harness.lab, owner)
-    target = harness.wait_moved_from(owner)
-    assert_took_over(harness, target, owner, since, reason)
+    holder, since = harness.client.served_by, time.monotonic_ns()
+    fault(harness.lab, holder)
+    target = harness.wait_moved_from(holder)
+    assert_took_over(harness, target, holder, since, reason)
     harness.lab.heal()
     assert harness.plan["holder"]["node"] == target
     assert harness.shared() == 0
-    seen = harness.finish()
-    assert seen.nodes == [owner, target]
-    assert seen.outage().ms < MAX_FAILOVER_MS
+    record = harness.finish()
+    assert record.nodes == [holder, target]
+    assert record.outage().ms < MAX_FAILOVER_MS
 
 
-def test_an_orderly_stop_hands_over_and_the_client_hardly_notices(harness: Harness) -> None:
-    owner, successor, since = (
+@pytest.mark.sample
+def test_agent_shutdown_hands_over_without_outage(harness: Harness) -> None:
+    holder, successor, since = (
         harness.client.served_by,
         harness.plan["successor"]["node"],
         time.monotonic_ns(),
     )
-    harness.lab.stop_agent(owner)
-    assert harness.wait_moved_from(owner) == successor
-    assert_took_over(harness, successor, owner, since, RELEASED)
+    harness.lab.stop_agent(holder)
+    assert harness.wait_moved_from(holder) == successor
+    assert_took_over(harness, successor, holder, since, RELEASED)
     assert harness.shared() == 0
-    seen = harness.finish()
-    assert seen.nodes == [owner, successor]
-    assert seen.outage().ms < MAX_JITTER_MS
+    record = harness.finish()
+    assert record.nodes == [holder, successor]
+    assert record.outage().ms < MAX_JITTER_MS
 
 
-def test_agent_and_switch_frozen_the_kernel_lets_go(harness: Harness) -> None:
-    owner, since = harness.client.served_by, time.monotonic_ns()
-    harness.lab.freeze_all(owner)
-    target = harness.wait_moved_from(owner)
-    assert_took_over(harness, target, owner, since, EVICTED)
+@pytest.mark.sample
+def test_kernel_removes_vips_when_agent_and_deadman_are_frozen(harness: Harness) -> None:
+    holder, since = harness.client.served_by, time.monotonic_ns()
+    harness.lab.freeze_all(holder)
+    target = harness.wait_moved_from(holder)
+    assert_took_over(harness, target, holder, since, EVICTED)
     assert 0 < harness.shared() <= KERNEL_LIFETIME
     before = harness.shared()
-    harness.lab.thaw(owner)
+    harness.lab.thaw(holder)
     harness.lab.wait_settled()
-    assert harness.shared() == before, "whoever wakes finds its address gone, and leaves it so"
-    seen = harness.finish()
-    assert seen.nodes == [owner, target]
-    assert seen.outage().ms < MAX_FAILOVER_MS
+    assert harness.shared() == before, "the thawed agent added its VIPs again"
+    record = harness.finish()
+    assert record.nodes == [holder, target]
+    assert record.outage().ms < MAX_FAILOVER_MS
 
 
-def test_a_switch_that_died_is_replaced_by_one_that_does_its_work_and_nothing_moves(
+@pytest.mark.sample
+def test_killed_deadman_is_replaced_without_failover(
     harness: Harness,
 ) -> None:
-    owner = harness.client.served_by
-    node = harness.lab.nodes[owner]
+    holder = harness.client.served_by
+    node = harness.lab.nodes[holder]
     first = node.switch_pid()
-    harness.lab.kill_switch(owner)
-    node.wait(lambda: node.switch_pid() not in (None, first), WAIT_S, "has no new switch", AGENT)
+    harness.lab.kill_switch(holder)
+    node.wait(
+        lambda: node.switch_pid() not in (None, first),
+        WAIT_S,
+        "has not restarted the deadman",
+        AGENT,
+    )
     harness.lab.wait_settled()
-    assert_uninterrupted(harness, owner)
+    assert_uninterrupted(harness, holder)
     with harness.lab.probe() as client:
-        client.wait_served(WAIT_S, by=[owner])
-        harness.lab.kill_agent(owner)
-        harness._replace(client=client).wait_moved_from(owner)
+        client.wait_served(WAIT_S, by=[holder])
+        harness.lab.kill_agent(holder)
+        harness._replace(client=client).wait_moved_from(holder)
     assert harness.shared() == 0
 
 
 @pytest.fixture
-def patient() -> Iterator[Harness]:
+def long_lease() -> Iterator[Harness]:
     """A cluster with a long lease.
 
-    Where one voter has accused the holder, a short stall of the only other one ends the lease.
+    Once one voter suspects the holder, a brief stall of the only other voter would end a short
+    lease.
     """
-    with running_lab("slow", interval=300 * MILLISECOND) as lab, settled_harness(lab) as found:
-        yield found
+    with running_lab("slow", interval=300 * MILLISECOND) as lab, settled_harness(lab) as harness:
+        yield harness
 
 
-def test_one_accuser_is_not_enough(patient: Harness) -> None:
-    owner, successor = patient.client.served_by, patient.plan["successor"]["node"]
-    patient.lab.block(owner, successor, one_way=True)
+@pytest.mark.sample
+def test_suspicion_by_one_voter_causes_no_failover(long_lease: Harness) -> None:
+    holder, successor = long_lease.client.served_by, long_lease.plan["successor"]["node"]
+    long_lease.lab.block(holder, successor, one_way=True)
 
-    def accused() -> bool:
-        status = patient.lab.nodes[successor].status()
+    def is_suspected() -> bool:
+        status = long_lease.lab.nodes[successor].status()
         return status is not None and any(
-            peer["node"] == owner and peer["accused"] for peer in status["snapshot"]["peers"]
+            peer["node"] == holder and peer["suspected"] for peer in status["snapshot"]["peers"]
         )
 
-    patient.lab.nodes[successor].wait(accused, WAIT_S, "does not accuse", AGENT)
-    patient.lab.heal()
-    assert_uninterrupted(patient, owner)
+    long_lease.lab.nodes[successor].wait(is_suspected, WAIT_S, "does not suspect the holder", AGENT)
+    long_lease.lab.heal()
+    assert_uninterrupted(long_lease, holder)
 
 
-def test_zookeeper_down_moves_nothing_and_the_heir_takes_over_without_it(harness: Harness) -> None:
-    owner, successor, since = (
+@pytest.mark.sample
+def test_successor_takes_over_while_zookeeper_is_down(harness: Harness) -> None:
+    holder, successor, since = (
         harness.client.served_by,
         harness.plan["successor"]["node"],
         time.monotonic_ns(),
     )
     harness.lab.zookeeper_down()
-    harness.lab.wait_status(lambda snapshot: not snapshot["zookeeper"], "do not miss ZooKeeper")
-    harness.keep_writing(LONGER_THAN_A_CLAIM_S)
-    assert [one.end for one in harness.tenures()] == [NEVER] * 2
-    crashed = harness.lab.crash(owner)
-    assert harness.wait_moved_from(owner) == successor
-    assert_took_over(harness, successor, owner, since, EVICTED)
+    harness.lab.wait_status(
+        lambda snapshot: not snapshot["zookeeper"], "still report a ZooKeeper connection"
+    )
+    harness.keep_writing(LONGER_THAN_LEASE_TTL_S)
+    assert [tenure.end for tenure in harness.tenures()] == [NEVER] * 2
+    crashed = harness.lab.crash(holder)
+    assert harness.wait_moved_from(holder) == successor
+    assert_took_over(harness, successor, holder, since, EVICTED)
     assert harness.shared() == 0
     harness.lab.heal()
-    seen = harness.finish()
-    assert seen.nodes == [owner, successor]
-    assert [gap for gap in seen.gaps() if gap.ms > MAX_JITTER_MS and gap.end < crashed] == []
-    assert seen.outage(crashed).ms < MAX_FAILOVER_MS
+    record = harness.finish()
+    assert record.nodes == [holder, successor]
+    assert [gap for gap in record.gaps() if gap.ms > MAX_JITTER_MS and gap.end < crashed] == []
+    assert record.outage(crashed).ms < MAX_FAILOVER_MS
 
 
-def test_the_owner_crashes_with_zookeepers_leader(harness: Harness) -> None:
+@pytest.mark.sample
+def test_failover_when_holder_is_zookeeper_leader(harness: Harness) -> None:
     leader = harness.lab.zookeeper_leader()
     if harness.client.served_by != leader:
         run_operation(harness, leader, "switchover", GROUP, "--to", leader)
@@ -239,95 +253,95 @@ def test_the_owner_crashes_with_zookeepers_leader(harness: Harness) -> None:
     assert harness.finish().outage(since).ms < MAX_FAILOVER_MS
 
 
-def test_a_switchover_goes_where_it_is_told_or_to_the_heir(harness: Harness) -> None:
-    owner, successor, since = (
+@pytest.mark.sample
+def test_switchover_moves_to_target_or_successor(harness: Harness) -> None:
+    holder, successor, since = (
         harness.client.served_by,
         harness.plan["successor"]["node"],
         time.monotonic_ns(),
     )
-    third = other_node(harness, owner, successor)
+    third = other_node(harness, holder, successor)
     run_operation(harness, third, "switchover", GROUP, "--to", third)
-    assert harness.wait_moved_from(owner) == third
-    assert_took_over(harness, third, owner, since, RELEASED)
+    assert harness.wait_moved_from(holder) == third
+    assert_took_over(harness, third, holder, since, RELEASED)
     harness.lab.wait_settled()
     successor, again = harness.plan["successor"]["node"], time.monotonic_ns()
-    run_operation(harness, owner, "switchover", GROUP)
+    run_operation(harness, holder, "switchover", GROUP)
     assert harness.wait_moved_from(third) == successor
     assert_took_over(harness, successor, third, again, RELEASED)
     assert harness.shared() == 0
-    seen = harness.finish()
-    assert seen.nodes == [owner, third, successor]
-    assert seen.outage().ms < MAX_JITTER_MS
+    record = harness.finish()
+    assert record.nodes == [holder, third, successor]
+    assert record.outage().ms < MAX_JITTER_MS
 
 
-def test_a_node_on_standby_gives_everything_away_until_it_resumes(harness: Harness) -> None:
-    owner, successor, since = (
+@pytest.mark.sample
+def test_standby_drains_node_until_resume(harness: Harness) -> None:
+    holder, successor, since = (
         harness.client.served_by,
         harness.plan["successor"]["node"],
         time.monotonic_ns(),
     )
-    third = other_node(harness, owner, successor)
-    run_operation(harness, owner, "standby", owner)
-    assert harness.wait_moved_from(owner) == successor
-    assert_took_over(harness, successor, owner, since, RELEASED)
+    third = other_node(harness, holder, successor)
+    run_operation(harness, holder, "standby", holder)
+    assert harness.wait_moved_from(holder) == successor
+    assert_took_over(harness, successor, holder, since, RELEASED)
     harness.lab.wait_status(
-        lambda snapshot: heir_in(snapshot) == third, f"do not name {third} heir"
+        lambda snapshot: successor_in(snapshot) == third, f"do not name {third} as successor"
     )
-    refused = harness.lab.hamgr(successor, "switchover", GROUP, "--to", owner, "--yes")
+    refused = harness.lab.hamgr(successor, "switchover", GROUP, "--to", holder, "--yes")
     assert refused.returncode == 1 and "standby" in refused.stdout + refused.stderr
-    run_operation(harness, successor, "resume", owner)
+    run_operation(harness, successor, "resume", holder)
     harness.lab.wait_settled()
-    assert harness.client.served_by == successor, "nothing moves back by itself"
-    run_operation(harness, successor, "switchover", GROUP, "--to", owner)
-    assert harness.wait_moved_from(successor) == owner
+    assert harness.client.served_by == successor, "the group must not fail back"
+    run_operation(harness, successor, "switchover", GROUP, "--to", holder)
+    assert harness.wait_moved_from(successor) == holder
     assert harness.shared() == 0
-    seen = harness.finish()
-    assert seen.nodes == [owner, successor, owner]
-    assert seen.outage().ms < MAX_JITTER_MS
+    record = harness.finish()
+    assert record.nodes == [holder, successor, holder]
+    assert record.outage().ms < MAX_JITTER_MS
 
 
-def heir_in(snapshot: dict[str, Any]) -> str:
-    """Return the heir by an agent's plan; empty: none."""
+def successor_in(snapshot: dict[str, Any]) -> str:
+    """Return the successor in an agent's plan, or an empty string."""
     return str((snapshot["plan"]["groups"][GROUP]["successor"] or {}).get("node", ""))
 
 
-@pytest.mark.long  # ZooKeeper's connections stall for as long as the kernel backs off
-def test_standby_and_resume_while_frames_are_lost(harness: Harness) -> None:
-    owner = harness.client.served_by
+def test_standby_and_resume_under_packet_loss(harness: Harness) -> None:
+    holder = harness.client.served_by
     harness.lab.lose(LOSS_PERCENT)
-    run_operation(harness, owner, "standby", owner)
-    target = harness.client.wait_served(WAIT_S, other_than=[owner])
-    assert all(tenure.end < NEVER for tenure in harness.tenures(owner))
+    run_operation(harness, holder, "standby", holder)
+    target = harness.client.wait_served(WAIT_S, other_than=[holder])
+    assert all(tenure.end < NEVER for tenure in harness.tenures(holder))
     harness.lab.wait_status(
-        lambda snapshot: heir_in(snapshot) not in ("", owner),
-        "name no heir beside the node on standby",
+        lambda snapshot: successor_in(snapshot) not in ("", holder),
+        "name no successor other than the standby node",
     )
-    drained = harness.tenures(owner)
-    run_operation(harness, target, "resume", owner)
-    assert harness.tenures(owner) == drained, "a node on standby gets nothing, whatever is lost"
+    drained = harness.tenures(holder)
+    run_operation(harness, target, "resume", holder)
+    assert harness.tenures(holder) == drained, "the standby node received a VIP"
     harness.lab.heal()
     harness.lab.wait_status(
-        lambda snapshot: not snapshot["plan"]["standby"], "do not forget the standby"
+        lambda snapshot: not snapshot["plan"]["standby"], "still list a standby node"
     )
     assert harness.shared() == 0
 
 
-@pytest.mark.long  # ZooKeeper's connections stall for as long as the kernel backs off
-def test_an_orderly_stop_hands_over_while_frames_are_lost(harness: Harness) -> None:
-    owner, since = harness.client.served_by, time.monotonic_ns()
+def test_agent_shutdown_hands_over_under_packet_loss(harness: Harness) -> None:
+    holder, since = harness.client.served_by, time.monotonic_ns()
     harness.lab.lose(LOSS_PERCENT)
-    harness.lab.stop_agent(owner)
-    assert all(tenure.end < NEVER for tenure in harness.tenures(owner))
-    assert_took_over(harness, harness.wait_moved_from(owner), owner, since, RELEASED)
+    harness.lab.stop_agent(holder)
+    assert all(tenure.end < NEVER for tenure in harness.tenures(holder))
+    assert_took_over(harness, harness.wait_moved_from(holder), holder, since, RELEASED)
     harness.lab.wait_status(
-        lambda snapshot: snapshot["members"][owner]["state"] == "left",
-        f"do not read that {owner} has left",
+        lambda snapshot: snapshot["members"][holder]["state"] == "left",
+        f"do not read that {holder} has left",
     )
     assert harness.shared() == 0
 
 
 def lifetimes(harness: Harness, node: str) -> list[int]:
-    """Return for how many seconds more the kernel keeps each VIP that it has."""
+    """Return the remaining kernel lifetime of each VIP on the node, in seconds."""
     links = json.loads(harness.lab.output(node, ["ip", "-json", "address", "show"]))
     return [
         info["valid_life_time"]
@@ -337,40 +351,42 @@ def lifetimes(harness: Harness, node: str) -> list[int]:
     ]
 
 
+@pytest.mark.sample
 @pytest.mark.parametrize("end", [Lab.stop_agent, Lab.kill_agent], ids=lambda end: end.__name__)
-def test_in_maintenance_the_agent_is_restarted_and_the_client_notices_nothing(
+def test_agent_restart_in_maintenance_causes_no_outage(
     harness: Harness, end: Callable[[Lab, str], int]
 ) -> None:
-    owner = harness.client.served_by
-    assert all(seconds < FOREVER for seconds in lifetimes(harness, owner))
-    run_operation(harness, owner, "maintenance", "on")
+    holder = harness.client.served_by
+    assert all(seconds < FOREVER for seconds in lifetimes(harness, holder))
+    run_operation(harness, holder, "maintenance", "on")
     try:
-        assert lifetimes(harness, owner) == [FOREVER] * 2
-        end(harness.lab, owner)
-        harness.lab.stop_agent(other_node(harness, owner))
-        harness.keep_writing(LONGER_THAN_DETECTION_S)
+        assert lifetimes(harness, holder) == [FOREVER] * 2
+        end(harness.lab, holder)
+        harness.lab.stop_agent(other_node(harness, holder))
+        harness.keep_writing(LONGER_THAN_FAILURE_TIMEOUT_S)
     finally:
         for name in harness.lab.nodes:
             harness.lab.start_agent(name)
         harness.lab.wait_status(lambda snapshot: snapshot["zookeeper"], "do not reach ZooKeeper")
-        run_operation(harness, owner, "maintenance", "off")
+        run_operation(harness, holder, "maintenance", "off")
     harness.lab.wait_settled()
-    assert len(lifetimes(harness, owner)) == 2 and FOREVER not in lifetimes(harness, owner)
+    assert len(lifetimes(harness, holder)) == 2 and FOREVER not in lifetimes(harness, holder)
     assert harness.shared() == 0
-    assert_uninterrupted(harness, owner)
+    assert_uninterrupted(harness, holder)
 
 
-def test_a_second_whole_lab_fails_over_and_the_first_feels_nothing(harness: Harness) -> None:
+@pytest.mark.sample
+def test_failover_in_second_lab_does_not_affect_first(harness: Harness) -> None:
     first = harness.client.served_by
-    with running_lab("next") as lab, settled_harness(lab) as beside:
-        owner, successor = beside.client.served_by, beside.plan["successor"]["node"]
-        beside.lab.crash(owner)
-        assert beside.wait_moved_from(owner) == successor
+    with running_lab("next") as lab, settled_harness(lab) as second:
+        holder, successor = second.client.served_by, second.plan["successor"]["node"]
+        second.lab.crash(holder)
+        assert second.wait_moved_from(holder) == successor
         assert_uninterrupted(harness, first)
         with harness.lab.probe() as client:
             client.wait_served(WAIT_S, by=[first])
             harness.lab.crash(first)
             client.wait_served(WAIT_S, other_than=[first])
-        assert beside.finish().nodes == [owner, successor]
-        assert beside.shared() == 0
+        assert second.finish().nodes == [holder, successor]
+        assert second.shared() == 0
     assert leftovers(harness.lab.spec.name)["namespaces"] != []

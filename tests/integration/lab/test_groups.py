@@ -1,6 +1,5 @@
-"""Two groups that prefer different nodes, each with a client: failing over apart, and together."""
+"""Test separate and joint failovers of two groups that prefer different nodes."""
 
-import os
 import time
 from collections.abc import Iterator
 from typing import NamedTuple
@@ -22,77 +21,81 @@ from tests.integration.lab.harness import (
     running_lab,
 )
 
-pytestmark = [pytest.mark.lab, pytest.mark.skipif(os.geteuid() != 0, reason="needs root")]
+pytestmark = pytest.mark.sample
 
-ONE, TWO = LabSpec(groups=2).group_names
+FIRST, SECOND = LabSpec(groups=2).group_names
 
 
 class Cluster(NamedTuple):
     lab: Lab
-    began: dict[str, str]
-    """Where each group was at first."""
+    initial_holders: dict[str, str]
+    """The node on which each group first started."""
 
 
 @pytest.fixture(scope="module")
 def cluster() -> Iterator[Cluster]:
     with running_lab("group", groups=2) as lab:
         with healing_harness(lab) as harness:
-            began = {
-                group: harness._replace(group=group).plan["holder"]["node"] for group in (ONE, TWO)
+            initial_holders = {
+                group: harness._replace(group=group).plan["holder"]["node"]
+                for group in (FIRST, SECOND)
             }
-        yield Cluster(lab, began)
+        yield Cluster(lab, initial_holders)
 
 
 @pytest.fixture
 def harnesses(cluster: Cluster) -> Iterator[tuple[Harness, Harness]]:
-    """The same cluster, seen with the eyes of either group."""
-    with healing_harness(cluster.lab) as one, cluster.lab.probe(vips(TWO)[0]) as client:
+    """A harness for each of the two groups, on the same cluster."""
+    with healing_harness(cluster.lab) as first, cluster.lab.probe(vips(SECOND)[0]) as client:
         client.wait_served(WAIT_S)
-        yield one, one._replace(client=client, group=TWO)
+        yield first, first._replace(client=client, group=SECOND)
 
 
 def move(harness: Harness, target: str) -> None:
-    """Have a group on this node."""
-    owner, since = harness.client.served_by, time.monotonic_ns()
-    if owner != target:
+    """Switch the group over to `target` unless it already runs there."""
+    holder, since = harness.client.served_by, time.monotonic_ns()
+    if holder != target:
         run_operation(harness, target, "switchover", harness.group, "--to", target)
-        assert harness.wait_moved_from(owner) == target
-        assert_took_over(harness, target, owner, since, RELEASED)
+        assert harness.wait_moved_from(holder) == target
+        assert_took_over(harness, target, holder, since, RELEASED)
         harness.lab.wait_settled()
 
 
-def test_each_starts_on_the_node_that_it_prefers(cluster: Cluster) -> None:
-    assert cluster.began == {ONE: "n1", TWO: "n2"}
+def test_each_group_starts_on_its_preferred_node(cluster: Cluster) -> None:
+    assert cluster.initial_holders == {FIRST: "n1", SECOND: "n2"}
 
 
-def test_the_crash_of_one_owner_moves_its_group_and_the_other_feels_nothing(
+def test_crash_of_one_holder_does_not_affect_other_group(
     harnesses: tuple[Harness, Harness],
 ) -> None:
-    one, two = harnesses
-    move(one, "n1")
-    move(two, "n2")
-    with one.lab.watch() as watcher, one.lab.probe(vips(TWO)[0]) as client:
+    first, second = harnesses
+    move(first, "n1")
+    move(second, "n2")
+    with first.lab.watch() as watcher, first.lab.probe(vips(SECOND)[0]) as client:
         client.wait_served(WAIT_S, by=["n2"])
-        successor, since = one.plan["successor"]["node"], time.monotonic_ns()
-        one.lab.crash("n1")
-        assert one.wait_moved_from("n1") == successor
-        assert_took_over(one, successor, "n1", since, EVICTED)
-        one.lab.heal()
-        assert_uninterrupted(two._replace(client=client, watcher=watcher), "n2", since)
-    assert one.shared() == 0
-    assert one.finish().outage(since).ms < MAX_FAILOVER_MS
+        successor, since = first.plan["successor"]["node"], time.monotonic_ns()
+        first.lab.crash("n1")
+        assert first.wait_moved_from("n1") == successor
+        assert_took_over(first, successor, "n1", since, EVICTED)
+        first.lab.heal()
+        assert_uninterrupted(second._replace(client=client, watcher=watcher), "n2", since)
+    assert first.shared() == 0
+    assert first.finish().outage(since).ms < MAX_FAILOVER_MS
 
 
-def test_the_crash_of_the_owner_of_both_moves_both_each_to_its_own_heir(
+def test_crash_of_common_holder_moves_each_group_to_its_successor(
     harnesses: tuple[Harness, Harness],
 ) -> None:
-    one, two = harnesses
-    owner = one.client.served_by
-    move(two, owner)
-    heirs, since = [harness.plan["successor"]["node"] for harness in harnesses], time.monotonic_ns()
-    one.lab.crash(owner)
-    assert [harness.wait_moved_from(owner) for harness in harnesses] == heirs
-    for harness, successor in zip(harnesses, heirs, strict=True):
-        assert_took_over(harness, successor, owner, since, EVICTED)
+    first, second = harnesses
+    holder = first.client.served_by
+    move(second, holder)
+    successors, since = (
+        [harness.plan["successor"]["node"] for harness in harnesses],
+        time.monotonic_ns(),
+    )
+    first.lab.crash(holder)
+    assert [harness.wait_moved_from(holder) for harness in harnesses] == successors
+    for harness, successor in zip(harnesses, successors, strict=True):
+        assert_took_over(harness, successor, holder, since, EVICTED)
         assert harness.finish().outage(since).ms < MAX_FAILOVER_MS
-    assert one.shared() == 0
+    assert first.shared() == 0

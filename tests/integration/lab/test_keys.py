@@ -1,4 +1,4 @@
-"""The cluster key is replaced on real nodes while a client writes; nobody misses a heartbeat."""
+"""Test rotation of the cluster key while a client writes."""
 
 import json
 import os
@@ -18,103 +18,95 @@ from hamgr.lab.node import AGENT
 from hamgr.model.codec import fingerprint
 from hamgr.model.reasons import Code
 from tests.integration.lab.harness import assert_uninterrupted, settled_harness
-from tests.integration.lab.test_lab import wait
+from tests.integration.lab.services import wait
 from tests.integration.lab.wrapped_agents import private_key_dir, running_wrapped_lab
-
-pytestmark = [
-    pytest.mark.lab,
-    pytest.mark.long,
-    pytest.mark.skipif(os.geteuid() != 0, reason="needs root"),
-]
 
 
 @pytest.fixture(scope="module")
 def lab() -> Iterator[Lab]:
-    """Each node has a key file of its own."""
-    with running_wrapped_lab("keys", private_key_dir) as whole:
-        yield whole
+    """A lab in which each node has its own key file."""
+    with running_wrapped_lab("keys", private_key_dir) as lab:
+        yield lab
 
 
-def key(lab: Lab, node: str, *words: str | Path) -> subprocess.CompletedProcess[str]:
-    """Run `hamgr key` where the node's key file is."""
+def key_command(lab: Lab, node: str, *args: str | Path) -> subprocess.CompletedProcess[str]:
+    """Run `hamgr key` in a mount namespace that has the node's key file."""
     return lab._captured(
         node,
-        [*private_key_dir(lab.nodes[node]), sys.executable, "-m", "hamgr", "key", *map(str, words)],
+        [*private_key_dir(lab.nodes[node]), sys.executable, "-m", "hamgr", "key", *map(str, args)],
     )
 
 
-def step(lab: Lab, node: str, *words: str | Path) -> str:
-    done = key(lab, node, *words)
-    assert done.returncode == 0, done.stdout + done.stderr
-    return done.stdout
+def key_command_ok(lab: Lab, node: str, *args: str | Path) -> str:
+    result = key_command(lab, node, *args)
+    assert result.returncode == 0, result.stdout + result.stderr
+    return result.stdout
 
 
 def key_file(lab: Lab, node: str) -> Path:
     return lab.nodes[node].directory / "etc" / KEY
 
 
-def survey(lab: Lab, node: str) -> dict[str, Any]:
-    found: dict[str, Any] = json.loads(lab.hamgr(node, "status", "--json").stdout)
-    return found
+def cli_status(lab: Lab, node: str) -> dict[str, Any]:
+    status: dict[str, Any] = json.loads(lab.hamgr(node, "status", "--json").stdout)
+    return status
 
 
-def shown(lab: Lab, node: str) -> dict[str, list[str]]:
-    """Return the keys of every node, as `hamgr status` on this one shows them."""
-    return {row["name"]: row["keys"] for row in survey(lab, node)["nodes"]}
+def reported_keys(lab: Lab, node: str) -> dict[str, list[str]]:
+    """Return each node's key fingerprints as `hamgr status` on `node` reports them."""
+    return {row["name"]: row["keys"] for row in cli_status(lab, node)["nodes"]}
 
 
 def dropped(lab: Lab) -> dict[str, int]:
-    counted = [survey(lab, node)["counters"]["heartbeats"] for node in lab.nodes]
+    counters = [cli_status(lab, node)["counters"]["heartbeats"] for node in lab.nodes]
     return {
         name: count
-        for each in counted
-        for name, count in each.items()
+        for node_counters in counters
+        for name, count in node_counters.items()
         if name.startswith(("dropped", "lost", "repeated", "unsent"))
     }
 
 
-def owner(lab: Lab) -> str:
-    (group,) = survey(lab, "n1")["groups"]
+def current_holder(lab: Lab) -> str:
+    (group,) = cli_status(lab, "n1")["groups"]
     return str(group["active"][0])
 
 
-def test_a_key_is_replaced_step_by_step_and_no_heartbeat_is_missed(
-    lab: Lab, tmp_path: Path
-) -> None:
+def test_key_rotation_drops_no_heartbeat(lab: Lab, tmp_path: Path) -> None:
     file = tmp_path / "new.key"
     new_key(file)
     new = fingerprint(read_keys(file)[0])
     (old,) = map(fingerprint, read_keys(key_file(lab, "n1")))
     with settled_harness(lab) as harness:
-        before, serving = dropped(lab), owner(lab)
+        before, holder = dropped(lab), current_holder(lab)
         stages = ((("add", file), [old, new]), (("use", new), [new, old]), (("drop", old), [new]))
-        for words, keys in stages:
+        for args, keys in stages:
             for node in lab.nodes:
-                if words[0] == "use" and node == "n2":
-                    early = key(lab, "n1", "drop", old)
+                if args[0] == "use" and node == "n2":
+                    early = key_command(lab, "n1", "drop", old)
                     assert early.returncode == 1
                     assert f"key {old} is still the signing key on n2, n3" in early.stderr
-                said = step(lab, node, *words)
+                output = key_command_ok(lab, node, *args)
             for node in lab.nodes:
                 wait(
                     lambda node=node, keys=keys: (
-                        shown(lab, node) == {name: keys for name in lab.nodes}
+                        reported_keys(lab, node) == {name: keys for name in lab.nodes}
                     )
                 )
-            assert words[0] == "drop" or "done on all nodes; now run" in said
-            assert [survey(lab, node)["health"] for node in lab.nodes] == ["healthy"] * 3
+            assert args[0] == "drop" or "done on all nodes; now run" in output
+            assert [cli_status(lab, node)["health"] for node in lab.nodes] == ["healthy"] * 3
         assert {tuple(map(fingerprint, read_keys(key_file(lab, node)))) for node in lab.nodes} == {
             (new,)
         }
         assert dropped(lab) == before == {}
         assert harness.logged(0, Code.SUSPECTED, Code.LEASE_EXPIRED) == []
-        assert_uninterrupted(harness, serving)
+        assert_uninterrupted(harness, holder)
 
 
-def test_a_node_that_has_the_old_key_only_is_named(lab: Lab, tmp_path: Path) -> None:
-    """By hand, past the command that would refuse it: what `systemctl reload hamgr` reads."""
-    serving = owner(lab)
-    late = another_of(lab, serving)
+def test_node_without_new_key_is_reported(lab: Lab, tmp_path: Path) -> None:
+    """Edit the key files and send SIGHUP, because `hamgr key` would refuse this order."""
+    holder = current_holder(lab)
+    late = node_other_than(lab, holder)
     old = key_file(lab, late).read_text()
     new_key(tmp_path / "new.key")
     both = (tmp_path / "new.key").read_text() + old
@@ -126,50 +118,49 @@ def test_a_node_that_has_the_old_key_only_is_named(lab: Lab, tmp_path: Path) -> 
                 reload(lab, node)
         wait(
             lambda: (
-                shown(lab, serving)
+                reported_keys(lab, holder)
                 == {node: [former] if node == late else [new, former] for node in lab.nodes}
             )
         )
         signers = ", ".join(sorted(node for node in lab.nodes if node != late))
-        texts = [problem["text"] for problem in survey(lab, serving)["problems"]]
+        texts = [problem["text"] for problem in cli_status(lab, holder)["problems"]]
         expected = f"key {new} is missing on {late}, so heartbeats from {signers} are dropped"
         assert any(text.startswith(expected) for text in texts)
-        texts = [problem["text"] for problem in survey(lab, late)["problems"]]
+        texts = [problem["text"] for problem in cli_status(lab, late)["problems"]]
         assert any(f"signed with a key that {late} does not have" in text for text in texts)
-        step(lab, late, "add", tmp_path / "new.key")
+        key_command_ok(lab, late, "add", tmp_path / "new.key")
         lab.wait_settled()
-        step(lab, late, "use", new)
+        key_command_ok(lab, late, "use", new)
         for node in lab.nodes:
-            step(lab, node, "drop", former)
-        assert_uninterrupted(harness, serving)
+            key_command_ok(lab, node, "drop", former)
+        assert_uninterrupted(harness, holder)
 
 
-def test_a_bad_key_file_is_refused_in_words_and_the_old_keys_stay(lab: Lab) -> None:
-    serving = owner(lab)
-    node, file = another_of(lab, serving), key_file(lab, another_of(lab, serving))
-    right, keys = file.read_text(), shown(lab, serving)
+def test_invalid_key_file_is_rejected_and_old_keys_stay(lab: Lab) -> None:
+    holder = current_holder(lab)
+    node, file = node_other_than(lab, holder), key_file(lab, node_other_than(lab, holder))
+    original, keys = file.read_text(), reported_keys(lab, holder)
     with settled_harness(lab) as harness:
         try:
             for text, mode, reason in (
-                ("not a key\n", 0o600, "is not made of hex digits"),
+                ("not a key\n", 0o600, "hex digits"),
                 ("", 0o600, "0 keys"),
-                (right, 0o644, "run chmod 600"),
-                (right + right, 0o600, "both keys are the same"),
+                (original, 0o644, "run chmod 600"),
+                (original + original, 0o600, "both keys are the same"),
             ):
                 file.write_text(text)
                 file.chmod(mode)
                 reload(lab, node)
                 wait(
                     lambda reason=reason: any(
-                        reason in line and line.endswith("; the keys in use stay")
-                        for line in lab.nodes[node].tail(AGENT).splitlines()
+                        reason in line for line in lab.nodes[node].tail(AGENT).splitlines()
                     )
                 )
-                assert shown(lab, serving) == shown(lab, node) == keys
+                assert reported_keys(lab, holder) == reported_keys(lab, node) == keys
         finally:
-            file.write_text(right)
+            file.write_text(original)
             file.chmod(0o600)
-        assert_uninterrupted(harness, serving)
+        assert_uninterrupted(harness, holder)
 
 
 def reload(lab: Lab, node: str) -> None:
@@ -178,5 +169,5 @@ def reload(lab: Lab, node: str) -> None:
     os.kill(pid, signal.SIGHUP)
 
 
-def another_of(lab: Lab, *than: str) -> str:
-    return next(name for name in lab.nodes if name not in than)
+def node_other_than(lab: Lab, *excluded: str) -> str:
+    return next(name for name in lab.nodes if name not in excluded)

@@ -1,4 +1,4 @@
-"""The lab itself: its network and faults, its client, and that nothing is left of it."""
+"""Test the lab itself: its network, fault injection, client and cleanup."""
 
 import json
 import os
@@ -23,61 +23,55 @@ from hamgr.lab.spec import CLIENT, VIP, LabError, LabSpec, Owner, address, direc
 from tests.integration.lab.leftovers import lab_processes, leftovers
 from tests.support.netns import interrupts
 
-pytestmark = [
-    pytest.mark.lab,
-    pytest.mark.long,
-    pytest.mark.skipif(os.geteuid() != 0, reason="needs root"),
-]
-
 PROBE_S = 5.0
 HEARTBEAT_PORT = 7410
-"""The default of the configuration, which every lab keeps."""
+"""The default heartbeat port, which every lab uses."""
 
 
-def name_of(purpose: str) -> str:
+def lab_name(purpose: str) -> str:
     return f"t{purpose}{os.getpid()}"
 
 
 @pytest.fixture(scope="module")
 def lab() -> Iterator[Lab]:
-    name = name_of("net")
-    with Lab.raised(LabSpec(name=name, agents=False)) as raised:
-        yield raised
+    name = lab_name("net")
+    with Lab.raised(LabSpec(name=name, agents=False)) as lab:
+        yield lab
     assert leftovers(name) == {}
 
 
 @pytest.fixture(autouse=True)
-def healed(request: pytest.FixtureRequest) -> Iterator[None]:
+def heal_afterwards(request: pytest.FixtureRequest) -> Iterator[None]:
     yield
     if "lab" in request.fixturenames:
         request.getfixturevalue("lab").heal()
 
 
-def entered(lab: Lab, name: str) -> int:
+def ledger_size(lab: Lab, name: str) -> int:
     return len(responder.entries(lab.nodes[name].directory / "ledger"))
 
 
-def share_answered(lab: Lab, source: str, target: str, seconds: float = 0.3) -> tuple[float, int]:
-    """Return which share of n writes on ring 1 was acknowledged, and how many the target saw."""
-    before = entered(lab, target)
+def measure_writes(lab: Lab, source: str, target: str, seconds: float = 0.3) -> tuple[float, int]:
+    """Write on ring 1. Return the acknowledged fraction and the number that the target received."""
+    before = ledger_size(lab, target)
     with lab.probe(address(target, 1), host=source) as client:
         for _ in client.follow(seconds):
             pass
-        seen = client.finish()
-    return len(seen.writes) / seen.sent, entered(lab, target) - before
+        record = client.finish()
+    return len(record.writes) / record.sent, ledger_size(lab, target) - before
 
 
-def meet(lab: Lab, *pairs: tuple[str, str]) -> None:
-    """Have them know each other's hardware address: a request for it is repeated after 1 s only."""
+def prime_arp(lab: Lab, *pairs: tuple[str, str]) -> None:
+    """Fill the ARP caches of these pairs, because a lost ARP request is retried only after 1 s."""
     for source, target in pairs:
         with lab.probe(address(target, 1), host=source) as client:
             client.wait_served(PROBE_S)
 
 
-def wait(reached: Callable[[], bool], within_s: float = 20.0) -> None:
+def wait(condition: Callable[[], bool], within_s: float = 20.0) -> None:
     end = time.monotonic() + within_s
-    while not reached():
-        assert time.monotonic() < end, "not in time"
+    while not condition():
+        assert time.monotonic() < end, "timed out"
         time.sleep(0.001)
 
 
@@ -88,31 +82,31 @@ def carrier(lab: Lab, node: str, ring: int) -> bool:
 
 def test_nodes_and_client_reach_each_other(lab: Lab) -> None:
     pairs = (("client", "n1"), ("n1", "n2"), ("n3", "n1"))
-    meet(lab, *pairs)
+    prime_arp(lab, *pairs)
     for source, target in pairs:
-        share, _ = share_answered(lab, source, target)
-        assert share > 0.9
+        fraction, _ = measure_writes(lab, source, target)
+        assert fraction > 0.9
     assert lab.exec("n1", ["true"]) == 0 and lab.exec("n1", ["false"]) == 1
 
 
-def test_in_a_crash_everything_stands_still_before_the_first_link_goes(
+def test_crash_freezes_processes_before_unplugging_links(
     lab: Lab, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """An owner would see it go, and hand over by the second one."""
+    """Otherwise a holder could notice the first link going down and hand over on the second."""
     events, unplug = lab.nodes["n2"].cgroup.path / "cgroup.events", network.unplug
-    seen: list[str] = []
+    observed: list[str] = []
 
-    def seen_unplug(spec: LabSpec, host: str) -> None:
-        seen.append(events.read_text())
+    def recording_unplug(spec: LabSpec, host: str) -> None:
+        observed.append(events.read_text())
         unplug(spec, host)
 
-    monkeypatch.setattr(network, "unplug", seen_unplug)
+    monkeypatch.setattr(network, "unplug", recording_unplug)
     lab.crash("n2")
-    assert len(seen) == 1 and "frozen 1" in seen[0]
+    assert len(observed) == 1 and "frozen 1" in observed[0]
     lab.heal()
 
 
-def test_a_command_of_the_lab_decides_itself_what_an_interrupt_means(lab: Lab) -> None:
+def test_exec_leaves_sigint_to_the_command(lab: Lab) -> None:
     program = (
         "import os, sys; from hamgr.lab.lab import Lab; "
         f"sys.exit(Lab.find({lab.spec.name!r}).exec('n1', ['sh', '-c', "
@@ -131,18 +125,18 @@ def test_a_command_of_the_lab_decides_itself_what_an_interrupt_means(lab: Lab) -
         assert process.wait(20) == 7
 
 
-def test_a_command_that_ends_as_the_interrupt_comes_has_its_exit_status_kept(lab: Lab) -> None:
+def test_exec_keeps_exit_status_when_sigint_races_with_exit(lab: Lab) -> None:
     before = os.sched_getaffinity(0)
-    os.sched_setaffinity(0, {min(before)})  # on one core the command is gone before the lab runs
+    os.sched_setaffinity(0, {min(before)})  # On one core, the command exits before exec resumes.
     try:
         with interrupts():
-            found = {lab.exec("n1", ["sh", "-c", "kill -INT $PPID; exit 7"]) for _ in range(50)}
+            result = {lab.exec("n1", ["sh", "-c", "kill -INT $PPID; exit 7"]) for _ in range(50)}
     finally:
         os.sched_setaffinity(0, before)
-    assert found == {7}
+    assert result == {7}
 
 
-def test_a_crash_takes_links_processes_and_addresses_and_a_boot_brings_the_disk_back(
+def test_crash_removes_links_processes_and_addresses_but_keeps_disk(
     lab: Lab,
 ) -> None:
     lab.output("n2", ["ip", "address", "add", f"{VIP}/24", "dev", "ring1"])
@@ -156,7 +150,7 @@ def test_a_crash_takes_links_processes_and_addresses_and_a_boot_brings_the_disk_
         watcher.wait_owners(VIP, [], PROBE_S)
         client.wait_silent(PROBE_S)
         assert not node.cgroup.populated
-        assert {found.name: found.power for found in report(lab).nodes} == {
+        assert {result.name: result.power for result in report(lab).nodes} == {
             "n1": True,
             "n2": False,
             "n3": True,
@@ -167,83 +161,83 @@ def test_a_crash_takes_links_processes_and_addresses_and_a_boot_brings_the_disk_
     assert disk.exists()
 
 
-def test_a_cut_link_loses_its_carrier_and_the_other_ring_goes_on(lab: Lab) -> None:
+def test_cut_drops_carrier_on_one_ring_only(lab: Lab) -> None:
     lab.cut("n1")
     wait(lambda: not carrier(lab, "n1", 1))
     assert carrier(lab, "n1", 2)
-    assert share_answered(lab, "client", "n1")[0] == 0
+    assert measure_writes(lab, "client", "n1")[0] == 0
     with lab.probe(address("n1", 2), host="n2") as client:
         client.wait_served(PROBE_S)
     lab.heal()
     wait(lambda: carrier(lab, "n1", 1))
-    meet(lab, ("client", "n1"))
+    prime_arp(lab, ("client", "n1"))
 
 
-def test_an_isolated_node_keeps_its_carrier_and_reaches_nobody(lab: Lab) -> None:
+def test_isolated_node_keeps_carrier_but_is_unreachable(lab: Lab) -> None:
     lab.isolate("n1")
     assert carrier(lab, "n1", 1)
-    assert share_answered(lab, "client", "n1") == (0, 0)
+    assert measure_writes(lab, "client", "n1") == (0, 0)
     with lab.probe(address("n1", 2), host="n2") as client:
         client.wait_silent(PROBE_S)
         assert client.finish().writes == []
 
 
-def test_a_deaf_node_receives_nothing_and_a_mute_one_is_not_heard(lab: Lab) -> None:
-    meet(lab, ("client", "n1"), ("client", "n2"))
+def test_deaf_drops_inbound_and_mute_drops_outbound_traffic(lab: Lab) -> None:
+    prime_arp(lab, ("client", "n1"), ("client", "n2"))
     lab.deafen("n1")
     lab.mute("n2")
-    assert share_answered(lab, "client", "n1") == (0, 0)
-    share, seen = share_answered(lab, "client", "n2")
-    assert share == 0 and seen > 0
+    assert measure_writes(lab, "client", "n1") == (0, 0)
+    fraction, observed = measure_writes(lab, "client", "n2")
+    assert fraction == 0 and observed > 0
 
 
-def test_a_block_works_one_way_or_both_and_for_this_pair_only(lab: Lab) -> None:
-    meet(lab, ("n2", "n1"), ("n3", "n1"), ("n3", "n2"))
+def test_block_affects_only_the_given_pair_and_direction(lab: Lab) -> None:
+    prime_arp(lab, ("n2", "n1"), ("n3", "n1"), ("n3", "n2"))
     lab.block("n1", "n2", one_way=True)
-    share, seen = share_answered(lab, "n2", "n1")
-    assert share == 0 and seen > 0, "n1 hears n2, but its answers are dropped"
-    assert share_answered(lab, "n3", "n1")[0] > 0.9
+    fraction, observed = measure_writes(lab, "n2", "n1")
+    assert fraction == 0 and observed > 0, "n1 receives from n2, but its replies are dropped"
+    assert measure_writes(lab, "n3", "n1")[0] > 0.9
     lab.block("n1", "n3")
-    assert share_answered(lab, "n3", "n1") == (0, 0)
-    assert share_answered(lab, "n3", "n2")[0] > 0.9
+    assert measure_writes(lab, "n3", "n1") == (0, 0)
+    assert measure_writes(lab, "n3", "n2")[0] > 0.9
 
 
-def test_loss_falls_between_nodes_and_spares_the_client(lab: Lab) -> None:
-    meet(lab, ("n2", "n1"), ("client", "n1"))
+def test_loss_affects_nodes_but_not_client(lab: Lab) -> None:
+    prime_arp(lab, ("n2", "n1"), ("client", "n1"))
     lab.lose(50)
-    share, _ = share_answered(lab, "n2", "n1", seconds=1.0)
-    assert 0.05 < share < 0.6, "a quarter survives both ways"
-    assert share_answered(lab, "client", "n1")[0] > 0.9
+    fraction, _ = measure_writes(lab, "n2", "n1", seconds=1.0)
+    assert 0.05 < fraction < 0.6, "about a quarter of the round trips should succeed"
+    assert measure_writes(lab, "client", "n1")[0] > 0.9
 
 
-def heard(lab: Lab, port: int, sent: int = 200) -> int:
-    """Send datagrams from n1 to n2; return how many arrive."""
+def count_delivered(lab: Lab, port: int, sent: int = 200) -> int:
+    """Send datagrams from n1 to n2 and return how many arrive."""
     spaces = {name: lab.nodes[name].namespace for name in ("n1", "n2")}
     with (
-        open_socket(spaces["n2"], socket.AF_INET, socket.SOCK_DGRAM) as there,
-        open_socket(spaces["n1"], socket.AF_INET, socket.SOCK_DGRAM) as here,
+        open_socket(spaces["n2"], socket.AF_INET, socket.SOCK_DGRAM) as receiver,
+        open_socket(spaces["n1"], socket.AF_INET, socket.SOCK_DGRAM) as sender,
     ):
-        there.bind((address("n2", 1), port))
-        there.settimeout(0.2)
+        receiver.bind((address("n2", 1), port))
+        receiver.settimeout(0.2)
         arrived = 0
         for _ in range(sent):
-            here.sendto(b"x", (address("n2", 1), port))
+            sender.sendto(b"x", (address("n2", 1), port))
         with suppress(TimeoutError):
-            while there.recv(1):
+            while receiver.recv(1):
                 arrived += 1
     return arrived
 
 
-def test_loss_of_heartbeats_spares_everything_else(lab: Lab) -> None:
-    meet(lab, ("n1", "n2"))
+def test_heartbeat_loss_affects_only_heartbeat_port(lab: Lab) -> None:
+    prime_arp(lab, ("n1", "n2"))
     lab.lose(50, heartbeats=True)
-    assert 50 < heard(lab, HEARTBEAT_PORT) < 150
-    assert heard(lab, HEARTBEAT_PORT + 1) == 200
+    assert 50 < count_delivered(lab, HEARTBEAT_PORT) < 150
+    assert count_delivered(lab, HEARTBEAT_PORT + 1) == 200
     lab.lose(0, heartbeats=True)
-    assert heard(lab, HEARTBEAT_PORT) == 200
+    assert count_delivered(lab, HEARTBEAT_PORT) == 200
 
 
-def test_the_ensemble_elects_anew_when_its_leader_is_killed(lab: Lab) -> None:
+def test_zookeeper_elects_new_leader_after_leader_is_killed(lab: Lab) -> None:
     wait(lambda: lab.zookeeper_leader() != "")
     leader = lab.zookeeper_leader()
     lab.zookeeper_down(leader)
@@ -254,7 +248,7 @@ def test_the_ensemble_elects_anew_when_its_leader_is_killed(lab: Lab) -> None:
     wait(lambda: lab.zookeeper_leader() != "")
 
 
-def test_the_watch_sees_an_address_on_two_nodes(lab: Lab) -> None:
+def test_watcher_detects_address_on_two_nodes(lab: Lab) -> None:
     add, remove = (["ip", "address", verb, f"{VIP}/24", "dev", "ring1"] for verb in ("add", "del"))
     with lab.watch() as watcher:
         lab.output("n1", add)
@@ -265,12 +259,12 @@ def test_the_watch_sees_an_address_on_two_nodes(lab: Lab) -> None:
         watcher.wait_owners(VIP, ["n2"], PROBE_S)
         lab.output("n2", remove)
         watcher.wait_owners(VIP, [], PROBE_S)
-        one, two = watcher.tenures(VIP)
-    assert watch.owners_at_most([one, two]) == 2
-    assert watch.shared([one, two], time.monotonic_ns()) == one.end - two.earliest > 0
+        first, second = watcher.tenures(VIP)
+    assert watch.owners_at_most([first, second]) == 2
+    assert watch.shared([first, second], time.monotonic_ns()) == first.end - second.earliest > 0
 
 
-def test_the_client_tells_who_served_and_how_long_nobody_did(lab: Lab) -> None:
+def test_probe_records_serving_nodes_and_outage(lab: Lab) -> None:
     lab.output("n1", ["ip", "address", "add", f"{VIP}/24", "dev", "ring1"])
     with lab.probe() as client:
         assert client.wait_served(PROBE_S) == "n1"
@@ -279,80 +273,80 @@ def test_the_client_tells_who_served_and_how_long_nobody_did(lab: Lab) -> None:
         lab.output("n2", ["ip", "address", "add", f"{VIP}/24", "dev", "ring1"])
         lab.output("client", ["ip", "neighbour", "flush", "to", VIP])
         assert client.wait_served(PROBE_S, other_than=["n1"]) == "n2"
-        seen = client.finish()
+        record = client.finish()
     lab.output("n2", ["ip", "address", "del", f"{VIP}/24", "dev", "ring1"])
-    gap = seen.outage(since=at)
+    gap = record.outage(since=at)
     assert (gap.before, gap.after) == ("n1", "n2") and gap.ms >= 20
-    assert seen.nodes == ["n1", "n2"]
-    assert len(seen.writes) < seen.sent
-    kept = {
+    assert record.nodes == ["n1", "n2"]
+    assert len(record.writes) < record.sent
+    stored = {
         number
         for node in lab.nodes.values()
         for number, _ in responder.entries(node.directory / "ledger")
     }
-    assert {write.number for write in seen.writes} <= kept
+    assert {write.number for write in record.writes} <= stored
 
 
-def test_labs_side_by_side_do_not_feel_each_other(lab: Lab) -> None:
-    name = name_of("beside")
+def test_concurrent_labs_are_independent(lab: Lab) -> None:
+    name = lab_name("second")
     with Lab.raised(LabSpec(name=name, zookeeper=False, agents=False)) as other:
-        meet(lab, ("client", "n2"))
-        meet(other, ("client", "n1"))
+        prime_arp(lab, ("client", "n2"))
+        prime_arp(other, ("client", "n1"))
         lab.isolate("n1")
-        assert share_answered(other, "client", "n1")[0] > 0.9
+        assert measure_writes(other, "client", "n1")[0] > 0.9
         other.crash("n2", "n3")
-        assert share_answered(lab, "client", "n2")[0] > 0.9
+        assert measure_writes(lab, "client", "n2")[0] > 0.9
         with pytest.raises(LabError, match="is up"):
             Lab.up(LabSpec(name=name, zookeeper=False, agents=False))
     assert leftovers(name) == {}
     assert leftovers(lab.spec.name)["namespaces"] != []
 
 
-MOMENTS: dict[str, Callable[[str], bool]] = {
-    "its record is written": lambda name: (directory(name) / "lab.json").exists(),
-    "namespaces are being made": lambda name: bool(leftovers(name).get("namespaces")),
-    "the network is there": lambda name: (directory(name) / "hamgr.toml").exists(),
+STAGES: dict[str, Callable[[str], bool]] = {
+    "state file written": lambda name: (directory(name) / "lab.json").exists(),
+    "creating namespaces": lambda name: bool(leftovers(name).get("namespaces")),
+    "network ready": lambda name: (directory(name) / "hamgr.toml").exists(),
     "ZooKeeper is starting": lambda name: Cgroup.of_lab(name).below("n1", "zookeeper").populated,
-    "the agents are starting": lambda name: runs(name, "n1", Node.agent_pid),
-    "the switches are there": lambda name: runs(name, "n3", Node.switch_pid),
+    "the agents are starting": lambda name: is_running(name, "n1", Node.agent_pid),
+    "deadmen running": lambda name: is_running(name, "n3", Node.switch_pid),
 }
 
 
-def runs(name: str, host: str, process: Callable[[Node], int | None]) -> bool:
+def is_running(name: str, host: str, process: Callable[[Node], int | None]) -> bool:
     return process(Node(LabSpec(name=name), host)) is not None
 
 
-def start(*words: str) -> subprocess.Popen[bytes]:
+def start(*args: str) -> subprocess.Popen[bytes]:
     return subprocess.Popen(
-        [sys.executable, "-m", "hamgr", "lab", *words], stdout=subprocess.DEVNULL
+        [sys.executable, "-m", "hamgr", "lab", *args], stdout=subprocess.DEVNULL
     )
 
 
 @contextmanager
 def killed(process: subprocess.Popen[bytes], name: str) -> Iterator[list[Owner]]:
-    """Kill a command, and have what of its lab runs on: no lab elsewhere sweeps that meanwhile."""
+    """Kill a command and yield its lab's surviving processes, which other labs cannot clean up."""
     with cleanup.registry():
         process.kill()
         process.wait()
         yield lab_processes(name)
 
 
-@pytest.mark.parametrize("moment", MOMENTS, ids=str)
-def test_nothing_is_left_after_lab_up_was_killed(moment: str) -> None:
-    name = name_of("killed")
+@pytest.mark.parametrize("moment", STAGES, ids=str)
+def test_lab_down_cleans_up_after_killed_lab_up(moment: str) -> None:
+    name = lab_name("killed")
     process = start("up", "--name", name)
     try:
-        wait(lambda: MOMENTS[moment](name))
-        with killed(process, name) as left:
-            assert leftovers(name), "killed too early to show anything"
-        done = subprocess.run(
+        wait(lambda: STAGES[moment](name))
+        with killed(process, name) as survivors:
+            assert leftovers(name), "the command was killed before it created anything"
+        result = subprocess.run(
             [sys.executable, "-m", "hamgr", "lab", "down", "--name", name],
             check=False,
             capture_output=True,
         )
-        assert done.returncode == 0, done.stderr
+        assert result.returncode == 0, result.stderr
         assert leftovers(name) == {}
-        assert [one for one in left if one.alive] == []
+        assert [process for process in survivors if process.alive] == []
     finally:
         process.kill()
         process.wait()
@@ -360,15 +354,15 @@ def test_nothing_is_left_after_lab_up_was_killed(moment: str) -> None:
             cleanup.remove(name)
 
 
-def test_the_next_lab_sweeps_what_a_killed_command_left_of_a_whole_one() -> None:
-    """The demonstration: agents, switches, ZooKeeper, a client that writes, an eye on addresses."""
-    process, following = start("demo"), name_of("next")
+def test_next_lab_cleans_up_after_killed_demo() -> None:
+    """The demo has every kind of process: agents, deadmen, ZooKeeper, a client and a watcher."""
+    process, following = start("demo"), lab_name("next")
     name = f"demo{process.pid}"
     try:
         wait(lambda: Cgroup.of_lab(name).below(CLIENT, EXEC).populated)
-        with killed(process, name) as left:
+        with killed(process, name) as survivors:
             parts = {
-                kind: sum(kind in word for one in left for word in command_line(one))
+                kind: sum(kind in arg for process in survivors for arg in command_line(process))
                 for kind in ("agent", "deadman", "QuorumPeerMain", "responder")
             }
     finally:
@@ -377,7 +371,7 @@ def test_the_next_lab_sweeps_what_a_killed_command_left_of_a_whole_one() -> None
     assert set(parts.values()) == {3}, parts
     with Lab.raised(LabSpec(name=following, zookeeper=False, agents=False)):
         assert leftovers(name) == {}
-        assert [one for one in left if one.alive] == []
+        assert [process for process in survivors if process.alive] == []
         assert leftovers(following)["namespaces"] != []
     assert leftovers(following) == {}
 
@@ -386,18 +380,18 @@ def command_line(process: Owner) -> list[str]:
     return Path(f"/proc/{process.pid}/cmdline").read_text(errors="replace").split("\0")
 
 
-def test_a_lab_that_is_up_outlives_its_command_and_a_sweep(tmp_path: Path) -> None:
-    name = name_of("kept")
+def test_detached_lab_survives_its_command_and_cleanup(tmp_path: Path) -> None:
+    name = lab_name("kept")
     try:
         assert start("up", "--no-agents", "--name", name).wait(60) == 0
         with cleanup.registry():
             assert name not in cleanup.sweep()
-        found = subprocess.run(
+        result = subprocess.run(
             [sys.executable, "-m", "hamgr", "lab", "status", "--json", "--name", name],
             check=True,
             capture_output=True,
         ).stdout
-        assert [node["power"] for node in json.loads(found)["nodes"]] == [True] * 3
+        assert [node["power"] for node in json.loads(result)["nodes"]] == [True] * 3
     finally:
         with cleanup.registry():
             cleanup.remove(name)

@@ -1,6 +1,5 @@
-"""Services where no right guards them: a balancer on every node, and what is started by hand."""
+"""Test services that run without a grant: a clone, and a unit that was started manually."""
 
-import os
 import time
 from collections.abc import Iterator
 
@@ -22,13 +21,6 @@ from tests.integration.lab.services import (
     wait,
     why_not,
 )
-from tests.integration.systemd.systemd_node import skip_unless_it_runs
-
-pytestmark = [
-    pytest.mark.lab,
-    pytest.mark.long,
-    pytest.mark.skipif(os.geteuid() != 0, reason="needs root"),
-]
 
 GROUPS = "".join(
     (
@@ -47,28 +39,29 @@ GROUPS = "".join(
 
 @pytest.fixture(scope="module")
 def lab() -> Iterator[Lab]:
-    skip_unless_it_runs()
-    with running_lab("rests", own=GROUPS, systemd=True, units=UNITS) as whole:
-        yield whole
+    with running_lab("clone", own=GROUPS, systemd=True, units=UNITS) as lab:
+        yield lab
 
 
 @pytest.fixture
 def harness(lab: Lab) -> Iterator[Harness]:
-    with healing_harness(lab) as whole:
-        yield whole
+    with healing_harness(lab) as harness:
+        yield harness
 
 
-def test_a_balancer_is_mended_in_order_and_loses_the_address_if_it_does_not_stop(
+def test_clone_recovers_in_order_and_failed_stop_moves_colocated_vip(
     harness: Harness,
 ) -> None:
-    lab, owner, since = harness.lab, harness.client.served_by, time.monotonic_ns()
-    lab.hook(owner, "stop", FAIL, "door")
-    (node_dir(lab, owner) / "lb-door").unlink()
-    successor = harness.wait_moved_from(owner)
-    assert why_not(lab, successor, "lb", owner).startswith("door does not stop: exit status 1")
+    lab, holder, since = harness.lab, harness.client.served_by, time.monotonic_ns()
+    lab.hook(holder, "stop", FAIL, "door")
+    (node_dir(lab, holder) / "lb-door").unlink()
+    successor = harness.wait_moved_from(holder)
+    assert why_not(lab, successor, "lb", holder).startswith(
+        "service door failed to stop: exit status 1"
+    )
     lab.mend_hooks()
-    wait(lambda: has_state_file(lab, owner, "proxy"), lambda: actions_on(lab, owner, since, "lb"))
-    assert [*dict.fromkeys(actions_on(lab, owner, since, "lb"))] == [
+    wait(lambda: has_state_file(lab, holder, "proxy"), lambda: actions_on(lab, holder, since, "lb"))
+    assert [*dict.fromkeys(actions_on(lab, holder, since, "lb"))] == [
         "stop proxy",
         "stop door",
         "start door",
@@ -76,18 +69,18 @@ def test_a_balancer_is_mended_in_order_and_loses_the_address_if_it_does_not_stop
     ]
 
 
-def test_maintenance_does_not_end_while_a_unit_runs_on_another_node(harness: Harness) -> None:
-    """Rule 22."""
-    lab, owner = harness.lab, harness.client.served_by
-    other = next(node for node in lab.nodes if node != owner)
-    run_operation(harness, owner, "maintenance", "on")
-    lab.output(owner, ["systemctl", "stop", "cache.service"])
+def test_maintenance_cannot_end_while_unit_runs_on_another_node(harness: Harness) -> None:
+    """See protocol rule 22."""
+    lab, holder = harness.lab, harness.client.served_by
+    other = next(node for node in lab.nodes if node != holder)
+    run_operation(harness, holder, "maintenance", "on")
+    lab.output(holder, ["systemctl", "stop", "cache.service"])
     lab.output(other, ["systemctl", "start", "cache.service"])
     assert f"app on {other}: service cache is started" in cli_output(
-        lab, owner, "maintenance", "off", "--yes"
+        lab, holder, "maintenance", "off", "--yes"
     )
-    assert has_state_file(lab, other, "cache") and not has_state_file(lab, owner, "cache")
+    assert has_state_file(lab, other, "cache") and not has_state_file(lab, holder, "cache")
     lab.output(other, ["systemctl", "stop", "cache.service"])
-    run_operation(harness, owner, "maintenance", "off")
-    wait(lambda: has_state_file(lab, owner, "cache"), lambda: cli_output(lab, owner, "status"))
+    run_operation(harness, holder, "maintenance", "off")
+    wait(lambda: has_state_file(lab, holder, "cache"), lambda: cli_output(lab, holder, "status"))
     assert not unit_overlaps(lab)

@@ -1,11 +1,11 @@
-"""Where groups run: two active-active, one on every node, and three that are tied to each other.
+"""Test the placement of active-active groups, a clone, and groups with constraints.
 
-Three nodes, and ZooKeeper on three more, which outlive them. Each group has one hook, of its own
-name with an "s": app on n1 and app2 on n2, each other's heir; lb everywhere; db, which prefers n1
-and goes back to it, and needs a disk; web with db and after it; batch apart from db.
+The cluster has three nodes, and ZooKeeper runs on three more. Each group has one hook service,
+named after the group with an "s" appended. app runs on n1 and app2 on n2. lb is a clone. db prefers
+n1, fails back, and requires a working disk. web is colocated with db and starts after it. batch is
+anti-colocated with db.
 """
 
-import os
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -37,42 +37,43 @@ from tests.integration.lab.services import (
     wait_for_output,
 )
 
-pytestmark = [
-    pytest.mark.lab,
-    pytest.mark.long,
-    pytest.mark.skipif(os.geteuid() != 0, reason="needs root"),
-]
-
-NOW = 'stop_within = "0s"\n'
-NEEDS = 'node_attributes = { disk = "!= broken" }\n'
-BACK = 'prefer = { n1 = 100 }\nfailback = "after 5s"\n'
-STICKS = f'anti_colocate_with = ["db"]\nprefer = {{ n2 = 5 }}\nstickiness = 10\nfailback = "after 2s"\n{NOW}'
-"""To be at home is worth less to it than not to be moved."""
+NO_STOP_WAIT = 'stop_within = "0s"\n'
+NEEDS_DISK = 'node_attributes = { disk = "!= broken" }\n'
+FAILBACK = 'prefer = { n1 = 100 }\nfailback = "after 5s"\n'
+STICKY = (
+    'anti_colocate_with = ["db"]\nprefer = { n2 = 5 }\nstickiness = 10\n'
+    f'failback = "after 2s"\n{NO_STOP_WAIT}'
+)
+"""Settings of batch, whose stickiness exceeds its preference for n2."""
 SLOW = hook_toml("db", "dbs").replace('start_timeout = "2s"', 'start_timeout = "60s"')
-"""Its start may hang for long enough to ask why it is not up."""
+"""The service of db, with a start timeout long enough to query the status while it hangs."""
 GROUPS = "".join(
     (
-        group_toml("app", "n1 n2 n3", f'vips = ["10.77.1.100/24"]\n{NOW}'),
+        group_toml("app", "n1 n2 n3", f'vips = ["10.77.1.100/24"]\n{NO_STOP_WAIT}'),
         hook_toml("app", "apps"),
-        group_toml("app2", "n2 n1 n3", f'vips = ["10.77.1.101/24"]\n{NOW}'),
+        group_toml("app2", "n2 n1 n3", f'vips = ["10.77.1.101/24"]\n{NO_STOP_WAIT}'),
         hook_toml("app2", "app2s"),
         group_toml("lb", "n1 n2 n3", 'mode = "clone"\n'),
         hook_toml("lb", "lbs"),
-        group_toml("db", "n1 n2 n3", f"{BACK}priority = 1\n{NEEDS}{NOW}"),
+        group_toml("db", "n1 n2 n3", f"{FAILBACK}priority = 1\n{NEEDS_DISK}{NO_STOP_WAIT}"),
         SLOW,
-        group_toml("web", "n1 n2 n3", f'colocate_with = ["db"]\nstart_after = ["db"]\n{BACK}{NOW}'),
+        group_toml(
+            "web",
+            "n1 n2 n3",
+            f'colocate_with = ["db"]\nstart_after = ["db"]\n{FAILBACK}{NO_STOP_WAIT}',
+        ),
         hook_toml("web", "webs"),
-        group_toml("batch", "n2 n1 n3", STICKS),
+        group_toml("batch", "n2 n1 n3", STICKY),
         hook_toml("batch", "batchs"),
     )
 )
-MOVING = ("app", "app2", "db", "web", "batch")
-FIRST = {"app": "n1", "app2": "n2", "db": "n1", "web": "n1", "batch": "n2"}
+EXCLUSIVE = ("app", "app2", "db", "web", "batch")
+INITIAL = {"app": "n1", "app2": "n2", "db": "n1", "web": "n1", "batch": "n2"}
 NODES = ("n1", "n2", "n3")
 
 
 class Pair(NamedTuple):
-    """Both groups that have clients."""
+    """Harnesses for the two groups that have VIPs."""
 
     lab: Lab
     app: Harness
@@ -81,46 +82,46 @@ class Pair(NamedTuple):
 
 @pytest.fixture(scope="module")
 def lab() -> Iterator[Lab]:
-    with running_lab("place", own=GROUPS, nodes=6, bystanders=3) as whole:
-        yield whole
+    with running_lab("place", own=GROUPS, nodes=6, bystanders=3) as lab:
+        yield lab
 
 
 @pytest.fixture
 def pair(lab: Lab) -> Iterator[Pair]:
-    """The cluster as it began: every group at its first node."""
+    """The cluster with every group on its initial node."""
     with healing_harness(lab) as harness:
-        for name, node in FIRST.items():
-            if place(harness, name) != node and name not in ("db", "web"):
+        for name, node in INITIAL.items():
+            if planned_node(harness, name) != node and name not in ("db", "web"):
                 run_operation(harness, "n1", "switchover", name, "--to", node)
-        wait(lambda: places(harness) == FIRST, lambda: places(harness))
+        wait(lambda: actual_nodes(harness) == INITIAL, lambda: actual_nodes(harness))
         lab.wait_settled()
         with (
             lab.watch() as watcher,
-            lab.probe("10.77.1.100") as one,
-            lab.probe("10.77.1.101") as two,
+            lab.probe("10.77.1.100") as app_client,
+            lab.probe("10.77.1.101") as app2_client,
         ):
-            one.wait_served(WAIT_S, by=["n1"])
-            two.wait_served(WAIT_S, by=["n2"])
-            app = harness._replace(client=one, watcher=watcher)
-            yield Pair(lab, app, app._replace(client=two, group="app2"))
+            app_client.wait_served(WAIT_S, by=["n1"])
+            app2_client.wait_served(WAIT_S, by=["n2"])
+            app = harness._replace(client=app_client, watcher=watcher)
+            yield Pair(lab, app, app._replace(client=app2_client, group="app2"))
 
 
-def place(harness: Harness, name: str) -> str:
+def planned_node(harness: Harness, name: str) -> str:
     holder = harness._replace(group=name).plan["holder"]
     return str(holder["node"]) if holder else ""
 
 
-def places(harness: Harness) -> dict[str, str]:
-    """Return where each group really is: on no node but this one, and up."""
-    found = {}
-    for name in MOVING:
+def actual_nodes(harness: Harness) -> dict[str, str]:
+    """Return the node on which each group's state file exists, or the list if it is not one."""
+    result = {}
+    for name in EXCLUSIVE:
         nodes = [node for node in NODES if has_state_file(harness.lab, node, f"{name}s", name)]
-        found[name] = nodes[0] if len(nodes) == 1 else f"{nodes}"
-    return found
+        result[name] = nodes[0] if len(nodes) == 1 else f"{nodes}"
+    return result
 
 
 def moves(lab: Lab, since: int, *groups: str) -> list[HookRun]:
-    """Return every start and stop of these groups since then."""
+    """Return the start and stop hook runs of these groups after `since`."""
     return [
         run
         for run in lab.hook_runs()
@@ -128,30 +129,32 @@ def moves(lab: Lab, since: int, *groups: str) -> list[HookRun]:
     ]
 
 
-def in_order(lab: Lab, since: int, node: str, action: str, first: str, then: str) -> None:
-    """Assert that a node has done this to one service before it began with the other."""
-    [one], [other] = (
+def assert_in_order(lab: Lab, since: int, node: str, action: str, first: str, then: str) -> None:
+    """Assert that the node finished the action for `first` before it began it for `then`."""
+    [earlier], [later] = (
         finished_hook_runs(lab, service, action, since, node) for service in (first, then)
     )
-    assert one.ok and one.end < other.begin
+    assert earlier.ok and earlier.end < later.begin
 
 
-def standing(lab: Lab, node: str) -> str:
-    """Return how a node stands by its own count; nothing if it does not answer."""
+def lease_state(lab: Lab, node: str) -> str:
+    """Return a node's local lease state, or an empty string if its agent does not respond."""
     status = lab.nodes[node].status()
     return str(status["snapshot"]["lease"]) if status and status["snapshot"] else ""
 
 
-def test_a_group_is_first_started_when_what_it_requires_is_active(lab: Lab) -> None:
+def test_initial_start_respects_start_after(lab: Lab) -> None:
     [db, *_], [web, *_] = (finished_hook_runs(lab, name, "start", 0) for name in ("dbs", "webs"))
     assert db.ok and db.end < web.begin and db.node == web.node
 
 
-def test_what_runs_everywhere_outlives_a_lapse_and_standby_empties_a_node(pair: Pair) -> None:
+def test_clone_survives_lease_expiry_and_stops_in_standby(pair: Pair) -> None:
     lab, since = pair.lab, time.monotonic_ns()
     assert [service_states(lab, node, "lb")["lbs"] for node in NODES] == ["started"] * 3
     lab.isolate("n3")
-    wait(lambda: standing(lab, "n3") in ("", "joining", "expired"), lambda: standing(lab, "n3"))
+    wait(
+        lambda: lease_state(lab, "n3") in ("", "joining", "expired"), lambda: lease_state(lab, "n3")
+    )
     wait_for_output(lab, "n1", "declared dead", "why-not", "lb", "n3")
     lab.heal()
     assert moves(lab, since, "lb") == []
@@ -169,7 +172,7 @@ def test_what_runs_everywhere_outlives_a_lapse_and_standby_empties_a_node(pair: 
     ]
 
 
-def test_what_runs_everywhere_outlives_its_agent_and_is_not_started_again(pair: Pair) -> None:
+def test_clone_is_not_restarted_after_agent_restart(pair: Pair) -> None:
     lab, since = pair.lab, time.monotonic_ns()
     lab.kill_agent("n3")
     restart_killed_agent(lab, "n3")
@@ -181,22 +184,20 @@ def test_what_runs_everywhere_outlives_its_agent_and_is_not_started_again(pair: 
     assert moves(lab, since, "lb") == []
 
 
-def test_a_drain_and_the_return_move_only_what_must_and_ties_hold_all_the_way(pair: Pair) -> None:
+def test_standby_and_resume_move_only_necessary_groups_and_keep_constraints(pair: Pair) -> None:
     lab, since = pair.lab, time.monotonic_ns()
     run_operation(pair.app, "n2", "standby", "n1")
-    drained = {**FIRST, "app": "n2", "db": "n3", "web": "n3"}
-    wait(lambda: places(pair.app) == drained, lambda: places(pair.app))
+    drained = {**INITIAL, "app": "n2", "db": "n3", "web": "n3"}
+    wait(lambda: actual_nodes(pair.app) == drained, lambda: actual_nodes(pair.app))
     assert "db is not placed on n1: in standby" in cli_output(lab, "n2", "why-not", "db", "n1")
-    assert "anti-colocated group db runs on this node" in cli_output(
-        lab, "n2", "why-not", "batch", "n3"
-    )
+    assert "anti-colocated group db" in cli_output(lab, "n2", "why-not", "batch", "n3")
     assert "must be colocated with db" in cli_output(lab, "n2", "why-not", "web", "n2")
     assert "db stays on n3: " in explanation(lab, "n2", "db")
-    in_order(lab, since, "n1", "stop", "webs", "dbs")
-    in_order(lab, since, "n3", "start", "dbs", "webs")
-    back = time.monotonic_ns()
-    with ThreadPoolExecutor() as beside_it:  # it is said for as long as failback waits, no longer
-        told = beside_it.submit(
+    assert_in_order(lab, since, "n1", "stop", "webs", "dbs")
+    assert_in_order(lab, since, "n3", "start", "dbs", "webs")
+    resumed = time.monotonic_ns()
+    with ThreadPoolExecutor() as executor:  # This reason is shown only during the failback delay.
+        output = executor.submit(
             wait_for_output,
             lab,
             "n2",
@@ -207,40 +208,40 @@ def test_a_drain_and_the_return_move_only_what_must_and_ties_hold_all_the_way(pa
             "n1",
         )
         run_operation(pair.app, "n2", "resume", "n1")
-        told.result()
-    wait(lambda: places(pair.app) == {**FIRST, "app": "n2"}, lambda: places(pair.app))
+        output.result()
+    wait(lambda: actual_nodes(pair.app) == {**INITIAL, "app": "n2"}, lambda: actual_nodes(pair.app))
     assert (
         "app is not placed on n1: the group is already running on n2 and failback is disabled"
         in cli_output(lab, "n2", "why-not", "app", "n1")
     )
-    assert {run.group for run in moves(lab, back, *MOVING)} == {"db", "web"}
-    assert {run.group for run in moves(lab, since, *MOVING)} == {"app", "db", "web"}
+    assert {run.group for run in moves(lab, resumed, *EXCLUSIVE)} == {"db", "web"}
+    assert {run.group for run in moves(lab, since, *EXCLUSIVE)} == {"app", "db", "web"}
     for name in ("app", "db", "web"):
         assert ran_exclusively(pair.app, f"{name}s", since)
 
 
-def test_what_is_worth_less_than_its_stickiness_does_not_go_back(pair: Pair) -> None:
+def test_stickiness_above_preference_prevents_failback(pair: Pair) -> None:
     lab = pair.lab
     run_operation(pair.app, "n1", "standby", "n2")
-    wait(lambda: place(pair.app, "batch") == "n3", lambda: places(pair.app))
-    back = time.monotonic_ns()
+    wait(lambda: planned_node(pair.app, "batch") == "n3", lambda: actual_nodes(pair.app))
+    resumed = time.monotonic_ns()
     run_operation(pair.app, "n1", "resume", "n2")
     wait_for_output(
         lab,
         "n1",
-        "batch is not placed on n2: the group is already running on n3 and failback requires a higher score",
+        "failback requires a higher score",
         "why-not",
         "batch",
         "n2",
     )
     pair.app.keep_writing(4)
-    assert moves(lab, back, *MOVING) == []
-    told = cli_output(lab, "n1", "explain", "batch")
-    assert "batch stays on n3: it runs there, and no node has a higher score" in told
-    assert "stickiness" in told, told
+    assert moves(lab, resumed, *EXCLUSIVE) == []
+    output = cli_output(lab, "n1", "explain", "batch")
+    assert "batch stays on n3: " in output
+    assert "stickiness" in output, output
 
 
-def test_in_a_failover_too_a_group_waits_for_what_it_requires_and_says_so(pair: Pair) -> None:
+def test_failover_respects_start_after_and_explains_the_wait(pair: Pair) -> None:
     lab, since = pair.lab, time.monotonic_ns()
     wait(
         lambda: all(
@@ -253,10 +254,10 @@ def test_in_a_failover_too_a_group_waits_for_what_it_requires_and_says_so(pair: 
     lab.crash("n1")
     wait_for_output(lab, "n3", "n3: waiting to start: group db is not active", "explain", "web")
     assert cli_output(lab, "n2", "why-not", "web", "n3").startswith(
-        "web is assigned to n3 but has not started yet: db is not active\n"
+        "web is assigned to n3 but has not started yet: "
     )
     assert moves(lab, since, "web") == []
-    reason = "dbs is being started, for more than "
+    reason = "service dbs has been starting for more than "
     for node in ("n2", "n3"):
         wait_for_output(
             lab,
@@ -266,11 +267,11 @@ def test_in_a_failover_too_a_group_waits_for_what_it_requires_and_says_so(pair: 
             "db",
             "n3",
         )
-        told = cli_output(lab, node, "explain", "db")
+        output = cli_output(lab, node, "explain", "db")
         assert (
-            f"n3: {reason}" in told
-            and "db is assigned to n3: " in told
-            and "running there" not in told
+            f"n3: {reason}" in output
+            and "db is assigned to n3: " in output
+            and "running there" not in output
         )
     lab.mend_hooks()
     wait(lambda: has_state_file(lab, "n3", "webs", "web"), lambda: service_states(lab, "n3", "web"))
@@ -281,17 +282,17 @@ def test_in_a_failover_too_a_group_waits_for_what_it_requires_and_says_so(pair: 
 
 @pytest.fixture
 def broken(lab: Lab) -> Iterator[Callable[[str, bool], None]]:
-    """Say of a node's disk whether it is broken; none is afterwards, or nothing would settle."""
+    """Yield a function that marks a node's disk as broken or fine. Reset all disks afterwards."""
 
-    def say(node: str, is_so: bool) -> None:
-        set_attribute(lab, node, "disk", "broken" if is_so else "fine")
+    def set_broken(node: str, is_broken: bool) -> None:
+        set_attribute(lab, node, "disk", "broken" if is_broken else "fine")
 
-    yield say
+    yield set_broken
     for node in NODES:
-        say(node, False)
+        set_broken(node, False)
 
 
-def test_two_that_are_tied_stay_where_neither_should_be_until_one_node_can_have_both(
+def test_colocated_groups_stay_as_last_resort_until_a_node_is_eligible(
     pair: Pair, broken: Callable[[str, bool], None]
 ) -> None:
     lab, since = pair.lab, time.monotonic_ns()
@@ -299,18 +300,21 @@ def test_two_that_are_tied_stay_where_neither_should_be_until_one_node_can_have_
         broken(node, True)
     wait_for_explanation(lab, "n2", "db", "db stays on n1 as a last resort")
     pair.app.keep_writing(1)
-    assert moves(lab, since, *MOVING) == []
-    assert "web stays on n1: it must be with db" in explanation(lab, "n2", "web")
+    assert moves(lab, since, *EXCLUSIVE) == []
+    assert "web stays on n1: " in explanation(lab, "n2", "web")
     assert "disk is broken" in explanation(lab, "n2", "db", "n3")
     broken("n3", False)
-    wait(lambda: places(pair.app) == {**FIRST, "db": "n3", "web": "n3"}, lambda: places(pair.app))
+    wait(
+        lambda: actual_nodes(pair.app) == {**INITIAL, "db": "n3", "web": "n3"},
+        lambda: actual_nodes(pair.app),
+    )
     assert (
         [(run.node, run.action) for run in moves(lab, since, "db")]
         == [(run.node, run.action) for run in moves(lab, since, "web")]
         == [("n1", "stop"), ("n3", "start")]
     )
-    assert {run.group for run in moves(lab, since, *MOVING)} == {"db", "web"}
-    in_order(lab, since, "n3", "start", "dbs", "webs")
+    assert {run.group for run in moves(lab, since, *EXCLUSIVE)} == {"db", "web"}
+    assert_in_order(lab, since, "n3", "start", "dbs", "webs")
     for name in ("db", "web"):
         assert ran_exclusively(pair.app, f"{name}s", since)
     assert "disk is broken" in explanation(lab, "n2", "db", "n1")

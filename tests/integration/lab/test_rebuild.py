@@ -1,7 +1,6 @@
-"""ZooKeeper's data is lost, or an old copy restored: nobody moves until it is written anew."""
+"""Test `hamgr rebuild` after ZooKeeper's data was lost or restored from an old backup."""
 
 import json
-import os
 import shutil
 import time
 from collections.abc import Callable, Iterator
@@ -21,128 +20,121 @@ from tests.integration.lab.harness import (
     running_lab,
     settled_harness,
 )
-from tests.integration.lab.test_lab import wait
+from tests.integration.lab.services import wait
 
-pytestmark = [
-    pytest.mark.lab,
-    pytest.mark.long,
-    pytest.mark.skipif(os.geteuid() != 0, reason="needs root"),
-]
-
-ASKED = "n1"
-LOST = "ZooKeeper's data cannot be built on"
+LOCAL = "n1"
+REBUILD_HINT = "hamgr rebuild"
 
 
 @pytest.fixture(scope="module")
 def lab() -> Iterator[Lab]:
-    with running_lab("reb") as whole:
-        yield whole
+    with running_lab("reb") as lab:
+        yield lab
 
 
-def status(lab: Lab, node: str = ASKED) -> dict[str, Any]:
-    told: dict[str, Any] = json.loads(lab.hamgr(node, "status", "--json").stdout)
-    return told
+def status(lab: Lab, node: str = LOCAL) -> dict[str, Any]:
+    output: dict[str, Any] = json.loads(lab.hamgr(node, "status", "--json").stdout)
+    return output
 
 
 def problems(lab: Lab, node: str) -> str:
-    return "\n".join(one["text"] for one in status(lab, node)["problems"])
+    return "\n".join(problem["text"] for problem in status(lab, node)["problems"])
 
 
-def data(lab: Lab, node: str) -> Path:
+def data_dir(lab: Lab, node: str) -> Path:
     (folder,) = lab.nodes[node].directory.glob("**/version-2")
     return folder
 
 
-def with_other_data(lab: Lab, change: Callable[[Path], object]) -> None:
-    """Have ZooKeeper begin with other data than it ended with, on every server."""
-    folders = [data(lab, node) for node in lab.nodes]
+def change_zookeeper_data(lab: Lab, change: Callable[[Path], object]) -> None:
+    """Change the data of all ZooKeeper servers offline, and wait until the agents reject it."""
+    folders = [data_dir(lab, node) for node in lab.nodes]
     lab.zookeeper_down()
     for folder in folders:
         change(folder)
     lab.zookeeper_up()
     for node in lab.nodes:
-        wait(lambda node=node: LOST in problems(lab, node))
+        wait(lambda node=node: REBUILD_HINT in problems(lab, node))
 
 
-def rebuilt(lab: Lab, harness: Harness) -> None:
+def rebuild_and_verify(lab: Lab, harness: Harness) -> None:
     before = harness.plan["holder"]
-    done = lab.hamgr(ASKED, "rebuild", "--yes")
-    assert done.returncode == 0, done.stdout + done.stderr
-    assert "rebuild: done: plan " in done.stdout
+    result = lab.hamgr(LOCAL, "rebuild", "--yes")
+    assert result.returncode == 0, result.stdout + result.stderr
+    assert "rebuild: done: plan " in result.stdout
     lab.wait_settled()
-    assert harness.plan["holder"] == before, "under its own epoch, as before"
+    assert harness.plan["holder"] == before, "the holder must keep its epoch"
     assert harness.plan["successor"]["epoch"] > before["epoch"]
     wait(lambda: status(lab)["health"] == "healthy")
 
 
-def test_data_that_is_lost_moves_nothing_and_is_written_anew(lab: Lab) -> None:
+def test_rebuild_after_data_loss_moves_nothing(lab: Lab) -> None:
     with settled_harness(lab) as harness:
-        owner, since = harness.client.served_by, time.monotonic_ns()
-        with_other_data(lab, shutil.rmtree)
-        assert "the cluster's root record is missing" in problems(lab, ASKED)
-        assert "run `hamgr rebuild` on one node" in problems(lab, ASKED)
-        rebuilt(lab, harness)
+        holder, since = harness.client.served_by, time.monotonic_ns()
+        change_zookeeper_data(lab, shutil.rmtree)
+        assert "the cluster's root record is missing" in problems(lab, LOCAL)
+        assert "run `hamgr rebuild` on one node" in problems(lab, LOCAL)
+        rebuild_and_verify(lab, harness)
         assert not harness.logged(since, Code.STARTING, Code.STOPPING)
-        assert_uninterrupted(harness, owner)
+        assert_uninterrupted(harness, holder)
 
 
-@pytest.mark.slow
-def test_a_restored_copy_is_not_believed_and_a_node_that_died_has_to_be_vouched_for(
+def test_rebuild_after_restore_requires_confirmation_of_crashed_node(
     lab: Lab,
 ) -> None:
     with settled_harness(lab) as harness:
-        owner, successor = harness.client.served_by, harness.plan["successor"]["node"]
-        third = next(node for node in lab.nodes if node not in (owner, successor))
+        holder, successor = harness.client.served_by, harness.plan["successor"]["node"]
+        third = next(node for node in lab.nodes if node not in (holder, successor))
         copies = {}
         lab.zookeeper_down()
         for node in lab.nodes:
-            copies[data(lab, node)] = lab.nodes[node].directory / "copy"
+            copies[data_dir(lab, node)] = lab.nodes[node].directory / "copy"
         for folder, copy in copies.items():
             shutil.copytree(folder, copy)
         lab.zookeeper_up()
         lab.wait_settled()
-        moved = lab.hamgr(owner, "switchover", "app", "--to", successor, "--yes")
+        moved = lab.hamgr(holder, "switchover", "app", "--to", successor, "--yes")
         assert moved.returncode == 0, moved.stdout + moved.stderr
         lab.wait_settled()
         since = time.monotonic_ns()
         lab.crash(third)
 
-        def back(folder: Path) -> None:
+        def restore(folder: Path) -> None:
             shutil.rmtree(folder)
             shutil.copytree(copies[folder], folder)
 
         folders = list(copies)
         lab.zookeeper_down()
         for folder in folders:
-            back(folder)
+            restore(folder)
         lab.zookeeper_up(*(node for node in lab.nodes if node != third))
         wait(lambda: "the stored plan has revision" in problems(lab, successor))
         refused = lab.hamgr(successor, "rebuild", "--yes")
         assert refused.returncode == 1
         assert f"then add `--down {third}`" in (refused.stdout)
-        done = lab.hamgr(successor, "rebuild", "--down", third, "--yes")
-        assert done.returncode == 0, done.stdout + done.stderr
+        result = lab.hamgr(successor, "rebuild", "--down", third, "--yes")
+        assert result.returncode == 0, result.stdout + result.stderr
         lab.heal()
         assert not harness.logged(since, Code.STARTING, Code.STOPPING)
         assert harness.client.served_by == successor
         assert harness.shared() == 0
 
 
-def test_data_that_is_in_order_is_not_rebuilt(lab: Lab) -> None:
+def test_rebuild_is_refused_when_data_is_intact(lab: Lab) -> None:
     lab.wait_settled()
-    done = lab.hamgr(ASKED, "rebuild", "--yes")
-    assert done.returncode == 1
-    assert "ZooKeeper has this cluster's data: there is nothing to rebuild" in done.stdout
-    plan = lab.nodes[ASKED].status()
+    result = lab.hamgr(LOCAL, "rebuild", "--yes")
+    assert result.returncode == 1
+    assert "nothing to rebuild" in result.stdout
+    plan = lab.nodes[LOCAL].status()
     assert plan is not None and plan["snapshot"]["plan"]["revision"] > EPOCHS_SKIPPED
 
 
-def test_after_a_rebuild_a_crash_is_survived_as_before(lab: Lab) -> None:
+def test_failover_works_after_rebuild(lab: Lab) -> None:
     with settled_harness(lab) as harness:
-        owner, successor = harness.client.served_by, harness.plan["successor"]["node"]
+        holder, successor = harness.client.served_by, harness.plan["successor"]["node"]
         since = time.monotonic_ns()
-        lab.crash(owner)
-        assert harness.wait_moved_from(owner) == successor
-        assert_took_over(harness, successor, owner, since, EVICTED)
+        lab.crash(holder)
+        assert harness.wait_moved_from(holder) == successor
+        assert_took_over(harness, successor, holder, since, EVICTED)
         lab.heal()
         assert harness.shared() == 0

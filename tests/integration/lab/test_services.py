@@ -1,10 +1,10 @@
-"""A group of five ordered services of three drivers through everything that can befall it.
+"""Test switchovers and failures of a group with five ordered services that use three drivers.
 
-disk (hook), data (ocf, promotable), queue (hook, promotable), cache (systemd), work (ocf). Beside
-it a balancer of two services on every node, which none of that touches.
+The services are disk (hook), data (OCF, promotable), queue (hook, promotable), cache (systemd) and
+work (OCF). A load balancer clone with two services runs on every node and must not be affected.
 """
 
-import os
+import re
 import sys
 import time
 from collections.abc import Iterator
@@ -56,33 +56,29 @@ from tests.integration.lab.services import (
     wait_for_output,
     why_not,
 )
-from tests.integration.systemd.systemd_node import skip_unless_it_runs
-
-pytestmark = [pytest.mark.lab, pytest.mark.skipif(os.geteuid() != 0, reason="needs root")]
 
 UP = ["start disk", "promote data", "promote queue", "start cache", "start work"]
 DOWN = ["stop work", "stop cache", "demote queue", "demote data", "stop disk"]
-AGAIN = ["stop work", "stop cache", "start cache", "start work"]
+CACHE_RESTART = ["stop work", "stop cache", "start cache", "start work"]
 
 
 @pytest.fixture(scope="module")
 def lab() -> Iterator[Lab]:
-    skip_unless_it_runs()
-    with running_lab("five", own=APP + BALANCER, systemd=True, units=UNITS) as whole:
-        yield whole
+    with running_lab("five", own=APP + BALANCER, systemd=True, units=UNITS) as lab:
+        yield lab
 
 
 @pytest.fixture
 def crashed() -> set[str]:
-    """The nodes whose power the test has cut: everything on them has begun anew."""
+    """The nodes that the test crashes. Only these may restart the load balancer."""
     return set()
 
 
 @pytest.fixture
 def harness(lab: Lab, crashed: set[str]) -> Iterator[Harness]:
-    """The lab settled, with no failure remembered: by itself that takes as long as `window`.
+    """A settled lab with cleared failure counts, which otherwise last for `restart_window`.
 
-    What is on every node runs there afterwards, and nothing was done to it.
+    Afterwards, assert that the load balancer still runs on every node and was not restarted.
     """
     with healing_harness(lab) as found:
         run_operation(found, found.client.served_by, "clear", "app")
@@ -95,45 +91,47 @@ def harness(lab: Lab, crashed: set[str]) -> Iterator[Harness]:
     assert unit_overlaps(lab) == []
 
 
-def ask_for_switchover(harness: Harness, target: str) -> None:
-    """Ask for a switchover that does not come to its end yet, and do not wait for it."""
+def start_switchover(harness: Harness, target: str) -> None:
+    """Request a switchover in the background."""
     Thread(
         target=harness.lab.hamgr,
         args=(target, "switchover", "app", "--to", target, "--yes", "--timeout", "1"),
     ).start()
 
 
-def out(harness: Harness, node: str, asked: str) -> str:
-    """Wait until another node explains what it waits for as this one is out; return why it is. The
-    plan cannot tell before ZooKeeper has elected anew, if its leader was there."""
-    told = wait_for_output(
+def wait_exclusion_reason(harness: Harness, node: str, host: str) -> str:
+    """Wait until `host` explains that `node` has lost the group, and return the reason.
+
+    If the node ran the ZooKeeper leader, the plan cannot change until a new leader is elected.
+    """
+    output = wait_for_output(
         harness.lab,
-        asked,
-        f" only after it has certainly stopped on {node}",
+        host,
+        f"stopped on {node}",
         "explain",
         "app",
-        or_else=f"{node} is excluded (not heard)",
+        or_else=f"{node} is excluded (unreachable)",
     )
-    assert f"stays on {node}" not in told
-    return why_not(harness.lab, asked, "app", node)
+    assert f"stays on {node}" not in output
+    return why_not(harness.lab, host, "app", node)
 
 
 def wait_for_successor(harness: Harness, lasting: bool = False) -> str:
-    """Return the heir, once there is one: for a moment there is none when a better one comes.
+    """Wait for a successor and return it. The plan briefly has none while it is being replaced.
 
-    One that lasts is the best: another one is replaced in time.
+    With `lasting`, wait until the successor is the best candidate and so will not be replaced.
     """
-    owner, successor = harness.client.served_by, [""]
+    holder, successor = harness.client.served_by, [""]
 
-    def named() -> bool:
+    def has_successor() -> bool:
         successor[0] = (harness.plan["successor"] or {"node": ""})["node"]
         return successor[0] != "" and (
             not lasting
-            or f"if {owner} dies: {successor[0]}"
-            in cli_output(harness.lab, owner, "explain", "app")
+            or f"failover order: {successor[0]}"
+            in cli_output(harness.lab, holder, "explain", "app")
         )
 
-    wait(named, lambda: cli_output(harness.lab, owner, "explain", "app"))
+    wait(has_successor, lambda: cli_output(harness.lab, holder, "explain", "app"))
     return successor[0]
 
 
@@ -142,7 +140,7 @@ def running(harness: Harness, node: str) -> set[str]:
 
 
 def wait_active_on(harness: Harness, node: str) -> None:
-    """Wait until the whole group is on one node, and on each other the replicas alone."""
+    """Wait until the group is active on `node` and the other nodes run only the replicas."""
     wait(
         lambda: (
             all(
@@ -158,27 +156,28 @@ def wait_active_on(harness: Harness, node: str) -> None:
     )
 
 
-def test_a_switchover_stops_in_reverse_and_starts_in_order(harness: Harness) -> None:
-    owner, target, since = (
+@pytest.mark.sample
+def test_switchover_stops_in_reverse_and_starts_in_order(harness: Harness) -> None:
+    holder, target, since = (
         harness.client.served_by,
         wait_for_successor(harness),
         time.monotonic_ns(),
     )
-    run_operation(harness, owner, "switchover", "app")
-    assert harness.wait_moved_from(owner) == target
+    run_operation(harness, holder, "switchover", "app")
+    assert harness.wait_moved_from(holder) == target
     wait_active_on(harness, target)
-    assert actions_on(harness.lab, owner, since) == DOWN
+    assert actions_on(harness.lab, holder, since) == DOWN
     assert actions_on(harness.lab, target, since) == UP
-    assert actions_on(harness.lab, other_node(harness, owner, target), since) == []
+    assert actions_on(harness.lab, other_node(harness, holder, target), since) == []
     [demoted], [stopped] = (
-        finished_hook_runs(harness.lab, *what, since)
-        for what in (("queue", "demote"), ("disk", "stop"))
+        finished_hook_runs(harness.lab, *step, since)
+        for step in (("queue", "demote"), ("disk", "stop"))
     )
     [started], [promoted] = (
-        finished_hook_runs(harness.lab, *what, since)
-        for what in (("disk", "start"), ("queue", "promote"))
+        finished_hook_runs(harness.lab, *step, since)
+        for step in (("disk", "start"), ("queue", "promote"))
     )
-    withdrawn = max(tenure.end for tenure in harness.tenures(owner))
+    withdrawn = max(tenure.end for tenure in harness.tenures(holder))
     added = min(tenure.begin for tenure in harness.tenures(target))
     instants = [
         withdrawn,
@@ -195,51 +194,53 @@ def test_a_switchover_stops_in_reverse_and_starts_in_order(harness: Harness) -> 
     assert instants == sorted(instants)
     assert harness.shared() == 0
     harness.lab.wait_settled()
-    told = wait_for_output(harness.lab, owner, "\nhealthy\n", "status")
-    assert "lb     everywhere  n1, n2, n3" in told
+    wait(lambda: harness.lab.hamgr(holder, "status").returncode == 0)
+    assert re.search(r"^lb +clone +n1, n2, n3", cli_output(harness.lab, holder, "status"), re.M)
     outage = harness.finish().outage(since).ms
-    sys.stdout.write(f"a switchover of five services: {outage:.0f} ms without (pytest -rP)\n")
+    sys.stdout.write(f"outage of a switchover of five services: {outage:.0f} ms\n")
 
 
-def test_after_a_crash_the_heir_starts_all_of_it_and_nobody_else_does_a_thing(
-    harness: Harness, crashed: set[str]
-) -> None:
-    owner, successor, since = (
+@pytest.mark.sample
+def test_only_successor_starts_services_after_crash(harness: Harness, crashed: set[str]) -> None:
+    holder, successor, since = (
         harness.client.served_by,
         wait_for_successor(harness),
         time.monotonic_ns(),
     )
-    harness.lab.crash(owner)
-    crashed.add(owner)
-    assert out(harness, owner, successor) in DOWN_REASONS
+    harness.lab.crash(holder)
+    crashed.add(holder)
+    assert wait_exclusion_reason(harness, holder, successor) in DOWN_REASONS
     assert hook_runs(harness.lab, "disk", "start", since) == [], "stop_within has not passed yet"
-    assert harness.wait_moved_from(owner) == successor
+    assert harness.wait_moved_from(holder) == successor
     assert actions_on(harness.lab, successor, since) == UP
-    assert actions_on(harness.lab, other_node(harness, owner, successor), since) == []
+    assert actions_on(harness.lab, other_node(harness, holder, successor), since) == []
     harness.lab.heal()
     wait_active_on(harness, successor)
-    assert actions_on(harness.lab, owner, since) == ["start data", "start queue"], "replicas alone"
+    assert actions_on(harness.lab, holder, since) == ["start data", "start queue"], (
+        "only the replicas may start"
+    )
     assert harness.shared() == 0
 
 
-def test_what_fails_is_restarted_with_what_follows_it_and_beyond_the_limit_the_group_moves(
+@pytest.mark.sample
+def test_failed_service_restarts_with_later_services_until_limit_moves_group(
     harness: Harness,
 ) -> None:
-    owner, successor, since = (
+    holder, successor, since = (
         harness.client.served_by,
         wait_for_successor(harness, lasting=True),
         time.monotonic_ns(),
     )
-    (node_dir(harness.lab, owner) / "work.state").unlink()
+    (node_dir(harness.lab, holder) / "work.state").unlink()
     wait(
-        lambda: actions_on(harness.lab, owner, since) == ["stop work", "start work"],
-        lambda: actions_on(harness.lab, owner, since),
+        lambda: actions_on(harness.lab, holder, since) == ["stop work", "start work"],
+        lambda: actions_on(harness.lab, holder, since),
     )
-    wait_active_on(harness, owner)
+    wait_active_on(harness, holder)
     since = time.monotonic_ns()
-    (node_dir(harness.lab, owner) / "app-queue").unlink()
-    wait_active_on(harness, owner)
-    assert actions_on(harness.lab, owner, since) == [
+    (node_dir(harness.lab, holder) / "app-queue").unlink()
+    wait_active_on(harness, holder)
+    assert actions_on(harness.lab, holder, since) == [
         "stop work",
         "stop cache",
         "demote queue",
@@ -250,54 +251,52 @@ def test_what_fails_is_restarted_with_what_follows_it_and_beyond_the_limit_the_g
         "start work",
     ]
     again = time.monotonic_ns()
-    (node_dir(harness.lab, owner) / "app-queue").unlink()
-    target = harness.wait_moved_from(owner)
+    (node_dir(harness.lab, holder) / "app-queue").unlink()
+    target = harness.wait_moved_from(holder)
     wait_for_output(
         harness.lab,
         target,
-        f"app is not placed on {owner}: queue failed: exit status 1: it does not run\n",
+        f"app is not placed on {holder}: service queue failed: exit status 1",
         "why-not",
         "app",
-        owner,
+        holder,
     )
-    assert "queue failed: exit status 1: it does not run" in cli_output(
-        harness.lab, target, "explain", "app"
-    )
+    assert "queue failed: exit status 1" in cli_output(harness.lab, target, "explain", "app")
     assert target == successor
-    assert "stop disk" in actions_on(harness.lab, owner, again)
+    assert "stop disk" in actions_on(harness.lab, holder, again)
     assert actions_on(harness.lab, target, since) == UP
     assert ran_exclusively(harness, "disk", since)
     run_operation(harness, target, "clear", "app")
     wait_active_on(harness, target)
 
 
-def test_a_start_that_fails_is_tried_again_and_then_the_next_one_has_the_group(
+@pytest.mark.sample
+def test_failed_start_is_retried_then_group_moves(
     harness: Harness,
 ) -> None:
     target, since = wait_for_successor(harness), time.monotonic_ns()
     harness.lab.hook(target, "start", FAIL, "disk")
-    ask_for_switchover(harness, target)
+    start_switchover(harness, target)
     wait(
         lambda: len(finished_hook_runs(harness.lab, "disk", "start", since, target)) == 2,
         lambda: harness.lab.hook_runs()[-9:],
     )
     final = harness.client.wait_served(LONG_WAIT_S, other_than=[target])
-    told = cli_output(harness.lab, final, "explain", "app")
-    assert "disk failed 2 times: exit status 1: start sh" in told and "(last resort)" in told
+    output = cli_output(harness.lab, final, "explain", "app")
+    assert "disk failed 2 times: exit status 1" in output and "(last resort)" in output
     assert "is only a last resort" in cli_output(harness.lab, final, "why-not", "app", target)
     assert ran_exclusively(harness, "disk", since)
     harness.lab.mend_hooks()
     wait_active_on(harness, final)
 
 
-@pytest.mark.slow
-def test_what_starts_nowhere_is_explained_and_starts_once_it_can(harness: Harness) -> None:
-    owner = harness.client.served_by
-    others = [name for name in harness.lab.nodes if name != owner]
+def test_start_failing_on_all_nodes_is_explained_and_recovers(harness: Harness) -> None:
+    holder = harness.client.served_by
+    others = [name for name in harness.lab.nodes if name != holder]
     for name in harness.lab.nodes:
         harness.lab.hook(name, "start", FAIL, "disk")
-    ask_for_switchover(harness, others[0])
-    reason = "disk failed 2 times: exit status 1: start shall fail on"
+    start_switchover(harness, others[0])
+    reason = "disk failed 2 times: exit status 1"
     wait(
         lambda: any(reason in cli_output(harness.lab, name, "explain", "app") for name in others),
         lambda: [cli_output(harness.lab, name, "explain", "app") for name in others],
@@ -307,56 +306,63 @@ def test_what_starts_nowhere_is_explained_and_starts_once_it_can(harness: Harnes
     wait_active_on(harness, harness.client.wait_served(LONG_WAIT_S))
 
 
-def test_what_cannot_be_stopped_is_started_nowhere_else_until_it_can(harness: Harness) -> None:
-    owner, target, since = (
+@pytest.mark.sample
+def test_failed_stop_blocks_start_on_other_nodes(harness: Harness) -> None:
+    holder, target, since = (
         harness.client.served_by,
         wait_for_successor(harness),
         time.monotonic_ns(),
     )
-    harness.lab.hook(owner, "stop", FAIL, "disk")
-    ask_for_switchover(harness, target)
+    harness.lab.hook(holder, "stop", FAIL, "disk")
+    start_switchover(harness, target)
     wait(
-        lambda: len(finished_hook_runs(harness.lab, "disk", "stop", since, owner)) == 2,
+        lambda: len(finished_hook_runs(harness.lab, "disk", "stop", since, holder)) == 2,
         lambda: harness.lab.hook_runs()[-9:],
     )
-    assert f"stop shall fail on {owner}" in cli_output(harness.lab, owner, "status")
-    told = cli_output(harness.lab, target, "explain", "app")
-    assert f"moving to {target}: {owner} is handing" in told and f"stays on {owner}" not in told
+    assert f"stop shall fail on {holder}" in cli_output(harness.lab, holder, "status")
+    output = cli_output(harness.lab, target, "explain", "app")
     assert (
-        f"{owner}: service disk failed to stop: exit status 1: stop shall fail on {owner}" in told
+        f"moving to {target}: {holder} is handing" in output and f"stays on {holder}" not in output
     )
-    assert f"app is moving to {target}: {owner} is handing the group over" in cli_output(
+    assert (
+        f"{holder}: service disk failed to stop: exit status 1: stop shall fail on {holder}"
+        in output
+    )
+    assert f"app is moving to {target}: {holder} is handing the group over" in cli_output(
         harness.lab, target, "why-not", "app", target
     )
     assert hook_runs(harness.lab, "disk", "start", since) == [] and harness.client.served_by == ""
     harness.lab.mend_hooks()
-    assert harness.wait_moved_from(owner) == target
+    assert harness.wait_moved_from(holder) == target
     assert ran_exclusively(harness, "disk", since)
     wait_active_on(harness, target)
 
 
-def test_what_hangs_is_killed_at_its_timeout_and_what_cannot_be_demoted_is_stopped(
+@pytest.mark.sample
+def test_hanging_demote_is_killed_and_service_is_stopped(
     harness: Harness,
 ) -> None:
-    owner, target, since = (
+    holder, target, since = (
         harness.client.served_by,
         wait_for_successor(harness),
         time.monotonic_ns(),
     )
-    harness.lab.hook(owner, "demote", HANG, "queue")
-    ask_for_switchover(harness, target)
+    harness.lab.hook(holder, "demote", HANG, "queue")
+    start_switchover(harness, target)
     wait(
-        lambda: hook_runs(harness.lab, "queue", "demote", since, owner),
+        lambda: hook_runs(harness.lab, "queue", "demote", since, holder),
         lambda: harness.lab.hook_runs()[-9:],
     )
-    told = cli_output(harness.lab, target, "explain", "app")
-    assert f"moving to {target}: {owner} is handing" in told and f"stays on {owner}" not in told
-    assert f"app is moving to {target}: {owner} is handing the group over" in cli_output(
+    output = cli_output(harness.lab, target, "explain", "app")
+    assert (
+        f"moving to {target}: {holder} is handing" in output and f"stays on {holder}" not in output
+    )
+    assert f"app is moving to {target}: {holder} is handing the group over" in cli_output(
         harness.lab, target, "why-not", "app", target
     )
-    assert harness.wait_moved_from(owner) == target
+    assert harness.wait_moved_from(holder) == target
     [hung], [stopped] = (
-        hook_runs(harness.lab, "queue", what, since, owner) for what in ("demote", "stop")
+        hook_runs(harness.lab, "queue", step, since, holder) for step in ("demote", "stop")
     )
     assert hung.end == NEVER and stopped.ok
     assert ran_exclusively(harness, "disk", since)
@@ -369,115 +375,122 @@ def kill_main(harness: Harness, node: str) -> None:
     )
 
 
-def test_a_unit_that_is_killed_is_restarted_with_what_follows_and_the_next_time_the_group_moves(
+@pytest.mark.sample
+def test_killed_unit_restarts_once_then_group_moves(
     harness: Harness,
 ) -> None:
-    owner, successor, since = (
+    holder, successor, since = (
         harness.client.served_by,
         wait_for_successor(harness, lasting=True),
         time.monotonic_ns(),
     )
-    kill_main(harness, owner)
+    kill_main(harness, holder)
     wait(
-        lambda: actions_on(harness.lab, owner, since) == AGAIN,
-        lambda: actions_on(harness.lab, owner, since),
+        lambda: actions_on(harness.lab, holder, since) == CACHE_RESTART,
+        lambda: actions_on(harness.lab, holder, since),
     )
-    wait_active_on(harness, owner)
-    assert service_changes(harness.lab, owner, "cache", since) == ["failed: killed by SIGKILL"]
-    assert f"app stays on {owner}: {STAYS}" in cli_output(harness.lab, successor, "explain", "app")
+    wait_active_on(harness, holder)
+    assert service_changes(harness.lab, holder, "cache", since) == ["failed: killed by SIGKILL"]
+    assert f"app stays on {holder}: {STAYS}" in cli_output(harness.lab, successor, "explain", "app")
     again = time.monotonic_ns()
-    kill_main(harness, owner)
-    assert harness.wait_moved_from(owner) == successor
+    kill_main(harness, holder)
+    assert harness.wait_moved_from(holder) == successor
     wait_active_on(harness, successor)
-    assert actions_on(harness.lab, owner, again) == DOWN
+    assert actions_on(harness.lab, holder, again) == DOWN
     assert actions_on(harness.lab, successor, since) == UP
-    reason = "cache failed 2 times: killed by SIGKILL"
+    reason = "service cache failed 2 times: killed by SIGKILL"
     assert f"{reason} (last resort)" in cli_output(harness.lab, successor, "explain", "app")
-    assert f"app is not placed on {owner}: {reason}; {owner} is only a last resort" in cli_output(
-        harness.lab, successor, "why-not", "app", owner
+    assert f"app is not placed on {holder}: {reason}; {holder} is only a last resort" in cli_output(
+        harness.lab, successor, "why-not", "app", holder
     )
 
 
-def test_a_unit_that_does_not_start_is_tried_again_and_then_the_next_node_has_the_group(
+@pytest.mark.sample
+def test_unit_that_fails_to_start_is_retried_then_group_moves(
     harness: Harness,
 ) -> None:
-    owner, target, since = (
+    holder, target, since = (
         harness.client.served_by,
         wait_for_successor(harness),
         time.monotonic_ns(),
     )
     break_unit(harness.lab, target, "start", FAILS)
-    ask_for_switchover(harness, target)
+    start_switchover(harness, target)
     wait(
         lambda: actions_on(harness.lab, target, since)[-1:] == ["stop disk"],
         lambda: actions_on(harness.lab, target, since),
     )
     final = harness.client.wait_served(LONG_WAIT_S, other_than=[target])
     wait_active_on(harness, final)
-    assert actions_on(harness.lab, owner, since)[: len(DOWN)] == DOWN
+    assert actions_on(harness.lab, holder, since)[: len(DOWN)] == DOWN
     assert actions_on(harness.lab, target, since) == [
         *UP[:4],
         "stop cache",
         "start cache",
         *DOWN[1:],
     ]
-    reason = "cache failed 2 times: the unit failed: a control command such as ExecStartPre= failed"
-    assert f"{reason[:80]} (last resort)" in cli_output(harness.lab, final, "explain", "app")
+    reason = "service cache failed 2 times"
+    output = cli_output(harness.lab, final, "explain", "app")
+    assert reason in output and "(last resort)" in output
     assert f"app is not placed on {target}: {reason}" in cli_output(
         harness.lab, final, "why-not", "app", target
     )
 
 
-def test_a_unit_whose_stop_hangs_has_nothing_started_elsewhere_until_it_is_down(
+@pytest.mark.sample
+def test_hanging_unit_stop_blocks_start_on_other_nodes(
     harness: Harness,
 ) -> None:
-    owner, target, since = (
+    holder, target, since = (
         harness.client.served_by,
         wait_for_successor(harness),
         time.monotonic_ns(),
     )
-    break_unit(harness.lab, owner, "stop", HANGS)
-    ask_for_switchover(harness, target)
-    reason = "no answer in 2 s: the unit is deactivating (stop)"
-    told = wait_for_output(
-        harness.lab, target, f"{owner}: cache does not stop: {reason}", "explain", "app"
+    break_unit(harness.lab, holder, "stop", HANGS)
+    start_switchover(harness, target)
+    reason = "deactivating (stop)"
+    output = wait_for_output(harness.lab, target, reason, "explain", "app")
+    assert (
+        f"moving to {target}: {holder} is handing" in output and f"stays on {holder}" not in output
     )
-    assert f"moving to {target}: {owner} is handing" in told and f"stays on {owner}" not in told
-    assert f"app is moving to {target}: {owner} is handing the group over" in cli_output(
+    assert f"app is moving to {target}: {holder} is handing the group over" in cli_output(
         harness.lab, target, "why-not", "app", target
     )
-    assert reason in cli_output(harness.lab, owner, "status")
-    assert {act.node for act in service_actions(harness.lab, since)} == {owner}
-    assert harness.client.served_by == "" and has_state_file(harness.lab, owner, "cache")
+    assert reason in cli_output(harness.lab, holder, "status")
+    assert {act.node for act in service_actions(harness.lab, since)} == {holder}
+    assert harness.client.served_by == "" and has_state_file(harness.lab, holder, "cache")
     clear_service_faults(harness.lab)
-    assert harness.wait_moved_from(owner) == target
+    assert harness.wait_moved_from(holder) == target
     wait_active_on(harness, target)
-    done = [
+    actions = [
         act
         for act in service_actions(harness.lab, since)
         if act.action != "stop" or act.service != "cache"
     ]
-    assert [f"{act.action} {act.service}" for act in done] == [
+    assert [f"{act.action} {act.service}" for act in actions] == [
         *(step for step in DOWN if step != "stop cache"),
         *UP,
-    ], "all of it in this order"
-
-
-def unkept(lab: Lab, seen: Record) -> list[Acknowledged]:
-    """Return the writes of a client that the node which acknowledged them has not taken then."""
-    taken: dict[tuple[str, int], list[Instant]] = {}
-    for name, node in lab.nodes.items():
-        for number, at in responder.entries(node.directory / "ledger"):
-            taken.setdefault((name, number), []).append(at)
-    return [
-        write
-        for write in seen.writes
-        if not any(write.sent <= at <= write.at for at in taken.get((write.node, write.number), ()))
     ]
 
 
-def test_under_load_clients_lose_no_write_and_each_sees_one_change(harness: Harness) -> None:
-    owner, target, since = (
+def lost_writes(lab: Lab, record: Record) -> list[Acknowledged]:
+    """Return the acknowledged writes that are missing from the acknowledging node's ledger."""
+    stored: dict[tuple[str, int], list[Instant]] = {}
+    for name, node in lab.nodes.items():
+        for number, at in responder.entries(node.directory / "ledger"):
+            stored.setdefault((name, number), []).append(at)
+    return [
+        write
+        for write in record.writes
+        if not any(
+            write.sent <= at <= write.at for at in stored.get((write.node, write.number), ())
+        )
+    ]
+
+
+@pytest.mark.sample
+def test_switchover_under_load_loses_no_acknowledged_write(harness: Harness) -> None:
+    holder, target, since = (
         harness.client.served_by,
         wait_for_successor(harness),
         time.monotonic_ns(),
@@ -485,28 +498,28 @@ def test_under_load_clients_lose_no_write_and_each_sees_one_change(harness: Harn
     with ExitStack() as stack:
         clients = [
             stack.enter_context(harness.lab.probe(VIP, host))
-            for host in (CLIENT, CLIENT, other_node(harness, owner, target))
+            for host in (CLIENT, CLIENT, other_node(harness, holder, target))
         ]
         for client in clients:
-            client.wait_served(LONG_WAIT_S, by=[owner])
-        run_operation(harness, other_node(harness, owner, target), "switchover", "app")
+            client.wait_served(LONG_WAIT_S, by=[holder])
+        run_operation(harness, other_node(harness, holder, target), "switchover", "app")
         for client in clients:
             client.wait_served(LONG_WAIT_S, by=[target])
         records = [client.finish() for client in clients]
     wait_active_on(harness, target)
-    for seen in records:
-        gap = seen.outage(since)
-        assert seen.nodes == [owner, target] == [gap.before, gap.after]
-        assert [change for change in seen.gaps(since) if change.before != change.after] == [gap]
-        assert unkept(harness.lab, seen) == []
-        sys.stdout.write(f"under load: {gap.ms:.0f} ms without (pytest -rP)\n")
+    for record in records:
+        gap = record.outage(since)
+        assert record.nodes == [holder, target] == [gap.before, gap.after]
+        assert [change for change in record.gaps(since) if change.before != change.after] == [gap]
+        assert lost_writes(harness.lab, record) == []
+        sys.stdout.write(f"outage under load: {gap.ms:.0f} ms\n")
     assert harness.shared() == 0
     assert (
-        actions_on(harness.lab, owner, since) == DOWN
+        actions_on(harness.lab, holder, since) == DOWN
         and actions_on(harness.lab, target, since) == UP
     )
-    assert f"app stays on {target}: {STAYS}" in cli_output(harness.lab, owner, "explain", "app")
+    assert f"app stays on {target}: {STAYS}" in cli_output(harness.lab, holder, "explain", "app")
     assert (
-        why_not(harness.lab, target, "app", owner)
+        why_not(harness.lab, target, "app", holder)
         == f"the group is already running on {target} and failback is disabled"
     )

@@ -1,7 +1,6 @@
-"""`hamgr status` on real nodes when wire, kernel or keys are not as they should be."""
+"""Test `hamgr status` with address conflicts, unguarded VIPs and wrong keys."""
 
 import json
-import os
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -14,16 +13,10 @@ from hamgr.lab.lab import Lab
 from hamgr.lab.network import interface
 from hamgr.lab.spec import CLIENT, VIP, VIP6
 from tests.integration.lab.harness import running_lab
-from tests.integration.lab.test_lab import wait
-
-pytestmark = [
-    pytest.mark.lab,
-    pytest.mark.long,
-    pytest.mark.skipif(os.geteuid() != 0, reason="needs root"),
-]
+from tests.integration.lab.services import wait
 
 RING = interface(1)
-"""The network of the VIPs."""
+"""The interface that carries the VIPs."""
 WITHOUT_RINGS = """
 import json, msgspec
 from pathlib import Path
@@ -37,53 +30,53 @@ print(json.dumps({{address: "".join(reply.node for reply in probe.replies)
 
 @pytest.fixture(scope="module")
 def lab() -> Iterator[Lab]:
-    with running_lab("stat") as whole:
-        yield whole
+    with running_lab("stat") as lab:
+        yield lab
 
 
 @pytest.fixture
-def owner(lab: Lab) -> str:
-    """The node that serves in a settled cluster."""
+def holder(lab: Lab) -> str:
+    """The node that has the VIP once the cluster has settled."""
     lab.wait_settled()
-    return next(name for name in lab.nodes if has(lab, name, VIP))
+    return next(name for name in lab.nodes if has_address(lab, name, VIP))
 
 
-def has(lab: Lab, host: str, address: str) -> bool:
+def has_address(lab: Lab, host: str, address: str) -> bool:
     return f" {address}/" in lab.output(host, ["ip", "-oneline", "address", "show"])
 
 
 def mac(lab: Lab, host: str) -> str:
-    shown: list[dict[str, Any]] = json.loads(
+    links: list[dict[str, Any]] = json.loads(
         lab.output(host, ["ip", "-json", "link", "show", "dev", RING])
     )
-    return str(shown[0]["address"])
+    return str(links[0]["address"])
 
 
 def status(lab: Lab, node: str) -> tuple[int, dict[str, Any]]:
-    done = lab.hamgr(node, "status", "--json")
-    return done.returncode, json.loads(done.stdout)
+    result = lab.hamgr(node, "status", "--json")
+    return result.returncode, json.loads(result.stdout)
 
 
-def texts(survey: dict[str, Any]) -> list[str]:
-    return [problem["text"] for problem in survey["problems"]]
+def texts(report: dict[str, Any]) -> list[str]:
+    return [problem["text"] for problem in report["problems"]]
 
 
-def conflict(survey: dict[str, Any], address: str, *hosts: str) -> bool:
+def conflict(report: dict[str, Any], address: str, *hosts: str) -> bool:
     """Return whether the status reports an address conflict that names all of `hosts`."""
     return any(
         problem["code"] == "vip_conflict"
         and all(name in problem["text"] for name in (address, *hosts))
-        for problem in survey["problems"]
+        for problem in report["problems"]
     )
 
 
-def codes(survey: dict[str, Any]) -> list[str]:
-    return [problem["code"] for problem in survey["problems"]]
+def codes(report: dict[str, Any]) -> list[str]:
+    return [problem["code"] for problem in report["problems"]]
 
 
 @contextmanager
-def stranger(lab: Lab, *addresses: str) -> Iterator[str]:
-    """Let the client's machine answer for addresses; its MAC."""
+def foreign_host(lab: Lab, *addresses: str) -> Iterator[str]:
+    """Add the addresses to the client host temporarily, and yield its MAC address."""
     for address in addresses:
         family = ["-6"] if ":" in address else ["-4"]
         lab.output(
@@ -106,47 +99,47 @@ def stranger(lab: Lab, *addresses: str) -> Iterator[str]:
             lab.output(CLIENT, ["ip", "address", "del", address, "dev", RING])
 
 
-def test_the_owner_is_known_by_its_mac_on_every_node(lab: Lab, owner: str) -> None:
+def test_every_node_identifies_holder_by_mac(lab: Lab, holder: str) -> None:
     for node in lab.nodes:
-        code, survey = status(lab, node)
-        assert (code, survey["problems"]) == (0, [])
-        wires = [vip["probe"] for vip in survey["groups"][0]["vips"]]
-        wanted = [] if node == owner else [{"mac": mac(lab, owner), "node": owner}]
-        assert [wire["replies"] for wire in wires] == [wanted, wanted]
+        code, report = status(lab, node)
+        assert (code, report["problems"]) == (0, [])
+        probes = [vip["probe"] for vip in report["groups"][0]["vips"]]
+        wanted = [] if node == holder else [{"mac": mac(lab, holder), "node": holder}]
+        assert [probe["replies"] for probe in probes] == [wanted, wanted]
 
 
-def test_the_owner_is_known_on_a_network_that_is_no_ring_too(lab: Lab, owner: str) -> None:
-    """By the word of its agent, which is told anew when the interface gets another MAC."""
-    node = another_than(lab, owner)
+def test_holder_is_identified_on_network_that_is_not_a_ring(lab: Lab, holder: str) -> None:
+    """The holder's agent reports its MAC address, and updates it when the address changes."""
+    node = node_other_than(lab, holder)
     code = WITHOUT_RINGS.format(run_dir=str(lab.nodes[node].run_dir))
 
-    def told() -> set[str]:
+    def responders() -> set[str]:
         return set(json.loads(lab.output(node, [sys.executable, "-c", code])).values())
 
-    assert told() == {owner}
-    before = mac(lab, owner)
-    lab.output(owner, ["ip", "link", "set", RING, "address", "02:77:00:00:99:99"])
+    assert responders() == {holder}
+    before = mac(lab, holder)
+    lab.output(holder, ["ip", "link", "set", RING, "address", "02:77:00:00:99:99"])
     try:
-        wait(lambda: told() == {owner})
+        wait(lambda: responders() == {holder})
     finally:
-        lab.output(owner, ["ip", "link", "set", RING, "address", before])
+        lab.output(holder, ["ip", "link", "set", RING, "address", before])
 
 
-def test_two_who_answer_are_a_failure(lab: Lab, owner: str) -> None:
-    with stranger(lab, f"{VIP}/32", f"{VIP6}/128") as unknown:
-        code, survey = status(lab, another_than(lab, owner))
-        assert (code, survey["health"]) == (2, "failed")
+def test_address_conflict_is_a_failure(lab: Lab, holder: str) -> None:
+    with foreign_host(lab, f"{VIP}/32", f"{VIP6}/128") as unknown:
+        code, report = status(lab, node_other_than(lab, holder))
+        assert (code, report["health"]) == (2, "failed")
         for address in (f"{VIP}/24", f"{VIP6}/64"):
-            assert conflict(survey, address, owner, unknown)
-        code, survey = status(lab, owner)
+            assert conflict(report, address, holder, unknown)
+        code, report = status(lab, holder)
         assert code == 2
-        assert conflict(survey, f"{VIP}/24", owner, unknown)
+        assert conflict(report, f"{VIP}/24", holder, unknown)
 
 
-def test_a_stranger_alone_on_the_wire_is_not_taken_for_the_owner(lab: Lab, owner: str) -> None:
-    """No ARP leaves the owner: neither its kernel's answers nor its agent's announcements."""
+def test_unknown_host_is_not_mistaken_for_holder(lab: Lab, holder: str) -> None:
+    """Drop all ARP packets from the holder, both kernel replies and the agent's announcements."""
     lab.output(
-        owner,
+        holder,
         [
             "nft",
             "add table netdev dumb; add chain netdev dumb out { type filter hook "
@@ -155,59 +148,60 @@ def test_a_stranger_alone_on_the_wire_is_not_taken_for_the_owner(lab: Lab, owner
         ],
     )
     try:
-        with stranger(lab, f"{VIP}/32") as unknown:
-            code, survey = status(lab, another_than(lab, owner))
+        with foreign_host(lab, f"{VIP}/32") as unknown:
+            code, report = status(lab, node_other_than(lab, holder))
     finally:
-        lab.output(owner, ["nft", "delete table netdev dumb"])
-    assert (code, survey["health"]) == (1, "degraded")
-    assert "vip_unknown_host" in codes(survey) and any(unknown in text for text in texts(survey))
+        lab.output(holder, ["nft", "delete table netdev dumb"])
+    assert (code, report["health"]) == (1, "degraded")
+    assert "vip_unknown_host" in codes(report) and any(unknown in text for text in texts(report))
 
 
-def test_a_vip_on_a_node_without_an_agent_is_said_loudly(lab: Lab, owner: str) -> None:
-    node = another_than(lab, owner)
+def test_vip_on_node_without_agent_is_a_failure(lab: Lab, holder: str) -> None:
+    node = node_other_than(lab, holder)
     lab.kill_agent(node)
     try:
-        code, survey = status(lab, node)
-        rows = survey["groups"][0]["vips"]
+        code, report = status(lab, node)
+        rows = report["groups"][0]["vips"]
         replies = [(row["present"], row["probe"]["replies"][0]["node"]) for row in rows]
-        assert replies == [(False, owner)] * 2
+        assert replies == [(False, holder)] * 2
         lab.output(node, ["ip", "address", "add", f"{VIP}/32", "dev", RING])
-        code, survey = status(lab, node)
-        assert (code, survey["source"]) == (2, "zookeeper")
-        assert "vip_unguarded" in codes(survey)
-        assert conflict(survey, f"{VIP}/24", node, owner)
+        code, report = status(lab, node)
+        assert (code, report["source"]) == (2, "zookeeper")
+        assert "vip_unguarded" in codes(report)
+        assert conflict(report, f"{VIP}/24", node, holder)
         lab.zookeeper_down()
-        code, survey = status(lab, node)
-        assert (code, survey["source"]) == (2, "nothing")
-        assert "vip_unguarded" in codes(survey)
+        code, report = status(lab, node)
+        assert (code, report["source"]) == (2, "nothing")
+        assert "vip_unguarded" in codes(report)
     finally:
         lab.zookeeper_up()
         lab.start_agent(node)
     lab.wait_settled()
-    assert not has(lab, node, VIP)
+    assert not has_address(lab, node, VIP)
 
 
-def test_a_wrong_key_on_one_node_is_told_by_the_others(lab: Lab, owner: str) -> None:
-    node = another_than(lab, owner)
+def test_other_nodes_report_wrong_key(lab: Lab, holder: str) -> None:
+    node = node_other_than(lab, holder)
     file = lab.directory / KEY
-    right = file.read_text()
+    original = file.read_text()
     lab.stop_agent(node)
     file.write_text("77" * 32 + "\n")
     try:
         lab.start_agent(node)
-        words = f"signed with a key that {owner} does not have"
+        expected = f"signed with a key that {holder} does not have"
         wait(
             lambda: any(
-                f"from {node} " in text and words in text for text in texts(status(lab, owner)[1])
+                f"from {node} " in text and expected in text
+                for text in texts(status(lab, holder)[1])
             )
         )
-        _, survey = status(lab, owner)
-        assert survey["counters"]["heartbeats"]["dropped.key"] > 0
+        _, report = status(lab, holder)
+        assert report["counters"]["heartbeats"]["dropped.key"] > 0
     finally:
         lab.stop_agent(node)
-        file.write_text(right)
+        file.write_text(original)
         lab.start_agent(node)
 
 
-def another_than(lab: Lab, owner: str) -> str:
-    return next(name for name in lab.nodes if name != owner)
+def node_other_than(lab: Lab, holder: str) -> str:
+    return next(name for name in lab.nodes if name != holder)

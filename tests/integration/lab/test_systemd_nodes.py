@@ -1,4 +1,4 @@
-"""Nodes of a lab with a systemd of their own: units, power, what is left of it."""
+"""Test lab nodes that run their own systemd: units, power loss and cleanup."""
 
 import os
 import subprocess
@@ -16,65 +16,65 @@ from hamgr.lab.own import home
 from hamgr.lab.spec import LabError, LabSpec, directory
 from tests.integration.lab.harness import running_lab
 from tests.integration.lab.leftovers import leftovers
-from tests.integration.systemd.systemd_node import skip_unless_it_runs
 from tests.support.netns import eventually
 
-pytestmark = [pytest.mark.lab, pytest.mark.skipif(os.geteuid() != 0, reason="needs root")]
+pytestmark = pytest.mark.sample
 
 HERE = "ExecStart=/bin/sh -c 'echo %H > {here}/name; exec sleep 1000'"
 UNITS = {
     "here.service": f"[Service]\n{HERE}\nExecStopPost=/bin/rm {{here}}/name\n",
-    "says.service": "[Service]\nType=oneshot\nExecStart=/bin/echo spoken here\n",
+    "echo.service": "[Service]\nType=oneshot\nExecStart=/bin/echo test message\n",
     "other.service": "[Service]\nExecStart=/bin/sleep 1000\n",
 }
 
 
 @pytest.fixture(scope="module")
 def lab() -> Iterator[Lab]:
-    skip_unless_it_runs()
-    with running_lab("booted", zookeeper=False, agents=False, systemd=True, units=UNITS) as whole:
-        yield whole
+    with running_lab("booted", zookeeper=False, agents=False, systemd=True, units=UNITS) as lab:
+        yield lab
 
 
-def ctl(lab: Lab, node: str, *words: str) -> str:
-    return lab.output(node, ["systemctl", *words]).strip()
+def systemctl(lab: Lab, node: str, *args: str) -> str:
+    return lab.output(node, ["systemctl", *args]).strip()
 
 
-def active(lab: Lab, node: str, unit: str) -> str:
-    return ctl(lab, node, "show", "--value", "--property=ActiveState", unit)
+def active_state(lab: Lab, node: str, unit: str) -> str:
+    return systemctl(lab, node, "show", "--value", "--property=ActiveState", unit)
 
 
-def test_each_node_has_units_of_its_own_and_a_place_to_show_them(lab: Lab) -> None:
-    ctl(lab, "n1", "start", "here.service")
-    assert [active(lab, node, "here.service") for node in lab.nodes] == [
+def test_each_node_has_private_units_and_directory(lab: Lab) -> None:
+    systemctl(lab, "n1", "start", "here.service")
+    assert [active_state(lab, node, "here.service") for node in lab.nodes] == [
         "active",
         "inactive",
         "inactive",
     ]
-    kept = lab.nodes["n1"].own_dir / "name"
-    eventually(lambda: kept.exists() and kept.read_text() == "n1\n")
+    name_file = lab.nodes["n1"].own_dir / "name"
+    eventually(lambda: name_file.exists() and name_file.read_text() == "n1\n")
     path = home(lab.directory) / "name"
-    assert lab.output("n1", ["cat", str(path)]) == "n1\n", "what runs beside sees it there, too"
+    assert lab.output("n1", ["cat", str(path)]) == "n1\n", (
+        "other processes of the node see the file"
+    )
     assert not path.exists()
-    assert UNITS["other.service"] in ctl(lab, "n1", "cat", "other.service") + "\n"
-    ctl(lab, "n1", "stop", "here.service")
+    assert UNITS["other.service"] in systemctl(lab, "n1", "cat", "other.service") + "\n"
+    systemctl(lab, "n1", "stop", "here.service")
     assert list(lab.nodes["n1"].own_dir.iterdir()) == []
 
 
-def test_the_journal_of_a_node_can_be_read(lab: Lab) -> None:
-    ctl(lab, "n1", "start", "says.service")
+def test_node_journal_is_readable(lab: Lab) -> None:
+    systemctl(lab, "n1", "start", "echo.service")
     journal = f"{lab.nodes['n1'].directory}/root/var/log/journal"
     eventually(
         lambda: (
-            "spoken here"
-            in lab.output("n1", ["journalctl", "-q", "-D", journal, "-u", "says.service"])
+            "test message"
+            in lab.output("n1", ["journalctl", "-q", "-D", journal, "-u", "echo.service"])
         )
     )
 
 
-def test_units_end_with_the_power_and_a_boot_keeps_the_disk_alone(lab: Lab) -> None:
+def test_crash_stops_units_and_preserves_disk(lab: Lab) -> None:
     node = lab.nodes["n2"]
-    ctl(lab, "n2", "start", "here.service", "other.service")
+    systemctl(lab, "n2", "start", "here.service", "other.service")
     drop_in = "mkdir /run/systemd/system/here.service.d"
     lab.output("n2", ["sh", "-c", drop_in])
     etc = Path(f"{node.directory}/root/etc/kept")
@@ -83,21 +83,25 @@ def test_units_end_with_the_power_and_a_boot_keeps_the_disk_alone(lab: Lab) -> N
     at = lab.crash("n2")
     assert at <= time.monotonic_ns() and node.cgroup.pids() == []
     lab.heal()
-    assert active(lab, "n2", "here.service") == active(lab, "n2", "other.service") == "inactive"
+    assert (
+        active_state(lab, "n2", "here.service")
+        == active_state(lab, "n2", "other.service")
+        == "inactive"
+    )
     assert lab.output("n2", ["sh", "-c", "ls -d /run/systemd/system/*.d || true"]) == ""
     assert list(node.own_dir.iterdir()) == []
     assert etc.read_text() == "it is\n"
     assert (etc.parent / "machine-id").read_text() == machine != ""
 
 
-def test_a_systemd_that_was_switched_off_inside_comes_back_as_the_lab_is_healed(lab: Lab) -> None:
-    lab.exec("n3", ["systemctl", "--no-block", "poweroff"])  # its answer may be cut off
+def test_heal_boots_systemd_after_poweroff(lab: Lab) -> None:
+    lab.exec("n3", ["systemctl", "--no-block", "poweroff"])  # The shutdown can kill systemctl.
     eventually(lambda: not lab.nodes["n3"].cgroup.below("systemd").populated)
     lab.heal()
-    assert active(lab, "n3", "other.service") == "inactive"
+    assert active_state(lab, "n3", "other.service") == "inactive"
 
 
-def test_no_systemd_is_no_lab_and_the_reason_is_said(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_lab_up_fails_without_systemd_nspawn(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(systemd.shutil, "which", lambda program: None)
     spec = LabSpec(name=f"tnone{os.getpid()}", zookeeper=False, agents=False, systemd=True)
     with pytest.raises(
@@ -109,7 +113,7 @@ def test_no_systemd_is_no_lab_and_the_reason_is_said(monkeypatch: pytest.MonkeyP
     assert leftovers(spec.name) == {}
 
 
-def test_a_systemd_that_does_not_boot_is_no_lab_and_its_last_words_are_said(
+def test_lab_up_shows_output_of_systemd_that_fails_to_boot(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(
@@ -122,7 +126,7 @@ def test_a_systemd_that_does_not_boot_is_no_lab_and_its_last_words_are_said(
 
 
 @pytest.mark.parametrize("name", ["here", "a/b.service", "x.conf"])
-def test_what_is_no_unit_file_is_refused(name: str) -> None:
+def test_invalid_unit_file_name_is_rejected(name: str) -> None:
     assert LabSpec(systemd=True, units={name: ""}).faults() == [
         f"units: {name} is not the name of a unit that has a file"
     ]
@@ -131,20 +135,19 @@ def test_what_is_no_unit_file_is_refused(name: str) -> None:
     ]
 
 
-def test_what_cannot_be_read_as_a_unit_file_is_refused_in_words(tmp_path: Path) -> None:
+def test_unreadable_unit_file_is_rejected(tmp_path: Path) -> None:
     (tmp_path / "app.service.d").mkdir()
-    done = subprocess.run(
+    result = subprocess.run(
         [sys.executable, "-m", "hamgr", "lab", "up", "--units", str(tmp_path)],
         check=False,
         capture_output=True,
         text=True,
     )
-    assert done.returncode == 1
-    assert "Error: units: not all in" in done.stderr and "app.service.d" in done.stderr
+    assert result.returncode == 1
+    assert "Error: units: not all in" in result.stderr and "app.service.d" in result.stderr
 
 
-def test_nothing_is_left_after_the_command_was_killed(tmp_path: Path) -> None:
-    skip_unless_it_runs()
+def test_lab_down_cleans_up_after_killed_lab_up(tmp_path: Path) -> None:
     name = f"tgone{os.getpid()}"
     (tmp_path / "mine.service").write_text(UNITS["other.service"])
     process = subprocess.Popen(
@@ -165,7 +168,7 @@ def test_nothing_is_left_after_the_command_was_killed(tmp_path: Path) -> None:
     try:
         group = Cgroup.of_lab(name).below("n2", "systemd")
         eventually(lambda: group.populated)
-        with cleanup.registry():  # no lab elsewhere sweeps meanwhile
+        with cleanup.registry():  # Keep other labs from cleaning up this one.
             process.kill()
             process.wait()
             assert (directory(name) / "n2/root/etc/systemd/system/mine.service").exists()
@@ -183,16 +186,15 @@ def test_nothing_is_left_after_the_command_was_killed(tmp_path: Path) -> None:
             cleanup.remove(name)
 
 
-def test_an_interrupt_while_a_lab_goes_leaves_nothing_of_it(
+def test_interrupt_during_teardown_leaves_nothing(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """A test whose time is up is interrupted like that, too."""
-    skip_unless_it_runs()
-    forget, began = booted.forget, []
+    """A test that times out is interrupted in the same way."""
+    forget, snapshots = booted.forget, []
 
     def interrupted(name: str) -> None:
-        began.append(leftovers(name))
-        if len(began) == 1:
+        snapshots.append(leftovers(name))
+        if len(snapshots) == 1:
             raise KeyboardInterrupt
         forget(name)
 
@@ -201,4 +203,4 @@ def test_an_interrupt_while_a_lab_goes_leaves_nothing_of_it(
         running_lab("interrupt", zookeeper=False, agents=False, systemd=True),
     ):
         monkeypatch.setattr(booted, "forget", interrupted)
-    assert {"namespaces", "mounts", "files"} <= began[0].keys()
+    assert {"namespaces", "mounts", "files"} <= snapshots[0].keys()

@@ -1,4 +1,4 @@
-"""The eye on the kernels when it gets no processor: what it tells afterwards is still true."""
+"""Test that the VIP watcher reports correctly even if its process is not scheduled in time."""
 
 import os
 import signal
@@ -15,26 +15,24 @@ from hamgr.lab.watch import Watch
 from hamgr.model.types import MILLISECOND, NEVER
 from tests.support.netns import PATIENCE_S, Segment
 
-pytestmark = [pytest.mark.real, pytest.mark.skipif(os.geteuid() != 0, reason="needs root")]
-
 VIP, VIP6 = "10.0.0.100", "2001:db8::100"
 
 
-class Eye:
-    """A watch of two machines whose process can be held up."""
+class PausableWatcher:
+    """A watcher of two hosts whose process can be paused."""
 
     def __init__(self, lan: Segment, folder: Path) -> None:
         self.lan = lan
         self._pid = folder / "pid"
         spaces = {machine: lan.namespace(machine) for machine in lan.machines}
-        noting = ["sh", "-c", 'echo $$ > "$0"; exec "$@"', str(self._pid)]
+        record_pid = ["sh", "-c", 'echo $$ > "$0"; exec "$@"', str(self._pid)]
         self.watcher = Watch(
             [
                 "ip",
                 "netns",
                 "exec",
                 lan.namespace("switch"),
-                *noting,
+                *record_pid,
                 *watch.command([VIP, VIP6], spaces),
             ]
         )
@@ -43,101 +41,101 @@ class Eye:
         os.kill(int(self._pid.read_text()), number)
 
     @contextmanager
-    def late(self) -> Iterator[None]:
-        """Let it have no turn for a while."""
+    def paused(self) -> Iterator[None]:
+        """Pause the watcher process for the duration of the block."""
         self.signal(signal.SIGSTOP)
         time.sleep(0.02)
         yield
         time.sleep(0.05)
         self.signal(signal.SIGCONT)
 
-    def put(self, machine: str, vip: str = VIP) -> None:
+    def add(self, machine: str, vip: str = VIP) -> None:
         self.lan.ip(machine, f"address add {vip}/{64 if ':' in vip else 24} dev eth0")
 
-    def take(self, machine: str, vip: str = VIP) -> None:
+    def remove(self, machine: str, vip: str = VIP) -> None:
         self.lan.ip(machine, f"address del {vip}/{64 if ':' in vip else 24} dev eth0")
 
 
 @pytest.fixture
-def eye(tmp_path: Path) -> Iterator[Eye]:
+def pausable(tmp_path: Path) -> Iterator[PausableWatcher]:
     with Segment("a", "b") as lan:
-        found = Eye(lan, tmp_path)
-        with found.watcher:
-            yield found
+        result = PausableWatcher(lan, tmp_path)
+        with result.watcher:
+            yield result
 
 
 @pytest.mark.parametrize("vip", [VIP, VIP6])
 @pytest.mark.parametrize("origin, target", ["ab", "ba"])
-def test_an_address_that_moves_while_nobody_looks_is_never_on_two_nodes(
-    eye: Eye, origin: str, target: str, vip: str
+def test_move_while_watcher_is_paused_is_no_overlap(
+    pausable: PausableWatcher, origin: str, target: str, vip: str
 ) -> None:
-    eye.put(origin, vip)
-    eye.watcher.wait_owners(vip, [origin], PATIENCE_S)
-    with eye.late():
-        eye.take(origin, vip)
-        eye.put(target, vip)
-        time.sleep(0.2)  # IPv6: the kernel tells of an address when it is usable
-    eye.watcher.wait_owners(vip, [target], PATIENCE_S)
-    found = eye.watcher.tenures(vip)
-    assert [one.node for one in found] == [origin, target]
-    assert watch.owners_at_most(found) == 1
-    assert watch.shared(found, time.monotonic_ns()) == 0
+    pausable.add(origin, vip)
+    pausable.watcher.wait_owners(vip, [origin], PATIENCE_S)
+    with pausable.paused():
+        pausable.remove(origin, vip)
+        pausable.add(target, vip)
+        time.sleep(0.2)  # The kernel reports an IPv6 address only once it is usable.
+    pausable.watcher.wait_owners(vip, [target], PATIENCE_S)
+    result = pausable.watcher.tenures(vip)
+    assert [tenure.node for tenure in result] == [origin, target]
+    assert watch.owners_at_most(result) == 1
+    assert watch.shared(result, time.monotonic_ns()) == 0
 
 
 @pytest.mark.parametrize("origin, target", ["ab", "ba"])
-def test_an_address_on_two_nodes_while_nobody_looks_is_seen_and_counted_in_full(
-    eye: Eye, origin: str, target: str
+def test_overlap_while_watcher_is_paused_is_counted_in_full(
+    pausable: PausableWatcher, origin: str, target: str
 ) -> None:
-    eye.put(origin)
-    eye.watcher.wait_owners(VIP, [origin], PATIENCE_S)
-    with eye.late():
+    pausable.add(origin)
+    pausable.watcher.wait_owners(VIP, [origin], PATIENCE_S)
+    with pausable.paused():
         before = time.monotonic_ns()
-        eye.put(target)
-        eye.take(origin)
-        both = time.monotonic_ns() - before
-    eye.watcher.wait_owners(VIP, [target], PATIENCE_S)
-    found = eye.watcher.tenures(VIP)
-    assert [one.node for one in found] == [origin, target]
-    assert watch.owners_at_most(found) == 2
-    assert watch.shared(found, time.monotonic_ns()) >= both
+        pausable.add(target)
+        pausable.remove(origin)
+        overlap = time.monotonic_ns() - before
+    pausable.watcher.wait_owners(VIP, [target], PATIENCE_S)
+    result = pausable.watcher.tenures(VIP)
+    assert [tenure.node for tenure in result] == [origin, target]
+    assert watch.owners_at_most(result) == 2
+    assert watch.shared(result, time.monotonic_ns()) >= overlap
 
 
-def test_it_says_by_how_much_it_was_late(eye: Eye) -> None:
-    with eye.late():
+def test_watcher_reports_its_lateness(pausable: PausableWatcher) -> None:
+    with pausable.paused():
         before = time.monotonic_ns()
-        eye.put("a")
+        pausable.add("a")
         done = time.monotonic_ns()
-    eye.watcher.wait_owners(VIP, ["a"], PATIENCE_S)
-    (found,) = eye.watcher.tenures(VIP)
-    assert found.earliest <= before < done < found.begin
-    assert found.begin_late > 50 * MILLISECOND
+    pausable.watcher.wait_owners(VIP, ["a"], PATIENCE_S)
+    (result,) = pausable.watcher.tenures(VIP)
+    assert result.earliest <= before < done < result.begin
+    assert result.begin_late > 50 * MILLISECOND
 
 
-def test_what_is_there_already_is_told_first_and_other_namespaces_are_none_of_its_business(
+def test_watcher_reports_existing_addresses_and_ignores_other_namespaces(
     tmp_path: Path,
 ) -> None:
     with Segment("a", "b", "other") as lan:
         lan.ip("a", f"address add {VIP}/24 dev eth0")
         lan.machines = ("a", "b")
-        with Eye(lan, tmp_path).watcher as watcher:
+        with PausableWatcher(lan, tmp_path).watcher as watcher:
             assert watcher.owners(VIP) == ["a"]
             for machine in ("other", "switch"):
                 lan.ip(machine, f"address add {VIP}/24 dev lo")
             lan.ip("b", f"address add {VIP}/24 dev eth0")
             watcher.wait_owners(VIP, ["a", "b"], PATIENCE_S)
-            assert [(one.node, one.end) for one in watcher.tenures(VIP)] == [
+            assert [(tenure.node, tenure.end) for tenure in watcher.tenures(VIP)] == [
                 ("a", NEVER),
                 ("b", NEVER),
             ]
         lan.machines = ("a", "b", "other")
 
 
-def test_a_watcher_that_ended_by_itself_vouches_for_nothing(eye: Eye) -> None:
-    eye.signal(signal.SIGKILL)
+def test_queries_fail_after_watcher_process_dies(pausable: PausableWatcher) -> None:
+    pausable.signal(signal.SIGKILL)
     with pytest.raises(LabError, match="ended before"):
-        eye.watcher.wait_owners(VIP, ["a"], PATIENCE_S)
+        pausable.watcher.wait_owners(VIP, ["a"], PATIENCE_S)
     with pytest.raises(LabError, match="has ended by itself"):
-        eye.watcher.tenures(VIP)
-    eye.watcher.close()
+        pausable.watcher.tenures(VIP)
+    pausable.watcher.close()
     with pytest.raises(LabError, match="has ended by itself"):
-        eye.watcher.owners(VIP)
+        pausable.watcher.owners(VIP)

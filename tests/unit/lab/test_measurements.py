@@ -1,4 +1,4 @@
-"""What the lab makes of what it saw: gaps, tenures, obstacles, rules of the switch. No root."""
+"""Test the parts of the lab that need no root: gaps, VIP tenures, timelines and validation."""
 
 import json
 import socket
@@ -22,7 +22,7 @@ from hamgr.model.types import MILLISECOND, NEVER
 
 
 def record(*replies: tuple[int, str]) -> Record:
-    """Return a record of replies at these milliseconds."""
+    """Return a probe record from pairs of reply time in milliseconds and node."""
     writes = [
         Acknowledged(number, at * MILLISECOND, at * MILLISECOND, node)
         for number, (at, node) in enumerate(replies)
@@ -30,21 +30,21 @@ def record(*replies: tuple[int, str]) -> Record:
     return Record(len(writes), writes)
 
 
-def test_a_gap_is_a_long_silence_or_a_change_of_the_node() -> None:
-    seen = record((1, "n1"), (2, "n1"), (302, "n2"), (303, "n2"), (320, "n2"), (321, "n1"))
-    assert [(gap.before, gap.after, gap.ms) for gap in seen.gaps()] == [
+def test_gap_is_long_pause_or_change_of_node() -> None:
+    result = record((1, "n1"), (2, "n1"), (302, "n2"), (303, "n2"), (320, "n2"), (321, "n1"))
+    assert [(gap.before, gap.after, gap.ms) for gap in result.gaps()] == [
         ("n1", "n2", 300),
         ("n2", "n2", 17),
         ("n2", "n1", 1),
     ]
-    assert seen.outage() == Gap(2 * MILLISECOND, 302 * MILLISECOND, "n1", "n2")
-    assert seen.outage(since=303 * MILLISECOND).ms == 17
-    assert seen.nodes == ["n1", "n2", "n1"]
+    assert result.outage() == Gap(2 * MILLISECOND, 302 * MILLISECOND, "n1", "n2")
+    assert result.outage(since=303 * MILLISECOND).ms == 17
+    assert result.nodes == ["n1", "n2", "n1"]
     with pytest.raises(ValueError):
         record().outage()
 
 
-def test_an_acknowledgement_that_comes_after_its_time_does_not_tell_who_serves(
+def test_late_acknowledgement_does_not_change_serving_node(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
     client = prober.Prober("127.0.0.1")
@@ -54,14 +54,14 @@ def test_an_acknowledgement_that_comes_after_its_time_does_not_tell_who_serves(
     replies = [(0, "n1", 5), (2, "n2", 30), (1, "n1", 1000), (3, "n2", 1001)]
     for number, node, at in replies:
         client.note(number, node, at)
-    told = [json.loads(line)["served"] for line in capsys.readouterr().out.splitlines()]
-    assert told == ["n1", "n2"]
-    seen = Record(4, [Acknowledged(number, 0, at, node) for number, node, at in replies])
-    assert seen.nodes == ["n1", "n2"]
-    assert seen.gaps(longer_than=100) == [Gap(5, 30, "n1", "n2"), Gap(30, 1001, "n2", "n2")]
+    served = [json.loads(line)["served"] for line in capsys.readouterr().out.splitlines()]
+    assert served == ["n1", "n2"]
+    result = Record(4, [Acknowledged(number, 0, at, node) for number, node, at in replies])
+    assert result.nodes == ["n1", "n2"]
+    assert result.gaps(longer_than=100) == [Gap(5, 30, "n1", "n2"), Gap(30, 1001, "n2", "n2")]
 
 
-def test_a_record_on_disk_is_read_as_it_was_written(tmp_path: Path) -> None:
+def test_probe_record_round_trips_through_file(tmp_path: Path) -> None:
     client = prober.Prober("127.0.0.1")
     client.sock.close()
     client.nodes += ["n1", "n2"]
@@ -85,8 +85,8 @@ def event(at: int, node: str, here: bool, after: int | None = None) -> dict[str,
     }
 
 
-def test_tenures_and_the_time_on_two_nodes() -> None:
-    found = watch.tenures(
+def test_tenures_and_overlap_are_computed_from_events() -> None:
+    tenures = watch.tenures(
         [
             event(10, "n1", True),
             event(50, "n2", True),
@@ -95,37 +95,37 @@ def test_tenures_and_the_time_on_two_nodes() -> None:
             event(95, "n3", True),
         ]
     )
-    assert [(tenure.node, tenure.begin, tenure.end) for tenure in found] == [
+    assert [(tenure.node, tenure.begin, tenure.end) for tenure in tenures] == [
         ("n1", 10, 70),
         ("n2", 50, 90),
         ("n3", 95, NEVER),
     ]
-    assert watch.owners_at_most(found) == 2
-    assert watch.shared(found, now=1000) == 20
-    one_after_the_other = watch.tenures(
+    assert watch.owners_at_most(tenures) == 2
+    assert watch.shared(tenures, now=1000) == 20
+    sequential = watch.tenures(
         [event(10, "n1", True), event(50, "n1", False), event(50, "n2", True)]
     )
-    assert watch.owners_at_most(one_after_the_other) == 1
-    assert watch.shared(one_after_the_other, now=1000) == 0
+    assert watch.owners_at_most(sequential) == 1
+    assert watch.shared(sequential, now=1000) == 0
     assert watch.owners_at_most([]) == 0
 
 
-def test_the_time_on_two_nodes_is_the_longest_that_a_late_watcher_leaves_room_for() -> None:
-    """Whether there was any, the order tells: lateness neither hides it nor makes it up."""
-    met = watch.tenures(
+def test_overlap_is_upper_bound_when_watcher_is_late() -> None:
+    """The event order decides whether there was an overlap. Lateness affects only its length."""
+    overlapping = watch.tenures(
         [event(10, "n1", True), event(150, "n2", True, after=50), event(151, "n1", False, after=50)]
     )
-    assert watch.owners_at_most(met) == 2
-    assert watch.shared(met, now=1000) == 101
-    in_turn = watch.tenures(
+    assert watch.owners_at_most(overlapping) == 2
+    assert watch.shared(overlapping, now=1000) == 101
+    sequential = watch.tenures(
         [event(10, "n1", True), event(150, "n1", False, after=50), event(151, "n2", True, after=50)]
     )
-    assert watch.owners_at_most(in_turn) == 1
-    assert watch.shared(in_turn, now=1000) == 0
+    assert watch.owners_at_most(sequential) == 1
+    assert watch.shared(sequential, now=1000) == 0
 
 
 @pytest.mark.parametrize("address", ["10.77.1.100", "fd77:1::100"])
-def test_netlink_messages_are_read(address: str) -> None:
+def test_netlink_messages_are_parsed(address: str) -> None:
     family = socket.AF_INET6 if ":" in address else socket.AF_INET
     raw = socket.inet_pton(family, address)
     flags = struct.pack("=HHI", 8, 8, 0x80)
@@ -144,7 +144,7 @@ def snapshot(*, switch: bool = True, **changes: object) -> dict[str, object]:
         "revoked": [],
         "handover": False,
     }
-    whole: dict[str, object] = {
+    defaults: dict[str, object] = {
         "zookeeper": True,
         "zookeeper_reason": "",
         "lease": "online",
@@ -153,7 +153,7 @@ def snapshot(*, switch: bool = True, **changes: object) -> dict[str, object]:
         "plan": {"revision": 3, "groups": {"app": group | dict(changes.pop("app", {}))}},
         "groups": [{"name": "app", "phase": "active"}],
     }
-    return {"process": {"reason": "", "deadman_alive": switch}, "snapshot": whole | changes}
+    return {"process": {"reason": "", "deadman_alive": switch}, "snapshot": defaults | changes}
 
 
 @pytest.mark.parametrize(
@@ -162,7 +162,7 @@ def snapshot(*, switch: bool = True, **changes: object) -> dict[str, object]:
         ({"n1": snapshot(), "n2": snapshot()}, ""),
         ({"n1": None, "n2": snapshot()}, "n1: the agent does not answer"),
         ({"n1": snapshot(switch=False)}, "n1: has no dead-man's switch"),
-        ({"n1": snapshot(lease="zk-lease")}, "n1: lives on no credits, but is claimed"),
+        ({"n1": snapshot(lease="zk-lease")}, "n1: lives on no credits, but is zk-lease"),
         (
             {"n1": snapshot(zookeeper=False, zookeeper_reason="refused")},
             "n1: not connected to ZooKeeper: refused",
@@ -183,7 +183,7 @@ def snapshot(*, switch: bool = True, **changes: object) -> dict[str, object]:
             },
             "",
         ),
-        ({"n1": snapshot(app={"successor": None})}, "n1: app has no heir"),
+        ({"n1": snapshot(app={"successor": None})}, "n1: app has no successor"),
         ({"n1": snapshot(app={"holder": None})}, "n1: app has no holder"),
         ({"n1": snapshot(app={"revoked": [{}]})}, "n1: app is on its way"),
         ({"n1": snapshot(plan=None)}, "n1: there is no plan for app"),
@@ -197,13 +197,13 @@ def snapshot(*, switch: bool = True, **changes: object) -> dict[str, object]:
         ),
     ],
 )
-def test_what_keeps_a_cluster_from_being_settled(
+def test_first_obstacle_to_settling_is_reported(
     statuses: dict[str, settled.Status | None], obstacle: str
 ) -> None:
     assert settled.obstacle(statuses, [GROUP]) == obstacle
 
 
-def test_the_rules_of_the_switch_follow_from_the_faults() -> None:
+def test_nftables_rules_follow_from_faults() -> None:
     healthy = ruleset(Faults()).count("drop")
     assert healthy == 0
     broken = ruleset(Faults(deaf=["n1"], mute=["n2"], blocked=[("n1", "n3")], loss=20))
@@ -217,7 +217,7 @@ def test_the_rules_of_the_switch_follow_from_the_faults() -> None:
 
 
 @pytest.mark.parametrize(
-    "spec, word",
+    "spec, expected",
     [
         (LabSpec(name="Up"), "lower-case"),
         (LabSpec(name="a-b"), "lower-case"),
@@ -228,12 +228,12 @@ def test_the_rules_of_the_switch_follow_from_the_faults() -> None:
         (LabSpec(zookeeper=False, agents=False, secure=True), "only ZooKeeper can be secure"),
     ],
 )
-def test_a_lab_that_cannot_be_is_refused_in_words(spec: LabSpec, word: str) -> None:
-    assert len(spec.faults()) == 1 and word in spec.faults()[0]
+def test_invalid_lab_spec_is_rejected(spec: LabSpec, expected: str) -> None:
+    assert len(spec.faults()) == 1 and expected in spec.faults()[0]
     assert LabSpec().faults() == []
 
 
-def test_a_lab_is_abandoned_when_nobody_is_left_to_take_it_down(tmp_path: Path) -> None:
+def test_lab_is_abandoned_when_its_owning_process_is_gone(tmp_path: Path) -> None:
     living, dead = Owner.current(), Owner(Owner.current().pid, 1)
     spec = LabSpec()
     assert abandoned(None) and abandoned(LabState(spec=spec))
@@ -246,7 +246,9 @@ def test_a_lab_is_abandoned_when_nobody_is_left_to_take_it_down(tmp_path: Path) 
     assert load(tmp_path / "missing") is None
 
 
-def test_a_demo_in_which_zookeeper_is_not_missed_says_so(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_demo_fails_if_agents_do_not_notice_zookeeper_outage(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     def never(lab: Lab, reached: object, within_s: float, reason: Callable[[], str]) -> None:
         raise LabError(reason())
 
@@ -257,7 +259,7 @@ def test_a_demo_in_which_zookeeper_is_not_missed_says_so(monkeypatch: pytest.Mon
         demo._crash_without_zookeeper(Lab(LabSpec()), mock.create_autospec(probe.Probe), print)
 
 
-def told(at: int, reason: Code, **facts: object) -> dict[str, object]:
+def log_entry(at: int, reason: Code, **facts: object) -> dict[str, object]:
     return {
         "at": at * MILLISECOND,
         "event": "Tick",
@@ -269,17 +271,21 @@ def told(at: int, reason: Code, **facts: object) -> dict[str, object]:
     }
 
 
-def test_a_timeline_and_its_phases_add_up_to_the_outage() -> None:
+def test_failover_phases_add_up_to_outage() -> None:
     gap = Gap(1000 * MILLISECOND, 1300 * MILLISECOND, "n1", "n2")
     tenure = watch.Tenure("n2", "10.77.1.100", 1298 * MILLISECOND, NEVER)
     recorders = {
         "n2": [
-            told(500, Code.SUSPECTED, peer="n1", silence_ms=350),
-            told(1290, Code.SUSPECTED, peer="n1", incarnation=1, generation=1, silence_ms=350),
-            told(1294, Code.PEER_SUSPECTS, peer="n3", suspect="n1", incarnation=1, generation=1),
-            told(1296, Code.STARTING, epoch=2, cause="n1 was evicted"),
+            log_entry(500, Code.SUSPECTED, peer="n1", silence_ms=350),
+            log_entry(1290, Code.SUSPECTED, peer="n1", incarnation=1, generation=1, silence_ms=350),
+            log_entry(
+                1294, Code.PEER_SUSPECTS, peer="n3", suspect="n1", incarnation=1, generation=1
+            ),
+            log_entry(1296, Code.STARTING, epoch=2, cause="n1 was evicted"),
         ],
-        "n3": [told(1285, Code.SUSPECTED, peer="n1", incarnation=1, generation=1, silence_ms=350)],
+        "n3": [
+            log_entry(1285, Code.SUSPECTED, peer="n1", incarnation=1, generation=1, silence_ms=350)
+        ],
     }
     passed = passage(gap, [tenure], recorders, (990 * MILLISECOND, "power cut"))
     assert passed.phases == {
@@ -304,22 +310,22 @@ def test_a_timeline_and_its_phases_add_up_to_the_outage() -> None:
     assert any("detection 285.0" in line for line in lines(passed))
 
 
-def test_a_switchover_has_a_timeline_and_phases_of_its_own() -> None:
+def test_switchover_has_its_own_phases() -> None:
     gap = Gap(1000 * MILLISECOND, 1004 * MILLISECOND, "n1", "n2")
     tenure = watch.Tenure("n2", "10.77.1.100", 1003 * MILLISECOND, NEVER)
-    leaves = [told(1001, Code.STOPPING, epoch=1, cause="handover")]
-    asked = (995 * MILLISECOND, "asked for")
-    passed = passage(gap, [], {"n1": leaves}, asked)
+    stopping = [log_entry(1001, Code.STOPPING, epoch=1, cause="handover")]
+    trigger = (995 * MILLISECOND, "asked for")
+    passed = passage(gap, [], {"n1": stopping}, trigger)
     assert passed.phases == {}
     assert [moment.ms for moment in passed.timeline] == [-5, 0, 1, 4]
     passed = passage(
         gap,
         [tenure],
         {
-            "n1": [*leaves, told(1001, Code.STOPPED, epoch=1)],
-            "n2": [told(1002, Code.STARTING, epoch=2, cause="n1 said done")],
+            "n1": [*stopping, log_entry(1001, Code.STOPPED, epoch=1)],
+            "n2": [log_entry(1002, Code.STARTING, epoch=2, cause="n1 released the group")],
         },
-        asked,
+        trigger,
     )
     assert passed.phases == {"stop": 1, "word": 1, "address": 1, "first reply": 1}
 
@@ -328,17 +334,17 @@ def test_a_switchover_has_a_timeline_and_phases_of_its_own() -> None:
     "read, after, shown, late",
     [(1310, 1250, 4, 4), (1310, 1299, 4, 1), (1302, 1297.5, 4, 2.5), (1299, 1298, 3, 1)],
 )
-def test_a_late_watcher_costs_no_phase(
+def test_late_watcher_does_not_distort_phases(
     read: float, after: float, shown: float, late: float
 ) -> None:
-    """The address was there when it was replied from, and not before the heir took it, at 1296."""
+    """The VIP was added after the successor started, at 1296 ms, and before its first reply."""
     gap = Gap(1000 * MILLISECOND, 1300 * MILLISECOND, "n1", "n2")
     at = int(read * MILLISECOND)
     tenure = watch.Tenure("n2", "10.77.1.100", at, NEVER, at - int(after * MILLISECOND))
     recorders = {
         "n2": [
-            told(1290, Code.SUSPECTED, peer="n1", silence_ms=350),
-            told(1296, Code.STARTING, epoch=2, cause="n1 was evicted"),
+            log_entry(1290, Code.SUSPECTED, peer="n1", silence_ms=350),
+            log_entry(1296, Code.STARTING, epoch=2, cause="n1 was evicted"),
         ]
     }
     passed = passage(gap, [tenure], recorders, (990 * MILLISECOND, "power cut"))
