@@ -63,7 +63,7 @@ def test_maintenance_file_without_vips_is_accepted(tmp_path):
 @pytest.mark.parametrize("content", [b"", b"\xff\xfe", b"{}", b'{"incarnation": "x"}', b"[1"])
 def test_garbage_is_refused_with_its_path_and_a_remedy(tmp_path, name, content):
     (tmp_path / name).write_bytes(content)
-    with pytest.raises(StoreError, match="remove it") as refused:
+    with pytest.raises(StoreError, match="delete it") as refused:
         DirectoryStore(tmp_path)
     assert str(tmp_path / name) in str(refused.value)
 
@@ -84,7 +84,7 @@ def test_full_disk_is_reported_and_keeps_the_old_state(tmp_path):
         "signal.signal(signal.SIGXFSZ, signal.SIG_IGN)\n"
         "store = DirectoryStore(Path(sys.argv[1]))\n"
         "resource.setrlimit(resource.RLIMIT_FSIZE, (0, 0))\n"
-        "for write, *what in ((store.keep_facts, 'c0ffee', 18), (store.next_incarnation, 0)):\n"
+        "for write, *what in ((store.save_revision, 'c0ffee', 18), (store.next_incarnation, 0)):\n"
         "    try: write(*what)\n"
         "    except StoreError as error: print(error)\n"
         "print(store.revision())\n"

@@ -123,7 +123,7 @@ def test_loss_is_counted_from_gaps_in_the_sequence_numbers() -> None:
                 await send(sequence, 0)
             assert lost() == {}
             await send(12, 0)
-            await send(12, 0, part=1, parts=2)
+            await send(12, 0, fragment=1, fragments=2)
             await send(14, 0)
             await send(11, 0)  # late
             for sequence in (7, 14):

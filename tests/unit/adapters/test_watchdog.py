@@ -67,7 +67,7 @@ class Bench:
     def settled(self) -> list[str]:
         """Wait until the feeder thread is idle, and return the recorded operations."""
         done = threading.Event()
-        self.dog._holder.submit(done.set)
+        self.dog._feeder.submit(done.set)
         assert done.wait(60)
         return self.fake.operations
 
@@ -187,8 +187,8 @@ def test_late_feed_is_skipped(armed) -> None:
     """The feeding deadline can pass while the job waits in the thread's queue."""
     armed.now += TIMEOUT
     hold = threading.Event()
-    armed.dog._holder.submit(hold.wait)
-    eventually(lambda: armed.dog._holder.idle)
+    armed.dog._feeder.submit(hold.wait)
+    eventually(lambda: armed.dog._feeder.idle)
     armed.dog.progress(armed.now)
     armed.now += 3600 * SECOND + PROMISE
     hold.set()
@@ -197,8 +197,8 @@ def test_late_feed_is_skipped(armed) -> None:
 
 def test_feedings_do_not_pile_up_behind_one_that_takes_long(armed) -> None:
     hold = threading.Event()
-    armed.dog._holder.submit(hold.wait)
-    eventually(lambda: armed.dog._holder.idle)
+    armed.dog._feeder.submit(hold.wait)
+    eventually(lambda: armed.dog._feeder.idle)
     for _ in range(10):
         armed.now += TIMEOUT
         armed.dog.progress(armed.now)
@@ -344,7 +344,7 @@ def test_new_settings_after_the_feeding_deadline_do_not_restart_the_timeout(arme
 
 
 def test_a_bug_does_not_end_the_thread(armed) -> None:
-    armed.dog._holder.submit(lambda: 1 / 0)
+    armed.dog._feeder.submit(lambda: 1 / 0)
     assert armed.fed(after=TIMEOUT)
 
 
