@@ -1,4 +1,4 @@
-"""`hamgr lab`: a cluster in network namespaces on this machine, and what can befall it."""
+"""The `hamgr lab` commands, which run a test cluster in network namespaces and inject faults."""
 
 import json
 import sys
@@ -16,9 +16,9 @@ from hamgr.lab.spec import GROUP, Faults, LabError, LabSpec, directory, load
 from hamgr.options.values import TimeSpan
 
 SCHEMA = 1
-"""Of what --json prints; raised when a field changes its meaning or goes away."""
+"""The version of the --json output. Raise it when a field is removed or changes its meaning."""
 
-_name = click.option("--name", default="lab", show_default=True, help="Which lab.")
+_name = click.option("--name", default="lab", show_default=True, help="The name of the lab.")
 _as_json = click.option("--json", "as_json", is_flag=True, help="Print JSON.")
 _node = click.argument("node")
 
@@ -31,21 +31,21 @@ class Duration(click.ParamType[TimeSpan]):
     def convert(
         self, value: Any, param: click.Parameter | None, ctx: click.Context | None
     ) -> TimeSpan:
-        """Read it, or fail with the remedy."""
+        """Parse the duration, or fail with a usage error."""
         try:
             return value if isinstance(value, TimeSpan) else TimeSpan.parse(value)
         except ValueError as error:
             self.fail(str(error), param, ctx)
 
 
-_STATUS = "Exit status: 0 it is done, 1 it could not be done, and the message says why."
+_STATUS = "Exit status: 0 on success, 1 on failure."
 
 
 class LabGroup(click.Group):
-    """Commands whose LabError is a message to the user, with exit status 1."""
+    """A command group that reports a LabError as a message with exit status 1."""
 
     def add_command(self, cmd: click.Command, name: str | None = None) -> None:
-        """Add a command; its help says what its exit status means."""
+        """Add a command, with the default description of the exit status unless it has its own."""
         cmd.epilog = cmd.epilog or _STATUS
         super().add_command(cmd, name)
 
@@ -59,10 +59,9 @@ class LabGroup(click.Group):
 
 @click.group(cls=LabGroup)
 def lab() -> None:
-    """Run a cluster in network namespaces on this machine (root).
+    """Run a test cluster in network namespaces on this machine. Requires root.
 
-    Exit status: 0 it is done, 1 it could not be done, and the message says why; `exec` passes on
-    that of its command.
+    Exit status: 0 on success, 1 on failure. `exec` returns the status of its command.
     """
 
 
@@ -72,58 +71,58 @@ def lab() -> None:
     "--nodes",
     default=3,
     show_default=True,
-    help="ZooKeeper runs on the first three; seven vote at most.",
+    help="The number of nodes. The first three run ZooKeeper, and at most seven vote.",
 )
 @click.option(
-    "--witnesses", default=0, show_default=True, help="The last ones: they vote, and run no group."
+    "--witnesses", default=0, show_default=True, help="How many nodes vote but run no group."
 )
-@click.option("--rings", default=2, show_default=True, help="Networks that join the nodes.")
+@click.option("--rings", default=2, show_default=True, help="The number of heartbeat networks.")
 @click.option(
     "--interval",
     type=Duration(),
     default="100ms",
     show_default=True,
-    help="Between two heartbeats.",
+    help="The heartbeat interval.",
 )
 @click.option(
     "--agents/--no-agents",
     default=True,
     show_default=True,
-    help="Without: nodes and ZooKeeper, to run an agent by hand.",
+    help="Start the agents. Use --no-agents to start them manually.",
 )
 @click.option(
-    "--groups", default=1, show_default=True, help="Each with a VIP of its own, on another node."
+    "--groups", default=1, show_default=True, help="The number of groups, each with its own VIP."
 )
 @click.option(
     "--hooks",
     is_flag=True,
-    help="Give group app a service; its hooks record themselves in the lab's directory.",
+    help="Add a service to the group app. Its hooks log each run in the lab's directory.",
 )
 @click.option(
     "--groups-from",
     "own",
     type=click.File(),
     metavar="FILE",
-    help="Groups of your own, and fence devices, TOML: {hook} is a command that records "
-    "itself, {here} a directory that each node has for itself.",
+    help="Read groups and fence devices from a TOML file. In it, {hook} expands to a test hook, "
+    "{fence} to a fence command, and {here} to a node-local directory.",
 )
 @click.option(
     "--systemd",
     is_flag=True,
-    help="Each node boots a systemd of its own, whose units can be services.",
+    help="Boot systemd on each node, so that units can be used as services.",
 )
 @click.option(
     "--units",
     "unit_files",
     metavar="DIR",
     type=click.Path(exists=True, file_okay=False, path_type=Path),
-    help="Unit files of your own for --systemd, which this implies; {here} as above.",
+    help="Install the unit files in DIR on each node, expanding {here}. Implies --systemd.",
 )
-@click.option("--secure", is_flag=True, help="ZooKeeper with TLS, SASL and access lists.")
+@click.option("--secure", is_flag=True, help="Run ZooKeeper with TLS, SASL and ACLs.")
 def up(
     interval: TimeSpan, own: TextIO | None, unit_files: Path | None, systemd: bool, **how: Any
 ) -> None:
-    """Raise a lab; what earlier labs left behind is removed first."""
+    """Start a lab, after removing any abandoned labs."""
     spec = LabSpec(
         interval=int(interval),
         own=own.read() if own is not None else "",
@@ -138,48 +137,45 @@ def up(
 
 
 def _texts(directory: Path) -> dict[str, str]:
-    """Return what is in the files of a directory. Raises LabError for what else is there."""
+    """Return the content of each file in a directory by name. Raises LabError."""
     try:
         return {path.name: path.read_text() for path in sorted(directory.iterdir())}
     except (OSError, UnicodeDecodeError) as error:
-        raise LabError(f"units: not all in {directory} are text files: {error}") from error
+        raise LabError(f"cannot read the unit files in {directory}: {error}") from error
 
 
 @lab.command()
 @_name
-@click.option("--all", "everything", is_flag=True, help="Every lab that no living process owns.")
+@click.option("--all", "everything", is_flag=True, help="Remove all labs that no process is using.")
 def down(name: str, everything: bool) -> None:
-    """Take a lab down.
-
-    No namespace, process, control group or file of it is left.
-    """
+    """Remove a lab with its namespaces, processes, control groups and files."""
     with cleanup.registry():
-        found = cleanup.names()
-        if not everything and name not in found:
+        names = cleanup.names()
+        if not everything and name not in names:
             raise LabError(f"there is no lab {name}")
-        for one in found if everything else [name]:
-            state = load(directory(one))
+        for lab_name in names if everything else [name]:
+            state = load(directory(lab_name))
             busy = state is not None and state.owner is not None and state.owner.alive
             if not busy or not everything:
-                cleanup.remove(one)
-                click.echo(f"lab {one} is down")
+                cleanup.remove(lab_name)
+                click.echo(f"lab {lab_name} is down")
 
 
 @lab.command()
 @_name
 @_as_json
 def status(name: str, as_json: bool) -> None:
-    """Show what runs on which node, who has the VIP, and what is broken."""
-    found = report(Lab.find(name))
+    """Show each node's processes and VIPs, and the injected faults."""
+    lab_report = report(Lab.find(name))
     if as_json:
-        click.echo(json.dumps({"schema": SCHEMA, **msgspec.to_builtins(found)}, indent=2))
+        click.echo(json.dumps({"schema": SCHEMA, **msgspec.to_builtins(lab_report)}, indent=2))
         return
-    table = rows(found)
+    table = rows(lab_report)
     widths = [max(len(row[column]) for row in table) for column in range(len(table[0]))]
     for row in table:
         line = "  ".join(cell.ljust(width) for cell, width in zip(row, widths, strict=True))
         click.echo(line.rstrip())
-    for fault in faults_in_words(found.faults):
+    for fault in faults_in_words(lab_report.faults):
         click.echo(f"fault: {fault}")
 
 
@@ -192,9 +188,9 @@ def status(name: str, as_json: bool) -> None:
 @_node
 @click.argument("command", nargs=-1, required=True, type=click.UNPROCESSED)
 def execute(name: str, node: str, command: tuple[str, ...]) -> None:
-    """Run a COMMAND on a NODE (or on `client`), after `--`.
+    """Run COMMAND, given after `--`, on NODE or on `client`.
 
-    `hamgr` commands find that node's agent: hamgr lab exec n1 -- hamgr status
+    `hamgr` commands use that node's agent. Example: hamgr lab exec n1 -- hamgr status
     """
     code = Lab.find(name).exec(node, command)
     sys.exit(code if code >= 0 else 128 - code)
@@ -203,124 +199,131 @@ def execute(name: str, node: str, command: tuple[str, ...]) -> None:
 @lab.command()
 @_name
 def heal(name: str) -> None:
-    """Bring everything back that was broken.
-
-    Waits until the cluster is settled.
-    """
+    """Undo all faults and wait until the cluster has recovered."""
     Lab.find(name).heal()
     click.echo("healed")
 
 
 @lab.command()
 @_name
-@click.option("--seconds", default=10.0, show_default=True, help="How long.")
-@click.option("--group", default=GROUP, show_default=True, help="Whose VIP.")
+@click.option("--seconds", default=10.0, show_default=True, help="How long to run.")
+@click.option("--group", default=GROUP, show_default=True, help="The group whose VIP is probed.")
 @_as_json
 def probe(name: str, seconds: float, group: str, as_json: bool) -> None:
-    """Write to the VIP each millisecond, and tell who answers.
-
-    And since when nobody does.
-    """
-    found = Lab.find(name)
-    if group not in found.spec.group_names:
-        raise LabError(f"no group {group}; there are {', '.join(found.spec.group_names)}")
-    with found.probe(found.spec.vips_of(group)[0]) as client:
-        for sentence in client.follow(seconds):
-            click.echo(sentence, err=as_json)
-        seen = client.finish()
+    """Write to the VIP every millisecond, and report outages and the replying node."""
+    cluster = Lab.find(name)
+    if group not in cluster.spec.group_names:
+        raise LabError(f"no group {group}; there are {', '.join(cluster.spec.group_names)}")
+    with cluster.probe(cluster.spec.vips_of(group)[0]) as client:
+        for message in client.follow(seconds):
+            click.echo(message, err=as_json)
+        result = client.finish()
     if as_json:
         click.echo(
             json.dumps(
                 {
                     "schema": SCHEMA,
-                    "sent": seen.sent,
-                    "acknowledged": len(seen.writes),
-                    "nodes": seen.nodes,
-                    "outages": [{**gap._asdict(), "ms": gap.ms} for gap in seen.gaps()],
+                    "sent": result.sent,
+                    "acknowledged": len(result.writes),
+                    "nodes": result.nodes,
+                    "outages": [{**gap._asdict(), "ms": gap.ms} for gap in result.gaps()],
                 },
                 indent=2,
             )
         )
         return
-    for gap in seen.gaps():
+    for gap in result.gaps():
         click.echo(f"outage {gap.ms:.1f} ms: {gap.before}, then {gap.after}")
-    click.echo(f"{seen.sent} writes, {len(seen.writes)} acknowledged")
+    click.echo(f"{result.sent} writes, {len(result.writes)} acknowledged")
 
 
-@lab.command(epilog="Exit status: 0 all of it went as it should, 1 something did not.")
-@click.option("--json", "file", type=click.Path(path_type=Path), help="Write the figures there.")
-def demo(file: Path | None) -> None:
+@lab.command(epilog="Exit status: 0 if all three failovers succeeded, otherwise 1.")
+@click.option(
+    "--json", "file", type=click.Path(path_type=Path), help="Write the results to this file."
+)
+@click.option("--simulated", is_flag=True, help="Use the simulator, which does not need root.")
+def demo(file: Path | None, simulated: bool) -> None:
     """Show three failovers as a client sees them.
 
-    A crash, a switchover, and a crash without ZooKeeper.
+    The demo runs a crash, a switchover, and a crash while ZooKeeper is down.
     """
-    from hamgr.lab import demo as story
-
     if file is not None:
-        file.unlink(missing_ok=True)  # the figures of an earlier run are not those of this one
+        file.unlink(missing_ok=True)  # A failed run must not leave earlier results behind.
+    if simulated:
+        from hamgr.simulation import demo as simulated_demo
+
+        prediction = simulated_demo.run(click.echo)
+        _write_json(file, prediction)
+        click.echo(prediction.summary)
+        sys.exit(0 if prediction.ok else 1)
+
+    from hamgr.lab import demo as lab_demo
+
     try:
-        figures = story.run(click.echo)
+        result = lab_demo.run(click.echo)
     except LabError as error:
-        reason, _, more = str(error).partition("\n")
-        click.echo(more, err=True, nl=bool(more))
-        click.echo(story.last_line(reason))
+        reason, _, details = str(error).partition("\n")
+        click.echo(details, err=True, nl=bool(details))
+        click.echo(lab_demo.last_line(reason))
         sys.exit(1)
+    _write_json(file, result)
+    click.echo(lab_demo.last_line(result))
+    sys.exit(0 if result.ok else 1)
+
+
+def _write_json(file: Path | None, result: msgspec.Struct) -> None:
     if file is not None:
         file.parent.mkdir(parents=True, exist_ok=True)
-        file.write_bytes(msgspec.json.format(msgspec.json.encode(figures)) + b"\n")
-    click.echo(story.last_line(figures))
-    sys.exit(0 if figures.ok else 1)
+        file.write_bytes(msgspec.json.format(msgspec.json.encode(result)) + b"\n")
 
 
 @lab.group(cls=LabGroup)
 def fault() -> None:
-    """Break something; `hamgr lab heal` brings it back."""
+    """Inject a fault. `hamgr lab heal` undoes all faults."""
 
 
-def _of_one_node(name: str, effect: Callable[[Lab, str], object], text: str, said: str) -> None:
-    """Add the command for a fault that befalls one node, and what it says when it is done."""
+def _add_node_fault(
+    name: str, effect: Callable[[Lab, str], object], text: str, message: str
+) -> None:
+    """Add a command that injects a fault on one node and then prints a confirmation."""
 
     @fault.command(name, help=text)
     @_name
     @_node
     def command(name: str, node: str) -> None:
         effect(Lab.find(name), node)
-        click.echo(said.format(node))
+        click.echo(message.format(node))
 
 
-_of_one_node("crash", Lab.crash, "Cut a node's power.", "{} has no power")
-_of_one_node("boot", Lab.boot, "Give a node its power back.", "{} has power again")
-_of_one_node(
-    "stop",
-    Lab.stop_agent,
-    "Stop the agent in order: it hands over first.",
-    "the agent of {} has stopped",
+_add_node_fault("crash", Lab.crash, "Cut a node's power.", "{} has no power")
+_add_node_fault("boot", Lab.boot, "Restore a node's power.", "{} has power again")
+_add_node_fault("stop", Lab.stop_agent, "Shut the agent down cleanly.", "stopped the agent on {}")
+_add_node_fault("start", Lab.start_agent, "Start the agent.", "started the agent on {}")
+_add_node_fault("kill", Lab.kill_agent, "Send SIGKILL to the agent only.", "killed the agent on {}")
+_add_node_fault(
+    "kill-deadman", Lab.kill_switch, "Send SIGKILL to the deadman only.", "killed the deadman on {}"
 )
-_of_one_node("start", Lab.start_agent, "Start the agent again.", "the agent of {} runs")
-_of_one_node("kill", Lab.kill_agent, "SIGKILL the agent alone.", "the agent of {} is killed")
-_of_one_node(
-    "kill-switch",
-    Lab.kill_switch,
-    "SIGKILL the dead-man's switch alone.",
-    "the dead-man's switch of {} is killed",
-)
-_of_one_node("freeze", Lab.freeze, "SIGSTOP the agent alone.", "the agent of {} stands still")
-_of_one_node(
+_add_node_fault("freeze", Lab.freeze, "Send SIGSTOP to the agent only.", "froze the agent on {}")
+_add_node_fault(
     "freeze-all",
     Lab.freeze_all,
-    "Freeze the agent and its switch.",
-    "the agent of {} and its switch stand still",
+    "Freeze the agent and its deadman.",
+    "froze the agent and the deadman on {}",
 )
-_of_one_node("thaw", Lab.thaw, "Let a frozen agent go on.", "the agent of {} goes on")
-_of_one_node(
-    "isolate", Lab.isolate, "Cut a node off on all rings; its links keep carrier.", "{} is isolated"
+_add_node_fault("thaw", Lab.thaw, "Resume a frozen agent.", "resumed the agent on {}")
+_add_node_fault(
+    "isolate", Lab.isolate, "Drop all traffic of a node. Its links stay up.", "{} is isolated"
 )
-_of_one_node("deaf", Lab.deafen, "Have a node receive nothing.", "{} is deaf")
-_of_one_node("mute", Lab.mute, "Have nothing arrive that a node sends.", "{} is mute")
+_add_node_fault(
+    "drop-inbound", Lab.deafen, "Drop all traffic to a node.", "traffic to {} is dropped"
+)
+_add_node_fault(
+    "drop-outbound", Lab.mute, "Drop all traffic from a node.", "traffic from {} is dropped"
+)
 
 
 def _say(broken: Faults) -> None:
-    """Say what is broken now, in the words of `hamgr lab status`."""
+    """Print faults in the same form as `hamgr lab status`."""
     for phrase in faults_in_words(broken):
         click.echo(phrase)
 
@@ -330,7 +333,7 @@ def _say(broken: Faults) -> None:
 @_node
 @click.option("--ring", default=1, show_default=True, help="The VIP is on ring 1.")
 def cut(name: str, node: str, ring: int) -> None:
-    """Have a node's link of one ring lose its carrier."""
+    """Disconnect a node's link on one ring, so that it loses carrier."""
     Lab.find(name).cut(node, ring)
     _say(Faults(cut=[(node, ring)]))
 
@@ -339,9 +342,9 @@ def cut(name: str, node: str, ring: int) -> None:
 @_name
 @_node
 @click.argument("other")
-@click.option("--one-way", is_flag=True, help="Only from NODE to OTHER.")
+@click.option("--one-way", is_flag=True, help="Drop only the traffic from NODE to OTHER.")
 def block(name: str, node: str, other: str, one_way: bool) -> None:
-    """Let nothing pass between two nodes."""
+    """Drop the traffic between two nodes."""
     Lab.find(name).block(node, other, one_way)
     _say(Faults(blocked=[(node, other)] if one_way else [(node, other), (other, node)]))
 
@@ -349,9 +352,9 @@ def block(name: str, node: str, other: str, one_way: bool) -> None:
 @fault.command()
 @_name
 @click.argument("percent", type=int)
-@click.option("--heartbeats", is_flag=True, help="Of the heartbeats alone.")
+@click.option("--heartbeats", is_flag=True, help="Drop only heartbeats.")
 def loss(name: str, percent: int, heartbeats: bool) -> None:
-    """Lose a share of the frames between nodes; 0: of none."""
+    """Drop PERCENT of the frames between nodes at random. 0 ends the loss."""
     Lab.find(name).lose(percent, heartbeats=heartbeats)
     what = "heartbeats" if heartbeats else "frames between nodes"
     click.echo(f"{percent} % of the {what} are lost")
@@ -362,9 +365,9 @@ def loss(name: str, percent: int, heartbeats: bool) -> None:
 @_node
 @click.argument("action", type=click.Choice(hook.ACTIONS))
 @click.argument("how", type=click.Choice((hook.FAIL, hook.HANG)))
-@click.option("--service", default="", help="Of this service alone.")
+@click.option("--service", default="", help="Affect only this service.")
 def break_hook(name: str, node: str, action: str, how: str, service: str) -> None:
-    """Have a hook of a node fail or hang, in a lab with hooks."""
+    """Make a hook fail or hang on a node. Requires a lab with hooks."""
     Lab.find(name).hook(node, action, how, service)
     _say(Faults(hooks=[(node, action, how, service)]))
 
@@ -373,24 +376,24 @@ def break_hook(name: str, node: str, action: str, how: str, service: str) -> Non
 @_name
 @click.argument("nodes", nargs=-1)
 def zookeeper_down(name: str, nodes: tuple[str, ...]) -> None:
-    """Kill ZooKeeper servers, all of them if no node is named."""
+    """Kill the ZooKeeper servers on NODES, or on all nodes by default."""
     found = Lab.find(name)
     found.zookeeper_down(*nodes)
-    click.echo(f"ZooKeeper is killed on {', '.join(nodes or found.spec.servers)}")
+    click.echo(f"killed ZooKeeper on {', '.join(nodes or found.spec.servers)}")
 
 
 @fault.command("zookeeper-up")
 @_name
 @click.argument("nodes", nargs=-1)
 def zookeeper_up(name: str, nodes: tuple[str, ...]) -> None:
-    """Start ZooKeeper servers again."""
+    """Start the ZooKeeper servers on NODES, or on all nodes by default."""
     found = Lab.find(name)
     found.zookeeper_up(*nodes)
-    click.echo(f"ZooKeeper serves on {', '.join(nodes or found.spec.servers)}")
+    click.echo(f"started ZooKeeper on {', '.join(nodes or found.spec.servers)}")
 
 
 @fault.command("zookeeper-leader")
 @_name
 def zookeeper_leader(name: str) -> None:
-    """Say which node has ZooKeeper's leader."""
+    """Print the node that runs the ZooKeeper leader."""
     click.echo(Lab.find(name).zookeeper_leader() or "none")

@@ -1,1 +1,1 @@
-"""A cluster on one machine: network namespaces, real agents, real ZooKeeper, faults, a client."""
+"""A test cluster in network namespaces, with real agents, ZooKeeper and fault injection."""

@@ -1,9 +1,8 @@
-"""The systemd of a lab's node: a machine of its own in the node's network, beside the agent.
+"""Runs a systemd container in the network namespace of a lab node.
 
-The agent stays outside, where all of a node is killed, frozen and looked at; it is shown
-/run/systemd, /run/dbus and the unit files of that machine in place of this one's, so its driver,
-and systemctl, find there what they find on any machine. All of it is in the node's control group,
-and ends with its power. What is in memory goes then, the disk stays.
+The agent runs outside the container, so that the lab can signal and inspect it. Bind mounts give it
+the container's /run/systemd, /run/dbus and unit files. The container belongs to the node's control
+group, so a crash kills it and clears its /run, but keeps its disk.
 """
 
 import os
@@ -18,18 +17,17 @@ from hamgr.lab.cgroup import LABS
 from hamgr.lab.spec import LabError, LabSpec, directory, namespace
 
 _RUN = ("systemd", "dbus")
-"""In /run: what a machine has there is a directory of the lab, so that others can be shown it."""
+"""The directories in the container's /run that are shared with the agent."""
 _JOURNAL = Path("var/log/journal")
-"""Where it is, the journal is on the disk, and can be read from outside."""
+"""If this directory exists, journald writes to disk, where tests can read the journal."""
 _ENDED_WITHIN_S = 5.0
 _STEP_S = 0.002
 TALK = {"SYSTEMCTL_FORCE_BUS": "1"}
-"""Environment of systemctl outside of the machine: systemd itself answers only who is inside, on
-the bus everybody."""
+"""Makes systemctl use D-Bus, because systemd's private socket refuses outside processes."""
 
 
 class Booted:
-    """The systemd of one node. Its files are in the node's directory."""
+    """The systemd container of one node. Its files are in the node's directory."""
 
     def __init__(self, spec: LabSpec, node: str) -> None:
         self._spec, self._node = spec, node
@@ -39,7 +37,7 @@ class Booted:
 
     @property
     def shown(self) -> Mapping[Path, Path]:
-        """What of it is to be seen, by whatever shall reach it, and in place of what."""
+        """The bind mounts, from source to target, that give a process access to this systemd."""
         return {**self._memory, self._disk.root / systemd.UNITS: Path("/") / systemd.UNITS}
 
     @property
@@ -47,9 +45,9 @@ class Booted:
         return {self._directory / f"run-{name}": Path("/run") / name for name in _RUN}
 
     def prepare(self) -> None:
-        """Make its disk, with the unit files of the lab. Raises LabError."""
+        """Create the root file system and install the lab's unit files. Raises LabError."""
         if reason := systemd.missing():
-            raise LabError(f"no node can have a systemd of its own here: {reason}")
+            raise LabError(f"cannot run systemd on the nodes: {reason}")
         self._disk.make(self._node)
         (self._disk.root / _JOURNAL).mkdir(parents=True, exist_ok=True)
         for name, text in self._spec.units.items():
@@ -58,10 +56,10 @@ class Booted:
             )
 
     def command(self, home: Path) -> list[str]:
-        """Return what boots it, with nothing left in memory; {here} is its home."""
-        for here, there in self._memory.items():
-            empty(here)
-            there.mkdir(exist_ok=True)
+        """Clear the container's /run and return its boot command. `home` is mounted as {here}."""
+        for source, target in self._memory.items():
+            empty(source)
+            target.mkdir(exist_ok=True)
         tree = systemd.named_tree()
         groups = [] if tree is None else [tree / LABS / self._spec.name / self._node]
         for group in groups:
@@ -78,28 +76,28 @@ class Booted:
 
     @property
     def listens(self) -> bool:
-        """Whether it has come as far as having a bus, on which systemctl is answered."""
+        """Whether the container's D-Bus socket exists, so that systemctl can connect."""
         return (self._directory / "run-dbus/system_bus_socket").is_socket()
 
 
 def forget(name: str) -> None:
-    """Remove what the machines of a lab leave that were killed, but for files. Raises LabError."""
+    """Remove the mounts and control groups of a lab's killed containers. Raises LabError."""
     for node in directory(name).glob("*/"):
         systemd.Disk(node).remove()
     systemd.forget(namespace(name, "*"))
     tree = systemd.named_tree()
     if tree is not None and (tree / LABS / name).exists():
-        end = time.monotonic() + _ENDED_WITHIN_S  # who is killed leaves it a moment later
+        end = time.monotonic() + _ENDED_WITHIN_S  # Killed processes take a moment to exit.
         while not systemd.removed(tree / LABS / name):
             if time.monotonic() > end:
                 raise LabError(f"control group {tree / LABS / name} is in use")
             time.sleep(_STEP_S)
-        with suppress(OSError):  # other labs have machines there
+        with suppress(OSError):  # Another lab still uses the group.
             (tree / LABS).rmdir()
 
 
 def empty(folder: Path) -> None:
-    """Empty a directory that may be mounted elsewhere: another one in its place would not be."""
+    """Empty a directory without recreating it, which would break its bind mounts."""
     folder.mkdir(mode=0o755, exist_ok=True)
     for path in folder.iterdir():
         if path.is_dir() and not path.is_symlink():

@@ -1,7 +1,7 @@
-"""A fence device for a lab: a program of one's own (docs/fencing.md) that cuts the power of nodes.
+"""A fence command that switches the power of lab nodes.
 
-Run as `python -P -m hamgr.lab.breaker LAB`, with what the agent says in the environment. It runs on
-the node that fences, and dies with that: a real device would go on.
+Run it as `python -P -m hamgr.lab.breaker LAB`. The agent passes the action and target in the
+environment. Unlike a real device, the command dies if the node that runs it crashes.
 """
 
 import os
@@ -11,11 +11,11 @@ from hamgr.lab.lab import Lab
 from hamgr.lab.spec import LabError
 
 OFF = 2
-"""Exit status of `status`: no power."""
+"""The exit status of the `status` action for a node that is powered off."""
 
 
 def main(name: str) -> int:
-    """Do what the agent asks; return the exit status that means what came of it."""
+    """Perform the requested fence action and return the exit status."""
     action, node = os.environ["HAMGR_FENCE_ACTION"], os.environ["HAMGR_FENCE_NODE"]
     try:
         lab = Lab.find(name)

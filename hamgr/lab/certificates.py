@@ -1,4 +1,4 @@
-"""Certificates for a lab, made by openssl in its directory: who signs, and what is signed."""
+"""Creates test certificates with openssl, as NAME.pem with the private key in NAME.key."""
 
 import subprocess
 from collections.abc import Sequence
@@ -8,17 +8,17 @@ from hamgr.lab.spec import LabError
 
 DAYS = 7
 CA = "ca"
-"""NAME.pem is the certificate of NAME, NAME.key its private key."""
+"""The default name of the certificate authority."""
 _NEW = ("openssl", "req", "-x509", "-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:P-256", "-nodes")
 
 
 def make_ca(directory: Path, name: str = CA) -> None:
-    """Make a certificate that signs others. Raises LabError."""
+    """Create a self-signed CA certificate. Raises LabError."""
     _make(directory, name, ["-addext", "basicConstraints=critical,CA:TRUE"])
 
 
 def sign(directory: Path, name: str, addresses: Sequence[str] = (), *, by: str = CA) -> None:
-    """Make a certificate for a server on these addresses, or for a client. Raises LabError."""
+    """Create a server certificate, or without addresses a client certificate. Raises LabError."""
     names = ",".join(f"IP:{address}" for address in addresses)
     _make(
         directory,
@@ -50,9 +50,9 @@ def _make(directory: Path, name: str, options: Sequence[str]) -> None:
         *options,
     ]
     try:
-        done = subprocess.run(argv, capture_output=True, text=True, check=False)
+        process = subprocess.run(argv, capture_output=True, text=True, check=False)
     except FileNotFoundError:
         raise LabError("openssl missing: apt-get install openssl") from None
-    if done.returncode:
-        raise LabError(f"{' '.join(argv)}: {done.stderr.strip()}")
+    if process.returncode:
+        raise LabError(f"{' '.join(argv)}: {process.stderr.strip()}")
     key.chmod(0o600)

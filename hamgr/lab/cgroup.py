@@ -1,10 +1,8 @@
-"""Control groups: what holds every process of a lab, so that none can be missed or mistaken.
+"""Control groups that contain all processes of a lab.
 
-A process is in the group of its part before its program starts, and all its children stay in it,
-so the group is the truth about what the lab runs: no pid has to be written down, none can be
-reused, and `cgroup.kill` (Linux 5.14) ends a whole node at one instant. Even the tools that make
-the network run in a group: once the groups are gone, nothing that a killed command left behind
-can make anything more.
+Each process joins its group before its program starts, and its children inherit the group. The lab
+therefore needs no pid files, and `cgroup.kill` (Linux 5.14) kills a whole node atomically. The
+network setup commands also run in a group, so that they cannot create anything after cleanup.
 """
 
 import errno
@@ -21,7 +19,7 @@ from hamgr.lab.netns import NETNS, run
 from hamgr.lab.spec import LabError
 
 LABS = "hamgr-lab"
-"""The group of all labs."""
+"""The parent group of all labs."""
 _EMPTY_WITHIN_S = 5.0
 _STEP_S = 0.002
 _JOIN = 'echo $$ >"$0/cgroup.procs" && exec "$@"'
@@ -30,19 +28,19 @@ echo $$ >"$0/cgroup.procs" || exit 70
 log=$1; shift
 "$@" </dev/null >>"$log" 2>&1 &
 """
-"""Leave the program to PID 1: it must outlive the command that starts it."""
+"""Runs the program in the background, so that it outlives the command that starts it."""
 
 
 def mount() -> Path:
-    """Return where all of them are. Raises LabError."""
-    found = cgroup.mount_point()
-    if found is None:
-        raise LabError("no cgroup2 is mounted: the lab needs it to end a node at one instant")
-    return found
+    """Return the mount point of the cgroup2 hierarchy. Raises LabError."""
+    path = cgroup.mount_point()
+    if path is None:
+        raise LabError("cgroup2 is not mounted; the lab needs it to track and kill processes")
+    return path
 
 
 class Cgroup:
-    """One control group and those below it."""
+    """A control group and its descendants."""
 
     def __init__(self, path: Path) -> None:
         self.path = path
@@ -53,11 +51,11 @@ class Cgroup:
         return cls(mount() / LABS / name)
 
     def below(self, *parts: str) -> "Cgroup":
-        """Return a group further down."""
+        """Return a descendant group."""
         return Cgroup(self.path.joinpath(*parts))
 
     def make(self) -> None:
-        """Make it, with those above. Raises LabError if this machine does not allow it."""
+        """Create the group and its ancestors. Raises LabError if that is not permitted."""
         try:
             self.path.mkdir(parents=True, exist_ok=True)
         except OSError as error:
@@ -66,7 +64,7 @@ class Cgroup:
             raise LabError("cgroup.kill is missing: the lab needs Linux 5.14 or later")
 
     def start(self, namespace: str, argv: Sequence[str], log: Path) -> None:
-        """Start a program in this group and a network namespace, on its own."""
+        """Start a detached program in this group and a network namespace, with output to `log`."""
         self.make()
         shell = (
             "sh",
@@ -86,23 +84,23 @@ class Cgroup:
         return ["sh", "-c", _JOIN, str(self.path), *_inside(namespace, argv)]
 
     def run(self, *argv: str, script: str = "") -> str:
-        """Run a tool of the system in this group; as netns.run, which see."""
+        """Run a command in this group and return its output, like `netns.run`."""
         self.make()
         return run("sh", "-c", _JOIN, str(self.path), *argv, script=script)
 
     def pids(self) -> list[int]:
-        """Return the processes in it and below."""
-        found: list[int] = []
+        """Return the processes in this group and its descendants."""
+        pids: list[int] = []
         for procs in self.path.rglob("cgroup.procs"):
             try:
-                found += (int(line) for line in procs.read_text().split())
-            except (FileNotFoundError, OSError):  # the group went away between the two calls
+                pids += (int(line) for line in procs.read_text().split())
+            except (FileNotFoundError, OSError):  # The group was removed meanwhile.
                 continue
-        return found
+        return pids
 
     @property
     def populated(self) -> bool:
-        """Whether anything runs in it or below: zombies, which PID 1 may reap late, do not."""
+        """Whether this group or a descendant contains a process other than a zombie."""
         try:
             return "populated 1" in (self.path / "cgroup.events").read_text()
         except (FileNotFoundError, OSError):
@@ -110,14 +108,16 @@ class Cgroup:
 
     @property
     def runs(self) -> bool:
-        """Whether any process is in it, and not below: of an agent's, those are its services'."""
+        """Whether this group itself contains a process. Child groups, such as services, are
+        ignored.
+        """
         try:
             return bool((self.path / "cgroup.procs").read_text())
         except (FileNotFoundError, OSError):
             return False
 
     def signal(self, pid: int, number: signal.Signals) -> None:
-        """Signal one process if, and only if, it is still in this group."""
+        """Send a signal to a process if it is still in this group."""
         try:
             descriptor = os.pidfd_open(pid)
         except ProcessLookupError:
@@ -131,52 +131,52 @@ class Cgroup:
             os.close(descriptor)
 
     def kill(self) -> None:
-        """SIGKILL everything in it and below at one instant."""
+        """Send SIGKILL to all processes in this group and its descendants atomically."""
         if self.path.exists():
             (self.path / "cgroup.kill").write_text("1")
 
     def freeze(self, on: bool) -> None:
-        """Stop or continue every process in it; the kernel goes on answering for them."""
+        """Freeze or thaw all processes in the group. The kernel still answers network packets."""
         if self.path.exists():
             (self.path / "cgroup.freeze").write_text("1" if on else "0")
 
     @property
     def frozen(self) -> bool:
-        """Whether it is frozen itself."""
+        """Whether freezing was requested for this group itself."""
         try:
             return (self.path / "cgroup.freeze").read_text().strip() == "1"
         except FileNotFoundError:
             return False
 
     def wait_frozen(self) -> None:
-        """Return once every process in it stands still. Raises LabError after five seconds."""
+        """Wait until all processes are frozen. Raises LabError after five seconds."""
         end = time.monotonic() + _EMPTY_WITHIN_S
         while self.populated and "frozen 1" not in (self.path / "cgroup.events").read_text():
             if time.monotonic() > end:
-                raise LabError(f"processes {self.pids()} in {self.path} do not freeze")
+                raise LabError(f"processes {self.pids()} in {self.path} did not freeze")
             time.sleep(_STEP_S)
 
     def wait_empty(self) -> None:
-        """Return once nothing runs in it. Raises LabError after five seconds."""
+        """Wait until all processes have exited. Raises LabError after five seconds."""
         end = time.monotonic() + _EMPTY_WITHIN_S
         while self.populated:
             if time.monotonic() > end:
-                raise LabError(f"processes {self.pids()} in {self.path} do not end")
+                raise LabError(f"processes {self.pids()} in {self.path} did not exit")
             time.sleep(_STEP_S)
 
     def remove(self) -> None:
-        """Kill what is left and remove it, with those below. Raises LabError after five seconds."""
+        """Kill all processes and remove the group tree. Raises LabError after five seconds."""
         end = time.monotonic() + _EMPTY_WITHIN_S
         while self.path.exists():
             self.kill()
             self.wait_empty()
             if not self._remove_empty() and time.monotonic() > end:
-                raise LabError(f"control group {self.path} is always used anew")
-        with suppress(OSError):  # another lab is there, or no lab ever was
+                raise LabError(f"cannot remove control group {self.path}: processes keep joining")
+        with suppress(OSError):  # The parent is missing, or another lab uses it.
             self.path.parent.rmdir()
 
     def _remove_empty(self) -> bool:
-        """Return whether it is gone now: not if a process has joined since it was empty."""
+        """Remove the empty group tree. Return False if a process has joined it meanwhile."""
         try:
             for folder in (*sorted(self.path.rglob("*/"), reverse=True), self.path):
                 folder.rmdir()
@@ -188,5 +188,5 @@ class Cgroup:
 
 
 def _inside(namespace: str, argv: Sequence[str]) -> list[str]:
-    """`ip netns exec` would hide /sys/fs/cgroup behind a fresh /sys; nsenter(1) does not."""
+    """Return a command that runs in a namespace. `ip netns exec` would hide /sys/fs/cgroup."""
     return ["nsenter", f"--net={NETNS / namespace}", "--", *argv]

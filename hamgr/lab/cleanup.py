@@ -1,4 +1,4 @@
-"""The labs of this machine, and taking them down, whole or half-made, by their names alone."""
+"""Lists and removes the labs on this machine, including partially created labs."""
 
 import fcntl
 import os
@@ -13,18 +13,18 @@ from hamgr.lab.spec import ROOT, LabState, directory, load, namespace, save
 
 @contextmanager
 def registry() -> Iterator[None]:
-    """Hold the lock under which labs come into being and go."""
+    """Hold the lock that serializes the creation and removal of labs."""
     descriptor = _lock()
     try:
         yield
     finally:
-        with suppress(OSError):  # other labs are there
+        with suppress(OSError):  # Other labs exist.
             ROOT.rmdir()
         os.close(descriptor)
 
 
 def _lock() -> int:
-    """Return the directory of all labs, locked. Who held it before may have removed it."""
+    """Lock the labs' directory and return its descriptor. Retry if it was removed meanwhile."""
     while True:
         ROOT.mkdir(exist_ok=True)
         try:
@@ -45,17 +45,17 @@ def _is_root(descriptor: int) -> bool:
 
 
 def enter(state: LabState) -> None:
-    """Write a lab down before anything of it is made. Call it under the lock."""
+    """Save a lab's state before creating its resources. The caller must hold the lock."""
     path = directory(state.spec.name)
     path.mkdir(mode=0o755)
     save(path, state)
 
 
 def remove(name: str) -> None:
-    """Take everything of a lab away: processes, mounts, namespaces, links, control groups, files.
+    """Remove a lab's processes, mounts, namespaces, control groups and files.
 
-    Call it under the lock. What is half-made or half-gone already is no obstacle. An interrupt has
-    to wait for the end: it may be the last that this process does.
+    The caller must hold the lock. Missing resources are ignored. If the removal is interrupted, it
+    is repeated before the exception propagates.
     """
     try:
         _remove(name)
@@ -65,31 +65,31 @@ def remove(name: str) -> None:
 
 
 def _remove(name: str) -> None:
-    Cgroup.of_lab(name).remove()  # first: from here on nothing can be made any more
+    Cgroup.of_lab(name).remove()  # First, so that no process creates more resources.
     booted.forget(name)
     netns.delete(netns.existing(namespace(name, "")))
     shutil.rmtree(directory(name), ignore_errors=True)
 
 
 def names() -> list[str]:
-    """Return every lab of which anything is left."""
+    """Return the names of all labs that have a directory, namespace or control group."""
     prefix = namespace("", "").removesuffix("-")
-    found = {path.name for path in ROOT.glob("*") if path.is_dir()}
-    found |= {name.removeprefix(prefix).split("-")[0] for name in netns.existing(prefix)}
-    found |= {path.name for path in (mount() / LABS).glob("*/")}
-    return sorted(found)
+    labs = {path.name for path in ROOT.glob("*") if path.is_dir()}
+    labs |= {name.removeprefix(prefix).split("-")[0] for name in netns.existing(prefix)}
+    labs |= {path.name for path in (mount() / LABS).glob("*/")}
+    return sorted(labs)
 
 
 def abandoned(state: LabState | None) -> bool:
-    """Whether nobody will ever take this lab down: its owner died, or it was half-made."""
+    """Return whether a lab's owner process has died or its creation was never completed."""
     if state is None:
         return True
     return not state.owner.alive if state.owner is not None else not state.ready
 
 
 def sweep() -> list[str]:
-    """Remove every lab that is abandoned; return their names. Call it under the lock."""
-    gone = [name for name in names() if abandoned(load(directory(name)))]
-    for name in gone:
+    """Remove all abandoned labs and return their names. The caller must hold the lock."""
+    removed = [name for name in names() if abandoned(load(directory(name)))]
+    for name in removed:
         remove(name)
-    return gone
+    return removed

@@ -1,4 +1,4 @@
-"""Asks an agent over its control socket: one JSON request a line, one JSON answer a line."""
+"""A minimal client for the agent's control socket, which exchanges lines of JSON."""
 
 import socket
 from pathlib import Path
@@ -11,7 +11,7 @@ _ANSWER_WITHIN_S = 1.0
 
 
 def ask(run_dir: Path, request: dict[str, Any]) -> dict[str, Any]:
-    """Return what the agent answers; nothing when none does."""
+    """Send a request and return the response, or {} if there is no complete response."""
     with socket.socket(socket.AF_UNIX) as sock:
         sock.settimeout(_ANSWER_WITHIN_S)
         try:
@@ -19,7 +19,7 @@ def ask(run_dir: Path, request: dict[str, Any]) -> dict[str, Any]:
             sock.sendall(msgspec.json.encode(request) + b"\n")
             with sock.makefile("rb") as answers:
                 line = answers.readline()
-        except OSError:  # none listens, or it is frozen: either way there is no answer
+        except OSError:  # The agent is not running or is frozen.
             return {}
-    # An agent that is killed while it answers leaves a part of its line.
+    # An agent that is killed while responding leaves an incomplete line.
     return msgspec.json.decode(line, type=dict[str, Any]) if line.endswith(b"\n") else {}

@@ -1,4 +1,4 @@
-"""The demonstration: a client writes through the VIP, and this is what it notices of failures."""
+"""The demo: three failovers in a lab, measured by a client that writes to the VIP."""
 
 import os
 import time
@@ -6,7 +6,7 @@ from collections.abc import Callable
 
 from msgspec import Struct
 
-from hamgr.lab import responder, watch
+from hamgr.lab import netns, responder, watch
 from hamgr.lab.lab import Lab
 from hamgr.lab.probe import Probe, Record
 from hamgr.lab.spec import GROUP, VIP, VIP6, LabError, LabSpec
@@ -17,21 +17,25 @@ from hamgr.model.types import SECOND, Instant
 _SERVED_WITHIN_S = 10.0
 _AFTERWARDS_S = 0.3
 Say = Callable[[str], None]
+_INTRODUCTION = """
+Three nodes share a virtual IP address (VIP) in the group "app". The holder has the VIP, like
+Keepalived's MASTER. The successor is the BACKUP that was chosen in advance to take over.
+A client writes to the VIP every millisecond."""
 
 
 class Writes(Struct, frozen=True, kw_only=True):
-    """What became of the client's writes."""
+    """The numbers of writes that the client sent, by outcome."""
 
     sent: int
     acknowledged: int
     lost: int
-    """Acknowledged, but in no ledger."""
+    """Writes that were acknowledged but are in no node's ledger."""
     taken_twice: int
-    """In the ledgers of two nodes."""
+    """Writes that are in the ledgers of two nodes."""
 
 
 class Figures(Struct, frozen=True, kw_only=True):
-    """Everything that the demonstration measured."""
+    """The measurements of the demo, as written by --json."""
 
     schema: int = 1
     ok: bool
@@ -39,12 +43,12 @@ class Figures(Struct, frozen=True, kw_only=True):
     switchover: Passage
     without_zookeeper: Passage
     owners_max: int
-    """The greatest number of nodes that had a VIP at one time."""
+    """The maximum number of nodes that had the same VIP at the same time."""
     writes: Writes
 
 
-class _Act(Struct, frozen=True):
-    """One thing that was done, with what is needed to tell how it went."""
+class _Scenario(Struct, frozen=True):
+    """An injected failure or switchover, with the data needed to analyze it."""
 
     cause: tuple[Instant, str]
     origin: str
@@ -53,9 +57,13 @@ class _Act(Struct, frozen=True):
 
 
 def run(say: Say) -> Figures:
-    """Raise a lab, show it, and take it down again. Raises LabError if it does not go well."""
+    """Start a lab, run the three failovers and remove the lab. Raises LabError."""
+    try:
+        netns.check_privileges()
+    except LabError as error:
+        raise LabError(f"{error}; run `hamgr lab demo --simulated` instead") from error
     spec = LabSpec(name=f"demo{os.getpid()}")
-    with Lab.raised(spec, say=say) as lab, lab.watch() as eyes, lab.probe() as client:
+    with Lab.raised(spec, say=say) as lab, lab.watch() as address_watch, lab.probe() as client:
         client.wait_served(_SERVED_WITHIN_S)
         _show_status(lab, client, say)
         acts = [
@@ -64,11 +72,11 @@ def run(say: Say) -> Figures:
             _crash_without_zookeeper(lab, client, say),
         ]
         time.sleep(_AFTERWARDS_S)
-        return _figures(lab, client.finish(), eyes, acts, say)
+        return _figures(lab, client.finish(), address_watch, acts, say)
 
 
 def last_line(figures: Figures | str) -> str:
-    """Return the result in one line; without figures, why there are none."""
+    """Return the summary line for a result, or for an error message."""
     if isinstance(figures, str):
         return f"demo: FAILED  {figures}"
     verdict = "ok" if figures.ok else "FAILED"
@@ -76,23 +84,24 @@ def last_line(figures: Figures | str) -> str:
         f"demo: {verdict}  crash {figures.crash.outage_ms:.0f} ms"
         f"  switchover {figures.switchover.outage_ms:.0f} ms"
         f"  without ZooKeeper {figures.without_zookeeper.outage_ms:.0f} ms"
-        f"  owners at most {figures.owners_max}"
+        f"  nodes with the VIP at once: {figures.owners_max}"
     )
 
 
 def _show_status(lab: Lab, client: Probe, say: Say) -> None:
-    say(f"\n$ hamgr status   (on the owner, {client.served_by})")
+    say(_INTRODUCTION)
+    say(f"\n$ hamgr status   (on {client.served_by})")
     say(lab.hamgr(client.served_by, "status").stdout.rstrip())
 
 
-def _crash(lab: Lab, client: Probe, say: Say) -> _Act:
-    say(f"\nThe power of {client.served_by} is cut.")
+def _crash(lab: Lab, client: Probe, say: Say) -> _Scenario:
+    say(f"\nCutting the power of {client.served_by}.")
     act = _cut_power(lab, client, say)
     lab.heal()
     return act
 
 
-def _switchover(lab: Lab, client: Probe, say: Say) -> _Act:
+def _switchover(lab: Lab, client: Probe, say: Say) -> _Scenario:
     origin = client.served_by
     say(f"\n$ hamgr switchover {GROUP} --yes   (on {origin})")
     at = time.monotonic_ns()
@@ -100,49 +109,54 @@ def _switchover(lab: Lab, client: Probe, say: Say) -> _Act:
     say(done.stdout.rstrip())
     if done.returncode:
         raise LabError(f"the switchover failed: {done.stdout}{done.stderr}")
-    return _served_elsewhere(lab, client, origin, (at, "switchover asked for"))
+    return _served_elsewhere(lab, client, origin, (at, "hamgr switchover is run"))
 
 
-def _crash_without_zookeeper(lab: Lab, client: Probe, say: Say) -> _Act:
+def _crash_without_zookeeper(lab: Lab, client: Probe, say: Say) -> _Scenario:
     lab.wait_settled()
-    say("\nZooKeeper is killed on every node,")
+    say("\nKilling all ZooKeeper servers.")
     lab.zookeeper_down()
-    lab.wait_status(lambda snapshot: not snapshot["zookeeper"], "do not miss ZooKeeper")
-    say(f"and then the power of {client.served_by} is cut.")
+    lab.wait_status(lambda snapshot: not snapshot["zookeeper"], "still report ZooKeeper as up")
+    say(f"Cutting the power of {client.served_by}.")
     act = _cut_power(lab, client, say)
-    say("\nEverything comes back.")
+    say("\nRestarting ZooKeeper and the crashed node.")
     lab.heal()
     return act
 
 
-def _cut_power(lab: Lab, client: Probe, say: Say) -> _Act:
+def _cut_power(lab: Lab, client: Probe, say: Say) -> _Scenario:
     origin = client.served_by
     at = lab.crash(origin)
-    act = _served_elsewhere(lab, client, origin, (at, f"the power of {origin} is cut"))
-    say(f"{act.target} serves.")
+    act = _served_elsewhere(lab, client, origin, (at, f"{origin} is powered off"))
+    say(f"{act.target} has taken over the VIP.")
     return act
 
 
-def _served_elsewhere(lab: Lab, client: Probe, origin: str, cause: tuple[Instant, str]) -> _Act:
+def _served_elsewhere(
+    lab: Lab, client: Probe, origin: str, cause: tuple[Instant, str]
+) -> _Scenario:
     target = client.wait_served(_SERVED_WITHIN_S, other_than=[origin])
-    return _Act(cause, origin, target, lab.recorders())
+    return _Scenario(cause, origin, target, lab.recorders())
 
 
-def _figures(lab: Lab, seen: Record, eyes: Watch, acts: list[_Act], say: Say) -> Figures:
-    crash, switchover, without = (_passage(act, seen, eyes) for act in acts)
-    for title, passed in (
+def _figures(
+    lab: Lab, result: Record, address_watch: Watch, acts: list[_Scenario], say: Say
+) -> Figures:
+    crash, switchover, without = (_passage(act, result, address_watch) for act in acts)
+    say("\nTimes below are relative to the client's last reply from the old holder.")
+    for title, failover in (
         ("Crash", crash),
         ("Switchover", switchover),
         ("Crash without ZooKeeper", without),
     ):
-        say(f"\n{title}: the client was not served for {passed.outage_ms:.1f} ms")
-        for line in lines(passed):
+        say(f"\n{title}: outage of {failover.outage_ms:.1f} ms")
+        for line in lines(failover):
             say(line)
-    owners = max(watch.owners_at_most(eyes.tenures(vip)) for vip in (VIP, VIP6))
-    writes = _writes(lab, seen)
+    owners = max(watch.owners_at_most(address_watch.tenures(vip)) for vip in (VIP, VIP6))
+    writes = _writes(lab, result)
     say(
-        f"\n{writes.sent} writes, {writes.acknowledged} acknowledged, {writes.lost} of them lost, "
-        f"{writes.taken_twice} taken twice"
+        f"\n{writes.sent} writes sent, {writes.acknowledged} acknowledged, "
+        f"{writes.lost} lost after acknowledgement, {writes.taken_twice} accepted by two nodes"
     )
     return Figures(
         ok=owners == 1 and not writes.lost and not writes.taken_twice,
@@ -154,25 +168,25 @@ def _figures(lab: Lab, seen: Record, eyes: Watch, acts: list[_Act], say: Say) ->
     )
 
 
-def _passage(act: _Act, seen: Record, eyes: Watch) -> Passage:
-    # The cause is stamped once it has been brought about: on a slow machine the client may have
-    # been served elsewhere by then.
-    gaps = seen.gaps(since=act.cause[0] - SECOND)
+def _passage(act: _Scenario, result: Record, address_watch: Watch) -> Passage:
+    # The cause is timestamped after it has taken effect. On a slow machine, the failover may
+    # already be complete by then.
+    gaps = result.gaps(since=act.cause[0] - SECOND)
     gap = next((gap for gap in gaps if (gap.before, gap.after) == (act.origin, act.target)), None)
     if gap is None:
-        raise LabError(f"{act.target} was to serve after {act.origin}, but the client saw {gaps}")
-    return passage(gap, eyes.tenures(VIP), act.recorders, act.cause)
+        raise LabError(f"expected a move from {act.origin} to {act.target}, but observed {gaps}")
+    return passage(gap, address_watch.tenures(VIP), act.recorders, act.cause)
 
 
-def _writes(lab: Lab, seen: Record) -> Writes:
+def _writes(lab: Lab, result: Record) -> Writes:
     ledgers = [
         {number for number, _ in responder.entries(node.directory / "ledger")}
         for node in lab.nodes.values()
     ]
     kept = set().union(*ledgers)
     return Writes(
-        sent=seen.sent,
-        acknowledged=len(seen.writes),
-        lost=sum(write.number not in kept for write in seen.writes),
+        sent=result.sent,
+        acknowledged=len(result.writes),
+        lost=sum(write.number not in kept for write in result.writes),
         taken_twice=sum(map(len, ledgers)) - len(kept),
     )

@@ -1,4 +1,4 @@
-"""The configuration of a lab's cluster: one file, and one set of secrets, for all its agents."""
+"""Generates the configuration file and the secrets that all agents of a lab share."""
 
 import os
 import secrets
@@ -13,13 +13,13 @@ from hamgr.model.types import MILLISECOND
 FILE = "hamgr.toml"
 KEY = "cluster.key"
 SERVICE = "diary"
-"""The one service of the first group in a lab with hooks."""
+"""The name of the first group's service in a lab with hooks."""
 STOP_WITHIN = 'stop_within = "0s"\n'
-"""Its hooks share nothing: two may overlap."""
+"""The test hooks share no data, so a takeover need not wait for them to stop."""
 
 
 def write(spec: LabSpec, directory: Path) -> None:
-    """Write the file, and the secrets that it names, into a lab's directory."""
+    """Write the configuration and its secrets to the lab's directory."""
     if spec.secure:
         zookeeper.make_secrets(spec)
     if spec.at_home:
@@ -31,7 +31,7 @@ def write(spec: LabSpec, directory: Path) -> None:
 
 
 def text(spec: LabSpec, directory: Path) -> str:
-    """Return the TOML document."""
+    """Return the configuration as TOML."""
     servers = _listed(f"{address(node, 1)}:{zookeeper.port(spec)}" for node in spec.servers)
     return (
         f'[cluster]\nname = "{spec.name}"\nzookeeper = {servers}\n'
@@ -54,7 +54,7 @@ def _node(spec: LabSpec, node: str) -> str:
 
 
 def _access(directory: Path) -> str:
-    """Return how to come into a secure ZooKeeper."""
+    """Return the [zookeeper] table for a lab with TLS and SASL."""
     return (
         f'[zookeeper]\nca_file = "{directory / certificates.CA}.pem"\n'
         f'cert_file = "{directory / secured.CLIENT}.pem"\n'
@@ -70,7 +70,7 @@ def _generated(spec: LabSpec, directory: Path) -> str:
 
 
 def _group(spec: LabSpec, group: str) -> str:
-    """Return a group; each prefers the node after the one that the group before it prefers."""
+    """Return a group's table. The node order is rotated to spread the groups over the nodes."""
     nodes = spec.group_nodes
     first = spec.group_names.index(group) % len(nodes)
     vip, vip6 = vips(group)
@@ -84,7 +84,7 @@ def _group(spec: LabSpec, group: str) -> str:
 
 
 def _service(directory: Path) -> str:
-    """Return the service: mended once on the spot, and soon good again after it moved."""
+    """Return the test service's table, which allows one restart within a short window."""
     command = _listed((sys.executable, "-I", "-S", hook.__file__, str(directory)))
     return (
         f'[[group.{GROUP}.service]]\nname = "{SERVICE}"\n'

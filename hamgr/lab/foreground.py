@@ -1,4 +1,4 @@
-"""Runs a command on this terminal, which decides itself what an interrupt means."""
+"""Runs a command on this terminal and lets it handle Ctrl-C."""
 
 import signal
 import subprocess
@@ -7,17 +7,17 @@ from contextlib import contextmanager
 
 
 def run(argv: Sequence[str], environment: Mapping[str, str]) -> int:
-    """Run a command and return its exit status; an interrupt, which it has too, is left to it."""
+    """Run a command and return its exit status. SIGINT affects only the command."""
     with _uninterrupted(), subprocess.Popen(argv, env=environment) as command:
         return command.wait()
 
 
 @contextmanager
 def _uninterrupted() -> Iterator[None]:
-    """Let interrupts pass this process by, but not what it starts meanwhile.
+    """Discard SIGINT in this process without changing its effect on child processes.
 
-    A KeyboardInterrupt that is raised just as Popen.wait has the exit status would lose it, and the
-    next wait would make 0 of it. What is ignored stays so, for what is started, too.
+    A KeyboardInterrupt inside Popen.wait can lose the exit status. The signal gets an empty handler
+    because children would inherit SIG_IGN.
     """
     before = signal.getsignal(signal.SIGINT)
     if before is not signal.SIG_IGN:

@@ -1,13 +1,13 @@
-"""The service of a lab with hooks: one command for all its actions, which only records.
+"""A test hook that implements every service action and logs each run.
 
-Run as `python -I -S hook.py LAB`, with what the agent says in the environment. Each run adds a
-line of JSON to LAB/hooks when it begins and, unless it was killed before, another when it ends;
-all instants are nanoseconds of CLOCK_MONOTONIC, so the runs of all nodes have one order. How it
-goes stands in the lab's record as a fault: `fail` (exit status 1), or `hang` until that is healed.
-In a lab with groups of one's own it also keeps in mind what it started: in a directory that each
-node has for itself, a file LAB/here/GROUP-SERVICE is there from start, or promote, on until stop,
-or until demote where there was no start. Its monitor fails without.
-It has to start fast in any namespace, so it uses the standard library alone.
+Run it as `python -I -S hook.py LAB` with the agent's HAMGR_* variables. It appends one JSON line to
+LAB/hooks when it starts and one when it finishes. Times are CLOCK_MONOTONIC nanoseconds, which are
+comparable across nodes. Faults in the lab's state file make it fail (exit status 1) or hang until
+healed.
+
+In a lab with custom groups, the node-local file LAB/here/GROUP-SERVICE represents the running
+service, and the monitor action fails without it. The module uses only the standard library so that
+it starts quickly.
 """
 
 import json
@@ -17,7 +17,7 @@ import time
 from pathlib import Path
 
 RECORD = "hooks"
-"""In the lab's directory: what every hook of every node did."""
+"""The name of the log file in the lab's directory."""
 STATE = "lab.json"
 HERE = "here"
 FAIL, HANG = "fail", "hang"
@@ -39,33 +39,33 @@ FACTS = (
 
 
 def conduct(lab: Path, node: str, action: str, service: str) -> str:
-    """Return how the action shall go on this node; empty: well."""
+    """Return the fault injected for this action: FAIL, HANG, or an empty string."""
     hooks = json.loads((lab / STATE).read_bytes())["faults"]["hooks"]
     return next(
         (
-            how
-            for where, what, how, whose in hooks
-            if (where, what) == (node, action) and whose in ("", service)
+            fault
+            for fault_node, fault_action, fault, fault_service in hooks
+            if (fault_node, fault_action) == (node, action) and fault_service in ("", service)
         ),
         "",
     )
 
 
 def keep(here: Path, facts: dict[str, str]) -> str:
-    """Do what the action does to what is kept in mind; return what is wrong with that."""
-    kept = here / f"{facts['group']}-{facts['service']}"
-    action, was = facts["action"], kept.read_text() if kept.exists() else ""
+    """Apply an action to the service's state file. Return an error message, or "" on success."""
+    state_file = here / f"{facts['group']}-{facts['service']}"
+    action, started_by = facts["action"], state_file.read_text() if state_file.exists() else ""
     if action == "monitor":
-        return "" if was else "it does not run"
+        return "" if started_by else "the service is not running"
     if action in ("start", "promote"):
-        kept.write_text(was or action)
-    elif action == "stop" or was == "promote":
-        kept.unlink(missing_ok=True)
+        state_file.write_text(started_by or action)
+    elif action == "stop" or started_by == "promote":
+        state_file.unlink(missing_ok=True)
     return ""
 
 
 def main(lab: Path) -> int:
-    """Be a hook; return its exit status."""
+    """Run the hook and return its exit status."""
     facts = {name.lower(): os.environ[f"HAMGR_{name}"] for name in FACTS}
     node, action, run = facts["node"], facts["action"], os.getpid()
     _record(lab, run=run, at=time.monotonic_ns(), facts=facts)
@@ -84,7 +84,7 @@ def _record(lab: Path, **line: object) -> None:
     text = json.dumps(line) + "\n"
     descriptor = os.open(lab / RECORD, os.O_WRONLY | os.O_APPEND | os.O_CREAT, 0o600)
     try:
-        os.write(descriptor, text.encode())  # one write: lines of two hooks never mix
+        os.write(descriptor, text.encode())  # A single write keeps concurrent lines from mixing.
     finally:
         os.close(descriptor)
 

@@ -1,4 +1,4 @@
-"""What the hooks of a lab did, read from their record (hamgr.lab.hook writes it)."""
+"""Reads the log that `hamgr.lab.hook` writes."""
 
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -19,24 +19,24 @@ class HookRun(NamedTuple):
     epoch: int
     planned: bool
     facts: dict[str, str]
-    """What the agent told it: HAMGR_NODE as node, and so on."""
+    """The HAMGR_* variables, by lower-case name without the prefix."""
     begin: Instant
     end: Instant
-    """NEVER: it still runs, or was killed."""
+    """NEVER if the hook is still running or was killed."""
     ok: bool
 
 
 def hook_runs(lab: Path) -> list[HookRun]:
-    """Return all runs in a lab's directory, in the order in which they began."""
+    """Return all hook runs of a lab in order of their start."""
     record = lab / hook.RECORD
     text = record.read_bytes() if record.exists() else b""
-    raw = text[: text.rfind(b"\n") + 1].splitlines()  # a line that is being written has no end yet
-    found: list[HookRun] = []
+    raw = text[: text.rfind(b"\n") + 1].splitlines()  # Skip an incomplete last line.
+    runs: list[HookRun] = []
     open_at: dict[int, int] = {}
-    for line in (msgspec.json.decode(one, type=dict[str, Any]) for one in raw):
+    for line in (msgspec.json.decode(encoded, type=dict[str, Any]) for encoded in raw):
         if (facts := line.get("facts")) is not None:
-            open_at[line["run"]] = len(found)
-            found.append(
+            open_at[line["run"]] = len(runs)
+            runs.append(
                 HookRun(
                     facts["node"],
                     facts["group"],
@@ -52,5 +52,5 @@ def hook_runs(lab: Path) -> list[HookRun]:
             )
         else:
             at = open_at.pop(line["run"])
-            found[at] = found[at]._replace(end=line["at"], ok=line["ok"])
-    return found
+            runs[at] = runs[at]._replace(end=line["at"], ok=line["ok"])
+    return runs

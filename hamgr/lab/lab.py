@@ -1,11 +1,11 @@
-"""A whole cluster on this machine: nodes in network namespaces, real agents, real ZooKeeper.
+"""Creates a test cluster in network namespaces and injects faults into it.
 
     with Lab.raised(LabSpec(name="x")) as lab, lab.probe() as probe:
         lab.crash(probe.served_by)
         ...
 
-Everything that `hamgr lab` does goes through here. A lab is found again by its name, from any
-process; what it is stands in its record (spec.LabState), which is written first and removed last.
+Any process can find a lab by name, through its state file (`spec.LabState`). That file is created
+first and removed last.
 """
 
 import fcntl
@@ -18,7 +18,17 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any
 
-from hamgr.lab import cleanup, document, foreground, network, probe, settled, watch, zookeeper
+from hamgr.lab import (
+    cleanup,
+    document,
+    foreground,
+    netns,
+    network,
+    probe,
+    settled,
+    watch,
+    zookeeper,
+)
 from hamgr.lab.cgroup import Cgroup
 from hamgr.lab.hooked import HookRun, hook_runs
 from hamgr.lab.node import AGENT, EXEC, Node
@@ -43,7 +53,7 @@ Say = Callable[[str], None]
 
 
 class Lab:
-    """One lab. Raise it with `raised` or `up`, find one that is up with `find`."""
+    """A test cluster. Create it with `raised` or `up`, or attach to it with `find`."""
 
     def __init__(self, spec: LabSpec) -> None:
         self.spec = spec
@@ -53,17 +63,16 @@ class Lab:
 
     @classmethod
     def up(cls, spec: LabSpec, *, say: Say = lambda text: None, owned: bool = False) -> "Lab":
-        """Raise a lab, and sweep away first what dead labs left. Raises LabError.
+        """Remove abandoned labs, then start a lab and wait until it is ready. Raises LabError.
 
-        One that is `owned` belongs to this process: when that dies, the next `up` removes it.
+        If `owned` is true, the lab counts as abandoned once this process has exited.
         """
         if faults := spec.faults():
             raise LabError("; ".join(faults))
-        if os.geteuid() != 0:
-            raise LabError("network namespaces need root")
+        netns.check_privileges()
         with cleanup.registry():
             for name in cleanup.sweep():
-                say(f"removed what was left of lab {name}")
+                say(f"removed the abandoned lab {name}")
             if directory(spec.name).exists():
                 raise LabError(f"lab {spec.name} is up: hamgr lab down --name {spec.name}")
             cleanup.enter(LabState(spec=spec, owner=Owner.current()))
@@ -82,7 +91,7 @@ class Lab:
     @classmethod
     @contextmanager
     def raised(cls, spec: LabSpec, say: Say = lambda text: None) -> Iterator["Lab"]:
-        """Have a lab for a while: it goes with the block, or, at the latest, after this process."""
+        """Start a lab and remove it at the end of the block."""
         lab = cls.up(spec, say=say, owned=True)
         try:
             yield lab
@@ -91,20 +100,20 @@ class Lab:
 
     @classmethod
     def find(cls, name: str) -> "Lab":
-        """Return a lab that is up. Raises LabError."""
+        """Return an existing lab. Raises LabError if there is none with this name."""
         state = load(directory(name))
         if state is None:
             raise LabError(f"no lab {name} is up: hamgr lab up --name {name}")
         return cls(state.spec)
 
     def down(self) -> None:
-        """Take the lab down: nothing of it is left, whatever state it is in."""
+        """Remove the lab and all its resources, regardless of its state."""
         with cleanup.registry():
             cleanup.remove(self.spec.name)
 
     @property
     def faults(self) -> Faults:
-        """What is broken just now, as far as somebody broke it."""
+        """The currently injected faults."""
         return self._state().faults
 
     # Processes
@@ -114,41 +123,40 @@ class Lab:
         return foreground.run(self._joined(host, argv), self._environment(host))
 
     def output(self, host: str, argv: Sequence[str]) -> str:
-        """Return what a command prints on a node or the client. Raises LabError if it fails."""
-        done = self._captured(host, argv)
-        if done.returncode:
+        """Run a command on a node or the client and return its output. Raises LabError."""
+        process = self._captured(host, argv)
+        if process.returncode:
             raise LabError(
-                f"{host}: {' '.join(argv)}: exit status {done.returncode}\n"
-                f"{done.stdout}{done.stderr}"
+                f"{host}: {' '.join(argv)}: exit status {process.returncode}\n"
+                f"{process.stdout}{process.stderr}"
             )
-        return done.stdout
+        return process.stdout
 
-    def hamgr(self, host: str, *words: str) -> subprocess.CompletedProcess[str]:
-        """Run a `hamgr` command for operators on a node, and return what came of it."""
-        return self._captured(host, [sys.executable, "-m", "hamgr", *words])
+    def hamgr(self, host: str, *arguments: str) -> subprocess.CompletedProcess[str]:
+        """Run a `hamgr` command on a node and return the completed process."""
+        return self._captured(host, [sys.executable, "-m", "hamgr", *arguments])
 
     def recorders(self) -> dict[str, list[dict[str, Any]]]:
-        """Return the newest entries of the flight recorder of every agent that answers."""
+        """Return the newest flight recorder entries by node; empty for unresponsive agents."""
         return {name: node.recorder() for name, node in self.nodes.items()}
 
     def probe(self, address: str = VIP, host: str = CLIENT) -> probe.Probe:
-        """Start a client of an address, on the client's machine or on a node."""
+        """Start a client on `host` that writes to `address` every millisecond."""
         record = self.directory / f"probe-{os.getpid()}-{next(self._numbers)}"
         return probe.Probe(self._joined(host, probe.command(address, record)), record)
 
     def watch(self) -> watch.Watch:
-        """Start to watch who has the VIPs."""
+        """Start recording which nodes have the VIPs."""
         spaces = {name: node.namespace for name, node in self.nodes.items()}
         return watch.Watch(self._joined(CLIENT, watch.command(self.spec.vips, spaces)))
 
-    # Faults; each returns the instant at which it was set about
+    # Faults. Each method returns the time of the injection.
 
     def crash(self, *names: str) -> Instant:
-        """Cut the power of nodes: links first, then every process, then what their kernels hold.
+        """Simulate a power failure. Return the time at which links and processes were gone.
 
-        Their processes stand still meanwhile: links go one after the other, and an owner that sees
-        the first one go would hand over by the second. Returns the instant by which links and
-        processes were gone.
+        The processes are frozen first. Otherwise a holder could notice the loss of its first link
+        and hand over through the second.
         """
         with self._changing() as state:
             self._check_power(names, state.faults, on=True)
@@ -167,7 +175,7 @@ class Lab:
         return at
 
     def boot(self, *names: str) -> None:
-        """Give nodes their power back, all if none is named: same disks, new kernel."""
+        """Power on the given nodes, or all crashed nodes. Only their disks keep their content."""
         with self._changing() as state:
             self._check_power(names, state.faults, on=False)
             names = names or tuple(state.faults.off)
@@ -176,30 +184,31 @@ class Lab:
                 network.plug_in(self.spec, name)
                 self._node(name).forget_run_dir()
             network.apply(self.spec, state.faults)
-            self._start_parts(*names)  # under the lock: a fence device may be at work
+            # Under the lock, because a fence command may run concurrently.
+            self._start_parts(*names)
 
     def kill_agent(self, name: str) -> Instant:
-        """SIGKILL a node's agent alone."""
+        """Send SIGKILL to a node's agent only."""
         return self._do(self._node(name).kill_agent)
 
     def kill_switch(self, name: str) -> Instant:
-        """SIGKILL a node's dead-man's switch alone."""
+        """Send SIGKILL to a node's deadman only."""
         return self._do(self._node(name).kill_switch)
 
     def freeze(self, name: str) -> Instant:
-        """SIGSTOP a node's agent alone; its switch goes on."""
+        """Send SIGSTOP to a node's agent. The deadman keeps running."""
         return self._do(self._node(name).freeze_agent)
 
     def freeze_all(self, name: str) -> Instant:
-        """Stop a node's agent and its switch at once."""
+        """Freeze a node's agent and deadman together."""
         return self._do(self._node(name).freeze_all)
 
     def thaw(self, name: str) -> Instant:
-        """Let a node's agent and switch go on."""
+        """Resume a node's agent and deadman."""
         return self._do(self._node(name).thaw)
 
     def stop_agent(self, name: str) -> Instant:
-        """Stop a node's agent in order; return when it has ended."""
+        """Shut a node's agent down cleanly and wait until it has exited."""
         return self._do(self._node(name).stop_agent)
 
     def start_agent(self, name: str) -> Instant:
@@ -212,13 +221,13 @@ class Lab:
         return self._do(start)
 
     def cut(self, name: str, ring: int = 1) -> Instant:
-        """Have a node's link of one ring lose its carrier."""
+        """Disconnect a node's link on one ring, so that it loses carrier."""
         if ring not in self.spec.rings_of(name):
             raise LabError(f"no ring {ring}; there are {self.spec.rings}")
         return self._break(lambda faults: faults.cut.append((self._node(name).name, ring)))
 
     def isolate(self, name: str) -> Instant:
-        """Cut a node off from everybody on every ring, ZooKeeper too; its links keep carrier."""
+        """Drop all traffic of a node, including ZooKeeper's. Its links keep carrier."""
 
         def both(faults: Faults) -> None:
             faults.mute.append(self._node(name).name)
@@ -227,36 +236,36 @@ class Lab:
         return self._break(both)
 
     def deafen(self, name: str) -> Instant:
-        """Have a node receive nothing; what it sends arrives."""
+        """Drop all traffic to a node."""
         return self._break(lambda faults: faults.deaf.append(self._node(name).name))
 
     def mute(self, name: str) -> Instant:
-        """Have nothing arrive that a node sends; it receives."""
+        """Drop all traffic from a node."""
         return self._break(lambda faults: faults.mute.append(self._node(name).name))
 
     def block(self, source: str, target: str, one_way: bool = False) -> Instant:
-        """Let nothing pass between two nodes, or nothing from the first to the second."""
+        """Drop the traffic between two nodes, or with `one_way` only from source to target."""
         ways = [(self._node(source).name, self._node(target).name)]
         if not one_way:
             ways.append((target, source))
         return self._break(lambda faults: faults.blocked.extend(ways))
 
     def lose(self, percent: int, *, heartbeats: bool = False) -> Instant:
-        """Lose a share of the frames between nodes, or of heartbeats alone, each drawn anew."""
+        """Randomly drop a percentage of the frames between nodes, or of heartbeats only."""
         if not 0 <= percent <= 100:
             raise LabError(f"loss {percent}: from 0 to 100 percent")
         what = "heartbeat_loss" if heartbeats else "loss"
         return self._break(lambda faults: setattr(faults, what, percent))
 
     def hook(self, name: str, action: str, how: str, service: str = "") -> Instant:
-        """Have a hook of a node, of one service or of all, fail, or hang until it is healed."""
+        """Make a hook action fail or hang on a node, for one service or by default for all."""
         if not (self.spec.hooks or self.spec.own):
-            raise LabError("this lab has no hooks: raise one with hamgr lab up --hooks")
+            raise LabError("this lab has no hooks: start a lab with hamgr lab up --hooks")
         bad = (self._node(name).name, action, how, service)
         return self._break(lambda faults: faults.hooks.append(bad))
 
     def mend_hooks(self) -> Instant:
-        """Let all hooks go well again, and nothing else."""
+        """Clear the hook faults and keep all other faults."""
         return self._break(lambda faults: faults.hooks.clear())
 
     def zookeeper_down(self, *names: str) -> Instant:
@@ -274,17 +283,17 @@ class Lab:
             self._node(name).wait_zookeeper()
 
     def hook_runs(self) -> list[HookRun]:
-        """Return what the hooks of all nodes did, in the order in which they began."""
+        """Return the hook runs of all nodes in order of their start."""
         return hook_runs(self.directory)
 
     def zookeeper_leader(self) -> str:
-        """Return the node with ZooKeeper's leader; empty while there is none."""
+        """Return the node that runs the ZooKeeper leader, or "" if there is none."""
         return next(
             (name for name in self.spec.servers if zookeeper.mode(self.spec, name) == "leader"), ""
         )
 
     def heal(self) -> None:
-        """Bring everything back: network, power, ZooKeeper, agents; wait until it is settled."""
+        """Undo all faults, restart stopped processes, and wait until the cluster has settled."""
         with self._changing() as state:
             state.faults = Faults(off=state.faults.off)
             network.apply(self.spec, state.faults)
@@ -295,7 +304,7 @@ class Lab:
         self._wait_up()
 
     def wait_settled(self, within_s: float = _SETTLED_WITHIN_S) -> None:
-        """Return once every node is a member and every group has a holder and an heir."""
+        """Wait until all nodes are online and every group has a holder and a successor."""
         self._wait(lambda: not self._unsettled(), within_s, self._unsettled)
 
     def wait_status(
@@ -304,22 +313,22 @@ class Lab:
         what: str,
         within_s: float = _SETTLED_WITHIN_S,
     ) -> None:
-        """Return once the snapshot of every agent that answers is as wanted."""
+        """Wait until every responding agent's snapshot satisfies `wanted`. Raises LabError."""
 
         def reached() -> bool:
-            found = (node.status() for node in self.nodes.values())
+            statuses = (node.status() for node in self.nodes.values())
             return all(
                 status["snapshot"] is not None and wanted(status["snapshot"])
-                for status in found
+                for status in statuses
                 if status is not None
             )
 
         self._wait(reached, within_s, lambda: f"agents {what}")
 
-    # Inside
+    # Internals
 
     def _raise(self, say: Say) -> None:
-        say(f"lab {self.spec.name}: {self.spec.nodes} nodes, {self.spec.rings} rings")
+        say(f"starting lab {self.spec.name}: {self.spec.nodes} nodes, {self.spec.rings} networks")
         network.build(self.spec)
         document.write(self.spec, self.directory)
         for node in self.nodes.values():
@@ -331,13 +340,13 @@ class Lab:
         for name in names:
             self._node(name).start_machine()
         for name in names:
-            self._node(name).start_rest()
+            self._node(name).start_services()
 
     def _wait_up(self, say: Say = lambda text: None) -> None:
         for name in self.spec.servers:
             self._node(name).wait_zookeeper()
         if self.spec.agents:
-            say("ZooKeeper serves; waiting for a holder and an heir")
+            say("ZooKeeper is up; waiting for the cluster to form")
             for name in self.spec.members:
                 self._node(name).wait_agent()
             self.wait_settled()
@@ -368,11 +377,11 @@ class Lab:
             time.sleep(_STEP_S)
 
     def _unsettled(self) -> str:
-        """Return what still keeps the cluster from being ready for anything; empty if nothing."""
+        """Return the reason why the cluster has not settled, or "" if it has."""
         return settled.obstacle(
             {name: self._node(name).status() for name in self.spec.members},
             self.spec.group_names,
-            self.spec.everywhere,
+            self.spec.clones,
         )
 
     def _check_power(self, names: Sequence[str], faults: Faults, on: bool) -> None:
@@ -395,10 +404,10 @@ class Lab:
         )
 
     def _environment(self, host: str) -> dict[str, str]:
-        """Return this environment, with the same hamgr first in the path, and a node's files."""
-        own = {} if host == CLIENT else self._node(host).environment()
+        """Return the environment for a command on `host`, with this hamgr first in PATH."""
+        node_variables = {} if host == CLIENT else self._node(host).environment()
         path = f"{os.path.dirname(sys.executable)}:{os.environ.get('PATH', os.defpath)}"
-        return {**os.environ, "PATH": path, **own}
+        return {**os.environ, "PATH": path, **node_variables}
 
     def _joined(self, host: str, argv: Sequence[str]) -> list[str]:
         if host != CLIENT:
@@ -414,7 +423,7 @@ class Lab:
 
     @contextmanager
     def _changing(self) -> Iterator[LabState]:
-        """Change the record, one command at a time."""
+        """Lock the lab's state, yield it for modification, and save it."""
         self._state()
         descriptor = os.open(self.directory, os.O_RDONLY | os.O_DIRECTORY)
         try:

@@ -1,8 +1,7 @@
-"""The network of a lab: one switch in a namespace of its own, one bridge a ring, one link a port.
+"""The lab's network: a switch namespace with one bridge per ring and one veth pair per port.
 
-Every fault of the network is made at the switch, so a node can neither notice how it came about
-nor repair it: a link that is cut loses its carrier, everything else is one nftables table of the
-bridge family, replaced whole each time.
+All network faults are injected at the switch, where nodes cannot see or undo them. A cut link loses
+carrier. All other faults are rules in one nftables bridge table, which is replaced atomically.
 """
 
 from collections.abc import Sequence
@@ -12,16 +11,15 @@ from hamgr.lab.netns import NETNS
 from hamgr.lab.spec import CLIENT, SWITCH, Faults, LabSpec, address, address6, namespace
 
 _PORT_INDEX = 1000
-"""Numbers of the switch's ports start here, so that both ends of a link never have the same
-interface index: the kernel takes such a pair for a plain device, and reports the second change of
-its carrier within a second up to a second late (linkwatch)."""
+"""The base of the switch ports' interface indexes. If both ends of a veth pair have the same index,
+the kernel (linkwatch) can delay carrier changes by up to one second.
+"""
 
 HEARTBEATS = ("udp dport 7410", "ip protocol 112")
-"""What nftables knows heartbeats by: hamgr's, and keepalived's (VRRP, RFC 9568), which benchmarks
-put into the same network."""
+"""The nftables matches for hamgr's heartbeats and, for benchmarks, for VRRP (RFC 9568)."""
 
 _MAC = "02:77:00:00:{:02x}:{:02x}"
-"""A host's address on a ring; it stays across a reboot, as that of a real card does."""
+"""The MAC address for a ring and host number. It stays the same across reboots."""
 
 
 def port(host: str, ring: int) -> str:
@@ -35,7 +33,7 @@ def interface(ring: int) -> str:
 
 
 def build(spec: LabSpec) -> None:
-    """Make all namespaces, the bridges, and every link."""
+    """Create the namespaces, bridges and links."""
     switch = namespace(spec.name, SWITCH)
     _run(
         spec,
@@ -61,9 +59,9 @@ def build(spec: LabSpec) -> None:
 
 
 def plug_in(spec: LabSpec, host: str) -> None:
-    """Give a host its links and addresses, as its power comes on."""
+    """Create a host's links and addresses when it is powered on."""
     number = spec.hosts.index(host) + 1
-    ports, own = [], ["link set lo up"]
+    ports, host_commands = [], ["link set lo up"]
     for ring in spec.rings_of(host):
         name = port(host, ring)
         ports += [
@@ -72,28 +70,28 @@ def plug_in(spec: LabSpec, host: str) -> None:
             f"address {_MAC.format(ring, number)}",
             f"link set {name} master br{ring} addrgenmode none up",
         ]
-        own += [
+        host_commands += [
             f"link set {interface(ring)} addrgenmode none",
             f"addr add {address(host, ring)}/24 dev {interface(ring)}",
             f"addr add {address6(host, ring)}/64 dev {interface(ring)} nodad",
             f"link set {interface(ring)} up",
         ]
     _ip(spec, SWITCH, ports)
-    _ip(spec, host, own)
+    _ip(spec, host, host_commands)
 
 
 def unplug(spec: LabSpec, host: str) -> None:
-    """Take a host off the network at once: what it still sends or holds reaches nobody."""
+    """Disconnect a host by disabling its switch ports."""
     _ip(spec, SWITCH, [f"link set {port(host, ring)} down" for ring in spec.rings_of(host)])
 
 
 def remove_links(spec: LabSpec, host: str) -> None:
-    """Take a host's interfaces away, with all addresses: the kernel of a dead node is dead too."""
+    """Delete a crashed host's interfaces, and with them its addresses."""
     _ip(spec, SWITCH, [f"link del {port(host, ring)}" for ring in spec.rings_of(host)])
 
 
 def apply(spec: LabSpec, faults: Faults) -> None:
-    """Make the switch behave as these faults say, and in no other way."""
+    """Configure the switch with exactly these faults, replacing any earlier faults."""
     switch = NETNS / namespace(spec.name, SWITCH)
     _run(spec, "nsenter", f"--net={switch}", "nft", "-f", "-", script=ruleset(faults))
     cut = set(faults.cut)
@@ -110,7 +108,7 @@ def apply(spec: LabSpec, faults: Faults) -> None:
 
 
 def ruleset(faults: Faults) -> str:
-    """Return the nftables script that drops what these faults lose."""
+    """Return the nftables script that implements these faults."""
     rules = [f'iifname "{host}-r*" drop' for host in faults.mute]
     rules += [f'oifname "{host}-r*" drop' for host in faults.deaf]
     rules += [

@@ -1,4 +1,4 @@
-"""One node of a lab: what runs on it, and what can be done to that."""
+"""Starts, stops and inspects the processes of one lab node."""
 
 import os
 import signal
@@ -16,7 +16,7 @@ from hamgr.lab.spec import LabError, LabSpec, directory, namespace
 
 AGENT, ZOOKEEPER, RESPONDER, EXEC = "agent", "zookeeper", "responder", "exec"
 SYSTEMD = "systemd"
-"""The parts of a node: one control group and one log each."""
+"""The components of a node. Each has its own control group and log file."""
 _STEP_S = 0.01
 _STOP_WITHIN_S = 20.0
 _ZOOKEEPER_WITHIN_S = 60.0
@@ -31,7 +31,7 @@ _AT_HOME = (
 
 
 class Node:
-    """One node, by name."""
+    """One node of a lab."""
 
     def __init__(self, spec: LabSpec, name: str) -> None:
         self.spec = spec
@@ -42,7 +42,7 @@ class Node:
         self._systemd = booted.Booted(spec, name) if spec.systemd else None
         self._boots = False
         self._boot = self.directory / "boot_id"
-        """What the node's kernel would call this boot (random(4)): another one after each."""
+        """Mounted over the kernel's boot_id (random(4)), and regenerated at each boot."""
 
     @property
     def run_dir(self) -> Path:
@@ -51,12 +51,12 @@ class Node:
 
     @property
     def state_dir(self) -> Path:
-        """The agent's state directory: what stays when the power goes."""
+        """The agent's state directory, which survives a crash."""
         return self.directory / "state"
 
     @property
     def own_dir(self) -> Path:
-        """What groups of one's own find as {here}: what goes when the power goes."""
+        """The node-local directory behind {here}, which is emptied at boot."""
         return self.directory / hook.HERE
 
     @property
@@ -65,11 +65,11 @@ class Node:
         return directory(self.spec.name) / document.FILE
 
     def log(self, part: str) -> Path:
-        """Return the log of a part."""
+        """Return the path of a component's log file."""
         return self.directory / f"{part}.log"
 
     def prepare(self) -> None:
-        """Make the node's disk."""
+        """Create the node's directories and files."""
         for folder in (self.run_dir, self.state_dir, self.own_dir):
             folder.mkdir(mode=0o700, parents=True)
         self._boot.write_text(f"{uuid4()}\n")
@@ -79,19 +79,19 @@ class Node:
             self._systemd.prepare()
 
     def start_machine(self) -> None:
-        """Start what does not run of what needs nothing else, and what takes long to come up."""
+        """Start systemd and ZooKeeper, which are slow to start, unless they are running."""
         group = self.cgroup.below(SYSTEMD)
         self._boots = self._systemd is not None and not group.populated
         if self._systemd is not None and self._boots:
-            group.remove()  # what it made there when it ran before
+            group.remove()  # Remove the child groups of the previous boot.
             self._start(SYSTEMD, self._systemd.command(self.own_dir))
         self.start_zookeeper()
 
-    def start_rest(self) -> None:
-        """Start what does not run of the rest. Raises LabError if a systemd does not boot."""
+    def start_services(self) -> None:
+        """Wait for systemd, then start the agent and the responder. Raises LabError."""
         if self._systemd is not None and self._boots:
             systemd = self._systemd
-            self.wait(lambda: systemd.listens, _BOOTED_WITHIN_S, "does not boot", SYSTEMD)
+            self.wait(lambda: systemd.listens, _BOOTED_WITHIN_S, "did not boot", SYSTEMD)
             subprocess.run(
                 self.joined(["systemctl", "is-system-running", "--wait"]),
                 stdout=subprocess.DEVNULL,
@@ -110,23 +110,20 @@ class Node:
         )
 
     def start_zookeeper(self) -> None:
-        """Start this node's ZooKeeper server, if it has one that does not run."""
+        """Start this node's ZooKeeper server, unless it has none or it is running."""
         if self.name in self.spec.servers:
             self._start(ZOOKEEPER, zookeeper.command(self.spec, self.directory / ZOOKEEPER))
 
     def start_agent(self) -> None:
-        """Start the agent, if it does not run."""
+        """Start the agent unless it is running."""
         self._start(AGENT, self._at_home(self.agent_command()))
 
     def joined(self, argv: Sequence[str]) -> list[str]:
-        """Return the command line that runs a command on this node, beside its parts."""
+        """Return the command line that runs `argv` on this node."""
         return self.cgroup.below(EXEC).joined(self.namespace, self._at_home(argv))
 
     def _at_home(self, argv: Sequence[str]) -> list[str]:
-        """Return what runs a program where paths, the same on all nodes, are the node's own.
-
-        A mount namespace of its own does it, and goes with the last process inside.
-        """
+        """Wrap a command in a mount namespace that contains the node-local bind mounts."""
         shown = {
             self._boot: _BOOT_ID,
             **({self.own_dir: own.home(directory(self.spec.name))} if self.spec.at_home else {}),
@@ -166,7 +163,7 @@ class Node:
         ]
 
     def environment(self) -> dict[str, str]:
-        """Return what makes commands of operators talk to this node's agent, and its systemd."""
+        """Return the variables that direct commands to this node's agent and systemd."""
         return {
             "HAMGR_RUN_DIR": str(self.run_dir),
             "HAMGR_CONFIG": str(self.configuration),
@@ -175,30 +172,30 @@ class Node:
         }
 
     def stop_agent(self) -> None:
-        """Stop the agent in order, and return when it and its switch have ended."""
+        """Shut the agent down cleanly and wait until it and its deadman have exited."""
         self._signal_agent(signal.SIGTERM)
-        self.wait(lambda: not self._runs(AGENT), _STOP_WITHIN_S, "does not stop", AGENT)
+        self.wait(lambda: not self._runs(AGENT), _STOP_WITHIN_S, "did not stop", AGENT)
 
     def kill_agent(self) -> None:
-        """SIGKILL the agent alone."""
+        """Send SIGKILL to the agent only."""
         self._signal_agent(signal.SIGKILL)
 
     def freeze_agent(self) -> None:
-        """SIGSTOP the agent alone; its switch goes on."""
+        """Send SIGSTOP to the agent. The deadman keeps running."""
         self._signal_agent(signal.SIGSTOP)
 
     def freeze_all(self) -> None:
-        """Freeze the agent, its switch, and all that they started."""
+        """Freeze the agent, the deadman and their child processes."""
         self.cgroup.below(AGENT).freeze(True)
 
     def thaw(self) -> None:
-        """Let agent and switch go on, whichever way they were stopped."""
+        """Resume the agent and the deadman after `freeze_agent` or `freeze_all`."""
         self.cgroup.below(AGENT).freeze(False)
         if (pid := self.agent_pid()) is not None:
             self.cgroup.below(AGENT).signal(pid, signal.SIGCONT)
 
     def kill_switch(self) -> None:
-        """SIGKILL the dead-man's switch alone."""
+        """Send SIGKILL to the deadman only."""
         self.cgroup.below(AGENT).signal(self._running("deadman"), signal.SIGKILL)
 
     def kill_zookeeper(self) -> None:
@@ -209,13 +206,13 @@ class Node:
         group.wait_empty()
 
     def recorder(self) -> list[dict[str, Any]]:
-        """Return the newest entries of the agent's flight recorder; none if it does not answer."""
+        """Return the newest entries of the agent's flight recorder; none if it did not respond."""
         answer = control.ask(self.run_dir, {"do": "recorder", "count": _RECORDER_ENTRIES})
         entries: list[dict[str, Any]] = answer.get("entries", [])
         return entries
 
     def wait_zookeeper(self) -> None:
-        """Return once this node's ZooKeeper server serves. Raises LabError with its log."""
+        """Wait until this node's ZooKeeper server accepts clients. Raises LabError with its log."""
         self._check_server()
         self.wait(
             lambda: zookeeper.mode(self.spec, self.name) != "",
@@ -225,36 +222,36 @@ class Node:
         )
 
     def wait_agent(self) -> None:
-        """Return once the agent answers. Raises LabError with its log."""
-        self.wait(lambda: self.status() is not None, _AGENT_WITHIN_S, "does not answer", AGENT)
+        """Wait until the agent responds. Raises LabError with its log."""
+        self.wait(lambda: self.status() is not None, _AGENT_WITHIN_S, "did not respond", AGENT)
 
     def agent_pid(self) -> int | None:
-        """Return the agent's process, or None when it does not run."""
+        """Return the agent's pid, or None if it is not running."""
         return self._find("hamgr\0agent\0")
 
     def switch_pid(self) -> int | None:
-        """Return the dead-man's switch, or None when it does not run."""
+        """Return the deadman's pid, or None if it is not running."""
         return self._find("deadman")
 
     @property
     def agent_state(self) -> str:
-        """running, stopped (alone, by a signal), frozen (with its switch) or down."""
+        """`running`, `stopped` (by SIGSTOP), `frozen` (by its control group) or `down`."""
         return self._state_of(self.agent_pid())
 
     @property
     def switch_state(self) -> str:
-        """The same of the dead-man's switch."""
+        """The state of the deadman, with the same values as `agent_state`."""
         return self._state_of(self.switch_pid())
 
     def status(self) -> dict[str, Any] | None:
-        """Return the agent's own answer to `status`; None when it does not answer."""
+        """Return the agent's response to a status request, or None if it does not respond."""
         return control.ask(self.run_dir, {"do": "status"}).get("status")
 
     def wait(self, reached: Callable[[], bool], within_s: float, what: str, part: str) -> None:
-        """Return once it is so. Raises LabError with the end of the part's log if it is not."""
+        """Wait for a condition. Raises LabError with the log if `part` exits or time runs out."""
         end = time.monotonic() + within_s
         while not reached():
-            if not self._runs(part) and not reached():  # its end may be what was waited for
+            if not self._runs(part) and not reached():  # The condition may be the exit itself.
                 raise LabError(f"{self.name}: {part} has ended\n{self.tail(part)}")
             if time.monotonic() > end:
                 raise LabError(
@@ -263,13 +260,13 @@ class Node:
             time.sleep(_STEP_S)
 
     def tail(self, part: str) -> str:
-        """Return the end of a part's log."""
+        """Return the last lines of a component's log."""
         log = self.log(part)
         lines = log.read_text(errors="replace").splitlines() if log.exists() else []
         return "\n".join((f"{log}:", *lines[-_LOG_LINES:]))
 
     def forget_run_dir(self) -> None:
-        """Empty the run directory, as a reboot does, and what is its own; nothing is frozen."""
+        """Thaw the node, empty its volatile directories and change its boot id."""
         self.cgroup.below(AGENT).freeze(False)
         for folder in (self.run_dir, self.own_dir):
             booted.empty(folder)
@@ -294,28 +291,28 @@ class Node:
             self.cgroup.below(part).start(self.namespace, argv, self.log(part))
 
     def _runs(self, part: str) -> bool:
-        """Tell whether a part runs: what an agent started for services may outlive it."""
+        """Return whether a component is running. Services that outlive the agent do not count."""
         group = self.cgroup.below(part)
         return group.runs if part == AGENT else group.populated
 
     def _signal_agent(self, number: signal.Signals) -> None:
         self.cgroup.below(AGENT).signal(self._running("hamgr\0agent\0"), number)
 
-    def _running(self, words: str) -> int:
-        pid = self._find(words)
+    def _running(self, pattern: str) -> int:
+        pid = self._find(pattern)
         if pid is None:
-            name = words.strip("\0").replace("\0", " ")
+            name = pattern.strip("\0").replace("\0", " ")
             raise LabError(f"{self.name}: {name} does not run\n{self.tail(AGENT)}")
         return pid
 
-    def _find(self, words: str) -> int | None:
-        """Return the oldest process of the agent's group with these words in its command line."""
-        found = (
+    def _find(self, pattern: str) -> int | None:
+        """Return the lowest pid in the agent's group whose command line contains `pattern`."""
+        pids = (
             pid
             for pid in sorted(self.cgroup.below(AGENT).pids())
-            if words in _command_line(pid) and _state(pid) not in "ZX"
+            if pattern in _command_line(pid) and _state(pid) not in "ZX"
         )
-        return next(found, None)
+        return next(pids, None)
 
 
 def _state(pid: int) -> str:

@@ -1,7 +1,6 @@
-"""The client's view of the VIP: when it was served, by whom, and when it was not.
+"""Controls the test client and computes outages from its results.
 
-All instants are nanoseconds of CLOCK_MONOTONIC, which every namespace of one machine shares, so
-they compare with those in the agents' logs.
+Times are CLOCK_MONOTONIC nanoseconds, and are comparable with the agents' flight recorders.
 """
 
 import sys
@@ -20,14 +19,14 @@ SHORTEST_GAP: Duration = 10 * MILLISECOND
 
 
 class Gap(NamedTuple):
-    """No write was acknowledged between `start`, the last reply, and `end`, the first again."""
+    """An outage between the last reply at `start` and the next reply at `end`."""
 
     start: Instant
     end: Instant
     before: str
     """The node of the last reply."""
     after: str
-    """The node of the first reply; another one: a failover or switchover."""
+    """The node of the next reply. It differs from `before` after a failover or switchover."""
 
     @property
     def ms(self) -> float:
@@ -45,31 +44,31 @@ class Acknowledged(NamedTuple):
 
 
 class Record(NamedTuple):
-    """What one probe saw."""
+    """The results of one probe."""
 
     sent: int
-    """How many writes."""
+    """The number of writes sent."""
     writes: list[Acknowledged]
-    """Those that were acknowledged, in the order of their replies."""
+    """The acknowledged writes, in the order of their replies."""
 
     def gaps(self, since: Instant = 0, longer_than: Duration = SHORTEST_GAP) -> list[Gap]:
-        """Return the silences that ended after an instant, and every change of the node."""
+        """Return the outages and changes of node that ended after `since`."""
         return [
-            Gap(one.at, two.at, one.node, two.node)
-            for one, two in pairwise(self.in_time)
-            if two.at > since and (two.at - one.at > longer_than or one.node != two.node)
+            Gap(previous.at, current.at, previous.node, current.node)
+            for previous, current in pairwise(self.in_time)
+            if current.at > since
+            and (current.at - previous.at > longer_than or previous.node != current.node)
         ]
 
     def outage(self, since: Instant = 0) -> Gap:
-        """Return the longest silence that ended after an instant. Raises ValueError if none."""
+        """Return the longest outage that ended after `since`. Raises ValueError if none."""
         return max(self.gaps(since, longer_than=0), key=lambda gap: gap.end - gap.start)
 
     @property
     def in_time(self) -> list[Acknowledged]:
-        """The writes that were acknowledged before any later one.
+        """The acknowledged writes, except those overtaken by a later write.
 
-        A link that comes back may still deliver an old acknowledgement: that tells nothing of who
-        serves now.
+        A restored link can deliver old replies, which do not show which node serves now.
         """
         newest = accumulate((write.number for write in self.writes), max)
         return [
@@ -80,12 +79,12 @@ class Record(NamedTuple):
 
     @property
     def nodes(self) -> list[str]:
-        """Who served, in order, each as often as it took over."""
+        """The nodes that served the client, in order, with one entry per takeover."""
         return [node for node, _ in groupby(write.node for write in self.in_time)]
 
 
 class Probe:
-    """A client that writes each millisecond, until it is closed."""
+    """A client that writes every millisecond until it is closed."""
 
     def __init__(self, command: list[str], record: Path) -> None:
         self._record = record
@@ -104,16 +103,16 @@ class Probe:
 
     @property
     def served_by(self) -> str:
-        """The node that serves just now; empty in a silence."""
-        told = self._lines.told
-        return str(told[-1].get("served", "")) if told else ""
+        """The node that currently serves the client, or "" during an outage."""
+        events = self._lines.lines
+        return str(events[-1].get("served", "")) if events else ""
 
     def wait_served(
         self, within_s: float, by: Collection[str] = (), other_than: Collection[str] = ()
     ) -> str:
-        """Return who serves, once it is one of `by` (or anyone) and none of `other_than`.
+        """Wait until a node in `by` (default: any) but not in `other_than` replies, and return it.
 
-        Raises LabError when that does not come about in time.
+        Raises LabError on timeout.
         """
 
         def wanted(node: str) -> bool:
@@ -122,16 +121,18 @@ class Probe:
         what = f"served by {', '.join(by) or 'a node'}"
         what += f" other than {', '.join(other_than)}" if other_than else ""
         lines = self._lines.wait(
-            lambda told: bool(told) and wanted(str(told[-1].get("served", ""))), within_s, what
+            lambda events: bool(events) and wanted(str(events[-1].get("served", ""))),
+            within_s,
+            what,
         )
         return str(lines[-1]["served"])
 
     def wait_silent(self, within_s: float) -> None:
-        """Return once the client is not served. Raises LabError if it always is."""
-        self._lines.wait(lambda told: not told or "silent" in told[-1], within_s, "silence")
+        """Wait until the client receives no replies. Raises LabError on timeout."""
+        self._lines.wait(lambda events: not events or "silent" in events[-1], within_s, "silence")
 
     def follow(self, seconds: float) -> Iterator[str]:
-        """Yield a sentence whenever the client is served anew, or no more."""
+        """Yield a message whenever replies stop, resume or come from another node."""
         end, seen = time.monotonic() + seconds, 0
         while (left := end - time.monotonic()) > 0:
             for line in self._lines.after(seen, left):
@@ -139,16 +140,16 @@ class Probe:
                 yield _sentence(line)
 
     def finish(self) -> Record:
-        """End the client and return what it saw."""
+        """Stop the client and return its results."""
         self._lines.close()
         return read(self._record)
 
 
 def _sentence(line: Line) -> str:
     if "silent" in line:
-        return f"{line['since'] / SECOND:.3f}  {line['silent']} answers no more"
+        return f"{line['since'] / SECOND:.3f}  {line['silent']} stopped replying"
     after = f" after {line['after'] / MILLISECOND:.1f} ms" if line["after"] else ""
-    return f"{line['at'] / SECOND:.3f}  {line['served']} answers{after}"
+    return f"{line['at'] / SECOND:.3f}  {line['served']} replies{after}"
 
 
 def command(address: str, record: Path) -> list[str]:
@@ -157,7 +158,7 @@ def command(address: str, record: Path) -> list[str]:
 
 
 def read(path: Path) -> Record:
-    """Return the record that a client wrote."""
+    """Read the result file of a client."""
     names, _, rows = path.read_bytes().partition(b"\n")
     nodes = names.decode().split()
     sent, writes = 0, []

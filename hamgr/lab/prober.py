@@ -1,8 +1,8 @@
-"""The client: writes to the VIP each millisecond, and notes which node acknowledged, and when.
+"""The test client, which writes to a VIP every millisecond and records each reply.
 
-Run in the client's namespace as `python -m hamgr.lab.prober ADDRESS RECORD`. It prints a line of
-JSON whenever it is served anew (`served`, after a silence or by another node) and when silence
-falls (`silent`); its standard input closed, it writes the record and ends.
+Run it as `python -m hamgr.lab.prober ADDRESS RECORD`. It prints a `served` JSON line when replies
+start or come from another node, and a `silent` line when they stop. When its standard input closes,
+it writes the file RECORD and exits.
 """
 
 import json
@@ -19,9 +19,9 @@ from hamgr.lab.responder import PORT, REQUEST
 
 INTERVAL_NS = 1_000_000
 SILENCE_NS = 20_000_000
-"""So long without any acknowledgement is worth a line: scheduling noise is shorter."""
+"""The time without replies after which an outage is reported. Scheduling noise is shorter."""
 ROW = struct.Struct("!QQH")
-"""A line of the record: sent, acknowledged (0: never), number of the node in the order heard."""
+"""One write in the result file: time sent, time acknowledged (0 if never), and node index."""
 
 
 class Prober:
@@ -54,14 +54,14 @@ class Prober:
             now = time.monotonic_ns()
             if now >= due:
                 self._send(now)
-                # Writes that fell due while this process slept are left out, not caught up with.
+                # Skip the writes that became due while this process was delayed.
                 due = max(due + INTERVAL_NS, now - now % INTERVAL_NS)
             if not self.silent and now - self.last > SILENCE_NS:
                 self.silent = True
-                _tell(silent=self.last_by, since=self.last)
+                _print_line(silent=self.last_by, since=self.last)
 
     def save(self, record: Path) -> None:
-        """Write the record: the nodes' names on one line, then rows."""
+        """Write the result file: one line of node names, followed by binary rows."""
         rows = b"".join(map(ROW.pack, self.sent, self.answered, self.by))
         record.write_bytes(" ".join(self.nodes).encode() + b"\n" + rows)
 
@@ -72,7 +72,7 @@ class Prober:
         self.by.append(0)
         try:
             self.sock.sendto(REQUEST.pack(number, now), self.target)
-        except OSError:  # no route or no neighbour: a write that is lost like any other
+        except OSError:  # Without a route or neighbor, the write counts as unacknowledged.
             return
 
     def _receive(self) -> None:
@@ -85,7 +85,7 @@ class Prober:
             self.note(number, data[REQUEST.size :].decode(), time.monotonic_ns())
 
     def note(self, number: int, node: str, now: int) -> None:
-        """Take an acknowledgement down. One that comes after its time does not tell who serves."""
+        """Record a reply. An out-of-order reply does not change the serving node."""
         if node not in self.nodes:
             self.nodes.append(node)
         self.answered[number] = now
@@ -93,11 +93,11 @@ class Prober:
         if number < self.newest:
             return
         if self.silent or node != self.last_by:
-            _tell(served=node, at=now, after=now - self.last if self.last else 0)
+            _print_line(served=node, at=now, after=now - self.last if self.last else 0)
         self.newest, self.silent, self.last, self.last_by = number, False, now, node
 
 
-def _tell(**line: str | int) -> None:
+def _print_line(**line: str | int) -> None:
     sys.stdout.write(json.dumps(line) + "\n")
     sys.stdout.flush()
 

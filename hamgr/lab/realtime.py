@@ -1,18 +1,15 @@
-"""Real-time priority for what measures: its own waiting for a CPU must not look like an outage."""
+"""Real-time priority for measuring processes, so that CPU waits do not appear as outages."""
 
 import gc
 import os
 from contextlib import suppress
 
 _PRIORITY = 60
-"""Above anything of hamgr's, so that a busy node cannot delay the ruler by which it is measured."""
+"""Higher than the priority of any hamgr process, so that agents cannot delay measurements."""
 
 
 def prefer() -> None:
-    """Run without garbage collection, and under SCHED_FIFO where that is allowed.
-
-    Where it is not, the figures are only noisier.
-    """
+    """Disable garbage collection and switch to SCHED_FIFO if permitted."""
     gc.disable()
     with suppress(PermissionError):
         os.sched_setscheduler(0, os.SCHED_FIFO, os.sched_param(_PRIORITY))

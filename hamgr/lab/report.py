@@ -1,4 +1,4 @@
-"""What a lab looks like just now: the truth of its kernels and processes, asking no agent."""
+"""Reports the state of a lab from its processes and interfaces, without querying agents."""
 
 import json
 
@@ -10,23 +10,23 @@ from hamgr.lab.spec import Faults
 
 
 class NodeReport(Struct, frozen=True, kw_only=True):
-    """One node."""
+    """The state of one node."""
 
     name: str
     power: bool
     agent: str
-    """running, stopped (alone), frozen (with its switch) or down."""
+    """`running`, `stopped` (by SIGSTOP), `frozen` (by its control group) or `down`."""
     switch: bool
-    """Whether there is one, in whatever state."""
+    """Whether the deadman process exists."""
     switch_state: str
-    """In the words for an agent."""
+    """The state of the deadman, with the same values as `agent`."""
     zookeeper: str
     """leader, follower, down, or empty for a node without a server."""
     vips: tuple[str, ...]
 
 
 class LabReport(Struct, frozen=True, kw_only=True):
-    """All nodes, and what is broken."""
+    """The state of all nodes, and the injected faults."""
 
     name: str
     directory: str
@@ -35,21 +35,21 @@ class LabReport(Struct, frozen=True, kw_only=True):
 
 
 def report(lab: Lab) -> LabReport:
-    """Look at a lab."""
+    """Return the current state of a lab."""
     faults = lab.faults
     nodes = tuple(_node(lab, name, name not in faults.off) for name in lab.nodes)
     return LabReport(name=lab.spec.name, directory=str(lab.directory), nodes=nodes, faults=faults)
 
 
 def faults_in_words(faults: Faults) -> list[str]:
-    """Return one phrase for each thing that is broken."""
-    cut_off = [node for node in faults.deaf if node in faults.mute]
+    """Return a description of each injected fault."""
+    isolated = [node for node in faults.deaf if node in faults.mute]
     return [
         *(f"{node} has no power" for node in faults.off),
         *(f"{node} has no carrier on ring {ring}" for node, ring in faults.cut),
-        *(f"{node} is isolated" for node in cut_off),
-        *(f"{node} is deaf" for node in faults.deaf if node not in cut_off),
-        *(f"{node} is mute" for node in faults.mute if node not in cut_off),
+        *(f"{node} is isolated" for node in isolated),
+        *(f"traffic to {node} is dropped" for node in faults.deaf if node not in isolated),
+        *(f"traffic from {node} is dropped" for node in faults.mute if node not in isolated),
         *(f"nothing passes from {source} to {target}" for source, target in faults.blocked),
         *([f"{faults.loss} % of the frames between nodes are lost"] if faults.loss else []),
         *(
@@ -67,8 +67,8 @@ def faults_in_words(faults: Faults) -> list[str]:
 def _node(lab: Lab, name: str, power: bool) -> NodeReport:
     node = lab.nodes[name]
     serves = zookeeper.mode(lab.spec, name) or "down" if name in lab.spec.servers else ""
-    found = json.loads(netns.run("ip", "-n", node.namespace, "-json", "address", "show"))
-    here = {info["local"] for link in found for info in link.get("addr_info", ())}
+    links = json.loads(netns.run("ip", "-n", node.namespace, "-json", "address", "show"))
+    addresses = {info["local"] for link in links for info in link.get("addr_info", ())}
     return NodeReport(
         name=name,
         power=power,
@@ -76,13 +76,13 @@ def _node(lab: Lab, name: str, power: bool) -> NodeReport:
         zookeeper=serves,
         switch=node.switch_pid() is not None,
         switch_state=node.switch_state,
-        vips=tuple(vip for vip in lab.spec.vips if vip in here),
+        vips=tuple(vip for vip in lab.spec.vips if vip in addresses),
     )
 
 
 def rows(found: LabReport) -> list[tuple[str, ...]]:
-    """Return the nodes as rows of a table, its head first."""
-    head = ("NODE", "POWER", "AGENT", "SWITCH", "ZOOKEEPER", "VIP")
+    """Return a header row followed by one row per node."""
+    head = ("NODE", "POWER", "AGENT", "DEADMAN", "ZOOKEEPER", "VIP")
     return [
         head,
         *(

@@ -1,8 +1,8 @@
-"""The service behind the VIP: a ledger that acknowledges numbered writes with its node's name.
+"""The test service behind the VIP, which logs numbered writes and acknowledges them.
 
-Run on each node as `python -m hamgr.lab.responder NODE LEDGER`. A write is in the ledger before
-it is acknowledged, and the acknowledgement leaves from the address that was written to, so a node
-that has lost the VIP meanwhile cannot send it.
+Run it as `python -m hamgr.lab.responder NODE LEDGER`. Each write is appended to the file LEDGER
+before the reply is sent. The reply's source is the VIP, so a node that has lost the VIP cannot
+reply.
 """
 
 import contextlib
@@ -16,14 +16,14 @@ from hamgr.lab.realtime import prefer
 
 PORT = 7400
 REQUEST = struct.Struct("!IQ")
-"""Number of the write, and when the client sent it (its own affair)."""
+"""A request: the write's number and the client's timestamp."""
 ENTRY = struct.Struct("!IQ")
-"""A line of the ledger: number of the write, nanoseconds of CLOCK_MONOTONIC."""
+"""A ledger entry: the write's number and the time in CLOCK_MONOTONIC nanoseconds."""
 _PKTINFO_SPACE = socket.CMSG_SPACE(20)
 
 
 def serve(node: str, ledger: Path) -> None:
-    """Answer until killed; the answer is the request with the node's name behind it."""
+    """Serve until killed. Each reply is the request followed by the node's name."""
     prefer()
     name = node.encode()
     with open(ledger, "ab", buffering=0) as entries, _listen() as sock:
@@ -32,16 +32,16 @@ def serve(node: str, ledger: Path) -> None:
             if len(data) != REQUEST.size:
                 continue
             entries.write(ENTRY.pack(REQUEST.unpack(data)[0], time.monotonic_ns()))
-            with contextlib.suppress(OSError):  # the VIP went away between request and answer
+            with contextlib.suppress(OSError):  # The VIP was removed meanwhile.
                 sock.sendmsg((data, name), control, 0, client)
 
 
 def entries(ledger: Path) -> list[tuple[int, int]]:
-    """Return the writes in a ledger: number, and when it was entered."""
+    """Return the writes in a ledger as (number, time) pairs."""
     if not ledger.exists():
         return []
     data = ledger.read_bytes()
-    whole = len(data) - len(data) % ENTRY.size  # power may go in the middle of an entry
+    whole = len(data) - len(data) % ENTRY.size  # A crash can truncate the last entry.
     return list(ENTRY.iter_unpack(data[:whole]))
 
 

@@ -1,6 +1,6 @@
-"""A ZooKeeper that lets nobody in without a certificate, and knows one user: its side of it.
+"""The server-side settings for ZooKeeper with client certificates and one SASL user.
 
-docs/zookeeper.md shows the same lines; a test holds the two together.
+A test checks that the manual shows the same settings.
 """
 
 import os
@@ -14,15 +14,15 @@ from hamgr.lab import certificates
 PORT = 2281
 USER = "hamgr"
 CLIENT = "client"
-"""The name of the certificate that all agents of a lab show."""
+"""The name of the client certificate that all agents of a lab use."""
 PASSWORD = "zookeeper.password"
 _JAAS = "jaas.conf"
 JARS = ("netty-codec.jar", "netty-resolver.jar", "netty-transport-native-unix-common.jar")
-"""What TLS needs and the manifest of Debian's zookeeper.jar does not name."""
+"""Libraries that TLS needs but the manifest of Debian's zookeeper.jar omits."""
 
 
 def prepare(directory: Path, servers: Mapping[str, Sequence[str]]) -> None:
-    """Make all certificates and the password: `servers` have these addresses. Raises LabError."""
+    """Create certificates and the password. `servers` maps names to addresses. Raises LabError."""
     certificates.make_ca(directory)
     certificates.sign(directory, CLIENT)
     for name, addresses in servers.items():
@@ -43,7 +43,7 @@ def prepare(directory: Path, servers: Mapping[str, Sequence[str]]) -> None:
 
 
 def lines(directory: Path, name: str) -> list[str]:
-    """Return what zoo.cfg needs for it, but the port."""
+    """Return the TLS and SASL lines for zoo.cfg, except the port."""
     store, trust = _store(directory, name), directory / f"{certificates.CA}.pem"
     return [
         "serverCnxnFactory=org.apache.zookeeper.server.NettyServerCnxnFactory",
@@ -58,19 +58,19 @@ def lines(directory: Path, name: str) -> list[str]:
 
 
 def options(directory: Path) -> list[str]:
-    """Return what Java is started with for it."""
+    """Return the JVM options that enable SASL."""
     return [f"-Djava.security.auth.login.config={directory / _JAAS}"]
 
 
 def client_context(directory: Path) -> ssl.SSLContext:
-    """Return what a client of these servers makes its connections with."""
+    """Return a TLS context for connecting to these servers."""
     context = ssl.create_default_context(cafile=str(directory / f"{certificates.CA}.pem"))
     context.load_cert_chain(directory / f"{CLIENT}.pem", directory / f"{CLIENT}.key")
     return context
 
 
 def _store(directory: Path, name: str) -> Path:
-    """Return the file with key and certificate in one, as ZooKeeper wants them."""
+    """Return the path of the key store, which contains both the key and the certificate."""
     return directory / f"{name}.store.pem"
 
 

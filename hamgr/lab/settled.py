@@ -1,4 +1,4 @@
-"""When a cluster is ready for the next fault, judged from what its agents say of themselves."""
+"""Decides from the agents' status whether a cluster is ready for the next fault."""
 
 from collections.abc import Collection, Iterator, Mapping
 from typing import Any
@@ -7,14 +7,14 @@ Status = dict[str, Any]
 
 
 def obstacle(
-    statuses: Mapping[str, Status | None], groups: Collection[str], everywhere: Collection[str] = ()
+    statuses: Mapping[str, Status | None], groups: Collection[str], clones: Collection[str] = ()
 ) -> str:
-    """Return the first thing that is missing, in words; empty when nothing is."""
-    return next(_obstacles(statuses, groups, everywhere), "")
+    """Return the first reason why the cluster has not settled, or "" if it has."""
+    return next(_obstacles(statuses, groups, clones), "")
 
 
 def _obstacles(
-    statuses: Mapping[str, Status | None], groups: Collection[str], everywhere: Collection[str]
+    statuses: Mapping[str, Status | None], groups: Collection[str], clones: Collection[str]
 ) -> Iterator[str]:
     snapshots: dict[str, dict[str, Any]] = {}
     for name, status in statuses.items():
@@ -25,9 +25,9 @@ def _obstacles(
         else:
             snapshots[name] = status["snapshot"]
             if not status["process"]["deadman_alive"]:
-                yield f"{name}: has no dead-man's switch"
+                yield f"{name}: the deadman is not running"
             yield from _of_node(name, status["snapshot"])
-            yield from _of_everywhere(name, status["snapshot"], everywhere)
+            yield from _of_clones(name, status["snapshot"], clones)
     yield from _of_plan(snapshots, groups)
 
 
@@ -35,15 +35,15 @@ def _of_node(name: str, snapshot: dict[str, Any]) -> Iterator[str]:
     if not snapshot["zookeeper"]:
         yield f"{name}: not connected to ZooKeeper: {snapshot['zookeeper_reason']}"
     if snapshot["lease"] != "online":
-        yield f"{name}: lives on no credits, but is {snapshot['lease']}"
+        yield f"{name}: the lease is {snapshot['lease']}, not online"
     for peer in snapshot["peers"]:
         if name in snapshot["voters"] and not peer["acked"]:
-            yield f"{name}: does not credit {peer['node']}"
+            yield f"{name}: does not acknowledge {peer['node']}"
         if peer["suspected_by"]:
-            yield f"{name}: {peer['node']} is accused by {', '.join(peer['suspected_by'])}"
+            yield f"{name}: {peer['node']} is suspected by {', '.join(peer['suspected_by'])}"
 
 
-def _of_everywhere(name: str, snapshot: dict[str, Any], groups: Collection[str]) -> Iterator[str]:
+def _of_clones(name: str, snapshot: dict[str, Any], groups: Collection[str]) -> Iterator[str]:
     for group in snapshot["groups"]:
         for service in group["services"] if group["name"] in groups else ():
             if service["state"] not in ("started", "promoted"):
@@ -62,7 +62,7 @@ def _of_plan(snapshots: dict[str, dict[str, Any]], groups: Collection[str]) -> I
             elif group["holder"] is None or group["successor"] is None:
                 yield f"{node}: {name} has no {'successor' if group['holder'] else 'holder'}"
             elif group["revoked"] or group["handover"]:
-                yield f"{node}: {name} is on its way"
+                yield f"{node}: {name} is moving"
             elif not _active(snapshots[group["holder"]["node"]], name):
                 yield f"{group['holder']['node']}: holds {name} but is not active"
 

@@ -1,4 +1,4 @@
-"""What a lab is: its size, its names and addresses, and the record of it on disk."""
+"""The parameters of a lab, its names and addresses, and its state file."""
 
 import os
 import re
@@ -13,56 +13,56 @@ from hamgr.model.timing import timing_for_interval, timing_violations
 from hamgr.model.types import MILLISECOND, SECOND, Duration
 
 ROOT = Path("/run/hamgr-lab")
-"""One directory a lab, with everything of it that is a file."""
+"""Contains one directory per lab."""
 STATE_FILE = "lab.json"
 CLIENT = "client"
 SWITCH = "switch"
 GROUP = "app"
 """The first group of the generated configuration; further ones are app2, app3 and so on."""
 INTERVAL_MAX = 10 * SECOND
-"""As in a configuration file."""
+"""The maximum heartbeat interval that the configuration accepts."""
 _UNIT = re.compile(r"[\w:.@\\-]+\.(service|socket|target|mount|automount|path|timer|slice|swap)")
-"""systemd.unit(5)"""
+"""Valid unit file names (systemd.unit(5))."""
 SERVERS = 3
-"""ZooKeeper servers, on the first nodes: as on real clusters of three; or on nodes of their own."""
+"""The number of ZooKeeper servers."""
 
 
 class LabError(Exception):
-    """The lab cannot do what was asked, said in words; with the tail of a log where one helps."""
+    """A lab operation failed. The message may end with lines from a relevant log."""
 
 
 class LabSpec(Struct, frozen=True, kw_only=True):
-    """What to raise."""
+    """The parameters of a lab."""
 
     name: str = "lab"
     nodes: int = 3
-    """Seven of them vote at most."""
+    """The number of nodes. At most seven are voters."""
     witnesses: int = 0
-    """How many of them, the last ones with an agent, vote but run no group."""
+    """The number of cluster members, counted from the last, that vote but run no group."""
     bystanders: int = 0
-    """How many of the nodes, the last ones, have no agent and are no part of the cluster: only the
-    machine of a ZooKeeper server, where two nodes alone are to be had. Three: ZooKeeper is theirs,
-    and outlives every node of the cluster."""
+    """The number of nodes, counted from the last, that have no agent and are not cluster members.
+    If there are at least three, all ZooKeeper servers run on them.
+    """
     rings: int = 2
     interval: Duration = 100 * MILLISECOND
-    """Between two heartbeats, in nanoseconds."""
+    """The heartbeat interval in nanoseconds."""
     zookeeper: bool = True
     agents: bool = True
     groups: int = 1
-    """Each with a VIP of its own, and preferring another node than the one before it."""
+    """The number of generated groups. Each has its own VIPs and node order."""
     hooks: bool = False
-    """Give the first group a service, whose hooks record themselves (hamgr.lab.hook)."""
+    """Whether the first group has a service that uses the test hook (hamgr.lab.hook)."""
     own: str = ""
-    """Groups of one's own in place of the generated ones: TOML (hamgr.lab.own)."""
+    """TOML that replaces the generated groups (hamgr.lab.own)."""
     systemd: bool = False
-    """Each node has a systemd of its own (hamgr.lab.booted), whose units can be services."""
+    """Whether each node runs systemd (hamgr.lab.booted)."""
     units: dict[str, str] = field(default_factory=dict)
-    """Unit files for it, by name; {here} stands for what it does in groups of one's own."""
+    """The content of unit files to install, by name. {here} is expanded."""
     secure: bool = False
-    """ZooKeeper with TLS, SASL and access lists; nothing of it can be reached without."""
+    """Whether ZooKeeper requires TLS and SASL and uses ACLs."""
 
     def faults(self) -> list[str]:
-        """Return what is wrong with it, in words."""
+        """Return a message for each invalid parameter."""
         found = []
         if not re.fullmatch(r"[a-z][a-z0-9]{0,15}", self.name):
             found.append(
@@ -76,7 +76,7 @@ class LabSpec(Struct, frozen=True, kw_only=True):
         elif not 0 <= self.witnesses <= min(len(self.members) - 2, VOTERS_MAX):
             found.append(
                 f"witnesses {self.witnesses}: from 0 to {VOTERS_MAX}, and to two fewer "
-                "than nodes, since a group needs a holder and an heir"
+                "than nodes, since a group needs a holder and a successor"
             )
         if not 1 <= self.rings <= 4:
             found.append(f"rings {self.rings}: from 1 to 4")
@@ -86,7 +86,7 @@ class LabSpec(Struct, frozen=True, kw_only=True):
             text
             for name, text in timing_violations(timing_for_interval(self.interval))
             if name == "interval"
-        ]  # the others follow from it
+        ]  # The other timing values are derived from the interval.
         if self.interval > INTERVAL_MAX:
             found.append(f"interval must be at most {INTERVAL_MAX // SECOND}s")
         found += self._own_faults()
@@ -105,7 +105,7 @@ class LabSpec(Struct, frozen=True, kw_only=True):
 
     def _own_faults(self) -> list[str]:
         if self.own and (self.hooks or self.groups != 1):
-            return ["groups of one's own come in place of others, and with hooks of their own"]
+            return ["custom groups cannot be combined with generated groups or hooks"]
         try:
             self._own()
         except ValueError as error:
@@ -117,7 +117,7 @@ class LabSpec(Struct, frozen=True, kw_only=True):
 
     @property
     def at_home(self) -> bool:
-        """Whether each node has a directory for itself, at the same path on all."""
+        """Whether each node has a node-local directory, mounted at the same path on all nodes."""
         return bool(self.own) or self.systemd
 
     @property
@@ -127,7 +127,7 @@ class LabSpec(Struct, frozen=True, kw_only=True):
 
     @property
     def members(self) -> tuple[str, ...]:
-        """The nodes of the cluster: all but the bystanders."""
+        """The nodes that run an agent."""
         return self.node_names[: self.nodes - self.bystanders]
 
     @property
@@ -137,7 +137,7 @@ class LabSpec(Struct, frozen=True, kw_only=True):
 
     @property
     def voters(self) -> tuple[str, ...]:
-        """The nodes that vote: every witness, and the first of the others."""
+        """The voters: all witnesses, and as many of the other members as the limit allows."""
         return (
             *self.group_nodes[: VOTERS_MAX - self.witnesses],
             *self.members[len(self.members) - self.witnesses :],
@@ -145,7 +145,7 @@ class LabSpec(Struct, frozen=True, kw_only=True):
 
     @property
     def servers(self) -> tuple[str, ...]:
-        """The nodes that run a ZooKeeper server: bystanders alone, if there are enough."""
+        """The nodes that run ZooKeeper: three nodes without an agent, or else the first three."""
         if not self.zookeeper:
             return ()
         apart = self.bystanders >= SERVERS
@@ -154,15 +154,15 @@ class LabSpec(Struct, frozen=True, kw_only=True):
     @property
     def group_names(self) -> tuple[str, ...]:
         """The groups that are on one node at a time, in order."""
-        if (mine := self._own()) is not None:
-            return mine.moving
+        if (custom := self._own()) is not None:
+            return custom.moving
         return (GROUP, *(f"{GROUP}{number}" for number in range(2, self.groups + 1)))
 
     @property
-    def everywhere(self) -> tuple[str, ...]:
-        """The groups that run on every node."""
-        mine = self._own()
-        return () if mine is None else mine.everywhere
+    def clones(self) -> tuple[str, ...]:
+        """The clone groups."""
+        custom = self._own()
+        return () if custom is None else custom.clones
 
     @property
     def vips(self) -> tuple[str, ...]:
@@ -171,45 +171,45 @@ class LabSpec(Struct, frozen=True, kw_only=True):
 
     def vips_of(self, group: str) -> tuple[str, ...]:
         """Return the addresses of one group."""
-        mine = self._own()
-        return vips(group) if mine is None else mine.vips[group]
+        custom = self._own()
+        return vips(group) if custom is None else custom.vips[group]
 
     @property
     def hosts(self) -> tuple[str, ...]:
-        """Everything with a namespace, beside the switch."""
+        """The nodes and the client."""
         return (*self.node_names, CLIENT)
 
     def rings_of(self, host: str) -> range:
-        """Return the rings that a host is on: the client is on the first alone."""
+        """Return the rings to which a host is connected. The client is only on the first."""
         return range(1, 2 if host == CLIENT else self.rings + 1)
 
 
 class Faults(Struct, kw_only=True):
-    """What is broken just now. Processes that are stopped or frozen show it themselves."""
+    """The injected faults, except those of processes, which are read from the kernel."""
 
     off: list[str] = field(default_factory=list)
     """Nodes without power."""
     cut: list[tuple[str, int]] = field(default_factory=list)
     """Links (node, ring) without carrier."""
     deaf: list[str] = field(default_factory=list)
-    """Nodes to which the switch passes nothing on; with carrier."""
+    """Nodes whose incoming traffic is dropped."""
     mute: list[str] = field(default_factory=list)
-    """Nodes from which the switch passes nothing on; with carrier."""
+    """Nodes whose outgoing traffic is dropped."""
     blocked: list[tuple[str, str]] = field(default_factory=list)
-    """(from, to): the switch drops what goes this way."""
+    """The (source, target) pairs whose traffic is dropped."""
     loss: int = 0
     """Percent of the frames between nodes that the switch drops, drawn for each receiver."""
     heartbeat_loss: int = 0
-    """The same of heartbeats alone."""
+    """The percentage of heartbeats that the switch drops."""
     hooks: list[tuple[str, str, str, str]] = field(default_factory=list)
-    """(node, action, how, service): how a hook goes that does not go well. No service: of all."""
+    """Hook faults as (node, action, `fail` or `hang`, service). An empty service means all."""
 
     def __bool__(self) -> bool:
         return self != Faults()
 
 
 class Owner(Struct, frozen=True):
-    """A process, by pid and start time (clock ticks since boot): pids are used again."""
+    """A process, identified by pid and start time (clock ticks since boot) as pids are reused."""
 
     pid: int
     started: int
@@ -226,17 +226,17 @@ class Owner(Struct, frozen=True):
 
     @property
     def alive(self) -> bool:
-        """Whether that very process still runs; a zombie does not."""
+        """Whether the process is still running and is not a zombie."""
         return self.started != 0 and _started(self.pid) == self.started
 
 
 class LabState(Struct, kw_only=True):
-    """The record on disk, written before anything is made. All names follow from the spec."""
+    """The content of a lab's state file. All resource names are derived from `spec`."""
 
     spec: LabSpec
     ready: bool = False
     owner: Owner | None = None
-    """Who takes the lab down; a lab whose owner died is swept by the next one. None: a person."""
+    """The process that will remove the lab, or None if the lab is removed manually."""
     faults: Faults = field(default_factory=Faults)
 
 
@@ -276,11 +276,11 @@ def vips(group: str) -> tuple[str, str]:
 
 
 VIP, VIP6 = vips(GROUP)
-"""Those of the first group."""
+"""The VIPs of the first group."""
 
 
 def load(path: Path) -> LabState | None:
-    """Return the record in a lab's directory, or None where there is none."""
+    """Return the state saved in a lab's directory, or None if there is none."""
     try:
         return msgspec.json.decode((path / STATE_FILE).read_bytes(), type=LabState)
     except FileNotFoundError:
@@ -288,7 +288,7 @@ def load(path: Path) -> LabState | None:
 
 
 def save(path: Path, state: LabState) -> None:
-    """Write the record, whole or not at all."""
+    """Write the state file atomically."""
     fresh = path / f"{STATE_FILE}.new"
     fresh.write_bytes(msgspec.json.format(msgspec.json.encode(state)))
     fresh.replace(path / STATE_FILE)

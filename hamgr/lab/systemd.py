@@ -1,8 +1,7 @@
-"""A machine with a real systemd as process 1: systemd-nspawn(1) over an overlay of this one's root.
+"""Boots systemd with systemd-nspawn(1) on an overlay of this machine's root file system.
 
-What is here is shared by the nodes of labs that have a systemd (hamgr.lab.booted) and by tests that
-boot a machine alone. Nothing of it registers anywhere: names, control groups and mounts are the
-caller's, and what systemd-nspawn leaves behind by itself goes with `forget`.
+Lab nodes and standalone tests use these containers. They are not registered with machined, so the
+caller must clean up their control groups and mounts and call `forget`.
 """
 
 import os
@@ -13,7 +12,7 @@ from pathlib import Path
 from hamgr.lab.netns import NETNS, run
 
 UNITS = Path("etc/systemd/system")
-"""Where an operator has unit files, below a root."""
+"""The directory for local unit files, relative to the root."""
 _SPAWN = (
     "env",
     "SYSTEMD_NSPAWN_API_VFS_WRITABLE=network",
@@ -36,7 +35,7 @@ _JOIN = (
 
 
 def missing() -> str:
-    """Return why no machine can have a systemd of its own here, "" if nothing is known of that."""
+    """Return a message that names a missing program, or "" if all are installed."""
     for program, package in (("systemd-nspawn", "systemd-container"), ("dbus-daemon", "dbus")):
         if not shutil.which(program):
             return f"{program} is not installed (Debian: {package})"
@@ -44,9 +43,9 @@ def missing() -> str:
 
 
 def named_tree() -> Path | None:
-    """Return the control groups of version 1 in which a systemd keeps its units, where there are.
+    """Return the mount point of the cgroup v1 hierarchy `name=systemd`, or None.
 
-    A systemd of its own must not find them shared: then each has a group of its own there, too.
+    If it exists, each container needs its own group there too.
     """
     for line in Path("/proc/self/mountinfo").read_text().splitlines():
         fields, _, rest = line.partition(" - ")
@@ -56,16 +55,16 @@ def named_tree() -> Path | None:
 
 
 class Disk:
-    """The disk of a machine: this one's root, and on top, in memory, what differs. Outlives it."""
+    """A container's root: a tmpfs overlay on this machine's root, which survives reboots."""
 
     def __init__(self, directory: Path) -> None:
-        """directory exists, and has room for two mount points."""
+        """Use two mount points below `directory`, which must exist."""
         self._layers = directory / "disk"
         self.root = directory / "root"
-        """As the machine sees it, but for /run and /tmp, which are its own."""
+        """The container's root file system, except /run and /tmp."""
 
     def make(self, hostname: str) -> None:
-        """Lay it out: nothing but the basics is to be started. Raises LabError."""
+        """Mount the overlay and configure it to boot only to basic.target. Raises LabError."""
         # An overlay's upper layer cannot be on another overlay, as a container's root often is.
         upper, work = self._layers / "upper", self._layers / "work"
         self._layers.mkdir()
@@ -87,7 +86,7 @@ class Disk:
         )
 
     def remove(self) -> None:
-        """Unmount what is mounted of it, whoever looks at it just now. Raises LabError."""
+        """Unmount the overlay, even if it is in use. Raises LabError."""
         if os.path.ismount(self.root):
             stat = self.root.stat()
             (_LEFT_BY_SPAWN / f"locks/inode-{stat.st_dev}:{stat.st_ino}").unlink(missing_ok=True)
@@ -103,9 +102,10 @@ def command(
     shown: Sequence[Path] = (),
     bound: Mapping[Path, Path] | None = None,
 ) -> list[str]:
-    """Return what boots a machine from a root, in a network namespace: it ends with the machine.
+    """Return the command that runs a container from `root` in a network namespace.
 
-    shown: read-only, where it is; bound: what of this machine is there where.
+    Paths in `shown` are mounted read-only at the same path. `bound` maps host paths to container
+    paths.
     """
     return [
         *_SPAWN,
@@ -118,12 +118,12 @@ def command(
 
 
 def joined(groups: Sequence[Path], argv: Sequence[str]) -> list[str]:
-    """Return the command line that runs a program in control groups, made for it."""
+    """Return a command that creates the control groups, joins them and runs `argv`."""
     return ["sh", "-c", _JOIN, "sh", *map(str, groups), "--", *argv]
 
 
 def removed(group: Path) -> bool:
-    """Remove a tree of control groups, from the leaves up; False while something lives in it."""
+    """Remove a tree of control groups. Return False if it still contains a process."""
     try:
         for folder in (*sorted(group.rglob("*/"), reverse=True), group):
             folder.rmdir()
@@ -135,7 +135,7 @@ def removed(group: Path) -> bool:
 
 
 def forget(machines: str) -> None:
-    """Remove what systemd-nspawn leaves of machines that were killed; names may have a `*`."""
+    """Remove systemd-nspawn's files for killed containers that match the glob `machines`."""
     for kind in ("propagate", "unix-export"):
         for leftover in _LEFT_BY_SPAWN.glob(f"{kind}/{machines}"):
             shutil.rmtree(leftover, ignore_errors=True)

@@ -1,23 +1,18 @@
-"""How one failover or switchover went, put together from client, kernels and flight recorders.
+"""Builds the timeline of a failover from the client, the address watcher and the agents' logs.
 
-All three stamp with CLOCK_MONOTONIC, which the namespaces of one machine share. The phases of a
-failover follow each other without a gap, so they add up to the outage:
+All three use CLOCK_MONOTONIC, which namespaces share. The phases are consecutive, start at the last
+reply from the old holder, and add up to the outage. A failover has these phases:
 
-    detection     last reply to the old owner's first accusation by anybody
-    evidence      … until the heir knows as many accusations as it acts on
-    decision      … until the heir starts
-    address       … until its kernel has the address
-    first reply   … until the client is served
+    detection     until the first node suspects the old holder
+    quorum        until the successor has received the suspicions that it acts on
+    decision      until the successor starts the group
+    address       until the successor's kernel has the VIP
+    first reply   until the client receives a reply
 
-Those of a switchover likewise:
+A switchover has these phases instead of the first three:
 
-    stop          last reply until the old owner has stopped, verified
-    word          … until the heir has heard `done` and starts
-    address       … until its kernel has the address
-    first reply   … until the client is served
-
-The watcher of the kernels may be late. Then the address was there by the client's reply at the
-latest, and by how much earlier it may have come is said.
+    stop          until the old holder has stopped the group
+    handover      until the successor learns of the stop and starts the group
 """
 
 from collections.abc import Iterable, Mapping
@@ -31,10 +26,10 @@ from hamgr.model.reasons import Code, Reason
 from hamgr.model.types import MILLISECOND, Duration, Instant
 
 Entries = list[dict[str, Any]]
-"""The newest entries of one agent's flight recorder, as its control socket gives them."""
-_ACCUSATIONS = (Code.SUSPECTED, Code.PEER_SUSPECTS)
-_TOLD = (
-    *_ACCUSATIONS,
+"""The newest flight recorder entries of one agent, as returned by its control socket."""
+_SUSPICIONS = (Code.SUSPECTED, Code.PEER_SUSPECTS)
+_TIMELINE_CODES = (
+    *_SUSPICIONS,
     Code.LEASE_EXPIRED,
     Code.STEPPING_DOWN,
     Code.STOPPING,
@@ -52,12 +47,12 @@ _TOLD = (
     Code.POWERING_ON,
     Code.POWER_ON_FAILED,
 )
-_WORTH_A_LINE_MS = 2.0
-"""The watcher looks each millisecond, so as much as this tells of a machine too busy to let it."""
+_DELAY_WARNING_MS = 2.0
+"""The watcher polls every millisecond. A longer delay is reported as a sign of overload."""
 
 
 class Moment(Struct, frozen=True, kw_only=True):
-    """Something that happened, counted from the last reply of the old owner."""
+    """An event, with its time relative to the last reply from the old holder."""
 
     ms: float
     node: str
@@ -65,20 +60,20 @@ class Moment(Struct, frozen=True, kw_only=True):
 
 
 class Passage(Struct, frozen=True, kw_only=True):
-    """The way of the VIP from one node to another."""
+    """The measurements of one move of the VIP, by failover or switchover."""
 
     outage_ms: float
     origin: str
     target: str
     phases: dict[str, float]
-    """In milliseconds; empty where the recorders do not tell them."""
+    """The duration of each phase in milliseconds. Empty if the logs are incomplete."""
     timeline: tuple[Moment, ...]
     address_late_ms: float
-    """The address came at most so much earlier than the timeline and the phases say."""
+    """The maximum error of the time at which the timeline shows the VIP being added."""
 
 
 class Arrival(NamedTuple):
-    """The address was on the node of the first reply by `at`, and not yet at `after`."""
+    """The bounds on the time at which the new holder added the VIP: between `after` and `at`."""
 
     address: str
     at: Instant
@@ -86,12 +81,12 @@ class Arrival(NamedTuple):
 
     @property
     def late(self) -> Duration:
-        """How much earlier than `at` it may have come."""
+        """The width of the interval."""
         return self.at - self.after
 
 
 class Told(Struct, frozen=True):
-    """One line of an agent."""
+    """One log message from an agent's flight recorder."""
 
     at: Instant
     node: str
@@ -107,22 +102,22 @@ def passage(
     recorders: Mapping[str, Entries],
     cause: tuple[Instant, str],
 ) -> Passage:
-    """Put together how the VIP passed in this gap; `cause` is what was done, and when."""
-    told = [one for one in reports(recorders) if min(gap.start, cause[0]) <= one.at <= gap.end]
-    starts = [one.at for one in told if one.node == gap.after and one.reason is Code.STARTING]
+    """Analyze the outage `gap`. `cause` is the time and description of the injected event."""
+    logs = [item for item in reports(recorders) if min(gap.start, cause[0]) <= item.at <= gap.end]
+    starts = [item.at for item in logs if item.node == gap.after and item.reason is Code.STARTING]
     address = arrival(gap, tenures, starts[-1] if starts else gap.start)
     moments = [
         (gap.start, gap.before, "last reply"),
         (cause[0], "", cause[1]),
-        *((one.at, one.node, one.text) for one in told),
-        *([(address.at, gap.after, f"{address.address} is on")] if address else []),
+        *((item.at, item.node, item.text) for item in logs),
+        *([(address.at, gap.after, f"VIP {address.address} added")] if address else []),
         (gap.end, gap.after, "first reply"),
     ]
     return Passage(
         outage_ms=round(gap.ms, 2),
         origin=gap.before,
         target=gap.after,
-        phases=_phases(gap, address, told, starts),
+        phases=_phases(gap, address, logs, starts),
         timeline=tuple(
             Moment(ms=_ms(gap.start, at), node=node, what=what)
             for at, node, what in sorted(moments, key=lambda moment: moment[0])
@@ -132,77 +127,83 @@ def passage(
 
 
 def arrival(gap: Gap, tenures: Iterable[Tenure], start: Instant) -> Arrival | None:
-    """Return when the address came that was replied from; not before its node began to take it."""
-    one = next(
-        (one for one in tenures if one.node == gap.after and one.earliest <= gap.end < one.end),
+    """Return when the new holder added the VIP, no earlier than `start`; None if not observed."""
+    tenure = next(
+        (
+            tenure
+            for tenure in tenures
+            if tenure.node == gap.after and tenure.earliest <= gap.end < tenure.end
+        ),
         None,
     )
-    if one is None:
+    if tenure is None:
         return None
-    at = min(one.begin, gap.end)
-    return Arrival(one.address, at, min(at, max(one.earliest, start)))
+    at = min(tenure.begin, gap.end)
+    return Arrival(tenure.address, at, min(at, max(tenure.earliest, start)))
 
 
 def _phases(
-    gap: Gap, address: Arrival | None, told: list[Told], starts: list[Instant]
+    gap: Gap, address: Arrival | None, logs: list[Told], starts: list[Instant]
 ) -> dict[str, float]:
     if not starts or address is None:
         return {}
-    before = _until_start(gap, told, starts[-1])
+    before = _until_start(gap, logs, starts[-1])
     after = {"address": address.at, "first reply": gap.end}
     ends = {**before, **after} if before else {}
     return {
-        name: _ms(one, two)
-        for (name, two), one in zip(ends.items(), [gap.start, *ends.values()], strict=False)
+        name: _ms(begin, end)
+        for (name, end), begin in zip(ends.items(), [gap.start, *ends.values()], strict=False)
     }
 
 
-def _until_start(gap: Gap, told: list[Told], start: Instant) -> dict[str, Instant]:
-    """Return when each phase before the heir's start ended: after accusations, or a stop."""
-    accused = [
-        one
-        for one in told
-        if one.reason in _ACCUSATIONS
-        and gap.before in (one.facts.get("peer"), one.facts.get("suspect"))
+def _until_start(gap: Gap, logs: list[Told], start: Instant) -> dict[str, Instant]:
+    """Return the end time of each phase that precedes the successor's start."""
+    suspicions = [
+        item
+        for item in logs
+        if item.reason in _SUSPICIONS
+        and gap.before in (item.facts.get("peer"), item.facts.get("suspect"))
     ]
-    if accused:
-        known = [one.at for one in accused if one.node == gap.after and one.at <= start]
+    if suspicions:
+        known = [item.at for item in suspicions if item.node == gap.after and item.at <= start]
         return {
-            "detection": accused[0].at,
-            "evidence": max(known, default=accused[0].at),
+            "detection": suspicions[0].at,
+            "quorum": max(known, default=suspicions[0].at),
             "decision": start,
         }
     stopped = [
-        one.at
-        for one in told
-        if one.node == gap.before and one.reason is Code.STOPPED and one.at <= start
+        item.at
+        for item in logs
+        if item.node == gap.before and item.reason is Code.STOPPED and item.at <= start
     ]
-    return {"stop": stopped[-1], "word": start} if stopped else {}
+    return {"stop": stopped[-1], "handover": start} if stopped else {}
 
 
 def reports(recorders: Mapping[str, Entries]) -> list[Told]:
-    """Return the reports of all agents that tell of a failover, in the order of their times."""
+    """Return the failover-related log messages of all agents in chronological order."""
     return sorted(
         (
             Told(entry["at"], node, fields["group"], reason.code, reason.facts, str(reason))
             for node, entries in recorders.items()
             for entry in entries
             for name, fields in entry["effects"]
-            if name == "Log" and (reason := convert(fields["reason"], Reason)).code in _TOLD
+            if name == "Log"
+            and (reason := convert(fields["reason"], Reason)).code in _TIMELINE_CODES
         ),
-        key=lambda one: one.at,
+        key=lambda item: item.at,
     )
 
 
-def lines(passed: Passage) -> list[str]:
-    """Return the timeline as a table, and the phases in one line."""
-    shown = [f"{moment.ms:9.1f} ms  {moment.node:<4}{moment.what}" for moment in passed.timeline]
-    if passed.phases:
-        shown.append("  = " + "  ".join(f"{name} {ms:.1f}" for name, ms in passed.phases.items()))
-    if passed.address_late_ms > _WORTH_A_LINE_MS:
+def lines(failover: Passage) -> list[str]:
+    """Return one line for each event, followed by a line with the phase durations."""
+    shown = [f"{moment.ms:9.1f} ms  {moment.node:<4}{moment.what}" for moment in failover.timeline]
+    if failover.phases:
+        phases = ", ".join(f"{name} {ms:.1f}" for name, ms in failover.phases.items())
+        shown.append(f"  phases (ms): {phases}")
+    if failover.address_late_ms > _DELAY_WARNING_MS:
         shown.append(
-            f"  the address came up to {passed.address_late_ms:.1f} ms earlier than that: "
-            "the machine was too busy to see it at once"
+            f"  the VIP may have been added up to {failover.address_late_ms:.1f} ms earlier; "
+            "machine load delayed the measurement"
         )
     return shown
 

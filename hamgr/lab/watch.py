@@ -1,11 +1,10 @@
-"""Who had the address, and when: the kernels' view, which no agent can gloss over."""
+"""Records which nodes had each VIP and when, according to the kernel instead of the agents."""
 
 import sys
 from collections.abc import Collection, Mapping
 from types import TracebackType
 from typing import NamedTuple
 
-from hamgr.lab import watcher
 from hamgr.lab.lines import Line, Lines
 from hamgr.lab.spec import LabError
 from hamgr.model.types import NEVER, Duration, Instant
@@ -14,10 +13,10 @@ _READY_WITHIN_S = 10.0
 
 
 class Tenure(NamedTuple):
-    """An address was on a node from `begin` to `end` (NEVER: it still is).
+    """A period during which a node had an address. `end` is NEVER if the node still has it.
 
-    Both are as the watcher read of it: which of two changes came first is certain, also between
-    nodes, but when they came only within its lateness.
+    The times are those at which the watcher received the events. Their order is exact, also across
+    nodes, but each may be later than the actual change.
     """
 
     node: str
@@ -25,21 +24,21 @@ class Tenure(NamedTuple):
     begin: Instant
     end: Instant
     begin_late: Duration = 0
-    """So much before `begin` the address was not there yet."""
+    """The maximum delay between the addition of the address and `begin`."""
 
     @property
     def earliest(self) -> Instant:
-        """When the address came at the earliest."""
+        """The earliest time at which the address can have been added."""
         return self.begin - self.begin_late
 
 
 class Watch:
-    """The address events of all nodes, from the moment of its making until it is closed."""
+    """Collects the address events of all nodes from its creation until it is closed."""
 
     def __init__(self, command: list[str]) -> None:
         self._lines = Lines(command)
         self._lines.wait(
-            lambda told: any("watching" in line for line in told),
+            lambda events: any("watching" in line for line in events),
             _READY_WITHIN_S,
             "watching the addresses",
         )
@@ -56,38 +55,40 @@ class Watch:
         self.close()
 
     def close(self) -> None:
-        """End the watch; what it saw stays."""
+        """Stop the watcher process. The recorded events remain available."""
         self._lines.close()
 
     def tenures(self, address: str) -> list[Tenure]:
-        """Return who had an address when, in the order in which they got it.
+        """Return the tenures of an address in order of their start.
 
-        Raises LabError when the watcher has ended by itself: what came then, nobody saw.
+        Raises LabError if the watcher exited unexpectedly, because events may be missing.
         """
         if self._lines.broken:
-            raise LabError("the watcher of the addresses has ended by itself")
-        return tenures([line for line in self._lines.told if line.get("address") == address])
+            raise LabError("the address watcher exited unexpectedly")
+        return tenures([line for line in self._lines.lines if line.get("address") == address])
 
     def owners(self, address: str) -> list[str]:
         """Return the nodes that have an address now."""
         return [tenure.node for tenure in self.tenures(address) if tenure.end == NEVER]
 
     def wait_owners(self, address: str, wanted: Collection[str], within_s: float) -> None:
-        """Return once exactly these nodes have an address. Raises LabError if not in time."""
+        """Wait until exactly these nodes have the address. Raises LabError on timeout."""
 
-        def reached(told: list[Line]) -> bool:
-            mine = [line for line in told if line.get("address") == address]
-            return {tenure.node for tenure in tenures(mine) if tenure.end == NEVER} == set(wanted)
+        def reached(events: list[Line]) -> bool:
+            matching = [line for line in events if line.get("address") == address]
+            return {tenure.node for tenure in tenures(matching) if tenure.end == NEVER} == set(
+                wanted
+            )
 
         self._lines.wait(reached, within_s, f"{address} on {', '.join(wanted) or 'no node'}")
 
 
 def tenures(lines: list[Line]) -> list[Tenure]:
     """Return the tenures of one address from its events."""
-    found: list[Tenure] = []
+    periods: list[Tenure] = []
     for line in lines:
         if line["here"]:
-            found.append(
+            periods.append(
                 Tenure(
                     line["node"],
                     line["address"],
@@ -97,30 +98,32 @@ def tenures(lines: list[Line]) -> list[Tenure]:
                 )
             )
         else:
-            found = [
+            periods = [
                 tenure._replace(end=line["at"])
                 if tenure.node == line["node"] and tenure.end == NEVER
                 else tenure
-                for tenure in found
+                for tenure in periods
             ]
-    return found
+    return periods
 
 
-def owners_at_most(found: Collection[Tenure]) -> int:
-    """Return the greatest number of nodes that had the address at one time."""
-    return max((len(_met(tenure, found)) + 1 for tenure in found), default=0)
+def owners_at_most(periods: Collection[Tenure]) -> int:
+    """Return the maximum number of nodes that had the address at the same time."""
+    return max((len(_overlapping(tenure, periods)) + 1 for tenure in periods), default=0)
 
 
-def shared(found: Collection[Tenure], now: Instant) -> Duration:
-    """Return for how long, in all, the address was on more than one node, up to `now`.
+def shared(periods: Collection[Tenure], now: Instant) -> Duration:
+    """Return an upper bound on the total time, until `now`, that several nodes had the address.
 
-    Whether it was is certain. For how long is the most that the watcher's lateness leaves room for:
-    from the earliest instant at which the second one may have got it to that by which one had lost
-    it.
+    The result is 0 exactly if there was no overlap. An overlap is counted from the earliest time at
+    which the second node can have added the address.
     """
     edges = sorted(
-        [(tenure.earliest if _met(tenure, found) else tenure.begin, 1) for tenure in found]
-        + [(min(tenure.end, now), -1) for tenure in found]
+        [
+            (tenure.earliest if _overlapping(tenure, periods) else tenure.begin, 1)
+            for tenure in periods
+        ]
+        + [(min(tenure.end, now), -1) for tenure in periods]
     )
     total, owners, since = 0, 0, 0
     for at, step in edges:
@@ -129,9 +132,13 @@ def shared(found: Collection[Tenure], now: Instant) -> Duration:
     return total
 
 
-def _met(tenure: Tenure, found: Collection[Tenure]) -> list[Tenure]:
-    """Return the other tenures that went on when this one began."""
-    return [one for one in found if one is not tenure and one.begin <= tenure.begin < one.end]
+def _overlapping(tenure: Tenure, periods: Collection[Tenure]) -> list[Tenure]:
+    """Return the other tenures that were in progress when this tenure began."""
+    return [
+        other
+        for other in periods
+        if other is not tenure and other.begin <= tenure.begin < other.end
+    ]
 
 
 def command(addresses: Collection[str], namespaces: Mapping[str, str]) -> list[str]:
@@ -139,7 +146,7 @@ def command(addresses: Collection[str], namespaces: Mapping[str, str]) -> list[s
     return [
         sys.executable,
         "-m",
-        watcher.__name__,
+        "hamgr.lab.watcher",
         ",".join(addresses),
         *(f"{node}={namespace}" for node, namespace in namespaces.items()),
     ]

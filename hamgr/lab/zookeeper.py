@@ -1,4 +1,4 @@
-"""A real ZooKeeper ensemble from Debian's package, small and quick, one server a node."""
+"""Configures and queries the lab's ZooKeeper ensemble, which uses Debian's packages."""
 
 import socket
 from collections.abc import Sequence
@@ -20,7 +20,7 @@ _JAVA = (
     "-XX:+UseSerialGC",
     "-XX:TieredStopAtLevel=1",
     "-Xshare:auto",
-    "-XX:-UsePerfData",  # else a killed JVM leaves /tmp/hsperfdata_root/PID behind
+    "-XX:-UsePerfData",  # Otherwise a killed JVM leaves a file in /tmp/hsperfdata_root.
     "-Dzookeeper.admin.enableServer=false",
     "-Dzookeeper.jmx.log4j.disable=true",
 )
@@ -29,19 +29,19 @@ _ANSWER_WITHIN_S = 0.5
 
 
 def port(spec: LabSpec) -> int:
-    """Return where servers listen for clients."""
+    """Return the client port."""
     return secured.PORT if spec.secure else PORT
 
 
 def make_secrets(spec: LabSpec) -> None:
-    """Make what a secure lab needs, in its directory, before anything is configured with it."""
+    """Create the certificates and the password of a secure lab in its directory."""
     secured.prepare(
         directory(spec.name), {node: [address(node, 1), _HERE] for node in spec.servers}
     )
 
 
 def write_configuration(spec: LabSpec, node: str, folder: Path) -> None:
-    """Write a server's configuration and identity into its own folder."""
+    """Write a server's zoo.cfg and myid to `folder`."""
     data = folder / "data"
     data.mkdir(parents=True, exist_ok=True)
     (data / "myid").write_text(str(spec.servers.index(node) + 1))
@@ -93,38 +93,38 @@ def command(spec: LabSpec, folder: Path) -> Sequence[str]:
 
 def mode(spec: LabSpec, node: str) -> str:
     """Return leader, follower, or an empty string for a server that does not serve."""
-    return _told(spec, node).get("Mode", "")
+    return _server_status(spec, node).get("Mode", "")
 
 
 def last_transaction(spec: LabSpec, node: str) -> int:
-    """Return the number of the last write that a server knows (zxid). Raises LabError."""
-    told = _told(spec, node)
-    if "Zxid" not in told:
+    """Return the id (zxid) of a server's last transaction. Raises LabError."""
+    fields = _server_status(spec, node)
+    if "Zxid" not in fields:
         raise LabError(f"the ZooKeeper server of {node} does not answer")
-    return int(told["Zxid"], 16)
+    return int(fields["Zxid"], 16)
 
 
-def _told(spec: LabSpec, node: str) -> dict[str, str]:
-    """Return the answer to the four-letter word `srvr`, asked over the node's own loopback."""
+def _server_status(spec: LabSpec, node: str) -> dict[str, str]:
+    """Return the fields of the server's response to `srvr`, or {} if it does not respond."""
     with netns.open_socket(namespace(spec.name, node), socket.AF_INET, socket.SOCK_STREAM) as sock:
         sock.settimeout(_ANSWER_WITHIN_S)
         try:
             sock.connect((_HERE, port(spec)))
-            answer = _asked(spec, sock)
-        except OSError:  # not listening yet, or no more: then it does not serve
+            answer = _query(spec, sock)
+        except OSError:  # The server is not listening.
             return {}
     pairs = (line.partition(": ") for line in answer.decode().splitlines())
     return {name: value for name, _, value in pairs}
 
 
-def _asked(spec: LabSpec, sock: socket.socket) -> bytes:
+def _query(spec: LabSpec, sock: socket.socket) -> bytes:
     if not spec.secure:
-        return _answer(sock)
+        return _send_srvr(sock)
     context = secured.client_context(directory(spec.name))
     with context.wrap_socket(sock, server_hostname=_HERE) as encrypted:
-        return _answer(encrypted)
+        return _send_srvr(encrypted)
 
 
-def _answer(sock: socket.socket) -> bytes:
+def _send_srvr(sock: socket.socket) -> bytes:
     sock.sendall(b"srvr")
     return b"".join(iter(lambda: sock.recv(4096), b""))

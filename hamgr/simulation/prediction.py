@@ -34,6 +34,7 @@ EVENTS = {
     "isolate": ("isolate", "{node} is isolated from all nodes and clients"),
     "stop": ("stop_agent", "the agent on {node} shuts down cleanly"),
     "standby": ("standby", "an operator puts {node} into standby"),
+    "switchover": ("switchover", "an operator requests a switchover to {node}"),
     "zookeeper-down": ("zk_down", "all ZooKeeper servers stop"),
 }
 """For each kind of event, its name in `faults.KINDS` and its description."""

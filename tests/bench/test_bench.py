@@ -42,7 +42,7 @@ def test_both_systems_recover_from_each_fault(results: Results) -> None:
     ours = [run for run in results.runs if run.system == HAMGR]
     assert [run.two_owners_ms for run in ours] == [0, 0]
     crash = next(run for run in ours if run.scenario == "node_crash")
-    assert {"detection", "evidence", "decision", "address", "first reply"} == set(crash.phases)
+    assert {"detection", "quorum", "decision", "address", "first reply"} == set(crash.phases)
     # The outage excludes CPU stalls, but the phases include them.
     assert -0.1 <= sum(crash.phases.values()) - crash.outage_ms <= crash.still_ms + 0.1
     assert crash.timeline

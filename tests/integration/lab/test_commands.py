@@ -107,8 +107,8 @@ def test_network_faults_are_listed_in_status_until_healed(lab: Lab) -> None:
     faults = {
         ("cut", "n3", "--ring", "2"): "n3 has no carrier on ring 2",
         ("isolate", "n3"): "n3 is isolated",
-        ("deaf", "n1"): "n1 is deaf",
-        ("mute", "n2"): "n2 is mute",
+        ("drop-inbound", "n1"): "traffic to n1 is dropped",
+        ("drop-outbound", "n2"): "traffic from n2 is dropped",
         ("block", "n1", "n2", "--one-way"): "nothing passes from n1 to n2",
         ("loss", "7"): "7 % of the frames between nodes are lost",
         ("loss", "3", "--heartbeats"): "3 % of the heartbeats are lost",
@@ -128,13 +128,13 @@ def test_network_faults_are_listed_in_status_until_healed(lab: Lab) -> None:
 def test_power_and_process_faults_take_effect(lab: Lab) -> None:
     node = next(name for name in lab.nodes if name != current_holder(lab))
     for command, expected, agent, deadman in (
-        ("freeze", f"the agent of {node} stands still", "stopped", "running"),
-        ("thaw", f"the agent of {node} goes on", "running", "running"),
-        ("freeze-all", f"the agent of {node} and its switch stand still", "frozen", "frozen"),
-        ("thaw", f"the agent of {node} goes on", "running", "running"),
-        ("stop", f"the agent of {node} has stopped", "down", "down"),
-        ("start", f"the agent of {node} runs", "running", "running"),
-        ("kill", f"the agent of {node} is killed", "down", "down"),
+        ("freeze", f"froze the agent on {node}", "stopped", "running"),
+        ("thaw", f"resumed the agent on {node}", "running", "running"),
+        ("freeze-all", f"froze the agent and the deadman on {node}", "frozen", "frozen"),
+        ("thaw", f"resumed the agent on {node}", "running", "running"),
+        ("stop", f"stopped the agent on {node}", "down", "down"),
+        ("start", f"started the agent on {node}", "running", "running"),
+        ("kill", f"killed the agent on {node}", "down", "down"),
         ("crash", f"{node} has no power", "down", "down"),
         ("boot", f"{node} has power again", "running", "running"),
     ):
@@ -144,7 +144,7 @@ def test_power_and_process_faults_take_effect(lab: Lab) -> None:
     lab.wait_settled()
     deadman = lab.nodes[node].switch_pid()
     assert deadman is not None
-    assert fault(lab, "kill-switch", node) == f"the dead-man's switch of {node} is killed\n"
+    assert fault(lab, "kill-deadman", node) == f"killed the deadman on {node}\n"
     wait(lambda: lab.nodes[node].switch_pid() not in (None, deadman))
     lab.heal()
 
@@ -172,11 +172,11 @@ def test_invalid_fault_is_rejected_without_effect(
 def test_zookeeper_down_and_up(lab: Lab) -> None:
     leader = fault(lab, "zookeeper-leader").strip()
     assert node_report(lab, leader).zookeeper == "leader"
-    assert fault(lab, "zookeeper-down", leader) == f"ZooKeeper is killed on {leader}\n"
+    assert fault(lab, "zookeeper-down", leader) == f"killed ZooKeeper on {leader}\n"
     assert node_report(lab, leader).zookeeper == "down"
-    assert fault(lab, "zookeeper-down") == "ZooKeeper is killed on n1, n2, n3\n"
+    assert fault(lab, "zookeeper-down") == "killed ZooKeeper on n1, n2, n3\n"
     assert fault(lab, "zookeeper-leader") == "none\n"
-    assert fault(lab, "zookeeper-up") == "ZooKeeper serves on n1, n2, n3\n"
+    assert fault(lab, "zookeeper-up") == "started ZooKeeper on n1, n2, n3\n"
     assert {entry.zookeeper for entry in report(lab).nodes} == {"leader", "follower"}
     lab.heal()
 
@@ -193,7 +193,7 @@ def test_probe_reports_outage_as_text_and_json(lab: Lab) -> None:
         )
         for args in ((), ("--json",))
     ]
-    assert probe[1].stderr is not None and f"{old} answers" in probe[1].stderr.readline()
+    assert probe[1].stderr is not None and f"{old} replies" in probe[1].stderr.readline()
     assert fault(lab, "crash", old) == f"{old} has no power\n"
     lines = probe[0].communicate(timeout=WAIT_S)[0].splitlines()
     summary: dict[str, Any] = json.loads(probe[1].communicate(timeout=WAIT_S)[0])
@@ -204,7 +204,7 @@ def test_probe_reports_outage_as_text_and_json(lab: Lab) -> None:
     assert (change["before"], change["after"]) == (old, new)
     assert change["ms"] == (change["end"] - change["start"]) / 1e6 > 0
     assert 0 < summary["acknowledged"] < summary["sent"]
-    assert f"{old} answers no more" in "\n".join(lines)
+    assert f"{old} stopped replying" in "\n".join(lines)
     assert any(
         line.startswith("outage ") and line.endswith(f" ms: {old}, then {new}") for line in lines
     )
@@ -225,16 +225,16 @@ def test_demo_reports_three_failovers_and_cleans_up(tmp_path: Path) -> None:
     first, *_, last = result.stdout.splitlines()
     assert re.fullmatch(
         r"demo: ok  crash \d+ ms  switchover \d+ ms  without ZooKeeper \d+ ms"
-        r"  owners at most 1",
+        r"  nodes with the VIP at once: 1",
         last,
     )
     summary = json.loads(file.read_text())
     assert summary["ok"] and summary["owners_max"] == 1 and summary["writes"]["lost"] == 0
-    eviction_phases = ["detection", "evidence", "decision", "address", "first reply"]
+    eviction_phases = ["detection", "quorum", "decision", "address", "first reply"]
     phases = {
         "crash": eviction_phases,
         "without_zookeeper": eviction_phases,
-        "switchover": ["stop", "word", "address", "first reply"],
+        "switchover": ["stop", "handover", "address", "first reply"],
     }
     for scenario, names in phases.items():
         assert list(summary[scenario]["phases"]) == names

@@ -134,8 +134,8 @@ def test_queries_fail_after_watcher_process_dies(pausable: PausableWatcher) -> N
     pausable.signal(signal.SIGKILL)
     with pytest.raises(LabError, match="ended before"):
         pausable.watcher.wait_owners(VIP, ["a"], PATIENCE_S)
-    with pytest.raises(LabError, match="has ended by itself"):
+    with pytest.raises(LabError, match="exited unexpectedly"):
         pausable.watcher.tenures(VIP)
     pausable.watcher.close()
-    with pytest.raises(LabError, match="has ended by itself"):
+    with pytest.raises(LabError, match="exited unexpectedly"):
         pausable.watcher.owners(VIP)

@@ -164,7 +164,7 @@ def test_phases_come_from_the_flight_recorders() -> None:
     run = account(SETTING, "node_crash", 0, observed(recorders={"n2": entries}))
     assert run.phases == {
         "detection": 311,
-        "evidence": 2,
+        "quorum": 2,
         "decision": 1,
         "address": 6,
         "first reply": 1,

@@ -1,4 +1,4 @@
-"""`hamgr lab` where no lab can be; what it does with one is tested with real ones (tests/lab)."""
+"""Tests of `hamgr lab` that need no privileges. The others are in tests/integration/lab."""
 
 import os
 from pathlib import Path
@@ -11,21 +11,21 @@ from hamgr.lab import demo
 from hamgr.lab.spec import LabError
 
 
-@pytest.mark.parametrize("interval, why", [("1ms", "at least 5ms"), ("11s", "at most 10s")])
-def test_a_lab_whose_times_its_agents_would_refuse_is_not_begun(
+@pytest.mark.parametrize("interval, reason", [("1ms", "at least 5ms"), ("11s", "at most 10s")])
+def test_up_rejects_an_invalid_interval(
     monkeypatch: pytest.MonkeyPatch, interval: str, reason: str
 ) -> None:
-    monkeypatch.setattr(os, "geteuid", lambda: 1)  # the next question would be that
+    monkeypatch.setattr(os, "geteuid", lambda: 1)  # Never start a real lab.
     ended = CliRunner().invoke(main, ["lab", "up", "--interval", interval])
     assert (ended.exit_code, ended.output) == (1, f"Error: interval must be {reason}\n")
 
 
 @pytest.mark.parametrize("more", ["", "\nlast lines of a log"], ids=["in a line", "with a log"])
-def test_a_demo_that_fails_says_so_in_its_last_line_and_leaves_no_figures_of_before(
+def test_failed_demo_reports_the_error_and_removes_old_results(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, more: str
 ) -> None:
-    """Only root can raise a lab. That one does not settle, with a log, has to be planted."""
-    reason = "lab demo7: not within 30 s: n1: has no dead-man's switch"
+    """The error with a log is injected, because starting a lab requires root."""
+    reason = "lab demo7: not within 30 s: n1: the deadman is not running"
 
     def unsettled(*_: object) -> None:
         raise LabError(reason + more)
@@ -33,7 +33,10 @@ def test_a_demo_that_fails_says_so_in_its_last_line_and_leaves_no_figures_of_bef
     if more:
         monkeypatch.setattr(demo, "run", unsettled)
     else:
-        reason = "network namespaces need root"
+        reason = (
+            "the lab must run as root to create network namespaces; "
+            "run `hamgr lab demo --simulated` instead"
+        )
         monkeypatch.setattr(os, "geteuid", lambda: 1)
     file = tmp_path / "demo.json"
     file.write_text('{"ok": true}')

@@ -132,7 +132,7 @@ def test_netlink_messages_are_parsed(address: str) -> None:
     body = struct.pack("=BBBBI", family, 24, 0, 0, 2) + flags
     body += struct.pack("=HH", 4 + len(raw), 1 if ":" in address else 2) + raw
     message = struct.pack("=IHHII", 16 + len(body), 20, 0, 0, 0) + body
-    link = struct.pack("=IHHII", 18, 16, 0, 0, 0) + b"xx\0\0"
+    link = struct.pack("=IHHII", 32, 16, 0, 0, 0) + bytes(16)
     done = struct.pack("=IHHII", 20, 3, 0, 0, 0) + bytes(4)
     assert list(watcher.messages(link + message + done)) == [(20, address), (3, "")]
 
@@ -161,19 +161,19 @@ def snapshot(*, switch: bool = True, **changes: object) -> dict[str, object]:
     [
         ({"n1": snapshot(), "n2": snapshot()}, ""),
         ({"n1": None, "n2": snapshot()}, "n1: the agent does not answer"),
-        ({"n1": snapshot(switch=False)}, "n1: has no dead-man's switch"),
-        ({"n1": snapshot(lease="zk-lease")}, "n1: lives on no credits, but is zk-lease"),
+        ({"n1": snapshot(switch=False)}, "n1: the deadman is not running"),
+        ({"n1": snapshot(lease="zk-lease")}, "n1: the lease is zk-lease, not online"),
         (
             {"n1": snapshot(zookeeper=False, zookeeper_reason="refused")},
             "n1: not connected to ZooKeeper: refused",
         ),
         (
             {"n1": snapshot(peers=[{"node": "n3", "acked": True, "suspected_by": ["n2"]}])},
-            "n1: n3 is accused by n2",
+            "n1: n3 is suspected by n2",
         ),
         (
             {"n1": snapshot(peers=[{"node": "n3", "acked": False, "suspected_by": []}])},
-            "n1: does not credit n3",
+            "n1: does not acknowledge n3",
         ),
         (
             {
@@ -185,7 +185,7 @@ def snapshot(*, switch: bool = True, **changes: object) -> dict[str, object]:
         ),
         ({"n1": snapshot(app={"successor": None})}, "n1: app has no successor"),
         ({"n1": snapshot(app={"holder": None})}, "n1: app has no holder"),
-        ({"n1": snapshot(app={"revoked": [{}]})}, "n1: app is on its way"),
+        ({"n1": snapshot(app={"revoked": [{}]})}, "n1: app is moving"),
         ({"n1": snapshot(plan=None)}, "n1: there is no plan for app"),
         (
             {"n1": snapshot(), "n2": snapshot(plan={"revision": 2, "groups": {}})},
@@ -255,7 +255,7 @@ def test_demo_fails_if_agents_do_not_notice_zookeeper_outage(
     monkeypatch.setattr(Lab, "_wait", never)
     monkeypatch.setattr(Lab, "wait_settled", lambda lab: None)
     monkeypatch.setattr(Lab, "zookeeper_down", lambda lab: None)
-    with pytest.raises(LabError, match="^agents do not miss ZooKeeper$"):
+    with pytest.raises(LabError, match="^agents still report ZooKeeper as up$"):
         demo._crash_without_zookeeper(Lab(LabSpec()), mock.create_autospec(probe.Probe), print)
 
 
@@ -290,7 +290,7 @@ def test_failover_phases_add_up_to_outage() -> None:
     passed = passage(gap, [tenure], recorders, (990 * MILLISECOND, "power cut"))
     assert passed.phases == {
         "detection": 285,
-        "evidence": 9,
+        "quorum": 9,
         "decision": 2,
         "address": 2,
         "first reply": 2,
@@ -327,7 +327,7 @@ def test_switchover_has_its_own_phases() -> None:
         },
         trigger,
     )
-    assert passed.phases == {"stop": 1, "word": 1, "address": 1, "first reply": 1}
+    assert passed.phases == {"stop": 1, "handover": 1, "address": 1, "first reply": 1}
 
 
 @pytest.mark.parametrize(
@@ -350,14 +350,17 @@ def test_late_watcher_does_not_distort_phases(
     passed = passage(gap, [tenure], recorders, (990 * MILLISECOND, "power cut"))
     assert passed.phases == {
         "detection": 290,
-        "evidence": 0,
+        "quorum": 0,
         "decision": 6,
         "address": shown,
         "first reply": 4 - shown,
     }
-    assert [moment.what for moment in passed.timeline][-2:] == ["10.77.1.100 is on", "first reply"]
+    assert [moment.what for moment in passed.timeline][-2:] == [
+        "VIP 10.77.1.100 added",
+        "first reply",
+    ]
     assert passed.address_late_ms == late
     assert (
-        lines(passed)[-1] == f"  the address came up to {late:.1f} ms earlier than that: "
-        "the machine was too busy to see it at once"
+        lines(passed)[-1] == f"  the VIP may have been added up to {late:.1f} ms earlier; "
+        "machine load delayed the measurement"
     ) == (late > 2)
