@@ -9,6 +9,7 @@ import os
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
+from importlib import import_module
 from pathlib import Path
 
 from msgspec.structs import replace
@@ -66,7 +67,7 @@ def known_macs(local: NodeName, rings: Mapping[NodeName, Iterable[str]]) -> dict
 
     `rings` contains the heartbeat addresses of each node.
     """
-    from hamgr.adapters.net.netlink import neighbours
+    from hamgr.adapters.net.rtnetlink import neighbours
 
     nodes = {
         ipaddress.ip_address(address.partition("%")[0]).packed: name
@@ -101,7 +102,7 @@ def _kernel_addresses(config: Config) -> tuple[KernelAddress, ...]:
     from hamgr.adapters.net.vip import Vip
 
     configured = [(name, vip) for name, group in config.group.items() for vip in group.vips]
-    locations = interfaces.look(
+    locations = interfaces.locate_vips(
         [
             Vip(str(vip.address.ip), vip.address.network.prefixlen, vip.interface or None)
             for _, vip in configured
@@ -125,16 +126,19 @@ def _probe_all(vips: Sequence[KernelAddress]) -> dict[str, ProbeResult]:
         return {}
     with ThreadPoolExecutor(len(vips)) as threads:
         results = threads.map(_probe, vips)
+        if any(vip.interface for vip in vips):
+            # known_macs needs pyroute2. Importing it while the probes wait adds no delay.
+            import_module("hamgr.adapters.net.rtnetlink")
         return {vip.address: result for vip, result in zip(vips, results, strict=True)}
 
 
 def _probe(vip: KernelAddress) -> ProbeResult:
     if not vip.interface:
         return ProbeResult(sent=False, reason=NO_INTERFACE)
-    from hamgr.adapters.net.probe import wire_owners
+    from hamgr.adapters.net.probe import probe_address
 
     try:
-        macs = tuple(wire_owners(vip.address.partition("/")[0], vip.interface, PROBE_TIMEOUT_S))
+        macs = tuple(probe_address(vip.address.partition("/")[0], vip.interface, PROBE_TIMEOUT_S))
     except OSError as error:
         reason = f"cannot send a probe on {vip.interface}: {error.strerror or error}"
         return ProbeResult(sent=False, reason=reason)

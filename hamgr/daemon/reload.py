@@ -3,7 +3,7 @@
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 
-from hamgr.adapters.net.interfaces import homeless
+from hamgr.adapters.net.interfaces import missing_interface_reasons
 from hamgr.adapters.net.vip import Vip
 from hamgr.config.diff import (
     changes_during_maintenance,
@@ -132,7 +132,7 @@ def _interface_errors(node: NodeName, old: Config, new: Config) -> Iterator[str]
     for name, group in new.group.items():
         existing = vips(old.group[name]) if name in old.group else ()
         added = [vip for vip in vips(group) if vip not in existing] if node in group.nodes else []
-        for reason in homeless(added, all_vips):
+        for reason in missing_interface_reasons(added, all_vips):
             yield f"{name}: {reason}"
 
 

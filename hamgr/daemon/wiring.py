@@ -9,7 +9,7 @@ from pathlib import Path
 from hamgr.adapters.deadman import DeadmanProcess, KillRule
 from hamgr.adapters.fence import Devices, FenceTestRecords
 from hamgr.adapters.net.addresses import Addresses
-from hamgr.adapters.net.interfaces import look
+from hamgr.adapters.net.interfaces import locate_vips
 from hamgr.adapters.net.vip import Vip
 from hamgr.adapters.runtime.lock import RunLock
 from hamgr.adapters.runtime.realtime import ManualCollector, RealTime
@@ -221,8 +221,8 @@ class Adapters:
     async def _configure_addresses(self, groups: dict[GroupName, Group], config: Config) -> None:
         await self.addresses.configure(
             {name: vips(group) for name, group in groups.items()},
-            valid_lft_s=config.address.lifetime // SECOND,
-            renewal_s=config.address.renew_interval / SECOND,
+            lifetime_s=config.address.lifetime // SECOND,
+            renew_interval_s=config.address.renew_interval / SECOND,
         )
 
     def _configure_watchdog(self) -> None:
@@ -234,7 +234,7 @@ class Adapters:
 
     def _interfaces_changed(self) -> None:
         self.coordinator.announce_again()
-        for group, messages in self.addresses.withdrawal_messages().items():
+        for group, messages in self.addresses.removal_messages().items():
             self.deadman.load(group, messages)
 
     def _kill_policy(self, name: GroupName) -> KillRule:
@@ -284,7 +284,7 @@ class _Diagnostics:
         addresses = self._adapters.addresses
         present = {
             (group, entry.address): entry
-            for group, entries in addresses.found().items()
+            for group, entries in addresses.assigned_vips().items()
             for entry in entries
         }
         interfaces = addresses.interfaces()
@@ -360,8 +360,8 @@ def create_addresses(
         {name: vips(group) for name, group in config.group.items()},
         post,
         interfaces_changed=interfaces_changed,
-        valid_lft_s=config.address.lifetime // SECOND,
-        renewal_s=config.address.renew_interval / SECOND,
+        lifetime_s=config.address.lifetime // SECOND,
+        renew_interval_s=config.address.renew_interval / SECOND,
     )
 
 
@@ -376,7 +376,7 @@ def missing_in_maintenance(config: Config, store: DirectoryStore) -> tuple[Confi
         for addresses in saved.values()
         for address in addresses
     ]
-    locations = zip(saved_vips, look(saved_vips), strict=True)
+    locations = zip(saved_vips, locate_vips(saved_vips), strict=True)
     present = {vip.address for vip, location in locations if location.present}
     return missing_maintenance_items(config, saved, present)
 

@@ -1,14 +1,13 @@
-"""Machines for tests: network namespaces on one Ethernet segment, and processes inside them.
+"""Simulated machines for tests: network namespaces on one Ethernet segment.
 
     with Segment("a", "b", "client") as lan:
         lan.ip("a", "address add 10.0.0.100/24 dev eth0")
         lan.run("client", "ping", "-c1", "10.0.0.100")
         lan.call("b", socket.gethostname)
 
-Each machine has eth0 with 10.0.0.N/24 and 2001:db8::N/64, N counted from 1, on a bridge that is in
-a namespace of its own, "switch". Names are unique, so tests run side by side; everything is gone
-afterwards, or, if the test run was killed, when the next one makes its first segment: a name says
-whose it is.
+Machine N (counted from 1) has an eth0 with 10.0.0.N/24 and 2001:db8::N/64. The bridge is in a
+separate namespace, "switch". Namespace names are unique and identify the test process. If that
+process is killed, the next test run removes its namespaces.
 """
 
 import contextlib
@@ -31,10 +30,10 @@ from hamgr.lab.netns import NETNS
 from hamgr.lab.spec import Owner
 
 PATIENCE_S = 60.0
-"""How long a test waits for what must come, on a machine as busy as it likes."""
+"""Timeout for expected events, long enough for a heavily loaded machine."""
 _CLONE_NEWNET = 0x40000000
 _OWNED = re.compile("hgt([0-9a-f]+)-([0-9a-f]+)-[0-9a-f]{4}-")
-"""The owner's pid and start time: pids are used again."""
+"""Matches the owner's pid and start time. The start time is needed because pids are reused."""
 
 
 class Segment:
@@ -87,10 +86,9 @@ class Segment:
         return _tool("ip", "netns", "exec", self.namespace(machine), *argv)
 
     def start(self, machine: str, *argv: str, **options: Any) -> subprocess.Popen[Any]:
-        """Start a program on the machine. The process id is its own; it is killed at the end.
+        """Start a program on the machine, in a private mount namespace. It is killed on exit.
 
-        What it mounts is its own. `ip netns exec`, which sees to that, too, would hide the control
-        groups behind a fresh /sys.
+        This avoids `ip netns exec`, which mounts a new /sys and thereby hides the control groups.
         """
         process = subprocess.Popen(
             [
@@ -110,7 +108,9 @@ class Segment:
         return process
 
     def call(self, machine: str, function: Callable[..., Any], *arguments: Any) -> Any:
-        """Call a function in a process on the machine; return its result, or raise what it did."""
+        """Return the result of a function called on the machine. Raises AssertionError if it
+        raises.
+        """
         here, there = multiprocessing.Pipe(duplex=False)
         child = multiprocessing.get_context("fork").Process(
             target=_enter_and_call, args=(there, self.namespace(machine), function, arguments)
@@ -132,17 +132,17 @@ class Segment:
         return self.ip(machine, f"-brief link show dev {interface}").split()[2]
 
     def unplug(self, machine: str) -> None:
-        """Take the carrier from the machine's eth0."""
+        """Remove the carrier from the machine's eth0."""
         self.ip("switch", f"link set port-{machine} down")
 
     def plug(self, machine: str) -> None:
-        """Give it back."""
+        """Restore the carrier of the machine's eth0."""
         self.ip("switch", f"link set port-{machine} up")
 
     def neighbour(self, machine: str, address: str) -> str:
         """The MAC that the machine has in its cache for an address, or ""."""
-        words = self.ip(machine, f"neigh show {address} dev eth0").split()
-        return words[words.index("lladdr") + 1] if "lladdr" in words else ""
+        fields = self.ip(machine, f"neigh show {address} dev eth0").split()
+        return fields[fields.index("lladdr") + 1] if "lladdr" in fields else ""
 
     def has(self, machine: str, address: str) -> bool:
         """Whether the machine's kernel has an address."""
@@ -169,7 +169,7 @@ class Segment:
 
 @functools.cache
 def sweep() -> None:
-    """Remove, once in a test run, what earlier ones left that were killed: processes too."""
+    """Remove the namespaces and processes left by killed test runs. Runs once per process."""
     for path in NETNS.glob("hgt*"):
         owner = _OWNED.match(path.name)
         if owner is None or Owner(int(owner[1], 16), int(owner[2], 16)).alive:
@@ -183,10 +183,10 @@ def sweep() -> None:
         subprocess.run(["ip", "netns", "del", path.name], check=False, stderr=subprocess.DEVNULL)
 
 
-def eventually(what: Callable[[], object], *, within_s: float = PATIENCE_S) -> None:
-    """Wait until something holds that no event tells of (the kernel's tables, a peer's cache)."""
+def eventually(condition: Callable[[], object], *, within_s: float = PATIENCE_S) -> None:
+    """Poll until a condition is true. Raises AssertionError after `within_s` seconds."""
     until = time.monotonic() + within_s
-    while not what():
+    while not condition():
         assert time.monotonic() < until, f"not within {within_s} s"
         time.sleep(0.005)
 
@@ -198,11 +198,10 @@ def frozen(pid: int) -> bool:
 
 @contextlib.contextmanager
 def interrupts(disposition: Any = signal.default_int_handler) -> Iterator[None]:
-    """Have what is started meanwhile end by SIGINT, or (SIG_IGN) ignore it.
+    """Set the SIGINT disposition that child processes started in this context inherit.
 
-    A script has all that it starts with `&` ignore it. What people start so is not to be ended by a
-    Ctrl-C for what is in front, and hamgr leaves it so: a test that interrupts a command says first
-    that it is in front.
+    A shell script starts background jobs with SIGINT ignored, and hamgr keeps that setting. Tests
+    that interrupt a command therefore set the disposition explicitly.
     """
     before = signal.signal(signal.SIGINT, disposition)
     try:
@@ -218,7 +217,7 @@ def _tool(*argv: str) -> str:
 
 
 def _quiet() -> None:
-    # Addresses are usable at once, and the kernel's own neighbour discovery stays out of the way.
+    # Disable duplicate address detection, so that IPv6 addresses are usable immediately.
     for name in ("all", "default"):
         Path(f"/proc/sys/net/ipv6/conf/{name}/accept_dad").write_text("0")
 

@@ -1,1 +1,1 @@
-"""The VIPs on the wire and in the kernel: everything that the port Addresses needs."""
+"""VIP management: kernel addresses through netlink, and ARP and IPv6 neighbor discovery."""

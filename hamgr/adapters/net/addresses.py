@@ -1,384 +1,343 @@
-"""How one group's VIPs stand on this node.
+"""Implementation of the Addresses port, which adds, renews, defends and removes VIPs.
 
-Where every VIP belongs on this node, followed as its interfaces change.
+Four operations can put a VIP on an interface: adding it, finishing a conflict probe, renewing it,
+and restoring it after another program removed it. When a frozen process resumes, all of them may be
+due before the engine has noticed that the lease expired. Each operation therefore checks the lease
+deadline itself (see `Addresses.hold_until`). No VIP is added, renewed or announced after the
+deadline, and the kernel removes the remaining VIPs when their lifetime ends.
 
-Stands by the addresses that are held: puts back what is removed, answers who else claims them.
-
-The port Addresses: claims, holds and gives up the VIPs of the groups on this node.
-
-Theory. Four things could put an address back that this node has no right to any more: a claim, the
-end of a probe, a renewal, and the restoring of what somebody else removed. A process that was
-frozen wakes with all of them due, and an event loop runs its readers before its timers, so none
-may trust that the engine has spoken first. Therefore each looks at the lease deadline itself
-(hold_until): nothing is ever added, renewed or announced after it. What the kernel still holds then
-expires by its lifetime. A process can be frozen even between that look and the kernel's work, so it
-looks again afterwards, and takes back what came too late before anybody is told of it.
+The process can also freeze between that check and the netlink request. Each operation therefore
+checks the deadline again afterwards, and removes a VIP that was added too late without announcing
+it.
 """
 
 import asyncio
 import logging
 import time
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
-from enum import Enum
+from enum import Enum, auto
 
-from hamgr.adapters.net.interfaces import LinkWatch, place_for, settle
-from hamgr.adapters.net.kernel import Found, Kernel
-from hamgr.adapters.net.lan import Announcer, Lan, Paced
-from hamgr.adapters.net.netlink import Monitor, Presence
-from hamgr.adapters.net.vip import Nic, Place, Vip
+from hamgr.adapters.net.interfaces import LinkTracker, choose_binding, next_binding
+from hamgr.adapters.net.kernel import AssignedVip, KernelVips
+from hamgr.adapters.net.lan import Lan
+from hamgr.adapters.net.rtnetlink import ChangeMonitor, InterfaceAddress
+from hamgr.adapters.net.timers import Announcer, RateLimiter
+from hamgr.adapters.net.vip import Binding, Nic, Vip
 from hamgr.adapters.runtime.periodic import PeriodicTask
 from hamgr.model.events import AddressesAdded, AddressesDisturbed, AddressesRemoved
-from hamgr.model.types import (
-    NEVER,
-    Epoch,
-    GroupName,
-    Instant,
-    ProbeMode,
-)
+from hamgr.model.types import NEVER, Epoch, GroupName, Instant, ProbeMode
 from hamgr.ports import Post
 
+logger = logging.getLogger(__name__)
 
-class State(Enum):
-    """What a node does with a group's VIPs."""
+DEFEND_INTERVAL_S = 0.25
+"""Minimum interval between announcements in response to an address conflict."""
+REPORT_INTERVAL_S = 5.0
+"""Minimum interval between reports of the same address conflict."""
+RESTORE_INTERVAL_S = 0.1
+"""Minimum interval between restorations of a VIP, in case a program keeps removing it."""
+PROBE_REPEATS_S = (0.08, 0.16)
+"""Times after the first conflict probe at which it is repeated, in case a frame is lost."""
+PROBE_TIMEOUT_S = 0.24
+"""How long a conflict probe waits for a reply.
 
-    IDLE = "not here"
-    PROBING = "asked for on the wire, not added yet"
-    HELD = "added, announced, renewed and guarded"
-    LOOSE = "in maintenance: there, and left alone"
+RFC 5227 waits 5 to 7 s and RFC 4862 waits 1 s, which is too long while a service is down.
+"""
+RESCAN_INTERVAL_S = 0.1
+"""Minimum interval between scans of the interfaces, whose changes come in bursts."""
+ADDRESS_CHANGE_DELAY_S = 1.0
+"""Delay before a rescan after a node address changed. Network tools often flush and re-add them."""
 
 
-class Group:
-    """The VIPs of one group."""
+class VipState(Enum):
+    """The state of a group's VIPs on this node."""
+
+    IDLE = auto()
+    """The VIPs are not on this node."""
+    PROBING = auto()
+    """A conflict probe is running, and the VIPs have not been added yet."""
+    HELD = auto()
+    """The VIPs are added, announced, renewed and defended."""
+    PINNED = auto()
+    """The group is in maintenance. Its VIPs do not expire and are not restored."""
+
+
+class VipGroup:
+    """The VIPs of one group and their state."""
 
     def __init__(self, name: GroupName, vips: tuple[Vip, ...]) -> None:
         self.name, self.vips = name, vips
-        self.coming: tuple[Vip, ...] = ()
-        """To be its own as soon as they can be announced."""
-        self.state = State.IDLE
+        self.pending: tuple[Vip, ...] = ()
+        """Newly configured VIPs, which join `vips` when they can be announced."""
+        self.state = VipState.IDLE
         self.epoch: Epoch = 0
-        self.missing = ""
-        """Why a VIP has no interface on this node."""
+        self.unbound_reason = ""
+        """Why a VIP has no interface on this node; empty if all have one."""
         self.timers: list[asyncio.TimerHandle] = []
 
-    def enter(self, state: State) -> None:
-        """Change the state; a probe that is going on ends."""
+    def enter(self, state: VipState) -> None:
+        """Change the state and cancel the timers of the previous state."""
         self.state = state
         for timer in self.timers:
             timer.cancel()
         self.timers.clear()
 
+    def call_later(self, delay_s: float, callback: Callable[..., None], *arguments: object) -> None:
+        """Schedule a callback that is cancelled by the next state change."""
+        self.timers.append(asyncio.get_running_loop().call_later(delay_s, callback, *arguments))
 
-class Places:
-    """Tells kernel, wires and link watch of each place."""
 
-    def __init__(self, kernel: Kernel, links: LinkWatch, lan: Lan) -> None:
+class BindingTable:
+    """Tracks the interface of each VIP and passes changes to the components that depend on it."""
+
+    def __init__(self, kernel: KernelVips, links: LinkTracker, lan: Lan) -> None:
         self._kernel, self._links, self._lan = kernel, links, lan
-        self._places: dict[Vip, Place] = {}
+        self._bindings: dict[Vip, Binding] = {}
         self._nics: dict[int, Nic] = {}
 
     def interfaces(self) -> dict[str, str]:
-        """Return the name of the interface that each VIP belongs on, by its address."""
-        return {vip.address: place.nic.name for vip, place in self._places.items()}
+        """Return the interface name of each bound VIP, by address."""
+        return {vip.address: binding.nic.name for vip, binding in self._bindings.items()}
 
     def macs(self) -> tuple[str, ...]:
-        """Return the MACs of those interfaces, sorted."""
-        nics = {place.nic for place in self._places.values()}
+        """Return the sorted MAC addresses of the interfaces that VIPs are bound to."""
+        nics = {binding.nic for binding in self._bindings.values()}
         return tuple(sorted({nic.mac.hex(":") for nic in nics if nic.mac}))
 
-    def uses(self, group: Group, nic: Nic) -> bool:
-        """Tell whether a VIP of the group belongs on this interface."""
-        return any(
-            self._places[vip].nic.index == nic.index for vip in group.vips if vip in self._places
-        )
+    def uses(self, group: VipGroup, nic: Nic) -> bool:
+        """Return whether a VIP of the group is bound to the interface."""
+        return any(bound.index == nic.index for bound in self._bound_nics(group))
 
-    def forget(self, vips: Iterable[Vip]) -> None:
-        """Know nothing of these VIPs any more."""
+    def unbind(self, vips: Iterable[Vip]) -> None:
+        """Discard the bindings of VIPs that are no longer configured."""
         for vip in vips:
-            self._places.pop(vip, None)
-            self._kernel.place(vip, None)
+            self._bindings.pop(vip, None)
+            self._kernel.bind(vip, None)
 
-    def changed(self, nic: Nic, there: bool) -> Nic | None:
-        """Take in what the kernel says of an interface; return what it was before, if known."""
+    def update_nic(self, nic: Nic, exists: bool) -> Nic | None:
+        """Record a link notification. Returns the previous state, or None for a new interface."""
         old = self._nics.pop(nic.index, None)
-        if there:
+        if exists:
             self._nics[nic.index] = nic
-        self._links.see(nic, there)
+        self._links.update(nic, exists)
         return old
 
-    def look(self, groups: Iterable[Group], virtual: Collection[bytes]) -> list[Vip]:
-        """Find all interfaces anew; return the VIPs that have moved to another. Raises OSError.
+    def rescan(self, groups: Iterable[VipGroup], packed_vips: Collection[bytes]) -> list[Vip]:
+        """Read the interfaces and bind all VIPs again. Returns those with a new interface.
 
-        `virtual`: the addresses of all VIPs, which are no node's own.
+        Addresses in `packed_vips` do not count as addresses of the node. Raises OSError.
         """
-        self._nics, addresses = self._kernel.look()
-        own = [presence for presence in addresses if presence.packed not in virtual]
-        moved = [vip for group in groups for vip in self._place(group, own)]
-        self._links.see_all(self._nics)
+        self._nics, node_addresses = self._kernel.scan(packed_vips)
+        moved = [vip for group in groups for vip in self._bind_group(group, node_addresses)]
+        self._links.update_all(self._nics)
         return moved
 
-    def follow(self) -> None:
-        """Have wires where VIPs belong, and ask for their frames. Raises OSError."""
-        self._lan.follow(self._places, self._nics)
+    def update_lan(self) -> None:
+        """Prepare packet sockets and frames for the current bindings. Raises OSError."""
+        self._lan.update(self._bindings, self._nics)
 
-    def _place(self, group: Group, own: list[Presence]) -> list[Vip]:
+    def _bind_group(self, group: VipGroup, node_addresses: list[InterfaceAddress]) -> list[Vip]:
         moved = []
-        group.missing = ""
-        for vip in (*group.vips, *group.coming):
-            old, found = self._places.pop(vip, None), place_for(vip, self._nics, own)
-            if isinstance(found, str):
-                group.missing = group.missing or found
-            place = settle(old, found, self._nics, group.state is not State.IDLE)
-            if place is not None:
-                self._places[vip] = place
-            if place != old:
-                self._kernel.place(vip, place)
-            if place is not None and (old is None or old.nic.index != place.nic.index):
+        group.unbound_reason = ""
+        for vip in (*group.vips, *group.pending):
+            old = self._bindings.pop(vip, None)
+            chosen = choose_binding(vip, self._nics, node_addresses)
+            if isinstance(chosen, str):
+                group.unbound_reason = group.unbound_reason or chosen
+            binding = next_binding(old, chosen, self._nics, group.state is not VipState.IDLE)
+            if binding is not None:
+                self._bindings[vip] = binding
+            if binding != old:
+                self._kernel.bind(vip, binding)
+            if binding is not None and (old is None or old.nic.index != binding.nic.index):
                 moved.append(vip)
-        nics = {self._places[vip].nic for vip in group.vips if vip in self._places}
-        self._links.need(group.name, {nic.index: nic.name for nic in nics}, group.missing)
+        names = {nic.index: nic.name for nic in self._bound_nics(group)}
+        self._links.track(group.name, names, group.unbound_reason)
         return moved
 
-
-logger = logging.getLogger(__name__)
-
-ANSWER_S = 0.25
-"""At most so often is a rival answered with an announcement."""
-REPORT_S = 5.0
-"""At most so often is the same rival reported."""
-RESTORE_S = 0.1
-"""At most so often is the same address put back: a program that removes it for ever must not keep
-this one busy."""
+    def _bound_nics(self, group: VipGroup) -> set[Nic]:
+        return {self._bindings[vip].nic for vip in group.vips if vip in self._bindings}
 
 
-class Guard:
-    """Acts for a VIP only while `holder` names a group that holds it, and may go on to."""
+class VipGuard:
+    """Restores held VIPs that were removed, and defends them against other hosts.
+
+    `holding_group` returns the group of a VIP that this node holds under a valid lease, and None
+    for any other VIP. The guard ignores the latter.
+    """
 
     def __init__(
-        self, kernel: Kernel, lan: Lan, post: Post, holder: Callable[[Vip], GroupName | None]
+        self,
+        kernel: KernelVips,
+        lan: Lan,
+        post: Post,
+        holding_group: Callable[[Vip], GroupName | None],
     ) -> None:
-        self._kernel, self._lan, self._post, self._holder = kernel, lan, post, holder
-        self._answer = Paced(self._answer_now, ANSWER_S)
-        self._report = Paced(self._report_now, REPORT_S)
-        self._restore = Paced(self._restore_now, RESTORE_S)
+        self._kernel, self._lan, self._post = kernel, lan, post
+        self._holding_group = holding_group
+        self._defend = RateLimiter(self._defend_now, DEFEND_INTERVAL_S)
+        self._report = RateLimiter(self._report_now, REPORT_INTERVAL_S)
+        self._restore = RateLimiter(self._restore_now, RESTORE_INTERVAL_S)
 
-    def rival(self, vip: Vip, mac: bytes) -> None:
-        """Somebody of this MAC speaks as the owner of the VIP.
+    def handle_conflict(self, vip: Vip, mac: bytes) -> None:
+        """Announce a held VIP again and report that the host with `mac` announced it.
 
-        The last to speak has the clients, so a rival is always answered, also if it is one that
-        has just lost the address and does not know it yet. Who holds nothing has no rival: the
-        lawful holder speaks so too.
+        Clients follow the most recent announcement. The holder therefore always responds, even if
+        the other host is the previous holder and is about to remove the VIP.
         """
-        if self._holder(vip) is None:
+        if self._holding_group(vip) is None:
             return
-        self._answer(vip)
+        self._defend(vip)
         self._report((vip, mac))
 
-    def removed(self, vip: Vip) -> None:
-        """The VIP may be gone from the kernel: see, and put it back."""
-        if self._holder(vip) is not None:
+    def handle_removal(self, vip: Vip) -> None:
+        """Add a held VIP again if it is missing from its interface."""
+        if self._holding_group(vip) is not None:
             self._restore(vip)
 
     def close(self) -> None:
-        """Do no more."""
-        for paced in (self._answer, self._report, self._restore):
-            paced.close()
+        """Cancel all deferred actions."""
+        for limiter in (self._defend, self._report, self._restore):
+            limiter.close()
 
-    def _answer_now(self, vip: Vip) -> None:
-        if self._holder(vip) is not None:
+    def _defend_now(self, vip: Vip) -> None:
+        if self._holding_group(vip) is not None:
             self._lan.announce(vip)
 
-    def _report_now(self, rival: tuple[Vip, bytes]) -> None:
-        vip, mac = rival
-        group = self._holder(vip)
+    def _report_now(self, conflict: tuple[Vip, bytes]) -> None:
+        vip, mac = conflict
+        group = self._holding_group(vip)
         if group is not None:
-            self._post(
-                AddressesDisturbed(
-                    group=group, what="conflict", detail=f"{mac.hex(':')} answers for {vip.address}"
-                )
-            )
+            detail = _describe_conflict(vip, mac)
+            self._post(AddressesDisturbed(group=group, what="conflict", detail=detail))
 
     def _restore_now(self, vip: Vip) -> None:
-        group = self._holder(vip)
+        group = self._holding_group(vip)
         if group is None:
             return
         try:
             was_missing = self._kernel.restore(vip)
         except OSError as error:
-            logger.error("%s was removed and cannot be put back: %s", vip.address, error.strerror)
-            return
-        if self._holder(vip) is None:
-            # Frozen between the look at the lease and the kernel's work: it came too late.
-            left = self._kernel.remove([vip], reset=False)
             logger.error(
-                "%s was put back too late, and is removed%s",
+                "VIP %s was removed and cannot be restored: %s", vip.address, error.strerror
+            )
+            return
+        if self._holding_group(vip) is None:
+            # The process was frozen between the lease check and the netlink request.
+            removal_error = self._kernel.remove([vip], reset=False)
+            logger.error(
+                "the lease expired while VIP %s was being restored; %s",
                 vip.address,
-                f": {left}" if left else "",
+                removal_error or "removed it again",
             )
         elif was_missing:
             self._lan.announce(vip)
             self._post(AddressesDisturbed(group=group, what="removed", detail=vip.address))
 
 
-QUESTIONS_S = (0.08, 0.16)
-"""After the first one, the conflict probe asks again: a frame may be lost."""
-PROBE_S = 0.24
-"""How long a conflict probe waits for an answer. RFC 5227 would take 5 to 7 s, RFC 4862 1 s: time
-enough for a machine that is booting, too much for a service that is down."""
-LOOK_AGAIN_S = 0.1
-"""Changes of interfaces come in bursts; one look after so long sees them all."""
-SETTLE_S = 1.0
-"""A node's own addresses are often flushed and set anew; only what lasts so long counts."""
-
-
 class Addresses:
-    """The VIPs of all groups on this node (ports.Addresses). Runs in the agent's loop."""
+    """Manages the VIPs of all groups on this node, in the agent's event loop (ports.Addresses).
+
+    `lifetime_s` is the lifetime of a VIP in the kernel. `interfaces_changed` is called by `start`,
+    by `configure`, and whenever the result of `removal_messages` or `macs` changes. The constructor
+    raises OSError if a netlink socket cannot be opened.
+    """
 
     def __init__(
         self,
         groups: Mapping[GroupName, tuple[Vip, ...]],
         post: Post,
         *,
-        valid_lft_s: int = 2,
-        renewal_s: float = 0.5,
+        lifetime_s: int = 2,
+        renew_interval_s: float = 0.5,
         interfaces_changed: Callable[[], None] = lambda: None,
     ) -> None:
-        """valid_lft_s: whole seconds, for so the kernel counts. Raises OSError.
-
-        interfaces_changed: called once withdrawal_messages() and macs() are ready, at start(), and
-        whenever they give others than before.
-        """
-        self._groups = {name: Group(name, vips) for name, vips in groups.items()}
-        self._own()
+        self._groups = {name: VipGroup(name, vips) for name, vips in groups.items()}
+        self._index_vips()
         self._post, self._interfaces_changed = post, interfaces_changed
-        self.renewal = PeriodicTask(renewal_s, self._renew)
+        self.renewal = PeriodicTask(renew_interval_s, self._renew)
         self._deadline: Instant = NEVER
-        self._trouble = ""
-        self._contested: dict[Vip, str] = {}
-        """Who else spoke for a VIP that is coming."""
-        self._kernel = Kernel(valid_lft_s)
-        self._lan = Lan(heard=self._heard, rebuilt=self.announce_again)
-        self._links = LinkWatch(post)
-        self._places = Places(self._kernel, self._links, self._lan)
-        self._announcer = Announcer(self._say)
-        self._guard = Guard(self._kernel, self._lan, post, self._holder)
-        self._blind = ""
-        """Why the interfaces cannot be read."""
-        self._look_soon = Paced(self._look_again, LOOK_AGAIN_S)
-        self._monitor = Monitor(
+        self._last_renewal_error = ""
+        self._last_scan_error = ""
+        self._pending_conflicts: dict[Vip, bytes] = {}
+        """The MAC addresses of other hosts that announced newly configured VIPs."""
+        self._kernel = KernelVips(lifetime_s)
+        self._lan = Lan(conflict=self._conflict_detected, frames_changed=self.announce_again)
+        self._links = LinkTracker(post)
+        self._bindings = BindingTable(self._kernel, self._links, self._lan)
+        self._announcer = Announcer(self._announce)
+        self._guard = VipGuard(self._kernel, self._lan, post, self._holding_group)
+        self._request_rescan = RateLimiter(self._rescan_or_retry, RESCAN_INTERVAL_S)
+        self._monitor = ChangeMonitor(
             address_changed=self._address_changed,
             link_changed=self._link_changed,
-            missed=self._missed,
+            overflowed=self._notifications_lost,
         )
-        self._settling: asyncio.TimerHandle | None = None
+        self._delayed_rescan: asyncio.TimerHandle | None = None
 
     async def start(self) -> None:
-        """Find the interfaces, open all sockets, build all frames and messages. Raises OSError.
+        """Choose the interfaces, open all sockets and prepare all frames and netlink requests.
 
-        A group without an interface is no error of the node: it is told as ConditionChanged.
+        Raises OSError. A VIP without an interface is not an error and causes ConditionChanged.
         """
         self._monitor.start()
-        self._look()
+        self._rescan()
         self._interfaces_changed()
         await self._lan.start()
         self.renewal.start()
 
     async def configure(
-        self, groups: Mapping[GroupName, tuple[Vip, ...]], *, valid_lft_s: int, renewal_s: float
+        self,
+        groups: Mapping[GroupName, tuple[Vip, ...]],
+        *,
+        lifetime_s: int,
+        renew_interval_s: float,
     ) -> None:
-        """Have these groups and VIPs from now on. Raises OSError; then it may be tried again.
+        """Apply a new set of groups and VIPs. Raises OSError, after which it can be called again.
 
-        What is held and stays is not touched. A VIP that is new in a group that is held is added
-        and announced, once its frames are built and the switch can withdraw it; one that a group
-        has no more, or whose group has gone, is removed.
+        VIPs that are no longer configured are removed. A new VIP of a held group is added and
+        announced after its frames are ready and its removal request was passed to the deadman.
+        Other VIPs are not affected.
         """
-        self._kernel.live_for(valid_lft_s)
-        self.renewal.every_s = renewal_s
+        self._kernel.set_lifetime(lifetime_s)
+        self.renewal.every_s = renew_interval_s
         for name, vips in groups.items():
-            group = self._groups.setdefault(name, Group(name, ()))
-            group.coming = tuple(vip for vip in vips if vip not in group.vips)
-        self._own()
-        self._look()
+            group = self._groups.setdefault(name, VipGroup(name, ()))
+            group.pending = tuple(vip for vip in vips if vip not in group.vips)
+        self._index_vips()
+        self._rescan()
         self._interfaces_changed()
         await self._lan.ready()
-        await self._ask_for_coming()
-        faults = [
-            self._take_over(group, groups.get(name)) for name, group in list(self._groups.items())
+        await self._probe_pending()
+        errors = [
+            self._replace_vips(group, groups.get(name))
+            for name, group in list(self._groups.items())
         ]
-        self._look()
+        self._rescan()
         self._interfaces_changed()
-        if any(faults):
-            raise OSError("; ".join(filter(None, faults)))
-
-    async def _ask_for_coming(self) -> None:
-        """Raise OSError if another machine has what a group that is held shall have besides."""
-        self._contested.clear()
-        coming = [
-            vip
-            for group in self._groups.values()
-            if group.state is State.HELD
-            for vip in group.coming
-        ]
-        if any([self._lan.ask(vip) for vip in coming]):
-            await asyncio.sleep(PROBE_S)
-        if taken := [
-            f"{self._contested[vip]} answers for {vip.address}"
-            for vip in coming
-            if vip in self._contested
-        ]:
-            for group in self._groups.values():
-                group.coming = ()
-            self._own()
-            self._look()
-            raise OSError("; ".join(taken))
-
-    def _take_over(self, group: Group, vips: tuple[Vip, ...] | None) -> str:
-        """Go from a group's VIPs to these, None for no group any more. Returns what failed."""
-        gone = [vip for vip in group.vips if vip not in (vips or ())]
-        if vips is None:
-            self._let_go(group, State.IDLE)
-        fault = self._kernel.remove(gone, reset=self._may_hold()) if gone else ""
-        if fault:
-            return fault
-        new, group.coming = group.coming, ()
-        group.vips = vips or ()
-        if vips is None:
-            del self._groups[group.name]
-            self._links.forget(group.name)
-        self._places.forget(gone)
-        self._own()
-        if new and group.state is State.HELD:
-            fault = self._hold(new)
-            self._announcer.begin(group.name)
-        return fault
-
-    def _own(self) -> None:
-        self._owner = {vip: group for group in self._groups.values() for vip in group.vips}
-        self._vips = {
-            vip.packed: vip
-            for group in self._groups.values()
-            for vip in (*group.vips, *group.coming)
-        }
+        if any(errors):
+            raise OSError(_join(*errors))
 
     async def clean(self, keep: frozenset[GroupName]) -> None:
-        """Remove every configured VIP but those of `keep`. Works before start().
+        """Remove the VIPs of all groups except `keep`. May be called before `start`.
 
-        Raises OSError if one stays.
+        Raises OSError if a VIP remains.
         """
-        gone = [group for name, group in self._groups.items() if name not in keep]
-        for group in gone:
-            self._let_go(group, State.IDLE)
-        fault = self._kernel.remove([vip for group in gone for vip in group.vips], reset=False)
-        if fault:
-            raise OSError(f"addresses that this node has no right to could not be removed: {fault}")
+        groups = [group for name, group in self._groups.items() if name not in keep]
+        for group in groups:
+            self._stop_holding(group, VipState.IDLE)
+        error = self._kernel.remove([vip for group in groups for vip in group.vips], reset=False)
+        if error:
+            raise OSError(f"leftover VIPs could not be removed: {error}")
 
     async def close(self) -> None:
-        """Stop renewing, close all sockets. What is there expires, except in maintenance."""
+        """Stop renewing and close all sockets. Remaining VIPs expire unless they are pinned."""
         self.renewal.stop()
-        if self._settling is not None:
-            self._settling.cancel()
+        if self._delayed_rescan is not None:
+            self._delayed_rescan.cancel()
         for group in self._groups.values():
-            self._let_go(group, State.IDLE)
-        self._look_soon.close()
+            self._stop_holding(group, VipState.IDLE)
+        self._request_rescan.close()
         self._guard.close()
         self._links.close()
         self._monitor.close()
@@ -386,244 +345,285 @@ class Addresses:
         self._kernel.close()
 
     def hold_until(self, deadline: Instant) -> None:
-        """Add and renew nothing after this instant: the lease deadline, as the switch has it."""
+        """Set the lease deadline. No VIP is added, renewed or announced after this instant."""
         self._deadline = deadline
 
     def add(self, group: GroupName, epoch: Epoch, probe: ProbeMode) -> None:
-        """Add and announce; AddressesClaimed follows. probe: before, beside or none."""
-        claimed = self._groups[group]
-        claimed.epoch = epoch
-        asked = (
-            probe != "none"
-            and claimed.state is not State.HELD
-            and any([self._lan.ask(vip) for vip in claimed.vips])
+        """Add and announce a group's VIPs. AddressesAdded follows.
+
+        `probe` selects whether a conflict probe runs first, runs concurrently, or is skipped.
+        """
+        vip_group = self._groups[group]
+        vip_group.epoch = epoch
+        probing = (
+            probe != ProbeMode.NONE
+            and vip_group.state is not VipState.HELD
+            and self._send_probes(vip_group.vips)
         )
-        if asked and probe == ProbeMode.BEFORE:
-            claimed.enter(State.PROBING)
-            claimed.timers.append(
-                asyncio.get_running_loop().call_later(PROBE_S, self._take, claimed)
-            )
+        if probing and probe == ProbeMode.BEFORE:
+            vip_group.enter(VipState.PROBING)
+            vip_group.call_later(PROBE_TIMEOUT_S, self._start_holding, vip_group)
         else:
-            self._take(claimed)
-        if asked and claimed.state is not State.IDLE:
-            for wait in QUESTIONS_S:
-                claimed.timers.append(
-                    asyncio.get_running_loop().call_later(wait, self._ask, claimed)
-                )
+            self._start_holding(vip_group)
+        if probing and vip_group.state is not VipState.IDLE:
+            for delay_s in PROBE_REPEATS_S:
+                vip_group.call_later(delay_s, self._repeat_probes, vip_group)
 
     def remove(self, group: GroupName, epoch: Epoch) -> None:
-        """Remove, verify, post AddressesWithdrawn; then, as an heir waits, cut sockets left."""
-        withdrawn = self._groups[group]
-        if withdrawn.state is State.PROBING:
-            self._post(
-                AddressesAdded(
-                    group=group,
-                    epoch=withdrawn.epoch,
-                    ok=False,
-                    reason="withdrawn while the wire was asked",
-                )
-            )
-        self._let_go(withdrawn, State.IDLE)
-        fault = self._kernel.take_off(withdrawn.vips, reset=self._may_hold())
-        self._post(AddressesRemoved(group=group, epoch=epoch, ok=not fault, reason=fault))
-        asyncio.get_running_loop().call_soon(self._kernel.cut, withdrawn.vips)
+        """Reset connections, remove a group's VIPs and verify it. AddressesRemoved follows."""
+        vip_group = self._groups[group]
+        if vip_group.state is VipState.PROBING:
+            reason = "cancelled during the address conflict probe"
+            self._post(AddressesAdded(group=group, epoch=vip_group.epoch, ok=False, reason=reason))
+        self._stop_holding(vip_group, VipState.IDLE)
+        error = self._kernel.remove_addresses(vip_group.vips, reset=self._lease_is_valid())
+        self._post(AddressesRemoved(group=group, epoch=epoch, ok=not error, reason=error))
+        # The successor is waiting for that event, so the remaining sockets are destroyed later.
+        asyncio.get_running_loop().call_soon(self._kernel.destroy_sockets, vip_group.vips)
 
     def pin(self, group: GroupName) -> None:
-        """Make the lifetimes of what is there unlimited, and leave it alone.
+        """Give the group's present VIPs an unlimited lifetime and stop managing them.
 
-        What the kernel refuses is tried again at the pace of renewals, and logged.
+        A failure is logged and retried at the renewal interval.
         """
-        loosened = self._groups[group]
-        self._let_go(loosened, State.LOOSE)
-        self._loosen(loosened, "")
+        vip_group = self._groups[group]
+        self._stop_holding(vip_group, VipState.PINNED)
+        self._try_pin(vip_group, "")
 
     def unpin(self, group: GroupName, epoch: Epoch) -> None:
-        """Give lifetimes again to what is there; AddressesClaimed follows."""
-        tightened = self._groups[group]
-        tightened.epoch = epoch
+        """Resume managing a group's VIPs. AddressesAdded follows, and fails if one is missing."""
+        vip_group = self._groups[group]
+        vip_group.epoch = epoch
         try:
-            missing = self._kernel.missing(tightened.vips)
+            missing = self._kernel.describe_missing(vip_group.vips)
         except OSError as error:
             missing = f"netlink: {error}"
         if missing:
-            self._fail(tightened, missing)
+            self._fail(vip_group, missing)
             return
-        self._take(tightened)
+        self._start_holding(vip_group)
 
     def announce_again(self, group: GroupName | None = None) -> None:
-        """Announce what is held at once, and go on as after a claim: after a stall of one's own."""
-        for held in self._groups.values():
-            if held.state is State.HELD and group in (None, held.name):
-                self._announcer.begin(held.name)
+        """Restart the announcement schedule of a held group, or of all held groups."""
+        for vip_group in self._groups.values():
+            if vip_group.state is VipState.HELD and group in (None, vip_group.name):
+                self._announcer.start(vip_group.name)
 
-    def withdrawal_messages(self) -> dict[GroupName, tuple[bytes, ...]]:
-        """Return the rtnetlink messages that remove each group's VIPs, for the switch to send.
+    def removal_messages(self) -> dict[GroupName, tuple[bytes, ...]]:
+        """Return the rtnetlink requests with which the deadman removes each group's VIPs.
 
-        They ask for an acknowledgement. Valid until interfaces_changed is called again.
+        The requests have NLM_F_ACK set. They are valid until `interfaces_changed` is next called.
         """
         return {
-            name: self._kernel.removals((*group.vips, *group.coming))
+            name: self._kernel.removal_messages((*group.vips, *group.pending))
             for name, group in self._groups.items()
         }
 
-    def found(self) -> dict[GroupName, list[Found]]:
-        """Return which VIPs of each group the kernel has now, on any interface. Raises OSError."""
-        return {name: self._kernel.found(group.vips) for name, group in self._groups.items()}
+    def assigned_vips(self) -> dict[GroupName, list[AssignedVip]]:
+        """Return the VIPs of each group that are present on any interface. Raises OSError."""
+        return {name: self._kernel.assigned(group.vips) for name, group in self._groups.items()}
 
     def interfaces(self) -> dict[str, str]:
-        """Return the name of the interface that each VIP belongs on, by its address."""
-        return self._places.interfaces()
+        """Return the name of the interface chosen for each VIP, by address."""
+        return self._bindings.interfaces()
 
     def macs(self) -> tuple[str, ...]:
-        """Return the MACs of those interfaces, sorted: it is they that answer for the VIPs."""
-        return self._places.macs()
+        """Return the sorted MAC addresses with which this node answers for VIPs."""
+        return self._bindings.macs()
 
-    def _may_hold(self) -> bool:
+    async def _probe_pending(self) -> None:
+        """Probe the new VIPs of held groups. On a conflict, drop all new VIPs and raise OSError."""
+        self._pending_conflicts.clear()
+        pending = [
+            vip
+            for group in self._groups.values()
+            if group.state is VipState.HELD
+            for vip in group.pending
+        ]
+        if self._send_probes(pending):
+            await asyncio.sleep(PROBE_TIMEOUT_S)
+        conflicts = [
+            _describe_conflict(vip, self._pending_conflicts[vip])
+            for vip in pending
+            if vip in self._pending_conflicts
+        ]
+        if conflicts:
+            for group in self._groups.values():
+                group.pending = ()
+            self._index_vips()
+            self._rescan()
+            raise OSError(_join(*conflicts))
+
+    def _replace_vips(self, group: VipGroup, vips: tuple[Vip, ...] | None) -> str:
+        """Set a group's VIPs, or delete it if `vips` is None. Returns an error message, or ""."""
+        removed = [vip for vip in group.vips if vip not in (vips or ())]
+        if vips is None:
+            self._stop_holding(group, VipState.IDLE)
+        error = self._kernel.remove(removed, reset=self._lease_is_valid()) if removed else ""
+        if error:
+            return error
+        added, group.pending = group.pending, ()
+        group.vips = vips or ()
+        if vips is None:
+            del self._groups[group.name]
+            self._links.untrack(group.name)
+        self._bindings.unbind(removed)
+        self._index_vips()
+        if added and group.state is VipState.HELD:
+            error = self._add_under_lease(added)
+            self._announcer.start(group.name)
+        return error
+
+    def _index_vips(self) -> None:
+        self._group_by_vip = {vip: group for group in self._groups.values() for vip in group.vips}
+        self._vip_by_packed = {
+            vip.packed: vip
+            for group in self._groups.values()
+            for vip in (*group.vips, *group.pending)
+        }
+
+    def _lease_is_valid(self) -> bool:
         return time.monotonic_ns() < self._deadline
 
-    def _hold(self, vips: Sequence[Vip]) -> str:
-        """Add or renew, only under the lease. Returns why not, or ""."""
-        if not self._may_hold():
-            return "the lease had run out before the address was added"
-        fault = self._kernel.hold(vips)
-        if self._may_hold():
-            return fault
-        left = self._kernel.remove(vips, reset=False)
-        return "; ".join(filter(None, ("the lease ran out while the address was added", left)))
+    def _add_under_lease(self, vips: Sequence[Vip]) -> str:
+        """Add or renew VIPs if the lease is valid. Returns an error message, or "" on success."""
+        if not self._lease_is_valid():
+            return "the lease expired before the VIP was added"
+        error = self._kernel.add_or_renew(vips)
+        if self._lease_is_valid():
+            return error
+        removal_error = self._kernel.remove(vips, reset=False)
+        return _join("the lease expired while the VIP was being added", removal_error)
 
-    def _loosen(self, group: Group, said: str) -> None:
-        fault = self._kernel.pin(group.vips)
-        if fault and fault != said:
+    def _try_pin(self, group: VipGroup, previous_error: str) -> None:
+        error = self._kernel.pin(group.vips)
+        if error and error != previous_error:
             logger.error(
-                "%s: lifetimes cannot be made unlimited for maintenance, trying again: %s",
+                "%s: cannot make the VIP lifetimes unlimited for maintenance: %s; retrying",
                 group.name,
-                fault,
+                error,
             )
-        elif said and not fault:
-            logger.info("%s: lifetimes are unlimited now", group.name)
-        if fault:
-            group.timers.append(
-                asyncio.get_running_loop().call_later(
-                    self.renewal.every_s, self._loosen, group, fault
-                )
-            )
+        elif previous_error and not error:
+            logger.info("%s: the VIP lifetimes are now unlimited", group.name)
+        if error:
+            group.call_later(self.renewal.every_s, self._try_pin, group, error)
 
-    def _take(self, group: Group) -> None:
-        if group.missing:
-            self._fail(group, group.missing)
-        elif fault := self._hold(group.vips):
-            self._fail(group, fault)
-        else:
-            group.enter(State.HELD)
-            self._announcer.begin(group.name)
-            self._post(AddressesAdded(group=group.name, epoch=group.epoch, ok=True))
+    def _start_holding(self, group: VipGroup) -> None:
+        if error := group.unbound_reason or self._add_under_lease(group.vips):
+            self._fail(group, error)
+            return
+        group.enter(VipState.HELD)
+        self._announcer.start(group.name)
+        self._post(AddressesAdded(group=group.name, epoch=group.epoch, ok=True))
 
-    def _fail(self, group: Group, reason: str) -> None:
-        self._let_go(group, State.IDLE)
-        left = self._kernel.remove(group.vips, reset=False)
-        self._post(
-            AddressesAdded(
-                group=group.name,
-                epoch=group.epoch,
-                ok=False,
-                reason="; ".join(filter(None, (reason, left))),
-            )
-        )
+    def _fail(self, group: VipGroup, reason: str) -> None:
+        self._stop_holding(group, VipState.IDLE)
+        reason = _join(reason, self._kernel.remove(group.vips, reset=False))
+        self._post(AddressesAdded(group=group.name, epoch=group.epoch, ok=False, reason=reason))
 
-    def _let_go(self, group: Group, state: State) -> None:
+    def _stop_holding(self, group: VipGroup, state: VipState) -> None:
         group.enter(state)
         self._announcer.stop(group.name)
 
-    def _ask(self, group: Group) -> None:
-        for vip in group.vips:
-            self._lan.ask(vip)
+    def _send_probes(self, vips: Sequence[Vip]) -> bool:
+        """Send a conflict probe for every VIP. Returns whether any probe was sent."""
+        sent = [self._lan.probe(vip) for vip in vips]
+        return any(sent)
 
-    def _say(self, name: GroupName, first: bool) -> None:
-        if not self._may_hold():
+    def _repeat_probes(self, group: VipGroup) -> None:
+        self._send_probes(group.vips)
+
+    def _announce(self, name: GroupName, first: bool) -> None:
+        if not self._lease_is_valid():
             return
-        for vip in self._groups[name].vips:
+        vips = self._groups[name].vips
+        for vip in vips:
             self._lan.announce(vip)
         if not first:
-            # A rival that says nothing of its own accord is found by its answer.
-            self._ask(self._groups[name])
+            # A probe detects a host that has the address but never announces it.
+            self._send_probes(vips)
 
-    def _heard(self, vip: Vip, mac: bytes) -> None:
-        group = self._owner.get(vip)
+    def _conflict_detected(self, vip: Vip, mac: bytes) -> None:
+        group = self._group_by_vip.get(vip)
         if group is None:
-            self._contested[vip] = mac.hex(":")
-        elif group.state is State.PROBING:
-            self._fail(group, f"{mac.hex(':')} answers for {vip.address}")
+            self._pending_conflicts[vip] = mac
+        elif group.state is VipState.PROBING:
+            self._fail(group, _describe_conflict(vip, mac))
         else:
-            self._guard.rival(vip, mac)
+            self._guard.handle_conflict(vip, mac)
 
-    def _holder(self, vip: Vip) -> GroupName | None:
-        group = self._owner.get(vip)
-        held = group is not None and group.state is State.HELD and self._may_hold()
-        return group.name if group is not None and held else None
+    def _holding_group(self, vip: Vip) -> GroupName | None:
+        group = self._group_by_vip.get(vip)
+        if group is not None and group.state is VipState.HELD and self._lease_is_valid():
+            return group.name
+        return None
 
     def _renew(self) -> None:
-        held = [vip for vip, group in self._owner.items() if group.state is State.HELD]
-        if held and self._may_hold():
-            self._note(self._hold(held))
-            self._monitor.read()  # it hears of each renewal: now, and not in another wake-up
+        held = [vip for vip, group in self._group_by_vip.items() if group.state is VipState.HELD]
+        if held and self._lease_is_valid():
+            self._log_renewal_error(self._add_under_lease(held))
+            # Each renewal causes a notification. Reading it now saves a wake-up.
+            self._monitor.read()
 
-    def _note(self, trouble: str) -> None:
-        if trouble and trouble != self._trouble:
-            logger.error("a VIP's lifetime could not be renewed: %s", trouble)
-        self._trouble = trouble
+    def _log_renewal_error(self, error: str) -> None:
+        if error and error != self._last_renewal_error:
+            logger.error("cannot renew the lifetime of a VIP: %s", error)
+        self._last_renewal_error = error
 
-    def _address_changed(self, presence: Presence, there: bool) -> None:
-        vip = self._vips.get(presence.packed)
+    def _address_changed(self, packed: bytes, exists: bool) -> None:
+        vip = self._vip_by_packed.get(packed)
         if vip is None:
-            self._settle_soon()
-        elif not there:
-            self._guard.removed(vip)
-
-    def _settle_soon(self) -> None:
-        if self._settling is None:
-            self._settling = asyncio.get_running_loop().call_later(SETTLE_S, self._settled)
-
-    def _settled(self) -> None:
-        self._settling = None
-        self._look_soon("an address changed")
-
-    def _link_changed(self, nic: Nic, there: bool) -> None:
-        old = self._places.changed(nic, there)
-        if not there or old is None or (nic.name, nic.mac) != (old.name, old.mac):
-            self._look_soon(f"{nic.name} changed")
-        elif old.fault and not nic.fault:
-            self._announce_on(nic)
-
-    def _announce_on(self, nic: Nic) -> None:
-        for group in self._groups.values():
-            if self._places.uses(group, nic):
-                self.announce_again(group.name)
-
-    def _missed(self) -> None:
-        self._look_soon("too many changes at once")
-        for vip in self._owner:
-            self._guard.removed(vip)
-
-    def _look_again(self, reason: str) -> None:
-        before = self.withdrawal_messages(), self.macs()
-        try:
-            self._look()
-            self._blind = ""
-        except OSError as error:
-            self._look_soon(reason)
-            if str(error) != self._blind:
-                self._blind = str(error)
-                logger.error(
-                    "%s, and the interfaces cannot be read: %s; trying again", reason, error
+            if self._delayed_rescan is None:
+                self._delayed_rescan = asyncio.get_running_loop().call_later(
+                    ADDRESS_CHANGE_DELAY_S, self._rescan_after_address_change
                 )
-        if (self.withdrawal_messages(), self.macs()) != before:
+        elif not exists:
+            self._guard.handle_removal(vip)
+
+    def _rescan_after_address_change(self) -> None:
+        self._delayed_rescan = None
+        self._request_rescan("an address changed")
+
+    def _link_changed(self, nic: Nic, exists: bool) -> None:
+        old = self._bindings.update_nic(nic, exists)
+        if not exists or old is None or (nic.name, nic.mac) != (old.name, old.mac):
+            self._request_rescan(f"{nic.name} changed")
+        elif old.problem and not nic.problem:
+            for group in self._groups.values():
+                if self._bindings.uses(group, nic):
+                    self.announce_again(group.name)
+
+    def _notifications_lost(self) -> None:
+        self._request_rescan("netlink notifications were lost")
+        for vip in self._group_by_vip:
+            self._guard.handle_removal(vip)
+
+    def _rescan_or_retry(self, cause: str) -> None:
+        before = self.removal_messages(), self.macs()
+        try:
+            self._rescan()
+            self._last_scan_error = ""
+        except OSError as error:
+            self._request_rescan(cause)
+            if str(error) != self._last_scan_error:
+                self._last_scan_error = str(error)
+                logger.error("cannot rescan the interfaces after %s: %s; retrying", cause, error)
+        if (self.removal_messages(), self.macs()) != before:
             self._interfaces_changed()
 
-    def _look(self) -> None:
-        """Find the interfaces anew, and follow them. Raises OSError."""
-        moved = self._places.look(self._groups.values(), self._vips.keys())
-        held = [vip for vip in moved if self._holder(vip) is not None]
+    def _rescan(self) -> None:
+        """Bind all VIPs again and move held VIPs to their new interfaces. Raises OSError."""
+        moved = self._bindings.rescan(self._groups.values(), self._vip_by_packed.keys())
+        held = [vip for vip in moved if self._holding_group(vip) is not None]
         if held:
-            self._note(self._hold(held))
-            self._kernel.remove_strays(held)
-        self._places.follow()
+            self._log_renewal_error(self._add_under_lease(held))
+            self._kernel.remove_misplaced(held)
+        self._bindings.update_lan()
+
+
+def _describe_conflict(vip: Vip, mac: bytes) -> str:
+    return f"{mac.hex(':')} answers for {vip.address}"
+
+
+def _join(*messages: str) -> str:
+    return "; ".join(filter(None, messages))

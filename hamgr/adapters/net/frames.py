@@ -1,93 +1,115 @@
-"""The frames that speak for a VIP, built by scapy.
+"""Fill in templates of ARP and neighbor discovery frames, and parse received frames.
 
-Theory. scapy costs 20 to 48 MiB and up to a second of CPU to import, so a child process of its own
-(scapy_frames.py) builds all frames, once, before they are needed, and hands over their bytes.
+A template is a frame that scapy has built for placeholder addresses (see `scapy_frames`). The frame
+for a VIP is the template with the placeholders replaced and, for IPv6, the checksum recomputed.
 
-Who speaks as the owner of an address: read from the raw bytes of Ethernet frames.
+`hamgr status` imports this module, so it must not import scapy, pyroute2 or asyncio.
 """
 
-import asyncio
-import json
-import os
-import sys
-from collections.abc import Sequence
+import re
+import socket
+import struct
+from collections.abc import Mapping
+from ipaddress import ip_address
 from typing import NamedTuple
 
-_CHILD = "hamgr.adapters.net.scapy_frames"
-_PATIENCE_S = 60.0
-"""The child needs half a second; on a machine that is starting up, several."""
+# These byte sequences must not occur anywhere else in a template.
+PLACEHOLDER_MAC = bytes.fromhex("02a1a2a3a4a5")
+PLACEHOLDER_ADDRESSES = {4: ip_address("192.0.2.177"), 6: ip_address("2001:db8::b1b2:b3b4")}
 
+Templates = Mapping[str, bytes]
+"""The templates of one IP version, by name."""
 
-class FrameRequest(NamedTuple):
-    """For what frames are built."""
+ETH_P_ARP, ETH_P_IPV6 = 0x0806, 0x86DD
 
-    address: str
-    mac: str
-    """Of the interface that the VIP is on."""
-    router: bool
-    """The node forwards IPv6 there: a neighbour advertisement without the flag would make hosts
-    drop it as their router (RFC 4861, section 7.2.5)."""
+# Positions in an Ethernet frame without a VLAN tag or IPv6 extension headers.
+_SOURCE_MAC, _ETHERTYPE = slice(6, 12), slice(12, 14)
+_ARP_SENDER_MAC, _ARP_SENDER = slice(22, 28), slice(28, 32)
+_IPV6_ADDRESSES, _ICMPV6, _ICMPV6_CHECKSUM = slice(22, 54), slice(54, None), slice(56, 58)
+_NA_TARGET, _NA_OPTION, _NA_MAC = slice(62, 78), slice(78, 80), slice(80, 86)
+TARGET_MAC_OPTION = b"\x02\x01"
+"""Type and length of the Target Link-Layer Address option (RFC 4861, section 4.6.1)."""
 
 
 class Frames(NamedTuple):
-    """The frames for one VIP on one interface."""
+    """The Ethernet frames for one VIP on one interface."""
 
     announcements: tuple[bytes, ...]
-    """IPv4: gratuitous ARP, as request and as reply; IPv6: an unsolicited advertisement."""
-    question: bytes
-    """An ARP probe (RFC 5227) or a solicitation as for duplicate address detection (RFC 4862):
-    both come from no address, so that nobody's cache learns from them."""
+    """A gratuitous ARP request and reply, or an unsolicited neighbor advertisement."""
+    probe: bytes
+    """An ARP probe (RFC 5227) or a solicitation for duplicate address detection (RFC 4862).
+
+    The source IP address is unspecified, so receivers do not update their neighbor caches.
+    """
 
 
-async def build_frames(requests: Sequence[FrameRequest]) -> list[Frames]:
-    """Have the frames built. Raises OSError if the child fails or takes more than a minute."""
-    child = await asyncio.create_subprocess_exec(
-        sys.executable,
-        "-m",
-        _CHILD,
-        stdin=asyncio.subprocess.PIPE,
-        stdout=asyncio.subprocess.PIPE,
-        stderr=asyncio.subprocess.PIPE,
-        env={name: value for name, value in os.environ.items() if name != "NOTIFY_SOCKET"},
+def frames_for(templates: Templates, address: bytes, mac: bytes, *, router: bool) -> Frames:
+    """Return the frames for a packed IP address on an interface with this MAC address.
+
+    `router` sets the Router flag of a neighbor advertisement. A node that forwards IPv6 must set
+    it, or hosts stop using the address as their router (RFC 4861, section 7.2.5).
+    """
+    if len(address) == 4:
+        names = ["request", "reply"]
+    else:
+        names = ["advertisement_as_router" if router else "advertisement"]
+    return Frames(
+        announcements=tuple(fill_frame(templates[name], address, mac) for name in names),
+        probe=fill_frame(templates["probe"], address, mac),
     )
-    try:
-        async with asyncio.timeout(_PATIENCE_S):
-            output, errors = await child.communicate(json.dumps(requests).encode())
-    except TimeoutError:
-        raise OSError(f"scapy built no frames within {_PATIENCE_S:g} s") from None
-    finally:
-        if child.returncode is None:
-            child.kill()
-    if child.returncode:
-        last = errors.decode(errors="replace").strip().rpartition("\n")[2]
-        raise OSError(f"scapy could not build the frames: {last}")
-    return [
-        Frames(tuple(bytes.fromhex(frame) for frame in announcements), bytes.fromhex(question))
-        for announcements, question in json.loads(output)
-    ]
 
 
-_ARP_SENDER_MAC, _ARP_SENDER = slice(22, 28), slice(28, 32)
-_NA_TARGET, _NA_OPTION, _NA_MAC = slice(62, 78), slice(78, 80), slice(80, 86)
-_SOURCE_MAC = slice(6, 12)
-_TARGET_LINK_ADDRESS = b"\x02\x01"
+def fill_frame(template: bytes, address: bytes, mac: bytes) -> bytes:
+    """Return an Ethernet frame with the placeholders replaced and a correct checksum."""
+    frame = bytearray(replace_placeholders(template, address, mac))
+    if ethertype(template) == ETH_P_IPV6:
+        frame[_ICMPV6_CHECKSUM] = bytes(2)
+        frame[_ICMPV6_CHECKSUM] = _icmpv6_checksum(bytes(frame))
+    return bytes(frame)
 
 
-class Voice(NamedTuple):
-    """A frame in which somebody speaks as the owner of an address."""
+def replace_placeholders(template: bytes, address: bytes, mac: bytes) -> bytes:
+    """Return `template` with a packed IP address and a MAC address in place of the placeholders."""
+    placeholder = PLACEHOLDER_ADDRESSES[4 if len(address) == 4 else 6].packed
+    values = {PLACEHOLDER_MAC: mac, placeholder: address}
+    if len(address) == 16:
+        # Solicited-node multicast addresses end in the target's last 24 bits (RFC 4291, 2.7.1).
+        values[placeholder[-3:]] = address[-3:]
+    # Replace in a single pass, because a real address may contain the bytes of a placeholder.
+    return re.sub(b"|".join(map(re.escape, values)), lambda match: values[match[0]], template)
+
+
+def ethertype(frame: bytes) -> int:
+    """Return the protocol number in the header of an Ethernet frame."""
+    return int.from_bytes(frame[_ETHERTYPE])
+
+
+def _icmpv6_checksum(frame: bytes) -> bytes:
+    """Return the checksum for a frame whose checksum field is zero (RFC 4443, section 2.3)."""
+    message = frame[_ICMPV6]
+    pseudo_header = frame[_IPV6_ADDRESSES] + struct.pack("!II", len(message), socket.IPPROTO_ICMPV6)
+    total: int = sum(word for (word,) in struct.iter_unpack("!H", pseudo_header + message))
+    while total > 0xFFFF:
+        total = (total & 0xFFFF) + (total >> 16)
+    return (total ^ 0xFFFF).to_bytes(2)
+
+
+class Announcement(NamedTuple):
+    """The statement in a received frame that an IP address belongs to a MAC address."""
 
     packed: bytes
+    """The IP address in network byte order."""
     mac: bytes
 
 
-def hear_arp(frame: bytes) -> Voice | None:
-    """Read an Ethernet frame with ARP in it; None if it is too short."""
-    return Voice(frame[_ARP_SENDER], frame[_ARP_SENDER_MAC]) if len(frame) >= 42 else None
+def parse_arp(frame: bytes) -> Announcement | None:
+    """Return the sender addresses of an ARP frame, or None if the frame is too short."""
+    return Announcement(frame[_ARP_SENDER], frame[_ARP_SENDER_MAC]) if len(frame) >= 42 else None
 
 
-def hear_advertisement(frame: bytes) -> Voice | None:
-    """Read an Ethernet frame with a neighbour advertisement in it; None if it is too short."""
+def parse_advertisement(frame: bytes) -> Announcement | None:
+    """Return the target addresses of a neighbor advertisement, or None if it is too short."""
     if len(frame) < 78:
         return None
-    told = len(frame) >= 86 and frame[_NA_OPTION] == _TARGET_LINK_ADDRESS
-    return Voice(frame[_NA_TARGET], frame[_NA_MAC if told else _SOURCE_MAC])
+    has_option = len(frame) >= 86 and frame[_NA_OPTION] == TARGET_MAC_OPTION
+    return Announcement(frame[_NA_TARGET], frame[_NA_MAC if has_option else _SOURCE_MAC])

@@ -1,100 +1,106 @@
-"""Which interface of this node a VIP belongs on.
-
-Says of each group whether this node's interfaces can serve it (rule 12).
-"""
+"""Choose the interface for each VIP, and report whether a group's interfaces work (rule 12)."""
 
 import asyncio
 from collections.abc import Iterable, Mapping, Sequence
 from typing import NamedTuple
 
-from hamgr.adapters.net.netlink import Presence, Rtnetlink
-from hamgr.adapters.net.vip import Nic, Place, Vip
+from hamgr.adapters.net.rtnetlink import InterfaceAddress, Rtnetlink
+from hamgr.adapters.net.vip import Binding, Nic, Vip
 from hamgr.model.events import ConditionChanged
 from hamgr.model.types import GroupName
 from hamgr.ports import Post
 
+RECOVERY_DELAY_S = 1.0
+"""How long a failed link must work before its recovery is reported.
 
-class Sighting(NamedTuple):
-    """Where one VIP is, or belongs, on this node."""
+Links often flap while they come up, and a switch port may not forward immediately. Failures are
+reported without delay.
+"""
+
+
+class VipLocation(NamedTuple):
+    """The interface that has a VIP, or that would get it."""
 
     interface: str
-    """Empty when no interface fits."""
+    """Empty if no interface is suitable."""
     present: bool
     lifetime_s: int | None = None
-    """What is left of its lifetime when present; None: it does not expire."""
+    """The remaining lifetime, or None if the VIP is absent or does not expire."""
 
 
-def place_for(
+def choose_binding(
     vip: Vip,
     nics: Mapping[int, Nic],
-    own: Iterable[Presence],
-) -> Place | str:
-    """Return where a VIP belongs, or why there is no such place. `own` has no VIPs in it.
+    node_addresses: Iterable[InterfaceAddress],
+) -> Binding | str:
+    """Return the interface and prefix length for a VIP, or the reason why no interface is suitable.
 
-    A VIP is added with the full prefix length, 32 or 128, whenever the interface has an address of
-    its own in the subnet, and thereby the route: so it is nobody's secondary address, and neither
-    the removal of the node's own address nor that of another VIP takes it along
-    (ip-sysctl: promote_secondaries). An interface without one, which must be named, gets the route
-    to the clients with the VIP, by its configured prefix.
+    `node_addresses` must not contain VIPs. If the interface has an address in the VIP's subnet, the
+    route to the clients exists, and the VIP is added as /32 or /128. It is then not a secondary
+    address, which the kernel would delete along with the subnet's first address (see
+    promote_secondaries in ip-sysctl). Otherwise the interface must be configured by name, and the
+    VIP is added with its configured prefix to create the route.
     """
-    near = [
-        presence
-        for presence in own
-        if presence.nic in nics and vip.shares_subnet(presence.packed, presence.prefix)
+    in_subnet = [
+        address
+        for address in node_addresses
+        if address.ifindex in nics and vip.shares_subnet(address.packed, address.prefix)
     ]
+    host_prefix = 8 * len(vip.packed)
     if vip.interface is None:
-        if not near:
+        if not in_subnet:
             return (
-                f"no interface has an address in {vip.subnet}: give one an address there, or "
-                f"name the interface of {vip.address}"
+                f"no interface has an address in {vip.subnet}; add an address in that subnet, or "
+                f"name the interface of {vip.address} in the configuration"
             )
-        best = min(near, key=lambda presence: (-presence.prefix, presence.nic))
-        return Place(nics[best.nic], 8 * len(vip.packed), True)
+        best = min(in_subnet, key=lambda address: (-address.prefix, address.ifindex))
+        return Binding(nics[best.ifindex], host_prefix, has_route=True)
     named = next((nic for nic in nics.values() if nic.name == vip.interface), None)
     if named is None:
         return f"there is no interface {vip.interface}"
-    covered = any(presence.nic == named.index for presence in near)
-    return Place(named, 8 * len(vip.packed) if covered else vip.prefix, covered)
+    has_route = any(address.ifindex == named.index for address in in_subnet)
+    return Binding(named, host_prefix if has_route else vip.prefix, has_route)
 
 
-def settle(
-    old: Place | None, found: Place | str, nics: Mapping[int, Nic], active: bool
-) -> Place | None:
-    """Return the place of a VIP that had one, now that another look was taken.
+def next_binding(
+    old: Binding | None, chosen: Binding | str, nics: Mapping[int, Nic], in_use: bool
+) -> Binding | None:
+    """Return a VIP's binding after a rescan in which `choose_binding` returned `chosen`.
 
-    One that is in use is left alone as long as its interface is there, whatever becomes of the
-    node's own addresses: restarting the network's configuration flushes them for a moment.
+    A VIP in use keeps its interface and prefix length unless the interface was removed or another
+    was chosen. Restarting the network service flushes the node's addresses briefly, and that must
+    not affect the VIP. Returns None if the VIP has no interface.
     """
-    if active and old is not None and old.nic.index in nics:
-        stays = isinstance(found, str) or found.nic.index == old.nic.index
+    if in_use and old is not None and old.nic.index in nics:
+        stays = isinstance(chosen, str) or chosen.nic.index == old.nic.index
         if stays:
-            return Place(nics[old.nic.index], old.prefix, old.covered)
-    return None if isinstance(found, str) else found
+            return Binding(nics[old.nic.index], old.prefix, old.has_route)
+    return None if isinstance(chosen, str) else chosen
 
 
-def look(vips: Sequence[Vip]) -> list[Sighting]:
-    """Return where this node's kernel has each VIP, or would have it: for who has no agent to ask.
+def locate_vips(vips: Sequence[Vip]) -> list[VipLocation]:
+    """Return the location of each VIP, in order, without the help of a running agent.
 
-    `vips`: all that are configured, none of which counts as the node's own address. Raises OSError.
+    Pass all configured VIPs, so that none is taken for an address of the node. Raises OSError.
     """
-    nics, addresses = _seen()
-    own = _own(addresses, vips)
-    return [_sighting(vip, nics, own, addresses) for vip in vips]
+    nics, addresses = _scan()
+    node_addresses = _without_vips(addresses, vips)
+    return [_locate(vip, nics, node_addresses, addresses) for vip in vips]
 
 
-def homeless(vips: Sequence[Vip], others: Sequence[Vip]) -> list[str]:
-    """Return why each of these VIPs that has no place on this node has none, wherever it is now.
+def missing_interface_reasons(vips: Sequence[Vip], others: Sequence[Vip]) -> list[str]:
+    """Return a message for each of `vips` for which this node has no suitable interface.
 
-    `others`: those that are configured as well, none of which counts as the node's own. Raises
-    OSError.
+    `others` are the remaining configured VIPs, which must not be taken for addresses of the node.
+    Raises OSError.
     """
-    nics, addresses = _seen()
-    own = _own(addresses, (*vips, *others))
-    found = (place_for(vip, nics, own) for vip in vips)
-    return [reason for reason in found if isinstance(reason, str)]
+    nics, addresses = _scan()
+    node_addresses = _without_vips(addresses, (*vips, *others))
+    choices = (choose_binding(vip, nics, node_addresses) for vip in vips)
+    return [choice for choice in choices if isinstance(choice, str)]
 
 
-def _seen() -> tuple[dict[int, Nic], list[Presence]]:
+def _scan() -> tuple[dict[int, Nic], list[InterfaceAddress]]:
     netlink = Rtnetlink()
     try:
         return {nic.index: nic for nic in netlink.links()}, netlink.addresses()
@@ -102,107 +108,99 @@ def _seen() -> tuple[dict[int, Nic], list[Presence]]:
         netlink.close()
 
 
-def _own(addresses: Sequence[Presence], vips: Sequence[Vip]) -> list[Presence]:
-    virtual = {vip.packed for vip in vips}
-    return [one for one in addresses if one.packed not in virtual]
+def _without_vips(
+    addresses: Sequence[InterfaceAddress], vips: Sequence[Vip]
+) -> list[InterfaceAddress]:
+    packed_vips = {vip.packed for vip in vips}
+    return [address for address in addresses if address.packed not in packed_vips]
 
 
-def _sighting(
-    vip: Vip, nics: Mapping[int, Nic], own: Sequence[Presence], addresses: Sequence[Presence]
-) -> Sighting:
-    for one in addresses:
-        if one.packed == vip.packed and one.nic in nics:
-            return Sighting(nics[one.nic].name, True, one.lifetime_s)
-    place = place_for(vip, nics, own)
-    return Sighting("" if isinstance(place, str) else place.nic.name, False)
+def _locate(
+    vip: Vip,
+    nics: Mapping[int, Nic],
+    node_addresses: Sequence[InterfaceAddress],
+    all_addresses: Sequence[InterfaceAddress],
+) -> VipLocation:
+    for address in all_addresses:
+        if address.packed == vip.packed and address.ifindex in nics:
+            return VipLocation(nics[address.ifindex].name, True, address.lifetime_s)
+    binding = choose_binding(vip, nics, node_addresses)
+    return VipLocation("" if isinstance(binding, str) else binding.nic.name, False)
 
 
-STEADY_S = 1.0
-"""A link is called good again after so long without a fault: it often flaps as it comes up, and a
-switch port may not forward at first; a group must not follow each of its moves. Its loss is told
-at once."""
+class LinkTracker:
+    """Posts ConditionChanged when an interface of a group fails and when all have recovered.
 
-
-class LinkWatch:
-    """Posts ConditionChanged for a group when its interfaces fail, and when they are well again.
-
-    A group whose interfaces have never failed is not spoken of.
+    No event is posted for a group whose interfaces have never failed.
     """
 
     def __init__(self, post: Post) -> None:
         self._post = post
-        self._needs: dict[GroupName, Mapping[int, str]] = {}
+        self._required: dict[GroupName, Mapping[int, str]] = {}
         self._nics: dict[int, Nic] = {}
-        self._missing: dict[GroupName, str] = {}
-        self._told: dict[GroupName, str] = {}
-        self._recovering: dict[GroupName, asyncio.TimerHandle] = {}
+        self._unbound_reason: dict[GroupName, str] = {}
+        self._reported: dict[GroupName, str] = {}
+        self._recovery_timers: dict[GroupName, asyncio.TimerHandle] = {}
 
-    def need(self, group: GroupName, nics: Mapping[int, str], missing: str = "") -> None:
-        """Say which interfaces (index: name) a group depends on, or why it has none."""
-        self._needs[group], self._missing[group] = nics, missing
+    def track(self, group: GroupName, nics: Mapping[int, str], unbound_reason: str = "") -> None:
+        """Set the interfaces that a group depends on, as names by index.
 
-    def forget(self, group: GroupName) -> None:
-        """Speak of this group no more; what was said of it does not hold any longer."""
-        self._needs.pop(group, None)
-        self._missing.pop(group, None)
-        self._stop_recovery(group)
-        if self._told.pop(group, None):
-            self._post(ConditionChanged(group=group, ok=True, reason="not configured any more"))
+        `unbound_reason` explains why a VIP of the group has no interface, and counts as a failure.
+        """
+        self._required[group], self._unbound_reason[group] = nics, unbound_reason
 
-    def see_all(self, nics: Mapping[int, Nic]) -> None:
-        """Take note of the state of every interface that there is."""
+    def untrack(self, group: GroupName) -> None:
+        """Stop tracking a group, and clear its failure if one was reported."""
+        self._required.pop(group, None)
+        self._unbound_reason.pop(group, None)
+        self._cancel_recovery(group)
+        if self._reported.pop(group, None):
+            self._post(ConditionChanged(group=group, ok=True, reason="no longer configured"))
+
+    def update_all(self, nics: Mapping[int, Nic]) -> None:
+        """Replace the state of all interfaces and evaluate every group."""
         self._nics = dict(nics)
-        self.judge()
+        for group in self._required:
+            self._evaluate(group)
 
-    def see(self, nic: Nic, there: bool) -> None:
-        """Take note of one interface's state, or that it is gone."""
+    def update(self, nic: Nic, exists: bool) -> None:
+        """Record the state or removal of an interface and evaluate the groups that use it."""
         self._nics.pop(nic.index, None)
-        if there:
+        if exists:
             self._nics[nic.index] = nic
-        self.judge(nic.index)
-
-    def judge(self, changed: int | None = None) -> None:
-        """Tell what has changed, for the groups that depend on this interface, or for all."""
-        for group, needs in self._needs.items():
-            if changed is None or changed in needs:
-                self._judge(group)
+        for group, required in self._required.items():
+            if nic.index in required:
+                self._evaluate(group)
 
     def close(self) -> None:
-        """Say no more."""
-        for timer in self._recovering.values():
+        """Cancel pending recovery reports."""
+        for timer in self._recovery_timers.values():
             timer.cancel()
-        self._recovering.clear()
+        self._recovery_timers.clear()
 
-    def _judge(self, group: GroupName) -> None:
-        fault = self._missing[group] or "; ".join(
-            filter(
-                None,
-                (
-                    self._nics[index].fault if index in self._nics else f"{name} is gone"
-                    for index, name in self._needs[group].items()
-                ),
-            )
+    def _evaluate(self, group: GroupName) -> None:
+        link_problems = (
+            self._nics[index].problem if index in self._nics else f"{name} was removed"
+            for index, name in self._required[group].items()
         )
-        if fault:
-            self._stop_recovery(group)
-            if fault != self._told.get(group):
-                self._told[group] = fault
-                self._post(ConditionChanged(group=group, ok=False, reason=fault))
-        elif group in self._told and group not in self._recovering:
-            self._recovering[group] = asyncio.get_running_loop().call_later(
-                STEADY_S, self._recovered, group
+        problem = self._unbound_reason[group] or "; ".join(filter(None, link_problems))
+        if problem:
+            self._cancel_recovery(group)
+            if problem != self._reported.get(group):
+                self._reported[group] = problem
+                self._post(ConditionChanged(group=group, ok=False, reason=problem))
+        elif group in self._reported and group not in self._recovery_timers:
+            self._recovery_timers[group] = asyncio.get_running_loop().call_later(
+                RECOVERY_DELAY_S, self._report_recovery, group
             )
 
-    def _recovered(self, group: GroupName) -> None:
-        self._stop_recovery(group)
-        was = self._told.pop(group)
-        self._post(
-            ConditionChanged(
-                group=group, ok=True, reason=f"well for {STEADY_S:g} s; before that, {was}"
-            )
-        )
+    def _report_recovery(self, group: GroupName) -> None:
+        self._cancel_recovery(group)
+        problem = self._reported.pop(group)
+        reason = f"interfaces have been up for {RECOVERY_DELAY_S:g} s (previously: {problem})"
+        self._post(ConditionChanged(group=group, ok=True, reason=reason))
 
-    def _stop_recovery(self, group: GroupName) -> None:
-        timer = self._recovering.pop(group, None)
+    def _cancel_recovery(self, group: GroupName) -> None:
+        timer = self._recovery_timers.pop(group, None)
         if timer is not None:
             timer.cancel()

@@ -1,203 +1,213 @@
-"""Puts VIPs into the kernel, keeps them there, and takes them out again, verified."""
+"""Add, renew and remove VIPs in the kernel, and verify each removal."""
 
 import errno
 import logging
 import os
-from collections.abc import Mapping, Sequence
+import socket
+from collections.abc import Collection, Sequence
 from typing import NamedTuple
 
-from hamgr.adapters.net.netlink import Messages, Presence, Rtnetlink, messages_for, removal
-from hamgr.adapters.net.sockets import SocketCutter
-from hamgr.adapters.net.vip import Nic, Place, Vip
+from hamgr.adapters.net.rtnetlink import (
+    InterfaceAddress,
+    Rtnetlink,
+    VipMessages,
+    encode_messages,
+    encode_removal,
+)
+from hamgr.adapters.net.sockets import SocketDestroyer
+from hamgr.adapters.net.vip import Binding, Nic, Vip
 
 logger = logging.getLogger(__name__)
 
-_GONE = frozenset({0, errno.EADDRNOTAVAIL, errno.ENODEV})
-"""Answers to a removal after which the address is not there."""
+_ABSENT_AFTER_REMOVAL = frozenset({0, errno.EADDRNOTAVAIL, errno.ENODEV})
+"""Results of a removal request that imply that the address is absent."""
 
 
-class Found(NamedTuple):
-    """A configured VIP that the kernel has, be it where it belongs or not."""
+class AssignedVip(NamedTuple):
+    """A configured VIP that is present on some interface of this node."""
 
     address: str
     prefix: int
     interface: str
-    right: bool
-    """It is on the interface, and with the prefix length, that it belongs on."""
+    matches_binding: bool
+    """The VIP has the expected interface and prefix length."""
     lifetime_s: int | None
-    """What is left of its lifetime; None: it does not expire."""
+    """The remaining lifetime, or None if the VIP does not expire."""
 
 
-class Kernel:
-    """The kernel's side of all VIPs of this node. Every call is synchronous and short."""
+class KernelVips:
+    """Performs the kernel operations on this node's VIPs. All methods are synchronous."""
 
-    def __init__(self, valid_lft_s: int) -> None:
-        self._valid_lft_s = valid_lft_s
+    def __init__(self, lifetime_s: int) -> None:
+        self._lifetime_s = lifetime_s
         self._netlink = Rtnetlink()
-        self._cutter = SocketCutter()
-        self._places: dict[Vip, Place] = {}
-        self._messages: dict[Vip, Messages] = {}
+        self._destroyer = SocketDestroyer()
+        self._bindings: dict[Vip, Binding] = {}
+        self._messages: dict[Vip, VipMessages] = {}
 
     def close(self) -> None:
-        """Close the sockets. Addresses stay."""
+        """Close the sockets without removing any address."""
         self._netlink.close()
-        self._cutter.close()
+        self._destroyer.close()
 
-    def live_for(self, valid_lft_s: int) -> None:
-        """Give addresses this lifetime, in whole seconds, from the next renewal on."""
-        self._valid_lft_s = valid_lft_s
-        for vip, place in self._places.items():
-            self._messages[vip] = messages_for(vip, place, valid_lft_s)
+    def set_lifetime(self, lifetime_s: int) -> None:
+        """Set the lifetime that VIPs get from their next renewal on."""
+        self._lifetime_s = lifetime_s
+        for vip, binding in self._bindings.items():
+            self._messages[vip] = encode_messages(vip, binding, lifetime_s)
 
-    def look(self) -> tuple[dict[int, Nic], list[Presence]]:
-        """Return all interfaces by index, and all addresses. Raises OSError."""
-        return {nic.index: nic for nic in self._netlink.links()}, self._netlink.addresses()
+    def scan(self, vips: Collection[bytes]) -> tuple[dict[int, Nic], list[InterfaceAddress]]:
+        """Return the interfaces by index, and all addresses except `vips`. Raises OSError."""
+        nics = {nic.index: nic for nic in self._netlink.links()}
+        return nics, self._netlink.addresses(lambda packed: packed not in vips)
 
-    def place(self, vip: Vip, place: Place | None) -> None:
-        """Build the messages for a VIP's new place, or forget the old one."""
-        self._places.pop(vip, None)
+    def bind(self, vip: Vip, binding: Binding | None) -> None:
+        """Encode the requests for a VIP's new binding, or discard them if `binding` is None."""
+        self._bindings.pop(vip, None)
         self._messages.pop(vip, None)
-        if place is not None:
-            self._messages[vip] = messages_for(vip, place, self._valid_lft_s)
-            self._places[vip] = place
+        if binding is not None:
+            self._messages[vip] = encode_messages(vip, binding, self._lifetime_s)
+            self._bindings[vip] = binding
 
-    def removals(self, vips: Sequence[Vip]) -> tuple[bytes, ...]:
-        """Return the messages that remove these VIPs from where they belong."""
+    def removal_messages(self, vips: Sequence[Vip]) -> tuple[bytes, ...]:
+        """Return the requests that remove the VIPs from their bound interfaces."""
         return tuple(self._messages[vip].remove for vip in vips if vip in self._messages)
 
-    def hold(self, vips: Sequence[Vip]) -> str:
-        """Add VIPs, or renew those that are there, all in one batch. Returns why not, or ""."""
-        placed = [vip for vip in vips if vip in self._messages]
+    def add_or_renew(self, vips: Sequence[Vip]) -> str:
+        """Add or renew the VIPs in one batch. Returns an error message, or "" on success."""
+        bound = [vip for vip in vips if vip in self._messages]
         try:
-            answers = self._netlink.apply([self._messages[vip].hold for vip in placed])
+            results = self._netlink.apply([self._messages[vip].add_or_renew for vip in bound])
         except OSError as error:
             return f"netlink: {error}"
-        faults = self._faults(placed, answers)
-        return "; ".join(
-            faults
-            + [f"{vip.address} has no interface" for vip in vips if vip not in self._messages]
-        )
+        unbound = [f"{vip.address} has no interface" for vip in vips if vip not in self._messages]
+        return "; ".join(self._errors(bound, results) + unbound)
 
     def restore(self, vip: Vip) -> bool:
-        """Add a VIP if it is missing; return whether it was. Raises OSError if it cannot be."""
+        """Add a VIP if it is missing, and return whether it was. Raises OSError on failure."""
         if vip not in self._messages:
             raise OSError(errno.ENODEV, os.strerror(errno.ENODEV))
-        [answer] = self._netlink.apply([self._messages[vip].restore])
-        if answer not in (0, errno.EEXIST):
-            raise OSError(answer, os.strerror(answer))
-        return answer == 0
+        [result] = self._netlink.apply([self._messages[vip].add_if_missing])
+        if result not in (0, errno.EEXIST):
+            raise OSError(result, os.strerror(result))
+        return result == 0
 
     def pin(self, vips: Sequence[Vip]) -> str:
-        """Make the lifetimes of those that are there unlimited. Returns why not, or ""."""
+        """Give the VIPs that are present an unlimited lifetime. Returns an error message, or ""."""
         try:
-            found = self.found(vips)
-            there = [vip for vip in vips if self._is_right(vip, found)]
-            answers = self._netlink.apply([self._messages[vip].pin for vip in there])
+            present = self._present_as_bound(vips)
+            results = self._netlink.apply([self._messages[vip].pin for vip in present])
         except OSError as error:
             return f"netlink: {error}"
-        return "; ".join(self._faults(there, answers))
+        return "; ".join(self._errors(present, results))
 
-    def missing(self, vips: Sequence[Vip]) -> str:
-        """Say which VIPs are not where they belong, "" if none. Raises OSError."""
-        found = self.found(vips)
+    def describe_missing(self, vips: Sequence[Vip]) -> str:
+        """Return a message naming the VIPs that their interfaces lack, or "". Raises OSError."""
+        present = self._present_as_bound(vips)
         return ", ".join(
-            f"{vip.address} is not there" for vip in vips if not self._is_right(vip, found)
+            f"{vip.address} is missing from its interface" for vip in vips if vip not in present
         )
 
-    def found(self, vips: Sequence[Vip]) -> list[Found]:
-        """Return which of these VIPs the kernel has now, on any interface. Raises OSError."""
-        names = {nic.index: nic.name for nic in self._netlink.links()}
+    def assigned(self, vips: Sequence[Vip]) -> list[AssignedVip]:
+        """Return an entry for each occurrence of the VIPs on any interface. Raises OSError."""
         return [
-            Found(
+            AssignedVip(
                 vip.address,
-                presence.prefix,
-                names.get(presence.nic, str(presence.nic)),
-                self._is_place(vip, presence),
-                presence.lifetime_s,
+                address.prefix,
+                _interface_name(address.ifindex),
+                self._matches_binding(vip, address),
+                address.lifetime_s,
             )
-            for vip, presence in self._present(vips)
+            for vip, address in self._find(vips)
         ]
 
     def remove(self, vips: Sequence[Vip], *, reset: bool) -> str:
-        """Take VIPs off this node, wherever they are, and cut their local TCP sockets.
+        """Remove the VIPs from all interfaces and destroy their TCP sockets.
 
-        reset: send the clients resets first, while the address is still there to send them from.
-        Returns why it is not certain that none is left, or "".
+        With `reset`, sockets are also destroyed before the removal, while the kernel can still send
+        TCP resets from the VIP. Returns "" if all VIPs are verified to be absent, and an error
+        message otherwise.
         """
-        fault = self.take_off(vips, reset=reset)
-        self.cut(vips)
-        return fault
+        error = self.remove_addresses(vips, reset=reset)
+        self.destroy_sockets(vips)
+        return error
 
-    def take_off(self, vips: Sequence[Vip], *, reset: bool) -> str:
-        """Do as remove does, but leave to `cut` what came between the resets and the removal."""
+    def remove_addresses(self, vips: Sequence[Vip], *, reset: bool) -> str:
+        """Like `remove`, but the caller must call `destroy_sockets` afterwards.
+
+        That call destroys connections that were opened between the resets and the removal.
+        """
         try:
             if reset:
-                self.cut(vips)
-            self._netlink.apply(self.removals(vips))
-            return self._remove_present(vips)
+                self.destroy_sockets(vips)
+            self._netlink.apply(self.removal_messages(vips))
+            return self._remove_remaining(vips)
         except OSError as error:
             return f"netlink: {error}"
 
-    def _remove_present(self, vips: Sequence[Vip]) -> str:
-        # What is left after the ready-made messages was put there by somebody else, elsewhere or
-        # with another prefix.
-        strays = self._present(vips)
-        answers = self._netlink.apply([removal(presence) for _, presence in strays])
-        refused = {
-            vip.address: os.strerror(answer)
-            for (vip, _), answer in zip(strays, answers, strict=True)
-            if answer not in _GONE
-        }
-        left = {vip.address for vip, _ in self._present(vips)} if strays else set()
-        return "; ".join(
-            f"{address} is still there: {refused.get(address, 'added again')}"
-            for address in sorted(left)
-        )
-
-    def remove_strays(self, vips: Sequence[Vip]) -> None:
-        """Remove these VIPs from wherever they do not belong. Raises OSError."""
+    def remove_misplaced(self, vips: Sequence[Vip]) -> None:
+        """Remove occurrences of the VIPs that do not match their binding. Raises OSError."""
         self._netlink.apply(
             [
-                removal(presence)
-                for vip, presence in self._present(vips)
-                if not self._is_place(vip, presence)
+                encode_removal(address)
+                for vip, address in self._find(vips)
+                if not self._matches_binding(vip, address)
             ]
         )
 
-    def _present(self, vips: Sequence[Vip]) -> list[tuple[Vip, Presence]]:
-        wanted: Mapping[bytes, Vip] = {vip.packed: vip for vip in vips}
-        return [
-            (wanted[presence.packed], presence)
-            for presence in self._netlink.addresses()
-            if presence.packed in wanted
-        ]
+    def destroy_sockets(self, vips: Sequence[Vip]) -> None:
+        """Destroy the TCP connections of the VIPs. Errors are logged and not raised."""
+        try:
+            count = self._destroyer.destroy([vip.packed for vip in vips])
+        except OSError as error:
+            # This failure must not prevent the removal of the VIP, which safety depends on.
+            logger.error("cannot close the TCP connections of a removed VIP: %s", error)
+            return
+        if count:
+            addresses = ", ".join(vip.address for vip in vips)
+            logger.info("closed %d TCP connections of %s", count, addresses)
 
-    def _is_place(self, vip: Vip, presence: Presence) -> bool:
-        place = self._places.get(vip)
-        return (
-            place is not None
-            and presence.nic == place.nic.index
-            and presence.prefix == place.prefix
+    def _remove_remaining(self, vips: Sequence[Vip]) -> str:
+        """Remove copies that another program added on another interface or with another prefix."""
+        remaining = self._find(vips)
+        results = self._netlink.apply([encode_removal(address) for _, address in remaining])
+        refused = {
+            vip.address: os.strerror(result)
+            for (vip, _), result in zip(remaining, results, strict=True)
+            if result not in _ABSENT_AFTER_REMOVAL
+        }
+        still_present = {vip.address for vip, _ in self._find(vips)} if remaining else set()
+        return "; ".join(
+            f"cannot remove {address}: {refused.get(address, 'another program added it again')}"
+            for address in sorted(still_present)
         )
 
-    def _faults(self, vips: Sequence[Vip], answers: Sequence[int]) -> list[str]:
+    def _find(self, vips: Sequence[Vip]) -> list[tuple[Vip, InterfaceAddress]]:
+        wanted = {vip.packed: vip for vip in vips}
+        addresses = self._netlink.addresses(lambda packed: packed in wanted)
+        return [(wanted[address.packed], address) for address in addresses]
+
+    def _present_as_bound(self, vips: Sequence[Vip]) -> list[Vip]:
+        return [vip for vip, address in self._find(vips) if self._matches_binding(vip, address)]
+
+    def _matches_binding(self, vip: Vip, address: InterfaceAddress) -> bool:
+        binding = self._bindings.get(vip)
+        return (
+            binding is not None
+            and address.ifindex == binding.nic.index
+            and address.prefix == binding.prefix
+        )
+
+    def _errors(self, vips: Sequence[Vip], results: Sequence[int]) -> list[str]:
         return [
-            f"{vip.address} on {self._places[vip].nic.name}: {os.strerror(answer)}"
-            for vip, answer in zip(vips, answers, strict=True)
-            if answer
+            f"{vip.address} on {self._bindings[vip].nic.name}: {os.strerror(result)}"
+            for vip, result in zip(vips, results, strict=True)
+            if result
         ]
 
-    @staticmethod
-    def _is_right(vip: Vip, found: Sequence[Found]) -> bool:
-        return any(one.right and one.address == vip.address for one in found)
 
-    def cut(self, vips: Sequence[Vip]) -> None:
-        """Cut the local TCP sockets of VIPs; their clients hear of it while the address is here."""
-        try:
-            cut = self._cutter.cut([vip.packed for vip in vips])
-        except OSError as error:
-            # A connection that lingers is a nuisance; an address that stays would be a disaster.
-            logger.error("connections of a withdrawn address were not cut: %s", error)
-            return
-        if cut:
-            logger.info("cut %d connections of %s", cut, ", ".join(vip.address for vip in vips))
+def _interface_name(ifindex: int) -> str:
+    try:
+        return socket.if_indextoname(ifindex)
+    except OSError:
+        return str(ifindex)  # The interface has just been removed.

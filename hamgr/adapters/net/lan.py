@@ -1,14 +1,9 @@
-"""Holds an action to a pace, without ever losing the last occasion for it.
+"""Send announcements and probes for VIPs, and detect other hosts that use them.
 
-When a group's addresses are announced: at once, after 0.2, 1 and 5 s, then every minute.
-
-One interface's Ethernet: packet sockets (packet(7)) that are open before they are needed.
-
-Theory. Opening a packet socket takes about 14 ms, sending on one 3 us. A socket bound to ETH_P_ARP
-sees incoming ARP alone, never our own frames. In the kernel a classic BPF program drops whatever
-does not speak as the owner of one of our addresses, so a busy network wakes nobody here.
-
-What this node says and hears about its VIPs on all of its interfaces.
+Opening a packet socket (packet(7)) takes about 14 ms and sending a frame takes 3 us, so sockets and
+frames are prepared before a failover needs them. A socket that is bound to one protocol receives
+only incoming frames. A classic BPF filter drops frames that do not announce a VIP, so unrelated
+traffic does not wake the agent.
 """
 
 import asyncio
@@ -17,334 +12,284 @@ import errno
 import logging
 import socket
 import struct
-from collections.abc import Callable, Collection, Hashable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from pathlib import Path
-from typing import Generic, TypeVar
 
 from hamgr.adapters.net.frames import (
-    FrameRequest,
+    ETH_P_ARP,
+    ETH_P_IPV6,
+    Announcement,
     Frames,
-    Voice,
-    build_frames,
-    hear_advertisement,
-    hear_arp,
+    Templates,
+    ethertype,
+    frames_for,
+    parse_advertisement,
+    parse_arp,
 )
-from hamgr.adapters.net.vip import Nic, Place, Vip
-from hamgr.model.types import GroupName
-
-Key = TypeVar("Key", bound=Hashable)
-
-
-class Paced(Generic[Key]):
-    """Acts at once, and then at most every `gap_s` for the same key.
-
-    What is asked for within the gap is done once, at its end: between two nodes that answer one
-    another this leaves a bounded number of frames a second, and each has the last word.
-    """
-
-    def __init__(self, action: Callable[[Key], None], gap_s: float) -> None:
-        self._action, self._gap_s = action, gap_s
-        self._timers: dict[Key, asyncio.TimerHandle] = {}
-        self._again: set[Key] = set()
-
-    def __call__(self, key: Key) -> None:
-        """Act now, or at the end of the gap."""
-        if key in self._timers:
-            self._again.add(key)
-            return
-        self._timers[key] = asyncio.get_running_loop().call_later(
-            self._gap_s, self._end_of_gap, key
-        )
-        self._action(key)
-
-    def close(self) -> None:
-        """Act no more."""
-        for timer in self._timers.values():
-            timer.cancel()
-        self._timers.clear()
-        self._again.clear()
-
-    def _end_of_gap(self, key: Key) -> None:
-        del self._timers[key]
-        if key in self._again:
-            self._again.discard(key)
-            self(key)
-
-
-WAITS_S = (0.2, 0.8, 4.0)
-"""From each of the first announcements to the next: one frame can be lost, and a switch that has
-just learned of a new path may drop more."""
-STEADY_S = 60.0
-"""A neighbour that missed all of them, or was told otherwise, is put right within a minute."""
-
-
-class Announcer:
-    """Calls `say` for each group that is on, at the times above. Must run in the loop's thread."""
-
-    def __init__(self, say: Callable[[GroupName, bool], None]) -> None:
-        """The bool says whether it is the first announcement of the schedule."""
-        self._say = say
-        self._timers: dict[GroupName, asyncio.TimerHandle] = {}
-
-    def begin(self, group: GroupName) -> None:
-        """Announce at once, and go on from there; begins anew if it is going on."""
-        self._step(group, 0)
-
-    def stop(self, group: GroupName) -> None:
-        """Be silent."""
-        timer = self._timers.pop(group, None)
-        if timer is not None:
-            timer.cancel()
-
-    def _step(self, group: GroupName, step: int) -> None:
-        self.stop(group)
-        wait = WAITS_S[step] if step < len(WAITS_S) else STEADY_S
-        self._timers[group] = asyncio.get_running_loop().call_later(
-            wait, self._step, group, step + 1
-        )
-        self._say(group, step == 0)
-
+from hamgr.adapters.net.templates import build_templates
+from hamgr.adapters.net.vip import Binding, Nic, Vip
 
 logger = logging.getLogger(__name__)
 
-ETH_P_ARP, ETH_P_IPV6 = 0x0806, 0x86DD
 _SO_ATTACH_FILTER = 26
 _LOAD_WORD, _LOAD_BYTE, _IF_EQUAL, _RETURN = 0x20, 0x30, 0x15, 0x06
-_AT_ONCE = 64
-_Hear = Callable[[bytes], Voice | None]
+_FRAMES_PER_READ = 64
+_READY_TIMEOUT_S = 10.0
+"""How long `Lan.ready` waits for templates. The build continues in the background afterwards."""
+_RETRY_S = 5.0
+"""Delay before a failed template build is retried."""
+_Parser = Callable[[bytes], Announcement | None]
 
 
-class Wire:
-    """Sends prepared frames, and hears who else speaks as the owner of our addresses."""
+class PacketSockets:
+    """The ARP and IPv6 packet sockets of one interface.
+
+    `received` is called for each frame that announces one of the packed `addresses`. The
+    constructor raises OSError if a socket cannot be opened.
+    """
 
     def __init__(
-        self, nic: Nic, addresses: Sequence[bytes], heard: Callable[[Voice], None]
+        self, nic: Nic, addresses: Sequence[bytes], received: Callable[[Announcement], None]
     ) -> None:
-        """Open the sockets. Raises OSError."""
         self.nic, self.addresses = nic, frozenset(addresses)
-        self._heard, self._loop = heard, asyncio.get_running_loop()
+        self._received, self._loop = received, asyncio.get_running_loop()
         self._sockets: dict[int, socket.socket] = {}
-        four = [address for address in addresses if len(address) == 4]
-        six = [address for address in addresses if len(address) == 16]
-        if four:
-            self._listen(ETH_P_ARP, arp_filter(four), hear_arp)
-        if six:
-            self._listen(ETH_P_IPV6, advertisement_filter(six), hear_advertisement)
+        ipv4 = [address for address in addresses if len(address) == 4]
+        ipv6 = [address for address in addresses if len(address) == 16]
+        if ipv4:
+            self._listen(ETH_P_ARP, arp_filter(ipv4), parse_arp)
+        if ipv6:
+            self._listen(ETH_P_IPV6, advertisement_filter(ipv6), parse_advertisement)
 
     def send(self, frame: bytes) -> None:
-        """Send a frame. What a link that is down refuses is lost; once up, it is announced anew."""
+        """Send a frame. Errors are ignored, because VIPs are announced again when a link is up."""
         try:
-            self._sockets[int.from_bytes(frame[12:14])].send(frame)
+            self._sockets[ethertype(frame)].send(frame)
         except OSError as error:
-            logger.debug("nothing goes out on %s: %s", self.nic.name, error)
+            logger.debug("cannot send a frame on %s: %s", self.nic.name, error)
 
     def close(self) -> None:
         """Close the sockets."""
-        for opened in self._sockets.values():
-            self._loop.remove_reader(opened)
-            opened.close()
+        for sock in self._sockets.values():
+            self._loop.remove_reader(sock)
+            sock.close()
 
-    def _listen(self, protocol: int, program: bytes, hear: _Hear) -> None:
-        opened = socket.socket(socket.AF_PACKET, socket.SOCK_RAW | socket.SOCK_NONBLOCK, 0)
-        self._sockets[protocol] = opened
+    def _listen(self, protocol: int, program: bytes, parse: _Parser) -> None:
+        sock = socket.socket(socket.AF_PACKET, socket.SOCK_RAW | socket.SOCK_NONBLOCK, 0)
+        self._sockets[protocol] = sock
         try:
-            _attach(opened, program)
-            opened.bind((self.nic.name, protocol))
+            _attach_filter(sock, program)
+            sock.bind((self.nic.name, protocol))
         except OSError:
             self.close()
             raise
-        self._loop.add_reader(opened, self._read, opened, hear)
+        self._loop.add_reader(sock, self._read, sock, parse)
 
-    def _read(self, opened: socket.socket, hear: _Hear) -> None:
-        for _ in range(_AT_ONCE):
+    def _read(self, sock: socket.socket, parse: _Parser) -> None:
+        for _ in range(_FRAMES_PER_READ):
             try:
-                frame = opened.recv(2048)
+                frame = sock.recv(2048)
             except BlockingIOError:
                 return
             except OSError as error:
-                # The interface went down or away; the monitor tells what is to be done.
+                # ENETDOWN means that the interface is down or removed, which netlink also reports.
                 if error.errno != errno.ENETDOWN:
                     raise
                 return
-            voice = hear(frame)
-            if voice is not None and voice.packed in self.addresses:
-                self._heard(voice)
+            announcement = parse(frame)
+            if announcement is not None and announcement.packed in self.addresses:
+                self._received(announcement)
 
 
 def arp_filter(addresses: Sequence[bytes]) -> bytes:
-    """Return the BPF program that lets ARP pass whose sender address is one of these."""
-    return _code(_LOAD_WORD, 28) + _any_of(addresses)
+    """Return a BPF program that accepts ARP frames whose sender is one of the packed addresses."""
+    return _instruction(_LOAD_WORD, 28) + _accept_any_of(addresses)
 
 
 def advertisement_filter(addresses: Sequence[bytes]) -> bytes:
-    """Return the BPF program that lets advertisements pass for, nearly, one of these.
+    """Return a BPF program that accepts neighbor advertisements for the packed addresses.
 
-    Their last 32 bits are compared here, the whole address by who reads the frame.
+    The program compares only the last 32 bits of the target. The receiver must check all 128.
     """
-    drop = _code(_RETURN, 0)
+    drop = _instruction(_RETURN, 0)
     return (
-        _code(_LOAD_BYTE, 20)
-        + _code(_IF_EQUAL, socket.IPPROTO_ICMPV6, 1, 0)
+        _instruction(_LOAD_BYTE, 20)  # IPv6 next header
+        + _instruction(_IF_EQUAL, socket.IPPROTO_ICMPV6, 1, 0)
         + drop
-        + _code(_LOAD_BYTE, 54)
-        + _code(_IF_EQUAL, 136, 1, 0)
+        + _instruction(_LOAD_BYTE, 54)  # ICMPv6 type
+        + _instruction(_IF_EQUAL, 136, 1, 0)
         + drop
-        + _code(_LOAD_WORD, 74)
-        + _any_of([address[-4:] for address in addresses])
+        + _instruction(_LOAD_WORD, 74)  # end of the target address
+        + _accept_any_of([address[-4:] for address in addresses])
     )
 
 
-def _any_of(words: Sequence[bytes]) -> bytes:
-    passes = b"".join(
-        _code(_IF_EQUAL, int.from_bytes(word), 0, 1) + _code(_RETURN, 0xFFFF) for word in words
+def _accept_any_of(values: Sequence[bytes]) -> bytes:
+    comparisons = b"".join(
+        _instruction(_IF_EQUAL, int.from_bytes(value), 0, 1) + _instruction(_RETURN, 0xFFFF)
+        for value in values
     )
-    return passes + _code(_RETURN, 0)
+    return comparisons + _instruction(_RETURN, 0)
 
 
-def _code(operation: int, value: int, if_true: int = 0, if_false: int = 0) -> bytes:
+def _instruction(operation: int, value: int, if_true: int = 0, if_false: int = 0) -> bytes:
     return struct.pack("=HBBI", operation, if_true, if_false, value)
 
 
-def _attach(opened: socket.socket, program: bytes) -> None:
+def _attach_filter(sock: socket.socket, program: bytes) -> None:
     buffer = ctypes.create_string_buffer(program, len(program))
-    # struct sock_fprog: how many instructions of 8 bytes, and where they are.
-    opened.setsockopt(
+    # struct sock_fprog holds the number of 8-byte instructions and a pointer to them.
+    sock.setsockopt(
         socket.SOL_SOCKET,
         _SO_ATTACH_FILTER,
         struct.pack("HxxxxxxQ", len(program) // 8, ctypes.addressof(buffer)),
     )
 
 
-_READY_S = 10.0
-"""What waits for frames goes on without them then: they are built when they can be."""
-_RETRY_S = 5.0
-"""Until frames are asked for again that could not be built."""
-
-
 class Lan:
-    """Frames and wires for every VIP that has a place; rebuilt when a place changes."""
+    """Maintains frames and packet sockets for every VIP that is bound to an Ethernet interface.
 
-    def __init__(self, *, heard: Callable[[Vip, bytes], None], rebuilt: Callable[[], None]) -> None:
-        """heard: another machine, of this MAC, speaks for a VIP. rebuilt: frames are new."""
-        self._heard, self._rebuilt = heard, rebuilt
-        self._places: dict[Vip, Place] = {}
+    `conflict` is called with a VIP and the MAC address of another host that announces it.
+    `frames_changed` is called after `start` whenever a VIP has new frames.
+
+    The templates are built once, when the first VIP needs them.
+    """
+
+    def __init__(
+        self, *, conflict: Callable[[Vip, bytes], None], frames_changed: Callable[[], None]
+    ) -> None:
+        self._conflict, self._frames_changed = conflict, frames_changed
+        self._bindings: dict[Vip, Binding] = {}
+        self._templates: dict[int, Templates] = {}
+        """By IP version."""
         self._frames: dict[Vip, Frames] = {}
-        """Of VIPs that have a place, with the MAC that this has."""
-        self._requests: dict[Vip, FrameRequest] = {}
-        self._wires: dict[int, Wire] = {}
-        """By index: one for each interface that a place is on."""
+        self._pending: dict[Vip, Nic] = {}
+        """VIPs that still need frames, with their interfaces."""
+        self._sockets: dict[int, PacketSockets] = {}
+        """By interface index."""
         self._vips: dict[bytes, Vip] = {}
-        self._own_macs: Collection[bytes] = ()
+        self._local_macs: Collection[bytes] = ()
         self._started = False
-        self._task: asyncio.Task[None] | None = None
+        self._build_task: asyncio.Task[None] | None = None
 
     async def start(self) -> None:
-        """Build the frames that are wanted by now. Raises OSError."""
+        """Build the frames for the VIPs that were passed to `update`. Raises OSError."""
         await self._build()
         self._started = True
 
-    def follow(self, places: Mapping[Vip, Place], nics: Mapping[int, Nic]) -> None:
-        """Open the wires of these interfaces, and ask for frames: they take half a second.
+    def update(self, bindings: Mapping[Vip, Binding], nics: Mapping[int, Nic]) -> None:
+        """Open the sockets and, after `start`, prepare the frames for the current bindings.
 
-        Before start() nothing is built yet. Raises OSError if a wire cannot be opened; the wires
-        are the former ones then, and whoever has moved is silent until a later call succeeds.
+        Raises OSError if a socket cannot be opened. The previous sockets then stay open, and VIPs
+        whose interface or MAC address changed are not announced until a later call succeeds.
         """
-        self._settle(places, nics)
-        if self._started and self._requests and (self._task is None or self._task.done()):
-            self._task = asyncio.get_running_loop().create_task(self._build_until_done())
+        self._set_bindings(bindings, nics)
+        if not self._started:
+            return
+        if self._fill_pending():
+            self._frames_changed()
+        if self._pending and (self._build_task is None or self._build_task.done()):
+            self._build_task = asyncio.get_running_loop().create_task(self._build_with_retries())
 
     async def ready(self) -> None:
-        """Wait until the frames that were asked for last are built, or cannot be for now."""
-        if self._task is not None:
-            await asyncio.wait((self._task,), timeout=_READY_S)
+        """Wait up to 10 seconds until every VIP has frames."""
+        if self._build_task is not None:
+            await asyncio.wait((self._build_task,), timeout=_READY_TIMEOUT_S)
 
     def announce(self, vip: Vip) -> None:
-        """Tell everybody that the VIP is here."""
+        """Send gratuitous ARP or a neighbor advertisement. Does nothing without frames."""
         if vip in self._frames:
             for frame in self._frames[vip].announcements:
-                self._wires[self._places[vip].nic.index].send(frame)
+                self._sockets[self._bindings[vip].nic.index].send(frame)
 
-    def ask(self, vip: Vip) -> bool:
-        """Ask whose the VIP is; return whether there is a wire to ask on."""
+    def probe(self, vip: Vip) -> bool:
+        """Send a conflict probe. Returns False if the VIP has no frames and nothing was sent."""
         if vip not in self._frames:
             return False
-        self._wires[self._places[vip].nic.index].send(self._frames[vip].question)
+        self._sockets[self._bindings[vip].nic.index].send(self._frames[vip].probe)
         return True
 
     async def close(self) -> None:
-        """Close the wires."""
-        if self._task is not None:
-            self._task.cancel()
-            await asyncio.gather(self._task, return_exceptions=True)
-        for wire in self._wires.values():
-            wire.close()
-        self._wires.clear()
+        """Cancel a running template build and close the sockets."""
+        if self._build_task is not None:
+            self._build_task.cancel()
+            await asyncio.gather(self._build_task, return_exceptions=True)
+        for sockets in self._sockets.values():
+            sockets.close()
+        self._sockets.clear()
 
-    def _settle(self, places: Mapping[Vip, Place], nics: Mapping[int, Nic]) -> None:
-        # One's own answer through another interface on the same network ("ARP flux") is no rival.
-        self._own_macs = frozenset(nic.mac for nic in nics.values())
-        for vip in {**self._places, **places}:
-            if _frame_key(self._places.get(vip)) != _frame_key(places.get(vip)):
-                # Whatever comes next: with a MAC of before, they would lead clients astray.
+    def _set_bindings(self, bindings: Mapping[Vip, Binding], nics: Mapping[int, Nic]) -> None:
+        # This node may reply through another interface on the same network ("ARP flux").
+        self._local_macs = frozenset(nic.mac for nic in nics.values())
+        for vip in {**self._bindings, **bindings}:
+            if _frame_key(self._bindings.get(vip)) != _frame_key(bindings.get(vip)):
+                # Drop outdated frames first, in case opening a socket fails. Their MAC address
+                # would misdirect clients.
                 self._frames.pop(vip, None)
-                self._requests.pop(vip, None)
-        wired = {vip: place for vip, place in places.items() if place.nic.ethernet}
-        self._open_wires(wired)
-        self._places, self._vips = wired, {vip.packed: vip for vip in wired}
-        for vip, place in wired.items():
-            if vip not in self._frames and vip not in self._requests:
-                self._requests[vip] = FrameRequest(
-                    vip.address, place.nic.mac.hex(":"), _routes(place.nic.name)
-                )
+                self._pending.pop(vip, None)
+        ethernet = {vip: binding for vip, binding in bindings.items() if binding.nic.ethernet}
+        self._open_sockets(ethernet)
+        self._bindings, self._vips = ethernet, {vip.packed: vip for vip in ethernet}
+        self._pending = {
+            vip: binding.nic for vip, binding in ethernet.items() if vip not in self._frames
+        }
 
-    def _open_wires(self, places: Mapping[Vip, Place]) -> None:
-        """Open those that these places need, and close the others: all of it or nothing."""
-        wanted = {place.nic.index: place.nic for place in places.values()}
-        opened: dict[int, Wire] = {}
+    def _open_sockets(self, bindings: Mapping[Vip, Binding]) -> None:
+        """Open the sockets that `bindings` need and close the others. No change on failure."""
+        wanted = {binding.nic.index: binding.nic for binding in bindings.values()}
+        opened: dict[int, PacketSockets] = {}
         try:
             for index, nic in wanted.items():
                 addresses = [
-                    vip.packed for vip, place in places.items() if place.nic.index == index
+                    vip.packed for vip, binding in bindings.items() if binding.nic.index == index
                 ]
-                old = self._wires.get(index)
+                old = self._sockets.get(index)
                 if old is None or old.addresses != frozenset(addresses):
-                    opened[index] = Wire(nic, addresses, self._hear)
+                    opened[index] = PacketSockets(nic, addresses, self._received)
         except OSError:
-            for wire in opened.values():
-                wire.close()
+            for sockets in opened.values():
+                sockets.close()
             raise
-        for index in [index for index in self._wires if index in opened or index not in wanted]:
-            self._wires.pop(index).close()
-        self._wires |= opened
+        for index in [index for index in self._sockets if index in opened or index not in wanted]:
+            self._sockets.pop(index).close()
+        self._sockets |= opened
+
+    def _fill_pending(self) -> bool:
+        """Create frames for the pending VIPs whose templates exist. Returns whether any did."""
+        fillable = [vip for vip in self._pending if vip.version in self._templates]
+        for vip in fillable:
+            nic = self._pending[vip]
+            router = vip.version == 6 and _forwards_ipv6(nic.name)
+            templates = self._templates[vip.version]
+            self._frames[vip] = frames_for(templates, vip.packed, nic.mac, router=router)
+            del self._pending[vip]
+        return bool(fillable)
 
     async def _build(self) -> None:
-        while requests := dict(self._requests):
-            built = await build_frames(list(requests.values()))
-            for (vip, request), frames in zip(requests.items(), built, strict=True):
-                if self._requests.get(vip) == request:
-                    self._frames[vip] = frames
-                    del self._requests[vip]
+        if self._pending and not self._templates:
+            self._templates = await build_templates()
+        self._fill_pending()
 
-    async def _build_until_done(self) -> None:
+    async def _build_with_retries(self) -> None:
         while True:
             try:
                 await self._build()
             except OSError as error:
-                logger.error("VIPs cannot be announced from their new interface: %s", error)
+                logger.error("cannot announce new VIPs: %s; retrying in %g s", error, _RETRY_S)
                 await asyncio.sleep(_RETRY_S)
             else:
-                self._rebuilt()
+                self._frames_changed()
                 return
 
-    def _hear(self, voice: Voice) -> None:
-        if voice.mac not in self._own_macs and voice.packed in self._vips:
-            self._heard(self._vips[voice.packed], voice.mac)
+    def _received(self, announcement: Announcement) -> None:
+        if announcement.mac not in self._local_macs and announcement.packed in self._vips:
+            self._conflict(self._vips[announcement.packed], announcement.mac)
 
 
-def _frame_key(place: Place | None) -> tuple[int, bytes] | None:
-    return None if place is None else (place.nic.index, place.nic.mac)
+def _frame_key(binding: Binding | None) -> tuple[int, bytes] | None:
+    return None if binding is None else (binding.nic.index, binding.nic.mac)
 
 
-def _routes(interface: str) -> bool:
+def _forwards_ipv6(interface: str) -> bool:
     path = Path("/proc/sys/net/ipv6/conf") / interface / "forwarding"
     return path.exists() and path.read_text().strip() != "0"

@@ -1,8 +1,4 @@
-"""Asks the network who answers for an address: the third truth of `hamgr status`.
-
-Needs the standard library alone, since a command that people wait for must not import scapy or
-pyroute2 for one question; run in whatever network namespace the answer is wanted for.
-"""
+"""Find the hosts that answer ARP or neighbor solicitations for an address, for `hamgr status`."""
 
 import ipaddress
 import select
@@ -11,105 +7,112 @@ import struct
 import time
 from collections.abc import Callable, Iterator
 
-from hamgr.adapters.net.frames import hear_arp
+from hamgr.adapters.net.frames import (
+    ETH_P_ARP,
+    TARGET_MAC_OPTION,
+    fill_frame,
+    parse_arp,
+    replace_placeholders,
+)
 
-ASKED = 2
-"""How often within the time allowed: a frame may be lost."""
-_ETH_P_ARP = 0x0806
+# Cached output of `python -m hamgr.adapters.net.scapy_frames`. Running scapy would add about a
+# second to every `hamgr status`. A unit test checks that scapy still builds the same bytes.
+ARP_PROBE_TEMPLATE = bytes.fromhex(
+    "ffffffffffff02a1a2a3a4a50806000108000604000102a1a2a3a4a500000000000000000000c00002b1"
+)
+SOLICITATION_TEMPLATE = bytes.fromhex(
+    "870000000000000020010db80000000000000000b1b2b3b4010102a1a2a3a4a5"
+)
+
+ATTEMPTS = 2
+"""Number of probes sent within the timeout, in case a frame is lost."""
 _ICMP6_FILTER = 1
-_SOLICITATION, _ADVERTISEMENT = 135, 136
-_MAC_OPTION, _SOURCE_LINK_ADDRESS = b"\x02\x01", b"\x01\x01"
-_Hear = Callable[[bytes], bytes | None]
+_ADVERTISEMENT = 136
+_SOLICITED_NODE_PREFIX = ipaddress.IPv6Address("ff02::1:ff00:0").packed[:13]
+_ReplyParser = Callable[[bytes], bytes | None]
+"""Returns the MAC address in a reply to the probe, or None for any other packet."""
 
 
-def wire_owners(address: str, interface: str, within_s: float = 0.2) -> Iterator[str]:
-    """Yield the MAC of every other machine that answers for an address, as they answer.
+def probe_address(address: str, interface: str, timeout_s: float = 0.2) -> Iterator[str]:
+    """Yield the MAC address of each other host that answers for `address`, as replies arrive.
 
-    This node's own kernel is not asked. Needs CAP_NET_RAW. Raises OSError, ValueError.
+    Requires CAP_NET_RAW. Raises OSError if the probe cannot be sent, and ValueError if `address` is
+    not an IP address.
     """
     target = ipaddress.ip_address(address)
-    with _packet_socket(interface) as arp:
-        mac: bytes = arp.getsockname()[4]
+    with _open_arp_socket(interface) as arp:
+        local_mac: bytes = arp.getsockname()[4]
         if target.version == 4:
-            question = _arp_question(mac, target.packed)
-            answers = _ask(arp, lambda: arp.send(question), _arp_answer(target.packed), within_s)
+            probe = fill_frame(ARP_PROBE_TEMPLATE, target.packed, local_mac)
+            replies = _exchange(arp, lambda: arp.send(probe), _arp_parser(target.packed), timeout_s)
         else:
-            answers = _ask_neighbours(target.packed, interface, mac, within_s)
-        seen = {mac}
-        for answer in answers:
-            if answer not in seen:
-                seen.add(answer)
-                yield answer.hex(":")
+            replies = _solicit(target.packed, interface, local_mac, timeout_s)
+        seen = {local_mac}
+        for mac in replies:
+            if mac not in seen:
+                seen.add(mac)
+                yield mac.hex(":")
 
 
-def _packet_socket(interface: str) -> socket.socket:
-    opened = socket.socket(socket.AF_PACKET, socket.SOCK_RAW, 0)
+def _open_arp_socket(interface: str) -> socket.socket:
+    sock = socket.socket(socket.AF_PACKET, socket.SOCK_RAW, 0)
     try:
-        opened.bind((interface, _ETH_P_ARP))
+        sock.bind((interface, ETH_P_ARP))
     except OSError:
-        opened.close()
+        sock.close()
         raise
-    return opened
+    return sock
 
 
-def _arp_question(mac: bytes, target: bytes) -> bytes:
-    # An ARP probe (RFC 5227): it comes from no address, so nobody's cache learns from it.
-    return (
-        b"\xff" * 6
-        + mac
-        + struct.pack(">HHHBBH", _ETH_P_ARP, 1, 0x0800, 6, 4, 1)
-        + mac
-        + bytes(4)
-        + bytes(6)
-        + target
-    )
+def _arp_parser(target: bytes) -> _ReplyParser:
+    def parse(frame: bytes) -> bytes | None:
+        sender = parse_arp(frame)
+        return sender.mac if sender is not None and sender.packed == target else None
+
+    return parse
 
 
-def _arp_answer(target: bytes) -> _Hear:
-    def hear(frame: bytes) -> bytes | None:
-        voice = hear_arp(frame)
-        return voice.mac if voice is not None and voice.packed == target else None
-
-    return hear
-
-
-def _ask_neighbours(target: bytes, interface: str, mac: bytes, within_s: float) -> Iterator[bytes]:
-    """Solicit a neighbour (RFC 4861); the kernel adds addresses and checksum."""
-    group = socket.inet_ntop(
-        socket.AF_INET6, bytes.fromhex("ff0200000000000000000001ff") + target[-3:]
-    )
-    to = (group, 0, 0, socket.if_nametoindex(interface))
-    question = struct.pack(">BBHI", _SOLICITATION, 0, 0, 0) + target + _SOURCE_LINK_ADDRESS + mac
-    with socket.socket(socket.AF_INET6, socket.SOCK_RAW, socket.IPPROTO_ICMPV6) as opened:
-        passes = 0xFFFFFFFF & ~(1 << _ADVERTISEMENT % 32)
-        words = [passes if word == _ADVERTISEMENT // 32 else 0xFFFFFFFF for word in range(8)]
-        opened.setsockopt(socket.IPPROTO_ICMPV6, _ICMP6_FILTER, struct.pack("=8I", *words))
-        opened.setsockopt(socket.SOL_SOCKET, socket.SO_BINDTODEVICE, interface.encode())
-        # Receivers drop what may have come through a router (RFC 4861, section 7.1.1).
-        opened.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_MULTICAST_HOPS, 255)
-        yield from _ask(opened, lambda: opened.sendto(question, to), _advertised(target), within_s)
+def _solicit(target: bytes, interface: str, mac: bytes, timeout_s: float) -> Iterator[bytes]:
+    """Send neighbor solicitations (RFC 4861) and yield the MAC address in each reply."""
+    group = socket.inet_ntop(socket.AF_INET6, _SOLICITED_NODE_PREFIX + target[-3:])
+    destination = (group, 0, 0, socket.if_nametoindex(interface))
+    message = replace_placeholders(SOLICITATION_TEMPLATE, target, mac)
+    with socket.socket(socket.AF_INET6, socket.SOCK_RAW, socket.IPPROTO_ICMPV6) as sock:
+        # Each set bit blocks one ICMPv6 type. Only advertisements pass.
+        blocked = [0xFFFFFFFF] * 8
+        blocked[_ADVERTISEMENT // 32] ^= 1 << _ADVERTISEMENT % 32
+        sock.setsockopt(socket.IPPROTO_ICMPV6, _ICMP6_FILTER, struct.pack("=8I", *blocked))
+        sock.setsockopt(socket.SOL_SOCKET, socket.SO_BINDTODEVICE, interface.encode())
+        # Receivers discard solicitations with any other hop limit (RFC 4861, section 7.1.1).
+        sock.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_MULTICAST_HOPS, 255)
+        yield from _exchange(
+            sock,
+            lambda: sock.sendto(message, destination),
+            _advertisement_parser(target),
+            timeout_s,
+        )
 
 
-def _advertised(target: bytes) -> _Hear:
-    def hear(message: bytes) -> bytes | None:
-        told = message[8:24] == target and message[24:26] == _MAC_OPTION
-        return message[26:32] if told else None
+def _advertisement_parser(target: bytes) -> _ReplyParser:
+    def parse(message: bytes) -> bytes | None:
+        matches = message[8:24] == target and message[24:26] == TARGET_MAC_OPTION
+        return message[26:32] if matches else None
 
-    return hear
+    return parse
 
 
-def _ask(
-    opened: socket.socket, send: Callable[[], object], hear: _Hear, within_s: float
+def _exchange(
+    sock: socket.socket, send: Callable[[], object], parse: _ReplyParser, timeout_s: float
 ) -> Iterator[bytes]:
-    """Send at even intervals, yield what is heard until the time is over."""
+    """Send probes at even intervals and yield the MAC address in each reply until the timeout."""
     poll = select.poll()
-    poll.register(opened, select.POLLIN)
-    begin = time.monotonic()
-    for attempt in range(1, ASKED + 1):
+    poll.register(sock, select.POLLIN)
+    started = time.monotonic()
+    for attempt in range(1, ATTEMPTS + 1):
         send()
-        until = begin + within_s * attempt / ASKED
-        while (left := until - time.monotonic()) > 0:
-            if poll.poll(left * 1000):
-                heard = hear(opened.recv(2048))
-                if heard is not None:
-                    yield heard
+        deadline = started + timeout_s * attempt / ATTEMPTS
+        while (remaining_s := deadline - time.monotonic()) > 0:
+            if poll.poll(remaining_s * 1000):
+                mac = parse(sock.recv(2048))
+                if mac is not None:
+                    yield mac

@@ -1,63 +1,86 @@
-"""Child process: reads frame requests from standard input, writes the bytes that scapy builds.
+"""Definitions of all ARP and neighbor discovery frames, built with scapy.
 
-Run as `python -m hamgr.adapters.net.scapy_frames`; input and output are JSON.
+`python -m hamgr.adapters.net.scapy_frames` prints the templates for IPv4 and IPv6 as
+JSON: an object that maps each version to its frames by name, in hexadecimal. The agent runs this
+command as a child process (see `frames`).
 """
 
-import ipaddress
 import json
 import os
 import sys
+from ipaddress import IPv6Address
+
+from hamgr.adapters.net.frames import PLACEHOLDER_ADDRESSES, PLACEHOLDER_MAC
 
 
-def frames(address: str, mac: str, router: bool) -> tuple[list[bytes], bytes]:
-    """Build the announcements and the question for one VIP."""
-    return _ndp(address, mac, router) if ":" in address else _arp(address, mac)
+def build(address: str, mac: str) -> dict[str, bytes]:
+    """Return the frames for an IP address on an interface with this MAC address, by name."""
+    return _neighbor_discovery(address, mac) if ":" in address else _arp(address, mac)
 
 
-def _arp(address: str, mac: str) -> tuple[list[bytes], bytes]:
+def templates(version: int) -> dict[str, bytes]:
+    """Return the frames for the placeholder addresses of IP version 4 or 6, by name."""
+    return build(str(PLACEHOLDER_ADDRESSES[version]), PLACEHOLDER_MAC.hex(":"))
+
+
+def _arp(address: str, mac: str) -> dict[str, bytes]:
     from scapy.layers.l2 import ARP, Ether
 
-    everyone = Ether(dst="ff:ff:ff:ff:ff:ff", src=mac)
-    # Linux takes a reply for gratuitous only if its target hardware address is the sender's
-    # (net/ipv4/arp.c, arp_is_garp); some switches and older hosts learn from replies alone.
-    return [
-        bytes(everyone / ARP(op="who-has", hwsrc=mac, psrc=address, pdst=address)),
-        bytes(everyone / ARP(op="is-at", hwsrc=mac, psrc=address, hwdst=mac, pdst=address)),
-    ], bytes(everyone / ARP(op="who-has", hwsrc=mac, psrc="0.0.0.0", pdst=address))
+    broadcast = Ether(dst="ff:ff:ff:ff:ff:ff", src=mac)
+    return {
+        "request": bytes(broadcast / ARP(op="who-has", hwsrc=mac, psrc=address, pdst=address)),
+        # Some switches and older hosts learn only from replies. Linux treats a reply as gratuitous
+        # only if the target hardware address equals the sender's (arp_is_garp in net/ipv4/arp.c).
+        "reply": bytes(
+            broadcast / ARP(op="is-at", hwsrc=mac, psrc=address, hwdst=mac, pdst=address)
+        ),
+        "probe": bytes(broadcast / ARP(op="who-has", hwsrc=mac, psrc="0.0.0.0", pdst=address)),
+    }
 
 
-def _ndp(address: str, mac: str, router: bool) -> tuple[list[bytes], bytes]:
-    from scapy.layers.inet6 import ICMPv6ND_NA, ICMPv6ND_NS, ICMPv6NDOptDstLLAddr, IPv6
+def _neighbor_discovery(address: str, mac: str) -> dict[str, bytes]:
+    from scapy.layers.inet6 import (
+        ICMPv6ND_NA,
+        ICMPv6ND_NS,
+        ICMPv6NDOptDstLLAddr,
+        ICMPv6NDOptSrcLLAddr,
+        IPv6,
+    )
     from scapy.layers.l2 import Ether
 
-    low = ipaddress.IPv6Address(address).packed[-3:]
-    solicited = ipaddress.IPv6Address(ipaddress.IPv6Address("ff02::1:ff00:0").packed[:13] + low)
-    announcement = (
-        Ether(dst="33:33:00:00:00:01", src=mac)
-        / IPv6(src=address, dst="ff02::1", hlim=255)
-        / ICMPv6ND_NA(tgt=address, R=router, S=0, O=1)
-        / ICMPv6NDOptDstLLAddr(lladdr=mac)
-    )
-    question = (
-        Ether(dst="33:33:ff:" + low.hex(":"), src=mac)
-        / IPv6(src="::", dst=str(solicited), hlim=255)
-        / ICMPv6ND_NS(tgt=address)
-    )
-    return [bytes(announcement)], bytes(question)
+    def advertisement(router: bool) -> bytes:
+        return bytes(
+            Ether(dst="33:33:00:00:00:01", src=mac)
+            / IPv6(src=address, dst="ff02::1", hlim=255)
+            / ICMPv6ND_NA(tgt=address, R=router, S=0, O=1)
+            / ICMPv6NDOptDstLLAddr(lladdr=mac)
+        )
+
+    suffix = IPv6Address(address).packed[-3:]
+    solicited_node = IPv6Address(IPv6Address("ff02::1:ff00:0").packed[:13] + suffix)
+    return {
+        "advertisement": advertisement(router=False),
+        "advertisement_as_router": advertisement(router=True),
+        "probe": bytes(
+            Ether(dst="33:33:ff:" + suffix.hex(":"), src=mac)
+            / IPv6(src="::", dst=str(solicited_node), hlim=255)
+            / ICMPv6ND_NS(tgt=address)
+        ),
+        # Only the ICMPv6 message, for a raw socket. The kernel adds the headers and the checksum.
+        "solicitation": bytes(ICMPv6ND_NS(tgt=address, cksum=0) / ICMPv6NDOptSrcLLAddr(lladdr=mac)),
+    }
 
 
 def main() -> None:
-    """Answer one list of requests."""
-    # The agent may run with real-time priority; half a second of imports must not.
+    """Print the templates."""
+    # Importing scapy takes about half a second and must not use the agent's real-time priority.
+    # The imports are inside the functions so that they run after this call.
     os.sched_setscheduler(0, os.SCHED_OTHER, os.sched_param(0))
-    built = (frames(*request) for request in json.load(sys.stdin))
-    json.dump(
-        [
-            ([one.hex() for one in announcements], question.hex())
-            for announcements, question in built
-        ],
-        sys.stdout,
-    )
+    output = {
+        version: {name: frame.hex() for name, frame in templates(version).items()}
+        for version in (4, 6)
+    }
+    json.dump(output, sys.stdout)
 
 
 if __name__ == "__main__":

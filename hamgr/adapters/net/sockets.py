@@ -1,13 +1,14 @@
-"""Cuts the TCP connections of a VIP, through sock_diag(7) and SOCK_DESTROY (Linux 4.9 and later).
+"""Destroy the TCP connections of a VIP with SOCK_DESTROY (sock_diag(7), Linux 4.9 and later).
 
-Theory. A client that waits for an answer sends nothing, so nothing tells it that its server is no
-longer there. tcp_abort() sends it a reset, which for IPv4 leaves the node only while the address
-is still on it (measured: reset before the address is removed, silence after). Listening sockets
-stay: their programs serve again when the address comes back. The kernel selects the sockets, by a
-program in the request, so ten thousand others cost nothing here; pyroute2's DiagSocket cannot do
-that. It looks through its whole table of connections each time (half a millisecond on a machine of
-24 GiB), and the stop of a switchover waits for it: so one request asks for both families, which the
-older of the two kinds of request can.
+A client that is waiting for a response sends nothing, so it would not notice that the VIP has
+moved. Destroying the server's socket sends the client a reset. For IPv4, the kernel sends the reset
+only while the VIP is still present. Listening sockets are kept, so that servers work again when the
+VIP returns.
+
+The request contains a filter program, so the kernel returns only the VIP's sockets. pyroute2's
+DiagSocket does not support such filters. Each request scans the kernel's whole connection table
+(0.5 ms on a machine with 24 GiB) while a switchover waits. This module therefore uses the older
+TCPDIAG_GETSOCK request, which covers both address families in one scan.
 """
 
 import errno
@@ -17,7 +18,7 @@ import socket
 import struct
 from collections.abc import Sequence
 
-from hamgr.adapters.net.netlink import HEADER, NLMSG_DONE, NLMSG_ERROR, error_number, split
+from hamgr.adapters.net.netlink import HEADER, NLMSG_DONE, NLMSG_ERROR, error_number, split_messages
 
 logger = logging.getLogger(__name__)
 
@@ -25,32 +26,33 @@ _NETLINK_SOCK_DIAG = 4
 _TCPDIAG_GETSOCK, _SOCK_DESTROY = 18, 21
 _NLM_F_REQUEST, _NLM_F_ACK, _NLM_F_DUMP = 0x1, 0x4, 0x300
 _STATES = 0xFFF & ~(1 << 6 | 1 << 7 | 1 << 10)
-"""Every TCP state but TIME_WAIT, CLOSE and LISTEN."""
+"""Bit mask of all TCP states except TIME_WAIT, CLOSE and LISTEN."""
 _BYTECODE, _OP_JUMP, _OP_SOURCE = 1, 1, 7
 """INET_DIAG_REQ_BYTECODE, INET_DIAG_BC_JMP, INET_DIAG_BC_S_COND (linux/inet_diag.h)."""
 _FIND, _DESTROY = struct.Struct("=4x48xII"), struct.Struct("=BBBxI")
-"""inet_diag_req, for sockets of any family in some states; the head of an inet_diag_req_v2."""
+"""Layouts of struct inet_diag_req and of the start of struct inet_diag_req_v2."""
 _OP = struct.Struct("=BBH")
 _FAMILY_AT, _ID = 16, slice(20, 68)
-"""Where an answer has the socket's family, and the inet_diag_sockid that names it."""
+"""Positions of the address family and of struct inet_diag_sockid in a reply."""
 
 
-class SocketCutter:
-    """A socket for requests to sock_diag."""
+class SocketDestroyer:
+    """Finds and destroys TCP sockets through a sock_diag netlink socket."""
 
     def __init__(self) -> None:
         self._socket = self._open()
-        self._able = True
+        self._supported = True
 
-    def cut(self, addresses: Sequence[bytes]) -> int:
-        """Destroy the TCP sockets whose own address is one of these (packed); return how many.
+    def destroy(self, addresses: Sequence[bytes]) -> int:
+        """Destroy the TCP sockets with one of these packed local addresses and return their number.
 
-        A kernel that cannot is told of once, in the log, and then left in peace. Raises OSError.
+        If the kernel lacks support, this logs one warning and returns 0 from then on. Raises
+        OSError for other failures.
         """
         try:
-            return self._cut(addresses)
+            return self._destroy_all(addresses)
         except OSError:
-            # An answer that comes after all must not be taken for that of the next request.
+            # Replace the socket, so that a late reply is not attributed to the next request.
             self._socket.close()
             self._socket = self._open()
             raise
@@ -61,18 +63,18 @@ class SocketCutter:
 
     @staticmethod
     def _open() -> socket.socket:
-        opened = socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, _NETLINK_SOCK_DIAG)
-        opened.setsockopt(socket.SOL_SOCKET, socket.SO_RCVTIMEO, struct.pack("=qq", 1, 0))
-        opened.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 1 << 20)
-        return opened
+        sock = socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, _NETLINK_SOCK_DIAG)
+        sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVTIMEO, struct.pack("=qq", 1, 0))
+        sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 1 << 20)
+        return sock
 
-    def _cut(self, addresses: Sequence[bytes]) -> int:
-        if not addresses or not self._able:
+    def _destroy_all(self, addresses: Sequence[bytes]) -> int:
+        if not addresses or not self._supported:
             return 0
-        return sum(self._destroy(family, found) for family, found in self._find(addresses))
+        return sum(self._destroy(family, socket_id) for family, socket_id in self._find(addresses))
 
     def _find(self, addresses: Sequence[bytes]) -> list[tuple[int, bytes]]:
-        program = selection(addresses)
+        program = filter_program(addresses)
         body = _FIND.pack(_STATES, 0) + struct.pack("=HH", 4 + len(program), _BYTECODE) + program
         self._socket.send(
             HEADER.pack(
@@ -80,44 +82,44 @@ class SocketCutter:
             )
             + body
         )
-        found: list[tuple[int, bytes]] = []
+        sockets: list[tuple[int, bytes]] = []
         while True:
-            for kind, message in split(self._socket.recv(1 << 17)):
+            for kind, message in split_messages(self._socket.recv(1 << 17)):
                 if kind == NLMSG_DONE:
-                    return found
+                    return sockets
                 if kind == NLMSG_ERROR:
-                    self._cannot(error_number(message))
+                    self._handle_error(error_number(message))
                     return []
-                found.append((message[_FAMILY_AT], message[_ID]))
+                sockets.append((message[_FAMILY_AT], message[_ID]))
 
-    def _destroy(self, family: int, name: bytes) -> bool:
-        body = _DESTROY.pack(family, socket.IPPROTO_TCP, 0, 0) + name
+    def _destroy(self, family: int, socket_id: bytes) -> bool:
+        body = _DESTROY.pack(family, socket.IPPROTO_TCP, 0, 0) + socket_id
         self._socket.send(
             HEADER.pack(HEADER.size + len(body), _SOCK_DESTROY, _NLM_F_REQUEST | _NLM_F_ACK, 0, 0)
             + body
         )
         number = error_number(self._socket.recv(1 << 16))
         if number not in (0, errno.ENOENT):
-            self._cannot(number)
+            self._handle_error(number)
         return number == 0
 
-    def _cannot(self, number: int) -> None:
+    def _handle_error(self, number: int) -> None:
         if number not in (errno.EOPNOTSUPP, errno.ENOENT):
             raise OSError(number, f"sock_diag: {os.strerror(number)}")
-        if self._able:
+        if self._supported:
             logger.warning(
-                "this kernel cannot destroy sockets (INET_DIAG_DESTROY): clients of a "
-                "withdrawn address learn of it only when they send"
+                "this kernel cannot destroy sockets (CONFIG_INET_DIAG_DESTROY is not set); clients "
+                "will not notice that a VIP has moved until they send data"
             )
-        self._able = False
+        self._supported = False
 
 
-def selection(addresses: Sequence[bytes]) -> bytes:
-    """Return the program that selects sockets by their own address: this one or that one or …
+def filter_program(addresses: Sequence[bytes]) -> bytes:
+    """Return inet_diag bytecode that matches sockets with one of these packed local addresses.
 
-    A jump to the end of the program selects, one to 4 bytes beyond it rejects. An IPv4 client of a
-    socket that listens on :: has an AF_INET6 socket; the kernel matches an AF_INET condition
-    against its mapped address.
+    A jump to the end of the program accepts the socket, and a jump to 4 bytes beyond the end
+    rejects it. IPv4 connections to a server that listens on :: use AF_INET6 sockets. The kernel
+    matches AF_INET conditions against their IPv4-mapped addresses.
     """
     program = b""
     for address in reversed(addresses):

@@ -1,4 +1,4 @@
-"""What a virtual address is, and where on this node it belongs."""
+"""Data types for VIPs, network interfaces and the binding between them."""
 
 import ipaddress
 import socket
@@ -8,17 +8,17 @@ from msgspec import Struct
 
 
 class Vip(Struct, frozen=True, dict=True):
-    """One virtual address of a group."""
+    """A virtual IP address of a group."""
 
     address: str
     prefix: int
-    """Length of the prefix of the client's subnet."""
+    """Prefix length of the clients' subnet."""
     interface: str | None = None
-    """None: the interface that has an address of its own in the same subnet."""
+    """The interface name, or None to use the interface that has an address in the same subnet."""
 
     @cached_property
     def packed(self) -> bytes:
-        """The address in network byte order, 4 or 16 bytes: what is compared, never the text."""
+        """The address in network byte order (4 or 16 bytes). Compare this instead of the text."""
         return ipaddress.ip_address(self.address).packed
 
     @property
@@ -27,12 +27,17 @@ class Vip(Struct, frozen=True, dict=True):
         return socket.AF_INET if len(self.packed) == 4 else socket.AF_INET6
 
     @property
+    def version(self) -> int:
+        """The IP version, 4 or 6."""
+        return 4 if len(self.packed) == 4 else 6
+
+    @property
     def subnet(self) -> str:
-        """The client's subnet, for messages to people."""
+        """The clients' subnet in CIDR notation, for messages."""
         return str(ipaddress.ip_network(f"{self.address}/{self.prefix}", strict=False))
 
     def shares_subnet(self, packed: bytes, prefix: int) -> bool:
-        """Return whether an interface with this address and prefix reaches the VIP directly."""
+        """Return whether the VIP is in the subnet of a packed address with this prefix length."""
         if len(packed) != len(self.packed):
             return False
         shift = 8 * len(packed) - prefix
@@ -40,23 +45,22 @@ class Vip(Struct, frozen=True, dict=True):
 
 
 class Nic(Struct, frozen=True):
-    """One network interface, as the kernel describes it."""
+    """A network interface as reported by the kernel."""
 
     index: int
     name: str
     mac: bytes
-    """Empty when it has none."""
+    """Empty if the interface has no 6-byte hardware address."""
     ethernet: bool
-    """It speaks ARP or NDP over Ethernet frames: there is a wire to announce on."""
-    fault: str = ""
-    """Why nothing can reach the node through it: down, no carrier; empty when all is well."""
+    """The interface uses ARP and neighbor discovery over Ethernet, so VIPs can be announced."""
+    problem: str = ""
+    """Why the interface is unusable, such as "eth0 has no carrier"; empty if it works."""
 
 
-class Place(Struct, frozen=True):
-    """Where a VIP goes on this node."""
+class Binding(Struct, frozen=True):
+    """The interface and prefix length with which a VIP is added on this node."""
 
     nic: Nic
     prefix: int
-    """The prefix length that it is added with."""
-    covered: bool
-    """The interface has an address of its own in the VIP's subnet, hence the route to it."""
+    has_route: bool
+    """The interface has its own address in the VIP's subnet, and therefore a route to it."""

@@ -9,7 +9,7 @@ from ipaddress import ip_address
 from pathlib import Path
 
 from hamgr.adapters.net import interfaces
-from hamgr.adapters.net.netlink import Rtnetlink
+from hamgr.adapters.net.rtnetlink import Rtnetlink
 from hamgr.adapters.net.vip import Nic, Vip
 from hamgr.doctor.facts import Link, LocalNode, Network, VipInterface
 from hamgr.doctor.network import UNROUTED_ADDRESS
@@ -38,7 +38,7 @@ def network(here: LocalNode) -> Network:
         if here.node in group.nodes
         for vip in group.vips
     }
-    seen = interfaces.look(list(vips.values()))
+    seen = interfaces.locate_vips(list(vips.values()))
     return Network(
         links=tuple(_links()),
         vips=tuple(
@@ -76,12 +76,12 @@ def _links() -> Iterable[Link]:
         yield Link(
             name=nic.name,
             mtu=mtu,
-            fault=nic.fault,
+            fault=nic.problem,
             settings=_settings(nic.name),
             addresses=tuple(
                 f"{ip_address(address_entry.packed)}/{address_entry.prefix}"
                 for address_entry in addresses
-                if address_entry.nic == nic.index
+                if address_entry.ifindex == nic.index
             ),
         )
 

@@ -36,14 +36,14 @@ from pathlib import Path
 from hamgr.adapters.net import lan
 from hamgr.agent import agent
 agent.RETRY_S = 0.01
-original = lan.build_frames
-async def failing(requests):
+original = lan.build_templates
+async def failing():
     if not Path("{may}").exists():
         with open("{tries}", "a") as file:
             file.write("x")
         raise OSError("no frames")
-    return await original(requests)
-lan.build_frames = failing
+    return await original()
+lan.build_templates = failing
 """)
 
     def tried(times: int) -> int:

@@ -1,6 +1,4 @@
-"""An owner that is frozen beyond its lease, at the worst moments, and wakes: it adds nothing and
-says nothing any more, whatever it was about to do. Real kernels; the freeze is SIGSTOP.
-"""
+"""A holder that is frozen with SIGSTOP past its lease must not add or announce VIPs afterwards."""
 
 import time
 
@@ -8,8 +6,6 @@ import pytest
 
 from tests.integration.network.vips import V4, V6, VipHost
 from tests.support.netns import Segment, eventually
-
-pytestmark = pytest.mark.real
 
 LEASE_S = 0.3
 
@@ -22,74 +18,75 @@ def lan():
 
 @pytest.fixture
 def owners(lan):
-    """Two machines; the first has a lease for a moment longer."""
+    """Two hosts that are configured with the same VIPs."""
     return VipHost(lan, "a", g=[V4, V6]), VipHost(lan, "b", g=[V4, V6])
 
 
 def lease(host: VipHost, for_s: float = LEASE_S) -> None:
     host.until = time.monotonic() + for_s
-    host.tell("hold_until", int(host.until * 1e9))
+    host.call("hold_until", int(host.until * 1e9))
 
 
 def frozen_until_another_took_over(lan: Segment, a: VipHost, b: VipHost) -> None:
-    """Wait for the freeze and the end of the lease; do what the switch and the heir do then."""
+    """Wait until `a` is frozen and its lease has expired, then act as deadman and successor."""
     eventually(a.frozen)
     eventually(lambda: time.monotonic() > a.until)
     for vip in (V4, V6):
         lan.ip("a", f"address flush dev eth0 to {vip[0]}")
-    b.claim(epoch=2)
+    b.add(epoch=2)
     for vip in (V4, V6):
         lan.run("client", "ping", "-c1", "-W3", vip[0])
 
 
-def has_nothing_and_says_nothing(lan: Segment, a: VipHost, b: VipHost) -> None:
-    assert a.tell("found") == {"g": []}, "the answer comes after what was interrupted"
-    assert b.silent(within_s=1.2), "b would tell of a rival"
-    assert a.tell("found") == {"g": []}
+def assert_no_vips_or_announcements(lan: Segment, a: VipHost, b: VipHost) -> None:
+    assert a.call("assigned_vips") == {"g": []}, "the reply follows the interrupted operation"
+    assert b.no_events(within_s=1.2), "b would report an address conflict"
+    assert a.call("assigned_vips") == {"g": []}
     assert lan.neighbour("client", V4[0]) == lan.mac("b")
 
 
-def test_frozen_between_the_decision_to_claim_and_the_kernel(lan, owners):
+@pytest.mark.sample
+def test_freeze_between_lease_check_and_add(lan, owners):
     a, b = owners
-    a.tell("freeze_before_netlink")
+    a.call("freeze_before_netlink")
     lease(a)
-    a.begin("claim", "g", 1, "none")
+    a.begin("add", "g", 1, "none")
     frozen_until_another_took_over(lan, a, b)
     a.thaw()
     a.result()
     failed = a.event("AddressesAdded", epoch=1, ok=False)
     assert "lease" in failed["reason"]
-    has_nothing_and_says_nothing(lan, a, b)
+    assert_no_vips_or_announcements(lan, a, b)
 
 
-def test_frozen_between_the_decision_to_renew_and_the_kernel(lan, owners):
+def test_freeze_between_lease_check_and_renewal(lan, owners):
     a, b = owners
-    a.claim()
-    a.tell("freeze_before_netlink")
-    lease(a, 2.0)  # a renewal comes within half a second
+    a.add()
+    a.call("freeze_before_netlink")
+    lease(a, 2.0)  # The next renewal is due within 0.5 s.
     frozen_until_another_took_over(lan, a, b)
     a.thaw()
-    has_nothing_and_says_nothing(lan, a, b)
+    assert_no_vips_or_announcements(lan, a, b)
 
 
-def test_frozen_between_the_decision_to_put_back_and_the_kernel(lan, owners):
+def test_freeze_between_lease_check_and_restoration(lan, owners):
     a, b = owners
-    a.claim()
-    a.tell("hold_until", 0)  # so that no renewal comes first
-    a.tell("freeze_before_netlink")
+    a.add()
+    a.call("hold_until", 0)  # Prevent a renewal from triggering the freeze.
+    a.call("freeze_before_netlink")
     lease(a)
     lan.ip("a", f"address del {V4[0]}/32 dev eth0")
     frozen_until_another_took_over(lan, a, b)
     a.thaw()
-    has_nothing_and_says_nothing(lan, a, b)
+    assert_no_vips_or_announcements(lan, a, b)
 
 
-def test_frozen_with_an_announcement_to_make(lan, owners):
+def test_freeze_with_announcements_pending(lan, owners):
     a, b = owners
-    a.claim()
+    a.add()
     lease(a)
     a.freeze()
     frozen_until_another_took_over(lan, a, b)
-    time.sleep(max(0.0, a.until + 1 - time.monotonic()))  # until the announcements of 0.2 and 1 s
+    time.sleep(max(0.0, a.until + 1 - time.monotonic()))  # Two announcements become due.
     a.thaw()
-    has_nothing_and_says_nothing(lan, a, b)
+    assert_no_vips_or_announcements(lan, a, b)

@@ -46,8 +46,8 @@ def test_interfaces_routes_and_settings_match_the_kernel(lan: Segment) -> None:
 
 
 def test_wall_clock_offset_of_a_responding_machine_is_measured(lan: Segment) -> None:
-    told = lan.call("n1", clocks.ahead, {"n2": "10.0.0.2", "n3": "10.0.0.3", "n4": "fd00::4"})
-    assert list(told) == ["n2"] and abs(told["n2"]) < 1
+    offsets = lan.call("n1", clocks.ahead, {"n2": "10.0.0.2", "n3": "10.0.0.3", "n4": "fd00::4"})
+    assert list(offsets) == ["n2"] and abs(offsets["n2"]) < 1
 
 
 def test_address_managers_are_found_only_in_this_network_namespace(

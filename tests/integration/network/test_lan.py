@@ -1,4 +1,4 @@
-"""Conflicts, rivals, links and interfaces: what is said and heard on a real wire in namespaces."""
+"""Address conflicts, link failures and interface changes on an Ethernet segment."""
 
 import ipaddress
 import json
@@ -8,14 +8,12 @@ import time
 
 import pytest
 
-from hamgr.adapters.net.interfaces import Sighting, look
-from hamgr.adapters.net.netlink import neighbours
-from hamgr.adapters.net.probe import wire_owners
+from hamgr.adapters.net.interfaces import VipLocation, locate_vips
+from hamgr.adapters.net.probe import probe_address
+from hamgr.adapters.net.rtnetlink import neighbours
 from hamgr.adapters.net.vip import Vip
 from tests.integration.network.vips import V4, V6, VipHost
 from tests.support.netns import Segment, eventually
-
-pytestmark = pytest.mark.real
 
 FULL = {V4: f"{V4[0]}/32", V6: f"{V6[0]}/128"}
 
@@ -31,106 +29,108 @@ def vip(request):
     return request.param
 
 
-def squat(lan: Segment, machine: str, vip) -> None:
-    """Give a machine the address behind hamgr's back."""
+def add_foreign_address(lan: Segment, machine: str, vip) -> None:
+    """Add the address to a machine without using hamgr."""
     lan.ip(machine, f"address add {FULL[vip]} dev eth0" + " nodad" * (vip is V6))
 
 
-def test_a_conflict_is_found_before_the_claim(lan, vip):
-    squat(lan, "b", vip)
+@pytest.mark.sample
+def test_probe_detects_conflict_before_adding(lan, vip):
+    add_foreign_address(lan, "b", vip)
     a = VipHost(lan, "a", g=[vip])
-    a.tell("add", "g", 1, "before")
+    a.call("add", "g", 1, "before")
     failed = a.event("AddressesAdded", group="g", epoch=1, ok=False)
     assert lan.mac("b") in failed["reason"] and vip[0] in failed["reason"]
-    assert not lan.has("a", vip[0]) and a.silent(within_s=0.3)
+    assert not lan.has("a", vip[0]) and a.no_events(within_s=0.3)
 
 
-def test_a_probe_without_an_answer_ends_in_the_claim(lan, vip):
+def test_vip_is_added_after_unanswered_probe(lan, vip):
     a = VipHost(lan, "a", g=[vip])
     begin = time.monotonic()
-    a.tell("add", "g", 1, "before")
-    assert not lan.has("a", vip[0]), "the wire is asked first"
+    a.call("add", "g", 1, "before")
+    assert not lan.has("a", vip[0]), "the probe runs first"
     claimed = a.event("AddressesAdded", group="g", epoch=1, ok=True)
     assert claimed["at"] - begin >= 0.24 and lan.has("a", vip[0])
 
 
-def test_a_probe_can_be_cut_short(lan):
+def test_removal_cancels_a_running_probe(lan):
     a = VipHost(lan, "a", g=[V4])
-    a.tell("add", "g", 1, "before")
-    a.tell("remove", "g", 1)
+    a.call("add", "g", 1, "before")
+    a.call("remove", "g", 1)
     a.event("AddressesAdded", epoch=1, ok=False)
     a.event("AddressesRemoved", epoch=1, ok=True)
-    assert a.silent(within_s=0.5) and not lan.has("a", V4[0])
+    assert a.no_events(within_s=0.5) and not lan.has("a", V4[0])
 
 
-def test_beside_the_claim_a_conflict_is_reported_and_answered(lan, vip):
-    squat(lan, "b", vip)
+def test_concurrent_probe_reports_conflict_and_keeps_the_vip(lan, vip):
+    add_foreign_address(lan, "b", vip)
     a = VipHost(lan, "a", g=[vip])
-    a.tell("add", "g", 1, "concurrent")
+    a.call("add", "g", 1, "concurrent")
     a.event("AddressesAdded", ok=True)
-    rival = a.event("AddressesDisturbed", group="g", what="conflict")
-    assert lan.mac("b") in rival["detail"] and lan.has("a", vip[0])
+    conflict = a.event("AddressesDisturbed", group="g", what="conflict")
+    assert lan.mac("b") in conflict["detail"] and lan.has("a", vip[0])
 
 
-def test_without_a_probe_a_silent_rival_is_found_by_the_next_announcement(lan, vip):
-    squat(lan, "b", vip)
+def test_conflict_is_detected_later_without_initial_probe(lan, vip):
+    add_foreign_address(lan, "b", vip)
     a = VipHost(lan, "a", g=[vip])
-    a.claim(probe="none")
-    rival = a.event("AddressesDisturbed", group="g", what="conflict")
-    assert lan.mac("b") in rival["detail"]
+    a.add(probe="none")
+    conflict = a.event("AddressesDisturbed", group="g", what="conflict")
+    assert lan.mac("b") in conflict["detail"]
 
 
 def quiet_holder(lan: Segment) -> VipHost:
-    """Return a holder that the client knows, and that says nothing of its own accord for 55 s."""
+    """Return a holder that is in the client's cache and has sent its initial announcements."""
     a = VipHost(lan, "a", g=[V4, V6])
-    a.claim()
+    a.add()
     for address in (V4[0], V6[0]):
         lan.run("client", "ping", "-c1", "-W3", address)
-    assert a.silent(within_s=5.5)
+    assert a.no_events(within_s=5.5)
     return a
 
 
-def led_astray(lan: Segment, *addresses: str) -> None:
-    """Have the client think that the addresses are elsewhere."""
+def poison_cache(lan: Segment, *addresses: str) -> None:
+    """Put a wrong MAC address for the addresses into the client's neighbour cache."""
     for address in addresses or (V4[0], V6[0]):
         lan.ip("client", f"neigh replace {address} lladdr 02:00:00:00:00:99 dev eth0 nud reachable")
 
 
-def found_again(lan: Segment) -> None:
-    """Wait until the client knows where they are."""
+def wait_for_cache_repair(lan: Segment) -> None:
+    """Wait until the client's neighbour cache has the holder's MAC address again."""
     eventually(
-        lambda: {lan.neighbour("client", one[0]) for one in (V4, V6)} == {lan.mac("a")}, within_s=40
+        lambda: {lan.neighbour("client", entry[0]) for entry in (V4, V6)} == {lan.mac("a")},
+        within_s=40,
     )
 
 
-def test_the_client_stays_with_the_holder_whatever_a_rival_announces(lan):
+def test_holder_defends_vips_against_conflicting_announcements(lan):
     a = quiet_holder(lan)
     b = VipHost(lan, "b", g=[V4, V6])
-    b.claim()
+    b.add()
     assert [a.event("AddressesDisturbed")["what"] for _ in range(2)] == ["conflict", "conflict"]
     os.kill(b.process.pid, signal.SIGKILL)
-    found_again(lan)
+    wait_for_cache_repair(lan)
 
 
-def test_a_stall_of_ones_own_and_the_links_return_are_followed_by_an_announcement(lan):
+def test_vips_are_announced_after_stall_and_link_recovery(lan):
     a = quiet_holder(lan)
-    led_astray(lan)
-    a.tell("announce_again")
-    found_again(lan)
-    assert a.silent(within_s=5.5)
+    poison_cache(lan)
+    a.call("announce_again")
+    wait_for_cache_repair(lan)
+    assert a.no_events(within_s=5.5)
     lan.unplug("a")
     a.event("ConditionChanged", ok=False)
-    led_astray(lan)
+    poison_cache(lan)
     lan.plug("a")
-    found_again(lan)
+    wait_for_cache_repair(lan)
 
 
-def test_two_rivals_make_no_storm(lan):
+def test_two_holders_do_not_cause_an_announcement_storm(lan):
     a, b = VipHost(lan, "a", g=[V4, V6]), VipHost(lan, "b", g=[V4, V6])
     before = received(lan)
-    a.claim()
-    b.claim()
-    time.sleep(3)  # what is counted is what two rivals say in so long
+    a.add()
+    b.add()
+    time.sleep(3)  # Count the frames that both hosts send during this time.
     assert received(lan) - before < 200
     assert {a.event("AddressesDisturbed")["what"] for _ in range(2)} == {"conflict"}
 
@@ -141,21 +141,21 @@ def received(lan: Segment) -> int:
 
 
 def second_interface(lan: Segment) -> None:
-    """Give a another interface on the same segment, eth1."""
+    """Connect a second interface, eth1, of machine a to the segment."""
     lan.ip("switch", "link add port-second type veth peer name eth1 netns " + lan.namespace("a"))
     lan.ip("switch", "link set port-second master br0 up")
     lan.ip("a", "link set eth1 up")
 
 
-def test_a_rival_through_ones_own_second_interface_is_none(lan):
+def test_reply_from_own_second_interface_is_not_a_conflict(lan):
     second_interface(lan)
     a = VipHost(lan, "a", g=[V4])
-    a.tell("add", "g", 1, "concurrent")
+    a.call("add", "g", 1, "concurrent")
     a.event("AddressesAdded", ok=True)
-    assert a.silent(within_s=1.5)
+    assert a.no_events(within_s=1.5)
 
 
-def test_loss_of_the_link_is_reported_at_once_and_its_return_when_it_lasts(lan):
+def test_link_failure_is_reported_immediately_and_recovery_after_a_delay(lan):
     a = VipHost(lan, "a", g=[V4, V6])
     lan.unplug("a")
     a.event("ConditionChanged", group="g", ok=False, reason="eth0 has no carrier")
@@ -178,41 +178,41 @@ def test_a_flapping_link_is_reported_once(lan):
         "for i in 1 2 3 4; do ip link set port-a up; sleep 0.1; "
         "ip link set port-a down; sleep 0.1; done",
     )
-    assert a.silent(within_s=0)
+    assert a.no_events(within_s=0)
     lan.plug("a")
     a.event("ConditionChanged", ok=True)
-    assert a.silent(within_s=0.2)
+    assert a.no_events(within_s=0.2)
 
 
-def test_no_interface_in_the_subnet_is_told_with_the_remedy(lan):
+def test_missing_interface_is_reported_with_a_remedy(lan):
     a = VipHost(lan, "a", g=[("192.0.2.100", 24, None)])
-    told = a.event("ConditionChanged", group="g", ok=False)
-    assert "192.0.2.0/24" in told["reason"] and "name the interface" in told["reason"]
-    a.tell("add", "g", 1, "none")
+    reported = a.event("ConditionChanged", group="g", ok=False)
+    assert "192.0.2.0/24" in reported["reason"] and "name the interface" in reported["reason"]
+    a.call("add", "g", 1, "none")
     assert "192.0.2.0/24" in a.event("AddressesAdded", ok=False)["reason"]
     lan.ip("a", "address add 192.0.2.1/24 dev eth0")
     a.event("interfaces")
     a.event("ConditionChanged", group="g", ok=True)
-    a.claim(epoch=2)
+    a.add(epoch=2)
     assert lan.has("a", "192.0.2.100")
 
 
-def test_the_nodes_own_address_may_be_away_for_a_moment_but_not_for_good(lan):
+def test_only_lasting_loss_of_the_node_address_is_reported(lan):
     a = VipHost(lan, "a", g=[V4])
-    a.claim()
+    a.add()
     own = f"{lan.address('a')}/24 dev eth0"
     lan.ip("a", f"address del {own}")
     lan.ip("a", f"address add {own}")
-    assert a.silent(within_s=1.5)
+    assert a.no_events(within_s=1.5)
     lan.ip("a", f"address del {own}")
     a.event("ConditionChanged", ok=False)
 
 
 def replace_interface(lan: Segment, a: VipHost) -> None:
-    """Another eth0: another index, another MAC."""
+    """Replace eth0 with a new interface that has another index and MAC address."""
     lan.ip("switch", "link del port-a")
     gone = a.event("ConditionChanged", ok=False)
-    assert "eth0 is gone" in gone["reason"] or "down" in gone["reason"]
+    assert "eth0 was removed" in gone["reason"] or "down" in gone["reason"]
     lan.ip("switch", "link add port-a type veth peer name eth0 netns " + lan.namespace("a"))
     lan.ip("switch", "link set port-a master br0 up")
     lan.ip("a", "link set eth0 up")
@@ -221,69 +221,69 @@ def replace_interface(lan: Segment, a: VipHost) -> None:
 
 def test_an_interface_that_is_replaced_gets_the_address_again(lan):
     a = VipHost(lan, "a", g=[V4])
-    a.claim()
-    before = a.tell("withdrawal_messages")
+    a.add()
+    before = a.call("removal_messages")
     replace_interface(lan, a)
     eventually(lambda: lan.has("a", V4[0]))
     lan.run("client", "ping", "-c1", "-W3", V4[0])
-    after = a.tell("withdrawal_messages")
+    after = a.call("removal_messages")
     assert before != after and len(after["g"]) == 1
 
 
 @pytest.mark.parametrize("to", ["eth0", "eth1"])
-def test_a_wire_that_cannot_be_opened_is_tried_again_and_nothing_false_said_meanwhile(
-    lan, to, capfd
-):
-    """On the interface that comes in place of another: no frame has the MAC of that one."""
+def test_failure_to_open_packet_sockets_is_retried_without_stale_frames(lan, to, capfd):
+    """No frame may carry the MAC address of the interface that was replaced."""
     if to == "eth1":
         second_interface(lan)
         lan.ip("a", "address add 10.0.0.11/24 dev eth1")
     a = VipHost(lan, "a", g=[V4])
-    a.claim()
+    a.add()
     lan.run("client", "ping", "-c1", "-W3", V4[0])
-    a.tell("open_wires", False)
+    a.call("allow_packet_sockets", False)
     if to == "eth1":
         lan.ip("switch", "link del port-a")
     else:
         replace_interface(lan, a)
-    eventually(lambda: lan.has("a", V4[0]) and a.tell("open_wires", False) > 5)
-    assert a.tell("announce_again") is None
-    led_astray(lan, V4[0])
-    a.tell("open_wires", True)
+    eventually(lambda: lan.has("a", V4[0]) and a.call("allow_packet_sockets", False) > 5)
+    assert a.call("announce_again") is None
+    poison_cache(lan, V4[0])
+    a.call("allow_packet_sockets", True)
     eventually(lambda: lan.neighbour("client", V4[0]) == lan.mac("a", to), within_s=40)
     lan.run("client", "ping", "-c1", "-W3", V4[0])
-    told = [line for line in capfd.readouterr().err.splitlines() if "cannot be read" in line]
-    assert 1 <= len(told) <= 2, "each cause is told once, however often it is tried again"
+    errors = [line for line in capfd.readouterr().err.splitlines() if "cannot rescan" in line]
+    assert 1 <= len(errors) <= 2, "each distinct error is logged once"
 
 
-def test_frames_carry_the_mac_that_the_interface_has_now(lan, vip):
+@pytest.mark.sample
+def test_frames_use_the_new_mac_after_a_change(lan, vip):
     a = VipHost(lan, "a", g=[vip])
-    a.claim()
+    a.add()
     lan.run("client", "ping", "-c1", "-W3", vip[0])
     lan.ip("a", "link set eth0 address 02:00:00:00:00:77")
     eventually(lambda: lan.neighbour("client", vip[0]) == "02:00:00:00:00:77")
 
 
-def test_the_wire_says_who_answers(lan, vip):
+@pytest.mark.sample
+def test_probe_finds_every_host_with_the_address(lan, vip):
     assert lan.call("client", all_owners, vip[0]) == []
-    squat(lan, "b", vip)
+    add_foreign_address(lan, "b", vip)
     assert lan.call("client", all_owners, vip[0]) == [lan.mac("b")]
-    squat(lan, "a", vip)
+    add_foreign_address(lan, "a", vip)
     assert lan.call("client", all_owners, vip[0]) == sorted([lan.mac("a"), lan.mac("b")])
-    assert lan.call("client", look, [Vip(*vip)]) == [Sighting("eth0", False)]
-    assert lan.call("b", look, [Vip(*vip)]) == [Sighting("eth0", True)]
+    assert lan.call("client", locate_vips, [Vip(*vip)]) == [VipLocation("eth0", False)]
+    assert lan.call("b", locate_vips, [Vip(*vip)]) == [VipLocation("eth0", True)]
 
 
-def test_who_has_no_agent_to_ask_sees_where_each_vip_is_and_for_how_long(lan):
+def test_locate_vips_returns_interface_and_lifetime(lan):
     lan.ip("a", "address add 10.0.0.100/32 dev eth0 valid_lft 7777 preferred_lft 7777")
     vips = [Vip("10.0.0.100", 24), Vip("2001:db8::100", 64), Vip("192.0.2.9", 24)]
-    there, absent, elsewhere = lan.call("a", look, vips)
+    there, absent, elsewhere = lan.call("a", locate_vips, vips)
     assert there.present and there.interface == "eth0" and 7000 < there.lifetime_s <= 7777
-    assert absent == Sighting("eth0", False)
-    assert elsewhere == Sighting("", False)
+    assert absent == VipLocation("eth0", False)
+    assert elsewhere == VipLocation("", False)
 
 
-def test_the_kernel_tells_whose_a_mac_is(lan, vip):
+def test_neighbour_table_maps_addresses_to_macs(lan, vip):
     version = 6 if ":" in vip[0] else 4
     packed = ipaddress.ip_address(lan.address("b", version)).packed
     assert packed not in lan.call("a", neighbours)
@@ -292,11 +292,11 @@ def test_the_kernel_tells_whose_a_mac_is(lan, vip):
 
 
 def all_owners(address):
-    return sorted(wire_owners(address, "eth0"))
+    return sorted(probe_address(address, "eth0"))
 
 
-def test_who_asks_the_wire_leaves_no_trace_in_caches(lan):
-    squat(lan, "b", V4)
+def test_probe_does_not_change_neighbour_caches(lan):
+    add_foreign_address(lan, "b", V4)
     before = lan.ip("b", "neigh show dev eth0")
     lan.call("client", all_owners, V4[0])
     assert lan.ip("b", "neigh show dev eth0") == before
@@ -314,7 +314,7 @@ def test_who_asks_the_wire_leaves_no_trace_in_caches(lan):
 )
 def test_connections_are_reset_when_the_address_leaves(lan, listening, address):
     a = VipHost(lan, "a", g=[address])
-    a.claim()
+    a.add()
     server = lan.start("a", "python3", "-uc", SERVER, listening, stdout=-1, text=True)
     assert server.stdout.readline() == "listening\n"
     others = lan.start("client", "python3", "-uc", CLIENT, lan.address("a"), stdout=-1, text=True)
@@ -322,9 +322,9 @@ def test_connections_are_reset_when_the_address_leaves(lan, listening, address):
     if listening != V4[0]:
         assert others.stdout.readline() == "connected\n"
     assert client.stdout.readline() == "connected\n"
-    a.withdraw()
-    assert "reset" in client.stdout.readline(), "the client waits for an answer, and is told"
-    assert "abort" in server.stdout.readline(), "the server's end does not linger"
+    a.remove()
+    assert "reset" in client.stdout.readline(), "the waiting client receives a reset"
+    assert "abort" in server.stdout.readline(), "the server's socket is destroyed"
     assert server.poll() is None and (listening == V4[0] or others.poll() is None)
 
 
@@ -356,17 +356,17 @@ except OSError as error:
 def test_two_hundred_addresses_are_one_batch(lan):
     many = [(f"10.0.0.{number}", 24, None) for number in range(50, 250)]
     a = VipHost(lan, "a", g=many)
-    a.claim()
-    assert a.silent(within_s=2.5)
+    a.add()
+    assert a.no_events(within_s=2.5)
     for address in ("10.0.0.50", "10.0.0.249"):
         assert lan.has("a", address)
-    a.withdraw()
+    a.remove()
     assert "10.0.0.50/" not in lan.ip("a", "address show")
 
 
-def test_an_address_that_the_kernel_refuses_leaves_none_of_the_group(lan):
+def test_refused_vip_rolls_back_the_whole_group(lan):
     lan.run("a", "sh", "-c", "echo 1 > /proc/sys/net/ipv6/conf/eth0/disable_ipv6")
     a = VipHost(lan, "a", g=[V4, (V6[0], 64, "eth0")])
-    a.tell("add", "g", 1, "none")
+    a.call("add", "g", 1, "none")
     failed = a.event("AddressesAdded", ok=False)
     assert V6[0] in failed["reason"] and not lan.has("a", V4[0])

@@ -1,19 +1,14 @@
-"""The machines of the tests: nothing of them is left, however a test run ends."""
+"""Cleanup of the network namespaces that tests create."""
 
-import os
 import subprocess
 import sys
-
-import pytest
 
 from hamgr.lab.netns import existing
 from hamgr.lab.spec import Owner
 from tests.support.netns import PATIENCE_S, Segment, eventually
 
-pytestmark = [pytest.mark.real, pytest.mark.skipif(os.geteuid() != 0, reason="needs root")]
-
 RUN = """
-from tests.netns import Segment
+from tests.support.netns import Segment
 with Segment("a") as lan:
     sleeper = lan.start("a", "sleep", "1000")
     print(lan.namespace("a"), sleeper.pid, flush=True)
@@ -21,7 +16,7 @@ with Segment("a") as lan:
 """
 
 
-def test_what_a_killed_test_run_left_goes_with_the_next_one_and_what_lives_stays() -> None:
+def test_next_run_removes_only_the_namespaces_of_killed_runs() -> None:
     def run() -> subprocess.Popen[str]:
         return subprocess.Popen(
             [sys.executable, "-c", RUN], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True

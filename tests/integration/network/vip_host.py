@@ -1,8 +1,9 @@
-"""A stand-in for the agent: a real hamgr.adapters.net Addresses, told what to do on standard input.
+"""Run the Addresses adapter without an agent or a cluster, controlled through standard input.
 
-usage: vip_host.py '{"GROUP": [["ADDRESS", PREFIX, "INTERFACE" or null], ...]}'
-Each input line is a JSON list, a method and its arguments; each is answered by one line. Events are
-lines of their own. A real agent would need a cluster to have a right to any address.
+Usage: vip_host.py '{"GROUP": [["ADDRESS", PREFIX, "INTERFACE" or null], ...]}'
+
+Each input line is a JSON list of a method name and its arguments. Each result and each event is
+printed as one line of JSON.
 """
 
 import asyncio
@@ -21,25 +22,25 @@ import msgspec
 
 from hamgr.adapters.net import lan
 from hamgr.adapters.net.addresses import Addresses
-from hamgr.adapters.net.lan import Wire
-from hamgr.adapters.net.netlink import Rtnetlink
+from hamgr.adapters.net.lan import PacketSockets
+from hamgr.adapters.net.rtnetlink import Rtnetlink
 from hamgr.adapters.net.vip import Vip
 from hamgr.model.events import Event
 
 failed: list[bool] = []
 
 
-def say(**fields: object) -> None:
+def emit(**fields: object) -> None:
     sys.stdout.write(json.dumps(fields) + "\n")
     sys.stdout.flush()
 
 
 def post(event: Event) -> None:
-    say(event=type(event).__name__, at=time.monotonic(), **msgspec.to_builtins(event))
+    emit(event=type(event).__name__, at=time.monotonic(), **msgspec.to_builtins(event))
 
 
 def freeze_before_netlink(netlink: Rtnetlink) -> None:
-    """Be frozen (SIGSTOP) at the next change of addresses, after it was decided on."""
+    """Make the process stop itself with SIGSTOP just before its next netlink request."""
     apply = netlink.apply
 
     def frozen(messages: Sequence[bytes]) -> list[int]:
@@ -50,54 +51,54 @@ def freeze_before_netlink(netlink: Rtnetlink) -> None:
     vars(netlink)["apply"] = frozen
 
 
-def open_wires(possible: bool) -> int:
-    """Let the opening of wires fail, or succeed again; return how often it has failed."""
-    right = Wire
+def allow_packet_sockets(possible: bool) -> int:
+    """Make opening packet sockets succeed or fail. Returns the number of failures so far."""
+    original = PacketSockets
 
-    def refused(*arguments: Any) -> Wire:
+    def refused(*arguments: Any) -> PacketSockets:
         failed.append(True)
         raise OSError(errno.EMFILE, os.strerror(errno.EMFILE))
 
-    vars(lan)["Wire"] = right if possible else refused
+    vars(lan)["PacketSockets"] = original if possible else refused
     return len(failed)
 
 
 def set_net_admin(wanted: bool) -> None:
-    """Put CAP_NET_ADMIN into this thread's effective set, or take it out (capget(2))."""
+    """Add or remove CAP_NET_ADMIN in this thread's effective capabilities (capget(2))."""
     libc, header = ctypes.CDLL(None, use_errno=True), struct.pack("=Ii", 0x20080522, 0)
     sets = ctypes.create_string_buffer(24)
     assert libc.capget(header, sets) == 0
-    words = list(struct.unpack("=6I", sets.raw))
-    words[0] = words[0] | 1 << 12 if wanted else words[0] & ~(1 << 12)
-    assert libc.capset(header, struct.pack("=6I", *words)) == 0, ctypes.get_errno()
+    fields = list(struct.unpack("=6I", sets.raw))
+    fields[0] = fields[0] | 1 << 12 if wanted else fields[0] & ~(1 << 12)
+    assert libc.capset(header, struct.pack("=6I", *fields)) == 0, ctypes.get_errno()
 
 
-async def obey(addresses: Addresses, method: str, *arguments: Any) -> Any:
+async def execute(addresses: Addresses, method: str, *arguments: Any) -> Any:
     if method == "modules":
         return sorted(name for name in sys.modules if name.partition(".")[0] == "scapy")
     if method == "clean":
         return await addresses.clean(frozenset(arguments[0]))
     if method == "configure":
-        groups, valid_lft_s = arguments
+        groups, lifetime_s = arguments
         return await addresses.configure(
             {group: tuple(Vip(*vip) for vip in vips) for group, vips in groups.items()},
-            valid_lft_s=valid_lft_s,
-            renewal_s=0.5,
+            lifetime_s=lifetime_s,
+            renew_interval_s=0.5,
         )
-    if method == "withdrawal_messages":
+    if method == "removal_messages":
         return {
             group: [message.hex() for message in messages]
-            for group, messages in addresses.withdrawal_messages().items()
+            for group, messages in addresses.removal_messages().items()
         }
     if method == "freeze_before_netlink":
         return freeze_before_netlink(addresses._kernel._netlink)
-    if method == "open_wires":
-        return open_wires(*arguments)
+    if method == "allow_packet_sockets":
+        return allow_packet_sockets(*arguments)
     if method == "break_socket":
         return addresses._kernel._netlink._socket.close()
     if method == "may_change_addresses":
         return set_net_admin(*arguments)
-    if method == "reclaim":
+    if method == "remove_and_add":
         addresses.remove(arguments[0], 1)
         return addresses.add(arguments[0], 2, "none")
     return getattr(addresses, method)(*arguments)
@@ -107,12 +108,12 @@ async def main() -> None:
     groups = {
         group: tuple(Vip(*vip) for vip in vips) for group, vips in json.loads(sys.argv[1]).items()
     }
-    told: list[bool] = []
+    reported: list[bool] = []
 
     def interfaces_changed() -> None:
-        told.append(True)
-        if len(told) > 1:
-            say(event="interfaces")
+        reported.append(True)
+        if len(reported) > 1:
+            emit(event="interfaces")
 
     addresses = Addresses(groups, post, interfaces_changed=interfaces_changed)
     lines = asyncio.StreamReader()
@@ -120,13 +121,13 @@ async def main() -> None:
         lambda: asyncio.StreamReaderProtocol(lines), sys.stdin
     )
     await addresses.start()
-    say(answer="ready" if told else "interfaces_changed was not called", at=time.monotonic())
+    emit(answer="ready" if reported else "interfaces_changed was not called", at=time.monotonic())
     while line := await lines.readline():
         try:
-            answer = await obey(addresses, *json.loads(line))
+            answer = await execute(addresses, *json.loads(line))
         except OSError as error:
             answer = f"OSError: {error}"
-        say(answer=answer, at=time.monotonic())
+        emit(answer=answer, at=time.monotonic())
     await addresses.close()
 
 

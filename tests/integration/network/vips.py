@@ -1,4 +1,4 @@
-"""Drives vip_host.py from a test: commands in, answers and events out."""
+"""Test-side control of a vip_host.py process."""
 
 import json
 import queue
@@ -16,7 +16,7 @@ V4, V6 = ("10.0.0.100", 24, None), ("2001:db8::100", 64, None)
 
 
 class VipHost:
-    """One machine's addresses, in a process of their own there."""
+    """An Addresses adapter that runs as a separate process on one machine."""
 
     def __init__(self, lan: Segment, machine: str, **groups: list[tuple[str, int, str | None]]):
         self.lan, self.machine = lan, machine
@@ -34,19 +34,19 @@ class VipHost:
         threading.Thread(target=self._read, daemon=True).start()
         assert self._answers.get(timeout=PATIENCE_S)["answer"] == "ready"
 
-    def tell(self, method: str, *arguments: Any) -> Any:
+    def call(self, method: str, *arguments: Any) -> Any:
         """Call a method of Addresses and return its result."""
         self.begin(method, *arguments)
         return self.result()
 
     def begin(self, method: str, *arguments: Any) -> None:
-        """Call a method of Addresses that may take long."""
+        """Call a method of Addresses without waiting for its result."""
         assert self.process.stdin is not None
         self.process.stdin.write(json.dumps([method, *arguments]) + "\n")
         self.process.stdin.flush()
 
     def result(self) -> Any:
-        """Wait for the result of what was begun."""
+        """Wait for the result of the call made with `begin`."""
         return self._answers.get(timeout=PATIENCE_S)["answer"]
 
     def frozen(self) -> bool:
@@ -59,32 +59,32 @@ class VipHost:
         eventually(self.frozen)
 
     def thaw(self) -> None:
-        """Let it go on."""
+        """Resume the process."""
         self.process.send_signal(signal.SIGCONT)
 
     def event(self, name: str, **facts: Any) -> dict[str, Any]:
-        """Wait for the next event; it must be this one."""
+        """Return the next event, asserting its type and the given fields."""
         event = self._events.get(timeout=PATIENCE_S)
         assert event["event"] == name, event
         assert {key: event[key] for key in facts} == facts, event
         return event
 
-    def silent(self, within_s: float) -> bool:
-        """Whether nothing happens for so long."""
+    def no_events(self, within_s: float) -> bool:
+        """Assert that no event arrives within the given time, and return True."""
         try:
             event = self._events.get(timeout=within_s)
         except queue.Empty:
             return True
         raise AssertionError(f"unexpected: {event}")
 
-    def claim(self, group: str = "g", epoch: int = 1, probe: str = "none") -> dict[str, Any]:
-        """Claim, and wait until it is done."""
-        self.tell("add", group, epoch, probe)
+    def add(self, group: str = "g", epoch: int = 1, probe: str = "none") -> dict[str, Any]:
+        """Add a group's VIPs and wait for success."""
+        self.call("add", group, epoch, probe)
         return self.event("AddressesAdded", group=group, epoch=epoch, ok=True)
 
-    def withdraw(self, group: str = "g", epoch: int = 1) -> dict[str, Any]:
-        """Withdraw, and wait until it is done."""
-        self.tell("remove", group, epoch)
+    def remove(self, group: str = "g", epoch: int = 1) -> dict[str, Any]:
+        """Remove a group's VIPs and wait for success."""
+        self.call("remove", group, epoch)
         return self.event("AddressesRemoved", group=group, epoch=epoch, ok=True)
 
     def _read(self) -> None:
