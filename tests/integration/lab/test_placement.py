@@ -201,8 +201,7 @@ def test_standby_and_resume_move_only_necessary_groups_and_keep_constraints(pair
             wait_for_output,
             lab,
             "n2",
-            "db is not placed on n1: n1 scores higher than n2 (200 vs. 0), "
-            "but the delay for failback has not passed yet",
+            "the delay for failback has not passed yet",
             "why-not",
             "db",
             "n1",
@@ -254,7 +253,7 @@ def test_failover_respects_start_after_and_explains_the_wait(pair: Pair) -> None
     lab.crash("n1")
     wait_for_output(lab, "n3", "n3: waiting to start: group db is not active", "explain", "web")
     assert cli_output(lab, "n2", "why-not", "web", "n3").startswith(
-        "web is assigned to n3 but has not started yet: "
+        "web is assigned to n3 but has not started yet: group db is not active"
     )
     assert moves(lab, since, "web") == []
     reason = "service dbs has been starting for more than "
@@ -301,8 +300,8 @@ def test_colocated_groups_stay_as_last_resort_until_a_node_is_eligible(
     wait_for_explanation(lab, "n2", "db", "db stays on n1 as a last resort")
     pair.app.keep_writing(1)
     assert moves(lab, since, *EXCLUSIVE) == []
-    assert "web stays on n1: " in explanation(lab, "n2", "web")
-    assert "disk is broken" in explanation(lab, "n2", "db", "n3")
+    assert "web stays on n1: it must be colocated with db" in explanation(lab, "n2", "web")
+    assert "attribute disk is broken" in explanation(lab, "n2", "db", "n3")
     broken("n3", False)
     wait(
         lambda: actual_nodes(pair.app) == {**INITIAL, "db": "n3", "web": "n3"},
@@ -317,4 +316,4 @@ def test_colocated_groups_stay_as_last_resort_until_a_node_is_eligible(
     assert_in_order(lab, since, "n3", "start", "dbs", "webs")
     for name in ("db", "web"):
         assert ran_exclusively(pair.app, f"{name}s", since)
-    assert "disk is broken" in explanation(lab, "n2", "db", "n1")
+    assert "attribute disk is broken" in explanation(lab, "n2", "db", "n1")

@@ -1,0 +1,38 @@
+"""Test that the lab generates a valid configuration for every cluster size."""
+
+from pathlib import Path
+
+import pytest
+
+from hamgr.config.load import parse
+from hamgr.lab.document import text
+from hamgr.lab.spec import LabSpec
+
+
+@pytest.mark.parametrize("nodes", range(3, 17))
+def test_configuration_is_valid_for_every_lab_size(nodes: int) -> None:
+    for witnesses in range(10):
+        spec = LabSpec(nodes=nodes, witnesses=witnesses, groups=3)
+        if witnesses > min(nodes - 2, 7):
+            assert "witnesses" in "; ".join(spec.faults())
+            continue
+        parsed = parse(text(spec, Path("/run/hamgr-lab/lab")))
+        assert (spec.faults(), parsed.errors) == ([], ())
+        assert parsed.config is not None
+        configured = parsed.config.node
+        assert sum(node.voter for node in configured.values()) == min(nodes, 7)
+        assert [node for node in configured if configured[node].witness] == [
+            *spec.node_names[nodes - witnesses :]
+        ]
+        assert all(configured[node].voter for node in configured if configured[node].witness)
+
+
+def test_bystander_is_not_a_cluster_node() -> None:
+    spec = LabSpec(bystanders=1)
+    parsed = parse(text(spec, Path("/run/hamgr-lab/lab")))
+    assert (spec.faults(), parsed.errors) == ([], ())
+    assert parsed.config is not None
+    assert [*parsed.config.node] == ["n1", "n2"]
+    assert len(parsed.config.cluster.zookeeper) == 3
+    assert "bystanders" in "; ".join(LabSpec(bystanders=2).faults())
+    assert "witnesses" in "; ".join(LabSpec(bystanders=1, witnesses=1).faults())
