@@ -1,5 +1,5 @@
 #!/bin/bash
-# Makes this machine a node with ZooKeeper and hamgr from the working tree.
+# Install ZooKeeper, and hamgr from the working tree, on this machine.
 # Usage: provision.sh NAME ADDRESS..., with the addresses of n1, n2, ... on ring 1. Safe to repeat.
 set -euo pipefail
 SOURCE=/usr/src/hamgr
@@ -41,7 +41,7 @@ start() {
     systemctl daemon-reload
     systemctl enable --now hamgr-zookeeper.service hamgr-deadman.socket
     systemctl enable hamgr.service
-    # The first node has no ZooKeeper majority yet: do not wait for it here.
+    # Do not wait, because ZooKeeper has no quorum while only the first node is up.
     systemctl restart --no-block hamgr.service
 }
 

@@ -12,10 +12,10 @@ from pathlib import Path
 import click
 
 from hamgr.lab.spec import LabError
-from tests.bench import keepalived, table
-from tests.bench.figures import Results
-from tests.bench.judge import verdicts
-from tests.bench.turns import NAMES, alone, take, turns
+from tests.bench import keepalived, report
+from tests.bench.batches import NAMES, benchmark_lock, plan_batches, run_batch
+from tests.bench.limits import check_limits
+from tests.bench.metrics import Results
 
 _OTHERS_END_WITHIN_S = 3600.0
 
@@ -60,16 +60,16 @@ def main(scenarios: tuple[str, ...], runs: int, file: Path, judge: bool) -> None
     signal.signal(signal.SIGTERM, lambda number, frame: sys.exit(128 + number))
     results = Results()
     try:
-        with alone(_OTHERS_END_WITHIN_S, _say):
+        with benchmark_lock(_OTHERS_END_WITHIN_S, _log):
             _measure(results, scenarios, runs)
     except LabError as error:
         raise click.ClickException(str(error)) from error
     finally:
         results.save(file)
-    for line in table.text(results):
+    for line in report.text(results):
         click.echo(line)
     click.echo()
-    checks = verdicts(results)
+    checks = check_limits(results)
     for check in checks:
         click.echo(check)
     missed = sum(not check.reached for check in checks)
@@ -81,13 +81,13 @@ def main(scenarios: tuple[str, ...], runs: int, file: Path, judge: bool) -> None
 
 
 def _measure(results: Results, scenarios: tuple[str, ...], runs: int) -> None:
-    batches = turns(scenarios, runs)
-    _say(f"estimated duration: {sum(turn.seconds for turn in batches) / 60:.0f} minutes")
-    for turn in batches:
-        take(turn, results, _say)
+    batches = plan_batches(scenarios, runs)
+    _log(f"estimated duration: {sum(batch.seconds for batch in batches) / 60:.0f} minutes")
+    for batch in batches:
+        run_batch(batch, results, _log)
 
 
-def _say(text: str) -> None:
+def _log(text: str) -> None:
     click.echo(f"{time.strftime('%H:%M:%S')}  {text}", err=True)
 
 

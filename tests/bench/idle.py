@@ -9,11 +9,11 @@ from hamgr.lab import zookeeper
 from hamgr.lab.spec import VIP, LabError
 from hamgr.model.types import MILLISECOND, SECOND, Instant
 from tests.bench import frames
-from tests.bench.busy import Busy
-from tests.bench.contender import Contender
-from tests.bench.figures import System
+from tests.bench.cpu_load import CpuTimes
 from tests.bench.frames import Counted
-from tests.bench.settings import HAMGR, USUAL, Setting
+from tests.bench.metrics import IdleUsage
+from tests.bench.settings import DEFAULT, HAMGR, Setting
+from tests.bench.system import SystemUnderTest
 
 NAME = "idle"
 """The name that selects this measurement in `--scenarios`."""
@@ -31,17 +31,17 @@ class _Sample(NamedTuple):
 
 def seconds(setting: Setting) -> float:
     """Return the duration of the measurement in seconds: a minute where the limits apply."""
-    return _MINUTE_S if (setting.system, setting.interval) == (HAMGR, USUAL) else _SECONDS
+    return _MINUTE_S if (setting.system, setting.interval) == (HAMGR, DEFAULT) else _SECONDS
 
 
-def measure(contender: Contender, seconds: float) -> System:
+def measure(system: SystemUnderTest, seconds: float) -> IdleUsage:
     """Measure resource usage for `seconds`, without client traffic."""
-    contender.wait_ready()
-    owner = _holder(contender)
+    system.wait_ready()
+    holder = _holder(system)
     time.sleep(_SETTLE_S)
-    before, busy = _sample(contender), Busy.now()
+    before, busy = _sample(system), CpuTimes.now()
     time.sleep(seconds)
-    after = _sample(contender)
+    after = _sample(system)
     elapsed_s = (after.at - before.at) / SECOND
     cpu = {
         node: (after.cpu_us[node] - before.cpu_us[node]) / (elapsed_s * 1e6) * 100
@@ -51,50 +51,50 @@ def measure(contender: Contender, seconds: float) -> System:
         node: (after.sent[node].heartbeats - before.sent[node].heartbeats) / elapsed_s
         for node in before.sent
     }
-    others = [node for node in cpu if node != owner]
-    all_packets = (after.sent[owner].all - before.sent[owner].all) / elapsed_s
+    others = [node for node in cpu if node != holder]
+    all_packets = (after.sent[holder].all - before.sent[holder].all) / elapsed_s
     writes = (
         after.transactions - before.transactions
         if after.transactions is not None and before.transactions is not None
         else None
     )
-    return System(
-        system=contender.setting.system,
-        interval_ms=contender.setting.interval / MILLISECOND,
+    return IdleUsage(
+        system=system.setting.system,
+        interval_ms=system.setting.interval / MILLISECOND,
         seconds=round(elapsed_s, 1),
-        cpu_percent=round(cpu[owner], 3),
+        cpu_percent=round(cpu[holder], 3),
         cpu_percent_others=round(sum(cpu[node] for node in others) / len(others), 3),
-        pss_mib=_memory(contender, owner, "smaps_rollup", "Pss"),
-        rss_mib=_memory(contender, owner, "smaps_rollup", "Rss"),
-        locked_mib=_memory(contender, owner, "status", "VmLck"),
-        packets_per_s=round(sent[owner], 1),
+        pss_mib=_memory(system, holder, "smaps_rollup", "Pss"),
+        rss_mib=_memory(system, holder, "smaps_rollup", "Rss"),
+        locked_mib=_memory(system, holder, "status", "VmLck"),
+        packets_per_s=round(sent[holder], 1),
         packets_per_s_mean=round(sum(sent.values()) / len(sent), 1),
         all_packets_per_s=round(all_packets, 1),
         zookeeper_writes=writes,
-        busy_percent=Busy.now().percent_since(busy),
+        busy_percent=CpuTimes.now().percent_since(busy),
     )
 
 
-def _holder(contender: Contender) -> str:
-    with contender.lab.watch() as eyes:
-        owners = eyes.owners(VIP)
+def _holder(system: SystemUnderTest) -> str:
+    with system.lab.watch() as watcher:
+        owners = watcher.owners(VIP)
     if len(owners) != 1:
-        raise LabError(f"{contender.setting}: expected {VIP} on one node, found it on {owners}")
+        raise LabError(f"{system.setting}: expected {VIP} on one node, found it on {owners}")
     return owners[0]
 
 
-def _sample(contender: Contender) -> _Sample:
-    lab = contender.lab
+def _sample(system: SystemUnderTest) -> _Sample:
+    lab = system.lab
     cpu = {
-        name: _cpu_us(node.cgroup.below(contender.part).path / "cpu.stat")
+        name: _cpu_us(node.cgroup.below(system.part).path / "cpu.stat")
         for name, node in lab.nodes.items()
     }
-    return _Sample(time.monotonic_ns(), cpu, frames.counted(lab), _transactions(contender))
+    return _Sample(time.monotonic_ns(), cpu, frames.counted(lab), _transactions(system))
 
 
-def _transactions(contender: Contender) -> int | None:
+def _transactions(system: SystemUnderTest) -> int | None:
     """Return the last transaction number of the ZooKeeper leader, or None if there is no leader."""
-    lab = contender.lab
+    lab = system.lab
     leader = lab.zookeeper_leader()
     return zookeeper.last_transaction(lab.spec, leader) if leader else None
 
@@ -105,11 +105,11 @@ def _cpu_us(stat: Path) -> int:
     return int(usage)
 
 
-def _memory(contender: Contender, node: str, file: str, field: str) -> float:
+def _memory(system: SystemUnderTest, node: str, file: str, field: str) -> float:
     """Return a memory field from /proc, summed over the system's processes on a node, in MiB."""
     pattern = re.compile(rf"^{field}:\s+(\d+) kB$", re.MULTILINE)
     texts = (
         Path(f"/proc/{pid}/{file}").read_text()
-        for pid in contender.lab.nodes[node].cgroup.below(contender.part).pids()
+        for pid in system.lab.nodes[node].cgroup.below(system.part).pids()
     )
     return round(sum(int(kib) for text in texts for kib in pattern.findall(text)) / _KIB, 2)

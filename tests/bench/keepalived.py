@@ -160,29 +160,29 @@ class Keepalived:
         """Return whether the packet is a VRRP advertisement."""
         return packet[_PROTOCOL_AT] == _VRRP
 
-    def switch_over(self, owner: str) -> Instant:
+    def switch_over(self, holder: str) -> Instant:
         """Put the master into the FAULT state through a tracked file."""
         at = time.monotonic_ns()
-        (self.lab.nodes[owner].directory / _LEAVE).write_text("1")
+        (self.lab.nodes[holder].directory / _LEAVE).write_text("1")
         return at
 
-    def stop(self, owner: str) -> Instant:
+    def stop(self, holder: str) -> Instant:
         """Send SIGTERM to the parent process, as systemd does."""
-        self._stopping.append(owner)
-        return self._signal(owner, _PARENT, signal.SIGTERM)
+        self._stopping.append(holder)
+        return self._signal(holder, _PARENT, signal.SIGTERM)
 
-    def kill(self, owner: str) -> Instant:
+    def kill(self, holder: str) -> Instant:
         """Kill the VRRP child process. The parent keeps running."""
-        return self._signal(owner, _CHILD, signal.SIGKILL)
+        return self._signal(holder, _CHILD, signal.SIGKILL)
 
-    def freeze(self, owner: str) -> Instant:
+    def freeze(self, holder: str) -> Instant:
         """Send SIGSTOP to the VRRP child process. The parent keeps running."""
-        return self._signal(owner, _CHILD, signal.SIGSTOP)
+        return self._signal(holder, _CHILD, signal.SIGSTOP)
 
-    def freeze_all(self, owner: str) -> Instant:
+    def freeze_all(self, holder: str) -> Instant:
         """Freeze the parent and the child process."""
         at = time.monotonic_ns()
-        _group(self.lab.nodes[owner]).freeze(True)
+        _group(self.lab.nodes[holder]).freeze(True)
         return at
 
     def _master(self) -> str:

@@ -10,34 +10,34 @@ from hamgr.lab.probe import Probe
 from hamgr.lab.spec import VIP, LabError
 from hamgr.lab.watch import Watch
 from hamgr.model.types import SECOND, Instant
-from tests.bench.contender import Contender, Hamgr
 from tests.bench.settings import (
+    DEFAULT,
     HAMGR,
     HIGHEST,
     KEEPALIVED,
     LONG,
     SECOND_RING,
     SHORT,
-    USUAL,
     Setting,
-    Shape,
+    Topology,
 )
+from tests.bench.system import Hamgr, SystemUnderTest
 
 _SERVED_WITHIN_S = 20.0
 _LOSS_PERCENT = 20
 _EARLY_S = 1.0
 
 
-class Stage(NamedTuple):
+class RunContext(NamedTuple):
     """The system under test, the probing client, the address watcher and the current VIP holder."""
 
-    contender: Contender
+    system: SystemUnderTest
     client: Probe
-    eyes: Watch
-    owner: str
+    watcher: Watch
+    holder: str
 
 
-class Cause(NamedTuple):
+class Injection(NamedTuple):
     """The time of a fault injection, and the time of the power loss of each crashed node."""
 
     at: Instant
@@ -48,17 +48,17 @@ class Scenario(Struct, frozen=True, kw_only=True):
     """A fault and the conditions under which it is measured."""
 
     name: str
-    what: str
-    fault: Callable[[Stage], Cause]
-    prepare: Callable[[Contender], None] = lambda contender: None
+    description: str
+    fault: Callable[[RunContext], Injection]
+    prepare: Callable[[SystemUnderTest], None] = lambda system: None
     hold_s: float = 0.5
     """Minimum duration of the fault. Six heartbeat intervals are added to allow for detection."""
     until_served: bool = False
     """Whether the fault lasts until the client receives replies again."""
     after_s: float = 0.3
     """How long the observation continues after the system has recovered."""
-    shape: Shape = Shape()
-    turn: int = 1
+    topology: Topology = Topology()
+    batch: int = 1
     """Scenarios with the same batch number and topology share a lab."""
     counted: bool = False
     """Whether heartbeats are counted during the fault."""
@@ -79,10 +79,10 @@ def _runs(
 ) -> dict[tuple[str, int], int]:
     """Build `Scenario.runs` from run counts at 100 ms, 20 ms and (for Keepalived) 1 s."""
     counts = [
-        *((HAMGR, each) for each in zip((USUAL, SHORT), hamgr, strict=True)),
-        *((KEEPALIVED, each) for each in zip((USUAL, SHORT, LONG), keepalived, strict=True)),
-        *((HIGHEST, (interval, highest)) for interval in (USUAL, SHORT)),
-        (SECOND_RING, (USUAL, second_ring)),
+        *((HAMGR, each) for each in zip((DEFAULT, SHORT), hamgr, strict=True)),
+        *((KEEPALIVED, each) for each in zip((DEFAULT, SHORT, LONG), keepalived, strict=True)),
+        *((HIGHEST, (interval, highest)) for interval in (DEFAULT, SHORT)),
+        (SECOND_RING, (DEFAULT, second_ring)),
     ]
     return {(system, interval): count for system, (interval, count) in counts if count}
 
@@ -90,134 +90,134 @@ def _runs(
 # Faults
 
 
-def _lab_fault(name: str) -> Callable[[Stage], Cause]:
+def _lab_fault(name: str) -> Callable[[RunContext], Injection]:
     """Return a fault that calls the named `Lab` method for the VIP holder."""
 
-    def fault(stage: Stage) -> Cause:
-        return Cause(getattr(stage.contender.lab, name)(stage.owner))
+    def fault(context: RunContext) -> Injection:
+        return Injection(getattr(context.system.lab, name)(context.holder))
 
     return fault
 
 
-def _system_fault(name: str) -> Callable[[Stage], Cause]:
+def _system_fault(name: str) -> Callable[[RunContext], Injection]:
     """Return a fault that calls the named method of the system under test for the VIP holder."""
 
-    def fault(stage: Stage) -> Cause:
-        return Cause(getattr(stage.contender, name)(stage.owner))
+    def fault(context: RunContext) -> Injection:
+        return Injection(getattr(context.system, name)(context.holder))
 
     return fault
 
 
-def _crash(stage: Stage) -> Cause:
-    at = stage.contender.lab.crash(stage.owner)
-    return Cause(at, {stage.owner: at})
+def _crash(context: RunContext) -> Injection:
+    at = context.system.lab.crash(context.holder)
+    return Injection(at, {context.holder: at})
 
 
-def _crash_early(stage: Stage) -> Cause:
+def _crash_early(context: RunContext) -> Injection:
     """Restart all agents and crash the holder one second after it first replies."""
-    nodes = stage.contender.lab.nodes
+    nodes = context.system.lab.nodes
     for name in nodes:
-        stage.contender.stop(name)
-    stage.client.wait_silent(_SERVED_WITHIN_S)
+        context.system.stop(name)
+    context.client.wait_silent(_SERVED_WITHIN_S)
     for node in nodes.values():
         node.start_agent()
-    owner = stage.client.wait_served(_SERVED_WITHIN_S)
+    holder = context.client.wait_served(_SERVED_WITHIN_S)
     time.sleep(_EARLY_S)
-    return _crash(stage._replace(owner=owner))
+    return _crash(context._replace(holder=holder))
 
 
-def _crash_twice(stage: Stage) -> Cause:
+def _crash_twice(context: RunContext) -> Injection:
     """Crash the holder, then crash the next holder as soon as it replies."""
-    first = _crash(stage)
-    owner = stage.client.wait_served(_SERVED_WITHIN_S, other_than=[stage.owner])
-    second = _crash(stage._replace(owner=owner))
+    first = _crash(context)
+    holder = context.client.wait_served(_SERVED_WITHIN_S, other_than=[context.holder])
+    second = _crash(context._replace(holder=holder))
     if second.at - first.at > 2 * SECOND:
         raise LabError("the second crash came more than 2 s after the first")
-    return Cause(first.at, {**first.dead, **second.dead})
+    return Injection(first.at, {**first.dead, **second.dead})
 
 
-def _loss(stage: Stage) -> Cause:
-    return Cause(stage.contender.lab.lose(_LOSS_PERCENT, heartbeats=True))
+def _loss(context: RunContext) -> Injection:
+    return Injection(context.system.lab.lose(_LOSS_PERCENT, heartbeats=True))
 
 
 # Preconditions
 
 
-def _move_vip(contender: Contender, node: str) -> None:
+def _move_vip(system: SystemUnderTest, node: str) -> None:
     """Move the VIP to `node` and wait until the cluster has settled."""
-    assert isinstance(contender, Hamgr), "only hamgr supports a switchover to a given node"
-    with contender.lab.watch() as eyes:
-        owners = eyes.owners(VIP)
+    assert isinstance(system, Hamgr), "only hamgr supports a switchover to a given node"
+    with system.lab.watch() as watcher:
+        owners = watcher.owners(VIP)
         if owners != [node]:
-            contender.move(node, "--to", node)
-            eyes.wait_owners(VIP, [node], _SERVED_WITHIN_S)
-    contender.wait_ready()
+            system.move(node, "--to", node)
+            watcher.wait_owners(VIP, [node], _SERVED_WITHIN_S)
+    system.wait_ready()
 
 
-def _move_to_zookeeper_leader(contender: Contender) -> None:
-    _move_vip(contender, contender.lab.zookeeper_leader())
+def _move_to_zookeeper_leader(system: SystemUnderTest) -> None:
+    _move_vip(system, system.lab.zookeeper_leader())
 
 
-def _move_off_zookeeper_leader(contender: Contender) -> None:
+def _move_off_zookeeper_leader(system: SystemUnderTest) -> None:
     """Move the VIP off the ZooKeeper leader, so that the crash causes no ZooKeeper election."""
-    leader = contender.lab.zookeeper_leader()
-    _move_vip(contender, next(node for node in contender.lab.spec.group_nodes if node != leader))
+    leader = system.lab.zookeeper_leader()
+    _move_vip(system, next(node for node in system.lab.spec.group_nodes if node != leader))
 
 
-def _move_off_zookeeper_servers(contender: Contender) -> None:
+def _move_off_zookeeper_servers(system: SystemUnderTest) -> None:
     """Move the VIP to a node without a ZooKeeper server, so that ZooKeeper keeps its quorum."""
-    _move_vip(contender, contender.lab.spec.node_names[-1])
+    _move_vip(system, system.lab.spec.node_names[-1])
 
 
-def _zookeeper_down(contender: Contender) -> None:
-    contender.lab.zookeeper_down()
-    contender.lab.wait_status(
+def _zookeeper_down(system: SystemUnderTest) -> None:
+    system.lab.zookeeper_down()
+    system.lab.wait_status(
         lambda snapshot: not snapshot["zookeeper"], "still report ZooKeeper as available"
     )
 
 
-_FIVE = Shape(nodes=5)
-_TWO_RINGS = Shape(rings=2)
-_WITNESS = Shape(witnesses=1)
-_TWO_VOTERS = Shape(bystanders=1)
+_FIVE = Topology(nodes=5)
+_TWO_RINGS = Topology(rings=2)
+_WITNESS = Topology(witnesses=1)
+_TWO_VOTERS = Topology(bystanders=1)
 
 SCENARIOS = (
     Scenario(
         name="node_crash",
-        what="the holder loses its links and processes at the same time",
+        description="the holder loses its links and processes at the same time",
         fault=_crash,
         runs=_runs(hamgr=(10, 10), keepalived=(10, 10, 10), highest=5),
     ),
     Scenario(
         name="node_crash_zk_leader",
-        what="node_crash of a holder that also runs the ZooKeeper leader",
+        description="node_crash of a holder that also runs the ZooKeeper leader",
         fault=_crash,
         prepare=_move_to_zookeeper_leader,
         runs=_runs(hamgr=(10, 2)),
     ),
     Scenario(
         name="node_crash_zk_down",
-        what="node_crash while all ZooKeeper servers are down",
+        description="node_crash while all ZooKeeper servers are down",
         fault=_crash,
         prepare=_zookeeper_down,
         runs=_runs(hamgr=(10, 2)),
     ),
     Scenario(
         name="planned_switchover",
-        what="an operator moves the address",
+        description="an operator moves the address",
         fault=_system_fault("switch_over"),
         runs=_runs(hamgr=(10, 10), keepalived=(10, 10, 3), highest=5),
     ),
     Scenario(
         name="graceful_stop",
-        what="the daemon on the holder shuts down cleanly",
+        description="the daemon on the holder shuts down cleanly",
         fault=_system_fault("stop"),
         runs=_runs(hamgr=(5, 3), keepalived=(5, 3, 2), highest=2),
     ),
     Scenario(
         name="isolate",
-        what="the holder is partitioned on all rings but keeps its carrier",
-        turn=2,
+        description="the holder is partitioned on all rings but keeps its carrier",
+        batch=2,
         fault=_lab_fault("isolate"),
         hold_s=3.0,
         after_s=6.5,
@@ -225,8 +225,8 @@ SCENARIOS = (
     ),
     Scenario(
         name="deaf_active",
-        what="all packets to the holder are dropped",
-        turn=2,
+        description="all packets to the holder are dropped",
+        batch=2,
         fault=_lab_fault("deafen"),
         hold_s=3.0,
         after_s=2.0,
@@ -234,8 +234,8 @@ SCENARIOS = (
     ),
     Scenario(
         name="mute_active",
-        what="all packets from the holder are dropped",
-        turn=2,
+        description="all packets from the holder are dropped",
+        batch=2,
         fault=_lab_fault("mute"),
         hold_s=3.0,
         after_s=2.0,
@@ -243,8 +243,8 @@ SCENARIOS = (
     ),
     Scenario(
         name="process_freeze",
-        what="the main process on the holder receives SIGSTOP",
-        turn=2,
+        description="the main process on the holder receives SIGSTOP",
+        batch=2,
         fault=_system_fault("freeze"),
         hold_s=3.0,
         after_s=1.0,
@@ -252,8 +252,8 @@ SCENARIOS = (
     ),
     Scenario(
         name="process_kill",
-        what="the main process on the holder receives SIGKILL",
-        turn=2,
+        description="the main process on the holder receives SIGKILL",
+        batch=2,
         fault=_system_fault("kill"),
         hold_s=3.0,
         after_s=1.0,
@@ -261,8 +261,8 @@ SCENARIOS = (
     ),
     Scenario(
         name="all_freeze",
-        what="all processes of the system on the holder are frozen",
-        turn=2,
+        description="all processes of the system on the holder are frozen",
+        batch=2,
         fault=_system_fault("freeze_all"),
         hold_s=4.5,
         after_s=1.0,
@@ -270,61 +270,61 @@ SCENARIOS = (
     ),
     Scenario(
         name="vip_link_cut",
-        what="two rings, the VIP's interface loses carrier",
-        turn=3,
+        description="two rings, the VIP's interface loses carrier",
+        batch=3,
         fault=_lab_fault("cut"),
         hold_s=1.0,
-        shape=_TWO_RINGS,
+        topology=_TWO_RINGS,
         runs=_runs(hamgr=(5, 2), keepalived=(3, 2, 1), second_ring=2),
     ),
     Scenario(
         name="five_nodes",
-        what="node_crash with five nodes",
-        turn=4,
+        description="node_crash with five nodes",
+        batch=4,
         fault=_crash,
-        shape=_FIVE,
+        topology=_FIVE,
         runs=_runs(hamgr=(5, 0)),
     ),
     Scenario(
         name="crash_twice",
-        what="with five nodes, the next holder also crashes as soon as it replies",
-        turn=4,
+        description="with five nodes, the next holder also crashes as soon as it replies",
+        batch=4,
         fault=_crash_twice,
         prepare=_move_off_zookeeper_servers,
         until_served=True,
-        shape=_FIVE,
+        topology=_FIVE,
         runs=_runs(hamgr=(3, 0)),
     ),
     Scenario(
         name="witness",
-        what="node_crash with two nodes and a witness",
-        turn=4,
+        description="node_crash with two nodes and a witness",
+        batch=4,
         fault=_crash,
-        shape=_WITNESS,
+        topology=_WITNESS,
         runs=_runs(hamgr=(5, 0)),
     ),
     Scenario(
         name="two_voters",
-        what="node_crash with two voters; the ZooKeeper leader survives",
-        turn=4,
+        description="node_crash with two voters; the ZooKeeper leader survives",
+        batch=4,
         fault=_crash,
         prepare=_move_off_zookeeper_leader,
         until_served=True,
-        shape=_TWO_VOTERS,
+        topology=_TWO_VOTERS,
         runs=_runs(hamgr=(5, 0)),
     ),
     Scenario(
         name="crash_early",
-        what="crash 1 s after the whole cluster was started",
-        turn=5,
+        description="crash 1 s after the whole cluster was started",
+        batch=5,
         fault=_crash_early,
         until_served=True,
         runs=_runs(hamgr=(3, 0)),
     ),
     Scenario(
         name="loss20",
-        what="20 % of the heartbeats between nodes are lost, for 60 s",
-        turn=6,
+        description="20 % of the heartbeats between nodes are lost, for 60 s",
+        batch=6,
         fault=_loss,
         hold_s=60.0,
         after_s=1.0,

@@ -14,7 +14,7 @@ give the fastest failover. The second advertises on ring 2 and tracks the VIP's 
 """
 
 
-class Shape(Struct, frozen=True, kw_only=True):
+class Topology(Struct, frozen=True, kw_only=True):
     """The lab topology that a scenario needs."""
 
     nodes: int = 3
@@ -43,34 +43,34 @@ class Setting(Struct, frozen=True, kw_only=True):
     def __str__(self) -> str:
         return f"{self.system} at {self.interval_ms:g} ms"
 
-    def spec(self, shape: Shape) -> LabSpec:
+    def spec(self, topology: Topology) -> LabSpec:
         """Return the lab specification. Labs for Keepalived run no agents and no ZooKeeper."""
         is_hamgr = self.system == HAMGR
         return LabSpec(
             name=f"bench{os.getpid()}",
-            nodes=shape.nodes,
-            rings=shape.rings,
-            witnesses=shape.witnesses,
-            bystanders=shape.bystanders,
+            nodes=topology.nodes,
+            rings=topology.rings,
+            witnesses=topology.witnesses,
+            bystanders=topology.bystanders,
             interval=self.interval,
             agents=is_hamgr,
             zookeeper=is_hamgr,
         )
 
 
-SHORT, USUAL, LONG = 20 * MILLISECOND, 100 * MILLISECOND, SECOND
+SHORT, DEFAULT, LONG = 20 * MILLISECOND, 100 * MILLISECOND, SECOND
 """The default interval is 100 ms for hamgr and 1 s for Keepalived."""
 
 SETTINGS = (
-    Setting(system=HAMGR, interval=USUAL),
-    Setting(system=KEEPALIVED, interval=USUAL),
+    Setting(system=HAMGR, interval=DEFAULT),
+    Setting(system=KEEPALIVED, interval=DEFAULT),
     Setting(system=HAMGR, interval=SHORT),
     Setting(system=KEEPALIVED, interval=SHORT),
     Setting(system=KEEPALIVED, interval=LONG),
     *(
         Setting(system=HIGHEST, interval=interval, priorities=(254, 253, 252))
-        for interval in (USUAL, SHORT)
+        for interval in (DEFAULT, SHORT)
     ),
-    Setting(system=SECOND_RING, interval=USUAL, advert_ring=2),
+    Setting(system=SECOND_RING, interval=DEFAULT, advert_ring=2),
 )
 """In execution order. Settings that are compared run consecutively, under similar load."""

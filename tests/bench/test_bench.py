@@ -6,10 +6,10 @@ from pathlib import Path
 
 import pytest
 
-from tests.bench.figures import Results
-from tests.bench.settings import HAMGR, KEEPALIVED, SETTINGS, USUAL
-from tests.bench.table import text
-from tests.bench.turns import alone, take, turns
+from tests.bench.batches import benchmark_lock, plan_batches, run_batch
+from tests.bench.metrics import Results
+from tests.bench.report import text
+from tests.bench.settings import DEFAULT, HAMGR, KEEPALIVED, SETTINGS
 from tests.integration.lab.leftovers import leftovers
 
 SAMPLE = ("node_crash", "planned_switchover")
@@ -21,13 +21,13 @@ def results() -> Iterator[Results]:
     settings = [
         setting
         for setting in SETTINGS
-        if setting.system in (HAMGR, KEEPALIVED) and setting.interval == USUAL
+        if setting.system in (HAMGR, KEEPALIVED) and setting.interval == DEFAULT
     ]
     collected = Results()
-    with alone(OTHERS_END_WITHIN_S):
-        for turn in turns(SAMPLE, 1, settings):
-            take(turn, collected, print)
-            assert leftovers(turn.setting.spec(turn.shape).name) == {}
+    with benchmark_lock(OTHERS_END_WITHIN_S):
+        for batch in plan_batches(SAMPLE, 1, settings):
+            run_batch(batch, collected, print)
+            assert leftovers(batch.setting.spec(batch.topology).name) == {}
     yield collected
 
 

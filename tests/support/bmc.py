@@ -1,13 +1,10 @@
-"""The management board of a machine: speaks IPMI 2.0, and its power switch really kills.
+"""An emulated IPMI 2.0 baseboard management controller (BMC) whose machine is a cgroup.
 
-    python -m tests.support.bmc --address 10.0.0.2 --user hamgr --password-file F --cgroup G -- COMMAND...
+Power-off kills all processes in the cgroup. Power-on runs a command that must start a process in
+it. The machine counts as on while the cgroup is populated.
 
-Power off kills everything in the control group, power on runs the command, which is to start the
-machine in that group; the machine is on while anything runs there. A machine of a lab is the group
-hamgr-lab/LAB/NODE below where cgroup2 is mounted (hamgr.lab.cgroup). It prints "listening" when it
-is; then a line for each thing that it is told. SIGTERM ends it, and the machine stays as it is.
-
-`--deaf-to off` has it say that it has switched off, or on, and do nothing: as boards do.
+Run as a module, the BMC prints "listening" and then one line per request. Terminating it does not
+affect the machine. `--ignore off` or `--ignore on` makes it report success without acting.
 """
 
 import argparse
@@ -26,14 +23,15 @@ from hamgr.lab.netns import NETNS
 from hamgr.lab.spec import Owner
 
 MACHINES = "hamgr-tests"
-"""Control group above those of `machine`. Not that of the labs: each lab that starts removes there
-what has no owner any more."""
+"""The parent cgroup of the machines. It is separate from that of the labs, because a starting lab
+removes unowned cgroups there.
+"""
 PORT = 623
-"""Of RMCP (IPMI 2.0, section 13.1.2). The board has an address of its own, as real ones do."""
+"""The RMCP port (IPMI 2.0, section 13.1.2)."""
 
 
 class Board(Bmc):  # type: ignore[misc] # pyghmi has no types
-    """A board that has one machine."""
+    """The BMC of one machine."""
 
     def __init__(
         self,
@@ -41,30 +39,30 @@ class Board(Bmc):  # type: ignore[misc] # pyghmi has no types
         users: dict[str, str],
         machine: Cgroup,
         start: list[str],
-        deaf_to: tuple[str, ...] = (),
+        ignored: tuple[str, ...] = (),
     ) -> None:
         super().__init__(users, port=PORT, address=address)
-        self._machine, self._start, self._deaf_to = machine, start, deaf_to
+        self._machine, self._start, self._ignored = machine, start, ignored
         self._children: list[subprocess.Popen[bytes]] = []
 
     def get_power_state(self) -> str:
-        """Return what the machine is, in the words of pyghmi."""
+        """Return "on" or "off"."""
         state = "on" if self._machine.populated else "off"
-        self.say(f"status: {state}")
+        self.log(f"status: {state}")
         return state
 
     def power_off(self) -> None:
-        """Cut it off, as a board does that holds the button down: nothing is asked first."""
-        self.say("off")
-        if "off" not in self._deaf_to:
+        """Kill all processes of the machine without warning."""
+        self.log("off")
+        if "off" not in self._ignored:
             self._machine.kill()
 
     def power_on(self) -> None:
-        """Start it, if it is not on."""
-        self.say("on")
-        if "on" not in self._deaf_to and not self._machine.populated:
+        """Start the machine unless it is already on."""
+        self.log("on")
+        if "on" not in self._ignored and not self._machine.populated:
             self._children = [child for child in self._children if child.poll() is None]
-            # It outlives the board, and must not hold its output open.
+            # The machine outlives the BMC and must not keep the BMC's output pipe open.
             self._children.append(
                 subprocess.Popen(
                     self._start,
@@ -75,48 +73,48 @@ class Board(Bmc):  # type: ignore[misc] # pyghmi has no types
                 )
             )
 
-    def say(self, what: str) -> None:
-        """Tell whoever runs the board."""
-        sys.stdout.write(f"{what}\n")
+    def log(self, line: str) -> None:
+        """Print a line for the parent process."""
+        sys.stdout.write(f"{line}\n")
         sys.stdout.flush()
 
 
 def machine() -> Cgroup:
-    """Make a control group for one machine; remove what test runs that were killed have left."""
-    owner, above = Owner.current(), mount() / MACHINES
-    for path in above.glob("*-*-*"):
+    """Create the cgroup of a machine, and remove cgroups left by killed test runs."""
+    owner, parent = Owner.current(), mount() / MACHINES
+    for path in parent.glob("*-*-*"):
         pid, started, _ = path.name.split("-")
         if not Owner(int(pid, 16), int(started, 16)).alive:
-            with suppress(FileNotFoundError):  # another run removes it too
+            with suppress(FileNotFoundError):  # A concurrent run may remove it first.
                 Cgroup(path).remove()
-    made = Cgroup(above / f"{owner.pid:x}-{owner.started:x}-{secrets.token_hex(4)}")
-    made.make()
-    return made
+    cgroup = Cgroup(parent / f"{owner.pid:x}-{owner.started:x}-{secrets.token_hex(4)}")
+    cgroup.make()
+    return cgroup
 
 
-class Listening:
-    """A board that runs beside the test."""
+class BmcProcess:
+    """A handle for a BMC that runs in a child process."""
 
     def __init__(self, process: "subprocess.Popen[str]") -> None:
-        self.said: list[str] = []
-        """What it was told, in its order: "status: on", "off"."""
+        self.lines: list[str] = []
+        """The lines that the BMC has printed, such as "status: on" or "off"."""
         self._process = process
         self._ready = threading.Event()
         self._reader = threading.Thread(target=self._read, daemon=True)
         self._reader.start()
 
     def wait(self, seconds: float) -> None:
-        """Wait until it listens."""
-        assert self._ready.wait(seconds) and self.said, f"no board listens: {self.said}"
+        """Wait until the BMC is listening."""
+        assert self._ready.wait(seconds) and self.lines, f"the BMC did not start: {self.lines}"
 
     def orders(self) -> list[str]:
-        """What it was told to do: not what it was only asked."""
-        return [line for line in self.said if line in ("off", "on")]
+        """Return the power commands received so far, without status queries."""
+        return [line for line in self.lines if line in ("off", "on")]
 
     def _read(self) -> None:
         assert self._process.stdout is not None
         for line in self._process.stdout:
-            self.said.append(line.strip())
+            self.lines.append(line.strip())
             self._ready.set()
         self._ready.set()
 
@@ -129,13 +127,13 @@ def listening(
     password_file: Path,
     machine: Cgroup,
     start: Sequence[str],
-    deaf_to: Sequence[str] = (),
-) -> Iterator[Listening]:
-    """Run a board in a network namespace; `start` is what makes the machine run in its group.
+    ignored: Sequence[str] = (),
+) -> Iterator[BmcProcess]:
+    """Run a BMC in a network namespace. `start` is the command that powers the machine on.
 
-    Entered with nsenter(1), since `ip netns exec` would hide the control groups.
+    The namespace is entered with nsenter(1), because `ip netns exec` would hide the cgroups.
     """
-    deaf = [word for action in deaf_to for word in ("--deaf-to", action)]
+    ignore_options = [argument for action in ignored for argument in ("--ignore", action)]
     with subprocess.Popen(
         [
             "nsenter",
@@ -152,7 +150,7 @@ def listening(
             str(password_file),
             "--cgroup",
             str(machine.path),
-            *deaf,
+            *ignore_options,
             "--",
             *start,
         ],
@@ -162,7 +160,7 @@ def listening(
         cwd=Path(__file__).parents[2],
     ) as process:
         try:
-            board = Listening(process)
+            board = BmcProcess(process)
             board.wait(60.0)
             yield board
         finally:
@@ -170,23 +168,23 @@ def listening(
 
 
 def main() -> None:
-    """Be a board until told to stop."""
+    """Run a BMC until the process is terminated."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--address", required=True)
     parser.add_argument("--user", required=True)
     parser.add_argument("--password-file", type=Path, required=True)
     parser.add_argument("--cgroup", type=Path, required=True)
-    parser.add_argument("--deaf-to", action="append", default=[])
+    parser.add_argument("--ignore", dest="ignored", action="append", default=[])
     parser.add_argument("start", nargs="+")
-    told = parser.parse_args()
+    arguments = parser.parse_args()
     board = Board(
-        told.address,
-        {told.user: told.password_file.read_text().strip()},
-        Cgroup(told.cgroup),
-        told.start,
-        tuple(told.deaf_to),
+        arguments.address,
+        {arguments.user: arguments.password_file.read_text().strip()},
+        Cgroup(arguments.cgroup),
+        arguments.start,
+        tuple(arguments.ignored),
     )
-    board.say("listening")
+    board.log("listening")
     board.listen()
 
 

@@ -1,8 +1,8 @@
-"""What labs with real databases need: a disk for each node, that users other than root can reach.
+"""Helpers for labs that run real databases.
 
-{here} is empty after a boot and root's alone, so the data is elsewhere: the first service of the
-group, of which each node has a replica, mounts the node's own disk at the same path on all of them,
-in the mount namespace that the node's agent has for itself.
+A node's private directory is emptied at boot and accessible only to root, so each node gets a
+separate persistent data directory. The first service of the group bind-mounts it at the same path
+on every node, in the mount namespace of the node's agent.
 """
 
 import json
@@ -29,7 +29,7 @@ esac
 
 @contextmanager
 def disks() -> Iterator[Path]:
-    """Have a folder with one for each node in it; {base}/disk is where it is mounted."""
+    """Yield a directory that contains a data directory per node and the mount point `disk`."""
     base = Path(tempfile.mkdtemp(prefix="hamgr-lab-db-"))
     try:
         base.chmod(0o755)
@@ -44,7 +44,7 @@ def disks() -> Iterator[Path]:
 
 
 def group(base: Path, service: str) -> str:
-    """Return a group of a disk on each node, and one service more, whose data is there."""
+    """Return the TOML of group app, with the disk service followed by `service`."""
     return (
         f'[group.app]\nnodes = {json.dumps(NODES)}\nvips = ["{VIP}/24"]\n'
         'stop_within = "0s"\n[[group.app.service]]\nname = "disk"\npromotable = true\n'
@@ -57,33 +57,33 @@ def group(base: Path, service: str) -> str:
 
 
 def run_as(user: str, *argv: str | Path) -> str:
-    """Run a program as another user, and return what it prints."""
-    done = subprocess.run(
+    """Run a program as `user` and return its standard output."""
+    result = subprocess.run(
         ["setpriv", f"--reuid={user}", f"--regid={user}", "--clear-groups", *map(str, argv)],
         capture_output=True,
         text=True,
         cwd="/",
         check=False,
     )
-    assert done.returncode == 0, f"{argv}: {done.stdout}{done.stderr}"
-    return done.stdout
+    assert result.returncode == 0, f"{argv}: {result.stdout}{result.stderr}"
+    return result.stdout
 
 
-def started(lab: Lab, *nodes: str) -> None:
-    """Start agents: these labs have none, since a first promotion takes longer than a lab waits."""
+def start_agents(lab: Lab, *nodes: str) -> None:
+    """Start agents. These labs start without them, because the first promotion is too slow."""
     for name in nodes:
         lab.nodes[name].wait_zookeeper()
     for name in nodes:
         lab.start_agent(name)
 
 
-class Parts(NamedTuple):
-    """Who plays which part for the group."""
+class Roles(NamedTuple):
+    """Reads the roles of the nodes in group app."""
 
     lab: Lab
 
     def plan(self) -> tuple[str, str]:
-        """Return holder and heir by the newest plan; empty for nobody."""
+        """Return the holder and the successor in the newest plan; "" for an unassigned role."""
         plans = [
             status["snapshot"]["plan"]
             for node in self.lab.nodes.values()
@@ -92,46 +92,46 @@ class Parts(NamedTuple):
         newest = max(
             (plan for plan in plans if plan), key=lambda plan: int(plan["revision"]), default=None
         )
-        found = newest["groups"].get("app", {}) if newest is not None else {}
+        entries = newest["groups"].get("app", {}) if newest is not None else {}
         holder, successor = (
-            (found.get(part) or {}).get("node", "") for part in ("holder", "successor")
+            (entries.get(role) or {}).get("node", "") for role in ("holder", "successor")
         )
         return holder, successor
 
-    def settled(self, heir_score: str = "") -> tuple[str, str, str]:
-        """Return owner, heir and the third, once there are such and the owner is promoted.
+    def settled(self, successor_score: str = "") -> tuple[str, str, str]:
+        """Wait for a promoted holder and a successor. Return them and the remaining node.
 
-        `heir_score`: and once the heir's has this. Before the first promotion all may have the
-        same; who is heir then need not stay it.
+        If `successor_score` is given, also wait until the successor has that promotion score.
+        Before the first promotion all scores can be equal, so the successor can still change.
         """
 
         def ready() -> bool:
-            owner, successor = self.plan()
-            return bool(owner and successor) and heir_score in (
+            holder, successor = self.plan()
+            return bool(holder and successor) and successor_score in (
                 "",
-                attribute(self.lab, successor, "master-app-db", owner),
+                attribute(self.lab, successor, "master-app-db", holder),
             )
 
         wait(ready, self.plan, 2 * LONG_WAIT_S)
-        owner, successor = self.plan()
-        [third] = set(NODES) - {owner, successor}
+        holder, successor = self.plan()
+        [third] = set(NODES) - {holder, successor}
         wait(
-            lambda: service_states(self.lab, owner).get("db") == "promoted",
-            lambda: cli_output(self.lab, owner, "status"),
+            lambda: service_states(self.lab, holder).get("db") == "promoted",
+            lambda: cli_output(self.lab, holder, "status"),
         )
-        return owner, successor, third
+        return holder, successor, third
 
 
-def attribute(lab: Lab, node: str, name: str, asked: str = "") -> str:
-    """Return an attribute as another node, or the node itself, knows it; empty if there is none."""
-    done = lab.hamgr(asked or node, "attribute", node, "--json")
-    found: list[dict[str, Any]] = json.loads(done.stdout)["attributes"] if done.stdout else []
-    return next((one["value"] for one in found if one["name"] == name), "")
+def attribute(lab: Lab, node: str, name: str, observer: str = "") -> str:
+    """Return a node attribute as seen by `observer` (default: the node itself), or "" if unset."""
+    result = lab.hamgr(observer or node, "attribute", node, "--json")
+    entries: list[dict[str, Any]] = json.loads(result.stdout)["attributes"] if result.stdout else []
+    return next((entry["value"] for entry in entries if entry["name"] == name), "")
 
 
-def wait_attribute(lab: Lab, node: str, name: str, value: str, asked: str = "") -> None:
+def wait_attribute(lab: Lab, node: str, name: str, value: str, observer: str = "") -> None:
     wait(
-        lambda: attribute(lab, node, name, asked) == value,
-        lambda: cli_output(lab, asked or node, "attribute", node),
+        lambda: attribute(lab, node, name, observer) == value,
+        lambda: cli_output(lab, observer or node, "attribute", node),
         2 * LONG_WAIT_S,
     )

@@ -1,12 +1,11 @@
-"""MariaDB with replication on three nodes, under ocf:heartbeat:mysql and ocf:heartbeat:mariadb.
+"""Test MariaDB replication on three nodes with ocf:heartbeat:mysql and ocf:heartbeat:mariadb.
 
-Replicas learn of a new primary by a notification, and where its log is by an attribute of the whole
-cluster that the primary sets. mysql scores every replica by its lag. mariadb has replicas elect one
-of them when there is no primary, by attributes of all nodes, and gives none a score before that.
+Replicas learn of a new primary from a notification, and of its log position from a cluster
+attribute. The mysql agent scores each replica by its lag. The mariadb agent sets no score until the
+replicas hold an election through node attributes, which they do when there is no primary.
 """
 
 import json
-import os
 import shutil
 import subprocess
 import sys
@@ -22,12 +21,12 @@ from hamgr.lab.lab import Lab
 from tests.integration.databases.databases import (
     NODES,
     VIP,
-    Parts,
+    Roles,
     attribute,
     disks,
     group,
     run_as,
-    started,
+    start_agents,
     wait_attribute,
 )
 from tests.integration.lab.harness import running_lab
@@ -39,12 +38,7 @@ from tests.integration.lab.services import (
     wait_for_output,
 )
 
-pytestmark = [
-    pytest.mark.lab,
-    pytest.mark.slow,
-    pytest.mark.timeout(300),
-    pytest.mark.skipif(os.geteuid() != 0, reason="needs root"),
-]
+pytestmark = pytest.mark.timeout(300)
 
 SCORE, WAITING = "master-app-db", "app-db-waiting-for-first-master"
 USER, PASSWORD = "repl", "secret"
@@ -61,10 +55,10 @@ innodb-log-file-size = 4M
 """
 
 
-def created(base: Path) -> None:
-    """Make a database with a user for replication on each disk, the same on all of them.
+def create_databases(base: Path) -> None:
+    """Create identical databases with a replication user in the data directory of each node.
 
-    That it has the user is in its log; the copies know by GTID how far they are in it.
+    The binary log records the creation of the user, and each copy stores its GTID position.
     """
     disk, *others = (base / name for name in NODES)
     shutil.chown(disk, "nobody", "nogroup")
@@ -112,7 +106,7 @@ def created(base: Path) -> None:
 
 
 def service(base: Path, agent: str) -> str:
-    """Return the service. At this check level, mysql's monitor gives scores by the lag."""
+    """Return the service's TOML. At check level 10, the mysql agent scores replicas by lag."""
     disk = base / "disk"
     parameters = {
         "binary": "/usr/sbin/mariadbd",
@@ -130,23 +124,25 @@ def service(base: Path, agent: str) -> str:
         "test_passwd": PASSWORD,
         **({"node_list": " ".join(NODES)} if agent == "mariadb" else {}),
     }
-    told = ", ".join(f"{name} = {json.dumps(str(value))}" for name, value in parameters.items())
+    assignments = ", ".join(
+        f"{name} = {json.dumps(str(value))}" for name, value in parameters.items()
+    )
     return (
         f'name = "db"\ndriver = "ocf"\nagent = "ocf:heartbeat:{agent}"\npromotable = true\n'
-        f"check_level = 10\nparameters = {{ {told} }}\n"
+        f"check_level = 10\nparameters = {{ {assignments} }}\n"
         'monitor = { interval = "2s", timeout = "20s" }\n'
     )
 
 
 class Cluster(NamedTuple):
-    """Three nodes with a database."""
+    """A three-node MariaDB cluster."""
 
     lab: Lab
-    parts: Parts
+    roles: Roles
 
     def sql(self, client: str, query: str, server: str = "") -> str:
-        """Return what a server answers, or why it does not; by default that of the VIP."""
-        done = subprocess.run(
+        """Return the output or error of a query. The default server is the one with the VIP."""
+        result = subprocess.run(
             [
                 "ip",
                 "netns",
@@ -166,12 +162,12 @@ class Cluster(NamedTuple):
             text=True,
             check=False,
         )
-        return (done.stdout + done.stderr).strip()
+        return (result.stdout + result.stderr).strip()
 
     def promoted(self) -> str:
-        """Wait until a node alone is promoted, by its own word; return it."""
+        """Wait until exactly one node reports itself as promoted, and return it."""
 
-        def found() -> list[str]:
+        def primaries() -> list[str]:
             return [
                 name
                 for name, node in self.lab.nodes.items()
@@ -179,14 +175,14 @@ class Cluster(NamedTuple):
             ]
 
         wait(
-            lambda: len(found()) == 1,
+            lambda: len(primaries()) == 1,
             lambda: cli_output(self.lab, "n2", "explain", "app"),
             2 * LONG_WAIT_S,
         )
-        return found()[0]
+        return primaries()[0]
 
-    def replicates(self, node: str, primary: str) -> None:
-        """Wait until a node's server replicates from another's."""
+    def wait_replicating(self, node: str, primary: str) -> None:
+        """Wait until `node` replicates from `primary`."""
         wanted = {
             f"Master_Host: {ADDRESSES[primary]}",
             "Slave_IO_Running: Yes",
@@ -206,101 +202,101 @@ class Cluster(NamedTuple):
             LONG_WAIT_S,
         )
 
-    def has(self, node: str, total: str) -> None:
-        """Wait until a node's server has all rows."""
+    def wait_for_sum(self, node: str, total: str) -> None:
+        """Wait until the sum of the test table on `node` equals `total`."""
         query = "select sum(answer) from kept.t"
         wait(lambda: self.sql(node, query, node) == total, lambda: self.sql(node, query, node))
 
 
 @contextmanager
-def three(agent: str, **how: int) -> Iterator[Cluster]:
-    """Have three nodes with an agent, that replicate from each other's own addresses."""
+def running_cluster(agent: str, **options: int) -> Iterator[Cluster]:
+    """Start a cluster with the given resource agent. Replication uses the node addresses."""
     with disks() as base:
-        created(base)
+        create_databases(base)
         own = group(base, service(base, agent))
-        with running_lab(f"my{agent[1]}", own=own, agents=False, **how) as lab:
-            started(lab, *NODES)
+        with running_lab(f"my{agent[1]}", own=own, agents=False, **options) as lab:
+            start_agents(lab, *NODES)
             for name in {*lab.nodes} - {*NODES}:
                 lab.start_agent(name)
             for name, address in ADDRESSES.items():
                 lab.hamgr(name, "attribute", name, "app-db_mysql_master_IP", address)
-            yield Cluster(lab, Parts(lab))
+            yield Cluster(lab, Roles(lab))
 
 
 def test_mysql_on_three_nodes() -> None:
-    with three("mysql") as cluster:
+    with running_cluster("mysql") as cluster:
         lab = cluster.lab
-        owner, successor, third = cluster.parts.settled()
+        holder, successor, third = cluster.roles.settled()
         for node in (successor, third):
-            cluster.replicates(node, owner)
-            wait_attribute(lab, node, SCORE, "3600", owner)
-        took_over, third = crashes(cluster, owner)
+            cluster.wait_replicating(node, holder)
+            wait_attribute(lab, node, SCORE, "3600", holder)
+        took_over, third = check_crash(cluster, holder)
         assert took_over == successor
-        cluster.replicates(owner, successor)
-        owner, successor, third = cluster.parts.settled()
-        switches_over(cluster, owner, successor, third)
+        cluster.wait_replicating(holder, successor)
+        holder, successor, third = cluster.roles.settled()
+        check_switchover(cluster, holder, successor, third)
 
 
 def test_mariadb_on_three_nodes() -> None:
-    """Nobody but the agent gives a score, until an operator wants to move what runs.
+    """Only the resource agent sets scores, until the operator sets one for a switchover.
 
-    The fourth node has no part in it: the first election waits for those of the group alone.
+    The fourth node is not in the group, so the first election must not wait for it.
     """
-    with three("mariadb", nodes=4) as cluster:
+    with running_cluster("mariadb", nodes=4) as cluster:
         lab = cluster.lab
-        owner = cluster.promoted()
+        holder = cluster.promoted()
         for node in NODES:
-            wait_attribute(lab, node, WAITING, "", owner)
-            assert attribute(lab, node, SCORE, owner) == ("100" if node == owner else "")
-        owner, third = crashes(cluster, owner)
-        wait_for_output(lab, owner, "app has no heir", "status")
-        lab.hamgr(owner, "attribute", third, SCORE, "100", "--reboot")
-        owner, successor, third = cluster.parts.settled()
-        switches_over(cluster, owner, successor, third)
-        wait_attribute(lab, owner, SCORE, "", successor)
+            wait_attribute(lab, node, WAITING, "", holder)
+            assert attribute(lab, node, SCORE, holder) == ("100" if node == holder else "")
+        holder, third = check_crash(cluster, holder)
+        wait_for_output(lab, holder, "app has no successor", "status")
+        lab.hamgr(holder, "attribute", third, SCORE, "100", "--reboot")
+        holder, successor, third = cluster.roles.settled()
+        check_switchover(cluster, holder, successor, third)
+        wait_attribute(lab, holder, SCORE, "", successor)
 
 
-def crashes(cluster: Cluster, owner: str) -> tuple[str, str]:
-    """The power cut of the primary; return the new one and the other replica.
+def check_crash(cluster: Cluster, holder: str) -> tuple[str, str]:
+    """Crash the primary, and return the new primary and the remaining replica.
 
-    What had been written is there, and what was the primary replicates when it is back.
+    Check that no data is lost and that the former primary replicates after it reboots.
     """
     lab = cluster.lab
-    asking, other = (node for node in NODES if node != owner)
-    for node in (asking, other):
-        cluster.replicates(node, owner)
-    cluster.sql(asking, "create database kept; create table kept.t as select 42 as answer")
-    for node in (asking, other):
-        cluster.has(node, "42")
+    client, other = (node for node in NODES if node != holder)
+    for node in (client, other):
+        cluster.wait_replicating(node, holder)
+    cluster.sql(client, "create database kept; create table kept.t as select 42 as answer")
+    for node in (client, other):
+        cluster.wait_for_sum(node, "42")
     began = time.monotonic()
-    lab.crash(owner)
+    lab.crash(holder)
     query = "select answer, @@read_only from kept.t"
     wait(
-        lambda: cluster.sql(asking, query).split() == ["42", "0"],
-        lambda: cli_output(lab, asking, "explain", "app"),
+        lambda: cluster.sql(client, query).split() == ["42", "0"],
+        lambda: cli_output(lab, client, "explain", "app"),
         LONG_WAIT_S,
     )
-    sys.stdout.write(f"after a crash: {time.monotonic() - began:.1f} s without (pytest -rP)\n")
+    sys.stdout.write(f"downtime after the crash: {time.monotonic() - began:.1f} s\n")
     successor = cluster.promoted()
-    [third] = {asking, other} - {successor}
-    cluster.replicates(third, successor)
+    [third] = {client, other} - {successor}
+    cluster.wait_replicating(third, successor)
     info = attribute(lab, "@cluster", "app-db_REPL_INFO", third)
-    assert info.partition("|")[0] == ADDRESSES[successor], "the new primary's word has come"
+    assert info.partition("|")[0] == ADDRESSES[successor], "must name the new primary"
     cluster.sql(third, "insert into kept.t values (43)")
-    cluster.has(third, "85")
-    lab.boot(owner)
-    started(lab, owner)
-    cluster.replicates(owner, successor)
-    cluster.has(owner, "85")
+    cluster.wait_for_sum(third, "85")
+    lab.boot(holder)
+    start_agents(lab, holder)
+    cluster.wait_replicating(holder, successor)
+    cluster.wait_for_sum(holder, "85")
     return successor, third
 
 
-def switches_over(cluster: Cluster, owner: str, successor: str, third: str) -> None:
-    """What was the primary replicates afterwards, as does the third."""
-    done = cluster.lab.hamgr(owner, "switchover", "app", "--yes")
-    assert done.returncode == 0, done.stdout + done.stderr
-    cluster.replicates(owner, successor)
-    cluster.replicates(third, successor)
+def check_switchover(cluster: Cluster, holder: str, successor: str, third: str) -> None:
+    """Switch over, and check that both other nodes replicate from the new primary."""
+    result = cluster.lab.hamgr(holder, "switchover", "app", "--yes")
+    assert result.returncode == 0, result.stdout + result.stderr
+    cluster.wait_replicating(holder, successor)
+    cluster.wait_replicating(third, successor)
     cluster.sql(third, "insert into kept.t values (44)")
     for node in NODES:
-        cluster.has(node, "129")
+        cluster.wait_for_sum(node, "129")

@@ -1,6 +1,6 @@
-"""PostgreSQL and MariaDB under the agents of Debian, as the driver "ocf" runs them.
+"""Test the OCF driver with Debian's resource agents for PostgreSQL and MariaDB.
 
-Both listen on sockets in a folder of their own only, so there are no ports to take from anybody.
+The servers listen only on Unix sockets in a temporary directory, so they need no TCP ports.
 """
 
 import asyncio
@@ -22,14 +22,12 @@ from hamgr.model.types import ObservedState
 from tests.integration.ocf.ocf_service import INSTANCE, Service, serve, service
 from tests.support.netns import PATIENCE_S, eventually
 
-pytestmark = [pytest.mark.real, pytest.mark.slow]
-
 PG_BIN = max(Path("/usr/lib/postgresql").glob("*/bin"), default=Path("/usr/lib/postgresql"))
 
 
 @pytest.fixture
 def folder() -> Iterator[Path]:
-    """A folder that users other than root can reach, unlike pytest's."""
+    """A temporary directory that, unlike tmp_path, is accessible to non-root users."""
     path = Path(tempfile.mkdtemp(prefix="hamgr-ocf-"))
     path.chmod(0o755)
     yield path
@@ -39,14 +37,14 @@ def folder() -> Iterator[Path]:
 
 
 def end_leftover(pid: int, folder: Path) -> None:
-    """Kill what a test that failed has left: a number in a file may be somebody else's by now."""
+    """Kill a server left by a failed test, unless its PID has been reused."""
     with contextlib.suppress(FileNotFoundError, ProcessLookupError):
         if str(folder) in Path(f"/proc/{pid}/cmdline").read_text():
             os.kill(pid, signal.SIGKILL)
 
 
 def run_as(user: str, *argv: str | Path) -> str:
-    """Run a program as another user, and return what it prints."""
+    """Run a program as `user` and return its standard output."""
     return subprocess.run(
         ["setpriv", f"--reuid={user}", f"--regid={user}", "--clear-groups", *argv],
         check=True,
@@ -56,41 +54,43 @@ def run_as(user: str, *argv: str | Path) -> str:
     ).stdout
 
 
-async def gone(pid: int) -> None:
-    """Kill a daemon, and wait until nothing is left of it."""
+async def kill_and_wait(pid: int) -> None:
+    """Kill a process and wait until it has exited."""
     os.kill(pid, signal.SIGKILL)
     await asyncio.to_thread(eventually, lambda: not Path(f"/proc/{pid}").exists())
 
 
-async def until(service: Service, what: str, value: str | None, node: str = "n1") -> None:
-    """Let monitors go on until an attribute of a node has a value."""
-    lifetime = Lifetime.FOREVER if what.endswith("data-status") else Lifetime.REBOOT
+async def wait_attribute(
+    service: Service, attribute: str, value: str | None, node: str = "n1"
+) -> None:
+    """Run monitors until a node attribute has the given value."""
+    lifetime = Lifetime.FOREVER if attribute.endswith("data-status") else Lifetime.REBOOT
     async with asyncio.timeout(PATIENCE_S):
-        while service.attributes.get(node, what, lifetime) != value:
-            told = await service.run("monitor", active=False)
-            assert told.found in (ObservedState.STARTED, ObservedState.PROMOTED), told
+        while service.attributes.get(node, attribute, lifetime) != value:
+            result = await service.run("monitor", active=False)
+            assert result.found in (ObservedState.STARTED, ObservedState.PROMOTED), result
 
 
 # ---- PostgreSQL
 
 
 def postgres(folder: Path, name: str) -> Path:
-    """Return the folder of one instance, for its data, sockets and log."""
+    """Create and return the directory for the data, sockets and log of one instance."""
     path = folder / name
     path.mkdir()
     shutil.chown(path, "postgres", "postgres")
     return path
 
 
-def created(folder: Path, name: str) -> Path:
+def create_database(folder: Path, name: str) -> Path:
     path = postgres(folder, name)
     run_as("postgres", PG_BIN / "initdb", "--no-sync", "--auth=trust", "-D", path / "data")
-    configured(path)
+    write_configuration(path)
     return path
 
 
-def configured(path: Path) -> None:
-    """Anew: the agent writes into this file, where its own settings are on this node."""
+def write_configuration(path: Path) -> None:
+    """Overwrite postgresql.conf, to which the resource agent adds node-specific settings."""
     (path / "data" / "postgresql.conf").write_text(
         "listen_addresses = ''\nfsync = off\nshared_buffers = 1MB\nwal_keep_size = 64MB\n"
         f"unix_socket_directories = '{path}'\n"
@@ -114,7 +114,7 @@ def pgsql(path: Path, **parameters: str) -> ResourceAgent:
 
 
 def replica_of(folder: Path, primary: str = "n1") -> dict[str, str]:
-    """Parameters of a replicating one. A folder instead of an address: its socket is there."""
+    """Return the replication parameters. `master_ip` is the primary's socket directory."""
     return {
         "rep_mode": "async",
         "node_list": "n1 n2",
@@ -128,27 +128,27 @@ def sql(path: Path, query: str) -> str:
     return run_as("postgres", "psql", "-h", path, "-XAt", "-c", query).strip()
 
 
-def test_postgresql_lives_and_its_death_is_noticed(folder: Path) -> None:
-    path = created(folder, "n1")
+def test_postgresql_start_stop_and_crash_detection(folder: Path) -> None:
+    path = create_database(folder, "n1")
 
-    async def then(service: Service) -> None:
+    async def scenario(service: Service) -> None:
         assert await service.found() == (True, ObservedState.STOPPED)
         for _ in range(2):
-            told = await service.run("start")
-            assert told.ok, told
+            result = await service.run("start")
+            assert result.ok, result
         assert await service.found("monitor") == (True, ObservedState.STARTED)
         assert sql(path, "select 7") == "7"
-        await gone(int((path / "data" / "postmaster.pid").read_text().split()[0]))
+        await kill_and_wait(int((path / "data" / "postmaster.pid").read_text().split()[0]))
         assert await service.found("monitor") == (False, ObservedState.STOPPED)
         assert (await service.run("start")).ok
         for _ in range(2):
             assert (await service.run("stop")).ok
         assert await service.found() == (True, ObservedState.STOPPED)
 
-    serve(folder, pgsql(path), then)
+    serve(folder, pgsql(path), scenario)
 
 
-def picture(*, promoted: tuple[str, ...], unpromoted: tuple[str, ...]) -> ClusterTopology:
+def topology(*, promoted: tuple[str, ...], unpromoted: tuple[str, ...]) -> ClusterTopology:
     online = tuple(sorted((*promoted, *unpromoted)))
     return ClusterTopology(
         nodes=("n1", "n2"),
@@ -158,23 +158,23 @@ def picture(*, promoted: tuple[str, ...], unpromoted: tuple[str, ...]) -> Cluste
 
 
 async def becomes_primary(n1: Service) -> None:
-    """Alone, it starts as a standby, finds that nobody has newer data, and is promoted."""
+    """Start a single node as a replica, wait for its score, and promote it."""
     assert (await n1.run("start")).ok
-    n1.set_topology(lambda: picture(promoted=(), unpromoted=("n1",)))
-    await until(n1, f"master-{INSTANCE}", "1000")
+    n1.set_topology(lambda: topology(promoted=(), unpromoted=("n1",)))
+    await wait_attribute(n1, f"master-{INSTANCE}", "1000")
     assert n1.scores[-1].score == 1000
-    told = await n1.run("promote")
-    assert told.ok, told
+    result = await n1.run("promote")
+    assert result.ok, result
     assert await n1.found("monitor") == (True, ObservedState.PROMOTED)
 
 
-def test_postgresql_replicates_and_its_replica_takes_over(folder: Path) -> None:
-    """The agent's own rules at work: scores and data states, set through the commands of hamgr."""
+def test_postgresql_replica_takes_over(folder: Path) -> None:
+    """The resource agent sets scores and data states through hamgr's Pacemaker commands."""
     attributes = LocalAttributes()
-    data = created(folder, "n1")
+    data = create_database(folder, "n1")
     other = postgres(folder, "n2")
 
-    async def story() -> None:
+    async def scenario() -> None:
         async with (
             service(
                 folder / "one",
@@ -200,19 +200,19 @@ def test_postgresql_replicates_and_its_replica_takes_over(folder: Path) -> None:
                 "-c",
                 "fast",
             )
-            configured(other)
+            write_configuration(other)
             assert (await n2.run("start")).ok
-            both = picture(promoted=("n1",), unpromoted=("n2",))
+            both = topology(promoted=("n1",), unpromoted=("n2",))
             n1.set_topology(lambda: both)
             n2.set_topology(lambda: both)
-            await until(n1, f"{INSTANCE}-data-status", "STREAMING|ASYNC", "n2")
-            assert n2.scores[-1].score == 100, "the primary says that its replica may follow"
+            await wait_attribute(n1, f"{INSTANCE}-data-status", "STREAMING|ASYNC", "n2")
+            assert n2.scores[-1].score == 100, "the primary must mark the replica as promotable"
             assert await n2.found("monitor", active=False) == (True, ObservedState.STARTED)
-            await gone(int((data / "data" / "postmaster.pid").read_text().split()[0]))
-            n2.set_topology(lambda: picture(promoted=(), unpromoted=("n2",)))
-            await until(n2, f"master-{INSTANCE}", "1000", "n2")
-            told = await n2.run("promote")
-            assert told.ok, told
+            await kill_and_wait(int((data / "data" / "postmaster.pid").read_text().split()[0]))
+            n2.set_topology(lambda: topology(promoted=(), unpromoted=("n2",)))
+            await wait_attribute(n2, f"master-{INSTANCE}", "1000", "n2")
+            result = await n2.run("promote")
+            assert result.ok, result
             assert await n2.found("monitor") == (True, ObservedState.PROMOTED)
             assert sql(other, "select answer from kept") == "42"
             assert (await n2.run("demote")).ok
@@ -221,24 +221,28 @@ def test_postgresql_replicates_and_its_replica_takes_over(folder: Path) -> None:
                 "this agent demotes by stopping"
             )
 
-    asyncio.run(story())
+    asyncio.run(scenario())
 
 
-def test_postgresql_without_its_data_says_why(folder: Path) -> None:
+def test_postgresql_start_failure_names_the_missing_data_directory(folder: Path) -> None:
     path = postgres(folder, "n1")
 
-    async def then(service: Service) -> None:
-        told = await service.run("start")
-        assert not told.ok and "exit status 5" in told.reason and str(path / "data") in told.reason
+    async def scenario(service: Service) -> None:
+        result = await service.run("start")
+        assert (
+            not result.ok
+            and "exit status 5" in result.reason
+            and str(path / "data") in result.reason
+        )
 
-    serve(folder, pgsql(path), then)
+    serve(folder, pgsql(path), scenario)
 
 
 # ---- MariaDB
 
 
 def mariadb(folder: Path) -> ResourceAgent:
-    """As nobody: the user mysql comes with a package that is not needed here."""
+    """Create a database owned by `nobody`, because the core packages add no `mysql` user."""
     path = folder / "maria"
     path.mkdir()
     shutil.chown(path, "nobody", "nogroup")
@@ -259,7 +263,8 @@ def mariadb(folder: Path) -> ResourceAgent:
         "innodb-buffer-pool-size=8M\ninnodb-log-file-size=4M\n"
         f"init-file={path}/first\n"
     )
-    (path / "first").write_text("create database if not exists kept;\n")  # has a GTID then
+    # This gives the server a GTID.
+    (path / "first").write_text("create database if not exists kept;\n")
     return ResourceAgent(
         name="ocf:heartbeat:mariadb",
         promotable=True,
@@ -281,23 +286,24 @@ def mariadb(folder: Path) -> ResourceAgent:
     )
 
 
-def test_mariadb_is_promoted_by_its_own_score(folder: Path) -> None:
-    async def then(service: Service) -> None:
+@pytest.mark.sample
+def test_mariadb_promotion_demotion_and_crash_detection(folder: Path) -> None:
+    async def scenario(service: Service) -> None:
         assert await service.found() == (True, ObservedState.STOPPED)
-        told = await service.run("start")
-        assert told.ok, told
-        await until(service, f"master-{INSTANCE}", "100")
+        result = await service.run("start")
+        assert result.ok, result
+        await wait_attribute(service, f"master-{INSTANCE}", "100")
         assert service.scores[-1].score == 100
         assert (await service.run("promote")).ok
         assert await service.found("monitor") == (True, ObservedState.PROMOTED)
         assert (await service.run("demote")).ok
         assert service.scores[-1].score == -1
         assert await service.found("monitor", active=False) == (True, ObservedState.STARTED)
-        await gone(int((folder / "maria" / "pid").read_text()))
+        await kill_and_wait(int((folder / "maria" / "pid").read_text()))
         assert await service.found("monitor", active=False) == (False, ObservedState.STOPPED)
         assert (await service.run("start")).ok
         for _ in range(2):
             assert (await service.run("stop")).ok
         assert await service.found() == (True, ObservedState.STOPPED)
 
-    serve(folder, mariadb(folder), then)
+    serve(folder, mariadb(folder), scenario)

@@ -1,11 +1,10 @@
-"""PostgreSQL with streaming replication under ocf:heartbeat:pgsql, on three nodes.
+"""Test PostgreSQL streaming replication on three nodes with ocf:heartbeat:pgsql.
 
-The agent's own rules decide who may be promoted: the primary gives every replica its score, through
-attributes that all nodes share. Its data is on a disk of each node's own, which outlives a boot.
+The resource agent decides which replica may be promoted: on the primary, it sets the score of each
+replica through node attributes. The data directories survive a reboot.
 """
 
 import json
-import os
 import shutil
 import subprocess
 import sys
@@ -17,26 +16,22 @@ from typing import NamedTuple
 import pytest
 
 from hamgr.lab.lab import Lab
+from hamgr.model.reasons import Code
 from tests.integration.databases.databases import (
     NODES,
     VIP,
-    Parts,
+    Roles,
     attribute,
     disks,
     group,
     run_as,
-    started,
+    start_agents,
     wait_attribute,
 )
 from tests.integration.lab.harness import running_lab
 from tests.integration.lab.services import cli_output, wait, wait_for_output
 
-pytestmark = [
-    pytest.mark.lab,
-    pytest.mark.slow,
-    pytest.mark.timeout(300),
-    pytest.mark.skipif(os.geteuid() != 0, reason="needs root"),
-]
+pytestmark = pytest.mark.timeout(300)
 
 PG_BIN = max(Path("/usr/lib/postgresql").glob("*/bin"), default=Path("/usr/lib/postgresql"))
 POSTGRES = (
@@ -52,18 +47,19 @@ PRIMARY = (
     "host=10.77.1.11,10.77.1.12,10.77.1.13 target_session_attrs=read-write "
     "tcp_user_timeout=3000 keepalives_idle=5"
 )
-"""Replicas find the primary by the nodes' own addresses. The one that moves leaves before the
-primary is demoted, and takes connections with it: over that one, its last record, of the end of
-its work, would reach no replica, and it could not follow the new primary without a new copy.
-A replica does not go by connect_timeout; a dead node is given up by tcp_user_timeout."""
+"""Replicas connect to the node addresses instead of the VIP. The VIP is removed before the primary
+is demoted, so its shutdown checkpoint would reach no replica, and it could not follow the new
+primary without a new base backup. Replicas ignore connect_timeout, so tcp_user_timeout detects a
+dead node.
+"""
 TRUST = (
     "".join(f"{kind} all 10.77.0.0/16 trust\n" for kind in ("host all", "host replication"))
     + "local all all trust\n"
 )
 
 
-def created(base: Path) -> None:
-    """Make a database on the first node's disk, and copy it to the others."""
+def create_databases(base: Path) -> None:
+    """Create a database for the first node and copy it to the others."""
     disk, *others = (base / name for name in NODES)
     shutil.chown(disk, "postgres", "postgres")
     run_as("postgres", PG_BIN / "initdb", "--no-sync", "--auth=trust", "-D", disk / "data")
@@ -79,7 +75,7 @@ def created(base: Path) -> None:
 
 
 def service(base: Path) -> str:
-    """Return the service. The first monitor without a primary counts: nobody writes then."""
+    """Return the service's TOML. One WAL position check suffices, as no node is writing then."""
     disk = base / "disk"
     parameters = {
         "pgctl": PG_BIN / "pg_ctl",
@@ -94,55 +90,57 @@ def service(base: Path) -> str:
         "primary_conninfo_opt": PRIMARY,
         "xlog_check_count": "1",
     }
-    told = ", ".join(f"{name} = {json.dumps(str(value))}" for name, value in parameters.items())
+    assignments = ", ".join(
+        f"{name} = {json.dumps(str(value))}" for name, value in parameters.items()
+    )
     return (
         'name = "db"\ndriver = "ocf"\nagent = "ocf:heartbeat:pgsql"\npromotable = true\n'
-        f'parameters = {{ {told} }}\nmonitor = {{ interval = "1s", timeout = "20s" }}\n'
+        f'parameters = {{ {assignments} }}\nmonitor = {{ interval = "1s", timeout = "20s" }}\n'
     )
 
 
 class Cluster(NamedTuple):
-    """Three nodes with a database, and who plays which part."""
+    """A three-node PostgreSQL cluster."""
 
     lab: Lab
     base: Path
 
     @property
-    def parts(self) -> Parts:
-        return Parts(self.lab)
+    def roles(self) -> Roles:
+        return Roles(self.lab)
 
-    def streams(
+    def wait_streaming(
         self,
-        owner: str,
+        holder: str,
         successor: str,
         third: str,
         status: str = "STREAMING|ASYNC",
         score: str = "-INFINITY",
     ) -> None:
-        """Wait until the primary has judged both replicas, and they know of it."""
-        for asked in (owner, successor, third):
-            wait_attribute(self.lab, successor, STATUS, "STREAMING|SYNC", asked)
-            wait_attribute(self.lab, successor, SCORE, "100", asked)
-            wait_attribute(self.lab, third, STATUS, status, asked)
-            wait_attribute(self.lab, third, SCORE, score, asked)
-        assert attribute(self.lab, owner, STATUS, third) == "LATEST"
-        assert attribute(self.lab, owner, SCORE, third) == "1000"
+        """Wait until all nodes see the expected replication status and score of both replicas."""
+        for observer in (holder, successor, third):
+            wait_attribute(self.lab, successor, STATUS, "STREAMING|SYNC", observer)
+            wait_attribute(self.lab, successor, SCORE, "100", observer)
+            wait_attribute(self.lab, third, STATUS, status, observer)
+            wait_attribute(self.lab, third, SCORE, score, observer)
+        assert attribute(self.lab, holder, STATUS, third) == "LATEST"
+        assert attribute(self.lab, holder, SCORE, third) == "1000"
 
-    def in_step(self) -> tuple[str, str, str]:
-        """Return owner, heir and third, once both replicas stream; with a table of one row."""
-        owner, successor, third = self.parts.settled("100")
-        self.streams(owner, successor, third)
+    def prepare(self) -> tuple[str, str, str]:
+        """Wait for streaming, create a table, and return (holder, successor, third node)."""
+        holder, successor, third = self.roles.settled("100")
+        self.wait_streaming(holder, successor, third)
         self.sql(third, "create table kept as select 42 as answer")
-        return owner, successor, third
+        return holder, successor, third
 
     def sql(self, node: str, query: str) -> str:
-        """Return what the primary answers, asked from a node at the address that moves."""
+        """Run a query from `node` against the VIP and return its output."""
         return self.lab.output(node, [*POSTGRES, "psql", "-h", VIP, "-XAt", "-c", query]).strip()
 
     def clone(self, node: str) -> None:
-        """Do what the operator does with a node whose data may be newer: copy the primary's."""
+        """Replace a node's data with a base backup of the primary, as an operator would."""
         disk = self.base / node
-        # The agent tries to start it now and then, and writes into it.
+        # Rename it first, because the resource agent writes to it on each start attempt.
         shutil.rmtree((disk / "data").rename(disk / "former"))
         (disk / "tmp" / "PGSQL.lock").unlink()
         self.lab.output(
@@ -164,62 +162,62 @@ class Cluster(NamedTuple):
 
 @pytest.fixture
 def cluster() -> Iterator[Cluster]:
-    """Its agents are started one by one: the first promotion takes longer than a lab waits."""
+    """A new cluster. The agents start after the lab, because the first promotion is slow."""
     with disks() as base:
-        created(base)
+        create_databases(base)
         with running_lab("pg", own=group(base, service(base)), agents=False) as lab:
-            started(lab, *NODES)
+            start_agents(lab, *NODES)
             yield Cluster(lab, base)
 
 
 def test_postgresql_on_three_nodes(cluster: Cluster) -> None:
     lab = cluster.lab
-    owner, successor, third = cluster.parts.settled("100")
-    cluster.streams(owner, successor, third)
-    shown = wait_for_output(
+    holder, successor, third = cluster.roles.settled("100")
+    cluster.wait_streaming(holder, successor, third)
+    output = wait_for_output(
         lab,
         third,
-        f"{third} is not fit to be heir of app: service db reports a promotion score of -1000000",
+        f"{third} cannot be the successor for app: {Code.SCORE(service='db', score=-1000000)}",
         "status",
     )
-    assert shown.rstrip().endswith("healthy"), "its agent says so by design"
+    assert output.rstrip().endswith("healthy"), "an asynchronous replica is not a problem"
     cluster.sql(third, "create table kept as select 42 as answer")
     began = time.monotonic()
-    lab.crash(owner)
+    lab.crash(holder)
     wait(
         lambda: answer(cluster, third) == "42", lambda: cli_output(lab, successor, "explain", "app")
     )
-    sys.stdout.write(f"after a crash: {time.monotonic() - began:.1f} s without (pytest -rP)\n")
+    sys.stdout.write(f"downtime after the crash: {time.monotonic() - began:.1f} s\n")
     assert cluster.sql(third, "select pg_is_in_recovery()") == "f"
-    comes_back(cluster, owner, successor, third)
-    switches_over(cluster)
+    check_rejoin(cluster, holder, successor, third)
+    check_switchover(cluster)
 
 
-def test_maintenance_ends_beside_replicas_and_not_beside_a_second_primary(cluster: Cluster) -> None:
-    """Rule 22."""
+def test_second_primary_prevents_leaving_maintenance(cluster: Cluster) -> None:
+    """Replicas do not prevent leaving maintenance, but a second primary does (rule 22)."""
     lab = cluster.lab
-    owner, successor, third = cluster.in_step()
+    holder, successor, third = cluster.prepare()
     for switch in ("on", "off"):
-        assert lab.hamgr(owner, "maintenance", switch, "--yes").returncode == 0
-    assert cluster.parts.settled("100") == (owner, successor, third)
-    assert lab.hamgr(owner, "maintenance", "on", "--yes").returncode == 0
+        assert lab.hamgr(holder, "maintenance", switch, "--yes").returncode == 0
+    assert cluster.roles.settled("100") == (holder, successor, third)
+    assert lab.hamgr(holder, "maintenance", "on", "--yes").returncode == 0
     lab.output(
         third, [*POSTGRES, PG_BIN / "pg_ctl", "promote", "-D", cluster.base / third / "data"]
     )
     assert f"app on {third}: service db is promoted" in cli_output(
-        lab, owner, "maintenance", "off", "--yes"
+        lab, holder, "maintenance", "off", "--yes"
     )
     assert answer(cluster, successor) == "42"
 
 
-def test_without_zookeeper_no_replica_is_promoted_that_the_primary_has_lost(
+def test_disconnected_replica_is_not_promoted_while_zookeeper_is_down(
     cluster: Cluster,
 ) -> None:
-    """Nobody else could be named instead, and what was committed since would be gone."""
+    """No other successor can be appointed, and promoting this one would lose commits."""
     lab = cluster.lab
-    owner, successor, third = cluster.in_step()
+    holder, successor, third = cluster.prepare()
     lab.zookeeper_down()
-    rules = cluster.base / owner / "data" / "pg_hba.conf"
+    rules = cluster.base / holder / "data" / "pg_hba.conf"
     rules.write_text(f"host replication all 10.77.1.1{successor[1]}/32 reject\n" + TRUST)
     cluster.sql(third, "select pg_reload_conf()")
     cluster.sql(
@@ -231,36 +229,37 @@ def test_without_zookeeper_no_replica_is_promoted_that_the_primary_has_lost(
     wait_attribute(lab, successor, STATUS, "DISCONNECT", successor)
     wait_attribute(lab, third, SCORE, "100", third)
     cluster.sql(third, "insert into kept values (43)")
-    lab.crash(owner)
-    shown = wait_for_output(lab, successor, f"{owner} is", "status")
-    sys.stdout.write(shown)
+    lab.crash(holder)
+    output = wait_for_output(lab, successor, f"{holder} is", "status")
+    sys.stdout.write(output)
     lab.zookeeper_up(successor, third)
     wait(
         lambda: answer(cluster, successor, "sum(answer)") == "85",
         lambda: cli_output(lab, successor, "explain", "app"),
     )
-    assert cluster.parts.plan()[0] == third
+    assert cluster.roles.plan()[0] == third
 
 
-def test_a_replica_that_a_cut_link_keeps_from_the_primary_is_not_promoted(cluster: Cluster) -> None:
-    """Both of them are up, and ZooKeeper says so. Who sees no primary takes itself for the next."""
+@pytest.mark.sample
+def test_replica_partitioned_from_the_primary_is_not_promoted(cluster: Cluster) -> None:
+    """The replica must still see the primary as online, or it would score itself as promotable."""
     lab = cluster.lab
-    owner, successor, third = cluster.in_step()
-    lab.block(owner, successor)
+    holder, successor, third = cluster.prepare()
+    lab.block(holder, successor)
     wait_attribute(lab, successor, STATUS, "DISCONNECT", successor)
     wait_attribute(lab, successor, SCORE, "-INFINITY", successor)
     wait_attribute(lab, third, SCORE, "100", third)
     cluster.sql(third, "insert into kept values (43)")
-    lab.crash(owner)
+    lab.crash(holder)
     wait(
         lambda: answer(cluster, third, "sum(answer)") == "85",
         lambda: cli_output(lab, third, "explain", "app"),
     )
-    wait(lambda: cluster.parts.plan()[0] == third, lambda: cli_output(lab, third, "history"))
+    wait(lambda: cluster.roles.plan()[0] == third, lambda: cli_output(lab, third, "history"))
 
 
-def answer(cluster: Cluster, node: str, asked: str = "answer") -> str:
-    done = subprocess.run(
+def answer(cluster: Cluster, node: str, expression: str = "answer") -> str:
+    result = subprocess.run(
         [
             "ip",
             "netns",
@@ -272,44 +271,44 @@ def answer(cluster: Cluster, node: str, asked: str = "answer") -> str:
             VIP,
             "-XAt",
             "-c",
-            f"select {asked} from kept",
+            f"select {expression} from kept",
         ],
         capture_output=True,
         text=True,
         check=False,
     )
-    return done.stdout.strip()
+    return result.stdout.strip()
 
 
-def comes_back(cluster: Cluster, old: str, owner: str, successor: str) -> None:
-    """The old primary does not start by itself: its data may be newer than what was promoted."""
+def check_rejoin(cluster: Cluster, old: str, holder: str, successor: str) -> None:
+    """Check that the former primary needs a new base backup, because its data may have diverged."""
     lab = cluster.lab
-    wait_attribute(lab, successor, SCORE, "100", owner)
+    wait_attribute(lab, successor, SCORE, "100", holder)
     lab.boot(old)
-    started(lab, old)
+    start_agents(lab, old)
     locked = f"{cluster.base}/disk/tmp/PGSQL.lock"
-    for words in (["status"], ["explain", "app"], ["why-not", "app", old]):
-        wait_for_output(lab, old, "My data may be inconsistent", *words)
+    for arguments in (["status"], ["explain", "app"], ["why-not", "app", old]):
+        wait_for_output(lab, old, "My data may be inconsistent", *arguments)
     assert locked in cli_output(lab, old, "status")
-    for node in (owner, successor):
+    for node in (holder, successor):
         assert attribute(lab, old, STATUS, node) == "DISCONNECT"
-        assert attribute(lab, old, "app-db-status", node) != "PRI", "that was before the boot"
+        assert attribute(lab, old, "app-db-status", node) != "PRI", "a reboot must clear it"
     cluster.clone(old)
-    assert lab.hamgr(owner, "clear", "app", "--yes").returncode == 0
-    cluster.streams(owner, successor, old)
-    assert cluster.parts.plan() == (owner, successor)
+    assert lab.hamgr(holder, "clear", "app", "--yes").returncode == 0
+    cluster.wait_streaming(holder, successor, old)
+    assert cluster.roles.plan() == (holder, successor)
 
 
-def switches_over(cluster: Cluster) -> None:
-    """The agent demotes by stopping. It leaves its lock, which the operator takes away."""
+def check_switchover(cluster: Cluster) -> None:
+    """Check a switchover. The agent demotes by stopping, and the operator removes its lock file."""
     lab = cluster.lab
-    owner, successor, third = cluster.parts.settled("100")
+    holder, successor, third = cluster.roles.settled("100")
     cluster.sql(third, "insert into kept values (43)")
-    done = lab.hamgr(owner, "switchover", "app", "--yes")
-    assert done.returncode == 0, done.stdout + done.stderr
+    result = lab.hamgr(holder, "switchover", "app", "--yes")
+    assert result.returncode == 0, result.stdout + result.stderr
     assert cluster.sql(third, "select sum(answer), pg_is_in_recovery() from kept") == "85|f"
-    wait_for_output(lab, owner, "PGSQL.lock", "status")
+    wait_for_output(lab, holder, "PGSQL.lock", "status")
     wait_attribute(lab, third, SCORE, "100", successor)
-    (cluster.base / owner / "tmp" / "PGSQL.lock").unlink()
-    assert lab.hamgr(owner, "clear", "app", "--yes").returncode == 0
-    cluster.streams(successor, third, owner)
+    (cluster.base / holder / "tmp" / "PGSQL.lock").unlink()
+    assert lab.hamgr(holder, "clear", "app", "--yes").returncode == 0
+    cluster.wait_streaming(successor, third, holder)

@@ -1,16 +1,14 @@
-"""Random faults of nodes and of what cuts them off, one after the other, with real agents.
+"""Inject a random sequence of node faults and fence device faults into a real cluster.
 
-    make fence-soak FAULTS=100 SEED=1
+Example: `make fence-soak FAULTS=100 SEED=1`
 
-Each fault hits the node that has group app: it crashes, or freezes as a whole, or is isolated, or
-cannot stop the group when that is to move; in some of them the agent that fences is killed amid it.
-Meanwhile its board does well, or is deaf, refuses, hangs, is late, or is off the network, and the
-power strip beyond it does well, or refuses too until fencing has failed. Then everything is healed.
+Each fault hits the holder of group app, which crashes, freezes, is partitioned, or fails to stop
+the group during a switchover. Its BMC may ignore, refuse or delay the power-off, hang, or be
+unreachable. The power strip at level 2 may refuse as well. In some runs the fencing agent is
+killed. The cluster is repaired after each fault.
 
-The last line says how long an address was on two nodes, in all (the watcher of the kernels), how
-often a node was cut off once more for the same fault, and how long the group took to another node.
-Exit status 1 if there is anything of the former two, if a service ran beside itself, or if
-somebody never took over.
+The exit status is 1 if a VIP or service was on two nodes, a node was fenced twice for one fault, or
+no node took over.
 """
 
 import argparse
@@ -31,105 +29,105 @@ from hamgr.model.types import MILLISECOND, Instant
 from tests.integration.fencing.fenced import (
     NODES,
     STRIP,
-    Power,
-    Room,
-    beside,
+    FencedCluster,
+    FenceDevices,
     heal,
-    powered,
+    lab_with_devices,
     room,
+    service_overlaps,
     shared,
 )
-from tests.integration.fencing.power import DEAF, HANGS, LATE, REFUSES, WELL
+from tests.integration.fencing.power import HANGS, IGNORES, LATE, NORMAL, REFUSES
 from tests.integration.lab.services import restart_killed_agent, wait
 
 CRASH, FREEZE, ISOLATE, STUCK = "crashes", "freezes", "is isolated", "cannot stop"
 AWAY = "away"
-"""Of boards: off the network."""
+"""An additional device mode: the devices are disconnected from the network."""
 _WITHIN_S = 60.0
 _GROUP = "app"
 
 
 class Fault(NamedTuple):
-    """What befalls the owner, its board, the strip, and the agent that fences."""
+    """The node fault, the modes of the two devices, and whether the fencer is killed."""
 
-    what: str
+    kind: str
     board: str
     strip: str
     fencer_killed: bool
 
     def __str__(self) -> str:
         return (
-            f"{self.what}, board {self.board or 'well'}, strip {self.strip or 'well'}"
-            f"{', the agent that fences is killed' if self.fencer_killed else ''}"
+            f"{self.kind}, BMC {self.board or 'normal'}, strip {self.strip or 'normal'}"
+            f"{', fencing agent killed' if self.fencer_killed else ''}"
         )
 
 
-class Came(NamedTuple):
-    """What came of it."""
+class Outcome(NamedTuple):
+    """The takeover time, the number of redundant power-offs, and the violations of one fault."""
 
     takeover_ms: float
     loops: int
     faults: list[str]
 
 
-def drawn(dice: random.Random) -> Fault:
-    """Draw one."""
-    what = dice.choice((CRASH, FREEZE, FREEZE, ISOLATE, ISOLATE, STUCK))
-    board = dice.choice((WELL, WELL, WELL, WELL, DEAF, REFUSES, HANGS, LATE, AWAY))
-    # A strip that does well would cut off and boot whom a late board then cuts off once more:
-    # its own doing, which no timeout can know of.
-    strip = REFUSES if board == LATE or dice.random() < 0.2 else WELL
-    return Fault(what, board, strip, dice.random() < 0.15)
+def random_fault(rng: random.Random) -> Fault:
+    """Return a random fault."""
+    kind = rng.choice((CRASH, FREEZE, FREEZE, ISOLATE, ISOLATE, STUCK))
+    board = rng.choice((NORMAL, NORMAL, NORMAL, NORMAL, IGNORES, REFUSES, HANGS, LATE, AWAY))
+    # If the strip worked, it would reboot the node, and the late BMC would then power it off again.
+    # No timeout can prevent that, so the combination is excluded.
+    strip = REFUSES if board == LATE or rng.random() < 0.2 else NORMAL
+    return Fault(kind, board, strip, rng.random() < 0.15)
 
 
-def strike(room: Room, owner: str, fault: Fault) -> Instant:
-    """Let it happen; return when it did."""
+def inject(room: FencedCluster, holder: str, fault: Fault) -> Instant:
+    """Inject a fault and return its time."""
     lab, power = room.lab, room.power
-    power.conduct(WELL if fault.board == AWAY else fault.board, f"ipmi-{owner}")
-    power.conduct(fault.strip, STRIP)
+    power.set_mode(NORMAL if fault.board == AWAY else fault.board, f"ipmi-{holder}")
+    power.set_mode(fault.strip, STRIP)
     if fault.board == AWAY:
         power.network(up=False)
-    if fault.what == STUCK:
-        lab.hook(owner, "stop", FAIL, f"{_GROUP}s")
+    if fault.kind == STUCK:
+        lab.hook(holder, "stop", FAIL, f"{_GROUP}s")
         at = time.monotonic_ns()
-        lab.hamgr(owner, "switchover", _GROUP, "--yes", "--timeout", "1")
+        lab.hamgr(holder, "switchover", _GROUP, "--yes", "--timeout", "1")
         return at
-    if fault.what == CRASH:
-        return lab.crash(owner)
-    return lab.freeze_all(owner) if fault.what == FREEZE else lab.isolate(owner)
+    if fault.kind == CRASH:
+        return lab.crash(holder)
+    return lab.freeze_all(holder) if fault.kind == FREEZE else lab.isolate(holder)
 
 
-def go_on(room: Room, fault: Fault, since: Instant, owner: str) -> None:
-    """Kill who fences, if that is so, and mend the devices when they have failed.
+def await_takeover(room: FencedCluster, fault: Fault, since: Instant, holder: str) -> None:
+    """Kill the fencing agent if the fault requires it, repair the devices, and wait for takeover.
 
-    Whose agent was killed may be cut off as well: it may have had the other group.
+    The node whose agent was killed may also be fenced, because it may hold the other group.
     """
 
     def taken() -> bool:
-        return any(node != owner for node in room.active(_GROUP))
+        return any(node != holder for node in room.active(_GROUP))
 
-    def told(reason: Code) -> bool:
+    def events(reason: Code) -> bool:
         return bool(room.logged(since, reason))
 
     if fault.fencer_killed:
-        wait(lambda: told(Code.FENCING), lambda: "nobody fences", _WITHIN_S)
+        wait(lambda: events(Code.FENCING), lambda: "fencing did not start", _WITHIN_S)
         fencer = room.logged(since, Code.FENCING)[0].node
-        with suppress(LabError):  # it has just been cut off itself
+        with suppress(LabError):  # The node has just been fenced itself.
             room.lab.kill_agent(fencer)
             restart_killed_agent(room.lab, fencer)
-    wait(lambda: taken() or told(Code.FENCE_FAILED), lambda: "nobody took over", _WITHIN_S)
-    room.power.mend()
-    wait(taken, lambda: f"nobody took over: {room.active(_GROUP)}", _WITHIN_S)
+    wait(lambda: taken() or events(Code.FENCE_FAILED), lambda: "no node took over", _WITHIN_S)
+    room.power.repair()
+    wait(taken, lambda: f"no node took over: {room.active(_GROUP)}", _WITHIN_S)
 
 
-def one(room: Room, fault: Fault) -> Came:
-    """Have one fault, and heal it."""
-    owner = room.holder(_GROUP)
+def run_fault(room: FencedCluster, fault: Fault) -> Outcome:
+    """Inject one fault, repair the cluster and return the outcome."""
+    holder = room.holder(_GROUP)
     began = time.monotonic_ns()
-    since = strike(room, owner, fault)
+    since = inject(room, holder, fault)
     faults: list[str] = []
     try:
-        go_on(room, fault, since, owner)
+        await_takeover(room, fault, since, holder)
     except AssertionError as error:
         faults.append(f"{error}")
     started = [
@@ -138,56 +136,62 @@ def one(room: Room, fault: Fault) -> Came:
         if run.begin > since
         and run.ok
         and (run.group, run.action) == (_GROUP, "start")
-        and run.node != owner
+        and run.node != holder
     ]
     takeover = (started[0].end - since) / MILLISECOND if started else float("nan")
     heal(room.lab, room.power)
-    cuts = [did.node for did in room.power.cuts(began)]
-    wrong = [] if fault.fencer_killed else [node for node in cuts if node != owner]
-    faults += [f"{node} was cut off in place of {owner}" for node in wrong]
-    crashed = (owner,) if fault.what == CRASH else ()
-    faults += beside(room, began, *crashed)
-    return Came(takeover, sum(max(0, cuts.count(node) - 1) for node in NODES), faults)
+    power_offs = [did.node for did in room.power.power_offs(began)]
+    wrong = [] if fault.fencer_killed else [node for node in power_offs if node != holder]
+    faults += [f"{node} was fenced instead of {holder}" for node in wrong]
+    crashed = (holder,) if fault.kind == CRASH else ()
+    faults += service_overlaps(room, began, *crashed)
+    return Outcome(takeover, sum(max(0, power_offs.count(node) - 1) for node in NODES), faults)
 
 
-def soak(lab: Lab, hands: Power, faults: int, seed: int) -> bool:
-    """Have so many faults; say what came of it, and return whether nothing was violated."""
-    dice = random.Random(seed)
+def soak(lab: Lab, devices: FenceDevices, faults: int, seed: int) -> bool:
+    """Run `faults` random faults, print the results, and return whether all checks passed."""
+    rng = random.Random(seed)
     takeovers, loops, wrong = list[float](), 0, list[str]()
-    with room(lab, hands) as whole:
+    with room(lab, devices) as cluster:
         for number in range(1, faults + 1):
-            fault = drawn(dice)
-            came = one(whole, fault)
-            takeovers.append(came.takeover_ms)
-            loops += came.loops
-            found = [*came.faults, *([f"{came.loops} cuts too many"] if came.loops else [])]
-            wrong += found
-            say(
-                f"{number:4}  {came.takeover_ms:8.0f} ms  {fault}"
-                f"{''.join(f'; {one}' for one in found)}"
+            fault = random_fault(rng)
+            outcome = run_fault(cluster, fault)
+            takeovers.append(outcome.takeover_ms)
+            loops += outcome.loops
+            problems = [
+                *outcome.faults,
+                *([f"{outcome.loops} redundant power-offs"] if outcome.loops else []),
+            ]
+            wrong += problems
+            log(
+                f"{number:4}  {outcome.takeover_ms:8.0f} ms  {fault}"
+                f"{''.join(f'; {problem}' for problem in problems)}"
             )
-        two = shared(whole)
-    say(
-        f"faults {faults}  two owners {two / MILLISECOND:g} ms  fencing loops {loops}  "
+        overlap = shared(cluster)
+    log(
+        f"faults {faults}  two holders {overlap / MILLISECOND:g} ms  fencing loops {loops}  "
         f"takeover median {statistics.median(takeovers):.0f} ms"
     )
-    return not (two or loops or wrong)
+    return not (overlap or loops or wrong)
 
 
-def say(line: str) -> None:
-    """Print a line at once."""
+def log(line: str) -> None:
+    """Print a line and flush it."""
     sys.stdout.write(f"{line}\n")
     sys.stdout.flush()
 
 
 def main() -> int:
-    """Soak; return the exit status."""
+    """Run the soak test and return the exit status."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--faults", type=int, default=100)
     parser.add_argument("--seed", type=int, default=1)
-    asked = parser.parse_args()
-    with tempfile.TemporaryDirectory() as folder, powered("fsoak", Path(folder)) as (lab, hands):
-        return 0 if soak(lab, hands, asked.faults, asked.seed) else 1
+    arguments = parser.parse_args()
+    with (
+        tempfile.TemporaryDirectory() as folder,
+        lab_with_devices("fsoak", Path(folder)) as (lab, devices),
+    ):
+        return 0 if soak(lab, devices, arguments.faults, arguments.seed) else 1
 
 
 if __name__ == "__main__":

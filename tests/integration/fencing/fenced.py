@@ -1,8 +1,8 @@
-"""A lab whose nodes have fence devices: a board each (fence_ipmilan), and a power strip for all.
+"""A lab with one IPMI BMC per node (fencing level 1) and a shared power strip (level 2).
 
-Three nodes; n4 has the devices, and n5 to n7 ZooKeeper, which outlives them. Groups app and db
-require fencing, begin on n1, and have different heirs; web lives on leases alone, and its one
-service asks for a fence when it fails.
+n1 to n3 run agents, n4 hosts the fence devices, and n5 to n7 run ZooKeeper. The groups app and db
+require fencing, start on n1 and have different successors. The group web relies on leases only, and
+its service has `on_failure = "fence"`.
 """
 
 import json
@@ -24,20 +24,20 @@ from hamgr.model.reasons import Code
 from hamgr.model.types import Duration, Instant
 from tests.integration.fencing import outlet, power
 from tests.integration.fencing.power import (
+    NORMAL,
     PASSWORD,
     PASSWORD_FILE,
     RECORD,
     STRIP_PORT,
     USER,
-    WELL,
-    Did,
+    PowerEvent,
 )
 from tests.integration.lab.harness import Harness, running_lab, settled_harness
 from tests.integration.lab.services import LIMITS, group_toml, hook_toml, wait
 
 NODES = ("n1", "n2", "n3")
-ROOM = "n4"
-"""The bystander whose machine the devices are."""
+DEVICE_HOST = "n4"
+"""The node that hosts the fence devices. It runs no agent."""
 STRIP = "strip"
 BOARDS = {f"ipmi-{node}": node for node in NODES}
 DEVICES = (*BOARDS, STRIP)
@@ -47,18 +47,18 @@ TIMEOUT = "4s"
 _READY_S = 60.0
 _READ_EACH_S = 1.5
 _OTHER = "prefer = { n1 = 20, n3 = 10 }\n"
-"""Another heir than that of app."""
+"""Gives db a different successor from app."""
 _NOW = 'stop_within = "0s"\n'
 
 
 def address(device: str) -> str:
-    """Return the address of a device, on ring 1."""
+    """Return the IP address of a device on ring 1."""
     return f"10.77.1.{201 + DEVICES.index(device)}"
 
 
 def text(folder: Path) -> str:
-    """Return the file of groups and devices."""
-    ask = f"{sys.executable} -I -S {outlet.__file__} {address(STRIP)} {STRIP_PORT}"
+    """Return the TOML configuration of the groups and fence devices."""
+    outlet_command = f"{sys.executable} -I -S {outlet.__file__} {address(STRIP)} {STRIP_PORT}"
     boards = "".join(
         f'[fence.{name}]\nagent = "fence_ipmilan"\nnodes = ["{node}"]\n'
         f'options = {{ ip = "{address(name)}", username = "{USER}", lanplus = "1", '
@@ -73,7 +73,8 @@ def text(folder: Path) -> str:
         (
             "[fencing]\nmax_per_hour = 1000\n",
             boards,
-            f'[fence.{STRIP}]\ncommand = "{ask}"\nnodes = {{ n1 = "1", n2 = "2", n3 = "3" }}\n'
+            f'[fence.{STRIP}]\ncommand = "{outlet_command}"\nnodes = '
+            f'{{ n1 = "1", n2 = "2", n3 = "3" }}\n'
             f'level = 2\ntimeout = "{TIMEOUT}"\nretries = 0\n',
             group_toml("app", "n1 n2 n3", f'vips = ["10.77.1.100/24"]\n{required}'),
             hook_toml("app", "apps"),
@@ -85,70 +86,71 @@ def text(folder: Path) -> str:
     )
 
 
-class Power:
-    """The devices, from outside."""
+class FenceDevices:
+    """Controls the emulated fence devices and reads their log."""
 
     def __init__(self, lab: Lab, folder: Path) -> None:
         self._lab, self._folder = lab, folder
 
-    def conduct(self, how: str, *devices: str) -> None:
-        """Have devices conduct themselves in some way; all if none is named."""
+    def set_mode(self, how: str, *devices: str) -> None:
+        """Set the mode of the named devices, or of all devices if none is named."""
         for device in devices or DEVICES:
             fresh = self._folder / f"{device}.new"
             fresh.write_text(how)
             fresh.replace(self._folder / device)
 
     def network(self, up: bool) -> None:
-        """Take the devices off the network, or put them back."""
-        self._lab.output(ROOM, ["ip", "link", "set", "ring1", "up" if up else "down"])
+        """Connect the devices to the network, or disconnect them."""
+        self._lab.output(DEVICE_HOST, ["ip", "link", "set", "ring1", "up" if up else "down"])
 
-    def did(self, since: Instant) -> list[Did]:
-        """Return what devices have done to the power of nodes."""
+    def did(self, since: Instant) -> list[PowerEvent]:
+        """Return the power events after `since`."""
         record = self._folder / RECORD
         lines = record.read_text().splitlines() if record.exists() else []
-        return [did for did in (Did(*json.loads(line)) for line in lines) if did.at > since]
+        return [did for did in (PowerEvent(*json.loads(line)) for line in lines) if did.at > since]
 
-    def cuts(self, since: Instant) -> list[Did]:
-        """Return which nodes were cut off, and by what."""
+    def power_offs(self, since: Instant) -> list[PowerEvent]:
+        """Return the power-off events after `since`."""
         return [did for did in self.did(since) if did.what == "off"]
 
-    def at_work(self) -> list[str]:
-        """Return what agents are asking devices just now."""
-        found = []
+    def running_actions(self) -> list[str]:
+        """Return the node and command line of each running fence agent process."""
+        processes = []
         for node in NODES:
             for pid in self._lab.nodes[node].cgroup.below(AGENT).pids():
                 try:
-                    words = Path(f"/proc/{pid}/cmdline").read_text(errors="replace")
+                    command = Path(f"/proc/{pid}/cmdline").read_text(errors="replace")
                 except (FileNotFoundError, ProcessLookupError):
                     continue
-                if any(name in words for name in ("fence_ipmilan", "ipmitool", outlet.__file__)):
-                    found.append(f"{node}: {words}")
-        return found
+                if any(name in command for name in ("fence_ipmilan", "ipmitool", outlet.__file__)):
+                    processes.append(f"{node}: {command}")
+        return processes
 
-    def mend(self) -> None:
-        """Have all devices do well, and be reached."""
-        self.conduct(WELL)
+    def repair(self) -> None:
+        """Reset all devices to normal mode and reconnect them."""
+        self.set_mode(NORMAL)
         self.network(up=True)
 
 
 @contextmanager
-def powered(purpose: str, folder: Path) -> Iterator[tuple[Lab, Power]]:
-    """Raise such a lab, with its devices."""
+def lab_with_devices(purpose: str, folder: Path) -> Iterator[tuple[Lab, FenceDevices]]:
+    """Start the lab and its fence devices, and remove them on exit."""
     secret = folder / PASSWORD_FILE
     secret.touch(mode=0o600)
     secret.write_text(f"{PASSWORD}\n")
     with running_lab(purpose, own=text(folder), nodes=7, bystanders=4) as lab:
-        hands = Power(lab, folder)
-        hands.conduct(WELL)
+        devices = FenceDevices(lab, folder)
+        devices.set_mode(NORMAL)
         for device in DEVICES:
-            lab.output(ROOM, ["ip", "addr", "add", f"{address(device)}/24", "dev", "ring1"])
+            lab.output(DEVICE_HOST, ["ip", "addr", "add", f"{address(device)}/24", "dev", "ring1"])
         running = [
-            Lines(lab.nodes[ROOM].joined(_command(lab, folder, device))) for device in DEVICES
+            Lines(lab.nodes[DEVICE_HOST].joined(_command(lab, folder, device)))
+            for device in DEVICES
         ]
         try:
             for lines in running:
                 lines.wait(bool, _READY_S, "a device listens")
-            yield lab, hands
+            yield lab, devices
         finally:
             for lines in running:
                 lines.close()
@@ -168,28 +170,28 @@ def _command(lab: Lab, folder: Path, device: str) -> list[str]:
     ]
 
 
-class Chronicle:
-    """What agents have reported since its making: they remember some seconds only."""
+class EventCollector:
+    """Collects the agents' log events in a thread, because flight recorders keep only seconds."""
 
     def __init__(self, lab: Lab) -> None:
         self._lab = lab
-        self._told: dict[str, Told] = {}
+        self._events: dict[str, Told] = {}
         self._end, self._reading = threading.Event(), threading.Lock()
         self._thread = threading.Thread(target=self._follow, daemon=True)
         self._thread.start()
 
     def logged(self, since: Instant, *reasons: Code) -> list[Told]:
-        """Return what was reported for these reasons, in order."""
+        """Return the events after `since` that have one of the given codes, in order."""
         self._read()
         with self._reading:
-            found = list(self._told.values())
+            events = list(self._events.values())
         return sorted(
-            (one for one in found if one.at > since and one.reason in reasons),
-            key=lambda one: one.at,
+            (event for event in events if event.at > since and event.reason in reasons),
+            key=lambda event: event.at,
         )
 
     def close(self) -> None:
-        """Read no more."""
+        """Stop collecting events."""
         self._end.set()
         self._thread.join()
 
@@ -199,40 +201,42 @@ class Chronicle:
 
     def _read(self) -> None:
         with self._reading:
-            self._told |= {f"{one}": one for one in reports(self._lab.recorders())}
+            self._events |= {f"{event}": event for event in reports(self._lab.recorders())}
 
 
-class Room(NamedTuple):
-    """A settled cluster, and what can cut its nodes off."""
+class FencedCluster(NamedTuple):
+    """A settled cluster with its fence devices and collected events."""
 
     harness: Harness
-    power: Power
-    chronicle: Chronicle
+    power: FenceDevices
+    collector: EventCollector
 
     @property
     def lab(self) -> Lab:
         return self.harness.lab
 
     def holder(self, name: str) -> str:
-        """Return on which node a group is by the newest plan."""
-        found = self.harness._replace(group=name).plan["holder"]
-        return str(found["node"]) if found else ""
+        """Return the holder of a group in the newest plan, or "" if it has none."""
+        grant = self.harness._replace(group=name).plan["holder"]
+        return str(grant["node"]) if grant else ""
 
     def logged(self, since: Instant, *reasons: Code) -> list[Told]:
-        """Return what agents that answer have reported."""
-        return self.chronicle.logged(since, *reasons)
+        """Return the events after `since` that have one of the given codes."""
+        return self.collector.logged(since, *reasons)
 
     def active(self, name: str) -> list[str]:
-        """Return the nodes whose agents answer, and say that the group is active there."""
-        found = []
+        """Return the nodes whose agents report the group as active."""
+        nodes = []
         for node in NODES:
             status = self.lab.nodes[node].status()
             groups = status["snapshot"]["groups"] if status and status["snapshot"] else ()
-            found += [node for one in groups if one["name"] == name and one["phase"] == "active"]
-        return found
+            nodes += [
+                node for group in groups if group["name"] == name and group["phase"] == "active"
+            ]
+        return nodes
 
     def wait_elsewhere(self, name: str, than: str, within_s: float = 30.0) -> str:
-        """Wait until a group is active on another node, and return that."""
+        """Wait until the group is active on a node other than `than`, and return that node."""
 
         def elsewhere() -> list[str]:
             return [node for node in self.active(name) if node != than]
@@ -240,60 +244,62 @@ class Room(NamedTuple):
         wait(elsewhere, lambda: f"{name} is active on {self.active(name)}", within_s)
         return elsewhere()[0]
 
-    def wait_told(self, since: Instant, reason: Code, within_s: float = 30.0) -> Told:
-        """Wait until an agent has reported this, and return the first report."""
+    def wait_event(self, since: Instant, reason: Code, within_s: float = 30.0) -> Told:
+        """Wait for an event with this code after `since`, and return the first one."""
         wait(lambda: self.logged(since, reason), lambda: f"nobody said {reason.name}", within_s)
         return self.logged(since, reason)[0]
 
 
 @contextmanager
-def room(lab: Lab, hands: Power) -> Iterator[Room]:
-    """Have the cluster settled; whatever was done to it, it is healed afterwards."""
+def room(lab: Lab, devices: FenceDevices) -> Iterator[FencedCluster]:
+    """Yield the settled cluster, and remove all faults on exit."""
     try:
         with settled_harness(lab) as harness:
-            chronicle = Chronicle(lab)
+            collector = EventCollector(lab)
             try:
-                yield Room(harness, hands, chronicle)
+                yield FencedCluster(harness, devices, collector)
             finally:
-                chronicle.close()
+                collector.close()
     finally:
-        heal(lab, hands)
+        heal(lab, devices)
 
 
-def heal(lab: Lab, hands: Power) -> None:
-    """Bring everything back, once no device can cut anybody off any more."""
-    hands.mend()
+def heal(lab: Lab, devices: FenceDevices) -> None:
+    """Remove all faults. Wait for running fence actions first, so that none hits a booted node."""
+    devices.repair()
     lab.mend_hooks()
-    wait(lambda: not hands.at_work(), hands.at_work)
+    wait(lambda: not devices.running_actions(), devices.running_actions)
     lab.heal()
 
 
-def confirmed_first(room: Room, owner: str, since: Instant, *groups: str) -> None:
-    """Assert that one node had one fence of the owner confirmed, and groups started only then."""
+def assert_fenced_before_start(
+    room: FencedCluster, holder: str, since: Instant, *groups: str
+) -> None:
+    """Assert that the holder was fenced exactly once, and that the groups started afterwards."""
     [fenced] = room.logged(since, Code.FENCED)
-    assert fenced.facts["peer"] == owner
-    assert all(did.at < fenced.at for did in room.power.cuts(since))
+    assert fenced.facts["peer"] == holder
+    assert all(did.at < fenced.at for did in room.power.power_offs(since))
     for name in groups:
         began = [
             run
             for run in room.lab.hook_runs()
             if run.begin > since and (run.group, run.action) == (name, "start")
         ]
-        started = [one for one in room.logged(since, Code.STARTING) if one.group == name]
-        assert began and began[0].begin > fenced.at and began[0].node != owner
-        assert started and all(one.at > fenced.at for one in started)
+        started = [event for event in room.logged(since, Code.STARTING) if event.group == name]
+        assert began and began[0].begin > fenced.at and began[0].node != holder
+        assert started and all(event.at > fenced.at for event in started)
 
 
-def one_owner(room: Room, since: Instant, *crashed: str) -> None:
-    """Assert that no address, and no service, was on two nodes at any time."""
+def assert_exclusive(room: FencedCluster, since: Instant, *crashed: str) -> None:
+    """Assert that no VIP or service was ever on two nodes."""
     assert shared(room) == 0
-    assert beside(room, since, *crashed) == []
+    assert service_overlaps(room, since, *crashed) == []
 
 
-def shared(room: Room) -> Duration:
-    """Return for how long an address of a group that requires fencing was on two nodes.
+def shared(room: FencedCluster) -> Duration:
+    """Return the longest time for which a VIP of a group that requires fencing was on two nodes.
 
-    One that lives on leases alone stays for two seconds on a node that is frozen as a whole.
+    Other groups are excluded, because their VIPs stay on a frozen node for the address lifetime.
     """
     now, vips = time.monotonic_ns(), room.lab.spec.vips_of
     return max(
@@ -303,19 +309,21 @@ def shared(room: Room) -> Duration:
     )
 
 
-def beside(room: Room, since: Instant, *crashed: str) -> list[str]:
-    """Return which services began on a node before they had been stopped on the one before it, or
-    that had been cut off; those of nodes that have `crashed` were gone by themselves."""
-    found = []
-    ends = [(did.node, did.at) for did in room.power.cuts(since)]
+def service_overlaps(room: FencedCluster, since: Instant, *crashed: str) -> list[str]:
+    """Describe each service that started before its previous node had stopped it or been fenced.
+
+    The nodes in `crashed` count as stopped.
+    """
+    violations = []
+    ends = [(did.node, did.at) for did in room.power.power_offs(since)]
     runs = [run for run in room.lab.hook_runs() if run.begin > since]
     ends += [(run.node, run.end) for run in runs if run.action == "stop" and run.ok]
     for name in REQUIRED:
         begun = [run for run in runs if (run.group, run.action) == (name, "start")]
-        found += [
-            f"{name} on {two.node} beside {one.node}"
-            for one, two in pairwise(begun)
-            if one.node not in (two.node, *crashed)
-            and not any(node == one.node and one.begin < at <= two.begin for node, at in ends)
+        violations += [
+            f"{name} started on {new.node} while it was running on {old.node}"
+            for old, new in pairwise(begun)
+            if old.node not in (new.node, *crashed)
+            and not any(node == old.node and old.begin < at <= new.begin for node, at in ends)
         ]
-    return found
+    return violations

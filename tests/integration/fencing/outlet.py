@@ -1,9 +1,9 @@
-"""A fence device of one's own, as a group's file names it: asks a power strip over the network.
+"""A custom fence command that controls the emulated power strip over TCP.
 
-    python -I -S outlet.py ADDRESS PORT
+Usage: `python -I -S outlet.py ADDRESS PORT`
 
-What to do, and to whom, stands in its environment; the strip answers "on", "off", "done", or why it
-does not. It has to start fast, so it uses the standard library alone.
+The action and the node come from the environment. The strip replies "on", "off", "done" or an error
+message. The script imports only the standard library so that it starts quickly.
 """
 
 import os
@@ -14,10 +14,10 @@ ON, OFF, FAILED = 0, 2, 1
 
 
 def main(address: str, port: str) -> int:
-    """Ask, and return the exit status."""
-    asked = f"{os.environ['HAMGR_FENCE_ACTION']} {os.environ['HAMGR_FENCE_NODE']}\n"
+    """Send the request to the strip and return the exit status."""
+    request = f"{os.environ['HAMGR_FENCE_ACTION']} {os.environ['HAMGR_FENCE_NODE']}\n"
     with socket.create_connection((address, int(port))) as strip:
-        strip.sendall(asked.encode())
+        strip.sendall(request.encode())
         answer = strip.makefile().readline().strip()
     sys.stdout.write(f"{answer}\n")
     return {"on": ON, "done": ON, "off": OFF}.get(answer, FAILED)

@@ -1,11 +1,10 @@
-"""What cuts nodes of a lab off: a board (IPMI 2.0) for each, and a power strip for all.
+"""Emulated fence devices for a lab: an IPMI 2.0 BMC per node, and a shared power strip.
 
-    python -m tests.integration.fencing.power LAB FOLDER DEVICE ADDRESS [NODE]
+Usage: `python -m tests.integration.fencing.power LAB FOLDER DEVICE ADDRESS [NODE]`
 
-They are processes on a bystander, n4, each with an address of its own on ring 1, so nodes reach
-them over the lab's network only, and lose them with it. Off is a crash of the node at one instant,
-on a boot. How a device conducts itself stands in FOLDER/DEVICE, and what it did in FOLDER/record:
-the latter on the clock of hooks, agents and watchers.
+Each device is a process on n4 with its own address on ring 1, so network faults affect it.
+Power-off crashes the lab node and power-on boots it. A device reads its mode from FOLDER/DEVICE and
+appends its actions to FOLDER/record, with CLOCK_MONOTONIC timestamps.
 """
 
 import json
@@ -25,18 +24,20 @@ from hamgr.lab.spec import LabError
 PORT, STRIP_PORT = 623, 7000
 USER, PASSWORD = "hamgr", "c0rrect-h0rse"
 RECORD, PASSWORD_FILE = "record", "password"
-WELL, DEAF, REFUSES, HANGS, LATE, KEEPS = "", "deaf", "refuses", "hangs", "late", "keeps"
-"""Deaf: says that it has done it, and does nothing. Hangs: answers nothing, and forgets what it was
-asked. Late: does it when whoever asked has given up. Keeps: does well, but hangs at `on`."""
+NORMAL, IGNORES, REFUSES, HANGS, LATE = "", "ignores", "refuses", "hangs", "late"
+"""Device modes. IGNORES reports success without acting. HANGS does not reply and discards the
+request. LATE powers off after the caller has timed out."""
+HANGS_AT_ON = "hangs-at-on"
+"""A device mode in which only power-on hangs."""
 LATE_S = 5.0
-"""Longer than the timeout of any device here."""
+"""Longer than the timeout of every device in this lab."""
 REFUSED = 0xD5
-"""A completion code of IPMI: not in this state."""
+"""The IPMI completion code "command not supported in present state"."""
 _STEP_S = 0.02
 
 
-class Did(NamedTuple):
-    """Something that a device did: it cut a node off, or gave it power."""
+class PowerEvent(NamedTuple):
+    """A log entry of a device. `what` is "begins", "off" or "on"."""
 
     at: int
     device: str
@@ -44,82 +45,82 @@ class Did(NamedTuple):
     what: str
 
 
-class Machine:
-    """The power of nodes, as one device has it in its hands."""
+class PowerSwitch:
+    """Switches the power of lab nodes on behalf of one device."""
 
     def __init__(self, lab: str, folder: Path, device: str) -> None:
         self._lab, self._folder, self._device = Lab.find(lab), folder, device
 
     def is_on(self, node: str) -> bool:
-        """Tell whether a node has power."""
-        self.conduct()
+        """Return whether the node is powered on."""
+        self.read_mode()
         return node not in self._lab.faults.off
 
     def switch(self, node: str, on: bool) -> bool:
-        """Switch a node; return whether the device says that it has done it."""
-        how = self.conduct(KEEPS if on else HANGS)
-        if how == LATE and not on:
+        """Power a node on or off, and return whether the device reports success."""
+        mode = self.read_mode(HANGS_AT_ON if on else HANGS)
+        if mode == LATE and not on:
             time.sleep(LATE_S)
-        if how in (REFUSES, HANGS) or (how == KEEPS and on):
+        if mode in (REFUSES, HANGS) or (mode == HANGS_AT_ON and on):
             return False
-        if how != DEAF:
+        if mode != IGNORES:
             self._switch(node, on)
         return True
 
-    def conduct(self, hangs: str = HANGS) -> str:
-        """Return how the device conducts itself, once it answers at all."""
-        how = first = (self._folder / self._device).read_text()
-        while how in (HANGS, hangs):
+    def read_mode(self, hangs: str = HANGS) -> str:
+        """Return the device's mode. Block for as long as the mode is HANGS or `hangs`."""
+        mode = first = (self._folder / self._device).read_text()
+        while mode in (HANGS, hangs):
             time.sleep(_STEP_S)
-            how = (self._folder / self._device).read_text()
+            mode = (self._folder / self._device).read_text()
         return first
 
     def _switch(self, node: str, on: bool) -> None:
         try:
             at = time.monotonic_ns()
-            self._note(at, node, "begins")
+            self._log(at, node, "begins")
             (self._lab.boot if on else self._lab.crash)(node)
-        except LabError:  # it is so already
+        except LabError:  # The node is already in that state.
             return
-        self._note(time.monotonic_ns(), node, "on" if on else "off")
+        self._log(time.monotonic_ns(), node, "on" if on else "off")
 
-    def _note(self, at: int, node: str, what: str) -> None:
+    def _log(self, at: int, node: str, what: str) -> None:
         with (self._folder / RECORD).open("a") as record:
             record.write(json.dumps([at, self._device, node, what]) + "\n")
 
 
 class Board(Bmc):  # type: ignore[misc] # pyghmi has no types
-    """The board of one node."""
+    """The BMC of one node."""
 
-    def __init__(self, address: str, node: str, machine: Machine) -> None:
+    def __init__(self, address: str, node: str, power: PowerSwitch) -> None:
         super().__init__({USER: PASSWORD}, port=PORT, address=address)
-        self._node, self._machine = node, machine
+        self._node, self._power = node, power
 
     def get_power_state(self) -> str:
-        """Return whether the node has power."""
-        return "on" if self._machine.is_on(self._node) else "off"
+        """Return "on" or "off"."""
+        return "on" if self._power.is_on(self._node) else "off"
 
     def power_off(self) -> int:
-        """Cut the node off."""
-        return 0 if self._machine.switch(self._node, on=False) else REFUSED
+        """Power the node off and return an IPMI completion code."""
+        return 0 if self._power.switch(self._node, on=False) else REFUSED
 
     def power_on(self) -> int:
-        """Boot it."""
-        return 0 if self._machine.switch(self._node, on=True) else REFUSED
+        """Power the node on and return an IPMI completion code."""
+        return 0 if self._power.switch(self._node, on=True) else REFUSED
 
 
 class Strip(socketserver.StreamRequestHandler):
-    """A line to a power strip that has an outlet for each node."""
+    """Handles a connection to the power strip, which has one outlet per node."""
 
-    machine: Machine
+    power: PowerSwitch
 
     def handle(self) -> None:
-        """Do what one line says."""
+        """Execute one request of the form "ACTION NODE"."""
         action, node = self.rfile.readline().decode().split()
         if action in ("status", "monitor"):
-            answer = "on" if self.machine.is_on(node) else "off"
+            answer = "on" if self.power.is_on(node) else "off"
         else:
-            done = self.machine.switch(node, on=action == "on")
+            done = self.power.switch(node, on=action == "on")
             answer = "done" if done else "the strip refuses"
         self.wfile.write(f"{answer}\n".encode())
 
@@ -128,30 +129,30 @@ class _Strips(socketserver.ThreadingTCPServer):
     allow_reuse_address = daemon_threads = True
 
     def handle_error(self, request: Any, client_address: Any) -> None:
-        """Whoever asked was killed, or lost the network meanwhile."""
+        """Ignore errors from clients that were killed or partitioned during a request."""
 
 
 def main(lab: str, folder: str, device: str, address: str, node: str = "") -> None:
-    """Be a device until standard input closes."""
-    machine = Machine(lab, Path(folder), device)
+    """Run a device until standard input is closed."""
+    power = PowerSwitch(lab, Path(folder), device)
     threading.Thread(target=_end_with_input, daemon=True).start()
     if node:
-        board = Board(address, node, machine)
-        _say_listening()
+        board = Board(address, node, power)
+        _report_ready()
         board.listen()
-    Strip.machine = machine
+    Strip.power = power
     with _Strips((address, STRIP_PORT), Strip) as server:
-        _say_listening()
+        _report_ready()
         server.serve_forever()
 
 
-def _say_listening() -> None:
+def _report_ready() -> None:
     sys.stdout.write(json.dumps({"listening": True}) + "\n")
     sys.stdout.flush()
 
 
 def _end_with_input() -> None:
-    """End when whoever started the device is gone, or wants no more of it."""
+    """Exit when the parent process closes standard input or dies."""
     sys.stdin.read()
     os._exit(0)
 

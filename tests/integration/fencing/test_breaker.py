@@ -1,20 +1,11 @@
-"""The lab's own fence device, with which people try fencing without a board."""
+"""Test the lab's built-in fence device, which lets users try fencing without a BMC."""
 
 import json
-import os
-
-import pytest
 
 from hamgr.lab.lab import Lab
 from tests.integration.lab.harness import running_lab
 
-pytestmark = [
-    pytest.mark.lab,
-    pytest.mark.long,
-    pytest.mark.real,
-    pytest.mark.skipif(os.geteuid() != 0, reason="needs root"),
-]
-OWN = """
+CONFIG = """
 [group.app]
 nodes = ["n1", "n2", "n3"]
 vips = ["10.77.1.100/24"]
@@ -32,22 +23,21 @@ nodes = ["n1", "n2", "n3"]
 """
 
 
-def ask(lab: Lab, node: str, *words: str) -> None:
-    done = lab.hamgr(node, *words, "--yes", "--json")
-    assert done.returncode == 0 and json.loads(done.stdout)["state"] == "done", done.stdout
+def run_request(lab: Lab, node: str, *arguments: str) -> None:
+    result = lab.hamgr(node, *arguments, "--yes", "--json")
+    assert result.returncode == 0 and json.loads(result.stdout)["state"] == "done", result.stdout
 
 
-def test_nodes_are_cut_off_and_can_run_services_when_they_are_back() -> None:
-    """Also if whoever switched them on has been booted since: what a node has for itself does not
-    go with the node whose device started it."""
-    with running_lab("breaker", own=OWN) as lab:
+def test_fenced_nodes_can_run_services_after_reboot() -> None:
+    """A node's private directory must survive a reboot of the node that powered it on."""
+    with running_lab("breaker", own=CONFIG) as lab:
         lab.heal()
-        for node, by in (("n1", "n2"), ("n2", "n3"), ("n3", "n1")):
-            ask(lab, by, "fence", node)
-            lab.wait_settled()  # the device gives the power back
+        for node, requester in (("n1", "n2"), ("n2", "n3"), ("n3", "n1")):
+            run_request(lab, requester, "fence", node)
+            lab.wait_settled()  # The device powers the node on again.
         for node, owner in (("n1", "n2"), ("n2", "n3"), ("n3", "n1"), ("", "n2")):
-            ask(lab, "n2", "switchover", "app", "--to", owner)
-            if node:  # it has no group, so nobody cuts it off
+            run_request(lab, "n2", "switchover", "app", "--to", owner)
+            if node:  # The node holds no group, so it is not fenced.
                 lab.crash(node)
                 lab.boot(node)
             lab.heal()

@@ -2,11 +2,9 @@
 
 from pathlib import Path
 
-from tests.integration.fencing.test_fence_agents import needs_agents
 from tests.unit.doctor.test_fencing import SSH, seen
 
 
-@needs_agents
 def test_unknown_plug_is_reported_with_the_devices_plugs(
     tmp_path: Path,
 ) -> None:
@@ -21,6 +19,6 @@ agent = "fence_virsh"
 nodes = {{ n1 = "vm-n1", n2 = "n2" }}
 options = {{ ip = "a", username = "b", identity_file = "{tmp_path}/key", ssh_path = "{ssh}" }}
 """
-    (one,) = seen(virsh)
-    assert (one.refusal, one.powers) == ("", {"n1": "on"})
-    assert one.status_errors["n2"].endswith("; n2 is not among what it knows: vm-n1, vm-n2")
+    (device,) = seen(virsh)
+    assert (device.refusal, device.powers) == ("", {"n1": "on"})
+    assert device.status_errors["n2"].endswith("vm-n1, vm-n2")

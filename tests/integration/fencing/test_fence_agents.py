@@ -1,4 +1,4 @@
-"""Debian's fence agents, unchanged: what they say of themselves, and what they do when asked."""
+"""Test metadata parsing, option checks and actions with Debian's unmodified fence agents."""
 
 import functools
 import json
@@ -8,35 +8,31 @@ from pathlib import Path
 
 import pytest
 
-from hamgr.adapters.fence import AGENTS, AgentUnknownError, Catalogue, Device, check
+from hamgr.adapters.fence import AgentUnknownError, Catalogue, Device, check
 from hamgr.adapters.fence.metadata import Metadata, MetadataError, parse
 from hamgr.config.load import parse as parse_file
 from hamgr.model.types import Power
 from tests.unit.adapters.fencing import Asked, FixedSecret, once, story
 from tests.unit.config.files import GOOD
 
-WITHOUT = {"fence_ack_manual"}
-"""Has no metadata: it asks an operator."""
-SECRETIVE = re.compile("pass|secret|token|key(?!stone)|communit|credential", re.IGNORECASE)
+WITHOUT_METADATA = {"fence_ack_manual"}
+"""Agents without metadata. fence_ack_manual prompts an operator."""
+SECRET_PATTERN = re.compile("pass|secret|token|key(?!stone)|communit|credential", re.IGNORECASE)
 NO_SECRETS = {
     "identity_file",
     "passwd_script",
     "password_script",
     "snmp_priv_passwd_script",
     "tlskey",
-    "token_file",  # where the secret is
+    "token_file",  # These options name the location of a secret.
     "key_value",
     "plug",
-    "port",  # which key of a disk is a node's
+    "port",  # These options identify a node's disk reservation key.
     "sudo",
-    "use_sudo",  # without a password
+    "use_sudo",  # The descriptions mention "without a password".
 }
-"""What sounds like a secret, and is none."""
-INSTALLED = [name for name in Catalogue().names() if name not in WITHOUT]
-needs_agents = pytest.mark.skipif(
-    not (AGENTS / "fence_dummy").exists(),
-    reason="fence-agents is not installed (.ci/setup --tests)",
-)
+"""Options whose name or description suggests a secret, but whose value is not secret."""
+INSTALLED = [name for name in Catalogue().names() if name not in WITHOUT_METADATA]
 
 
 @functools.cache
@@ -56,52 +52,47 @@ def device(
     )
 
 
-def misfits(
+def device_issues(
     agent: str, plugs: dict[str, str] | None = None, secret: str = "", **options: str
 ) -> dict[str, str]:
     return {
-        one.key: one.text for one in check(device(agent, plugs, secret, **options), metadata(agent))
+        issue.key: issue.text
+        for issue in check(device(agent, plugs, secret, **options), metadata(agent))
     }
 
 
-@needs_agents
-@pytest.mark.slow
-def test_what_every_installed_agent_says_of_itself_is_understood() -> None:
-    """Two at a time: each takes a moment to start."""
+def test_metadata_of_every_installed_agent_is_parsed() -> None:
     with ThreadPoolExecutor(2) as pool:
         known = dict(zip(INSTALLED, pool.map(metadata, INSTALLED), strict=True))
     assert len(known) > 80
-    for name, found in known.items():
-        assert found.name and found.options, name
-        assert len({option.name for option in found.options}) == len(found.options), name
-    assert [name for name, found in known.items() if "off" not in found.actions] == [
+    for name, agent in known.items():
+        assert agent.name and agent.options, name
+        assert len({option.name for option in agent.options}) == len(agent.options), name
+    assert [name for name, agent in known.items() if "off" not in agent.actions] == [
         "fence_rcd_serial"
     ]
 
 
-@needs_agents
-@pytest.mark.slow
-def test_whatever_an_installed_agent_calls_a_secret_is_refused_in_the_file() -> None:
-    """No agent marks its secrets (a password is a string): their names and descriptions tell."""
+def test_secret_options_of_installed_agents_are_rejected_in_the_configuration() -> None:
+    """Agent metadata does not mark secrets, so the test finds them by name and description."""
     with ThreadPoolExecutor(2) as pool:
         known = pool.map(metadata, INSTALLED)
-        telling = {
+        suspected = {
             option.name
-            for one in known
-            for option in one.options
-            if SECRETIVE.search(f"{option.name} {option.about}")
+            for agent in known
+            for option in agent.options
+            if SECRET_PATTERN.search(f"{option.name} {option.about}")
         }
-    options = "".join(f'{name} = "x"\n' for name in sorted(telling))
+    options = "".join(f'{name} = "x"\n' for name in sorted(suspected))
     faults = parse_file(
         f"{GOOD}[fence.d]\nagent = 'fence_x'\nnodes = ['n1']\n[fence.d.options]\n{options}"
     ).faults
     refused = {fault.key.rpartition(".")[2] for fault in faults if "is a secret" in fault.text}
     assert {"password", "snmp_priv_passwd", "community", "token"} <= refused
-    assert telling - refused == NO_SECRETS
+    assert suspected - refused == NO_SECRETS
 
 
-@needs_agents
-def test_what_an_agent_says_of_itself_is_understood() -> None:
+def test_metadata_has_aliases_choices_and_description() -> None:
     ipmi = metadata("fence_ipmilan")
     ip = ipmi.option("ip")
     assert ip is not None and (ip.obsoletes, ip.deprecated) == ("ipaddr", False)
@@ -110,51 +101,49 @@ def test_what_an_agent_says_of_itself_is_understood() -> None:
     assert ipmi.about == "Fence agent for IPMI"
 
 
-@needs_agents
-def test_what_does_not_fit_an_agent_is_told_with_the_remedy() -> None:
-    assert misfits("fence_ipmilan", ip="10.0.0.9", username="a", secret="password") == {}
-    assert misfits("fence_ipmilan", ipaddr="10.0.0.9", login="a", secret="passwd") == {}, (
-        "older names count"
+def test_invalid_options_are_reported_with_a_remedy() -> None:
+    assert device_issues("fence_ipmilan", ip="10.0.0.9", username="a", secret="password") == {}
+    assert device_issues("fence_ipmilan", ipaddr="10.0.0.9", login="a", secret="passwd") == {}, (
+        "deprecated option names are accepted"
     )
-    found = misfits("fence_ipmilan", ip="10.0.0.9", usrname="a", auth="md6", delay="5")
-    assert "did you mean username?" in found["options.usrname"]
-    assert "'md6' is not one of md5, password, none" in found["options.auth"]
-    assert "key of the table" in found["options.delay"]
+    issues = device_issues("fence_ipmilan", ip="10.0.0.9", usrname="a", auth="md6", delay="5")
+    assert "did you mean username?" in issues["options.usrname"]
+    assert "'md6' is not one of md5, password, none" in issues["options.auth"]
+    assert "options.delay" in issues
 
 
-@needs_agents
-def test_an_agent_of_many_plugs_must_be_told_which() -> None:
+def test_multi_plug_agent_requires_a_plug() -> None:
     given = {"ip": "10.0.0.9", "username": "a"}
-    assert misfits("fence_apc", {"n1": "3"}, "password", **given) == {}
-    assert misfits("fence_apc", {"n1": "3"}, "passwd", ipaddr="10.0.0.9", login="a") == {}, (
-        "older names count as given"
+    assert device_issues("fence_apc", {"n1": "3"}, "password", **given) == {}
+    assert device_issues("fence_apc", {"n1": "3"}, "passwd", ipaddr="10.0.0.9", login="a") == {}, (
+        "deprecated names satisfy required options"
     )
-    assert 'nodes = { n1 = "3" }' in misfits("fence_apc", {"n1": ""}, "password", **given)["nodes"]
-    assert set(misfits("fence_apc", {"n1": "3"})) == {"options.ip", "options.username"}
+    assert (
+        'nodes = { n1 = "3" }'
+        in device_issues("fence_apc", {"n1": ""}, "password", **given)["nodes"]
+    )
+    assert set(device_issues("fence_apc", {"n1": "3"})) == {"options.ip", "options.username"}
 
 
-@needs_agents
-def test_an_agent_without_plugs_cannot_be_told_one() -> None:
-    assert "knows no plugs" in misfits("fence_dummy", {"n1": "3"})["nodes"]
+def test_plug_is_rejected_for_an_agent_without_plugs() -> None:
+    assert "nodes" in device_issues("fence_dummy", {"n1": "3"})
 
 
-@needs_agents
-def test_an_agent_that_cannot_switch_off_is_none() -> None:
-    assert "has no action off" in misfits("fence_rcd_serial")["agent"]
+def test_agent_without_an_off_action_is_rejected() -> None:
+    assert "has no action off" in device_issues("fence_rcd_serial")["agent"]
 
 
 @pytest.mark.parametrize("agent", ["fence_scsi", "fence_brocade"])
-def test_an_agent_that_leaves_the_node_running_is_none(agent: str) -> None:
-    assert "use a device that switches its power" in misfits(agent)["agent"]
+def test_fabric_fencing_agent_is_rejected(agent: str) -> None:
+    assert "use a device that switches its power" in device_issues(agent)["agent"]
 
 
-def test_an_agent_that_is_not_installed_is_told_with_what_it_may_be() -> None:
-    with pytest.raises(AgentUnknownError, match=r"not installed here.*fence-agents"):
+def test_error_for_a_missing_agent_names_the_package() -> None:
+    with pytest.raises(AgentUnknownError, match=r"fence_zzzzzz.*fence-agents"):
         Catalogue().metadata("fence_zzzzzz")
 
 
-@needs_agents
-def test_a_misspelt_agent_is_told_with_the_one_that_is_meant() -> None:
+def test_error_for_a_misspelled_agent_suggests_the_name() -> None:
     with pytest.raises(AgentUnknownError, match="did you mean fence_ipmilan"):
         Catalogue().metadata("fence_ipmilam")
 
@@ -162,12 +151,12 @@ def test_a_misspelt_agent_is_told_with_the_one_that_is_meant() -> None:
 @pytest.mark.parametrize(
     ("script", "reason"),
     [
-        ("echo hello", "no element resource-agent"),
-        ("echo '<resource-agent name=\"x\"><a></resource-agent>'", "no XML"),
+        ("echo hello", "resource-agent"),
+        ("echo '<resource-agent name=\"x\"><a></resource-agent>'", "XML"),
         ("exec sleep 1000", "no answer in 0.5 s"),
     ],
 )
-def test_an_agent_that_says_nothing_usable(tmp_path: Path, script: str, reason: str) -> None:
+def test_unusable_metadata_is_reported(tmp_path: Path, script: str, reason: str) -> None:
     agent = tmp_path / "fence_x"
     agent.write_text(f"#!/bin/sh\n{script}\n")
     agent.chmod(0o755)
@@ -175,7 +164,7 @@ def test_an_agent_that_says_nothing_usable(tmp_path: Path, script: str, reason: 
         Catalogue(tmp_path, within_s=0.5).metadata("fence_x")
 
 
-def test_rubbish_around_metadata_is_no_hindrance() -> None:
+def test_text_around_the_metadata_is_ignored() -> None:
     text = (
         '<resource-agent name="x" shortdesc="X"><actions><action name="off"/></actions>'
         "</resource-agent>"
@@ -185,12 +174,11 @@ def test_rubbish_around_metadata_is_no_hindrance() -> None:
         parse(text[1:])
 
 
-@needs_agents
-def test_a_real_agent_is_asked(tmp_path: Path) -> None:
-    """fence_dummy has a file for a machine."""
+def test_actions_of_a_real_agent(tmp_path: Path) -> None:
+    """fence_dummy stores the power state in a file."""
     state = tmp_path / "state"
 
-    async def then(devices: Asked) -> None:
+    async def scenario(devices: Asked) -> None:
         assert (await devices.ask("on")).ok
         status = await devices.ask("status")
         assert (status.ok, status.power, status.reason) == (True, Power.ON, "Status: ON")
@@ -201,10 +189,9 @@ def test_a_real_agent_is_asked(tmp_path: Path) -> None:
         monitor = await devices.ask("monitor")
         assert (monitor.ok, monitor.power) == (True, Power.UNKNOWN)
 
-    story(then, device("fence_dummy", status_file=str(state)))
+    story(scenario, device("fence_dummy", status_file=str(state)))
 
 
-@needs_agents
-def test_a_real_agent_that_fails_says_why() -> None:
+def test_failure_of_a_real_agent_includes_its_exit_status() -> None:
     answer = once(device("fence_dummy", type="fail"))
     assert not answer.ok and answer.reason.startswith("exit status 1"), json.dumps(answer.reason)

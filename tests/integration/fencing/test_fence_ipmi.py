@@ -1,5 +1,7 @@
-"""fence_ipmilan and ipmitool, as Debian has them, against a board whose power switch really kills:
-a machine is a control group, with a process in it, and the board is on a network of its own."""
+"""Test Debian's fence_ipmilan and ipmitool against an emulated BMC.
+
+The fenced machine is a cgroup with one process. The BMC runs in its own network namespace.
+"""
 
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import AbstractContextManager
@@ -7,29 +9,21 @@ from pathlib import Path
 
 import pytest
 
-from hamgr.adapters.fence import AGENTS, Device
+from hamgr.adapters.fence import Device
 from hamgr.model.events import DeviceAnswered
 from hamgr.model.types import SECOND, Power
+from tests.support import bmc
 from tests.support.netns import Segment
 from tests.unit.adapters.fencing import Asked, FixedSecret, story
 
-pytest.importorskip("pyghmi", reason="the board needs pyghmi")
-from tests.support import bmc  # noqa: E402 # only with pyghmi
-
-pytestmark = [
-    pytest.mark.real,
-    pytest.mark.skipif(
-        not (AGENTS / "fence_ipmilan").exists(),
-        reason="fence-agents is not installed (.ci/setup --tests)",
-    ),
-]
+pytestmark = pytest.mark.sample
 PASSWORD = "c0rrect-h0rse"
 USER = "hamgr"
-Then = Callable[[Asked], Awaitable[None]]
+Scenario = Callable[[Asked], Awaitable[None]]
 
 
-class Room:
-    """A machine with its board, and a node that asks it."""
+class Rack:
+    """A machine, its BMC, and a node that sends requests to the BMC."""
 
     def __init__(self, lan: Segment, folder: Path) -> None:
         self.lan, self.folder = lan, folder
@@ -37,7 +31,7 @@ class Room:
         self.password_file = folder / "password"
         self.password_file.write_text(PASSWORD + "\n")
 
-    def board(self, *deaf_to: str) -> AbstractContextManager["bmc.Listening"]:
+    def board(self, *ignored: str) -> AbstractContextManager["bmc.BmcProcess"]:
         start = self.machine.joined(self.lan.namespace("board"), ["sleep", "10000"])
         return bmc.listening(
             self.lan.namespace("board"),
@@ -46,11 +40,11 @@ class Room:
             self.password_file,
             self.machine,
             start,
-            deaf_to,
+            ignored,
         )
 
-    def story(self, then: Then, password: str = PASSWORD, **options: str) -> None:
-        """Tell a story on the node."""
+    def story(self, scenario: Scenario, password: str = PASSWORD, **options: str) -> None:
+        """Run the scenario `then` in the node's network namespace."""
         device = Device(
             name="d",
             agent="fence_ipmilan",
@@ -65,75 +59,75 @@ class Room:
             },
             secrets={"password": FixedSecret(password)},
         )
-        self.lan.call("n2", story, then, device)
+        self.lan.call("n2", story, scenario, device)
 
 
 @pytest.fixture
-def room(tmp_path: Path) -> Iterator[Room]:
+def rack(tmp_path: Path) -> Iterator[Rack]:
     with Segment("n2", "board") as lan:
-        found = Room(lan, tmp_path)
+        fixture = Rack(lan, tmp_path)
         try:
-            yield found
+            yield fixture
         finally:
-            found.machine.remove()
+            fixture.machine.remove()
 
 
-def test_power_is_cut_seen_and_given_again(room: Room) -> None:
-    async def then(devices: Asked) -> None:
-        assert room.machine.populated is False
+def test_power_off_status_and_power_on(rack: Rack) -> None:
+    async def scenario(devices: Asked) -> None:
+        assert rack.machine.populated is False
         assert (await devices.ask("on")).ok
-        assert room.machine.populated
+        assert rack.machine.populated
         assert (await devices.ask("status")).power is Power.ON
-        before = room.machine.pids()
+        before = rack.machine.pids()
         off = await devices.ask("off")
         assert (off.ok, off.reason) == (True, "Success: Powered OFF")
-        assert not room.machine.populated, "its processes are dead, not only told to end"
+        assert not rack.machine.populated, "the processes must have exited"
         assert (await devices.ask("status")).power is Power.OFF
-        assert room.machine.populated is False
+        assert rack.machine.populated is False
         assert (await devices.ask("on")).ok
-        assert room.machine.populated and not {*before} & {*room.machine.pids()}
+        assert rack.machine.populated and not {*before} & {*rack.machine.pids()}
 
-    with room.board() as board:
-        room.story(then)
+    with rack.board() as board:
+        rack.story(scenario)
         assert board.orders() == ["on", "off", "on"]
 
 
-def test_to_look_switches_nothing(room: Room) -> None:
-    async def then(devices: Asked) -> None:
+def test_monitor_and_status_do_not_change_the_power_state(rack: Rack) -> None:
+    async def scenario(devices: Asked) -> None:
         monitor = await devices.ask("monitor")
         assert (monitor.ok, monitor.power, monitor.reason) == (True, Power.UNKNOWN, "")
         assert (await devices.ask("status")).power is Power.OFF
 
-    with room.board() as board:
-        room.story(then)
+    with rack.board() as board:
+        rack.story(scenario)
         assert board.orders() == []
 
 
-def test_to_cut_off_who_is_off_is_done_at_once(room: Room) -> None:
-    async def then(devices: Asked) -> None:
+def test_power_off_succeeds_if_the_machine_is_already_off(rack: Rack) -> None:
+    async def scenario(devices: Asked) -> None:
         off = await devices.ask("off")
         assert (off.ok, off.reason) == (True, "Success: Already OFF")
 
-    with room.board():
-        room.story(then)
+    with rack.board():
+        rack.story(scenario)
 
 
-def test_a_board_that_says_off_and_does_nothing_is_found_out(room: Room) -> None:
-    async def then(devices: Asked) -> None:
+def test_power_off_fails_if_the_bmc_ignores_it(rack: Rack) -> None:
+    async def scenario(devices: Asked) -> None:
         assert (await devices.ask("on")).ok
         off = await devices.ask("off")
         assert not off.ok and off.reason.startswith("exit status 1: ") and "OFF" in off.reason
         assert (await devices.ask("status")).power is Power.ON
 
-    with room.board("off"):
-        room.story(then, power_timeout="1")
-        assert room.machine.populated
+    with rack.board("off"):
+        rack.story(scenario, power_timeout="1")
+        assert rack.machine.populated
 
 
-def test_a_wrong_password_is_said_and_not_shown(room: Room) -> None:
+def test_wrong_password_fails_without_revealing_the_password(rack: Rack) -> None:
     answers: list[DeviceAnswered] = []
 
-    async def then(devices: Asked) -> None:
+    async def scenario(devices: Asked) -> None:
         answers.append(await devices.ask("status"))
         answer = answers[0]
         assert (answer.ok, answer.power) == (False, Power.UNKNOWN)
@@ -141,22 +135,22 @@ def test_a_wrong_password_is_said_and_not_shown(room: Room) -> None:
             "exit status 1: Failed: Unable to obtain correct plug status or plug is not available"
         )
 
-    with room.board():
-        room.story(then, password="wr0ng-but-secret", login_timeout="1")
+    with rack.board():
+        rack.story(scenario, password="wr0ng-but-secret", login_timeout="1")
 
 
-def test_a_board_out_of_reach_is_no_answer_in_time(room: Room) -> None:
-    """What asks it is ended at the timeout, with the ipmitool that it started."""
+def test_unreachable_bmc_causes_a_timeout(rack: Rack) -> None:
+    """The timeout must kill both the fence agent and its ipmitool child process."""
 
-    async def then(devices: Asked) -> None:
+    async def scenario(devices: Asked) -> None:
         answer = await devices.ask("off", within=2 * SECOND)
         assert (answer.ok, answer.power) == (False, Power.UNKNOWN)
         assert answer.reason.startswith("no answer in 2 s")
 
-    with room.board() as board:
-        room.lan.unplug("board")
-        room.story(then, login_timeout="60", shell_timeout="60")
-        assert "ipmitool" not in _programs(room.lan, "n2")
+    with rack.board() as board:
+        rack.lan.unplug("board")
+        rack.story(scenario, login_timeout="60", shell_timeout="60")
+        assert "ipmitool" not in _programs(rack.lan, "n2")
         assert board.orders() == []
 
 

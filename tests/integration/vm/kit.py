@@ -1,7 +1,7 @@
-"""What a virtual machine is made of: Debian's kernel, a few of its modules, a static busybox.
+"""Build the boot files of a test VM from Debian's kernel and a static BusyBox.
 
-Both packages are downloaded as files and unpacked, never installed.
-The machine's root is this machine's own, read-only, over 9p; so nothing is copied into it either.
+Both packages are downloaded and unpacked, but not installed. The VM mounts the host's root file
+system read-only over 9p, so it needs no disk image.
 """
 
 import contextlib
@@ -20,41 +20,41 @@ PROGRAMS = {
     "cpio": "cpio",
     "apt-get": "apt",
 }
-"""What must be there, and the package that has it."""
+"""The required programs and their Debian packages."""
 MODULES = ("virtio_pci", "9p", "9pnet_virtio", "overlay", "e1000")
-"""Loaded before the root is mounted, with what they need."""
+"""Modules that are loaded, with their dependencies, before the root file system is mounted."""
 WATCHDOGS = ("softdog", "i6300esb")
-"""Put into the initramfs, to be loaded by whoever wants one."""
+"""Modules that are included in the initramfs and loaded by the tests."""
 DOWNLOAD_S = 300
 
 
-class CannotBeHad(Exception):
-    """No virtual machine here; the text says why."""
+class BootFilesError(Exception):
+    """A required program or package is not available."""
 
 
-class Kit:
-    """A kernel and an initramfs."""
+class BootFiles:
+    """The paths of a kernel and an initramfs."""
 
     def __init__(self, folder: Path) -> None:
         self.kernel, self.initramfs = folder / "vmlinuz", folder / "initramfs"
 
 
-def kit() -> Kit:
-    """Return what a machine boots with; made once, and kept. Raises CannotBeHad."""
+def kit() -> BootFiles:
+    """Return the boot files, downloading them on first use. Raise BootFilesError on failure."""
     missing = [package for program, package in PROGRAMS.items() if not shutil.which(program)]
     if missing:
-        raise CannotBeHad(f"not installed: {', '.join(missing)}")
-    made = CACHE / "kit"
-    if not made.is_dir():
+        raise BootFilesError(f"not installed: {', '.join(missing)}")
+    cached = CACHE / "kit"
+    if not cached.is_dir():
         CACHE.mkdir(parents=True, exist_ok=True)
         with tempfile.TemporaryDirectory(dir=CACHE) as folder:
             _make(Path(folder))
-    _initramfs(made)  # anew each time: it is small, and this file may have changed
-    return Kit(made)
+    _initramfs(cached)  # Always rebuilt, because it is small and its sources may have changed.
+    return BootFiles(cached)
 
 
 def _make(folder: Path) -> None:
-    """Download and unpack; what another run has made meanwhile is as good."""
+    """Download and unpack the packages into the cache."""
     unpacked = folder / "kit"
     for package in (_newest_kernel(), BUSYBOX):
         _run("apt-get", "download", "-q", package, cwd=folder)
@@ -63,16 +63,16 @@ def _make(folder: Path) -> None:
     (kernel,) = (unpacked / "boot").glob("vmlinuz-*")
     kernel.rename(unpacked / "vmlinuz")
     _run("depmod", "-b", str(unpacked), _version(unpacked))
-    with contextlib.suppress(OSError):  # another run was faster
+    with contextlib.suppress(OSError):  # A concurrent run has already filled the cache.
         unpacked.rename(CACHE / "kit")
 
 
 def _newest_kernel() -> str:
-    """Return the package that the metapackage stands for."""
-    said = _run("apt-cache", "depends", KERNEL)
-    names = [line.split()[-1] for line in said.splitlines() if "Depends: linux-image-" in line]
+    """Return the name of the kernel package on which the metapackage depends."""
+    output = _run("apt-cache", "depends", KERNEL)
+    names = [line.split()[-1] for line in output.splitlines() if "Depends: linux-image-" in line]
     if not names:
-        raise CannotBeHad(f"apt knows no {KERNEL}")
+        raise BootFilesError(f"apt cannot find the package {KERNEL}")
     return names[0]
 
 
@@ -81,16 +81,18 @@ def _version(unpacked: Path) -> str:
     return version
 
 
-def _initramfs(made: Path) -> None:
+def _initramfs(cached: Path) -> None:
     with tempfile.TemporaryDirectory(dir=CACHE) as name:
         folder = Path(name)
         (folder / "m").mkdir()
-        shutil.copy(made / "bin/busybox", folder / "busybox")
+        shutil.copy(cached / "bin/busybox", folder / "busybox")
         order = []
         for module in (*MODULES, *WATCHDOGS):
-            said = _run("modprobe", "-d", str(made), "-S", _version(made), "--show-depends", module)
+            output = _run(
+                "modprobe", "-d", str(cached), "-S", _version(cached), "--show-depends", module
+            )
             files = [
-                Path(line.split()[1]) for line in said.splitlines() if line.startswith("insmod")
+                Path(line.split()[1]) for line in output.splitlines() if line.startswith("insmod")
             ]
             for file in files:
                 shutil.copy(file, folder / "m")
@@ -99,7 +101,7 @@ def _initramfs(made: Path) -> None:
         (folder / "init").write_text((Path(__file__).parent / "init").read_text())
         (folder / "init").chmod(0o755)
         archive = folder.with_suffix(".cpio")
-        names = "\n".join(str(each.relative_to(folder)) for each in folder.rglob("*"))
+        names = "\n".join(str(path.relative_to(folder)) for path in folder.rglob("*"))
         with archive.open("wb") as out:
             subprocess.run(
                 ["cpio", "-o", "-H", "newc", "--quiet"],
@@ -108,7 +110,7 @@ def _initramfs(made: Path) -> None:
                 stdout=out,
                 input=names.encode(),
             )
-        archive.rename(made / "initramfs")
+        archive.rename(cached / "initramfs")
 
 
 def _run(*argv: str, cwd: Path = ROOT) -> str:
@@ -117,5 +119,5 @@ def _run(*argv: str, cwd: Path = ROOT) -> str:
             argv, check=True, capture_output=True, text=True, cwd=cwd, timeout=DOWNLOAD_S
         ).stdout
     except (OSError, subprocess.SubprocessError) as error:
-        said = getattr(error, "stderr", "") or str(error)
-        raise CannotBeHad(f"{' '.join(argv)}: {said.strip()[-300:]}") from error
+        output = getattr(error, "stderr", "") or str(error)
+        raise BootFilesError(f"{' '.join(argv)}: {output.strip()[-300:]}") from error

@@ -1,7 +1,7 @@
-"""A virtual machine in a software-emulated CPU, with a shell that a test drives.
+"""Run a QEMU virtual machine with software CPU emulation, and execute shell commands in it.
 
-Serial port 1 is the console, in a file; port 2 the shell. The monitor (QMP) tells of resets. Only
-the processes of qemu are real on this machine; they end with the test, however that ends.
+The first serial port writes the console to a file, and the second is connected to a shell. QMP
+reports resets. QEMU is killed when the test process exits.
 """
 
 import json
@@ -14,28 +14,28 @@ import time
 from pathlib import Path
 from typing import Any
 
-from tests.integration.vm.kit import Kit
+from tests.integration.vm.kit import BootFiles
 
 BOOT_S = 240
-"""Seen: 20 s on a quiet machine, 4 times as long on a busy one."""
+"""A boot takes about 20 s on an idle host and 80 s on a busy one."""
 ANSWER_S = 180
 BOOTED = re.compile(rb"@booted (\S+)\r?\n")
 HOST = "10.0.2.2"
-"""This machine's loopback, as the guest reaches it (qemu's user networking)."""
+"""The address of the host's loopback interface in QEMU's user networking."""
 GUEST = "10.0.2.15"
 
 
 class Guest:
-    """One virtual machine, running until closed."""
+    """A virtual machine that runs until `close` is called."""
 
-    def __init__(self, kit: Kit, folder: Path, *devices: str) -> None:
-        """Start it. `devices` are further arguments of qemu's -device."""
+    def __init__(self, kit: BootFiles, folder: Path, *devices: str) -> None:
+        """Start the VM. Each of `devices` is passed to QEMU's -device option."""
         self.folder = folder
         folder.mkdir()
-        self._heard = b""
+        self._output = b""
         self._serial = 0
         self.events: list[dict[str, Any]] = []
-        """What the monitor has told, in order."""
+        """The QMP events that have not been consumed yet, in order."""
         arguments = [
             "qemu-system-x86_64",
             "-nodefaults",
@@ -69,7 +69,7 @@ class Guest:
             *self._socket("qmp"),
             "-mon",
             "chardev=qmp,mode=control",
-            *(word for device in devices for word in ("-device", device)),
+            *(argument for device in devices for argument in ("-device", device)),
         ]
         self._log = (folder / "qemu").open("wb")
         self._process = subprocess.Popen(
@@ -87,61 +87,67 @@ class Guest:
         return ["-chardev", f"socket,id={name},path={path},server=on,wait=off"]
 
     def _connected(self, name: str) -> socket.socket:
-        made = socket.socket(socket.AF_UNIX)
+        connection = socket.socket(socket.AF_UNIX)
         deadline = time.monotonic() + BOOT_S
         while True:
             try:
-                made.connect(os.path.relpath(self.folder / name))
+                connection.connect(os.path.relpath(self.folder / name))
             except OSError:
-                assert self._process.poll() is None and time.monotonic() < deadline, self.said()
-                time.sleep(0.05)  # nothing tells when qemu listens
+                assert self._process.poll() is None and time.monotonic() < deadline, (
+                    self.diagnostics()
+                )
+                time.sleep(0.05)  # QEMU does not signal when it is listening.
             else:
-                return made
+                return connection
 
     def until_booted(self) -> str:
-        """Wait until the (next) boot has a shell; return its boot id."""
+        """Wait for the shell of the next boot and return the boot ID."""
         boot = self._await(BOOTED, BOOT_S)[1].decode()
-        self._hear(0)
-        self.events.clear()  # what has led to it
+        self._read(0)
+        self.events.clear()  # Discard the events that preceded this boot.
         return boot
 
     def run(self, command: str, within_s: float = ANSWER_S) -> str:
-        """Run a command in the shell and return what it printed. It must succeed."""
-        status, said = self.try_to(command, within_s)
-        assert not status, f"{command}: {said}\n{self.said()}"
-        return said
+        """Run a shell command, assert that it succeeds, and return its output."""
+        status, output = self.try_run(command, within_s)
+        assert not status, f"{command}: {output}\n{self.diagnostics()}"
+        return output
 
-    def try_to(self, command: str, within_s: float = ANSWER_S) -> tuple[int, str]:
-        """Run a command; return its exit status, and what it printed."""
+    def try_run(self, command: str, within_s: float = ANSWER_S) -> tuple[int, str]:
+        """Run a shell command and return its exit status and output."""
         self._serial += 1
         self._shell.sendall(f"{command}\necho @{self._serial} $?\n".encode())
         found = self._await(re.compile(rb"(?s)(.*)@%d (\d+)\n" % self._serial), within_s)
         return int(found[2]), found[1].decode(errors="replace").strip()
 
     def send(self, command: str) -> None:
-        """Have the shell begin with a command that it may not live to see the end of."""
+        """Send a shell command without waiting for it to finish."""
         self._shell.sendall(f"{command}\n".encode())
 
     def until(self, command: str, within_s: float = ANSWER_S) -> str:
-        """Have the shell try a command again and again until it succeeds."""
+        """Repeat a shell command until it succeeds."""
         return self.run(f"until {command}; do sleep 0.2; done", within_s)
 
     def wait_for_notification(self, event: str, within_s: float) -> dict[str, Any]:
-        """Wait for an event of the monitor that has not been waited for; return it."""
+        """Wait for a QMP event with this name, consume it and return it."""
         seen = len(self.events)
         deadline = time.monotonic() + within_s
-        while not (found := [one for one in self.events if one.get("event") == event]):
-            assert self._hear(deadline), f"no {event}, but {self.events[seen:]}; {self.said()}"
-        self.events.remove(found[0])
-        return found[0]
+        while not (
+            matches := [message for message in self.events if message.get("event") == event]
+        ):
+            assert self._read(deadline), (
+                f"no {event}, but {self.events[seen:]}; {self.diagnostics()}"
+            )
+        self.events.remove(matches[0])
+        return matches[0]
 
-    def said(self) -> str:
-        """The last of what console, shell and qemu said."""
+    def diagnostics(self) -> str:
+        """Return the most recent output of the console, the shell and QEMU."""
         console = self.folder / "console"
         return "\n".join(
             [
                 console.read_bytes().decode(errors="replace")[-3000:] if console.exists() else "",
-                self._heard.decode(errors="replace")[-1000:],
+                self._output.decode(errors="replace")[-1000:],
                 (self.folder / "qemu").read_text()[-1000:],
             ]
         )
@@ -149,26 +155,26 @@ class Guest:
     def close(self) -> None:
         self._process.kill()
         self._process.wait()
-        for each in (self._shell, self._qmp, self._log):
-            each.close()
+        for resource in (self._shell, self._qmp, self._log):
+            resource.close()
 
     def _await(self, pattern: "re.Pattern[bytes]", within_s: float) -> "re.Match[bytes]":
         deadline = time.monotonic() + within_s
-        while not (found := pattern.search(self._heard)):
-            assert self._hear(deadline), f"waited for {pattern.pattern!r}; {self.said()}"
-        self._heard = self._heard[found.end() :]
+        while not (found := pattern.search(self._output)):
+            assert self._read(deadline), f"waited for {pattern.pattern!r}; {self.diagnostics()}"
+        self._output = self._output[found.end() :]
         return found
 
-    def _hear(self, deadline: float) -> bool:
-        """Take in what shell or monitor say next; False if nothing comes in time."""
+    def _read(self, deadline: float) -> bool:
+        """Read from the shell and QMP. Return False if none arrives by `deadline`."""
         left = max(deadline - time.monotonic(), 0)
         ready, _, _ = select.select([self._shell, self._qmp], [], [], left)
-        for one in ready:
-            data = one.recv(65536)
-            assert data, f"qemu has gone; {self.said()}"
-            if one is self._shell:
-                self._heard += data
+        for connection in ready:
+            data = connection.recv(65536)
+            assert data, f"QEMU has exited; {self.diagnostics()}"
+            if connection is self._shell:
+                self._output += data
             else:
                 *lines, self._qmp_lines = (self._qmp_lines + data).split(b"\n")
-                self.events += [told for told in map(json.loads, lines) if "event" in told]
+                self.events += [message for message in map(json.loads, lines) if "event" in message]
         return bool(ready)

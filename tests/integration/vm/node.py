@@ -1,4 +1,4 @@
-"""A real agent in a virtual machine, the only node of its cluster; its ZooKeeper runs outside."""
+"""Run an agent in a virtual machine, with a ZooKeeper server on the host."""
 
 import contextlib
 import socket
@@ -8,7 +8,7 @@ import time
 from collections.abc import Iterator
 from pathlib import Path
 
-from tests.integration.vm.kit import ROOT, Kit
+from tests.integration.vm.kit import ROOT, BootFiles
 from tests.integration.vm.machine import GUEST, HOST, Guest
 from tests.support.zookeeper import JAVA, START_S
 
@@ -20,7 +20,7 @@ zookeeper = ["{HOST}:{{port}}"]
 key_file = "{{folder}}/key"
 
 [heartbeat]
-interval = "500ms"      # everything is 20 times as slow in there
+interval = "500ms"      # The emulated CPU is about 20 times slower than the host.
 
 [watchdog]
 device = "/dev/watchdog"
@@ -47,16 +47,15 @@ class Node:
 
     def __init__(
         self,
-        kit: Kit,
+        kit: BootFiles,
         folder: Path,
         port: int,
         driver: str,
         timeout_s: int,
         *devices: str,
-        another: str = "",
+        extra_config: str = "",
     ) -> None:
-        """Boot it. `driver` is the module that brings the watchdog device; `another` more of the
-        configuration."""
+        """Boot the VM. `driver` is the watchdog module, and `extra_config` is additional TOML."""
         self.config = folder / "hamgr.toml"
         self.config.write_text(
             CONFIG.format(
@@ -64,7 +63,7 @@ class Node:
                 folder=folder,
                 timeout=timeout_s,
                 stop_within=3 * timeout_s,
-                another=another,
+                extra_config=extra_config,
             )
         )
         key = folder / "key"
@@ -73,86 +72,86 @@ class Node:
         self._driver, self._timeout_s, self._began = driver, timeout_s, time.monotonic()
         self.guest = Guest(kit, folder / "vm", *devices)
 
-    def say(self, what: str) -> None:
-        """A line of the transcript."""
-        sys.stdout.write(f"{time.monotonic() - self._began:6.1f} s  {what}\n")
+    def log(self, message: str) -> None:
+        """Print a timestamped progress message."""
+        sys.stdout.write(f"{time.monotonic() - self._began:6.1f} s  {message}\n")
 
     def booted(self) -> str:
-        """Wait for the next boot, and load the watchdog's driver; return the boot id."""
+        """Wait for the next boot, load the watchdog driver and return the boot ID."""
         boot = self.guest.until_booted()
         self.guest.run(
             f"cd {ROOT}; insmod /run/modules/watchdog.ko; insmod /run/modules/{self._driver}.ko"
         )
-        self.say(
+        self.log(
             f"booted, boot id {boot}, watchdog: "
             + self.guest.run("cat /sys/class/watchdog/watchdog0/identity")
         )
         return boot
 
-    def hamgr(self, *words: str) -> str:
-        return f"{sys.executable} -m hamgr {' '.join(words)}"
+    def hamgr(self, *arguments: str) -> str:
+        return f"{sys.executable} -m hamgr {' '.join(arguments)}"
 
     def start(self) -> None:
-        """Start the agent, and wait until it is active with its watchdog held."""
+        """Start the agent and wait until the group is active and the watchdog is armed."""
         self.guest.run(
             "mkdir -p /run/state; rm -f /run/log; setsid "
-            + self.hamgr("agent", *self.where, "--state-dir", "/run/state")
+            + self.hamgr("agent", *self.agent_options, "--state-dir", "/run/state")
             + " >>/run/log 2>&1 & "
             "echo $! >/run/agent"
         )
         self.guest.until(f"ip address show dev eth0 | grep -q {VIP}")
-        self.guest.until("grep -q active.under /run/log")
+        self.guest.until("grep -q 'active (epoch' /run/log")
         assert self.state() == "active"
-        self.say("the agent is active; " + self.tail())
+        self.log("the agent is active; " + self.tail())
 
     @property
-    def where(self) -> tuple[str, ...]:
+    def agent_options(self) -> tuple[str, ...]:
         return "--config", str(self.config), "--node", "n1", "--run-dir", "/run/hamgr"
 
     def state(self) -> str:
-        """What the kernel says of its watchdog."""
+        """Return the watchdog's state from sysfs."""
         return self.guest.run("cat /sys/class/watchdog/watchdog0/state")
 
     def tail(self) -> str:
-        """What the agent has last said of its watchdog."""
+        """Return the agent's last log message about the watchdog."""
         return self.guest.run(
             "grep hamgr.watchdog: /run/log | tail -1 | sed 's/.*hamgr.watchdog: //'"
         )
 
-    def signal(self, name: str, *, switch: bool = False) -> None:
-        """Send the agent a signal, and first its children: the switch is one."""
-        children = "$(cat /proc/$(cat /run/agent)/task/*/children)" if switch else ""
+    def signal(self, name: str, *, deadman: bool = False) -> None:
+        """Send a signal to the agent. With `deadman`, first send it to the agent's children."""
+        children = "$(cat /proc/$(cat /run/agent)/task/*/children)" if deadman else ""
         self.guest.run(f"kill -{name} {children} $(cat /run/agent)")
-        self.say(f"SIG{name} to the agent" + " and its children" * switch)
+        self.log(f"SIG{name} to the agent" + " and its children" * deadman)
 
-    def until_gone(self) -> None:
-        """Wait for the end of the agent."""
+    def wait_exited(self) -> None:
+        """Wait until the agent has exited."""
         self.guest.until("test ! -e /proc/$(cat /run/agent)/fd/0")
 
-    def until_without_address(self) -> None:
+    def wait_vip_expired(self) -> None:
         self.guest.until(f"! ip address show dev eth0 | grep -q {VIP}")
-        self.say(
-            "the address is gone with its lifetime, the service runs on: "
+        self.log(
+            "the VIP has expired, but the service is still running: "
             + self.guest.run("ps -o pid=,args= $(cat /run/app)")
         )
 
-    def outlives_a_timeout(self, boot: str) -> None:
-        """See the machine alive, in the same boot, well after it would have been reset."""
+    def assert_no_reset(self, boot: str) -> None:
+        """Assert that the VM is not reset within 1.5 times the watchdog timeout."""
         longer = self._timeout_s * 3 // 2
         self.guest.run(f"sleep {longer}")
         assert self.guest.run("cat /proc/sys/kernel/random/boot_id") == boot
-        self.say(f"{longer} s later it runs on, in the same boot")
+        self.log(f"no reset after {longer} s")
 
     def cleanup(self) -> None:
-        """What ExecStopPost= does under systemd."""
+        """Run `hamgr agent --cleanup`, as ExecStopPost= does under systemd."""
         self.guest.run(
-            self.hamgr("agent", "--cleanup", *self.where, "--state-dir", "/run/state")
+            self.hamgr("agent", "--cleanup", *self.agent_options, "--state-dir", "/run/state")
             + " >>/run/log 2>&1"
         )
 
     def status(self) -> str:
-        """What people see, which is no failure where it is degraded: there is one node."""
-        return self.guest.try_to(self.hamgr("status", "--run-dir", "/run/hamgr"))[1]
+        """Return the output of `hamgr status`. Ignore its exit status, as one node is degraded."""
+        return self.guest.try_run(self.hamgr("status", "--run-dir", "/run/hamgr"))[1]
 
     def close(self) -> None:
         self.guest.close()
@@ -160,10 +159,10 @@ class Node:
 
 @contextlib.contextmanager
 def zookeeper(folder: Path) -> Iterator[tuple[int, "subprocess.Popen[bytes]"]]:
-    """Run a ZooKeeper server on this machine's loopback; yield its port, and its process."""
-    with socket.socket() as found:
-        found.bind(("127.0.0.1", 0))
-        port = int(found.getsockname()[1])
+    """Run a ZooKeeper server on the host's loopback interface. Yield its port and process."""
+    with socket.socket() as probe:
+        probe.bind(("127.0.0.1", 0))
+        port = int(probe.getsockname()[1])
     folder.mkdir()
     config = folder / "zoo.cfg"
     config.write_text(
@@ -181,7 +180,7 @@ def zookeeper(folder: Path) -> Iterator[tuple[int, "subprocess.Popen[bytes]"]]:
             with contextlib.suppress(OSError), socket.create_connection(("127.0.0.1", port), 1):
                 break
             assert time.monotonic() < deadline, (folder / "log").read_text()[-2000:]
-            time.sleep(0.1)  # it tells nobody when it listens
+            time.sleep(0.1)  # ZooKeeper does not signal when it is listening.
         yield port, server
     finally:
         server.kill()

@@ -1,47 +1,44 @@
-"""The watchdog for real: Debian's kernel in a virtual machine, its driver, an agent; and resets.
-
-What a reset is cannot be shown otherwise. `make watchdog-test` runs it, and prints what happened.
-"""
+"""Test that real watchdog drivers reset a virtual machine. Run pytest with -s to see progress."""
 
 import pytest
 
-from tests.integration.vm.kit import CannotBeHad, kit
+from tests.integration.vm.kit import kit
 from tests.integration.vm.node import Node, zookeeper
 
-pytestmark = [pytest.mark.slow, pytest.mark.vm, pytest.mark.timeout(1500)]
+pytestmark = pytest.mark.timeout(1500)
 
 RESET_S = 60
-"""Far above the timeout: what is waited for is an event."""
+"""How long to wait for a reset; much longer than any watchdog timeout used here."""
 DRIVERS = {"softdog": (20,), "i6300esb": (8, "i6300esb")}
-"""Software, and the emulation of a chip of Intel's; each with its timeout in seconds, and the
-device that qemu must have. A Python in there may need 10 s to start, and a clean-up is one."""
+"""The timeout in seconds and the QEMU device of each driver. The softdog timeout must cover `hamgr
+agent --cleanup`, and Python can take 10 s to start in the VM.
+"""
 
 
 OTHER = '[node.n2]\naddresses = ["10.0.2.16"]\n'
-"""A voter that never comes: n1 lives on its claim in ZooKeeper, not on a majority of one."""
+"""A second voter that never joins, so that n1 depends on its ZooKeeper lease."""
 
 
 @pytest.fixture
-def made_of():
-    try:
-        return kit()
-    except CannotBeHad as reason:
-        pytest.skip(f"no virtual machine: {reason}")
+def boot_files():
+    return kit()
 
 
 @pytest.fixture
-def server(made_of, tmp_path):
+def server(boot_files, tmp_path):
     with zookeeper(tmp_path / "zookeeper") as running:
         yield running
 
 
 @pytest.fixture
-def nodes(made_of, server, tmp_path):
+def nodes(boot_files, server, tmp_path):
     running = []
 
-    def boot(driver: str, another: str = "") -> Node:
+    def boot(driver: str, extra_config: str = "") -> Node:
         running.append(
-            Node(made_of, tmp_path, server[0], driver, *DRIVERS[driver], another=another)
+            Node(
+                boot_files, tmp_path, server[0], driver, *DRIVERS[driver], extra_config=extra_config
+            )
         )
         return running[-1]
 
@@ -51,9 +48,9 @@ def nodes(made_of, server, tmp_path):
 
 
 def reset(node: Node) -> str:
-    """Wait until the machine is reset by its watchdog, and has booted again; return its boot id."""
+    """Wait until the VM has been reset and has booted again. Return the new boot ID."""
     node.guest.wait_for_notification("RESET", RESET_S)
-    node.say("the machine is reset")
+    node.log("the machine is reset")
     return node.booted()
 
 
@@ -63,21 +60,21 @@ def test_softdog(nodes) -> None:
 
     node.start()
     node.signal("TERM")
-    node.until_gone()
+    node.wait_exited()
     assert node.state() == "inactive"
-    node.say("stopped in order; " + node.tail())
+    node.log("clean shutdown; " + node.tail())
 
     node.start()
-    node.signal("KILL", switch=True)
+    node.signal("KILL", deadman=True)
     assert node.state() == "active"
     node.cleanup()
     assert node.state() == "inactive"
-    node.say("killed, and cleaned up; " + node.tail())
-    node.outlives_a_timeout(boot)
+    node.log("killed, and cleaned up; " + node.tail())
+    node.assert_no_reset(boot)
 
     node.start()
     node.signal("STOP")
-    node.until_without_address()
+    node.wait_vip_expired()
     second = reset(node)
     assert second != boot
 
@@ -85,8 +82,8 @@ def test_softdog(nodes) -> None:
     node.guest.run("touch /run/hang")
     node.signal("TERM")
     node.signal("TERM")
-    node.until_gone()
-    node.say("stopped in a hurry, its service could not be; " + node.tail())
+    node.wait_exited()
+    node.log("forced shutdown with the service still running; " + node.tail())
     assert reset(node) not in (boot, second)
 
 
@@ -95,29 +92,29 @@ def test_hardware(nodes) -> None:
     boot = node.booted()
 
     node.start()
-    node.say("hamgr status says:\n" + node.status())
-    node.signal("STOP", switch=True)
-    node.until_without_address()
+    node.log("hamgr status:\n" + node.status())
+    node.signal("STOP", deadman=True)
+    node.wait_vip_expired()
     assert node.guest.wait_for_notification("WATCHDOG", RESET_S)["data"] == {"action": "reset"}
     second = reset(node)
     assert second != boot
 
     node.start()
     node.guest.send("echo c >/proc/sysrq-trigger")
-    node.say("the kernel crashes, and is set to halt then")
+    node.log("kernel panic triggered, with automatic reboot disabled")
     assert node.guest.wait_for_notification("WATCHDOG", RESET_S)["data"] == {"action": "reset"}
     assert reset(node) not in (boot, second)
 
 
-def test_a_stop_that_hangs_after_the_lease_was_lost(nodes, server) -> None:
+def test_watchdog_resets_the_node_if_a_stop_hangs_after_lease_expiry(nodes, server) -> None:
     node = nodes("i6300esb", OTHER)
     boot = node.booted()
 
     node.start()
     node.guest.run("touch /run/hang")
     server[1].kill()
-    node.say("ZooKeeper is killed, and with it goes the lease; the service will not stop")
-    node.guest.until("grep -q 'lease ran out' /run/log")
-    node.say("the lease is lost")
+    node.log("ZooKeeper killed; the lease will expire and the stop will hang")
+    node.guest.until("grep -q 'lease ended' /run/log")
+    node.log("the lease is lost")
     assert node.guest.wait_for_notification("WATCHDOG", RESET_S)["data"] == {"action": "reset"}
     assert reset(node) != boot

@@ -12,25 +12,25 @@ from hamgr.lab.spec import VIP, VIP6
 from hamgr.lab.watch import Tenure
 from hamgr.model.reasons import Code
 from hamgr.model.types import MILLISECOND, NEVER
-from tests.bench import idle, turns
-from tests.bench.account import Observed, account
-from tests.bench.busy import Busy
-from tests.bench.figures import (
-    Course,
+from tests.bench import batches, idle
+from tests.bench.analysis import Observed, analyze
+from tests.bench.cpu_load import CpuTimes
+from tests.bench.limits import check_limits
+from tests.bench.metrics import (
     Failure,
+    IdleUsage,
     Results,
     Run,
-    System,
+    RunTimes,
     down_ms,
     outage_ms,
-    silences,
+    reply_gaps,
     takeovers,
     two_owners_ms,
 )
-from tests.bench.judge import verdicts
+from tests.bench.report import text
 from tests.bench.scenarios import SCENARIOS
 from tests.bench.settings import HAMGR, KEEPALIVED, SETTINGS, Setting
-from tests.bench.table import text
 
 MS = MILLISECOND
 
@@ -47,7 +47,7 @@ def replies(*spans: tuple[int, int, str]) -> Record:
 def gaps_ms(record: Record, since: int, end: int) -> list[tuple[int, int]]:
     return [
         (gap.start // MS, gap.end // MS)
-        for gap in silences(record.in_time, since * MS, end * MS)
+        for gap in reply_gaps(record.in_time, since * MS, end * MS)
         if gap.length > MS
     ]
 
@@ -63,15 +63,15 @@ def test_gap_extends_to_the_end_if_no_reply_follows() -> None:
 
 def test_outage_is_the_longest_gap_that_began_before_the_fault_ended() -> None:
     record = replies((0, 100, "n1"), (150, 300, "n2"), (380, 600, "n2"), (5600, 5700, "n2"))
-    course = Course(90 * MS, 500 * MS, 5700 * MS)
-    gaps = silences(record.in_time, course.fault, course.end)
-    assert outage_ms(gaps, course) == 81
+    times = RunTimes(90 * MS, 500 * MS, 5700 * MS)
+    gaps = reply_gaps(record.in_time, times.fault, times.end)
+    assert outage_ms(gaps, times) == 81
     assert down_ms(gaps) == 51 + 81 + 5001
-    assert down_ms(gaps, course.mended) == 5001
+    assert down_ms(gaps, times.repaired) == 5001
 
 
 def test_short_gaps_do_not_count_as_downtime() -> None:
-    gaps = silences(replies((0, 100, "n1"), (106, 200, "n2")).in_time, 0, 200 * MS)
+    gaps = reply_gaps(replies((0, 100, "n1"), (106, 200, "n2")).in_time, 0, 200 * MS)
     assert down_ms(gaps) == 0
 
 
@@ -104,7 +104,7 @@ def test_crashed_node_does_not_count_as_a_second_holder() -> None:
 
 def observed(**changes: Any) -> Observed:
     defaults = Observed(
-        course=Course(110 * MS, 1000 * MS, 2000 * MS),
+        times=RunTimes(110 * MS, 1000 * MS, 2000 * MS),
         dead={"n1": 110 * MS},
         served=True,
         seen=replies((0, 100, "n1"), (420, 2000, "n2")),
@@ -120,21 +120,21 @@ SETTING = Setting(system=KEEPALIVED, interval=100 * MS)
 
 
 def test_phases_come_from_address_changes_without_recorders() -> None:
-    run = account(SETTING, "node_crash", 3, observed())
+    run = analyze(SETTING, "node_crash", 3, observed())
     assert (run.outage_ms, run.down_ms, run.two_owners_ms, run.takeovers) == (321, 321, 0, 1)
     assert run.phases == {"until the address": 320, "first reply": 1}
     assert run.timeline == ()
 
 
 def test_an_outage_after_which_the_same_node_serves_has_no_phases() -> None:
-    run = account(
+    run = analyze(
         SETTING, "deaf_active", 0, observed(seen=replies((0, 100, "n1"), (420, 2000, "n1")))
     )
     assert run.outage_ms == 321 and run.phases == {}
 
 
 def test_longer_gap_without_failover_does_not_hide_the_phases() -> None:
-    run = account(
+    run = analyze(
         SETTING,
         "planned_switchover",
         0,
@@ -161,7 +161,7 @@ def test_phases_come_from_the_flight_recorders() -> None:
         report(412, Code.PEER_SUSPECTS.name, peer="n3", suspect="n1", incarnation=1, generation=1),
         report(413, Code.STARTING.name, epoch=2, cause="n1 was evicted"),
     ]
-    run = account(SETTING, "node_crash", 0, observed(recorders={"n2": entries}))
+    run = analyze(SETTING, "node_crash", 0, observed(recorders={"n2": entries}))
     assert run.phases == {
         "detection": 311,
         "quorum": 2,
@@ -186,10 +186,10 @@ def make_run(system: str, interval_ms: float, scenario: str, **changes: Any) -> 
     return Run(system=system, interval_ms=interval_ms, scenario=scenario, **{**defaults, **changes})
 
 
-def missed(*runs: Run, systems: tuple[System, ...] = ()) -> list[str]:
+def missed(*runs: Run, systems: tuple[IdleUsage, ...] = ()) -> list[str]:
     return [
-        verdict.what
-        for verdict in verdicts(Results(runs=[*runs], systems=[*systems]))
+        verdict.description
+        for verdict in check_limits(Results(runs=[*runs], systems=[*systems]))
         if not verdict.reached
     ]
 
@@ -242,15 +242,15 @@ def test_failed_hamgr_runs_fail_a_check() -> None:
         Failure(system=system, interval_ms=100, scenario="two_voters", reason="not served")
         for system in (HAMGR, HAMGR, KEEPALIVED)
     ]
-    [check] = verdicts(Results(failures=failures))
-    assert (check.what, check.figure, check.reached) == (
+    [check] = check_limits(Results(failures=failures))
+    assert (check.description, check.figure, check.reached) == (
         "two_voters at 100 ms, failed runs",
         2,
         False,
     )
 
 
-def idle_usage(**changes: Any) -> System:
+def idle_usage(**changes: Any) -> IdleUsage:
     defaults = {
         "cpu_percent": 1.4,
         "cpu_percent_others": 1.0,
@@ -264,7 +264,7 @@ def idle_usage(**changes: Any) -> System:
         "busy_percent": 5.0,
         "zookeeper_writes": 0,
     }
-    return System(system=HAMGR, interval_ms=100, **{**defaults, **changes})
+    return IdleUsage(system=HAMGR, interval_ms=100, **{**defaults, **changes})
 
 
 @pytest.mark.parametrize(
@@ -292,19 +292,19 @@ def test_report_shows_both_systems_their_ratio_and_unserved_runs() -> None:
 
 
 def test_only_selected_scenarios_are_scheduled() -> None:
-    batches = turns.turns(["node_crash", "isolate"], runs=5)
-    assert {scenario.name for turn in batches for scenario, _ in turn.runs} == {
+    schedule = batches.plan_batches(["node_crash", "isolate"], runs=5)
+    assert {scenario.name for batch in schedule for scenario, _ in batch.runs} == {
         "node_crash",
         "isolate",
     }
-    assert {count for turn in batches for _, count in turn.runs} == {5}
-    assert not any(turn.idle_s for turn in batches)
+    assert {count for batch in schedule for _, count in batch.runs} == {5}
+    assert not any(batch.idle_s for batch in schedule)
 
 
 @pytest.mark.parametrize(
     "error",
     [
-        turns.LabError("n1: agent has ended\nlog"),
+        batches.LabError("n1: agent has ended\nlog"),
         ConnectionResetError(),
         OSError(28, "No space left on device"),
     ],
@@ -316,20 +316,20 @@ def test_failed_run_is_recorded_and_the_next_run_gets_a_new_lab(
     labs, messages = [], []
 
     @contextmanager
-    def raised(*_: Any) -> Iterator[None]:
+    def start_system(*_: Any) -> Iterator[None]:
         labs.append(len(labs))
         yield
 
-    def perform(contender: None, scenario: Any, number: int) -> Run:
+    def execute_run(system: None, scenario: Any, number: int) -> Run:
         if number == 1:
             raise error
         return make_run(HAMGR, 100, scenario.name, run=number)
 
-    monkeypatch.setattr(turns, "start_system", raised)
-    monkeypatch.setattr(turns, "execute_run", perform)
+    monkeypatch.setattr(batches, "start_system", start_system)
+    monkeypatch.setattr(batches, "execute_run", execute_run)
     results = Results()
-    [turn] = turns.turns(["node_crash"], 3, SETTINGS[:1])
-    turns.take(turn, results, messages.append)
+    [batch] = batches.plan_batches(["node_crash"], 3, SETTINGS[:1])
+    batches.run_batch(batch, results, messages.append)
     assert [run.run for run in results.runs] == [0, 2] and labs == [0, 1]
     [failure] = results.failures
     assert failure.scenario == "node_crash"
@@ -339,13 +339,13 @@ def test_failed_run_is_recorded_and_the_next_run_gets_a_new_lab(
 
 
 def test_runs_skipped_after_two_failures_are_recorded(monkeypatch: pytest.MonkeyPatch) -> None:
-    def raised(*_: Any) -> None:
-        raise turns.LabError("no lab")
+    def start_system(*_: Any) -> None:
+        raise batches.LabError("no lab")
 
-    monkeypatch.setattr(turns, "start_system", raised)
+    monkeypatch.setattr(batches, "start_system", start_system)
     results = Results()
-    [turn] = turns.turns(["node_crash", "graceful_stop"], 2, SETTINGS[:1])
-    turns.take(turn, results, print)
+    [batch] = batches.plan_batches(["node_crash", "graceful_stop"], 2, SETTINGS[:1])
+    batches.run_batch(batch, results, print)
     assert [(failure.scenario, failure.reason) for failure in results.failures] == [
         ("node_crash", "no lab"),
         ("node_crash", "no lab"),
@@ -354,33 +354,33 @@ def test_runs_skipped_after_two_failures_are_recorded(monkeypatch: pytest.Monkey
 
 
 def test_default_schedule_covers_all_scenarios_and_settings() -> None:
-    batches = turns.turns()
-    assert {scenario.name for turn in batches for scenario, _ in turn.runs} | {idle.NAME} == {
-        *turns.NAMES
+    schedule = batches.plan_batches()
+    assert {scenario.name for batch in schedule for scenario, _ in batch.runs} | {idle.NAME} == {
+        *batches.NAMES
     }
-    assert {(turn.setting.system, turn.setting.interval) for turn in batches} == {
+    assert {(batch.setting.system, batch.setting.interval) for batch in schedule} == {
         (setting.system, setting.interval) for setting in SETTINGS
     }
     assert all(count > 0 for scenario in SCENARIOS for count in scenario.runs.values())
-    assert sum(turn.seconds for turn in batches) < 45 * 60
+    assert sum(batch.seconds for batch in schedule) < 45 * 60
 
 
 def test_cpu_utilization_excludes_idle_time() -> None:
-    assert Busy(600, 1000).percent_since(Busy(500, 800)) == 50
-    assert Busy.now().all > 0
+    assert CpuTimes(600, 1000).percent_since(CpuTimes(500, 800)) == 50
+    assert CpuTimes.now().all > 0
 
 
 def test_second_benchmark_times_out_waiting_for_the_lock(
     tmp_path: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(turns, "LOCK", tmp_path / "lock")
+    monkeypatch.setattr(batches, "LOCK", tmp_path / "lock")
     messages: list[str] = []
     with (
-        turns.alone(0.0),
-        pytest.raises(turns.LabError, match="another benchmark"),
-        turns.alone(0.3, messages.append),
+        batches.benchmark_lock(0.0),
+        pytest.raises(batches.LabError, match="another benchmark"),
+        batches.benchmark_lock(0.3, messages.append),
     ):
         pass
     assert len(messages) == 1
-    with turns.alone(0.0):
+    with batches.benchmark_lock(0.0):
         pass

@@ -4,7 +4,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from statistics import median
 from typing import NamedTuple
 
-from tests.bench.figures import Results, Run, System
+from tests.bench.metrics import IdleUsage, Results, Run
 from tests.bench.settings import HAMGR, HIGHEST, KEEPALIVED, SECOND_RING
 
 Side = tuple[str, float]
@@ -70,7 +70,7 @@ _USAGE_HEADER = (
 )
 
 
-def of(results: Results, scenario: str, side: Side) -> list[Run]:
+def select_runs(results: Results, scenario: str, side: Side) -> list[Run]:
     """Return the runs of one scenario by one system at one interval."""
     return [
         run
@@ -114,7 +114,10 @@ def text(results: Results) -> Iterator[str]:
 
 def _rows(results: Results, names: list[str], comparison: Comparison) -> Iterator[tuple[str, ...]]:
     for name in names:
-        ours, theirs = of(results, name, comparison.ours), of(results, name, comparison.theirs)
+        ours, theirs = (
+            select_runs(results, name, comparison.ours),
+            select_runs(results, name, comparison.theirs),
+        )
         if ours and (theirs or comparison.include_unpaired) or theirs:
             ratio = outage(ours) / outage(theirs) if ours and theirs and outage(theirs) else None
             yield from _setting_rows(name, ours, ratio)
@@ -153,7 +156,7 @@ def _setting_rows(name: str, runs: list[Run], ratio: float | None) -> Iterator[t
         )
 
 
-def _usage_row(usage: System) -> tuple[str, ...]:
+def _usage_row(usage: IdleUsage) -> tuple[str, ...]:
     writes = "-" if usage.zookeeper_writes is None else str(usage.zookeeper_writes)
     return (
         usage.system,
@@ -182,7 +185,7 @@ def _heartbeat_rates(results: Results) -> Iterator[str]:
         if run.heartbeats_per_s is not None and run.run == 0:
             counted = [
                 other.heartbeats_per_s
-                for other in of(results, run.scenario, side)
+                for other in select_runs(results, run.scenario, side)
                 if other.heartbeats_per_s is not None
             ]
             usual = f", {idle[side]:.1f} when idle" if side in idle else ""

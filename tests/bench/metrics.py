@@ -15,7 +15,7 @@ from msgspec import Struct
 from hamgr.lab.probe import SHORTEST_GAP, Acknowledged
 from hamgr.lab.watch import Tenure, shared
 from hamgr.model.types import MILLISECOND, Duration, Instant
-from tests.bench.pulse import Standstill, still_between
+from tests.bench.stalls import Stall, stall_time
 
 
 class Run(Struct, frozen=True, kw_only=True):
@@ -48,7 +48,7 @@ class Run(Struct, frozen=True, kw_only=True):
     """The events that the nodes recorded during the failover gap."""
 
 
-class System(Struct, frozen=True, kw_only=True):
+class IdleUsage(Struct, frozen=True, kw_only=True):
     """Resource usage of an idle system. Values are for the VIP holder unless noted otherwise."""
 
     system: str
@@ -91,7 +91,7 @@ class Results(Struct, kw_only=True):
 
     schema: int = 1
     runs: list[Run] = []
-    systems: list[System] = []
+    systems: list[IdleUsage] = []
     failures: list[Failure] = []
 
     def save(self, path: Path) -> None:
@@ -102,7 +102,7 @@ class Results(Struct, kw_only=True):
         temporary.replace(path)
 
 
-class Silence(NamedTuple):
+class ReplyGap(NamedTuple):
     """A period in which the client received no reply.
 
     Durations exclude CPU stalls, because no system can reply during a stall.
@@ -110,7 +110,7 @@ class Silence(NamedTuple):
 
     start: Instant
     end: Instant
-    still: Sequence[Standstill] = ()
+    stalls: Sequence[Stall] = ()
 
     @property
     def length(self) -> Duration:
@@ -120,45 +120,45 @@ class Silence(NamedTuple):
     def after(self, instant: Instant) -> Duration:
         """Return the duration of the part of the gap after `instant`, without CPU stalls."""
         start = max(self.start, instant)
-        return max(0, self.end - start - still_between(self.still, start, self.end))
+        return max(0, self.end - start - stall_time(self.stalls, start, self.end))
 
 
-class Course(NamedTuple):
+class RunTimes(NamedTuple):
     """When the fault was injected, when it was removed, and when the observation ended."""
 
     fault: Instant
-    mended: Instant
+    repaired: Instant
     end: Instant
 
 
-def silences(
-    replies: Sequence[Acknowledged], since: Instant, end: Instant, still: Sequence[Standstill] = ()
-) -> list[Silence]:
+def reply_gaps(
+    replies: Sequence[Acknowledged], since: Instant, end: Instant, stalls: Sequence[Stall] = ()
+) -> list[ReplyGap]:
     """Return the gaps between consecutive replies that end after `since`.
 
     The last gap extends from the last reply to `end`.
     """
     times = [reply.at for reply in replies] + [end]
     return [
-        Silence(start, stop, [span for span in still if span.end > start and span.start < stop])
+        ReplyGap(start, stop, [span for span in stalls if span.end > start and span.start < stop])
         for start, stop in pairwise(times)
         if stop > since
     ]
 
 
-def still_ms(gaps: Collection[Silence]) -> float:
+def still_ms(gaps: Collection[ReplyGap]) -> float:
     """Return the CPU stall time within gaps longer than SHORTEST_GAP, in milliseconds."""
     return _ms(
         sum(gap.end - gap.start - gap.length for gap in gaps if gap.end - gap.start > SHORTEST_GAP)
     )
 
 
-def outage_ms(gaps: Collection[Silence], course: Course) -> float:
+def outage_ms(gaps: Collection[ReplyGap], times: RunTimes) -> float:
     """Return the longest gap that began before the fault ended, in milliseconds."""
-    return _ms(max((gap.length for gap in gaps if gap.start < course.mended), default=0))
+    return _ms(max((gap.length for gap in gaps if gap.start < times.repaired), default=0))
 
 
-def down_ms(gaps: Collection[Silence], since: Instant = 0) -> float:
+def down_ms(gaps: Collection[ReplyGap], since: Instant = 0) -> float:
     """Return the total time after `since` of gaps longer than SHORTEST_GAP, in milliseconds.
 
     `since` defaults to 0 rather than the time of the fault. That time is taken when the injection

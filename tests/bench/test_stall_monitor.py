@@ -7,7 +7,7 @@ import time
 from pathlib import Path
 
 from hamgr.model.types import MILLISECOND
-from tests.bench.pulse import Pulse, still_between
+from tests.bench.stalls import StallMonitor, stall_time
 
 MS = MILLISECOND
 HOG = """
@@ -22,10 +22,10 @@ while time.monotonic() < end:
 
 def test_monitor_detects_a_monopolized_cpu(tmp_path: Path) -> None:
     cpu = max(os.sched_getaffinity(0))
-    with Pulse(tmp_path) as pulse:
-        pulse.wait_beating()
+    with StallMonitor(tmp_path) as monitor:
+        monitor.wait_started()
         before = time.monotonic_ns()
         subprocess.run([sys.executable, "-c", HOG % cpu], check=True)
         after = time.monotonic_ns()
-        spans = pulse.finish()
-    assert still_between(spans, before, after) > 20 * MS
+        spans = monitor.finish()
+    assert stall_time(spans, before, after) > 20 * MS

@@ -14,12 +14,12 @@ from hamgr.lab.lab import Lab
 from hamgr.lab.spec import LabError
 from hamgr.model.types import SECOND
 from tests.bench import frames, idle
-from tests.bench.contender import Contender, Hamgr
-from tests.bench.figures import Failure, Results
 from tests.bench.keepalived import Keepalived
+from tests.bench.metrics import Failure, Results
+from tests.bench.runner import execute_run
 from tests.bench.scenarios import SCENARIOS, Scenario
-from tests.bench.settings import HAMGR, HIGHEST, SETTINGS, Setting, Shape
-from tests.bench.stage import perform
+from tests.bench.settings import HAMGR, HIGHEST, SETTINGS, Setting, Topology
+from tests.bench.system import Hamgr, SystemUnderTest
 
 LOCK = Path("/run/hamgr-bench.lock")
 NAMES = (idle.NAME, *(scenario.name for scenario in SCENARIOS))
@@ -32,11 +32,11 @@ _FAILURES = 2
 Logger = Callable[[str], None]
 
 
-class Turn(Struct, frozen=True):
+class Batch(Struct, frozen=True):
     """The runs of one system in one lab."""
 
     setting: Setting
-    shape: Shape
+    topology: Topology
     runs: tuple[tuple[Scenario, int], ...]
     """Pairs of scenario and run count."""
     idle_s: float = 0.0
@@ -58,7 +58,7 @@ class Turn(Struct, frozen=True):
 
 
 @contextmanager
-def alone(within_s: float, log: Logger = lambda text: None) -> Iterator[None]:
+def benchmark_lock(within_s: float, log: Logger = lambda text: None) -> Iterator[None]:
     """Hold the machine-wide benchmark lock. Raise LabError if it is not free in `within_s`."""
     descriptor = os.open(LOCK, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
     try:
@@ -86,18 +86,18 @@ def _try_lock(descriptor: int) -> bool:
     return True
 
 
-def turns(
+def plan_batches(
     names: Collection[str] = NAMES, runs: int = 0, settings: Sequence[Setting] = SETTINGS
-) -> list[Turn]:
+) -> list[Batch]:
     """Return the batches for the named scenarios. A nonzero `runs` overrides their run counts."""
-    labs = dict.fromkeys((scenario.turn, scenario.shape) for scenario in SCENARIOS)
+    labs = dict.fromkeys((scenario.batch, scenario.topology) for scenario in SCENARIOS)
     batches = []
-    for (number, shape), setting in itertools.product(labs, settings):
+    for (number, topology), setting in itertools.product(labs, settings):
         kind = (setting.system, setting.interval)
         wanted = tuple(
             (scenario, runs or scenario.runs[kind])
             for scenario in SCENARIOS
-            if (scenario.turn, scenario.shape) == (number, shape)
+            if (scenario.batch, scenario.topology) == (number, topology)
             and scenario.name in names
             and kind in scenario.runs
         )
@@ -109,37 +109,37 @@ def turns(
         )
         if wanted or measure_idle:
             batches.append(
-                Turn(setting, shape, wanted, idle.seconds(setting) if measure_idle else 0.0)
+                Batch(setting, topology, wanted, idle.seconds(setting) if measure_idle else 0.0)
             )
     return batches
 
 
 @contextmanager
-def raised(setting: Setting, shape: Shape) -> Iterator[Contender]:
+def start_system(setting: Setting, topology: Topology) -> Iterator[SystemUnderTest]:
     """Start a system in a new lab, and remove the lab on exit."""
-    with Lab.raised(setting.spec(shape)) as lab:
+    with Lab.raised(setting.spec(topology)) as lab:
         frames.count(lab)
         if setting.system == HAMGR:
             yield Hamgr(setting, lab)
         else:
-            contender = Keepalived(setting, lab)
-            contender.start()
-            yield contender
+            system = Keepalived(setting, lab)
+            system.start()
+            yield system
 
 
-def take(turn: Turn, results: Results, log: Logger) -> None:
+def run_batch(batch: Batch, results: Results, log: Logger) -> None:
     """Execute a batch and add its results to `results`.
 
     A failed run is recorded as a failure, and the next run gets a new lab. Skipped runs are also
     recorded as failures, so that partial results cannot be taken for complete ones.
     """
-    steps = _steps(turn)
+    steps = _steps(batch)
     failures = 0
     while steps and failures < _FAILURES:
         try:
-            with raised(turn.setting, turn.shape) as contender:
+            with start_system(batch.setting, batch.topology) as system:
                 while steps:
-                    _run_step(contender, steps[0], turn, results, log)
+                    _run_step(system, steps[0], batch, results, log)
                     del steps[0]
         except (LabError, OSError) as error:  # OSError: a crashed system resets its connections.
             failures += 1
@@ -147,48 +147,50 @@ def take(turn: Turn, results: Results, log: Logger) -> None:
                 str(error) if isinstance(error, LabError) else f"{type(error).__name__}: {error}"
             )
             _record_failure(
-                turn, _name(steps.pop(0)) if steps else "teardown", reason, results, log
+                batch, _name(steps.pop(0)) if steps else "teardown", reason, results, log
             )
     for step in steps:
-        _record_failure(turn, _name(step), f"skipped after {failures} failures", results, log)
+        _record_failure(batch, _name(step), f"skipped after {failures} failures", results, log)
 
 
-def _record_failure(turn: Turn, name: str, reason: str, results: Results, log: Logger) -> None:
+def _record_failure(batch: Batch, name: str, reason: str, results: Results, log: Logger) -> None:
     results.failures.append(
         Failure(
-            system=turn.setting.system,
-            interval_ms=turn.setting.interval_ms,
+            system=batch.setting.system,
+            interval_ms=batch.setting.interval_ms,
             scenario=name,
             reason=reason,
         )
     )
-    log(f"{turn.setting}  {name}: {reason.splitlines()[0]}")
+    log(f"{batch.setting}  {name}: {reason.splitlines()[0]}")
 
 
 Step = tuple[Scenario | None, int]
 """A scenario and a run number. None as the scenario selects the idle measurement."""
 
 
-def _steps(turn: Turn) -> list[Step]:
-    costs: list[Step] = [(None, 0)] if turn.idle_s else []
-    return costs + [(scenario, number) for scenario, count in turn.runs for number in range(count)]
+def _steps(batch: Batch) -> list[Step]:
+    costs: list[Step] = [(None, 0)] if batch.idle_s else []
+    return costs + [(scenario, number) for scenario, count in batch.runs for number in range(count)]
 
 
 def _name(step: Step) -> str:
     return step[0].name if step[0] is not None else idle.NAME
 
 
-def _run_step(contender: Contender, step: Step, turn: Turn, results: Results, log: Logger) -> None:
+def _run_step(
+    system: SystemUnderTest, step: Step, batch: Batch, results: Results, log: Logger
+) -> None:
     scenario, number = step
     if scenario is None:
-        costs = idle.measure(contender, turn.idle_s)
+        costs = idle.measure(system, batch.idle_s)
         results.systems.append(costs)
-        log(f"{turn.setting}  idle  {costs.cpu_percent:.2f} % of a core, {costs.pss_mib:.1f} MiB")
+        log(f"{batch.setting}  idle  {costs.cpu_percent:.2f} % of a core, {costs.pss_mib:.1f} MiB")
         return
-    run = perform(contender, scenario, number)
+    run = execute_run(system, scenario, number)
     results.runs.append(run)
     owners = f", on two nodes for {run.two_owners_ms:.1f} ms" if run.two_owners_ms else ""
     log(
-        f"{turn.setting}  {scenario.name} {number}  outage {run.outage_ms:.1f} ms, "
+        f"{batch.setting}  {scenario.name} {number}  outage {run.outage_ms:.1f} ms, "
         f"down {run.down_ms:.0f} ms, takeovers {run.takeovers}{owners}"
     )

@@ -15,7 +15,7 @@ from tests.bench.settings import Setting
 _UDP_HEADER, _PROTOCOL_AT, _UDP = 8, 9, 17
 
 
-class Contender(Protocol):
+class SystemUnderTest(Protocol):
     """A cluster manager that runs in a lab.
 
     The methods that inject a fault return the time of the injection.
@@ -38,19 +38,19 @@ class Contender(Protocol):
     def heartbeat(self, packet: bytes) -> bool:
         """Return whether an IPv4 packet is a periodic heartbeat of this system."""
 
-    def switch_over(self, owner: str) -> Instant:
+    def switch_over(self, holder: str) -> Instant:
         """Request a planned move of the VIP away from its holder."""
 
-    def stop(self, owner: str) -> Instant:
+    def stop(self, holder: str) -> Instant:
         """Shut the system down cleanly on a node."""
 
-    def kill(self, owner: str) -> Instant:
+    def kill(self, holder: str) -> Instant:
         """Send SIGKILL to the main process only."""
 
-    def freeze(self, owner: str) -> Instant:
+    def freeze(self, holder: str) -> Instant:
         """Send SIGSTOP to the main process only."""
 
-    def freeze_all(self, owner: str) -> Instant:
+    def freeze_all(self, holder: str) -> Instant:
         """Freeze all processes of the system on a node at the same time."""
 
 
@@ -89,30 +89,30 @@ class Hamgr:
         decoded = self._codec.decode(packet[(packet[0] & 15) * 4 + _UDP_HEADER :], target)
         return not isinstance(decoded, DropReason) and not decoded.is_reply
 
-    def switch_over(self, owner: str) -> Instant:
+    def switch_over(self, holder: str) -> Instant:
         """Run `hamgr switchover` on the holder."""
-        return self.move(owner)
+        return self.move(holder)
 
-    def move(self, owner: str, *arguments: str) -> Instant:
+    def move(self, holder: str, *arguments: str) -> Instant:
         """Run `hamgr switchover` with extra arguments. Raise LabError if it fails."""
         at = time.monotonic_ns()
-        result = self.lab.hamgr(owner, "switchover", GROUP, *arguments, "--yes")
+        result = self.lab.hamgr(holder, "switchover", GROUP, *arguments, "--yes")
         if result.returncode:
             raise LabError(f"the switchover failed: {result.stdout}{result.stderr}")
         return at
 
-    def stop(self, owner: str) -> Instant:
+    def stop(self, holder: str) -> Instant:
         """Send SIGTERM to the agent."""
-        return self.lab.stop_agent(owner)
+        return self.lab.stop_agent(holder)
 
-    def kill(self, owner: str) -> Instant:
+    def kill(self, holder: str) -> Instant:
         """Kill the agent. The deadman keeps running."""
-        return self.lab.kill_agent(owner)
+        return self.lab.kill_agent(holder)
 
-    def freeze(self, owner: str) -> Instant:
+    def freeze(self, holder: str) -> Instant:
         """Freeze the agent. The deadman keeps running."""
-        return self.lab.freeze(owner)
+        return self.lab.freeze(holder)
 
-    def freeze_all(self, owner: str) -> Instant:
+    def freeze_all(self, holder: str) -> Instant:
         """Freeze the agent and the deadman."""
-        return self.lab.freeze_all(owner)
+        return self.lab.freeze_all(holder)

@@ -4,9 +4,9 @@ from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from typing import NamedTuple
 
-from tests.bench.figures import Results, Run, System
+from tests.bench.metrics import IdleUsage, Results, Run
+from tests.bench.report import Side, outage, select_runs
 from tests.bench.settings import HAMGR, KEEPALIVED
-from tests.bench.table import Side, of, outage
 
 KERNEL_LIFETIME_MS = 2000 + 1250
 """The VIP's valid_lft, plus the 1.25 s by which the kernel can be late in removing it."""
@@ -15,10 +15,10 @@ _TWO_OWNERS_MS = {"process_freeze": 20, "process_kill": 20, "all_freeze": KERNEL
 _INTERVALS = (100.0, 20.0)
 
 
-class Verdict(NamedTuple):
+class LimitCheck(NamedTuple):
     """A measured value, its upper limit, and an optional stricter goal."""
 
-    what: str
+    description: str
     figure: float
     limit: float
     goal: float | None = None
@@ -33,10 +33,10 @@ class Verdict(NamedTuple):
         state = "ok" if self.reached else "limit exceeded"
         if self.reached and self.goal is not None and self.figure > self.goal:
             state = "ok, goal missed"
-        return f"{self.what}: {self.figure:.3g} (limit {self.limit:g}{goal}): {state}"
+        return f"{self.description}: {self.figure:.3g} (limit {self.limit:g}{goal}): {state}"
 
 
-def verdicts(results: Results) -> list[Verdict]:
+def check_limits(results: Results) -> list[LimitCheck]:
     """Return a check for each limit for which the results contain a measurement."""
     return [
         check
@@ -65,16 +65,16 @@ def _ratio(
     results: Results, numerator: tuple[str, Side], denominator: tuple[str, Side]
 ) -> Iterator[float]:
     """Yield the ratio of two median outages, or nothing if either has no runs."""
-    first, second = of(results, *numerator), of(results, *denominator)
+    first, second = select_runs(results, *numerator), select_runs(results, *denominator)
     if first and second:
         yield outage(first) / outage(second)
 
 
-def _crashes(results: Results) -> Iterator[Verdict]:
+def _crashes(results: Results) -> Iterator[LimitCheck]:
     for ms in _INTERVALS:
         baseline = ("node_crash", _hamgr_at(ms))
         for ratio in _ratio(results, baseline, ("node_crash", (KEEPALIVED, ms))):
-            yield Verdict(f"node_crash at {ms:g} ms, hamgr / keepalived", ratio, 1.0, 0.9)
+            yield LimitCheck(f"node_crash at {ms:g} ms, hamgr / keepalived", ratio, 1.0, 0.9)
         for name in (
             "node_crash_zk_leader",
             "node_crash_zk_down",
@@ -83,17 +83,17 @@ def _crashes(results: Results) -> Iterator[Verdict]:
             "deaf_active",
         ):
             for ratio in _ratio(results, (name, _hamgr_at(ms)), baseline):
-                yield Verdict(f"{name} at {ms:g} ms / node_crash", ratio, 1.1)
+                yield LimitCheck(f"{name} at {ms:g} ms / node_crash", ratio, 1.1)
     defaults = ("node_crash", _hamgr_at(100)), ("node_crash", (KEEPALIVED, 1000.0))
     for ratio in _ratio(results, *defaults):
-        yield Verdict("node_crash at the defaults, hamgr / keepalived", ratio, 0.12)
+        yield LimitCheck("node_crash at the defaults, hamgr / keepalived", ratio, 0.12)
 
 
-def _planned_moves(results: Results) -> Iterator[Verdict]:
+def _planned_moves(results: Results) -> Iterator[LimitCheck]:
     for name in ("planned_switchover", "graceful_stop", "vip_link_cut"):
         for ms in _INTERVALS:
-            if runs := of(results, name, _hamgr_at(ms)):
-                yield Verdict(
+            if runs := select_runs(results, name, _hamgr_at(ms)):
+                yield LimitCheck(
                     f"{name} at {ms:g} ms, median in ms",
                     outage(runs),
                     10,
@@ -101,54 +101,58 @@ def _planned_moves(results: Results) -> Iterator[Verdict]:
                 )
 
 
-def _duplicate_addresses(results: Results) -> Iterator[Verdict]:
+def _duplicate_addresses(results: Results) -> Iterator[LimitCheck]:
     for name in dict.fromkeys(run.scenario for run in results.runs):
         for ms in _INTERVALS:
-            if runs := of(results, name, _hamgr_at(ms)):
-                yield Verdict(
+            if runs := select_runs(results, name, _hamgr_at(ms)):
+                yield LimitCheck(
                     f"{name} at {ms:g} ms, address on two nodes, worst in ms",
                     _worst(lambda run: run.two_owners_ms, runs),
                     _TWO_OWNERS_MS.get(name, 0),
                 )
 
 
-def _recovery(results: Results) -> Iterator[Verdict]:
+def _recovery(results: Results) -> Iterator[LimitCheck]:
     for ms in _INTERVALS:
-        if runs := of(results, "isolate", _hamgr_at(ms)):
-            yield Verdict(
+        if runs := select_runs(results, "isolate", _hamgr_at(ms)):
+            yield LimitCheck(
                 f"isolate at {ms:g} ms, downtime after the partition ends, worst in ms",
                 _worst(lambda run: run.healed_down_ms, runs),
                 20,
             )
     for name in ("two_voters", "crash_early", "crash_twice"):
-        if runs := of(results, name, _hamgr_at(100)):
-            yield Verdict(f"{name}, runs without recovery", sum(not run.served for run in runs), 0)
+        if runs := select_runs(results, name, _hamgr_at(100)):
+            yield LimitCheck(
+                f"{name}, runs without recovery", sum(not run.served for run in runs), 0
+            )
 
 
-def _loss(results: Results) -> Iterator[Verdict]:
-    if runs := of(results, "loss20", _hamgr_at(100)):
+def _loss(results: Results) -> Iterator[LimitCheck]:
+    if runs := select_runs(results, "loss20", _hamgr_at(100)):
         moved = sum(run.takeovers > 0 for run in runs)
-        yield Verdict("loss20 at 100 ms, share of the runs with a takeover", moved / len(runs), 0.1)
-        yield Verdict(
+        yield LimitCheck(
+            "loss20 at 100 ms, share of the runs with a takeover", moved / len(runs), 0.1
+        )
+        yield LimitCheck(
             "loss20 at 100 ms, client down, worst in ms",
             _worst(lambda run: run.down_ms, runs),
             1000,
         )
 
 
-def _idle_usage(results: Results) -> Iterator[Verdict]:
+def _idle_usage(results: Results) -> Iterator[LimitCheck]:
     for usage in results.systems:
         if (usage.system, usage.interval_ms) == _hamgr_at(100):
-            yield Verdict("idle at 100 ms, percent of a core", usage.cpu_percent, 1.5, 1.0)
-            yield Verdict("idle at 100 ms, PSS in MiB", usage.pss_mib, 80, 60)
-            yield Verdict("idle at 100 ms, memory that is not locked", _unlocked(usage), 0)
+            yield LimitCheck("idle at 100 ms, percent of a core", usage.cpu_percent, 1.5, 1.0)
+            yield LimitCheck("idle at 100 ms, PSS in MiB", usage.pss_mib, 80, 60)
+            yield LimitCheck("idle at 100 ms, memory that is not locked", _unlocked(usage), 0)
             if usage.zookeeper_writes is not None:
-                yield Verdict(
+                yield LimitCheck(
                     f"idle, writes to ZooKeeper in {usage.seconds:.0f} s", usage.zookeeper_writes, 0
                 )
 
 
-def _failures(results: Results) -> Iterator[Verdict]:
+def _failures(results: Results) -> Iterator[LimitCheck]:
     """Yield a failing check for each scenario in which a run of hamgr failed.
 
     A run that times out before service resumes has no metrics, so no other check covers it.
@@ -159,9 +163,9 @@ def _failures(results: Results) -> Iterator[Verdict]:
         if failure.system == HAMGR
     )
     for (name, ms), count in counts.items():
-        yield Verdict(f"{name} at {ms:g} ms, failed runs", count, 0)
+        yield LimitCheck(f"{name} at {ms:g} ms, failed runs", count, 0)
 
 
-def _unlocked(usage: System) -> float:
+def _unlocked(usage: IdleUsage) -> float:
     """Return 1 if less memory is locked than the PSS, else 0. VmLck counts shared pages in full."""
     return float(usage.locked_mib < usage.pss_mib)

@@ -8,18 +8,18 @@ from hamgr.lab.spec import VIP
 from hamgr.lab.timeline import Passage, arrival, lines, passage
 from hamgr.lab.watch import Tenure
 from hamgr.model.types import MILLISECOND, Instant
-from tests.bench.figures import (
-    Course,
+from tests.bench.metrics import (
     Run,
+    RunTimes,
     down_ms,
     outage_ms,
-    silences,
+    reply_gaps,
     still_ms,
     takeovers,
     two_owners_ms,
 )
-from tests.bench.pulse import Standstill
 from tests.bench.settings import Setting
+from tests.bench.stalls import Stall
 
 Recorders = dict[str, list[dict[str, Any]]]
 """Recent flight recorder entries by node, read when the client received replies again."""
@@ -28,7 +28,7 @@ Recorders = dict[str, list[dict[str, Any]]]
 class Observed(NamedTuple):
     """Raw data of one run, from the client, the kernels, the flight recorders and the switch."""
 
-    course: Course
+    times: RunTimes
     dead: Mapping[str, Instant]
     """Time of the power loss, by crashed node."""
     served: bool
@@ -39,29 +39,29 @@ class Observed(NamedTuple):
     recorders: Recorders
     heartbeats_per_s: float | None
     busy_percent: float
-    still: Sequence[Standstill] = ()
+    stalls: Sequence[Stall] = ()
     """Periods in which the host did not run one of the CPUs."""
 
 
-def account(setting: Setting, scenario: str, number: int, observed: Observed) -> Run:
+def analyze(setting: Setting, scenario: str, number: int, observed: Observed) -> Run:
     """Return the metrics of run `number` of a scenario."""
-    course, seen = observed.course, observed.seen
-    gaps = silences(seen.in_time, course.fault, course.end, observed.still)
-    gap = _failover_gap(seen, course)
+    times, seen = observed.times, observed.seen
+    gaps = reply_gaps(seen.in_time, times.fault, times.end, observed.stalls)
+    gap = _failover_gap(seen, times)
     failover = gap and passage(
-        gap, observed.tenures[VIP], observed.recorders, (course.fault, "fault")
+        gap, observed.tenures[VIP], observed.recorders, (times.fault, "fault")
     )
     return Run(
         system=setting.system,
         interval_ms=setting.interval_ms,
         scenario=scenario,
         run=number,
-        outage_ms=outage_ms(gaps, course),
+        outage_ms=outage_ms(gaps, times),
         down_ms=down_ms(gaps),
-        healed_down_ms=down_ms(gaps, course.mended),
+        healed_down_ms=down_ms(gaps, times.repaired),
         served=observed.served,
-        two_owners_ms=two_owners_ms(observed.tenures, observed.dead, course.end),
-        takeovers=takeovers(observed.tenures[VIP], course.fault),
+        two_owners_ms=two_owners_ms(observed.tenures, observed.dead, times.end),
+        takeovers=takeovers(observed.tenures[VIP], times.fault),
         phases=_phases(gap, failover, observed.tenures[VIP]) if gap and failover else {},
         timeline=tuple(lines(failover)) if failover and observed.recorders else (),
         heartbeats_per_s=observed.heartbeats_per_s,
@@ -70,7 +70,7 @@ def account(setting: Setting, scenario: str, number: int, observed: Observed) ->
     )
 
 
-def _failover_gap(seen: Record, course: Course) -> Gap | None:
+def _failover_gap(seen: Record, times: RunTimes) -> Gap | None:
     """Return the longest gap that began before the fault ended and led to a different node.
 
     Return None if there is no such gap. The longest gap overall can be a different one, because a
@@ -79,8 +79,8 @@ def _failover_gap(seen: Record, course: Course) -> Gap | None:
     return max(
         (
             gap
-            for gap in seen.gaps(course.fault, longer_than=0)
-            if gap.start < course.mended and gap.before != gap.after
+            for gap in seen.gaps(times.fault, longer_than=0)
+            if gap.start < times.repaired and gap.before != gap.after
         ),
         key=lambda gap: gap.ms,
         default=None,

@@ -29,14 +29,14 @@ _SLEEP: Duration = MILLISECOND
 _LATE: Duration = 2 * MILLISECOND
 
 
-class Standstill(NamedTuple):
+class Stall(NamedTuple):
     """A period in which one of the CPUs ran no process."""
 
     start: Instant
     end: Instant
 
 
-class Pulse:
+class StallMonitor:
     """A context manager that runs one monitor process per CPU."""
 
     def __init__(self, directory: Path) -> None:
@@ -50,7 +50,7 @@ class Pulse:
             for cpu, file in self._files.items()
         ]
 
-    def __enter__(self) -> "Pulse":
+    def __enter__(self) -> "StallMonitor":
         return self
 
     def __exit__(
@@ -61,13 +61,13 @@ class Pulse:
     ) -> None:
         self.finish()
 
-    def wait_beating(self) -> None:
+    def wait_started(self) -> None:
         """Wait until all monitor processes have started."""
         for process in self._processes:
             assert process.stdout is not None
             process.stdout.readline()
 
-    def finish(self) -> list[Standstill]:
+    def finish(self) -> list[Stall]:
         """Stop the monitor processes and return the merged stalls of all CPUs, in order."""
         for process in self._processes:
             assert process.stdin is not None and process.stdout is not None
@@ -75,25 +75,25 @@ class Pulse:
             process.wait()
             process.stdout.close()
         stalls = [
-            Standstill(*row)
+            Stall(*row)
             for file in self._files.values()
             for row in _ROW.iter_unpack(file.read_bytes())
         ]
         return merged(stalls)
 
 
-def merged(stalls: Collection[Standstill]) -> list[Standstill]:
+def merged(stalls: Collection[Stall]) -> list[Stall]:
     """Merge overlapping stalls and return them in chronological order."""
-    spans: list[Standstill] = []
+    spans: list[Stall] = []
     for stall in sorted(stalls):
         if spans and stall.start <= spans[-1].end:
-            spans[-1] = Standstill(spans[-1].start, max(stall.end, spans[-1].end))
+            spans[-1] = Stall(spans[-1].start, max(stall.end, spans[-1].end))
         else:
             spans.append(stall)
     return spans
 
 
-def still_between(spans: Sequence[Standstill], start: Instant, end: Instant) -> Duration:
+def stall_time(spans: Sequence[Stall], start: Instant, end: Instant) -> Duration:
     """Return the total stall time between `start` and `end`."""
     return sum(max(0, min(stall.end, end) - max(stall.start, start)) for stall in spans)
 

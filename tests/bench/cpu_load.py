@@ -8,19 +8,19 @@ _IDLE, _IOWAIT, _COUNTED = 3, 4, 8
 """Field positions in /proc/stat (proc(5)). Fields after the eighth repeat time already counted."""
 
 
-class Busy(NamedTuple):
+class CpuTimes(NamedTuple):
     """Processor time since boot, in clock ticks."""
 
     idle: int
     all: int
 
     @classmethod
-    def now(cls) -> "Busy":
+    def now(cls) -> "CpuTimes":
         """Read the current counters from /proc/stat."""
         fields = [int(field) for field in _STAT.read_text().split("\n", 1)[0].split()[1:]]
         return cls(fields[_IDLE] + fields[_IOWAIT], sum(fields[:_COUNTED]))
 
-    def percent_since(self, before: "Busy") -> float:
+    def percent_since(self, before: "CpuTimes") -> float:
         """Return the utilization of all CPUs since `before`, in percent."""
         elapsed = self.all - before.all
         return round(100 * (1 - (self.idle - before.idle) / elapsed), 1) if elapsed else 0.0
