@@ -19,7 +19,7 @@ def keys(server: Server, **changes: Any) -> ZooKeeperSettings:
     """Return valid [zookeeper] settings for a server, with changes. None removes a key."""
     folder = server.secrets
     assert folder is not None, "the server must be a secure one"
-    right: dict[str, Any] = {
+    valid: dict[str, Any] = {
         "ca_file": f"{folder}/{certificates.CA}.pem",
         "cert_file": f"{folder}/{secured.CLIENT}.pem",
         "key_file": f"{folder}/{secured.CLIENT}.key",
@@ -27,10 +27,10 @@ def keys(server: Server, **changes: Any) -> ZooKeeperSettings:
         "password_file": f"{folder}/{secured.PASSWORD}",
         "set_acls": True,
     }
-    return ZooKeeperSettings(**{**right, **changes})
+    return ZooKeeperSettings(**{**valid, **changes})
 
 
-NOBODY: dict[str, Any] = {"user": None, "password_file": None, "set_acls": False}
+NO_LOGIN: dict[str, Any] = {"user": None, "password_file": None, "set_acls": False}
 """The changes that leave only TLS, without a login."""
 
 
@@ -41,23 +41,23 @@ def access(server: Server, **changes: Any) -> Access:
 @contextmanager
 def client(server: Server, **options: Any) -> Iterator[Any]:
     """Yield a plain kazoo client for a secure server. By default it does not log in."""
-    way = keys(server)
-    found = KazooClient(
+    settings = keys(server)
+    zk = KazooClient(
         **{
             "hosts": server.host,
             "use_ssl": True,
-            "ca": way.ca_file,
-            "certfile": way.cert_file,
-            "keyfile": way.key_file,
+            "ca": settings.ca_file,
+            "certfile": settings.cert_file,
+            "keyfile": settings.key_file,
             **options,
         }
     )
-    found.start()
+    zk.start()
     try:
-        yield found
+        yield zk
     finally:
-        found.stop()
-        found.close()
+        zk.stop()
+        zk.close()
 
 
 def as_user(server: Server) -> dict[str, Any]:
@@ -66,31 +66,37 @@ def as_user(server: Server) -> dict[str, Any]:
 
 
 @asynccontextmanager
-async def beside(server: Server, **options: Any) -> AsyncIterator[Any]:
+async def async_client(server: Server, **options: Any) -> AsyncIterator[Any]:
     """Yield such a client without blocking the running event loop."""
     manager = client(server, **options)
-    found = await asyncio.to_thread(manager.__enter__)
+    zk = await asyncio.to_thread(manager.__enter__)
     try:
-        yield found
+        yield zk
     finally:
         await asyncio.to_thread(manager.__exit__, None, None, None)
 
 
-def below(zk: Any, path: str) -> list[str]:
+def subtree(zk: Any, path: str) -> list[str]:
     """Return a path and all of its descendants."""
     return [
         path,
-        *(one for name in sorted(zk.get_children(path)) for one in below(zk, f"{path}/{name}")),
+        *(
+            znode
+            for name in sorted(zk.get_children(path))
+            for znode in subtree(zk, f"{path}/{name}")
+        ),
     ]
 
 
-def lists(zk: Any, path: str) -> dict[str, list[ACL]]:
+def read_acls(zk: Any, path: str) -> dict[str, list[ACL]]:
     """Return the ACL of a path and of each descendant."""
-    return {one: zk.get_acls(one)[0] for one in below(zk, path)}
+    return {znode: zk.get_acls(znode)[0] for znode in subtree(zk, path)}
 
 
 def content(zk: Any, path: str) -> dict[str, tuple[bytes, int]]:
     """Return the data and version of a path and of each descendant."""
     return {
-        one: (found[0], found[1].version) for one in below(zk, path) for found in (zk.get(one),)
+        znode: (result[0], result[1].version)
+        for znode in subtree(zk, path)
+        for result in (zk.get(znode),)
     }

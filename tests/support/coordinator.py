@@ -29,8 +29,8 @@ class Node:
     """
 
     def __init__(self, cluster: str, hosts: list[str], name: str = "n1", **options: Any) -> None:
-        self.told: list[Event] = []
-        self._news = asyncio.Event()
+        self.events: list[Event] = []
+        self._posted = asyncio.Event()
         self._writes = 0
         self.zk = ZooKeeper(
             name,
@@ -42,18 +42,18 @@ class Node:
         )
 
     def _post(self, event: Event) -> None:
-        self.told.append(event)
-        self._news.set()
+        self.events.append(event)
+        self._posted.set()
 
-    async def until(self, seen: Callable[[Event], bool], since: int = 0) -> Event:
+    async def until(self, matches: Callable[[Event], bool], since: int = 0) -> Event:
         """Return the first matching event from index `since` on, waiting for it if necessary."""
         async with asyncio.timeout(TIMEOUT_S):
             while True:
-                for event in self.told[since:]:
-                    if seen(event):
+                for event in self.events[since:]:
+                    if matches(event):
                         return event
-                self._news.clear()
-                await self._news.wait()
+                self._posted.clear()
+                await self._posted.wait()
 
     def send(self, *ops: Op) -> int:
         self._writes += 1
@@ -70,7 +70,7 @@ class Node:
 
     async def change(self, up: bool, since: int = 0) -> int:
         """Wait until the connection is up or down, and return the index of that event."""
-        return self.told.index(
+        return self.events.index(
             await self.until(lambda e: e == ZooKeeperChanged(connected=up), since), since
         )
 
@@ -83,10 +83,10 @@ class Node:
         return event
 
     def answers(self) -> list[tuple[int, Outcome]]:
-        return [(e.write, e.outcome) for e in self.told if isinstance(e, WriteAnswered)]
+        return [(e.write, e.outcome) for e in self.events if isinstance(e, WriteAnswered)]
 
     def reads(self, path: str) -> list[RecordRead]:
-        return [e for e in self.told if isinstance(e, RecordRead) and e.path == path]
+        return [e for e in self.events if isinstance(e, RecordRead) and e.path == path]
 
 
 @asynccontextmanager
@@ -108,7 +108,7 @@ async def nodes(
             await node.zk.close(2)
 
 
-async def announced(node: Node, names: list[str]) -> None:
+async def wait_for_sessions(node: Node, names: list[str]) -> None:
     """Wait until these nodes, and no others, have a session."""
     async with asyncio.timeout(TIMEOUT_S):
         while True:
@@ -121,14 +121,14 @@ def create(path: str, record: Record) -> Op:
     return Op(kind=OpKind.CREATE, path=path, record=record)
 
 
-def lead(term: int, version: int) -> Op:
+def set_leader(term: int, version: int) -> Op:
     return Op(kind=OpKind.SET, path="leader", version=version, record=Leader(term=term))
 
 
-SEAT = MemberRecord(incarnation=1, generation=1, state=MemberState.ZK_LEASE, by="n1")
+MEMBER = MemberRecord(incarnation=1, generation=1, state=MemberState.ZK_LEASE, by="n1")
 
 
-def story(body: Callable[..., Coroutine[Any, Any, None]]) -> Callable[..., None]:
+def async_test(body: Callable[..., Coroutine[Any, Any, None]]) -> Callable[..., None]:
     """Turn a coroutine function that takes a server into a test function."""
 
     def test(server: Server) -> None:
@@ -141,7 +141,7 @@ def story(body: Callable[..., Coroutine[Any, Any, None]]) -> Callable[..., None]
 def outage(count: int) -> Callable[..., Callable[[], None]]:
     """Turn a coroutine function into a test with its own servers, which it may disrupt."""
 
-    def of(body: Callable[..., Coroutine[Any, Any, None]]) -> Callable[[], None]:
+    def decorate(body: Callable[..., Coroutine[Any, Any, None]]) -> Callable[[], None]:
         def test() -> None:
             with ensemble(count) as servers:
                 asyncio.run(body(servers))
@@ -149,4 +149,4 @@ def outage(count: int) -> Callable[..., Callable[[], None]]:
         test.__name__, test.__doc__ = body.__name__, body.__doc__
         return test
 
-    return of
+    return decorate

@@ -1,8 +1,10 @@
-"""A stand-in for the agent: feeds a real dead-man's switch as it is told on standard input.
+"""A fake agent that controls a real deadman according to commands on standard input.
 
-usage: feeder.py RUN_DIR GROUP=ADDRESS/PREFIX@INTERFACE...
-Each line is a JSON list, a command and its arguments; each is answered by a line of JSON. Events
-and deaths are lines of their own. A real agent would need a cluster to have a lease at all.
+Usage: feeder.py RUN_DIR GROUP=ADDRESS/PREFIX@INTERFACE...
+
+Each input line is a JSON list of a command and its arguments, and is answered by one line of JSON.
+Events and deadman exits are reported on separate lines. The tests cannot use a real agent, because
+it needs a cluster to obtain a lease.
 """
 
 import asyncio
@@ -20,13 +22,13 @@ from hamgr.adapters.deadman import DeadmanProcess, KillRule
 from hamgr.adapters.runtime.lock import RunLock
 
 
-def say(**fields: object) -> None:
+def emit(**fields: object) -> None:
     sys.stdout.write(json.dumps(fields) + "\n")
     sys.stdout.flush()
 
 
 def deletion(cidr: str, interface: str) -> bytes:
-    """Return an RTM_DELADDR request, with the acknowledgement asked for as pyroute2 does."""
+    """Return an RTM_DELADDR request that asks for an acknowledgement, as pyroute2 does."""
     address = ipaddress.ip_interface(cidr)
     raw = address.ip.packed
     attribute = struct.pack("=HH", 4 + len(raw), 2) + raw
@@ -41,45 +43,45 @@ def deletion(cidr: str, interface: str) -> bytes:
 
 
 class Feeder:
-    def __init__(self, switch: DeadmanProcess, promises: dict[str, KillRule]) -> None:
-        self.switch, self.promises = switch, promises
-        self.over = asyncio.Event()
+    def __init__(self, deadman: DeadmanProcess, kill_rules: dict[str, KillRule]) -> None:
+        self.deadman, self.kill_rules = deadman, kill_rules
+        self.closing = asyncio.Event()
         self._commands = open(0, "rb", buffering=0, closefd=False)  # noqa: SIM115
 
-    def do(self, command: str, *rest: Any) -> Any:
-        switch = self.switch
+    def execute(self, command: str, *arguments: Any) -> Any:
+        deadman = self.deadman
         if command == "deadline":
-            ahead_ms, confirm = rest
+            ahead_ms, confirm = arguments
             deadline = time.monotonic_ns() + int(ahead_ms * 1e6)
-            switch.set_deadline(deadline, 5, confirm)
+            deadman.set_deadline(deadline, 5, confirm)
             return deadline
         if command == "deadline_zero":
-            return switch.set_deadline(0, 6, False)
-        if command == "promise":
-            group, after_ms, control_group = rest
-            self.promises[group] = KillRule(int(after_ms * 1e6), (control_group,))
+            return deadman.set_deadline(0, 6, False)
+        if command == "kill_rule":
+            group, after_ms, control_group = arguments
+            self.kill_rules[group] = KillRule(int(after_ms * 1e6), (control_group,))
             return None
         if command == "facts":
-            facts = switch.facts
+            facts = deadman.facts
             return {name: getattr(facts, name) for name in facts.__struct_fields__}
         if command == "deadlines":
-            for serial in range(rest[0]):
-                switch.set_deadline(time.monotonic_ns() + 10**11, serial, False)
+            for serial in range(arguments[0]):
+                deadman.set_deadline(time.monotonic_ns() + 10**11, serial, False)
             return None
-        if command == "overrun":
-            time.sleep(rest[0])
+        if command == "block_loop":
+            time.sleep(arguments[0])
             return None
         if command == "close":
-            self.over.set()
+            self.closing.set()
             return None
-        return getattr(switch, command)(*rest)
+        return getattr(deadman, command)(*arguments)
 
-    def hear(self) -> None:
+    def read_command(self) -> None:
         line = self._commands.readline()
         if not line:
-            self.over.set()
+            self.closing.set()
             return
-        say(answer=self.do(*json.loads(line)))
+        emit(answer=self.execute(*json.loads(line)))
 
 
 async def main() -> None:
@@ -89,27 +91,27 @@ async def main() -> None:
     old = lock.stop_previous_deadman()
     vips: dict[str, list[tuple[str, str]]] = {}
     for text in groups:
-        name, _, where = text.partition("=")
-        cidr, _, interface = where.partition("@")
+        name, _, location = text.partition("=")
+        cidr, _, interface = location.partition("@")
         vips.setdefault(name, []).append((cidr, interface))
-    promises: dict[str, KillRule] = {}
-    switch = DeadmanProcess(
+    kill_rules: dict[str, KillRule] = {}
+    deadman = DeadmanProcess(
         list(vips),
-        lambda event: say(event=repr(event)),
+        lambda event: emit(event=repr(event)),
         run_dir=lock.path.parent,
         lock_fd=lock.fileno(),
-        on_death=lambda reason: say(death=reason),
-        promise=lambda group: promises.get(group, KillRule()),
+        on_death=lambda reason: emit(death=reason),
+        promise=lambda group: kill_rules.get(group, KillRule()),
     )
     for name, addresses in vips.items():
-        switch.load(name, tuple(deletion(*address) for address in addresses))
-    await switch.start()
-    feeder = Feeder(switch, promises)
-    asyncio.get_running_loop().add_reader(0, feeder.hear)
-    say(ready=os.getpid(), switch=switch.facts.process, old=old)
-    await feeder.over.wait()
-    await switch.close()
-    say(closed=switch.facts.last_act)
+        deadman.load(name, tuple(deletion(*address) for address in addresses))
+    await deadman.start()
+    feeder = Feeder(deadman, kill_rules)
+    asyncio.get_running_loop().add_reader(0, feeder.read_command)
+    emit(ready=os.getpid(), deadman=deadman.facts.process, old=old)
+    await feeder.closing.wait()
+    await deadman.close()
+    emit(closed=deadman.facts.last_act)
 
 
 if __name__ == "__main__":

@@ -1,9 +1,8 @@
-"""A stand-in for `hamgr agent` under systemd: all but an engine, so that no cluster is needed.
+"""A fake `hamgr agent` for testing the systemd units. It has no engine and needs no cluster.
 
-It guards 10.99.0.100/24 on eth0 with a lease of 280 ms that it renews itself for as long as it
-runs. Only its first life puts the address on, and starts a service, which has 200 ms after the
-lease to stop. With --cleanup it ends an old switch, after a second in which that could act by
-itself, and says so.
+It guards 10.99.0.100/24 on eth0 with a 280 ms lease that it renews while it runs. On its first
+start only, it adds the VIP and starts a service, which must stop within 200 ms of lease expiry.
+With --cleanup, it gives the previous deadman one second to act, stops it, and logs what remained.
 """
 
 import asyncio
@@ -44,43 +43,43 @@ async def agent() -> None:
     lock.take()
     lock.stop_previous_deadman()
     logger.info("%s", become_realtime())
-    promise = KillRule(200_000_000, (f"{cgroup.current()}/{cgroup_name('crm')}",))
-    switch = DeadmanProcess(
+    kill_rule = KillRule(200_000_000, (f"{cgroup.current()}/{cgroup_name('crm')}",))
+    deadman = DeadmanProcess(
         ["crm"],
         lambda event: None,
         run_dir=RUN,
         lock_fd=lock.fileno(),
-        promise=lambda group: promise,
+        promise=lambda group: kill_rule,
     )
     mount = cgroup.mount_point()
     assert mount is not None
-    runs = CommandRunner(mount / cgroup.current())
-    switch.load("crm", (deletion(VIP, "eth0"),))
-    await switch.start()
-    switch.set_deadline(time.monotonic_ns() + 280_000_000, 0, False)
-    if not (STATE / "lived").exists():
-        (STATE / "lived").touch()
-        switch.arm("crm")
+    runner = CommandRunner(mount / cgroup.current())
+    deadman.load("crm", (deletion(VIP, "eth0"),))
+    await deadman.start()
+    deadman.set_deadline(time.monotonic_ns() + 280_000_000, 0, False)
+    if not (STATE / "started").exists():
+        (STATE / "started").touch()
+        deadman.arm("crm")
         address("add", VIP, "dev", "eth0")
-        runs.start(SERVICE, {}, 5.0, lambda ended: None, group="crm")
+        runner.start(SERVICE, {}, 5.0, lambda ended: None, group="crm")
     logger.info("active", extra={"group": "crm", "reason": "ACTIVE", "facts": {"epoch": 7}})
-    over = asyncio.Event()
-    asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, over.set)
-    notifier.notify(f"READY=1\nSTATUS=switch in its {switch.facts.home}")
-    while not over.is_set():
-        switch.set_deadline(time.monotonic_ns() + 280_000_000, 0, False)
+    stopping = asyncio.Event()
+    asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, stopping.set)
+    notifier.notify(f"READY=1\nSTATUS=deadman: {deadman.facts.home}")
+    while not stopping.is_set():
+        deadman.set_deadline(time.monotonic_ns() + 280_000_000, 0, False)
         notifier.notify("WATCHDOG=1")
         await asyncio.sleep(0.05)
     notifier.notify("STOPPING=1")
-    logger.info("stopping with the address: %s, with a switch: %s", has_vip(), switch.alive)
-    await switch.close()
+    logger.info("stopping: vip=%s deadman=%s", has_vip(), deadman.alive)
+    await deadman.close()
 
 
 def cleanup() -> None:
     time.sleep(1)
-    there = has_vip()
+    vip_present = has_vip()
     old = RunLock(RUN).stop_previous_deadman()
-    logger.info("cleanup found the address: %s, a switch: %s", there, bool(old))
+    logger.info("cleanup: vip=%s deadman=%s", vip_present, bool(old))
 
 
 logging.basicConfig(level=logging.INFO, handlers=[log_handler()])

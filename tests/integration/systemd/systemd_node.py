@@ -1,36 +1,30 @@
-"""A node with a real systemd as process 1: systemd-nspawn over an overlay of this machine's root.
+"""A test node that runs systemd as PID 1, in systemd-nspawn on an overlay of the host's root.
 
-The node has its own network namespace with eth0, its own journal, and /opt/hamgr made of this
-checkout: what is called hamgr there is the caller's choice; the dead-man's switch is the real one,
-run by Debian's Python, since ProtectHome= may hide where a virtual environment has its own from.
+The node has its own journal and its own network namespace with eth0. /opt/hamgr is built from this
+checkout, and the caller chooses the program that is installed as `hamgr`. The deadman runs with
+Debian's Python, because ProtectHome= may hide the interpreter of a virtual environment.
 """
 
-import functools
-import os
 import secrets
 import shutil
 import signal
 import subprocess
 import sys
-import tempfile
 from functools import partial
 from pathlib import Path
 from typing import Any, Self
 
-import pytest
-
 from hamgr.lab import cgroup, systemd
-from hamgr.lab.spec import LabError
 from tests.support.netns import Segment, eventually
 
 ROOT = Path(__file__).resolve().parents[3]
 UNITS = ("hamgr.service", "hamgr-deadman.socket", "hamgr-deadman@.service")
-OURS = dict.fromkeys((ROOT, Path(sys.prefix)))
-"""Shown to the node wherever they are: its /tmp is its own, and other file systems are not seen."""
+SHARED_PATHS = dict.fromkeys((ROOT, Path(sys.prefix)))
+"""Host paths to mount in the node, which has its own /tmp and sees no other file systems."""
 
 
 class SystemdNode(Segment):
-    """A booted node. A context manager."""
+    """A context manager for a systemd container. Call `install` and `boot` after entering it."""
 
     def __init__(self, directory: Path) -> None:
         super().__init__("node")
@@ -58,20 +52,20 @@ class SystemdNode(Segment):
 
     @property
     def leader(self) -> int:
-        """The process id, here, of the node's systemd."""
+        """The host's process id of the node's systemd."""
         return self._leader
 
     @property
     def inside(self) -> Path:
-        """The root of the node as its processes see it, /run and /tmp included."""
+        """The root directory as the node's processes see it, including /run and /tmp."""
         return Path(f"/proc/{self._leader}/root")
 
     def lay_out(self) -> None:
-        """Make the disk of the node: this machine's root, and changes on top, in memory."""
+        """Create the node's disk as an in-memory overlay of the host's root."""
         self._disk.make("node")
 
     def install(self, command: Path | str, drop_in: str = "") -> None:
-        """Lay the disk of the node out: units as shipped, and a program to be hamgr."""
+        """Create the disk, and install the shipped units and `command` as the hamgr program."""
         self.lay_out()
         units = self.root / "etc/systemd/system"
         for name in UNITS:
@@ -93,7 +87,9 @@ class SystemdNode(Segment):
         self._supervisor = subprocess.Popen(
             systemd.joined(
                 self._groups,
-                systemd.command(self.name, self.root, self.namespace("node"), shown=[*OURS]),
+                systemd.command(
+                    self.name, self.root, self.namespace("node"), shown=[*SHARED_PATHS]
+                ),
             ),
             stdin=subprocess.DEVNULL,
             stdout=self._console.open("ab"),
@@ -104,8 +100,8 @@ class SystemdNode(Segment):
         self.do("systemctl", "is-system-running", "--wait", check=False)
 
     def do(self, *argv: str, check: bool = True) -> str:
-        """Run a program in the node; return what it prints."""
-        done = subprocess.run(
+        """Run a program in the node and return its standard output."""
+        result = subprocess.run(
             [
                 "nsenter",
                 "-t",
@@ -129,17 +125,19 @@ class SystemdNode(Segment):
             text=True,
             check=False,
         )
-        assert not check or done.returncode == 0, f"{' '.join(argv)}: {done.stdout}{done.stderr}"
-        return done.stdout.strip()
+        assert not check or result.returncode == 0, (
+            f"{' '.join(argv)}: {result.stdout}{result.stderr}"
+        )
+        return result.stdout.strip()
 
     def shut_down(self) -> None:
-        """Have systemd stop everything in its order, and wait for its end."""
+        """Shut the node down cleanly and wait until systemd has exited."""
         assert self._supervisor
         self.do("systemctl", "poweroff", check=False)
         self._supervisor.wait(timeout=60)
 
     def power_off(self) -> None:
-        """Kill everything in the node at once; wait until it is gone."""
+        """Kill all processes of the node and wait until they have exited."""
         if self._supervisor is None:
             return
         for group in self._groups:
@@ -162,26 +160,3 @@ class SystemdNode(Segment):
                 self._leader = int(child)
                 return True
         return False
-
-
-@functools.cache
-def why_not() -> str:
-    """Return why systemd cannot run in a container here, "" if it can: an empty one was booted."""
-    if missing := systemd.missing():
-        return missing
-    if os.geteuid():
-        return "only root can start systemd in a container"
-    with tempfile.TemporaryDirectory(prefix="hgt-") as directory:
-        try:
-            with SystemdNode(Path(directory)) as node:
-                node.lay_out()
-                node.boot()
-        except (AssertionError, OSError, LabError) as error:
-            return f"systemd does not boot in a container here: {error}"
-    return ""
-
-
-def skip_unless_it_runs() -> None:
-    """Skip a test where there can be no systemd in a container, and say why."""
-    if why_not():
-        pytest.skip(why_not())

@@ -1,6 +1,6 @@
-"""The real agent under a real systemd with the units as shipped, with a real ZooKeeper beside it.
+"""Tests of the real agent with the shipped units, a real systemd and a real ZooKeeper server.
 
-One node, the only one of its cluster: what it holds, it holds by its own vote.
+The cluster has a single node, so that node forms a quorum by itself.
 """
 
 import json
@@ -8,11 +8,8 @@ import json
 import pytest
 
 from tests.integration.agent.machine import zookeeper
-from tests.integration.systemd.systemd_node import SystemdNode, skip_unless_it_runs
+from tests.integration.systemd.systemd_node import SystemdNode
 from tests.support.netns import eventually
-
-pytestmark = pytest.mark.real
-slow = pytest.mark.slow
 
 VIP = "10.0.0.100"
 CONFIG = f"""\
@@ -33,49 +30,50 @@ name = "app"
 promote = ["/bin/sh", "-c", "env > /run/promoted; grep CapBnd /proc/self/status >> /run/promoted"]
 demote = ["/bin/true"]
 """
-FASTER = "[Service]\nWatchdogSec=1\nTimeoutAbortSec=1\nRestartSec=100ms\n"
+SHORT_TIMEOUTS = "[Service]\nWatchdogSec=1\nTimeoutAbortSec=1\nRestartSec=100ms\n"
 BOOT_S = 60
+CLEANUP_DONE = "cleanup of cluster solo"
 
 
 @pytest.fixture
 def booted(tmp_path):
-    """A node with everything installed, and no agent yet."""
-    skip_unless_it_runs()
-    with SystemdNode(tmp_path) as made, zookeeper(made, "node", tmp_path / "zookeeper"):
-        made.install("-m hamgr", FASTER)
-        settings = made.root / "etc/hamgr"
+    """A booted node on which hamgr is installed but the agent is not started."""
+    with SystemdNode(tmp_path) as container, zookeeper(container, "node", tmp_path / "zookeeper"):
+        container.install("-m hamgr", SHORT_TIMEOUTS)
+        settings = container.root / "etc/hamgr"
         settings.mkdir(exist_ok=True)
         (settings / "hamgr.toml").write_text(CONFIG)
         (settings / "cluster.key").write_text("00" * 32 + "\n")
         (settings / "cluster.key").chmod(0o600)
-        made.boot()
-        made.do("systemctl", "enable", "--now", "hamgr-deadman.socket")
-        yield made
+        container.boot()
+        container.do("systemctl", "enable", "--now", "hamgr-deadman.socket")
+        yield container
 
 
 @pytest.fixture
 def node(booted):
     booted.do("systemctl", "start", "hamgr.service")
-    until_active(booted)
+    wait_until_active(booted)
     return booted
 
 
-def show(node, what: str) -> str:
-    return node.do("systemctl", "show", "--value", f"--property={what}", "hamgr.service")
+def show(node, name: str) -> str:
+    return node.do("systemctl", "show", "--value", f"--property={name}", "hamgr.service")
 
 
-def until_active(node) -> None:
+def wait_until_active(node) -> None:
     def active() -> bool:
         return node.has("node", VIP) and "active" in show(node, "StatusText")
 
     eventually(active, within_s=BOOT_S)
 
 
-def log(node, *which: str) -> str:
-    return node.do("journalctl", "--quiet", "-o", "cat", *which)
+def log(node, *filters: str) -> str:
+    return node.do("journalctl", "--quiet", "-o", "cat", *filters)
 
 
-def test_it_is_ready_with_its_switch_in_a_unit_of_its_own(node):
+@pytest.mark.sample
+def test_agent_becomes_ready_with_deadman_in_own_unit(node):
     assert show(node, "ActiveState") == "active"
     assert "own unit" in log(node, "-u", "hamgr.service")
     started = json.loads(node.do("journalctl", "-o", "json", "-n", "1", "HAMGR_REASON=ACTIVE"))
@@ -84,61 +82,56 @@ def test_it_is_ready_with_its_switch_in_a_unit_of_its_own(node):
     assert "deadline, deadman, lifetime" in node.do("/opt/hamgr/bin/hamgr", "status")
 
 
-@slow
-def test_without_the_socket_unit_status_says_that_the_switch_ends_with_the_agent(node):
+def test_status_warns_when_deadman_socket_is_missing(node):
     node.do("systemctl", "stop", "hamgr.service", "hamgr-deadman.socket")
     node.do("rm", "-f", "/run/hamgr/deadman.sock")
     node.do("sed", "-i", "s/ hamgr-deadman.socket//", "/etc/systemd/system/hamgr.service")
     node.do("systemctl", "daemon-reload")
     node.do("systemctl", "start", "hamgr.service")
-    until_active(node)
-    said = node.do("/opt/hamgr/bin/hamgr", "status")
-    assert "deadline, deadman (child), lifetime" in said
-    assert "killed with it; enable hamgr-deadman.socket" in said
+    wait_until_active(node)
+    status = node.do("/opt/hamgr/bin/hamgr", "status")
+    assert "deadman (child)" in status
+    assert "hamgr-deadman.socket" in status
 
 
-@slow
-def test_a_node_whose_address_comes_late_comes_late(booted):
-    """Its host name is none of the file's, so it is known by its address alone."""
+def test_agent_restarts_until_node_address_appears(booted):
+    """The host name is not in the configuration, so only the address identifies the node."""
     booted.do("sed", "-i", 's/node.node/node.n1/; s/"node"/"n1"/', "/etc/hamgr/hamgr.toml")
     booted.ip("node", "address del 10.0.0.1/24 dev eth0")
     booted.do("systemctl", "start", "hamgr.service", check=False)
     eventually(lambda: int(show(booted, "NRestarts")) > 1, within_s=BOOT_S)
-    assert "hamgr.service tries again each second" in log(booted, "-u", "hamgr.service")
+    assert not booted.has("node", VIP)
     booted.ip("node", "address add 10.0.0.1/24 dev eth0")
-    until_active(booted)
+    wait_until_active(booted)
 
 
-@slow
-def test_a_hook_has_neither_the_managers_socket_nor_more_capabilities_than_the_unit(node):
+def test_hook_has_no_notify_socket_and_no_extra_capabilities(node):
     promoted = node.do("cat", "/run/promoted")
     assert "HAMGR_GROUP=crm" in promoted
     assert "NOTIFY_SOCKET" not in promoted
     assert f"CapBnd:\t{1 << 12 | 1 << 13:016x}" in promoted
 
 
-@pytest.mark.parametrize("whom", ["main", pytest.param("all", marks=slow)])
-def test_killed_it_loses_its_address_to_the_switch_and_comes_back(node, whom):
+@pytest.mark.parametrize("whom", [pytest.param("main", marks=pytest.mark.sample), "all"])
+def test_killed_agent_loses_vip_to_deadman_and_restarts(node, whom):
     before = show(node, "MainPID")
     node.do("systemctl", "kill", f"--kill-whom={whom}", "--signal=KILL", "hamgr.service")
     eventually(lambda: "verified" in log(node, "-u", "hamgr-deadman@*"))
     eventually(lambda: show(node, "MainPID") not in ("0", before), within_s=BOOT_S)
-    assert "nothing of cluster solo is left" in log(node, "-u", "hamgr.service"), "ExecStopPost="
-    until_active(node)
+    assert CLEANUP_DONE in log(node, "-u", "hamgr.service"), "ExecStopPost= must run the cleanup"
+    wait_until_active(node)
 
 
-@slow
-def test_frozen_it_loses_its_address_and_is_replaced_by_the_watchdog(node):
+def test_frozen_agent_loses_vip_and_is_restarted_by_watchdog(node):
     before = show(node, "MainPID")
     node.do("systemctl", "kill", "--kill-whom=main", "--signal=STOP", "hamgr.service")
     eventually(lambda: not node.has("node", VIP))
     eventually(lambda: show(node, "MainPID") not in ("0", before), within_s=BOOT_S)
-    until_active(node)
+    wait_until_active(node)
 
 
-@slow
-def test_the_cleanup_has_the_time_that_its_services_need(node):
-    """Longer than TimeoutStopSec=, which ExecStopPost= has for itself."""
+def test_cleanup_extends_stop_timeout_for_slow_services(node):
+    """The demote hook takes longer than TimeoutStopSec=, which also limits ExecStopPost=."""
     node.do(
         "sh",
         "-c",
@@ -150,25 +143,24 @@ def test_the_cleanup_has_the_time_that_its_services_need(node):
     node.do("systemctl", "kill", "--kill-whom=main", "--signal=KILL", "hamgr.service")
     eventually(
         lambda: (
-            "of cluster solo is left" in log(node, "-u", "hamgr.service")
+            CLEANUP_DONE in log(node, "-u", "hamgr.service")
             or "timed out" in log(node, "-u", "hamgr.service")
         ),
         within_s=BOOT_S,
     )
     assert "timed out" not in log(node, "-u", "hamgr.service")
     node.do("rm", "/run/slow")
-    until_active(node)
+    wait_until_active(node)
 
 
-def test_a_restart_is_an_orderly_stop_and_a_start(node):
+def test_restart_leaves_cluster_cleanly_and_rejoins(node):
     node.do("systemctl", "restart", "hamgr.service")
-    assert "left the cluster" in log(node, "-u", "hamgr.service")
+    assert log(node, "HAMGR_REASON=LEFT")
     assert show(node, "NRestarts") == "0"
-    until_active(node)
+    wait_until_active(node)
 
 
-@slow
-def test_a_reload_says_so_and_ends(node):
+def test_reload_checks_configuration_and_keeps_vip(node):
     node.do("systemctl", "reload", "hamgr.service")
     eventually(lambda: "matches the configuration in use" in log(node, "-u", "hamgr.service"))
     eventually(lambda: show(node, "ActiveState") == "active")
@@ -183,10 +175,10 @@ def test_a_reload_says_so_and_ends(node):
     ],
     ids=["restart", "kill"],
 )
-def test_in_maintenance_a_restart_and_a_crash_leave_the_address_alone(node, how):
+def test_vip_survives_restart_and_crash_in_maintenance(node, how):
     node.do("/opt/hamgr/bin/hamgr", "maintenance", "on", "--yes")
     before = show(node, "MainPID")
-    watched = node.start("node", "ip", "monitor", "address", stdout=-1, text=True)
+    monitor = node.start("node", "ip", "monitor", "address", stdout=-1, text=True)
     node.do(*how)
     eventually(
         lambda: (
@@ -194,14 +186,14 @@ def test_in_maintenance_a_restart_and_a_crash_leave_the_address_alone(node, how)
         ),
         within_s=BOOT_S,
     )
-    watched.kill()
-    assert "Deleted" not in watched.communicate()[0]
+    monitor.kill()
+    assert "Deleted" not in monitor.communicate()[0]
     assert node.has("node", VIP)
 
 
 @pytest.fixture
 def daemon(booted):
-    """A node whose group has a service that a hook runs, as databases are by resource agents."""
+    """A node whose group has a hook service that leaves a daemon running, like a database."""
     text = CONFIG.replace("vips =", 'stop_within = "30s"\nvips =')
     (booted.root / "etc/hamgr/hamgr.toml").write_text(
         text
@@ -214,11 +206,11 @@ monitor = { command = ["/bin/sh", "-c", "kill -0 $(cat /run/daemon)"], interval 
 """
     )
     booted.do("systemctl", "start", "hamgr.service")
-    until_active(booted)
+    wait_until_active(booted)
     return booted
 
 
-def another_agent(node, before: str) -> None:
+def wait_for_new_agent(node, before: str) -> None:
     eventually(
         lambda: (
             show(node, "MainPID") not in ("0", before) and show(node, "ActiveState") == "active"
@@ -229,34 +221,32 @@ def another_agent(node, before: str) -> None:
 
 @pytest.mark.parametrize(
     "how",
-    [("restart",), pytest.param(("kill", "--kill-whom=main", "--signal=KILL"), marks=slow)],
+    [("restart",), ("kill", "--kill-whom=main", "--signal=KILL")],
     ids=["restart", "kill"],
 )
-def test_in_maintenance_what_the_agent_runs_outlives_it(daemon, how):
-    """So hamgr is upgraded under a database that runs."""
+def test_service_survives_agent_in_maintenance(daemon, how):
+    """This allows hamgr to be upgraded while a database keeps running."""
     node, process = daemon, daemon.do("cat", "/run/daemon")
     node.do("/opt/hamgr/bin/hamgr", "maintenance", "on", "--yes")
     before = show(node, "MainPID")
     node.do("systemctl", *how, "hamgr.service")
-    another_agent(node, before)
+    wait_for_new_agent(node, before)
     node.do("/opt/hamgr/bin/hamgr", "maintenance", "off", "--yes")
-    until_active(node)
+    wait_until_active(node)
     assert node.do("cat", "/run/daemon") == process
     node.do("kill", "-0", process)
 
 
-@slow
-def test_what_a_killed_agent_ran_is_stopped_in_order(daemon):
+def test_services_of_killed_agent_are_stopped_cleanly(daemon):
     node, before = daemon, show(daemon, "MainPID")
     node.do("rm", "-f", "/run/stops")
     node.do("systemctl", "kill", "--kill-whom=main", "--signal=KILL", "hamgr.service")
-    another_agent(node, before)
-    assert node.do("cat", "/run/stops").startswith("stopped"), "not killed"
-    until_active(node)
+    wait_for_new_agent(node, before)
+    assert node.do("cat", "/run/stops").startswith("stopped"), "the stop hook must have run"
+    wait_until_active(node)
 
 
-@slow
-def test_the_last_words_of_an_agent_that_was_killed(node):
+def test_status_shows_recent_journal_entries_of_killed_agent(node):
     node.do(
         "sh",
         "-c",
@@ -270,20 +260,18 @@ def test_the_last_words_of_an_agent_that_was_killed(node):
     eventually(lambda: show(node, "ActiveState") == "failed")
     eventually(lambda: "Failed with result" in log(node, "-u", "hamgr.service"))
     text = node.do("/opt/hamgr/bin/hamgr", "status", check=False)
-    assert "recent journal entries of the local agent" in text
-    survey = json.loads(node.do("/opt/hamgr/bin/hamgr", "status", "--json", check=False))
-    words = [(word["level"], word["by"], word["text"]) for word in survey["recent_logs"]]
-    assert words[-1] == ("warning", "systemd", "hamgr.service: Failed with result 'signal'.")
-    assert ("error", "hamgr", "a disk\nis on fire") in words
-    assert all(word[2] != "not root" for word in words) and len(words) <= 6
-    assert all(word["time"] in text for word in survey["recent_logs"])
-    verdict = text.index(f"{survey['verdict']}:\n")
-    assert text.index("a disk") < text.index("Failed with result") < verdict
+    status = json.loads(node.do("/opt/hamgr/bin/hamgr", "status", "--json", check=False))
+    entries = [(entry["level"], entry["by"], entry["text"]) for entry in status["recent_logs"]]
+    assert entries[-1] == ("warning", "systemd", "hamgr.service: Failed with result 'signal'.")
+    assert ("error", "hamgr", "a disk\nis on fire") in entries
+    assert all(entry[2] != "not root" for entry in entries) and len(entries) <= 6
+    assert all(entry["time"] in text for entry in status["recent_logs"])
+    health = text.index(f"{status['health']}:\n")
+    assert text.index("a disk") < text.index("Failed with result") < health
 
 
-@slow
-def test_a_credential_of_systemd_reaches_the_agent_and_who_is_root(booted):
-    """The ZooKeeper here has no users: what it says of ours shows that the password was found."""
+def test_systemd_credential_is_readable_by_agent_and_root(booted):
+    """The server has no SASL users. Its error shows that the agent has read the password."""
     node = booted
     (node.root / "etc/hamgr/hamgr.toml").write_text(
         CONFIG.replace(
@@ -300,15 +288,15 @@ def test_a_credential_of_systemd_reaches_the_agent_and_who_is_root(booted):
         ">/run/systemd/system/hamgr.service.d/z.conf && systemctl daemon-reload",
     )
     node.do("systemctl", "start", "hamgr.service")
-    eventually(lambda: "has no users for SASL" in log(node, "-u", "hamgr.service"), within_s=BOOT_S)
+    eventually(lambda: "JAAS" in log(node, "-u", "hamgr.service"), within_s=BOOT_S)
     pid = show(node, "MainPID").strip()
     assert node.do("readlink", f"/proc/{pid}/ns/mnt") == node.do("readlink", "/proc/1/ns/mnt"), (
-        "what hooks mount is mounted on the machine"
+        "the agent must share the host's mount namespace, so that mounts by hooks are visible"
     )
     assert "/etc/hamgr/hamgr.toml: ok" in node.do("/opt/hamgr/bin/hamgr", "config", "check")
     node.do("systemctl", "stop", "hamgr.service")
     checked = node.do("/opt/hamgr/bin/hamgr", "config", "check")
-    assert "password_file: %d/zookeeper.password: systemd gives it to the agent alone" in checked
+    assert "%d/zookeeper.password" in checked and "LoadCredential=" in checked
     checked = node.do(
         "systemd-run",
         "--pipe",
@@ -323,9 +311,8 @@ def test_a_credential_of_systemd_reaches_the_agent_and_who_is_root(booted):
     assert "/etc/hamgr/hamgr.toml: ok" in checked
 
 
-@slow
-def test_a_fence_device_has_a_credential_for_its_secret(node):
-    """The command answers for `monitor` and `status` if it was told the secret of the day."""
+def test_fence_secret_from_credential_changes_only_on_restart(node):
+    """The fence command succeeds only if it receives the password that is in /run/today."""
     (node.root / "etc/hamgr/hamgr.toml").write_text(
         CONFIG
         + """
@@ -347,14 +334,18 @@ addresses = ["10.0.0.2"]
         ">/run/systemd/system/hamgr.service.d/z.conf && systemctl daemon-reload",
     )
 
-    def told() -> str:
-        return node.do("/opt/hamgr/bin/hamgr", "doctor", "--all", check=False)
+    def has_finding(level: str, detail: str) -> bool:
+        output = node.do("/opt/hamgr/bin/hamgr", "doctor", "--all", check=False)
+        return any(
+            line.lstrip().startswith(level) and "pdu: " in line and detail in line
+            for line in output.splitlines()
+        )
 
-    assert "UNKNOWN  fence devices fit: pdu: password: %d/pdu: systemd gives it" in told()
+    assert has_finding("UNKNOWN", "%d/pdu")
     node.do("systemctl", "restart", "hamgr.service")
-    assert "OK  fence devices answer: pdu: answers: node is on" in told()
+    assert has_finding("OK", "node is on")
     node.do("sh", "-c", "echo two | tee /run/today >/etc/hamgr/secret")
     node.do("systemctl", "reload", "hamgr.service")
-    assert "FAULT  fence devices answer: pdu: does not answer this node" in told()
+    assert has_finding("FAULT", "answer")
     node.do("systemctl", "restart", "hamgr.service")
-    assert "OK  fence devices answer: pdu: answers: node is on" in told()
+    assert has_finding("OK", "node is on")

@@ -1,4 +1,4 @@
-"""The units as shipped, under a real systemd, with a stand-in for the agent (standin.py)."""
+"""Tests of the shipped units under a real systemd, with a fake agent (standin.py)."""
 
 import json
 import subprocess
@@ -7,34 +7,30 @@ from pathlib import Path
 import pytest
 
 from hamgr.adapters.deadman import SOCKET_NAME
-from tests.integration.systemd.systemd_node import ROOT, SystemdNode, skip_unless_it_runs
+from tests.integration.systemd.systemd_node import ROOT, SystemdNode
 from tests.support.netns import eventually
-
-pytestmark = pytest.mark.real
-slow = pytest.mark.slow
 
 STANDIN = Path(__file__).with_name("standin.py")
 VIP = "10.99.0.100"
-FASTER = "[Service]\nWatchdogSec=1\nTimeoutAbortSec=1\nRestartSec=100ms\n"
+SHORT_TIMEOUTS = "[Service]\nWatchdogSec=1\nTimeoutAbortSec=1\nRestartSec=100ms\n"
 UNITS = sorted((ROOT / "systemd").glob("*.service")) + sorted((ROOT / "systemd").glob("*.socket"))
 
 
 @pytest.fixture
 def node(tmp_path):
-    skip_unless_it_runs()
-    with SystemdNode(tmp_path) as made:
-        made.install(STANDIN, FASTER)
-        made.boot()
-        made.do("systemctl", "enable", "--now", "hamgr-deadman.socket")
-        made.do("systemctl", "start", "hamgr.service")
-        yield made
+    with SystemdNode(tmp_path) as container:
+        container.install(STANDIN, SHORT_TIMEOUTS)
+        container.boot()
+        container.do("systemctl", "enable", "--now", "hamgr-deadman.socket")
+        container.do("systemctl", "start", "hamgr.service")
+        yield container
 
 
-def show(node, what: str, unit: str = "hamgr.service") -> str:
-    return node.do("systemctl", "show", "--value", f"--property={what}", unit)
+def show(node, name: str, unit: str = "hamgr.service") -> str:
+    return node.do("systemctl", "show", "--value", f"--property={name}", unit)
 
 
-def switches(node) -> list[str]:
+def deadman_units(node) -> list[str]:
     return (
         node.do(
             "systemctl",
@@ -53,52 +49,55 @@ def log(node, unit: str) -> str:
     return node.do("journalctl", "--quiet", "-o", "cat", "-u", unit)
 
 
-def cleanup_said(node, times: int) -> str:
-    """Wait until the clean-up has run so many times; return what it said the last time."""
+def wait_for_cleanup(node, times: int) -> str:
+    """Wait until the cleanup has run `times` times, and return the log line of that run."""
 
-    def said() -> list[str]:
-        return [line for line in log(node, "hamgr.service").splitlines() if "cleanup found" in line]
+    def cleanup_lines() -> list[str]:
+        return [line for line in log(node, "hamgr.service").splitlines() if "cleanup: " in line]
 
-    eventually(lambda: len(said()) >= times)
-    return said()[times - 1]
+    eventually(lambda: len(cleanup_lines()) >= times)
+    return cleanup_lines()[times - 1]
 
 
-def test_ready_arrives_and_the_switch_has_a_control_group_of_its_own(node):
+def test_agent_is_ready_and_deadman_has_own_control_group(node):
     assert show(node, "ActiveState") == "active"
-    assert show(node, "StatusText") == "switch in its own unit"
-    agent, [switch] = show(node, "MainPID"), switches(node)
-    assert show(node, "MainPID", switch) not in ("0", agent)
-    assert show(node, "ControlGroup", switch) != show(node, "ControlGroup")
+    assert show(node, "StatusText") == "deadman: own unit"
+    agent, [deadman_unit] = show(node, "MainPID"), deadman_units(node)
+    assert show(node, "MainPID", deadman_unit) not in ("0", agent)
+    assert show(node, "ControlGroup", deadman_unit) != show(node, "ControlGroup")
     assert node.has("node", VIP)
 
 
-@slow
-def test_what_a_hook_mounts_is_mounted_on_the_machine(node):
+def test_agent_shares_host_mount_namespace(node):
     mounts = "readlink /proc/{}/ns/mnt"
     agent = show(node, "MainPID")
     assert node.do(*mounts.format(agent).split()) == node.do(*mounts.format(1).split())
 
 
-def test_the_agent_has_two_capabilities_and_the_switch_one(node):
-    bits = {"agent": show(node, "MainPID"), "switch": show(node, "MainPID", switches(node)[0])}
-    have = {
-        name: int(node.do("grep", "CapEff", f"/proc/{pid}/status").split()[1], 16)
-        for name, pid in bits.items()
+@pytest.mark.sample
+def test_agent_and_deadman_have_minimal_capabilities(node):
+    pids = {
+        "agent": show(node, "MainPID"),
+        "deadman": show(node, "MainPID", deadman_units(node)[0]),
     }
-    assert have == {"agent": 1 << 12 | 1 << 13, "switch": 1 << 12}
+    capabilities = {
+        name: int(node.do("grep", "CapEff", f"/proc/{pid}/status").split()[1], 16)
+        for name, pid in pids.items()
+    }
+    assert capabilities == {"agent": 1 << 12 | 1 << 13, "deadman": 1 << 12}
 
 
-@pytest.mark.parametrize("whom", ["main", "all"])
-def test_the_switch_outlives_a_kill_of_the_agent_or_of_its_whole_group(node, whom):
+@pytest.mark.parametrize("whom", ["main", pytest.param("all", marks=pytest.mark.sample)])
+def test_deadman_survives_kill_of_agent_or_its_control_group(node, whom):
     node.do("systemctl", "kill", f"--kill-whom={whom}", "--signal=KILL", "hamgr.service")
-    assert "the address: False, a switch: False" in cleanup_said(node, 1)
-    eventually(lambda: "deadline, agent gone" in log(node, "hamgr-deadman@*"))
-    assert "verified" in log(node, "hamgr-deadman@*")
+    assert "vip=False deadman=False" in wait_for_cleanup(node, 1)
+    eventually(lambda: "removal verified" in log(node, "hamgr-deadman@*"))
     eventually(lambda: show(node, "ActiveState") == "active")
-    assert switches(node)
+    assert deadman_units(node)
 
 
-def test_a_frozen_agent_loses_what_should_have_stopped_to_the_switch(node):
+@pytest.mark.sample
+def test_deadman_kills_service_of_frozen_agent(node):
     eventually(lambda: node.do("cat", "/run/service", check=False))
     service, agent = node.do("cat", "/run/service"), show(node, "MainPID")
     assert node.do("cat", f"/proc/{service}/cgroup").endswith("/hamgr.service/group-crm")
@@ -107,8 +106,7 @@ def test_a_frozen_agent_loses_what_should_have_stopped_to_the_switch(node):
     assert show(node, "MainPID") == agent
 
 
-@slow
-def test_a_frozen_agent_loses_its_address_first_and_is_restarted_by_the_watchdog(node):
+def test_frozen_agent_loses_vip_before_watchdog_restarts_it(node):
     before = show(node, "MainPID")
     node.do("systemctl", "kill", "--kill-whom=main", "--signal=STOP", "hamgr.service")
     eventually(lambda: not node.has("node", VIP))
@@ -120,18 +118,17 @@ def test_a_frozen_agent_loses_its_address_first_and_is_restarted_by_the_watchdog
     assert show(node, "MainPID") != before
 
 
-def test_a_stop_ends_the_switch_too_and_the_next_start_finds_its_socket(node):
+def test_stop_ends_deadman_and_keeps_its_socket(node):
     node.do("systemctl", "stop", "hamgr.service")
-    assert "stopping with the address: True, with a switch: True" in log(node, "hamgr.service")
+    assert "stopping: vip=True deadman=True" in log(node, "hamgr.service")
     assert not node.has("node", VIP)
-    eventually(lambda: not switches(node))
+    eventually(lambda: not deadman_units(node))
     node.do("test", "-S", f"/run/hamgr/{SOCKET_NAME}")
     node.do("systemctl", "start", "hamgr.service")
-    assert show(node, "StatusText") == "switch in its own unit"
+    assert show(node, "StatusText") == "deadman: own unit"
 
 
-@slow
-def test_at_shutdown_the_switch_goes_after_the_agent(node):
+def test_deadman_stops_after_agent_at_shutdown(node):
     journal = node.root / "var/log/journal"
     node.do("mkdir", "-p", "/var/log/journal")
     node.do("journalctl", "--flush")
@@ -142,7 +139,7 @@ def test_at_shutdown_the_switch_goes_after_the_agent(node):
         capture_output=True,
         text=True,
     ).stdout
-    assert "stopping with the address: True, with a switch: True" in lines
+    assert "stopping: vip=True deadman=True" in lines
 
 
 NO_SOCKET = (
@@ -156,32 +153,29 @@ NO_SOCKET = (
 def restart_without(node, *how_to_break: str) -> None:
     node.do("systemctl", "stop", "hamgr.service")
     node.do(*how_to_break)
-    node.do("rm", "-f", "/var/lib/hamgr/lived")
+    node.do("rm", "-f", "/var/lib/hamgr/started")
     node.do("systemctl", "start", "hamgr.service")
 
 
-@slow
 @pytest.mark.parametrize(
     "how_to_break", [NO_SOCKET, ("rm", "/opt/hamgr/bin/python3")], ids=["no socket", "broken unit"]
 )
-def test_without_its_unit_the_switch_is_the_agents_child(node, how_to_break):
+def test_deadman_runs_as_child_when_its_unit_is_unavailable(node, how_to_break):
     restart_without(node, *how_to_break)
-    assert show(node, "StatusText") == "switch in its child"
-    assert "no dead-man's switch at" in log(node, "hamgr.service") or how_to_break is NO_SOCKET
+    assert show(node, "StatusText") == "deadman: child"
+    assert SOCKET_NAME in log(node, "hamgr.service") or how_to_break is NO_SOCKET
 
 
-@slow
 @pytest.mark.parametrize(("whom", "is_left"), [("main", False), ("all", True)])
-def test_a_child_dies_with_the_control_group_so_the_cleanup_finds_the_address(node, whom, is_left):
-    """Why the switch has a unit of its own."""
+def test_child_deadman_dies_with_control_group_and_leaves_vip(node, whom, is_left):
+    """This failure is the reason why the deadman has its own unit."""
     restart_without(node, *NO_SOCKET)
     assert node.has("node", VIP)
     node.do("systemctl", "kill", f"--kill-whom={whom}", "--signal=KILL", "hamgr.service")
-    assert f"the address: {is_left}" in cleanup_said(node, 2)
+    assert f"vip={is_left}" in wait_for_cleanup(node, 2)
 
 
-@slow
-def test_reports_are_found_in_the_journal_by_their_fields(node):
+def test_journal_entries_can_be_selected_by_field(node):
     entry = json.loads(node.do("journalctl", "-o", "json", "HAMGR_GROUP=crm"))
     assert (entry["MESSAGE"], entry["HAMGR_EPOCH"], entry["HAMGR_REASON"]) == (
         "active",
@@ -191,20 +185,21 @@ def test_reports_are_found_in_the_journal_by_their_fields(node):
     assert entry["_SYSTEMD_UNIT"] == "hamgr.service"
 
 
+@pytest.mark.sample
 @pytest.mark.parametrize("unit", UNITS, ids=lambda unit: unit.name)
-def test_systemd_finds_no_fault_in_the_units(unit, tmp_path):
-    """All but one: what they start is not installed on this machine."""
-    said = subprocess.run(
+def test_units_pass_systemd_analyze_verify(unit, tmp_path):
+    """Errors about missing executables are ignored, because hamgr is not installed on the host."""
+    output = subprocess.run(
         ["systemd-analyze", "verify", *map(str, UNITS)], capture_output=True, text=True, check=False
     ).stderr
-    faults = [line for line in said.splitlines() if "is not executable" not in line]
-    assert not [line for line in faults if unit.name.partition(".")[0] in line]
+    errors = [line for line in output.splitlines() if "is not executable" not in line]
+    assert not [line for line in errors if unit.name.partition(".")[0] in line]
 
 
 @pytest.mark.parametrize(
     ("unit", "worst"), [("hamgr-deadman@.service", 3.0), ("hamgr.service", 6.0)]
 )
-def test_the_exposure_that_systemd_computes_stays_low(unit, worst):
+def test_unit_security_exposure_is_below_threshold(unit, worst):
     subprocess.run(
         [
             "systemd-analyze",

@@ -5,7 +5,7 @@ import pytest
 from hamgr.drivers.systemd import diagnostics
 from hamgr.drivers.systemd.diagnostics import query_unit
 from hamgr.model.types import ObservedState
-from tests.integration.systemd.systemd_node import ROOT, SystemdNode, skip_unless_it_runs
+from tests.integration.systemd.systemd_node import ROOT, SystemdNode
 from tests.integration.systemd.units import Driver, driven, drop_in, install
 
 FAKE_AGENT = """[Service]
@@ -20,7 +20,6 @@ ExecStopPost=
 
 @pytest.fixture
 def node(tmp_path):
-    skip_unless_it_runs()
     with SystemdNode(tmp_path) as made:
         made.install("unused", FAKE_AGENT)
         install(made, {name: "ExecStart=/bin/sleep 1000" for name in ("mine", "other", "foreign")})
@@ -29,7 +28,6 @@ def node(tmp_path):
 
 
 def test_driver_works_under_the_restrictions_of_the_agent_unit(tmp_path):
-    skip_unless_it_runs()
     with SystemdNode(tmp_path) as node:
         node.install(
             ROOT / "tests/integration/systemd/units_standin.py", "[Service]\nWatchdogSec=0\n"

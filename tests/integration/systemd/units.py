@@ -8,7 +8,7 @@ from pathlib import Path
 from hamgr.model.effects import RunService
 from hamgr.model.events import Event, ServiceAnswered, ServiceChanged
 from hamgr.model.types import MILLISECOND, SECOND, Duration, ObservedState
-from tests.integration.systemd.systemd_node import SystemdNode, skip_unless_it_runs
+from tests.integration.systemd.systemd_node import SystemdNode
 from tests.support.drivers import systemd_driver
 
 LONG = 60 * SECOND
@@ -202,7 +202,6 @@ async def main_pid(harness: Driver, unit: str) -> str:
 @contextmanager
 def booted(directory: Path) -> Iterator[SystemdNode]:
     """Boot a node that has all units of FILES."""
-    skip_unless_it_runs()
     with SystemdNode(directory) as made:
         made.lay_out()
         install(made)

@@ -99,7 +99,7 @@ class Comparison:
 
     async def _do(self, step: Step) -> None:
         model = {name: len(item.events) for name, item in self._model.clients.items()}
-        real = {name: len(item.told) for name, item in self._real.clients.items()}
+        real = {name: len(item.events) for name, item in self._real.clients.items()}
         if isinstance(step, SessionChange) and step.what == "rejoined":
             model[step.client_name] = real[step.client_name] = 0
         exact = True
@@ -166,11 +166,11 @@ class Comparison:
     def _compare_events(self, model: dict[str, int], real: dict[str, int], exact: bool) -> None:
         for name, node in self._real.clients.items():
             modelled = self._model.clients[name].events
-            ours, theirs = modelled[model.get(name, 0) :], node.told[real.get(name, 0) :]
+            ours, theirs = modelled[model.get(name, 0) :], node.events[real.get(name, 0) :]
             if exact:
                 _same(f"{name} received", _reads_by_path(theirs), _reads_by_path(ours))
                 _same(f"{name}'s connection", changes(theirs), changes(ours))
-            _same(f"{name} last read", _last(node.told), _last(modelled))
+            _same(f"{name} last read", _last(node.events), _last(modelled))
 
 
 def _reads_by_path(events: Sequence[Event]) -> Reads:

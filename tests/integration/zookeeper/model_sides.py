@@ -150,7 +150,7 @@ class RealSide:
 
     async def transact(self, step: Transactions) -> list[WriteAnswered]:
         """Send the transactions concurrently and return their results."""
-        mark = {name: len(node.told) for name, node in self.clients.items()}
+        mark = {name: len(node.events) for name, node in self.clients.items()}
         sent = [
             (client_name, self.clients[client_name].send(*ops)) for client_name, ops in step.writes
         ]
@@ -180,7 +180,7 @@ class RealSide:
             await node.zk.close(5)
             await self.settle()
             return
-        mark, session = len(node.told), node.zk._current()
+        mark, session = len(node.events), node.zk._current()
         self.states = []
         session._client.add_listener(self.states.append)
         if what == "replaced":

@@ -11,13 +11,13 @@ from hamgr.adapters.fence import FenceTestRecords
 from hamgr.ports import FenceTestRecord
 from tests.support.coordinator import TIMEOUT_S, Node
 from tests.support.zookeeper import Server, ensemble
-from tests.unit.adapters.test_fence_tested import CYCLE, TEST
+from tests.unit.adapters.test_fence_test_records import CYCLE, TEST
 
 
 @pytest.fixture(scope="module")
 def server() -> Iterator[Server]:
-    with ensemble() as (item,):
-        yield item
+    with ensemble() as (started,):
+        yield started
 
 
 class Follower(FenceTestRecords):
@@ -34,7 +34,7 @@ class Follower(FenceTestRecords):
         super().read(name, data)
         self.record_read.set()
 
-    async def knows(self, node: str, test: FenceTestRecord) -> None:
+    async def wait_for_test(self, node: str, test: FenceTestRecord) -> None:
         """Wait until `test` is the last known test of `node`."""
         async with asyncio.timeout(TIMEOUT_S):
             while self.last().get(node) != test:
@@ -42,22 +42,23 @@ class Follower(FenceTestRecords):
                 await self.record_read.wait()
 
 
-def test_every_node_knows_of_a_success(server: Server) -> None:
-    async def story() -> None:
+@pytest.mark.sample
+def test_successful_fence_test_is_replicated_to_all_nodes(server: Server) -> None:
+    async def run() -> None:
         cluster = uuid.uuid4().hex
-        item, other = (Follower(name, server, cluster) for name in ("n1", "n2"))
+        n1, n2 = (Follower(name, server, cluster) for name in ("n1", "n2"))
         try:
-            await item.node.zk.start()
-            await item.node.change(up=True)
-            assert await item.passed("n2", CYCLE)
-            await other.node.zk.start()
-            await other.knows("n2", CYCLE)
-            assert await other.passed("n2", TEST)
-            await item.knows("n2", replace(TEST, cycle_at=CYCLE.at))
-            fields = (await item.node.zk.tree.fence_tests())["n2"]
+            await n1.node.zk.start()
+            await n1.node.change(up=True)
+            assert await n1.passed("n2", CYCLE)
+            await n2.node.zk.start()
+            await n2.wait_for_test("n2", CYCLE)
+            assert await n2.passed("n2", TEST)
+            await n1.wait_for_test("n2", replace(TEST, cycle_at=CYCLE.at))
+            fields = (await n1.node.zk.tree.fence_tests())["n2"]
             assert (fields["format"], fields["by"]) == (1, "n2")
         finally:
-            for follower in (item, other):
+            for follower in (n1, n2):
                 await follower.node.zk.close(1.0)
 
-    asyncio.run(story())
+    asyncio.run(run())

@@ -19,7 +19,7 @@ from hamgr.simulation.session import ConnectionState
 from hamgr.simulation.zookeeper import Commit, Ensemble, Server
 from tests.integration.zookeeper.model_comparison import Comparison, ModelMismatch, run_all
 from tests.integration.zookeeper.model_sides import changes, disconnected
-from tests.support.coordinator import DONE, Node, announced, create, lead, nodes
+from tests.support.coordinator import DONE, Node, create, nodes, set_leader, wait_for_sessions
 from tests.support.netns import Segment
 from tests.support.zookeeper import Server as RealServer
 from tests.support.zookeeper import ensemble as real_ensemble
@@ -176,9 +176,9 @@ async def expiry(node: Node, other: Node) -> tuple[float, list[str]]:
     session = node.zk._current()
     states: list[str] = []
     session._client.add_listener(states.append)
-    mark, start = len(node.told), time.monotonic()
+    mark, start = len(node.events), time.monotonic()
     with disconnected(session):
-        await announced(other, ["n2"])
+        await wait_for_sessions(other, ["n2"])
         took = time.monotonic() - start
     await node.change(up=True, since=await node.change(up=False, since=mark))
     return took, list(states)
@@ -192,7 +192,7 @@ def test_session_expiry_time_and_client_states_match_the_model(
 
     async def real() -> tuple[float, list[str]]:
         async with nodes(servers, "n1", "n2", session_timeout_s=timeout_s) as (n1, n2):
-            await announced(n2, ["n1", "n2"])
+            await wait_for_sessions(n2, ["n1", "n2"])
             return await expiry(n1, n2)
 
     modelled = [expiry_in_model(seed, timeout_s * SECOND) for seed in range(40)]
@@ -217,7 +217,7 @@ def quorum_loss_in_model() -> tuple[list[int], list[Outcome], Outcome]:
     ensemble.update_quorum()
     mark = len(client.events)
     client.session.read(("leader",))
-    client.write(lead(2, 0))
+    client.write(set_leader(2, 0))
     client.session.read(("leader",))
     model.scheduler.run_until(model.scheduler.now + 300 * MILLISECOND)
     meanwhile = client.events[mark:]
@@ -234,15 +234,15 @@ async def quorum_loss(servers: list[RealServer]) -> tuple[list[int], list[Outcom
     async with nodes([following]) as (n1,):
         await n1.write(create("leader", Leader(term=1)))
         await n1.read("leader", version=0)
-        mark = len(n1.told)
+        mark = len(n1.events)
         for server in others:
             server.signal(signal.SIGSTOP)
         try:
             n1.zk.read(("leader",))
-            write = n1.send(lead(2, 0))
+            write = n1.send(set_leader(2, 0))
             n1.zk.read(("leader",))
             await asyncio.sleep(0.3)
-            meanwhile = n1.told[mark:]
+            meanwhile = n1.events[mark:]
         finally:
             for server in others:
                 server.signal(signal.SIGCONT)
@@ -278,7 +278,7 @@ def partition_in_model(long: bool) -> Observations:
     client.cut_from = [server for server in ensemble.servers if server is not own_server]
     own_server.isolated += 1
     ensemble.update_quorum()
-    assert ensemble.transact(ensemble.leader, "n2", (lead(2, 0),))[0] is DONE
+    assert ensemble.transact(ensemble.leader, "n2", (set_leader(2, 0),))[0] is DONE
     mark = len(client.events)
     client.session.read(("leader",))
     model.until(lambda: bool(reads(client.events[mark:])))
@@ -319,19 +319,19 @@ async def partition(servers: list[RealServer], namespaces: list[str], long: bool
                 for way, end in (("input", "saddr"), ("output", "daddr"))
             ),
         )
-        assert (await n2.write(lead(2, 0))).outcome is DONE
-        mark = len(n1.told)
+        assert (await n2.write(set_leader(2, 0))).outcome is DONE
+        mark = len(n1.events)
         n1.zk.read(("leader",))
         await n1.read("leader", version=0, since=mark)
-        meanwhile = n1.told[mark:]
+        meanwhile = n1.events[mark:]
         if long:
             await n1.change(up=False, since=mark)
-        connection_changes = changes(n1.told[mark:])
-        mark = len(n1.told)
+        connection_changes = changes(n1.events[mark:])
+        mark = len(n1.events)
         nft(inside, "delete table ip cut")
         await n1.read("leader", version=1, since=mark)
         return Observations(
-            reads(meanwhile), connection_changes, list(dict.fromkeys(reads(n1.told[mark:])))
+            reads(meanwhile), connection_changes, list(dict.fromkeys(reads(n1.events[mark:])))
         )
 
 

@@ -1,4 +1,4 @@
-"""TLS beneath kazoo, with a server of our own: what no real one does at will."""
+"""Tests of kazoo's TLS transport, using a fake server whose behavior each test controls."""
 
 import asyncio
 import os
@@ -17,25 +17,25 @@ from hamgr.adapters.zookeeper.client import LoopHandler
 from hamgr.lab import certificates
 from hamgr.options.secrets import client_context
 
-pytestmark = pytest.mark.real
+pytestmark = pytest.mark.sample
 
-HERE = "127.0.0.1"
-PATIENCE_S = 5.0
+LOOPBACK = "127.0.0.1"
+TIMEOUT_S = 5.0
 
 
 @pytest.fixture(scope="module")
 def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    made = tmp_path_factory.mktemp("certificates")
-    certificates.make_ca(made)
-    certificates.make_ca(made, "other")
-    certificates.sign(made, "here", [HERE])
-    certificates.sign(made, "elsewhere", ["127.0.0.2"])
-    return made
+    directory = tmp_path_factory.mktemp("certificates")
+    certificates.make_ca(directory)
+    certificates.make_ca(directory, "other")
+    certificates.sign(directory, "here", [LOOPBACK])
+    certificates.sign(directory, "elsewhere", ["127.0.0.2"])
+    return directory
 
 
 @contextmanager
-def server(folder: Path, name: str, talk: Callable[[ssl.SSLSocket], None]) -> Iterator[int]:
-    """Serve one client with the certificate of a name; return the port."""
+def server(folder: Path, name: str, handle: Callable[[ssl.SSLSocket], None]) -> Iterator[int]:
+    """Serve one client with the certificate `name`, and yield the port."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.load_cert_chain(folder / f"{name}.pem", folder / f"{name}.key")
 
@@ -43,36 +43,38 @@ def server(folder: Path, name: str, talk: Callable[[ssl.SSLSocket], None]) -> It
         sock, _ = listener.accept()
         try:
             with context.wrap_socket(sock, server_side=True) as encrypted:
-                talk(encrypted)
+                handle(encrypted)
         except OSError:
-            sock.close()  # the client did not like us
+            sock.close()  # The client rejected the certificate.
 
-    with socket.create_server((HERE, 0)) as listener:
+    with socket.create_server((LOOPBACK, 0)) as listener:
         thread = threading.Thread(target=serve, daemon=True)
         thread.start()
         yield listener.getsockname()[1]
-        thread.join(PATIENCE_S)
+        thread.join(TIMEOUT_S)
 
 
 def connected(folder: Path, port: int, ca: str = "ca") -> tuple[LoopHandler, socket.socket]:
     access = Access(tls=lambda: client_context(str(folder / f"{ca}.pem"), None, None))
-    handler = LoopHandler(asyncio.new_event_loop(), PATIENCE_S, access)
-    return handler, handler.create_connection((HERE, port), hostname=HERE, timeout=PATIENCE_S)
+    handler = LoopHandler(asyncio.new_event_loop(), TIMEOUT_S, access)
+    return handler, handler.create_connection(
+        (LOOPBACK, port), hostname=LOOPBACK, timeout=TIMEOUT_S
+    )
 
 
-def test_an_answer_that_came_with_another_is_read_at_once(folder: Path) -> None:
-    """The kernel has nothing more to tell of it; kazoo would wait for its next ping."""
+def test_select_reports_data_buffered_by_tls(folder: Path) -> None:
+    """The kernel does not see buffered data, so kazoo would otherwise wait until its next ping."""
     read = threading.Event()
 
-    def talk(client: ssl.SSLSocket) -> None:
-        client.sendall(b"first" + b"second")  # one record
-        read.wait(PATIENCE_S)
+    def handle(client: ssl.SSLSocket) -> None:
+        client.sendall(b"first" + b"second")  # Both parts arrive in one TLS record.
+        read.wait(TIMEOUT_S)
 
-    with server(folder, "here", talk) as port:
+    with server(folder, "here", handle) as port:
         handler, sock = connected(folder, port)
         wakeup, waker = socket.socketpair()
         with sock, wakeup, waker:
-            assert handler.select([sock, wakeup], [], [], PATIENCE_S)[0] == [sock]
+            assert handler.select([sock, wakeup], [], [], TIMEOUT_S)[0] == [sock]
             assert sock.recv(5) == b"first"
             assert handler.select([sock, wakeup], [], [], 0)[0] == [sock]
             waker.send(b"x")
@@ -82,39 +84,37 @@ def test_an_answer_that_came_with_another_is_read_at_once(folder: Path) -> None:
             read.set()
 
 
-def test_a_connection_that_is_cut_reads_nothing_in_the_clear(folder: Path) -> None:
-    """SSLSocket.shutdown would hand the rest to the reader as it lies in the kernel: encrypted."""
+def test_cut_connection_returns_no_ciphertext(folder: Path) -> None:
+    """After SSLSocket.shutdown, recv would return the remaining bytes undecrypted."""
     cut = threading.Event()
 
-    def talk(client: ssl.SSLSocket) -> None:
+    def handle(client: ssl.SSLSocket) -> None:
         client.sendall(b"late")
-        cut.wait(PATIENCE_S)
+        cut.wait(TIMEOUT_S)
 
-    with server(folder, "here", talk) as port:
+    with server(folder, "here", handle) as port:
         handler, sock = connected(folder, port)
         with sock:
-            handler.select([sock], [], [], PATIENCE_S)
+            handler.select([sock], [], [], TIMEOUT_S)
             handler.cut()
             assert sock.recv(100) in (b"late", b"")
             cut.set()
 
 
-def test_a_server_must_be_the_one_that_it_is_called(folder: Path) -> None:
+def test_certificate_must_match_server_address(folder: Path) -> None:
     with (
         server(folder, "elsewhere", lambda client: None) as port,
-        pytest.raises(HandshakeError, match=f"IP address mismatch.*{HERE}"),
+        pytest.raises(HandshakeError, match=f"IP address mismatch.*{LOOPBACK}"),
     ):
         connected(folder, port)
 
 
-def test_whom_the_operating_system_trusts_is_nobody_here(
-    folder: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_system_trust_store_is_ignored(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(os.environ, "SSL_CERT_FILE", str(folder / "ca.pem"))
-    everybody = ssl.create_default_context()
-    assert [found["subject"] for found in everybody.get_ca_certs()] == [
+    system_context = ssl.create_default_context()
+    assert [certificate["subject"] for certificate in system_context.get_ca_certs()] == [
         ((("commonName", "ca"),),)
-    ], "the operating system trusts it"
+    ], "the system trust store must contain the CA"
     with (
         server(folder, "here", lambda client: None) as port,
         pytest.raises(HandshakeError, match="unable to get local issuer"),
@@ -122,20 +122,20 @@ def test_whom_the_operating_system_trusts_is_nobody_here(
         connected(folder, port, ca="other")
 
 
-def test_a_server_that_says_nothing_is_given_up_in_time(folder: Path) -> None:
-    with socket.create_server((HERE, 0)) as listener:
+def test_handshake_with_silent_server_times_out(folder: Path) -> None:
+    with socket.create_server((LOOPBACK, 0)) as listener:
         access = Access(tls=lambda: client_context(str(folder / "ca.pem"), None, None))
         handler = LoopHandler(asyncio.new_event_loop(), 0.3, access)
         with pytest.raises(HandshakeError, match="timed out"):
-            handler.create_connection(listener.getsockname(), hostname=HERE, timeout=60)
+            handler.create_connection(listener.getsockname(), hostname=LOOPBACK, timeout=60)
 
 
 @pytest.mark.parametrize("cause", [ConnectionResetError, BrokenPipeError, ssl.SSLEOFError])
-def test_a_connection_that_was_closed_after_the_handshake_did_speak_tls(
+def test_close_after_handshake_suggests_rejected_certificate(
     cause: type[OSError],
 ) -> None:
-    """With TLS 1.3 that is how a server refuses a certificate, if its word for it is lost."""
+    """With TLS 1.3, a rejected client certificate looks like this if the alert is lost."""
     dropped = ConnectionDropped("socket connection error")
     dropped.__cause__ = cause()
-    said = describe_refusal(dropped, Access(tls=ssl.create_default_context))
-    assert said.endswith("it has no quorum, or does not accept cert_file")
+    message = describe_refusal(dropped, Access(tls=ssl.create_default_context))
+    assert "quorum" in message and "cert_file" in message

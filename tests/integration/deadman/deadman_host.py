@@ -1,4 +1,4 @@
-"""What the tests of the dead-man's switch need: a machine that is watched, and a stand-in agent."""
+"""Helpers for the deadman tests: a network namespace with an address monitor, and a fake agent."""
 
 import contextlib
 import ctypes
@@ -23,7 +23,7 @@ FEEDER = Path(__file__).with_name("feeder.py")
 
 
 class Node(Segment):
-    """One machine, and an eye on its addresses."""
+    """A network namespace whose address changes are monitored."""
 
     def __init__(self) -> None:
         super().__init__("node")
@@ -45,7 +45,7 @@ class Node(Segment):
         return self.has("node", cidr.split("/")[0])
 
     def removed_at(self, cidr: str, within: float = PATIENCE_S) -> int:
-        """Wait for the kernel's word that the address is gone; return CLOCK_MONOTONIC of it."""
+        """Wait until the kernel reports the address as removed. Return the monotonic time in ns."""
         wanted = socket.inet_pton(
             socket.AF_INET6 if ":" in cidr else socket.AF_INET, cidr.split("/")[0]
         )
@@ -59,24 +59,24 @@ class Node(Segment):
         raise AssertionError(f"{cidr} was not removed within {within} s")
 
     def _monitor(self) -> socket.socket:
-        """Open a netlink socket on the machine: a thread that goes there, and ends."""
-        made: queue.Queue[socket.socket] = queue.Queue()
+        """Open a netlink socket in the namespace, using a temporary thread for setns(2)."""
+        sockets: queue.Queue[socket.socket] = queue.Queue()
 
-        def there() -> None:
+        def open_in_namespace() -> None:
             with open(f"/run/netns/{self.namespace('node')}") as namespace:
                 assert ctypes.CDLL(None).setns(namespace.fileno(), 0x40000000) == 0
             monitor = socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, socket.NETLINK_ROUTE)
             monitor.bind((0, 0x10 | 0x100))  # RTMGRP_IPV4_IFADDR, RTMGRP_IPV6_IFADDR
-            made.put(monitor)
+            sockets.put(monitor)
 
-        thread = threading.Thread(target=there)
+        thread = threading.Thread(target=open_in_namespace)
         thread.start()
         thread.join()
-        return made.get_nowait()
+        return sockets.get_nowait()
 
 
 class Agent:
-    """The stand-in, and what it said."""
+    """A fake agent process (feeder.py). `unread` holds output that no test has waited for yet."""
 
     def __init__(self, node: Node, run_dir: Path, *groups: str) -> None:
         self.process = node.start(
@@ -92,27 +92,27 @@ class Agent:
             bufsize=1,
             env={**os.environ, "PYTHONPATH": str(ROOT)},
         )
-        self.heard: list[dict[str, Any]] = []
-        self.switch = 0
-        self._switches: list[int] = []
+        self.unread: list[dict[str, Any]] = []
+        self.deadman_pid = 0
+        self._deadman_pidfds: list[int] = []
 
     def begin(self) -> "Agent":
-        self.adopt(self.wait("ready")["switch"])
+        self.adopt(self.wait("ready")["deadman"])
         return self
 
-    def wait(self, key: str, of: str = "") -> dict[str, Any]:
-        for index, said in enumerate(self.heard):
-            if key in said and of in str(said[key]):
-                return self.heard.pop(index)
+    def wait(self, key: str, containing: str = "") -> dict[str, Any]:
+        for index, message in enumerate(self.unread):
+            if key in message and containing in str(message[key]):
+                return self.unread.pop(index)
         assert self.process.stdout and self.process.stderr
         while text := self.process.stdout.readline():
             line: dict[str, Any] = json.loads(text)
-            if key in line and of in str(line[key]):
+            if key in line and containing in str(line[key]):
                 return line
-            self.heard.append(line)
+            self.unread.append(line)
         raise AssertionError(f"the agent ended without {key}: {self.process.stderr.read()}")
 
-    def ask(self, *command: object) -> Any:
+    def call(self, *command: object) -> Any:
         assert self.process.stdin
         self.process.stdin.write(json.dumps(command) + "\n")
         return self.wait("answer")["answer"]
@@ -120,19 +120,21 @@ class Agent:
     def signal(self, number: int) -> None:
         self.process.send_signal(number)
 
-    def adopt(self, switch: int) -> None:
-        """Take this for the agent's switch; it is killed at the end even if the agent is gone."""
-        self.switch = switch
-        self._switches.append(os.pidfd_open(switch))
+    def adopt(self, deadman_pid: int) -> None:
+        """Record the deadman's pid, so that `close` kills it even if it is orphaned."""
+        self.deadman_pid = deadman_pid
+        self._deadman_pidfds.append(os.pidfd_open(deadman_pid))
 
     def close(self) -> None:
-        """Kill it with every switch that it has: one that is left would hold its pipes open."""
+        """Kill the agent and its deadman processes, which would keep its pipes open."""
         children = Path(f"/proc/{self.process.pid}/task/{self.process.pid}/children")
         with contextlib.suppress(OSError):
-            self._switches += [os.pidfd_open(int(child)) for child in children.read_text().split()]
+            self._deadman_pidfds += [
+                os.pidfd_open(int(child)) for child in children.read_text().split()
+            ]
         self.process.kill()
-        for switch in self._switches:
+        for pidfd in self._deadman_pidfds:
             with contextlib.suppress(ProcessLookupError):
-                signal.pidfd_send_signal(switch, signal.SIGKILL)
-            os.close(switch)
+                signal.pidfd_send_signal(pidfd, signal.SIGKILL)
+            os.close(pidfd)
         self.process.communicate()
