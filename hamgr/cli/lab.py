@@ -11,7 +11,7 @@ import msgspec
 
 from hamgr.lab import cleanup, hook
 from hamgr.lab.lab import Lab
-from hamgr.lab.report import faults_in_words, report, rows
+from hamgr.lab.report import describe_faults, report, rows
 from hamgr.lab.spec import GROUP, Faults, LabError, LabSpec, directory, load
 from hamgr.options.values import TimeSpan
 
@@ -23,7 +23,7 @@ _as_json = click.option("--json", "as_json", is_flag=True, help="Print JSON.")
 _node = click.argument("node")
 
 
-class Duration(click.ParamType[TimeSpan]):
+class DurationParam(click.ParamType[TimeSpan]):
     """A duration with its unit, as in the configuration."""
 
     name = "duration"
@@ -79,7 +79,7 @@ def lab() -> None:
 @click.option("--rings", default=2, show_default=True, help="The number of heartbeat networks.")
 @click.option(
     "--interval",
-    type=Duration(),
+    type=DurationParam(),
     default="100ms",
     show_default=True,
     help="The heartbeat interval.",
@@ -175,7 +175,7 @@ def status(name: str, as_json: bool) -> None:
     for row in table:
         line = "  ".join(cell.ljust(width) for cell, width in zip(row, widths, strict=True))
         click.echo(line.rstrip())
-    for fault in faults_in_words(lab_report.faults):
+    for fault in describe_faults(lab_report.faults):
         click.echo(f"fault: {fault}")
 
 
@@ -301,7 +301,10 @@ _add_node_fault("stop", Lab.stop_agent, "Shut the agent down cleanly.", "stopped
 _add_node_fault("start", Lab.start_agent, "Start the agent.", "started the agent on {}")
 _add_node_fault("kill", Lab.kill_agent, "Send SIGKILL to the agent only.", "killed the agent on {}")
 _add_node_fault(
-    "kill-deadman", Lab.kill_switch, "Send SIGKILL to the deadman only.", "killed the deadman on {}"
+    "kill-deadman",
+    Lab.kill_deadman,
+    "Send SIGKILL to the deadman only.",
+    "killed the deadman on {}",
 )
 _add_node_fault("freeze", Lab.freeze, "Send SIGSTOP to the agent only.", "froze the agent on {}")
 _add_node_fault(
@@ -324,7 +327,7 @@ _add_node_fault(
 
 def _say(broken: Faults) -> None:
     """Print faults in the same form as `hamgr lab status`."""
-    for phrase in faults_in_words(broken):
+    for phrase in describe_faults(broken):
         click.echo(phrase)
 
 

@@ -22,18 +22,18 @@ _JOURNAL = Path("var/log/journal")
 """If this directory exists, journald writes to disk, where tests can read the journal."""
 _ENDED_WITHIN_S = 5.0
 _STEP_S = 0.002
-TALK = {"SYSTEMCTL_FORCE_BUS": "1"}
+SYSTEMCTL_ENVIRONMENT = {"SYSTEMCTL_FORCE_BUS": "1"}
 """Makes systemctl use D-Bus, because systemd's private socket refuses outside processes."""
 
 
-class Booted:
+class NodeSystemd:
     """The systemd container of one node. Its files are in the node's directory."""
 
     def __init__(self, spec: LabSpec, node: str) -> None:
         self._spec, self._node = spec, node
         self._directory = directory(spec.name) / node
         self._machine = namespace(spec.name, node)
-        self._disk = systemd.Disk(self._directory)
+        self._disk = systemd.OverlayRoot(self._directory)
 
     @property
     def shown(self) -> Mapping[Path, Path]:
@@ -52,25 +52,25 @@ class Booted:
         (self._disk.root / _JOURNAL).mkdir(parents=True, exist_ok=True)
         for name, text in self._spec.units.items():
             (self._disk.root / systemd.UNITS / name).write_text(
-                own.at_home(text, directory(self._spec.name))
+                own.expand_here(text, directory(self._spec.name))
             )
 
     def command(self, home: Path) -> list[str]:
         """Clear the container's /run and return its boot command. `home` is mounted as {here}."""
         for source, target in self._memory.items():
-            empty(source)
+            empty_directory(source)
             target.mkdir(exist_ok=True)
-        tree = systemd.named_tree()
+        tree = systemd.v1_hierarchy()
         groups = [] if tree is None else [tree / LABS / self._spec.name / self._node]
         for group in groups:
-            systemd.removed(group)
-        return systemd.joined(
+            systemd.remove_cgroup_tree(group)
+        return systemd.in_cgroups(
             groups,
             systemd.command(
                 self._machine,
                 self._disk.root,
                 self._machine,
-                bound={**self._memory, home: own.home(directory(self._spec.name))},
+                bound={**self._memory, home: own.local_dir(directory(self._spec.name))},
             ),
         )
 
@@ -83,12 +83,12 @@ class Booted:
 def forget(name: str) -> None:
     """Remove the mounts and control groups of a lab's killed containers. Raises LabError."""
     for node in directory(name).glob("*/"):
-        systemd.Disk(node).remove()
-    systemd.forget(namespace(name, "*"))
-    tree = systemd.named_tree()
+        systemd.OverlayRoot(node).remove()
+    systemd.remove_leftovers(namespace(name, "*"))
+    tree = systemd.v1_hierarchy()
     if tree is not None and (tree / LABS / name).exists():
         end = time.monotonic() + _ENDED_WITHIN_S  # Killed processes take a moment to exit.
-        while not systemd.removed(tree / LABS / name):
+        while not systemd.remove_cgroup_tree(tree / LABS / name):
             if time.monotonic() > end:
                 raise LabError(f"control group {tree / LABS / name} is in use")
             time.sleep(_STEP_S)
@@ -96,7 +96,7 @@ def forget(name: str) -> None:
             (tree / LABS).rmdir()
 
 
-def empty(folder: Path) -> None:
+def empty_directory(folder: Path) -> None:
     """Empty a directory without recreating it, which would break its bind mounts."""
     folder.mkdir(mode=0o755, exist_ok=True)
     for path in folder.iterdir():

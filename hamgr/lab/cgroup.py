@@ -46,7 +46,7 @@ class Cgroup:
         self.path = path
 
     @classmethod
-    def of_lab(cls, name: str) -> "Cgroup":
+    def for_lab(cls, name: str) -> "Cgroup":
         """Return the group of a whole lab."""
         return cls(mount() / LABS / name)
 

@@ -44,7 +44,7 @@ def _is_root(descriptor: int) -> bool:
         return False
 
 
-def enter(state: LabState) -> None:
+def register(state: LabState) -> None:
     """Save a lab's state before creating its resources. The caller must hold the lock."""
     path = directory(state.spec.name)
     path.mkdir(mode=0o755)
@@ -65,7 +65,7 @@ def remove(name: str) -> None:
 
 
 def _remove(name: str) -> None:
-    Cgroup.of_lab(name).remove()  # First, so that no process creates more resources.
+    Cgroup.for_lab(name).remove()  # First, so that no process creates more resources.
     booted.forget(name)
     netns.delete(netns.existing(namespace(name, "")))
     shutil.rmtree(directory(name), ignore_errors=True)
@@ -87,7 +87,7 @@ def abandoned(state: LabState | None) -> bool:
     return not state.owner.alive if state.owner is not None else not state.ready
 
 
-def sweep() -> list[str]:
+def remove_abandoned() -> list[str]:
     """Remove all abandoned labs and return their names. The caller must hold the lock."""
     removed = [name for name in names() if abandoned(load(directory(name)))]
     for name in removed:

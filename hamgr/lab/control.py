@@ -10,7 +10,7 @@ SOCKET = "control.sock"
 _ANSWER_WITHIN_S = 1.0
 
 
-def ask(run_dir: Path, request: dict[str, Any]) -> dict[str, Any]:
+def send_request(run_dir: Path, request: dict[str, Any]) -> dict[str, Any]:
     """Send a request and return the response, or {} if there is no complete response."""
     with socket.socket(socket.AF_UNIX) as sock:
         sock.settimeout(_ANSWER_WITHIN_S)

@@ -8,10 +8,10 @@ from msgspec import Struct
 
 from hamgr.lab import netns, responder, watch
 from hamgr.lab.lab import Lab
-from hamgr.lab.probe import Probe, Record
+from hamgr.lab.probe import Probe, ProbeResult
 from hamgr.lab.spec import GROUP, VIP, VIP6, LabError, LabSpec
-from hamgr.lab.timeline import Entries, Passage, lines, passage
-from hamgr.lab.watch import Watch
+from hamgr.lab.timeline import Entries, Failover, analyze_failover, format_timeline
+from hamgr.lab.watch import AddressWatch
 from hamgr.model.types import SECOND, Instant
 
 _SERVED_WITHIN_S = 10.0
@@ -23,7 +23,7 @@ Keepalived's MASTER. The successor is the BACKUP that was chosen in advance to t
 A client writes to the VIP every millisecond."""
 
 
-class Writes(Struct, frozen=True, kw_only=True):
+class WriteCounts(Struct, frozen=True, kw_only=True):
     """The numbers of writes that the client sent, by outcome."""
 
     sent: int
@@ -34,17 +34,17 @@ class Writes(Struct, frozen=True, kw_only=True):
     """Writes that are in the ledgers of two nodes."""
 
 
-class Figures(Struct, frozen=True, kw_only=True):
+class DemoResult(Struct, frozen=True, kw_only=True):
     """The measurements of the demo, as written by --json."""
 
     schema: int = 1
     ok: bool
-    crash: Passage
-    switchover: Passage
-    without_zookeeper: Passage
+    crash: Failover
+    switchover: Failover
+    without_zookeeper: Failover
     owners_max: int
     """The maximum number of nodes that had the same VIP at the same time."""
-    writes: Writes
+    writes: WriteCounts
 
 
 class _Scenario(Struct, frozen=True):
@@ -56,7 +56,7 @@ class _Scenario(Struct, frozen=True):
     recorders: dict[str, Entries]
 
 
-def run(say: Say) -> Figures:
+def run(say: Say) -> DemoResult:
     """Start a lab, run the three failovers and remove the lab. Raises LabError."""
     try:
         netns.check_privileges()
@@ -75,7 +75,7 @@ def run(say: Say) -> Figures:
         return _figures(lab, client.finish(), address_watch, acts, say)
 
 
-def last_line(figures: Figures | str) -> str:
+def last_line(figures: DemoResult | str) -> str:
     """Return the summary line for a result, or for an error message."""
     if isinstance(figures, str):
         return f"demo: FAILED  {figures}"
@@ -140,8 +140,8 @@ def _served_elsewhere(
 
 
 def _figures(
-    lab: Lab, result: Record, address_watch: Watch, acts: list[_Scenario], say: Say
-) -> Figures:
+    lab: Lab, result: ProbeResult, address_watch: AddressWatch, acts: list[_Scenario], say: Say
+) -> DemoResult:
     crash, switchover, without = (_passage(act, result, address_watch) for act in acts)
     say("\nTimes below are relative to the client's last reply from the old holder.")
     for title, failover in (
@@ -150,15 +150,15 @@ def _figures(
         ("Crash without ZooKeeper", without),
     ):
         say(f"\n{title}: outage of {failover.outage_ms:.1f} ms")
-        for line in lines(failover):
+        for line in format_timeline(failover):
             say(line)
-    owners = max(watch.owners_at_most(address_watch.tenures(vip)) for vip in (VIP, VIP6))
+    owners = max(watch.max_owners(address_watch.tenures(vip)) for vip in (VIP, VIP6))
     writes = _writes(lab, result)
     say(
         f"\n{writes.sent} writes sent, {writes.acknowledged} acknowledged, "
         f"{writes.lost} lost after acknowledgement, {writes.taken_twice} accepted by two nodes"
     )
-    return Figures(
+    return DemoResult(
         ok=owners == 1 and not writes.lost and not writes.taken_twice,
         crash=crash,
         switchover=switchover,
@@ -168,23 +168,23 @@ def _figures(
     )
 
 
-def _passage(act: _Scenario, result: Record, address_watch: Watch) -> Passage:
+def _passage(act: _Scenario, result: ProbeResult, address_watch: AddressWatch) -> Failover:
     # The cause is timestamped after it has taken effect. On a slow machine, the failover may
     # already be complete by then.
     gaps = result.gaps(since=act.cause[0] - SECOND)
     gap = next((gap for gap in gaps if (gap.before, gap.after) == (act.origin, act.target)), None)
     if gap is None:
         raise LabError(f"expected a move from {act.origin} to {act.target}, but observed {gaps}")
-    return passage(gap, address_watch.tenures(VIP), act.recorders, act.cause)
+    return analyze_failover(gap, address_watch.tenures(VIP), act.recorders, act.cause)
 
 
-def _writes(lab: Lab, result: Record) -> Writes:
+def _writes(lab: Lab, result: ProbeResult) -> WriteCounts:
     ledgers = [
         {number for number, _ in responder.entries(node.directory / "ledger")}
         for node in lab.nodes.values()
     ]
     kept = set().union(*ledgers)
-    return Writes(
+    return WriteCounts(
         sent=result.sent,
         acknowledged=len(result.writes),
         lost=sum(write.number not in kept for write in result.writes),

@@ -23,7 +23,7 @@ def write(spec: LabSpec, directory: Path) -> None:
     if spec.secure:
         zookeeper.make_secrets(spec)
     if spec.at_home:
-        own.home(directory).mkdir()
+        own.local_dir(directory).mkdir()
     (directory / FILE).write_text(text(spec, directory))
     descriptor = os.open(directory / KEY, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
     with open(descriptor, "w") as key:
@@ -39,7 +39,7 @@ def text(spec: LabSpec, directory: Path) -> str:
         f'[heartbeat]\ninterval = "{spec.interval / MILLISECOND:g}ms"\n\n'
         f"{_access(directory) if spec.secure else ''}"
         f"{''.join(_node(spec, node) for node in spec.members)}"
-        f"{own.filled(spec.own, directory) if spec.own else _generated(spec, directory)}"
+        f"{own.expand(spec.own, directory) if spec.own else _generated(spec, directory)}"
     )
 
 

@@ -38,7 +38,7 @@ FACTS = (
 )
 
 
-def conduct(lab: Path, node: str, action: str, service: str) -> str:
+def injected_fault(lab: Path, node: str, action: str, service: str) -> str:
     """Return the fault injected for this action: FAIL, HANG, or an empty string."""
     hooks = json.loads((lab / STATE).read_bytes())["faults"]["hooks"]
     return next(
@@ -51,7 +51,7 @@ def conduct(lab: Path, node: str, action: str, service: str) -> str:
     )
 
 
-def keep(here: Path, facts: dict[str, str]) -> str:
+def update_state(here: Path, facts: dict[str, str]) -> str:
     """Apply an action to the service's state file. Return an error message, or "" on success."""
     state_file = here / f"{facts['group']}-{facts['service']}"
     action, started_by = facts["action"], state_file.read_text() if state_file.exists() else ""
@@ -69,11 +69,11 @@ def main(lab: Path) -> int:
     facts = {name.lower(): os.environ[f"HAMGR_{name}"] for name in FACTS}
     node, action, run = facts["node"], facts["action"], os.getpid()
     _record(lab, run=run, at=time.monotonic_ns(), facts=facts)
-    while (how := conduct(lab, node, action, facts["service"])) == HANG:
+    while (how := injected_fault(lab, node, action, facts["service"])) == HANG:
         time.sleep(_STEP_S)
     reason = f"{action} shall fail on {node}" if how == FAIL else ""
     if not reason and (here := lab / HERE).exists():
-        reason = keep(here, facts)
+        reason = update_state(here, facts)
     _record(lab, run=run, at=time.monotonic_ns(), ok=not reason)
     if reason:
         sys.stderr.write(f"{reason}\n")

@@ -39,7 +39,7 @@ from hamgr.lab.spec import (
     LabError,
     LabSpec,
     LabState,
-    Owner,
+    OwnerProcess,
     directory,
     load,
     namespace,
@@ -71,12 +71,12 @@ class Lab:
             raise LabError("; ".join(faults))
         netns.check_privileges()
         with cleanup.registry():
-            for name in cleanup.sweep():
+            for name in cleanup.remove_abandoned():
                 say(f"removed the abandoned lab {name}")
             if directory(spec.name).exists():
                 raise LabError(f"lab {spec.name} is up: hamgr lab down --name {spec.name}")
-            cleanup.enter(LabState(spec=spec, owner=Owner.current()))
-            Cgroup.of_lab(spec.name).make()
+            cleanup.register(LabState(spec=spec, owner=OwnerProcess.current()))
+            Cgroup.for_lab(spec.name).make()
         lab = cls(spec)
         try:
             lab._raise(say)
@@ -145,10 +145,10 @@ class Lab:
         record = self.directory / f"probe-{os.getpid()}-{next(self._numbers)}"
         return probe.Probe(self._joined(host, probe.command(address, record)), record)
 
-    def watch(self) -> watch.Watch:
+    def watch(self) -> watch.AddressWatch:
         """Start recording which nodes have the VIPs."""
         spaces = {name: node.namespace for name, node in self.nodes.items()}
-        return watch.Watch(self._joined(CLIENT, watch.command(self.spec.vips, spaces)))
+        return watch.AddressWatch(self._joined(CLIENT, watch.command(self.spec.vips, spaces)))
 
     # Faults. Each method returns the time of the injection.
 
@@ -182,7 +182,7 @@ class Lab:
             for name in names:
                 state.faults.off.remove(name)
                 network.plug_in(self.spec, name)
-                self._node(name).forget_run_dir()
+                self._node(name).reset_volatile_state()
             network.apply(self.spec, state.faults)
             # Under the lock, because a fence command may run concurrently.
             self._start_parts(*names)
@@ -191,9 +191,9 @@ class Lab:
         """Send SIGKILL to a node's agent only."""
         return self._do(self._node(name).kill_agent)
 
-    def kill_switch(self, name: str) -> Instant:
+    def kill_deadman(self, name: str) -> Instant:
         """Send SIGKILL to a node's deadman only."""
-        return self._do(self._node(name).kill_switch)
+        return self._do(self._node(name).kill_deadman)
 
     def freeze(self, name: str) -> Instant:
         """Send SIGSTOP to a node's agent. The deadman keeps running."""
@@ -264,7 +264,7 @@ class Lab:
         bad = (self._node(name).name, action, how, service)
         return self._break(lambda faults: faults.hooks.append(bad))
 
-    def mend_hooks(self) -> Instant:
+    def heal_hooks(self) -> Instant:
         """Clear the hook faults and keep all other faults."""
         return self._break(lambda faults: faults.hooks.clear())
 
@@ -412,7 +412,7 @@ class Lab:
     def _joined(self, host: str, argv: Sequence[str]) -> list[str]:
         if host != CLIENT:
             return self._node(host).joined(argv)
-        group = Cgroup.of_lab(self.spec.name).below(CLIENT, EXEC)
+        group = Cgroup.for_lab(self.spec.name).below(CLIENT, EXEC)
         return group.joined(namespace(self.spec.name, CLIENT), argv)
 
     def _state(self) -> LabState:

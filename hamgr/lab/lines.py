@@ -14,7 +14,7 @@ Line = dict[str, Any]
 _END_WITHIN_S = 5.0
 
 
-class Lines:
+class JsonLinesProcess:
     """A child process and its output so far. The process must exit when its input closes."""
 
     def __init__(self, argv: Sequence[str]) -> None:

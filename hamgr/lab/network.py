@@ -134,4 +134,4 @@ def _ip(spec: LabSpec, host: str, commands: Sequence[str]) -> None:
 
 
 def _run(spec: LabSpec, *argv: str, script: str) -> None:
-    Cgroup.of_lab(spec.name).below(SWITCH).run(*argv, script=script + "\n")
+    Cgroup.for_lab(spec.name).below(SWITCH).run(*argv, script=script + "\n")

@@ -38,8 +38,8 @@ class Node:
         self.name = name
         self.directory = directory(spec.name) / name
         self.namespace = namespace(spec.name, name)
-        self.cgroup = Cgroup.of_lab(spec.name).below(name)
-        self._systemd = booted.Booted(spec, name) if spec.systemd else None
+        self.cgroup = Cgroup.for_lab(spec.name).below(name)
+        self._systemd = booted.NodeSystemd(spec, name) if spec.systemd else None
         self._boots = False
         self._boot = self.directory / "boot_id"
         """Mounted over the kernel's boot_id (random(4)), and regenerated at each boot."""
@@ -96,7 +96,7 @@ class Node:
                 self.joined(["systemctl", "is-system-running", "--wait"]),
                 stdout=subprocess.DEVNULL,
                 check=False,
-                env={**os.environ, **booted.TALK},
+                env={**os.environ, **booted.SYSTEMCTL_ENVIRONMENT},
             )
         if self.spec.agents and self.name in self.spec.members:
             self.start_agent()
@@ -126,7 +126,11 @@ class Node:
         """Wrap a command in a mount namespace that contains the node-local bind mounts."""
         shown = {
             self._boot: _BOOT_ID,
-            **({self.own_dir: own.home(directory(self.spec.name))} if self.spec.at_home else {}),
+            **(
+                {self.own_dir: own.local_dir(directory(self.spec.name))}
+                if self.spec.at_home
+                else {}
+            ),
             **(self._systemd.shown if self._systemd is not None else {}),
         }
         pairs = [str(path) for pair in shown.items() for path in pair]
@@ -168,7 +172,7 @@ class Node:
             "HAMGR_RUN_DIR": str(self.run_dir),
             "HAMGR_CONFIG": str(self.configuration),
             "HAMGR_STATE_DIR": str(self.state_dir),
-            **(booted.TALK if self.spec.systemd else {}),
+            **(booted.SYSTEMCTL_ENVIRONMENT if self.spec.systemd else {}),
         }
 
     def stop_agent(self) -> None:
@@ -194,7 +198,7 @@ class Node:
         if (pid := self.agent_pid()) is not None:
             self.cgroup.below(AGENT).signal(pid, signal.SIGCONT)
 
-    def kill_switch(self) -> None:
+    def kill_deadman(self) -> None:
         """Send SIGKILL to the deadman only."""
         self.cgroup.below(AGENT).signal(self._running("deadman"), signal.SIGKILL)
 
@@ -207,7 +211,7 @@ class Node:
 
     def recorder(self) -> list[dict[str, Any]]:
         """Return the newest entries of the agent's flight recorder; none if it did not respond."""
-        answer = control.ask(self.run_dir, {"do": "recorder", "count": _RECORDER_ENTRIES})
+        answer = control.send_request(self.run_dir, {"do": "recorder", "count": _RECORDER_ENTRIES})
         entries: list[dict[str, Any]] = answer.get("entries", [])
         return entries
 
@@ -229,7 +233,7 @@ class Node:
         """Return the agent's pid, or None if it is not running."""
         return self._find("hamgr\0agent\0")
 
-    def switch_pid(self) -> int | None:
+    def deadman_pid(self) -> int | None:
         """Return the deadman's pid, or None if it is not running."""
         return self._find("deadman")
 
@@ -239,13 +243,13 @@ class Node:
         return self._state_of(self.agent_pid())
 
     @property
-    def switch_state(self) -> str:
+    def deadman_state(self) -> str:
         """The state of the deadman, with the same values as `agent_state`."""
-        return self._state_of(self.switch_pid())
+        return self._state_of(self.deadman_pid())
 
     def status(self) -> dict[str, Any] | None:
         """Return the agent's response to a status request, or None if it does not respond."""
-        return control.ask(self.run_dir, {"do": "status"}).get("status")
+        return control.send_request(self.run_dir, {"do": "status"}).get("status")
 
     def wait(self, reached: Callable[[], bool], within_s: float, what: str, part: str) -> None:
         """Wait for a condition. Raises LabError with the log if `part` exits or time runs out."""
@@ -265,11 +269,11 @@ class Node:
         lines = log.read_text(errors="replace").splitlines() if log.exists() else []
         return "\n".join((f"{log}:", *lines[-_LOG_LINES:]))
 
-    def forget_run_dir(self) -> None:
+    def reset_volatile_state(self) -> None:
         """Thaw the node, empty its volatile directories and change its boot id."""
         self.cgroup.below(AGENT).freeze(False)
         for folder in (self.run_dir, self.own_dir):
-            booted.empty(folder)
+            booted.empty_directory(folder)
         self._boot.write_text(f"{uuid4()}\n")
 
     def _check_server(self) -> None:

@@ -17,7 +17,7 @@ from typing import Any, NamedTuple
 from hamgr.lab import hook
 
 
-class Own(NamedTuple):
+class CustomGroups(NamedTuple):
     """The properties of user-defined groups that the lab needs."""
 
     moving: tuple[str, ...]
@@ -28,7 +28,7 @@ class Own(NamedTuple):
 
 
 @lru_cache
-def read(text: str) -> Own:
+def read(text: str) -> CustomGroups:
     """Parse the text. Raises ValueError for unexpected tables; the agents validate the rest."""
     tables = tomllib.loads(text)
     groups = tables.pop("group", None)
@@ -37,14 +37,14 @@ def read(text: str) -> Own:
             "it must have tables [group.NAME], and no others but [fencing] and [fence.NAME]"
         )
     clones = tuple(name for name, group in groups.items() if group.get("mode") == "clone")
-    return Own(
+    return CustomGroups(
         moving=tuple(name for name in groups if name not in clones),
         clones=clones,
         vips={name: tuple(map(_address, group.get("vips", ()))) for name, group in groups.items()},
     )
 
 
-def filled(text: str, lab: Path) -> str:
+def expand(text: str, lab: Path) -> str:
     """Return the text with all placeholders expanded for the lab in directory `lab`."""
     commands = {
         "{hook}": (sys.executable, "-I", "-S", hook.__file__, str(lab)),
@@ -52,15 +52,15 @@ def filled(text: str, lab: Path) -> str:
     }
     for placeholder, command in commands.items():
         text = text.replace(placeholder, shlex.join(command))
-    return at_home(text, lab)
+    return expand_here(text, lab)
 
 
-def at_home(text: str, lab: Path) -> str:
+def expand_here(text: str, lab: Path) -> str:
     """Return the text with {here} expanded."""
-    return text.replace("{here}", str(home(lab)))
+    return text.replace("{here}", str(local_dir(lab)))
 
 
-def home(lab: Path) -> Path:
+def local_dir(lab: Path) -> Path:
     """Return the path at which each node sees its node-local directory."""
     return lab / hook.HERE
 

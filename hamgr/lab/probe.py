@@ -12,7 +12,7 @@ from types import TracebackType
 from typing import NamedTuple
 
 from hamgr.lab import prober
-from hamgr.lab.lines import Line, Lines
+from hamgr.lab.lines import JsonLinesProcess, Line
 from hamgr.model.types import MILLISECOND, SECOND, Duration, Instant
 
 SHORTEST_GAP: Duration = 10 * MILLISECOND
@@ -43,7 +43,7 @@ class Acknowledged(NamedTuple):
     node: str
 
 
-class Record(NamedTuple):
+class ProbeResult(NamedTuple):
     """The results of one probe."""
 
     sent: int
@@ -88,7 +88,7 @@ class Probe:
 
     def __init__(self, command: list[str], record: Path) -> None:
         self._record = record
-        self._lines = Lines(command)
+        self._lines = JsonLinesProcess(command)
 
     def __enter__(self) -> "Probe":
         return self
@@ -139,7 +139,7 @@ class Probe:
                 seen += 1
                 yield _sentence(line)
 
-    def finish(self) -> Record:
+    def finish(self) -> ProbeResult:
         """Stop the client and return its results."""
         self._lines.close()
         return read(self._record)
@@ -157,7 +157,7 @@ def command(address: str, record: Path) -> list[str]:
     return [sys.executable, "-m", prober.__name__, address, str(record)]
 
 
-def read(path: Path) -> Record:
+def read(path: Path) -> ProbeResult:
     """Read the result file of a client."""
     names, _, rows = path.read_bytes().partition(b"\n")
     nodes = names.decode().split()
@@ -166,7 +166,7 @@ def read(path: Path) -> Record:
         sent = number + 1
         if write is not None:
             writes.append(write)
-    return Record(sent, sorted(writes, key=lambda write: write.at))
+    return ProbeResult(sent, sorted(writes, key=lambda write: write.at))
 
 
 def _rows(rows: bytes, nodes: list[str]) -> Iterator[Acknowledged | None]:

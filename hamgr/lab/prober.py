@@ -14,7 +14,7 @@ import time
 from array import array
 from pathlib import Path
 
-from hamgr.lab.realtime import prefer
+from hamgr.lab.realtime import enable_realtime
 from hamgr.lab.responder import PORT, REQUEST
 
 INTERVAL_NS = 1_000_000
@@ -104,7 +104,7 @@ def _print_line(**line: str | int) -> None:
 
 def main(address: str, record: Path) -> None:
     """Probe an address, then write the record."""
-    prefer()
+    enable_realtime()
     prober = Prober(address)
     try:
         prober.run()

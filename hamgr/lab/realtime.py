@@ -8,7 +8,7 @@ _PRIORITY = 60
 """Higher than the priority of any hamgr process, so that agents cannot delay measurements."""
 
 
-def prefer() -> None:
+def enable_realtime() -> None:
     """Disable garbage collection and switch to SCHED_FIFO if permitted."""
     gc.disable()
     with suppress(PermissionError):

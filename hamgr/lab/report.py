@@ -16,9 +16,9 @@ class NodeReport(Struct, frozen=True, kw_only=True):
     power: bool
     agent: str
     """`running`, `stopped` (by SIGSTOP), `frozen` (by its control group) or `down`."""
-    switch: bool
+    deadman: bool
     """Whether the deadman process exists."""
-    switch_state: str
+    deadman_state: str
     """The state of the deadman, with the same values as `agent`."""
     zookeeper: str
     """leader, follower, down, or empty for a node without a server."""
@@ -41,7 +41,7 @@ def report(lab: Lab) -> LabReport:
     return LabReport(name=lab.spec.name, directory=str(lab.directory), nodes=nodes, faults=faults)
 
 
-def faults_in_words(faults: Faults) -> list[str]:
+def describe_faults(faults: Faults) -> list[str]:
     """Return a description of each injected fault."""
     isolated = [node for node in faults.deaf if node in faults.mute]
     return [
@@ -74,8 +74,8 @@ def _node(lab: Lab, name: str, power: bool) -> NodeReport:
         power=power,
         agent=node.agent_state,
         zookeeper=serves,
-        switch=node.switch_pid() is not None,
-        switch_state=node.switch_state,
+        deadman=node.deadman_pid() is not None,
+        deadman_state=node.deadman_state,
         vips=tuple(vip for vip in lab.spec.vips if vip in addresses),
     )
 
@@ -90,7 +90,7 @@ def rows(found: LabReport) -> list[tuple[str, ...]]:
                 node.name,
                 "on" if node.power else "off",
                 node.agent,
-                node.switch_state,
+                node.deadman_state,
                 node.zookeeper or "-",
                 " ".join(node.vips) or "-",
             )

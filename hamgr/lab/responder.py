@@ -12,7 +12,7 @@ import sys
 import time
 from pathlib import Path
 
-from hamgr.lab.realtime import prefer
+from hamgr.lab.realtime import enable_realtime
 
 PORT = 7400
 REQUEST = struct.Struct("!IQ")
@@ -24,7 +24,7 @@ _PKTINFO_SPACE = socket.CMSG_SPACE(20)
 
 def serve(node: str, ledger: Path) -> None:
     """Serve until killed. Each reply is the request followed by the node's name."""
-    prefer()
+    enable_realtime()
     name = node.encode()
     with open(ledger, "ab", buffering=0) as entries, _listen() as sock:
         while True:

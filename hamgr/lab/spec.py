@@ -7,7 +7,7 @@ from pathlib import Path
 import msgspec
 from msgspec import Struct, field
 
-from hamgr.lab.own import Own, read
+from hamgr.lab.own import CustomGroups, read
 from hamgr.model.heartbeat import VOTERS_MAX
 from hamgr.model.timing import timing_for_interval, timing_violations
 from hamgr.model.types import MILLISECOND, SECOND, Duration
@@ -112,7 +112,7 @@ class LabSpec(Struct, frozen=True, kw_only=True):
             return [f"groups: {error}"]
         return []
 
-    def _own(self) -> Own | None:
+    def _own(self) -> CustomGroups | None:
         return read(self.own) if self.own else None
 
     @property
@@ -208,19 +208,19 @@ class Faults(Struct, kw_only=True):
         return self != Faults()
 
 
-class Owner(Struct, frozen=True):
+class OwnerProcess(Struct, frozen=True):
     """A process, identified by pid and start time (clock ticks since boot) as pids are reused."""
 
     pid: int
     started: int
 
     @classmethod
-    def current(cls) -> "Owner":
+    def current(cls) -> "OwnerProcess":
         """Return this process."""
         return cls.of(os.getpid())
 
     @classmethod
-    def of(cls, pid: int) -> "Owner":
+    def of(cls, pid: int) -> "OwnerProcess":
         """Return the process that has this pid now."""
         return cls(pid, _started(pid))
 
@@ -235,7 +235,7 @@ class LabState(Struct, kw_only=True):
 
     spec: LabSpec
     ready: bool = False
-    owner: Owner | None = None
+    owner: OwnerProcess | None = None
     """The process that will remove the lab, or None if the lab is removed manually."""
     faults: Faults = field(default_factory=Faults)
 

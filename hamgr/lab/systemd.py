@@ -1,7 +1,7 @@
 """Boots systemd with systemd-nspawn(1) on an overlay of this machine's root file system.
 
 Lab nodes and standalone tests use these containers. They are not registered with machined, so the
-caller must clean up their control groups and mounts and call `forget`.
+caller must clean up their control groups and mounts and call `remove_leftovers`.
 """
 
 import os
@@ -42,7 +42,7 @@ def missing() -> str:
     return ""
 
 
-def named_tree() -> Path | None:
+def v1_hierarchy() -> Path | None:
     """Return the mount point of the cgroup v1 hierarchy `name=systemd`, or None.
 
     If it exists, each container needs its own group there too.
@@ -54,7 +54,7 @@ def named_tree() -> Path | None:
     return None
 
 
-class Disk:
+class OverlayRoot:
     """A container's root: a tmpfs overlay on this machine's root, which survives reboots."""
 
     def __init__(self, directory: Path) -> None:
@@ -117,12 +117,12 @@ def command(
     ]
 
 
-def joined(groups: Sequence[Path], argv: Sequence[str]) -> list[str]:
+def in_cgroups(groups: Sequence[Path], argv: Sequence[str]) -> list[str]:
     """Return a command that creates the control groups, joins them and runs `argv`."""
     return ["sh", "-c", _JOIN, "sh", *map(str, groups), "--", *argv]
 
 
-def removed(group: Path) -> bool:
+def remove_cgroup_tree(group: Path) -> bool:
     """Remove a tree of control groups. Return False if it still contains a process."""
     try:
         for folder in (*sorted(group.rglob("*/"), reverse=True), group):
@@ -134,7 +134,7 @@ def removed(group: Path) -> bool:
     return True
 
 
-def forget(machines: str) -> None:
+def remove_leftovers(machines: str) -> None:
     """Remove systemd-nspawn's files for killed containers that match the glob `machines`."""
     for kind in ("propagate", "unix-export"):
         for leftover in _LEFT_BY_SPAWN.glob(f"{kind}/{machines}"):

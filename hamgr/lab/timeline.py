@@ -51,7 +51,7 @@ _DELAY_WARNING_MS = 2.0
 """The watcher polls every millisecond. A longer delay is reported as a sign of overload."""
 
 
-class Moment(Struct, frozen=True, kw_only=True):
+class TimelineEntry(Struct, frozen=True, kw_only=True):
     """An event, with its time relative to the last reply from the old holder."""
 
     ms: float
@@ -59,7 +59,7 @@ class Moment(Struct, frozen=True, kw_only=True):
     what: str
 
 
-class Passage(Struct, frozen=True, kw_only=True):
+class Failover(Struct, frozen=True, kw_only=True):
     """The measurements of one move of the VIP, by failover or switchover."""
 
     outage_ms: float
@@ -67,7 +67,7 @@ class Passage(Struct, frozen=True, kw_only=True):
     target: str
     phases: dict[str, float]
     """The duration of each phase in milliseconds. Empty if the logs are incomplete."""
-    timeline: tuple[Moment, ...]
+    timeline: tuple[TimelineEntry, ...]
     address_late_ms: float
     """The maximum error of the time at which the timeline shows the VIP being added."""
 
@@ -85,7 +85,7 @@ class Arrival(NamedTuple):
         return self.at - self.after
 
 
-class Told(Struct, frozen=True):
+class AgentLog(Struct, frozen=True):
     """One log message from an agent's flight recorder."""
 
     at: Instant
@@ -96,14 +96,16 @@ class Told(Struct, frozen=True):
     text: str = ""
 
 
-def passage(
+def analyze_failover(
     gap: Gap,
     tenures: Iterable[Tenure],
     recorders: Mapping[str, Entries],
     cause: tuple[Instant, str],
-) -> Passage:
+) -> Failover:
     """Analyze the outage `gap`. `cause` is the time and description of the injected event."""
-    logs = [item for item in reports(recorders) if min(gap.start, cause[0]) <= item.at <= gap.end]
+    logs = [
+        item for item in agent_logs(recorders) if min(gap.start, cause[0]) <= item.at <= gap.end
+    ]
     starts = [item.at for item in logs if item.node == gap.after and item.reason is Code.STARTING]
     address = arrival(gap, tenures, starts[-1] if starts else gap.start)
     moments = [
@@ -113,13 +115,13 @@ def passage(
         *([(address.at, gap.after, f"VIP {address.address} added")] if address else []),
         (gap.end, gap.after, "first reply"),
     ]
-    return Passage(
+    return Failover(
         outage_ms=round(gap.ms, 2),
         origin=gap.before,
         target=gap.after,
         phases=_phases(gap, address, logs, starts),
         timeline=tuple(
-            Moment(ms=_ms(gap.start, at), node=node, what=what)
+            TimelineEntry(ms=_ms(gap.start, at), node=node, what=what)
             for at, node, what in sorted(moments, key=lambda moment: moment[0])
         ),
         address_late_ms=round(address.late / MILLISECOND, 2) if address else 0.0,
@@ -143,7 +145,7 @@ def arrival(gap: Gap, tenures: Iterable[Tenure], start: Instant) -> Arrival | No
 
 
 def _phases(
-    gap: Gap, address: Arrival | None, logs: list[Told], starts: list[Instant]
+    gap: Gap, address: Arrival | None, logs: list[AgentLog], starts: list[Instant]
 ) -> dict[str, float]:
     if not starts or address is None:
         return {}
@@ -156,7 +158,7 @@ def _phases(
     }
 
 
-def _until_start(gap: Gap, logs: list[Told], start: Instant) -> dict[str, Instant]:
+def _until_start(gap: Gap, logs: list[AgentLog], start: Instant) -> dict[str, Instant]:
     """Return the end time of each phase that precedes the successor's start."""
     suspicions = [
         item
@@ -179,11 +181,11 @@ def _until_start(gap: Gap, logs: list[Told], start: Instant) -> dict[str, Instan
     return {"stop": stopped[-1], "handover": start} if stopped else {}
 
 
-def reports(recorders: Mapping[str, Entries]) -> list[Told]:
+def agent_logs(recorders: Mapping[str, Entries]) -> list[AgentLog]:
     """Return the failover-related log messages of all agents in chronological order."""
     return sorted(
         (
-            Told(entry["at"], node, fields["group"], reason.code, reason.facts, str(reason))
+            AgentLog(entry["at"], node, fields["group"], reason.code, reason.facts, str(reason))
             for node, entries in recorders.items()
             for entry in entries
             for name, fields in entry["effects"]
@@ -194,7 +196,7 @@ def reports(recorders: Mapping[str, Entries]) -> list[Told]:
     )
 
 
-def lines(failover: Passage) -> list[str]:
+def format_timeline(failover: Failover) -> list[str]:
     """Return one line for each event, followed by a line with the phase durations."""
     shown = [f"{moment.ms:9.1f} ms  {moment.node:<4}{moment.what}" for moment in failover.timeline]
     if failover.phases:

@@ -5,7 +5,7 @@ from collections.abc import Collection, Mapping
 from types import TracebackType
 from typing import NamedTuple
 
-from hamgr.lab.lines import Line, Lines
+from hamgr.lab.lines import JsonLinesProcess, Line
 from hamgr.lab.spec import LabError
 from hamgr.model.types import NEVER, Duration, Instant
 
@@ -32,18 +32,18 @@ class Tenure(NamedTuple):
         return self.begin - self.begin_late
 
 
-class Watch:
+class AddressWatch:
     """Collects the address events of all nodes from its creation until it is closed."""
 
     def __init__(self, command: list[str]) -> None:
-        self._lines = Lines(command)
+        self._lines = JsonLinesProcess(command)
         self._lines.wait(
             lambda events: any("watching" in line for line in events),
             _READY_WITHIN_S,
             "watching the addresses",
         )
 
-    def __enter__(self) -> "Watch":
+    def __enter__(self) -> "AddressWatch":
         return self
 
     def __exit__(
@@ -107,12 +107,12 @@ def tenures(lines: list[Line]) -> list[Tenure]:
     return periods
 
 
-def owners_at_most(periods: Collection[Tenure]) -> int:
+def max_owners(periods: Collection[Tenure]) -> int:
     """Return the maximum number of nodes that had the address at the same time."""
     return max((len(_overlapping(tenure, periods)) + 1 for tenure in periods), default=0)
 
 
-def shared(periods: Collection[Tenure], now: Instant) -> Duration:
+def overlap_duration(periods: Collection[Tenure], now: Instant) -> Duration:
     """Return an upper bound on the total time, until `now`, that several nodes had the address.
 
     The result is 0 exactly if there was no overlap. An overlap is counted from the earliest time at

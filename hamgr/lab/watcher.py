@@ -28,7 +28,7 @@ from pyroute2.netlink.rtnl.ifaddrmsg import ifaddrmsg
 from pyroute2.netlink.rtnl.marshal import MarshalRtnl
 
 from hamgr.lab.netns import NETNS, entered
-from hamgr.lab.realtime import prefer
+from hamgr.lab.realtime import enable_realtime
 from hamgr.model.types import MILLISECOND, SECOND, Instant
 
 _DATAGRAM_BYTES = 1 << 18
@@ -173,7 +173,7 @@ def _print_line(**line: object) -> None:
 
 def main(addresses: str, pairs: list[str]) -> None:
     """Watch comma-separated addresses in the namespaces given as NODE=NAMESPACE."""
-    prefer()
+    enable_realtime()
     Watcher(frozenset(addresses.split(",")), dict(pair.split("=", 1) for pair in pairs)).run()
 
 

@@ -3,9 +3,9 @@
 from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
-from hamgr.lab.probe import Gap, Record
+from hamgr.lab.probe import Gap, ProbeResult
 from hamgr.lab.spec import VIP
-from hamgr.lab.timeline import Passage, arrival, lines, passage
+from hamgr.lab.timeline import Failover, analyze_failover, arrival, format_timeline
 from hamgr.lab.watch import Tenure
 from hamgr.model.types import MILLISECOND, Instant
 from tests.bench.metrics import (
@@ -33,7 +33,7 @@ class Observed(NamedTuple):
     """Time of the power loss, by crashed node."""
     served: bool
     """Whether the client was receiving replies when the fault ended."""
-    seen: Record
+    seen: ProbeResult
     tenures: Mapping[str, list[Tenure]]
     """Periods in which a node held a VIP, by address."""
     recorders: Recorders
@@ -48,7 +48,7 @@ def analyze(setting: Setting, scenario: str, number: int, observed: Observed) ->
     times, seen = observed.times, observed.seen
     gaps = reply_gaps(seen.in_time, times.fault, times.end, observed.stalls)
     gap = _failover_gap(seen, times)
-    failover = gap and passage(
+    failover = gap and analyze_failover(
         gap, observed.tenures[VIP], observed.recorders, (times.fault, "fault")
     )
     return Run(
@@ -63,14 +63,14 @@ def analyze(setting: Setting, scenario: str, number: int, observed: Observed) ->
         two_owners_ms=two_owners_ms(observed.tenures, observed.dead, times.end),
         takeovers=takeovers(observed.tenures[VIP], times.fault),
         phases=_phases(gap, failover, observed.tenures[VIP]) if gap and failover else {},
-        timeline=tuple(lines(failover)) if failover and observed.recorders else (),
+        timeline=tuple(format_timeline(failover)) if failover and observed.recorders else (),
         heartbeats_per_s=observed.heartbeats_per_s,
         busy_percent=observed.busy_percent,
         still_ms=still_ms(gaps),
     )
 
 
-def _failover_gap(seen: Record, times: RunTimes) -> Gap | None:
+def _failover_gap(seen: ProbeResult, times: RunTimes) -> Gap | None:
     """Return the longest gap that began before the fault ended and led to a different node.
 
     Return None if there is no such gap. The longest gap overall can be a different one, because a
@@ -87,7 +87,7 @@ def _failover_gap(seen: Record, times: RunTimes) -> Gap | None:
     )
 
 
-def _phases(gap: Gap, failover: Passage, tenures: list[Tenure]) -> dict[str, float]:
+def _phases(gap: Gap, failover: Failover, tenures: list[Tenure]) -> dict[str, float]:
     """Split an outage into phases and return their durations in milliseconds.
 
     Use the phases from the flight recorders if they add up to the outage. They do not if the

@@ -13,7 +13,7 @@ import msgspec
 from msgspec import Struct
 
 from hamgr.lab.probe import SHORTEST_GAP, Acknowledged
-from hamgr.lab.watch import Tenure, shared
+from hamgr.lab.watch import Tenure, overlap_duration
 from hamgr.model.types import MILLISECOND, Duration, Instant
 from tests.bench.stalls import Stall, stall_time
 
@@ -182,7 +182,10 @@ def two_owners_ms(
     interfaces later.
     """
     return _ms(
-        max(shared(list(_truncate_at_crash(periods, dead)), end) for periods in tenures.values())
+        max(
+            overlap_duration(list(_truncate_at_crash(periods, dead)), end)
+            for periods in tenures.values()
+        )
     )
 
 

@@ -20,7 +20,7 @@ from pyghmi.ipmi.bmc import Bmc
 
 from hamgr.lab.cgroup import Cgroup, mount
 from hamgr.lab.netns import NETNS
-from hamgr.lab.spec import Owner
+from hamgr.lab.spec import OwnerProcess
 
 MACHINES = "hamgr-tests"
 """The parent cgroup of the machines. It is separate from that of the labs, because a starting lab
@@ -81,10 +81,10 @@ class Board(Bmc):  # type: ignore[misc] # pyghmi has no types
 
 def machine() -> Cgroup:
     """Create the cgroup of a machine, and remove cgroups left by killed test runs."""
-    owner, parent = Owner.current(), mount() / MACHINES
+    owner, parent = OwnerProcess.current(), mount() / MACHINES
     for path in parent.glob("*-*-*"):
         pid, started, _ = path.name.split("-")
-        if not Owner(int(pid, 16), int(started, 16)).alive:
+        if not OwnerProcess(int(pid, 16), int(started, 16)).alive:
             with suppress(FileNotFoundError):  # A concurrent run may remove it first.
                 Cgroup(path).remove()
     cgroup = Cgroup(parent / f"{owner.pid:x}-{owner.started:x}-{secrets.token_hex(4)}")

@@ -27,7 +27,7 @@ from pathlib import Path
 from typing import Any, Self
 
 from hamgr.lab.netns import NETNS
-from hamgr.lab.spec import Owner
+from hamgr.lab.spec import OwnerProcess
 
 PATIENCE_S = 60.0
 """Timeout for expected events, long enough for a heavily loaded machine."""
@@ -40,7 +40,7 @@ class Segment:
     """A few machines on one Ethernet segment. A context manager."""
 
     def __init__(self, *machines: str) -> None:
-        owner = Owner.current()
+        owner = OwnerProcess.current()
         self._prefix = f"hgt{owner.pid:x}-{owner.started:x}-{secrets.token_hex(2)}"
         self.machines = machines
         self._processes: list[subprocess.Popen[Any]] = []
@@ -172,7 +172,7 @@ def sweep() -> None:
     """Remove the namespaces and processes left by killed test runs. Runs once per process."""
     for path in NETNS.glob("hgt*"):
         owner = _OWNED.match(path.name)
-        if owner is None or Owner(int(owner[1], 16), int(owner[2], 16)).alive:
+        if owner is None or OwnerProcess(int(owner[1], 16), int(owner[2], 16)).alive:
             continue
         inside = subprocess.run(
             ["ip", "netns", "pids", path.name], check=False, capture_output=True, text=True

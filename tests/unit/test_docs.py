@@ -176,7 +176,7 @@ def test_every_json_field_of_status_is_documented(struct: type[model.ClusterStat
 )
 def test_configuration_example_is_valid(text: str) -> None:
     """An excerpt is completed with a cluster, nodes and the groups that it refers to."""
-    tree = tomllib.loads(own.filled(text, Path("/run/lab")))
+    tree = tomllib.loads(own.expand(text, Path("/run/lab")))
     groups = tree.setdefault("group", {})
     for group in groups.values():
         if "nodes" not in group:

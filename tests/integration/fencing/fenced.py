@@ -17,9 +17,9 @@ from typing import NamedTuple
 
 from hamgr.lab import watch
 from hamgr.lab.lab import Lab
-from hamgr.lab.lines import Lines
+from hamgr.lab.lines import JsonLinesProcess
 from hamgr.lab.node import AGENT
-from hamgr.lab.timeline import Told, reports
+from hamgr.lab.timeline import AgentLog, agent_logs
 from hamgr.model.reasons import Code
 from hamgr.model.types import Duration, Instant
 from tests.integration.fencing import outlet, power
@@ -144,7 +144,7 @@ def lab_with_devices(purpose: str, folder: Path) -> Iterator[tuple[Lab, FenceDev
         for device in DEVICES:
             lab.output(DEVICE_HOST, ["ip", "addr", "add", f"{address(device)}/24", "dev", "ring1"])
         running = [
-            Lines(lab.nodes[DEVICE_HOST].joined(_command(lab, folder, device)))
+            JsonLinesProcess(lab.nodes[DEVICE_HOST].joined(_command(lab, folder, device)))
             for device in DEVICES
         ]
         try:
@@ -175,12 +175,12 @@ class EventCollector:
 
     def __init__(self, lab: Lab) -> None:
         self._lab = lab
-        self._events: dict[str, Told] = {}
+        self._events: dict[str, AgentLog] = {}
         self._end, self._reading = threading.Event(), threading.Lock()
         self._thread = threading.Thread(target=self._follow, daemon=True)
         self._thread.start()
 
-    def logged(self, since: Instant, *reasons: Code) -> list[Told]:
+    def logged(self, since: Instant, *reasons: Code) -> list[AgentLog]:
         """Return the events after `since` that have one of the given codes, in order."""
         self._read()
         with self._reading:
@@ -201,7 +201,7 @@ class EventCollector:
 
     def _read(self) -> None:
         with self._reading:
-            self._events |= {f"{event}": event for event in reports(self._lab.recorders())}
+            self._events |= {f"{event}": event for event in agent_logs(self._lab.recorders())}
 
 
 class FencedCluster(NamedTuple):
@@ -220,7 +220,7 @@ class FencedCluster(NamedTuple):
         grant = self.harness._replace(group=name).plan["holder"]
         return str(grant["node"]) if grant else ""
 
-    def logged(self, since: Instant, *reasons: Code) -> list[Told]:
+    def logged(self, since: Instant, *reasons: Code) -> list[AgentLog]:
         """Return the events after `since` that have one of the given codes."""
         return self.collector.logged(since, *reasons)
 
@@ -244,7 +244,7 @@ class FencedCluster(NamedTuple):
         wait(elsewhere, lambda: f"{name} is active on {self.active(name)}", within_s)
         return elsewhere()[0]
 
-    def wait_event(self, since: Instant, reason: Code, within_s: float = 30.0) -> Told:
+    def wait_event(self, since: Instant, reason: Code, within_s: float = 30.0) -> AgentLog:
         """Wait for an event with this code after `since`, and return the first one."""
         wait(lambda: self.logged(since, reason), lambda: f"nobody said {reason.name}", within_s)
         return self.logged(since, reason)[0]
@@ -267,7 +267,7 @@ def room(lab: Lab, devices: FenceDevices) -> Iterator[FencedCluster]:
 def heal(lab: Lab, devices: FenceDevices) -> None:
     """Remove all faults. Wait for running fence actions first, so that none hits a booted node."""
     devices.repair()
-    lab.mend_hooks()
+    lab.heal_hooks()
     wait(lambda: not devices.running_actions(), devices.running_actions)
     lab.heal()
 
@@ -303,7 +303,7 @@ def shared(room: FencedCluster) -> Duration:
     """
     now, vips = time.monotonic_ns(), room.lab.spec.vips_of
     return max(
-        watch.shared(room.harness.watcher.tenures(vip), now)
+        watch.overlap_duration(room.harness.watcher.tenures(vip), now)
         for name in REQUIRED
         for vip in vips(name)
     )

@@ -131,7 +131,7 @@ def test_node_that_fails_to_stop_a_group_is_fenced_and_rejoins(cluster: FencedCl
         )
     )
     wait_for_output(cluster.lab, target, f"app: {holder} failed to stop the group", "history")
-    cluster.lab.mend_hooks()
+    cluster.lab.heal_hooks()
     wait_rejoined(cluster, holder, since)
     assert cluster.active("app") == [target]
     assert (

@@ -14,7 +14,7 @@ from tests.integration.lab.services import DOWN_REASONS, wait
 
 def send_request(lab: Lab, node: str, request: dict[str, Any]) -> dict[str, Any]:
     """Return the reply of a node's agent, or an empty dict if it does not respond."""
-    return control.ask(lab.nodes[node].run_dir, request)
+    return control.send_request(lab.nodes[node].run_dir, request)
 
 
 def explanation(lab: Lab, node: str, group: str, about: str = "") -> str:

@@ -9,10 +9,10 @@ from typing import Any, NamedTuple
 
 from hamgr.lab import watch
 from hamgr.lab.lab import Lab
-from hamgr.lab.probe import Probe, Record
+from hamgr.lab.probe import Probe, ProbeResult
 from hamgr.lab.spec import GROUP, LabSpec
-from hamgr.lab.timeline import Told, reports
-from hamgr.lab.watch import Tenure, Watch
+from hamgr.lab.timeline import AgentLog, agent_logs
+from hamgr.lab.watch import AddressWatch, Tenure
 from hamgr.model.reasons import Code
 from hamgr.model.types import NEVER, Instant
 from tests.integration.lab.leftovers import leftovers
@@ -51,7 +51,7 @@ class Harness(NamedTuple):
 
     lab: Lab
     client: Probe
-    watcher: Watch
+    watcher: AddressWatch
     group: str = GROUP
     """The group whose VIP the client writes to."""
 
@@ -70,11 +70,11 @@ class Harness(NamedTuple):
             self.watcher.wait_owners(vip, [target], WAIT_S)
         return target
 
-    def logged(self, since: Instant, *codes: Code) -> list[Told]:
+    def logged(self, since: Instant, *codes: Code) -> list[AgentLog]:
         """Return the log entries with these codes after `since`, from all agents that respond."""
         return [
             entry
-            for entry in reports(self.lab.recorders())
+            for entry in agent_logs(self.lab.recorders())
             if entry.at > since and entry.reason in codes
         ]
 
@@ -91,14 +91,16 @@ class Harness(NamedTuple):
     def shared(self) -> int:
         """Return the longest total time that a VIP was on two nodes, in nanoseconds."""
         now = time.monotonic_ns()
-        return max(watch.shared(self.watcher.tenures(vip), now) for vip in self.lab.spec.vips)
+        return max(
+            watch.overlap_duration(self.watcher.tenures(vip), now) for vip in self.lab.spec.vips
+        )
 
     def keep_writing(self, seconds: float) -> None:
         """Let the client write for this long, to give an unwanted event time to happen."""
         for _ in self.client.follow(seconds):
             pass
 
-    def finish(self) -> Record:
+    def finish(self) -> ProbeResult:
         """Stop the client and return the record of its writes."""
         return self.client.finish()
 

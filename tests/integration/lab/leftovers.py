@@ -7,7 +7,7 @@ from pathlib import Path
 from hamgr.lab import systemd
 from hamgr.lab.cgroup import LABS, Cgroup, mount
 from hamgr.lab.netns import NETNS
-from hamgr.lab.spec import Owner, directory
+from hamgr.lab.spec import OwnerProcess, directory
 
 
 def leftovers(name: str) -> dict[str, list[str]]:
@@ -24,7 +24,7 @@ def leftovers(name: str) -> dict[str, list[str]]:
         ],
         "groups": [
             str(tree / LABS / name)
-            for tree in (mount(), systemd.named_tree())
+            for tree in (mount(), systemd.v1_hierarchy())
             if tree is not None and (tree / LABS / name).exists()
         ],
         "files": [str(path) for path in [directory(name)] if path.exists()]
@@ -48,7 +48,7 @@ def process_strings(process: Path) -> Iterator[str]:
         return
 
 
-def lab_processes(name: str) -> list[Owner]:
+def lab_processes(name: str) -> list[OwnerProcess]:
     """Return the running processes of a lab, so that a test can check later that they ended."""
-    found = [Owner.of(pid) for pid in Cgroup.of_lab(name).pids()]
+    found = [OwnerProcess.of(pid) for pid in Cgroup.for_lab(name).pids()]
     return [process for process in found if process.alive]

@@ -199,7 +199,7 @@ def break_unit(lab: Lab, node: str, action: str, fault: str) -> None:
 
 def clear_service_faults(lab: Lab) -> None:
     """Remove all faults that were injected into hooks and units."""
-    lab.mend_hooks()
+    lab.heal_hooks()
     for node in lab.nodes:
         for name in (
             f"{action}-{fault}" for action in ("start", "stop") for fault in (FAILS, HANGS)

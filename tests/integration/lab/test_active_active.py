@@ -150,7 +150,7 @@ def test_switchover_takes_only_demote_and_promote_time(pair: Pair) -> None:
     request_switchover(lab, "app", "n2")
     wait(lambda: hook_runs(lab, "pg", "promote", since, "n2"), lambda: lab.hook_runs()[-9:])
     app.keep_writing(1)  # The promotion hangs for this long.
-    lab.mend_hooks()
+    lab.heal_hooks()
     app.client.wait_served(WAIT_S, by=["n2"])
     demote, promote = (
         action_duration(lab, node, action, since)

@@ -53,7 +53,7 @@ def lab() -> Iterator[Lab]:
             for args in (("exec", "n1", "--", "sleep", "1000"), ("probe", "--seconds", "1000"))
         ]
         wait(
-            lambda: all(Cgroup.of_lab(name).below(host, EXEC).populated for host in ("n1", CLIENT))
+            lambda: all(Cgroup.for_lab(name).below(host, EXEC).populated for host in ("n1", CLIENT))
         )
         for process in killed:
             process.kill()
@@ -142,10 +142,10 @@ def test_power_and_process_faults_take_effect(lab: Lab) -> None:
         wait(lambda states=(agent, deadman): rows_of(lab)[node][2:4] == states)
         assert node_report(lab, node).power == (command != "crash")
     lab.wait_settled()
-    deadman = lab.nodes[node].switch_pid()
+    deadman = lab.nodes[node].deadman_pid()
     assert deadman is not None
     assert fault(lab, "kill-deadman", node) == f"killed the deadman on {node}\n"
-    wait(lambda: lab.nodes[node].switch_pid() not in (None, deadman))
+    wait(lambda: lab.nodes[node].deadman_pid() not in (None, deadman))
     lab.heal()
 
 

@@ -170,10 +170,10 @@ def test_killed_deadman_is_replaced_without_failover(
 ) -> None:
     holder = harness.client.served_by
     node = harness.lab.nodes[holder]
-    first = node.switch_pid()
-    harness.lab.kill_switch(holder)
+    first = node.deadman_pid()
+    harness.lab.kill_deadman(holder)
     node.wait(
-        lambda: node.switch_pid() not in (None, first),
+        lambda: node.deadman_pid() not in (None, first),
         WAIT_S,
         "has not restarted the deadman",
         AGENT,

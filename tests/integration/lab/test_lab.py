@@ -19,7 +19,7 @@ from hamgr.lab.lab import Lab
 from hamgr.lab.netns import open_socket
 from hamgr.lab.node import EXEC, Node
 from hamgr.lab.report import report
-from hamgr.lab.spec import CLIENT, VIP, LabError, LabSpec, Owner, address, directory
+from hamgr.lab.spec import CLIENT, VIP, LabError, LabSpec, OwnerProcess, address, directory
 from tests.integration.lab.leftovers import lab_processes, leftovers
 from tests.support.netns import interrupts
 
@@ -260,8 +260,12 @@ def test_watcher_detects_address_on_two_nodes(lab: Lab) -> None:
         lab.output("n2", remove)
         watcher.wait_owners(VIP, [], PROBE_S)
         first, second = watcher.tenures(VIP)
-    assert watch.owners_at_most([first, second]) == 2
-    assert watch.shared([first, second], time.monotonic_ns()) == first.end - second.earliest > 0
+    assert watch.max_owners([first, second]) == 2
+    assert (
+        watch.overlap_duration([first, second], time.monotonic_ns())
+        == first.end - second.earliest
+        > 0
+    )
 
 
 def test_probe_records_serving_nodes_and_outage(lab: Lab) -> None:
@@ -306,9 +310,9 @@ STAGES: dict[str, Callable[[str], bool]] = {
     "state file written": lambda name: (directory(name) / "lab.json").exists(),
     "creating namespaces": lambda name: bool(leftovers(name).get("namespaces")),
     "network ready": lambda name: (directory(name) / "hamgr.toml").exists(),
-    "ZooKeeper is starting": lambda name: Cgroup.of_lab(name).below("n1", "zookeeper").populated,
+    "ZooKeeper is starting": lambda name: Cgroup.for_lab(name).below("n1", "zookeeper").populated,
     "the agents are starting": lambda name: is_running(name, "n1", Node.agent_pid),
-    "deadmen running": lambda name: is_running(name, "n3", Node.switch_pid),
+    "deadmen running": lambda name: is_running(name, "n3", Node.deadman_pid),
 }
 
 
@@ -323,7 +327,7 @@ def start(*args: str) -> subprocess.Popen[bytes]:
 
 
 @contextmanager
-def killed(process: subprocess.Popen[bytes], name: str) -> Iterator[list[Owner]]:
+def killed(process: subprocess.Popen[bytes], name: str) -> Iterator[list[OwnerProcess]]:
     """Kill a command and yield its lab's surviving processes, which other labs cannot clean up."""
     with cleanup.registry():
         process.kill()
@@ -359,7 +363,7 @@ def test_next_lab_cleans_up_after_killed_demo() -> None:
     process, following = start("demo"), lab_name("next")
     name = f"demo{process.pid}"
     try:
-        wait(lambda: Cgroup.of_lab(name).below(CLIENT, EXEC).populated)
+        wait(lambda: Cgroup.for_lab(name).below(CLIENT, EXEC).populated)
         with killed(process, name) as survivors:
             parts = {
                 kind: sum(kind in arg for process in survivors for arg in command_line(process))
@@ -376,7 +380,7 @@ def test_next_lab_cleans_up_after_killed_demo() -> None:
     assert leftovers(following) == {}
 
 
-def command_line(process: Owner) -> list[str]:
+def command_line(process: OwnerProcess) -> list[str]:
     return Path(f"/proc/{process.pid}/cmdline").read_text(errors="replace").split("\0")
 
 
@@ -385,7 +389,7 @@ def test_detached_lab_survives_its_command_and_cleanup(tmp_path: Path) -> None:
     try:
         assert start("up", "--no-agents", "--name", name).wait(60) == 0
         with cleanup.registry():
-            assert name not in cleanup.sweep()
+            assert name not in cleanup.remove_abandoned()
         result = subprocess.run(
             [sys.executable, "-m", "hamgr", "lab", "status", "--json", "--name", name],
             check=True,

@@ -59,7 +59,7 @@ def test_clone_recovers_in_order_and_failed_stop_moves_colocated_vip(
     assert why_not(lab, successor, "lb", holder).startswith(
         "service door failed to stop: exit status 1"
     )
-    lab.mend_hooks()
+    lab.heal_hooks()
     wait(lambda: has_state_file(lab, holder, "proxy"), lambda: actions_on(lab, holder, since, "lb"))
     assert [*dict.fromkeys(actions_on(lab, holder, since, "lb"))] == [
         "stop proxy",

@@ -272,7 +272,7 @@ def test_failover_respects_start_after_and_explains_the_wait(pair: Pair) -> None
             and "db is assigned to n3: " in output
             and "running there" not in output
         )
-    lab.mend_hooks()
+    lab.heal_hooks()
     wait(lambda: has_state_file(lab, "n3", "webs", "web"), lambda: service_states(lab, "n3", "web"))
     assert max(run.end for run in finished_hook_runs(lab, "dbs", "start", since, "n3")) < min(
         run.begin for run in finished_hook_runs(lab, "webs", "start", since, "n3")

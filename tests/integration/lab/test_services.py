@@ -16,7 +16,7 @@ import pytest
 from hamgr.lab import responder
 from hamgr.lab.hook import FAIL, HANG
 from hamgr.lab.lab import Lab
-from hamgr.lab.probe import Acknowledged, Record
+from hamgr.lab.probe import Acknowledged, ProbeResult
 from hamgr.lab.spec import CLIENT, VIP
 from hamgr.model.types import NEVER, Instant
 from tests.integration.lab.harness import (
@@ -286,7 +286,7 @@ def test_failed_start_is_retried_then_group_moves(
     assert "disk failed 2 times: exit status 1" in output and "(last resort)" in output
     assert "is only a last resort" in cli_output(harness.lab, final, "why-not", "app", target)
     assert ran_exclusively(harness, "disk", since)
-    harness.lab.mend_hooks()
+    harness.lab.heal_hooks()
     wait_active_on(harness, final)
 
 
@@ -302,7 +302,7 @@ def test_start_failing_on_all_nodes_is_explained_and_recovers(harness: Harness) 
         lambda: [cli_output(harness.lab, name, "explain", "app") for name in others],
     )
     assert harness.client.served_by == ""
-    harness.lab.mend_hooks()
+    harness.lab.heal_hooks()
     wait_active_on(harness, harness.client.wait_served(LONG_WAIT_S))
 
 
@@ -332,7 +332,7 @@ def test_failed_stop_blocks_start_on_other_nodes(harness: Harness) -> None:
         harness.lab, target, "why-not", "app", target
     )
     assert hook_runs(harness.lab, "disk", "start", since) == [] and harness.client.served_by == ""
-    harness.lab.mend_hooks()
+    harness.lab.heal_hooks()
     assert harness.wait_moved_from(holder) == target
     assert ran_exclusively(harness, "disk", since)
     wait_active_on(harness, target)
@@ -473,7 +473,7 @@ def test_hanging_unit_stop_blocks_start_on_other_nodes(
     ]
 
 
-def lost_writes(lab: Lab, record: Record) -> list[Acknowledged]:
+def lost_writes(lab: Lab, record: ProbeResult) -> list[Acknowledged]:
     """Return the acknowledged writes that are missing from the acknowledging node's ledger."""
     stored: dict[tuple[str, int], list[Instant]] = {}
     for name, node in lab.nodes.items():

@@ -12,7 +12,7 @@ import pytest
 from hamgr.lab import booted, cleanup, systemd
 from hamgr.lab.cgroup import Cgroup
 from hamgr.lab.lab import Lab
-from hamgr.lab.own import home
+from hamgr.lab.own import local_dir
 from hamgr.lab.spec import LabError, LabSpec, directory
 from tests.integration.lab.harness import running_lab
 from tests.integration.lab.leftovers import leftovers
@@ -51,7 +51,7 @@ def test_each_node_has_private_units_and_directory(lab: Lab) -> None:
     ]
     name_file = lab.nodes["n1"].own_dir / "name"
     eventually(lambda: name_file.exists() and name_file.read_text() == "n1\n")
-    path = home(lab.directory) / "name"
+    path = local_dir(lab.directory) / "name"
     assert lab.output("n1", ["cat", str(path)]) == "n1\n", (
         "other processes of the node see the file"
     )
@@ -117,7 +117,7 @@ def test_lab_up_shows_output_of_systemd_that_fails_to_boot(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(
-        booted.Booted, "command", lambda self, home: ["sh", "-c", "echo no room; exit 1"]
+        booted.NodeSystemd, "command", lambda self, local_dir: ["sh", "-c", "echo no room; exit 1"]
     )
     spec = LabSpec(name=f"tsick{os.getpid()}", zookeeper=False, agents=False, systemd=True)
     with pytest.raises(LabError, match="(?s)n1: systemd has ended.*no room"):
@@ -166,7 +166,7 @@ def test_lab_down_cleans_up_after_killed_lab_up(tmp_path: Path) -> None:
         stdout=subprocess.DEVNULL,
     )
     try:
-        group = Cgroup.of_lab(name).below("n2", "systemd")
+        group = Cgroup.for_lab(name).below("n2", "systemd")
         eventually(lambda: group.populated)
         with cleanup.registry():  # Keep other labs from cleaning up this one.
             process.kill()

@@ -11,7 +11,7 @@ import pytest
 
 from hamgr.lab import watch
 from hamgr.lab.spec import LabError
-from hamgr.lab.watch import Watch
+from hamgr.lab.watch import AddressWatch
 from hamgr.model.types import MILLISECOND, NEVER
 from tests.support.netns import PATIENCE_S, Segment
 
@@ -26,7 +26,7 @@ class PausableWatcher:
         self._pid = folder / "pid"
         spaces = {machine: lan.namespace(machine) for machine in lan.machines}
         record_pid = ["sh", "-c", 'echo $$ > "$0"; exec "$@"', str(self._pid)]
-        self.watcher = Watch(
+        self.watcher = AddressWatch(
             [
                 "ip",
                 "netns",
@@ -78,8 +78,8 @@ def test_move_while_watcher_is_paused_is_no_overlap(
     pausable.watcher.wait_owners(vip, [target], PATIENCE_S)
     result = pausable.watcher.tenures(vip)
     assert [tenure.node for tenure in result] == [origin, target]
-    assert watch.owners_at_most(result) == 1
-    assert watch.shared(result, time.monotonic_ns()) == 0
+    assert watch.max_owners(result) == 1
+    assert watch.overlap_duration(result, time.monotonic_ns()) == 0
 
 
 @pytest.mark.parametrize("origin, target", ["ab", "ba"])
@@ -96,8 +96,8 @@ def test_overlap_while_watcher_is_paused_is_counted_in_full(
     pausable.watcher.wait_owners(VIP, [target], PATIENCE_S)
     result = pausable.watcher.tenures(VIP)
     assert [tenure.node for tenure in result] == [origin, target]
-    assert watch.owners_at_most(result) == 2
-    assert watch.shared(result, time.monotonic_ns()) >= overlap
+    assert watch.max_owners(result) == 2
+    assert watch.overlap_duration(result, time.monotonic_ns()) >= overlap
 
 
 def test_watcher_reports_its_lateness(pausable: PausableWatcher) -> None:

@@ -4,7 +4,7 @@ import subprocess
 import sys
 
 from hamgr.lab.netns import existing
-from hamgr.lab.spec import Owner
+from hamgr.lab.spec import OwnerProcess
 from tests.support.netns import PATIENCE_S, Segment, eventually
 
 RUN = """
@@ -25,7 +25,7 @@ def test_next_run_removes_only_the_namespaces_of_killed_runs() -> None:
     with Segment("a") as alive, run() as killed, run() as later:
         assert killed.stdout is not None and later.stdout is not None
         name, pid = killed.stdout.readline().split()
-        sleeper = Owner.of(int(pid))
+        sleeper = OwnerProcess.of(int(pid))
         later.stdout.readline()
         killed.kill()
         killed.wait()

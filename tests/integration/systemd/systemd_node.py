@@ -29,10 +29,12 @@ class SystemdNode(Segment):
     def __init__(self, directory: Path) -> None:
         super().__init__("node")
         self.name = f"hgt-{secrets.token_hex(4)}"
-        self._disk = systemd.Disk(directory)
+        self._disk = systemd.OverlayRoot(directory)
         self.root = self._disk.root
         self._groups = [
-            tree / self.name for tree in (systemd.named_tree(), cgroup.mount()) if tree is not None
+            tree / self.name
+            for tree in (systemd.v1_hierarchy(), cgroup.mount())
+            if tree is not None
         ]
         self._console = directory / "console"
         self._supervisor: subprocess.Popen[Any] | None = None
@@ -46,7 +48,7 @@ class SystemdNode(Segment):
         try:
             self.power_off()
             self._disk.remove()
-            systemd.forget(self.name)
+            systemd.remove_leftovers(self.name)
         finally:
             super().__exit__()
 
@@ -85,7 +87,7 @@ class SystemdNode(Segment):
     def boot(self) -> None:
         """Start systemd in the node and wait until it has booted."""
         self._supervisor = subprocess.Popen(
-            systemd.joined(
+            systemd.in_cgroups(
                 self._groups,
                 systemd.command(
                     self.name, self.root, self.namespace("node"), shown=[*SHARED_PATHS]
@@ -149,7 +151,7 @@ class SystemdNode(Segment):
         self._supervisor.wait()
         self._supervisor = None
         for group in self._groups:
-            eventually(partial(systemd.removed, group))
+            eventually(partial(systemd.remove_cgroup_tree, group))
 
     def _booted(self) -> bool:
         assert self._supervisor

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 from msgspec import to_builtins
 
-from hamgr.lab.probe import Acknowledged, Record
+from hamgr.lab.probe import Acknowledged, ProbeResult
 from hamgr.lab.spec import VIP, VIP6
 from hamgr.lab.watch import Tenure
 from hamgr.model.reasons import Code
@@ -35,16 +35,16 @@ from tests.bench.settings import HAMGR, KEEPALIVED, SETTINGS, Setting
 MS = MILLISECOND
 
 
-def replies(*spans: tuple[int, int, str]) -> Record:
+def replies(*spans: tuple[int, int, str]) -> ProbeResult:
     """Return a record with one reply per millisecond in each (start ms, end ms, node) span."""
     at = [(ms, node) for begin, end, node in spans for ms in range(begin, end)]
-    return Record(
+    return ProbeResult(
         len(at),
         [Acknowledged(number, ms * MS, ms * MS, node) for number, (ms, node) in enumerate(at)],
     )
 
 
-def gaps_ms(record: Record, since: int, end: int) -> list[tuple[int, int]]:
+def gaps_ms(record: ProbeResult, since: int, end: int) -> list[tuple[int, int]]:
     return [
         (gap.start // MS, gap.end // MS)
         for gap in reply_gaps(record.in_time, since * MS, end * MS)

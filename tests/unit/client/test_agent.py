@@ -60,4 +60,4 @@ def test_invalid_response_is_reported(
 
 def test_lab_client_returns_empty_dict_on_truncated_response(agent: Agent) -> None:
     """An injected fault may kill an agent while the lab is querying it."""
-    assert control.ask(agent(b'{"entries": [{"seq'), {"do": "recorder"}) == {}
+    assert control.send_request(agent(b'{"entries": [{"seq'), {"do": "recorder"}) == {}

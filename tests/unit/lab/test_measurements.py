@@ -14,20 +14,20 @@ from hamgr.lab import demo, probe, prober, settled, watch, watcher
 from hamgr.lab.cleanup import abandoned
 from hamgr.lab.lab import Lab
 from hamgr.lab.network import ruleset
-from hamgr.lab.probe import Acknowledged, Gap, Record
-from hamgr.lab.spec import GROUP, Faults, LabError, LabSpec, LabState, Owner, load, save
-from hamgr.lab.timeline import lines, passage
+from hamgr.lab.probe import Acknowledged, Gap, ProbeResult
+from hamgr.lab.spec import GROUP, Faults, LabError, LabSpec, LabState, OwnerProcess, load, save
+from hamgr.lab.timeline import analyze_failover, format_timeline
 from hamgr.model.reasons import Code
 from hamgr.model.types import MILLISECOND, NEVER
 
 
-def record(*replies: tuple[int, str]) -> Record:
+def record(*replies: tuple[int, str]) -> ProbeResult:
     """Return a probe record from pairs of reply time in milliseconds and node."""
     writes = [
         Acknowledged(number, at * MILLISECOND, at * MILLISECOND, node)
         for number, (at, node) in enumerate(replies)
     ]
-    return Record(len(writes), writes)
+    return ProbeResult(len(writes), writes)
 
 
 def test_gap_is_long_pause_or_change_of_node() -> None:
@@ -56,7 +56,7 @@ def test_late_acknowledgement_does_not_change_serving_node(
         client.note(number, node, at)
     served = [json.loads(line)["served"] for line in capsys.readouterr().out.splitlines()]
     assert served == ["n1", "n2"]
-    result = Record(4, [Acknowledged(number, 0, at, node) for number, node, at in replies])
+    result = ProbeResult(4, [Acknowledged(number, 0, at, node) for number, node, at in replies])
     assert result.nodes == ["n1", "n2"]
     assert result.gaps(longer_than=100) == [Gap(5, 30, "n1", "n2"), Gap(30, 1001, "n2", "n2")]
 
@@ -70,7 +70,7 @@ def test_probe_record_round_trips_through_file(tmp_path: Path) -> None:
         client.answered.append(answered)
         client.by.append(by)
     client.save(tmp_path / "record")
-    assert probe.read(tmp_path / "record") == Record(
+    assert probe.read(tmp_path / "record") == ProbeResult(
         3, [Acknowledged(2, 25, 28, "n1"), Acknowledged(0, 10, 30, "n2")]
     )
 
@@ -100,14 +100,14 @@ def test_tenures_and_overlap_are_computed_from_events() -> None:
         ("n2", 50, 90),
         ("n3", 95, NEVER),
     ]
-    assert watch.owners_at_most(tenures) == 2
-    assert watch.shared(tenures, now=1000) == 20
+    assert watch.max_owners(tenures) == 2
+    assert watch.overlap_duration(tenures, now=1000) == 20
     sequential = watch.tenures(
         [event(10, "n1", True), event(50, "n1", False), event(50, "n2", True)]
     )
-    assert watch.owners_at_most(sequential) == 1
-    assert watch.shared(sequential, now=1000) == 0
-    assert watch.owners_at_most([]) == 0
+    assert watch.max_owners(sequential) == 1
+    assert watch.overlap_duration(sequential, now=1000) == 0
+    assert watch.max_owners([]) == 0
 
 
 def test_overlap_is_upper_bound_when_watcher_is_late() -> None:
@@ -115,13 +115,13 @@ def test_overlap_is_upper_bound_when_watcher_is_late() -> None:
     overlapping = watch.tenures(
         [event(10, "n1", True), event(150, "n2", True, after=50), event(151, "n1", False, after=50)]
     )
-    assert watch.owners_at_most(overlapping) == 2
-    assert watch.shared(overlapping, now=1000) == 101
+    assert watch.max_owners(overlapping) == 2
+    assert watch.overlap_duration(overlapping, now=1000) == 101
     sequential = watch.tenures(
         [event(10, "n1", True), event(150, "n1", False, after=50), event(151, "n2", True, after=50)]
     )
-    assert watch.owners_at_most(sequential) == 1
-    assert watch.shared(sequential, now=1000) == 0
+    assert watch.max_owners(sequential) == 1
+    assert watch.overlap_duration(sequential, now=1000) == 0
 
 
 @pytest.mark.parametrize("address", ["10.77.1.100", "fd77:1::100"])
@@ -234,7 +234,7 @@ def test_invalid_lab_spec_is_rejected(spec: LabSpec, expected: str) -> None:
 
 
 def test_lab_is_abandoned_when_its_owning_process_is_gone(tmp_path: Path) -> None:
-    living, dead = Owner.current(), Owner(Owner.current().pid, 1)
+    living, dead = OwnerProcess.current(), OwnerProcess(OwnerProcess.current().pid, 1)
     spec = LabSpec()
     assert abandoned(None) and abandoned(LabState(spec=spec))
     assert abandoned(LabState(spec=spec, owner=dead, ready=True))
@@ -287,7 +287,7 @@ def test_failover_phases_add_up_to_outage() -> None:
             log_entry(1285, Code.SUSPECTED, peer="n1", incarnation=1, generation=1, silence_ms=350)
         ],
     }
-    passed = passage(gap, [tenure], recorders, (990 * MILLISECOND, "power cut"))
+    passed = analyze_failover(gap, [tenure], recorders, (990 * MILLISECOND, "power cut"))
     assert passed.phases == {
         "detection": 285,
         "quorum": 9,
@@ -307,7 +307,7 @@ def test_failover_phases_add_up_to_outage() -> None:
         (300, "n2"),
     ]
     assert "n1 was evicted" in passed.timeline[5].what
-    assert any("detection 285.0" in line for line in lines(passed))
+    assert any("detection 285.0" in line for line in format_timeline(passed))
 
 
 def test_switchover_has_its_own_phases() -> None:
@@ -315,10 +315,10 @@ def test_switchover_has_its_own_phases() -> None:
     tenure = watch.Tenure("n2", "10.77.1.100", 1003 * MILLISECOND, NEVER)
     stopping = [log_entry(1001, Code.STOPPING, epoch=1, cause="handover")]
     trigger = (995 * MILLISECOND, "asked for")
-    passed = passage(gap, [], {"n1": stopping}, trigger)
+    passed = analyze_failover(gap, [], {"n1": stopping}, trigger)
     assert passed.phases == {}
     assert [moment.ms for moment in passed.timeline] == [-5, 0, 1, 4]
-    passed = passage(
+    passed = analyze_failover(
         gap,
         [tenure],
         {
@@ -347,7 +347,7 @@ def test_late_watcher_does_not_distort_phases(
             log_entry(1296, Code.STARTING, epoch=2, cause="n1 was evicted"),
         ]
     }
-    passed = passage(gap, [tenure], recorders, (990 * MILLISECOND, "power cut"))
+    passed = analyze_failover(gap, [tenure], recorders, (990 * MILLISECOND, "power cut"))
     assert passed.phases == {
         "detection": 290,
         "quorum": 0,
@@ -361,6 +361,7 @@ def test_late_watcher_does_not_distort_phases(
     ]
     assert passed.address_late_ms == late
     assert (
-        lines(passed)[-1] == f"  the VIP may have been added up to {late:.1f} ms earlier; "
+        format_timeline(passed)[-1]
+        == f"  the VIP may have been added up to {late:.1f} ms earlier; "
         "machine load delayed the measurement"
     ) == (late > 2)

@@ -53,10 +53,10 @@ def test_custom_groups_may_include_fence_devices() -> None:
 
 
 def test_placeholders_are_expanded() -> None:
-    filled = own.filled(TEXT, Path("/run/lab"))
+    filled = own.expand(TEXT, Path("/run/lab"))
     assert f'{hook.__file__} /run/lab"' in filled and '"/run/lab/here/proxy"' in filled
     assert "{" not in filled.replace("{ address", "")
-    assert own.filled("{fence}", Path("/run/lab")).endswith(" -m hamgr.lab.breaker lab")
+    assert own.expand("{fence}", Path("/run/lab")).endswith(" -m hamgr.lab.breaker lab")
 
 
 def test_zookeeper_runs_on_dedicated_nodes_if_there_are_three() -> None:
@@ -82,6 +82,6 @@ def test_hook_tracks_whether_the_service_is_running(
     tmp_path: Path, actions: str, runs: bool
 ) -> None:
     for action in actions.split():
-        assert hook.keep(tmp_path, {"group": "g", "service": "s", "action": action}) == ""
-    reason = hook.keep(tmp_path, {"group": "g", "service": "s", "action": "monitor"})
+        assert hook.update_state(tmp_path, {"group": "g", "service": "s", "action": action}) == ""
+    reason = hook.update_state(tmp_path, {"group": "g", "service": "s", "action": "monitor"})
     assert reason == ("" if runs else "the service is not running")
