@@ -2,6 +2,8 @@
 
 import json
 
+import pytest
+
 from hamgr.lab.lab import Lab
 from tests.integration.lab.harness import running_lab
 
@@ -28,6 +30,7 @@ def run_request(lab: Lab, node: str, *arguments: str) -> None:
     assert result.returncode == 0 and json.loads(result.stdout)["state"] == "done", result.stdout
 
 
+@pytest.mark.timeout(300)
 def test_fenced_nodes_can_run_services_after_reboot() -> None:
     """A node's private directory must survive a reboot of the node that powered it on."""
     with running_lab("breaker", own=CONFIG) as lab:

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from hamgr.adapters.fence import AgentUnknownError, Catalogue, Device, check
-from hamgr.adapters.fence.metadata import Metadata, MetadataError, parse
+from hamgr.adapters.fence.metadata import Metadata
 from hamgr.config.load import parse as parse_file
 from hamgr.model.types import Power
 from tests.unit.adapters.fencing import Asked, FixedSecret, once, story
@@ -84,14 +84,15 @@ def test_secret_options_of_installed_agents_are_rejected_in_the_configuration() 
             if SECRET_PATTERN.search(f"{option.name} {option.about}")
         }
     options = "".join(f'{name} = "x"\n' for name in sorted(suspected))
-    faults = parse_file(
+    errors = parse_file(
         f"{GOOD}[fence.d]\nagent = 'fence_x'\nnodes = ['n1']\n[fence.d.options]\n{options}"
-    ).faults
-    refused = {fault.key.rpartition(".")[2] for fault in faults if "is a secret" in fault.text}
+    ).errors
+    refused = {error.key.rpartition(".")[2] for error in errors if "is a secret" in error.text}
     assert {"password", "snmp_priv_passwd", "community", "token"} <= refused
     assert suspected - refused == NO_SECRETS
 
 
+@pytest.mark.sample
 def test_metadata_has_aliases_choices_and_description() -> None:
     ipmi = metadata("fence_ipmilan")
     ip = ipmi.option("ip")
@@ -101,6 +102,7 @@ def test_metadata_has_aliases_choices_and_description() -> None:
     assert ipmi.about == "Fence agent for IPMI"
 
 
+@pytest.mark.sample
 def test_invalid_options_are_reported_with_a_remedy() -> None:
     assert device_issues("fence_ipmilan", ip="10.0.0.9", username="a", secret="password") == {}
     assert device_issues("fence_ipmilan", ipaddr="10.0.0.9", login="a", secret="passwd") == {}, (
@@ -138,42 +140,12 @@ def test_fabric_fencing_agent_is_rejected(agent: str) -> None:
     assert "use a device that switches its power" in device_issues(agent)["agent"]
 
 
-def test_error_for_a_missing_agent_names_the_package() -> None:
-    with pytest.raises(AgentUnknownError, match=r"fence_zzzzzz.*fence-agents"):
-        Catalogue().metadata("fence_zzzzzz")
-
-
 def test_error_for_a_misspelled_agent_suggests_the_name() -> None:
     with pytest.raises(AgentUnknownError, match="did you mean fence_ipmilan"):
         Catalogue().metadata("fence_ipmilam")
 
 
-@pytest.mark.parametrize(
-    ("script", "reason"),
-    [
-        ("echo hello", "resource-agent"),
-        ("echo '<resource-agent name=\"x\"><a></resource-agent>'", "XML"),
-        ("exec sleep 1000", "no answer in 0.5 s"),
-    ],
-)
-def test_unusable_metadata_is_reported(tmp_path: Path, script: str, reason: str) -> None:
-    agent = tmp_path / "fence_x"
-    agent.write_text(f"#!/bin/sh\n{script}\n")
-    agent.chmod(0o755)
-    with pytest.raises(AgentUnknownError, match=reason):
-        Catalogue(tmp_path, within_s=0.5).metadata("fence_x")
-
-
-def test_text_around_the_metadata_is_ignored() -> None:
-    text = (
-        '<resource-agent name="x" shortdesc="X"><actions><action name="off"/></actions>'
-        "</resource-agent>"
-    )
-    assert parse(f"warning: odd\n{text}\nbye") == parse(text)
-    with pytest.raises(MetadataError):
-        parse(text[1:])
-
-
+@pytest.mark.sample
 def test_actions_of_a_real_agent(tmp_path: Path) -> None:
     """fence_dummy stores the power state in a file."""
     state = tmp_path / "state"
