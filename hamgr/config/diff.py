@@ -288,8 +288,8 @@ def removed_grantees(plan: Plan | None, new: Config) -> Iterator[str]:
         for grant in group.grants:
             if grant.node not in new.node:
                 yield (
-                    f"node.{grant.node}: it has a right in {name}; put it in standby first "
-                    f"(hamgr standby {grant.node}), and stop hamgr there"
+                    f"node.{grant.node}: the node is the holder or successor of {name}; "
+                    f"run `hamgr standby {grant.node}` and stop hamgr there first"
                 )
 
 

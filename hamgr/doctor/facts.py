@@ -83,8 +83,8 @@ class Network(Struct, frozen=True, kw_only=True):
             (
                 link
                 for link in self.links
-                for one in link.addresses
-                if one.partition("/")[0] == address
+                for item in link.addresses
+                if item.partition("/")[0] == address
             ),
             None,
         )
@@ -177,7 +177,7 @@ class DriverChecks(Struct, frozen=True, kw_only=True):
     """A message for each installed third-party driver that cannot be used."""
 
 
-class Misfit(Struct, frozen=True, kw_only=True):
+class SettingMismatch(Struct, frozen=True, kw_only=True):
     """What does not fit between a service and its resource agent, and the remedy."""
 
     key: str
@@ -193,7 +193,7 @@ class FenceDevice(Struct, frozen=True, kw_only=True):
     name: str
     agent: str = ""
     """Name of the fence agent. Empty for a custom command."""
-    misfits: tuple[Misfit, ...] = ()
+    mismatches: tuple[SettingMismatch, ...] = ()
     """Conflicts between the device's settings and its agent's metadata."""
     secrets: tuple[str, ...] = ()
     """One message for each secret that is unusable on this node."""

@@ -11,7 +11,7 @@ from hamgr.doctor.heartbeats import reachable_peers
 def fence_device_settings(fence_devices: FenceDevices) -> Iterator[Finding]:
     """Check that each device's fence agent is installed and has valid options and secrets."""
     for device in fence_devices.devices:
-        for mismatch in device.misfits:
+        for mismatch in device.mismatches:
             report = fault if mismatch.severe else warning
             yield report(
                 device.name,
@@ -33,7 +33,7 @@ def fence_device_settings(fence_devices: FenceDevices) -> Iterator[Finding]:
                 text,
                 "only the agent can query this device; run `hamgr fence NODE --test`",
             )
-        if not (device.misfits or device.secrets or device.unseen):
+        if not (device.mismatches or device.secrets or device.unseen):
             yield ok(
                 device.name,
                 f"the settings match the metadata of {device.agent}"

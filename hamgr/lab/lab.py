@@ -32,6 +32,7 @@ from hamgr.lab import (
 from hamgr.lab.cgroup import Cgroup
 from hamgr.lab.hooked import HookRun, hook_runs
 from hamgr.lab.node import AGENT, EXEC, Node
+from hamgr.lab.realtime import realtime_section
 from hamgr.lab.spec import (
     CLIENT,
     VIP,
@@ -156,9 +157,10 @@ class Lab:
         """Simulate a power failure. Return the time at which links and processes were gone.
 
         The processes are frozen first. Otherwise a holder could notice the loss of its first link
-        and hand over through the second.
+        and hand over through the second. The steps run at real-time priority, so that even on a
+        busy machine the node's addresses are gone before another node takes over.
         """
-        with self._changing() as state:
+        with self._changing() as state, realtime_section():
             self._check_power(names, state.faults, on=True)
             for name in names:
                 power = self._node(name).cgroup
@@ -169,8 +171,9 @@ class Lab:
                 power.freeze(False)
             at = time.monotonic_ns()
             for name in names:
-                self._node(name).cgroup.wait_empty()
                 network.remove_links(self.spec, name)
+            for name in names:
+                self._node(name).cgroup.wait_empty()
             state.faults.off += names
         return at
 

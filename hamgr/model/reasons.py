@@ -11,7 +11,7 @@ only for logs, status output and the descriptive fields of ZooKeeper records.
 
 Reasons travel in heartbeats as a code name and the field values in alphabetical order of the
 field names. A template can therefore be reworded freely, but the name and the fields of a released
-code must not change; add a new code instead.
+code must not change; add a new code instead. tests/unit/model/reason_fields.txt records them.
 """
 
 from collections.abc import Iterable
@@ -49,8 +49,9 @@ class Reason(Struct, frozen=True, array_like=True):
 
     @property
     def fields(self) -> dict[str, "str | int | Reason"]:
-        """The values by field name; empty for an unknown code."""
-        return dict(zip(self.code.fields, self.values, strict=False))
+        """The values by field name. Empty if the code is unknown or has other fields here."""
+        names = self.code.fields
+        return dict(zip(names, self.values, strict=True)) if len(names) == len(self.values) else {}
 
     @property
     def facts(self) -> dict[str, str | int]:
@@ -84,26 +85,41 @@ def join(parts: Iterable[Reason | str]) -> Reason:
     return Code.TEXT(detail="; ".join(map(str, parts)))
 
 
+_NAME_FIELDS = frozenset({"node", "peer", "group", "service"})
+
+
 @lru_cache(maxsize=1024)
 def truncate(reason: Reason, limit: int) -> Reason:
-    """Shorten the longest strings of a reason until its msgpack encoding fits in `limit` bytes."""
-    for width in range(limit, -1, -1):
-        shortened = _shorten(reason, width)
-        if len(msgspec.msgpack.encode(shortened)) <= limit:
-            return shortened
+    """Shorten the text of a reason until its msgpack encoding fits in `limit` bytes.
+
+    The name of a node, group or service is never cut, because its prefix could be another name.
+    If the names alone do not fit, they are replaced by "?".
+    """
+    for keep_names in (True, False):
+        for width in range(limit, -1, -1):
+            shortened = _shorten(reason, width, keep_names)
+            if len(msgspec.msgpack.encode(shortened)) <= limit:
+                return shortened
     return Reason(reason.name)
 
 
-def _shorten(reason: Reason, width: int) -> Reason:
+def _shorten(reason: Reason, width: int, keep_names: bool) -> Reason:
     values: list[str | int | Reason] = []
-    for value in reason.values:
+    for field, value in reason.fields.items():
         if isinstance(value, Reason):
-            values.append(_shorten(value, width))
-        elif isinstance(value, str):
-            values.append(value[:width])
+            values.append(_shorten(value, width, keep_names))
+        elif isinstance(value, str) and field in _NAME_FIELDS:
+            values.append(value if keep_names else "?")
         else:
-            values.append(value)
+            values.append(value[:width] if isinstance(value, str) else value)
     return Reason(reason.name, tuple(values))
+
+
+def _wire_value(value: str | int | Reason | None) -> str | int | Reason:
+    """Convert a field value to a type that peers can decode, so that they keep the heartbeat."""
+    if value is None:
+        return ""
+    return value if isinstance(value, str | Reason) or type(value) is int else str(value)
 
 
 class Code(Enum):
@@ -122,8 +138,7 @@ class Code(Enum):
 
     def __call__(self, **fields: str | int | Reason | None) -> Reason:
         """Return a reason with this code. Fields that are None or not given are empty."""
-        values = [fields.get(name) for name in self.fields]
-        return Reason(self._name_, tuple(["" if value is None else value for value in values]))
+        return Reason(self._name_, tuple([_wire_value(fields.get(name)) for name in self.fields]))
 
     UNKNOWN = "unknown reason"
     TEXT = "{detail}"

@@ -147,7 +147,7 @@ def _fencing_remedy(group: GroupRow, cause: Reason | None) -> str:
     if cause is None or cause.code is not Code.UNFENCED:
         return ""
     node = cause.fields.get("node")
-    if node in (group.moving or ()):
+    if not node or node in (group.moving or ()):
         return ""
     return f". If {node} is powered off, run `hamgr fence --confirm {node}`"
 

@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from hamgr.adapters.fence import AgentUnknownError, Catalogue, Device, Devices, check
 from hamgr.config.schema import Config, Fence
 from hamgr.config.wiring import CredentialUnavailableError, configured_devices
-from hamgr.doctor.facts import FenceDevice, FenceDevices, Misfit
+from hamgr.doctor.facts import FenceDevice, FenceDevices, SettingMismatch
 from hamgr.model.effects import RunDevice
 from hamgr.model.events import DeviceAnswered, Event
 from hamgr.model.types import (
@@ -51,16 +51,16 @@ def fence_devices(
 
 
 def _validate(device: Device, node: NodeName, catalogue: Catalogue) -> FenceDevice:
-    mismatches: tuple[Misfit, ...] = ()
+    mismatches: tuple[SettingMismatch, ...] = ()
     absent = False
     if device.agent:
         try:
             mismatches = tuple(
-                Misfit(key=result.key, text=result.text, severe=result.severe)
+                SettingMismatch(key=result.key, text=result.text, severe=result.severe)
                 for result in check(device, catalogue.metadata(device.agent))
             )
         except AgentUnknownError as error:
-            mismatches, absent = (Misfit(key="agent", text=str(error)),), True
+            mismatches, absent = (SettingMismatch(key="agent", text=str(error)),), True
     errors, unseen = [], []
     for key, read in device.secrets.items():
         try:
@@ -73,7 +73,7 @@ def _validate(device: Device, node: NodeName, catalogue: Catalogue) -> FenceDevi
     return FenceDevice(
         name=device.name,
         agent=device.agent,
-        misfits=mismatches,
+        mismatches=mismatches,
         secrets=tuple(errors),
         unseen=tuple(unseen),
         own=own,
@@ -136,7 +136,7 @@ def _answered(
     return FenceDevice(
         name=seen.name,
         agent=seen.agent,
-        misfits=seen.misfits,
+        mismatches=seen.mismatches,
         refusal=refusal,
         powers=powers,
         status_errors=status_errors,

@@ -40,7 +40,7 @@ def collect_facts(path: Path, agent: AgentStatus | Missing) -> Facts:
     file = ConfigFile(
         path=str(path),
         faults=tuple(fault.located("").lstrip(": ") for fault in reading.errors),
-        warnings=tuple(one.located("").lstrip(": ") for one in reading.warnings),
+        warnings=tuple(item.located("").lstrip(": ") for item in reading.warnings),
     )
     state_dir = STATE_DIR if isinstance(agent, Missing) else agent.process.state_dir
     return Facts(

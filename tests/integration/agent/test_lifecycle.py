@@ -169,7 +169,11 @@ monitor = {{ command = "/bin/true", interval = "100ms", timeout = "1s" }}
 from pathlib import Path
 from hamgr.agent import agent
 from hamgr.drivers.hook import HookDriver
-agent.GRACE = agent.SECOND
+run_incarnation = agent.Agent._run_incarnation
+def with_short_timeout(self, above):
+    agent.GRACE = agent.SECOND  # Not earlier: starting the adapters can take longer.
+    return run_incarnation(self, above)
+agent.Agent._run_incarnation = with_short_timeout
 original = HookDriver.run
 def dropping(self, effect):
     if effect.action == "{lost}" and Path("{machine.folder}/wrong").exists():

@@ -123,7 +123,7 @@ def test_loss_is_counted_from_gaps_in_the_sequence_numbers() -> None:
                 await send(sequence, 0)
             assert lost() == {}
             await send(12, 0)
-            await send(12, 0, fragment=1, fragments=2)
+            await send(12, 0, fragment=1, fragment_count=2)
             await send(14, 0)
             await send(11, 0)  # late
             for sequence in (7, 14):
@@ -147,15 +147,15 @@ def test_loss_is_counted_from_gaps_in_the_sequence_numbers() -> None:
 
 def test_keys_can_be_rotated_live_and_are_reported_per_node() -> None:
     old, new = bytes(32), bytes(range(32))
-    one, other = fingerprint(old), fingerprint(new)
+    item, other = fingerprint(old), fingerprint(new)
 
     async def story() -> None:
         async with pair(rings=1) as both:
             for number, (keys, posted) in enumerate(
                 (
-                    ([old], (one,)),
-                    ([old, new], (one, other)),
-                    ([new, old], (other, one)),
+                    ([old], (item,)),
+                    ([old, new], (item, other)),
+                    ([new, old], (other, item)),
                     ([new], (other,)),
                 ),
                 1,

@@ -91,9 +91,9 @@ def bench(tmp_path):
         return made[-1]
 
     yield make
-    for one in made:
-        one.fake.gate.set()
-        asyncio.run(one.dog.close())
+    for item in made:
+        item.fake.gate.set()
+        asyncio.run(item.dog.close())
 
 
 @pytest.fixture

@@ -18,10 +18,10 @@ from hamgr.doctor.facts import (
     Facts,
     KeyFile,
     Managers,
-    Misfit,
     Missing,
     Network,
     Server,
+    SettingMismatch,
     Units,
     VipInterface,
     WallClocks,
@@ -84,7 +84,11 @@ def links(*changed: Any) -> Network:
     return network(
         links=(
             *changed,
-            *(one for one in network().links if one.name not in {other.name for other in changed}),
+            *(
+                item
+                for item in network().links
+                if item.name not in {other.name for other in changed}
+            ),
         )
     )
 
@@ -662,7 +666,7 @@ CASES: list[tuple[str, dict[str, Any], Severity, str, str]] = [
     ),
     (
         "fence device settings",
-        device(misfits=(Misfit(key="options.ipp", text="no such option"),)),
+        device(mismatches=(SettingMismatch(key="options.ipp", text="no such option"),)),
         FAULT,
         "ipmi-n1",
         "options.ipp: no such option",
@@ -729,7 +733,7 @@ CASES: list[tuple[str, dict[str, Any], Severity, str, str]] = [
 
 
 def found(changes: dict[str, Any], check: str) -> list[Finding]:
-    return [one for one in examine(facts(**changes)) if one.check == check]
+    return [item for item in examine(facts(**changes)) if item.check == check]
 
 
 @pytest.mark.parametrize(
@@ -740,11 +744,11 @@ def found(changes: dict[str, Any], check: str) -> list[Finding]:
 def test_problem_is_reported_with_location_and_remedy(
     check: str, changes: dict[str, Any], severity: Severity, where: str, fragment: str
 ) -> None:
-    bad = [one for one in found(changes, check) if one.severity is not OK]
+    bad = [item for item in found(changes, check) if item.severity is not OK]
     matching = [
-        one
-        for one in bad
-        if one.severity is severity and one.where == where and fragment in one.what
+        item
+        for item in bad
+        if item.severity is severity and item.where == where and fragment in item.what
     ]
     assert matching, f"not among {bad}"
     assert matching[0].remedy or severity is NOTE
@@ -752,7 +756,7 @@ def test_problem_is_reported_with_location_and_remedy(
 
 
 def test_on_a_healthy_node_everything_is_ok() -> None:
-    assert [one for one in examine(facts()) if one.severity is not OK] == []
+    assert [item for item in examine(facts()) if item.severity is not OK] == []
 
 
 @pytest.mark.parametrize("check", CHECKS, ids=name_of)
@@ -819,7 +823,9 @@ def test_harmless_variations_are_not_reported(changes: dict[str, Any]) -> None:
         "fence device status",
     }
     assert [
-        one for one in examine(facts(**changes)) if one.check in checks and one.severity is not OK
+        item
+        for item in examine(facts(**changes))
+        if item.check in checks and item.severity is not OK
     ] == []
 
 
@@ -833,8 +839,8 @@ def test_non_voters_in_a_large_cluster_need_not_reach_each_other() -> None:
         spec=replace(cluster.SPEC, nodes=nodes),
         snapshot=snapshot(plan=None, peers=(peer("n1"),)),
     )
-    told = {one.where: one.severity for one in found({"agent": large}, "rings")}
-    assert (told["n3"], told["n4"]) == (NOTE, FAULT)
+    reported = {item.where: item.severity for item in found({"agent": large}, "rings")}
+    assert (reported["n3"], reported["n4"]) == (NOTE, FAULT)
 
 
 @pytest.mark.parametrize(
@@ -877,18 +883,18 @@ def test_missing_fact_is_reported_and_other_checks_still_run(
     missing: str, checks: set[str]
 ) -> None:
     findings = examine(facts(**{missing: Missing("nobody answers")}))
-    unchecked = {one.check for one in findings if one.severity is UNKNOWN}
+    unchecked = {item.check for item in findings if item.severity is UNKNOWN}
     assert unchecked == checks
-    assert {one.what for one in findings if one.severity is UNKNOWN} == {
+    assert {item.what for item in findings if item.severity is UNKNOWN} == {
         "not checked: nobody answers"
     }
-    assert {one.severity for one in findings if one.check not in checks} == {OK}
+    assert {item.severity for item in findings if item.check not in checks} == {OK}
     assert verdict(findings) is UNKNOWN
 
 
 def test_missing_informational_fact_is_only_a_note() -> None:
     findings = examine(facts(units=Missing("no systemd", matters=False)))
-    assert [(one.check, one.what) for one in findings if one.severity is NOTE] == [
+    assert [(item.check, item.what) for item in findings if item.severity is NOTE] == [
         ("units enabled", "not checked: no systemd")
     ]
     assert verdict(findings) is NOTE
@@ -919,4 +925,4 @@ def test_sysctl_remedy_for_a_vlan_uses_a_slash(
         vips=(VipInterface(address="10.0.0.100/24", interface="bond0.20"),),
         sources={**OWN_SUBNET, UNROUTED_ADDRESS: "10.1.0.12"},
     )
-    assert any(remedy in one.remedy for one in found({"network": vlan}, check))
+    assert any(remedy in item.remedy for item in found({"network": vlan}, check))

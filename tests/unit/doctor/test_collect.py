@@ -172,7 +172,7 @@ def test_server_answers_and_forbidden_commands_are_collected(
             srvr=b"Latency min/avg/max: 0/1.5/9\nMode: leader\n",
             mntr=refuses,
             conf=b"tickTime=500\nserver.1=a:1:2\nmembership: \n",
-        ) as one,
+        ) as item,
         answering() as silent,
         answering(
             **dict.fromkeys(
@@ -181,7 +181,7 @@ def test_server_answers_and_forbidden_commands_are_collected(
         ) as alone,
     ):
         nobody = Address("127.0.0.1", 1)
-        cluster = replace(DOCUMENT.cluster, zookeeper=(one, silent, nobody, alone))
+        cluster = replace(DOCUMENT.cluster, zookeeper=(item, silent, nobody, alone))
         first, second, third, last = zookeeper.ensemble(replace(DOCUMENT, cluster=cluster)).servers
     assert first.answers == {
         "srvr": {"Latency min/avg/max": "0/1.5/9", "Mode": "leader"},

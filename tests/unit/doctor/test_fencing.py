@@ -56,25 +56,25 @@ def seen(*devices: str, catalogue: Catalogue | None = None) -> tuple[FenceDevice
 
 
 def test_devices_receive_only_monitor_and_status(tmp_path: Path) -> None:
-    (one,) = seen(
+    (item,) = seen(
         device(
             tmp_path, '[ "$HAMGR_FENCE_ACTION $HAMGR_FENCE_PLUG" = "status 4" ] && exit 2; exit 0'
         )
     )
-    assert (one.powers, one.status_errors, one.refusal) == ({"n1": "on", "n2": "off"}, {}, "")
+    assert (item.powers, item.status_errors, item.refusal) == ({"n1": "on", "n2": "off"}, {}, "")
     assert asked(tmp_path) == ["monitor 3", "status 3", "status 4"]
 
 
 def test_device_without_status_support_gets_no_status_query(tmp_path: Path) -> None:
-    (one,) = seen(device(tmp_path, "exit 0", more="status = false"))
-    assert (one.powers, one.status_errors, one.refusal) == ({}, {}, "")
+    (item,) = seen(device(tmp_path, "exit 0", more="status = false"))
+    assert (item.powers, item.status_errors, item.refusal) == ({}, {}, "")
     assert asked(tmp_path) == ["monitor 3"]
 
 
 def test_error_output_of_a_device_is_reported(tmp_path: Path) -> None:
-    (one,) = seen(device(tmp_path, "echo no route >&2; exit 1"))
-    assert one.refusal == "exit status 1: no route"
-    assert one.status_errors == dict.fromkeys(("n1", "n2"), "exit status 1: no route")
+    (item,) = seen(device(tmp_path, "echo no route >&2; exit 1"))
+    assert item.refusal == "exit status 1: no route"
+    assert item.status_errors == dict.fromkeys(("n1", "n2"), "exit status 1: no route")
 
 
 def test_hung_device_does_not_block_the_others(tmp_path: Path) -> None:
@@ -88,9 +88,9 @@ def test_hung_device_does_not_block_the_others(tmp_path: Path) -> None:
 
 def test_device_with_an_unreadable_secret_is_reported_and_not_queried(tmp_path: Path) -> None:
     secret = f'secrets = {{ password = "{tmp_path}/none" }}'
-    (one,) = seen(device(tmp_path, "exit 0", more=secret))
-    assert not one.asked and f"{tmp_path}/none: cannot be read" in one.secrets[0]
-    assert one.secrets[0].startswith("password: ")
+    (item,) = seen(device(tmp_path, "exit 0", more=secret))
+    assert not item.asked and f"{tmp_path}/none: cannot be read" in item.secrets[0]
+    assert item.secrets[0].startswith("password: ")
     assert not (tmp_path / "pdu.log").exists()
 
 
@@ -100,21 +100,21 @@ def test_a_credential_that_only_the_agent_has_is_no_fault(
     monkeypatch.delenv("CREDENTIALS_DIRECTORY", raising=False)
     pdu = device(tmp_path, "exit 0", more='secrets = { password = "credential:ipmi" }')
     monkeypatch.setattr(secrets, "AGENT_CREDENTIALS", tmp_path / "none")
-    (one,) = seen(pdu)
-    assert (one.asked, one.secrets) == (False, ())
-    assert "LoadCredential=ipmi" in one.unseen[0]
+    (item,) = seen(pdu)
+    assert (item.asked, item.secrets) == (False, ())
+    assert "LoadCredential=ipmi" in item.unseen[0]
     monkeypatch.setattr(secrets, "AGENT_CREDENTIALS", tmp_path)
     (tmp_path / "ipmi").write_text("secret")
     (tmp_path / "ipmi").chmod(0o400)
-    (one,) = seen(pdu)
-    assert (one.asked, one.unseen) == (True, ()), "root can read them while the agent runs"
+    (item,) = seen(pdu)
+    assert (item.asked, item.unseen) == (True, ()), "root can read them while the agent runs"
 
 
 def test_device_that_fences_only_this_node_is_not_queried(tmp_path: Path) -> None:
     """A BMC that shares a port with its host is often unreachable from that host."""
     board = device(tmp_path, "exit 1").replace('n1 = "3", n2 = "4"', 'n3 = ""')
-    (one,) = seen(board)
-    assert (one.own, one.asked, one.refusal) == (True, False, "")
+    (item,) = seen(board)
+    assert (item.own, item.asked, item.refusal) == (True, False, "")
     assert not (tmp_path / "pdu.log").exists()
 
 
@@ -124,13 +124,13 @@ def test_settings_are_checked_against_the_agents_metadata(tmp_path: Path) -> Non
     agent.chmod(0o755)
     catalogue = Catalogue(tmp_path)
     thing = DEVICE.format(name="a", program='agent = "fence_thing"', more="")
-    (one,) = seen(thing, catalogue=catalogue)
-    assert one.misfits == ()
-    wrong, missing = seen(thing.replace("ip =", "ipp ="), catalogue=catalogue)[0].misfits
+    (item,) = seen(thing, catalogue=catalogue)
+    assert item.mismatches == ()
+    wrong, missing = seen(thing.replace("ip =", "ipp ="), catalogue=catalogue)[0].mismatches
     assert (wrong.key, missing.key) == ("options.ipp", "options.ip")
     gone = DEVICE.format(name="b", program='agent = "fence_nothing"', more="")
-    (one,) = seen(gone, catalogue=catalogue)
-    assert not one.asked and one.misfits[0].key == "agent"
+    (item,) = seen(gone, catalogue=catalogue)
+    assert not item.asked and item.mismatches[0].key == "agent"
 
 
 SSH = """#!/bin/sh

@@ -7,11 +7,11 @@ from tests.unit.doctor.test_checks import found
 
 
 def test_a_masked_unit_is_unmasked_first() -> None:
-    (one,) = found({"units": Units(enabled={"hamgr.service": "masked"})}, "units enabled")
-    assert one.remedy == "`systemctl unmask hamgr.service`, then `systemctl enable hamgr.service`"
+    (item,) = found({"units": Units(enabled={"hamgr.service": "masked"})}, "units enabled")
+    assert item.remedy == "`systemctl unmask hamgr.service`, then `systemctl enable hamgr.service`"
 
 
 @pytest.mark.parametrize("state", ["", "not-found"])
 def test_a_unit_that_is_not_there_is_installed_first(state: str) -> None:
-    (one,) = found({"units": Units(enabled={"hamgr.service": state})}, "units enabled")
-    assert "not known to systemd" in one.what and "docs/reference/systemd-units.md" in one.remedy
+    (item,) = found({"units": Units(enabled={"hamgr.service": state})}, "units enabled")
+    assert "not known to systemd" in item.what and "docs/reference/systemd-units.md" in item.remedy

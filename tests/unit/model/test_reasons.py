@@ -69,6 +69,29 @@ def test_truncate_shortens_the_detail_and_keeps_codes_and_names(detail: str) -> 
     )
 
 
+@pytest.mark.parametrize("node", ["postgres-node-012", "n" * 32])
+def test_truncate_never_cuts_a_node_name(node: str) -> None:
+    """Status advises `hamgr fence --confirm NODE`, and a prefix could name a running node."""
+    device = Code.DEVICE(device="management-controller", detail="x" * 500)
+    short = truncate(Code.WAITS(cause=Code.UNFENCED(node=node, cause=device)), REASON_MAX)
+    assert short.cause is not None and short.cause.fields["node"] == node
+
+
+def test_values_of_other_types_can_be_decoded_by_peers() -> None:
+    reason = Code.FAILED(service=True, detail=1.5)
+    assert msgspec.msgpack.decode(msgspec.msgpack.encode(reason), type=Reason) == reason
+
+
+def test_reason_with_other_fields_than_this_version_has_no_fields() -> None:
+    assert Reason("UNFENCED", ("", "detail", "n1")).fields == {}
+
+
+def test_fields_of_existing_codes_do_not_change() -> None:
+    """Peers decode fields by position. Add a line to the file for each new code."""
+    lines = Path(__file__).with_name("reason_fields.txt").read_text().splitlines()
+    assert sorted(" ".join((code.name, *code.fields)) for code in Code) == lines
+
+
 @pytest.mark.parametrize(
     "code",
     [Code.FENCING, Code.FENCED, Code.FENCE_FAILED, Code.BLOCKED, Code.UNEXPECTED_INSTANCE],
