@@ -189,7 +189,7 @@ def group_status(lab: Lab, node: str, group: str) -> dict[str, Any]:
     """Return an agent's local status of a group, or an empty dict if it does not respond."""
     status = lab.nodes[node].status()
     groups = status["snapshot"]["groups"] if status and status["snapshot"] else ()
-    return next((group for group in groups if group["name"] == group), {})
+    return next((entry for entry in groups if entry["name"] == group), {})
 
 
 def break_unit(lab: Lab, node: str, action: str, fault: str) -> None:
