@@ -104,7 +104,7 @@ def assert_idle(agent: Agent, *command) -> None:
 # Deadline expiry
 
 
-@pytest.mark.parametrize("how", [signal.SIGKILL, signal.SIGSTOP])
+@pytest.mark.parametrize("signal_number", [signal.SIGKILL, signal.SIGSTOP])
 def test_vips_are_removed_at_deadline_when_agent_is_killed_or_frozen(node, armed, signal_number):
     armed.signal(signal_number)
     assert node.removed_at(V4) >= armed.deadline

@@ -68,7 +68,7 @@ def armed(service, tmp_path):
             agent.close()
 
 
-@pytest.mark.parametrize("how", [signal.SIGKILL, signal.SIGSTOP])
+@pytest.mark.parametrize("signal_number", [signal.SIGKILL, signal.SIGSTOP])
 def test_service_is_killed_after_stop_deadline(armed, service, signal_number):
     armed.signal(signal_number)
     assert service.killed_at() >= armed.deadline + AFTER_MS * 1_000_000
@@ -81,7 +81,7 @@ def test_deadman_of_dead_agent_exits_after_stop_deadline(armed, service):
     service.killed_at()
 
 
-@pytest.mark.parametrize("order", [signal.SIGTERM, signal.SIGUSR1])
+@pytest.mark.parametrize("signal_number", [signal.SIGTERM, signal.SIGUSR1])
 def test_orphaned_deadman_kills_services_on_sigterm_but_not_on_sigusr1(
     armed, service, signal_number
 ):
