@@ -93,7 +93,7 @@ async def test_updates_are_replicated_and_batched_into_one_write(server: Server)
         await n2.wait_for_value("n2", "a49", "1")
         await n2.wait_for_value(CLUSTER, "info", "n1", FOREVER)
         assert len(n2.of("n2")) == 50
-        await n1.until(lambda: n1._read["n2"].boot == "n2.monday")
+        await n1.until(lambda: n1._records["n2"].boot == "n2.monday")
         assert await n1.version("n2") == 1, "n1 creates the record and n2 adds its boot id"
         assert await n1.version(CLUSTER_RECORD) == 0
         for number in range(50):
@@ -192,7 +192,7 @@ def test_attributes_have_acls_and_denied_updates_are_retried(
                         set_cluster_acls, zk, cluster, [make_acl("world", "anyone", all=True)]
                     )
                 await n1.wait_for_value("n1", "b", "2", Lifetime.FOREVER)
-                await n1.until(lambda: n1._read.get("n2"))
+                await n1.until(lambda: n1._records.get("n2"))
 
     with ensemble(secure=True) as (server,):
         asyncio.run(run(server))
