@@ -110,7 +110,9 @@ def test_running_holder_is_fenced_before_the_group_starts_elsewhere(
     assert f"app stays on {target}" in wait_for_output(
         cluster.lab, target, "stays on", "explain", "app"
     )
-    assert "declared dead" in cli_output(cluster.lab, target, "why-not", "app", holder)
+    # The fenced node may already have rebooted and rejoined.
+    reason = cli_output(cluster.lab, target, "why-not", "app", holder)
+    assert "declared dead" in reason or "failback is disabled" in reason
     wait_for_output(cluster.lab, target, f"{holder} was fenced", "history")
     assert_exclusive(cluster, since)
 
