@@ -4,7 +4,7 @@ The services are disk (hook), data (OCF, promotable), queue (hook, promotable), 
 work (OCF). A load balancer clone with two services runs on every node and must not be affected.
 """
 
-import re
+import json
 import sys
 import time
 from collections.abc import Iterator
@@ -195,7 +195,9 @@ def test_switchover_stops_in_reverse_and_starts_in_order(harness: Harness) -> No
     assert harness.shared() == 0
     harness.lab.wait_settled()
     wait(lambda: harness.lab.hamgr(holder, "status").returncode == 0)
-    assert re.search(r"^lb +clone +n1, n2, n3", cli_output(harness.lab, holder, "status"), re.M)
+    groups = json.loads(harness.lab.hamgr(holder, "status", "--json").stdout)["groups"]
+    [balancer] = [group for group in groups if group["name"] == "lb"]
+    assert sorted(balancer["active"]) == ["n1", "n2", "n3"]
     outage = harness.finish().outage(since).ms
     sys.stdout.write(f"outage of a switchover of five services: {outage:.0f} ms\n")
 
