@@ -100,7 +100,7 @@ def lab() -> None:
 )
 @click.option(
     "--groups-from",
-    "own",
+    "custom_groups",
     type=click.File(),
     metavar="FILE",
     help="Read groups and fence devices from a TOML file. In it, {hook} expands to a test hook, "
@@ -120,23 +120,27 @@ def lab() -> None:
 )
 @click.option("--secure", is_flag=True, help="Run ZooKeeper with TLS, SASL and ACLs.")
 def up(
-    interval: TimeSpan, own: TextIO | None, unit_files: Path | None, systemd: bool, **how: Any
+    interval: TimeSpan,
+    custom_groups: TextIO | None,
+    unit_files: Path | None,
+    systemd: bool,
+    **options: Any,
 ) -> None:
     """Start a lab, after removing any abandoned labs."""
     spec = LabSpec(
         interval=int(interval),
-        own=own.read() if own is not None else "",
+        custom_groups=custom_groups.read() if custom_groups is not None else "",
         systemd=systemd or unit_files is not None,
-        units={} if unit_files is None else _texts(unit_files),
-        **how,
+        units={} if unit_files is None else _read_files(unit_files),
+        **options,
     )
-    raised = Lab.up(spec, say=click.echo)
+    cluster = Lab.up(spec, progress=click.echo)
     click.echo(
-        f"lab {spec.name} is up in {raised.directory}: try hamgr lab status --name {spec.name}"
+        f"lab {spec.name} is up in {cluster.directory}: try hamgr lab status --name {spec.name}"
     )
 
 
-def _texts(directory: Path) -> dict[str, str]:
+def _read_files(directory: Path) -> dict[str, str]:
     """Return the content of each file in a directory by name. Raises LabError."""
     try:
         return {path.name: path.read_text() for path in sorted(directory.iterdir())}
@@ -152,7 +156,7 @@ def down(name: str, everything: bool) -> None:
     with cleanup.registry():
         names = cleanup.names()
         if not everything and name not in names:
-            raise LabError(f"there is no lab {name}")
+            raise LabError(f"lab {name} does not exist")
         for lab_name in names if everything else [name]:
             state = load(directory(lab_name))
             busy = state is not None and state.owner is not None and state.owner.alive
@@ -213,7 +217,8 @@ def probe(name: str, seconds: float, group: str, as_json: bool) -> None:
     """Write to the VIP every millisecond, and report outages and the replying node."""
     cluster = Lab.find(name)
     if group not in cluster.spec.group_names:
-        raise LabError(f"no group {group}; there are {', '.join(cluster.spec.group_names)}")
+        groups = ", ".join(cluster.spec.group_names)
+        raise LabError(f"unknown group {group}; the groups are {groups}")
     with cluster.probe(cluster.spec.vips_of(group)[0]) as client:
         for message in client.follow(seconds):
             click.echo(message, err=as_json)
@@ -318,27 +323,30 @@ _add_node_fault(
     "isolate", Lab.isolate, "Drop all traffic of a node. Its links stay up.", "{} is isolated"
 )
 _add_node_fault(
-    "drop-inbound", Lab.deafen, "Drop all traffic to a node.", "traffic to {} is dropped"
+    "drop-inbound", Lab.drop_inbound, "Drop all traffic to a node.", "traffic to {} is dropped"
 )
 _add_node_fault(
-    "drop-outbound", Lab.mute, "Drop all traffic from a node.", "traffic from {} is dropped"
+    "drop-outbound",
+    Lab.drop_outbound,
+    "Drop all traffic from a node.",
+    "traffic from {} is dropped",
 )
 
 
-def _say(broken: Faults) -> None:
+def _print_faults(faults: Faults) -> None:
     """Print faults in the same form as `hamgr lab status`."""
-    for phrase in describe_faults(broken):
-        click.echo(phrase)
+    for description in describe_faults(faults):
+        click.echo(description)
 
 
 @fault.command()
 @_name
 @_node
-@click.option("--ring", default=1, show_default=True, help="The VIP is on ring 1.")
+@click.option("--ring", default=1, show_default=True, help="The ring number. The VIP is on ring 1.")
 def cut(name: str, node: str, ring: int) -> None:
     """Disconnect a node's link on one ring, so that it loses carrier."""
     Lab.find(name).cut(node, ring)
-    _say(Faults(cut=[(node, ring)]))
+    _print_faults(Faults(cut=[(node, ring)]))
 
 
 @fault.command()
@@ -349,7 +357,7 @@ def cut(name: str, node: str, ring: int) -> None:
 def block(name: str, node: str, other: str, one_way: bool) -> None:
     """Drop the traffic between two nodes."""
     Lab.find(name).block(node, other, one_way)
-    _say(Faults(blocked=[(node, other)] if one_way else [(node, other), (other, node)]))
+    _print_faults(Faults(blocked=[(node, other)] if one_way else [(node, other), (other, node)]))
 
 
 @fault.command()
@@ -359,8 +367,8 @@ def block(name: str, node: str, other: str, one_way: bool) -> None:
 def loss(name: str, percent: int, heartbeats: bool) -> None:
     """Drop PERCENT of the frames between nodes at random. 0 ends the loss."""
     Lab.find(name).lose(percent, heartbeats=heartbeats)
-    what = "heartbeats" if heartbeats else "frames between nodes"
-    click.echo(f"{percent} % of the {what} are lost")
+    traffic = "heartbeats" if heartbeats else "frames between nodes"
+    click.echo(f"{percent} % of the {traffic} are lost")
 
 
 @fault.command("hook")
@@ -372,7 +380,7 @@ def loss(name: str, percent: int, heartbeats: bool) -> None:
 def break_hook(name: str, node: str, action: str, how: str, service: str) -> None:
     """Make a hook fail or hang on a node. Requires a lab with hooks."""
     Lab.find(name).hook(node, action, how, service)
-    _say(Faults(hooks=[(node, action, how, service)]))
+    _print_faults(Faults(hooks=[(node, action, how, service)]))
 
 
 @fault.command("zookeeper-down")
@@ -380,9 +388,9 @@ def break_hook(name: str, node: str, action: str, how: str, service: str) -> Non
 @click.argument("nodes", nargs=-1)
 def zookeeper_down(name: str, nodes: tuple[str, ...]) -> None:
     """Kill the ZooKeeper servers on NODES, or on all nodes by default."""
-    found = Lab.find(name)
-    found.zookeeper_down(*nodes)
-    click.echo(f"killed ZooKeeper on {', '.join(nodes or found.spec.servers)}")
+    cluster = Lab.find(name)
+    cluster.zookeeper_down(*nodes)
+    click.echo(f"killed ZooKeeper on {', '.join(nodes or cluster.spec.servers)}")
 
 
 @fault.command("zookeeper-up")
@@ -390,9 +398,9 @@ def zookeeper_down(name: str, nodes: tuple[str, ...]) -> None:
 @click.argument("nodes", nargs=-1)
 def zookeeper_up(name: str, nodes: tuple[str, ...]) -> None:
     """Start the ZooKeeper servers on NODES, or on all nodes by default."""
-    found = Lab.find(name)
-    found.zookeeper_up(*nodes)
-    click.echo(f"started ZooKeeper on {', '.join(nodes or found.spec.servers)}")
+    cluster = Lab.find(name)
+    cluster.zookeeper_up(*nodes)
+    click.echo(f"started ZooKeeper on {', '.join(nodes or cluster.spec.servers)}")
 
 
 @fault.command("zookeeper-leader")

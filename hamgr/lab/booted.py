@@ -21,7 +21,7 @@ _RUN = ("systemd", "dbus")
 _JOURNAL = Path("var/log/journal")
 """If this directory exists, journald writes to disk, where tests can read the journal."""
 _ENDED_WITHIN_S = 5.0
-_STEP_S = 0.002
+_POLL_INTERVAL_S = 0.002
 SYSTEMCTL_ENVIRONMENT = {"SYSTEMCTL_FORCE_BUS": "1"}
 """Makes systemctl use D-Bus, because systemd's private socket refuses outside processes."""
 
@@ -36,12 +36,12 @@ class NodeSystemd:
         self._disk = systemd.OverlayRoot(self._directory)
 
     @property
-    def shown(self) -> Mapping[Path, Path]:
+    def bind_mounts(self) -> Mapping[Path, Path]:
         """The bind mounts, from source to target, that give a process access to this systemd."""
-        return {**self._memory, self._disk.root / systemd.UNITS: Path("/") / systemd.UNITS}
+        return {**self._run_mounts, self._disk.root / systemd.UNITS: Path("/") / systemd.UNITS}
 
     @property
-    def _memory(self) -> Mapping[Path, Path]:
+    def _run_mounts(self) -> Mapping[Path, Path]:
         return {self._directory / f"run-{name}": Path("/run") / name for name in _RUN}
 
     def prepare(self) -> None:
@@ -55,13 +55,13 @@ class NodeSystemd:
                 own.expand_here(text, directory(self._spec.name))
             )
 
-    def command(self, home: Path) -> list[str]:
-        """Clear the container's /run and return its boot command. `home` is mounted as {here}."""
-        for source, target in self._memory.items():
+    def command(self, local_dir: Path) -> list[str]:
+        """Clear the container's /run and return its boot command. `local_dir` becomes {here}."""
+        for source, target in self._run_mounts.items():
             empty_directory(source)
             target.mkdir(exist_ok=True)
-        tree = systemd.v1_hierarchy()
-        groups = [] if tree is None else [tree / LABS / self._spec.name / self._node]
+        hierarchy = systemd.v1_hierarchy()
+        groups = [] if hierarchy is None else [hierarchy / LABS / self._spec.name / self._node]
         for group in groups:
             systemd.remove_cgroup_tree(group)
         return systemd.in_cgroups(
@@ -70,30 +70,33 @@ class NodeSystemd:
                 self._machine,
                 self._disk.root,
                 self._machine,
-                bound={**self._memory, home: own.local_dir(directory(self._spec.name))},
+                bind_mounts={
+                    **self._run_mounts,
+                    local_dir: own.local_dir(directory(self._spec.name)),
+                },
             ),
         )
 
     @property
-    def listens(self) -> bool:
+    def is_listening(self) -> bool:
         """Whether the container's D-Bus socket exists, so that systemctl can connect."""
         return (self._directory / "run-dbus/system_bus_socket").is_socket()
 
 
-def forget(name: str) -> None:
+def remove_containers(name: str) -> None:
     """Remove the mounts and control groups of a lab's killed containers. Raises LabError."""
     for node in directory(name).glob("*/"):
         systemd.OverlayRoot(node).remove()
     systemd.remove_leftovers(namespace(name, "*"))
-    tree = systemd.v1_hierarchy()
-    if tree is not None and (tree / LABS / name).exists():
-        end = time.monotonic() + _ENDED_WITHIN_S  # Killed processes take a moment to exit.
-        while not systemd.remove_cgroup_tree(tree / LABS / name):
-            if time.monotonic() > end:
-                raise LabError(f"control group {tree / LABS / name} is in use")
-            time.sleep(_STEP_S)
+    hierarchy = systemd.v1_hierarchy()
+    if hierarchy is not None and (hierarchy / LABS / name).exists():
+        deadline = time.monotonic() + _ENDED_WITHIN_S  # Killed processes take a moment to exit.
+        while not systemd.remove_cgroup_tree(hierarchy / LABS / name):
+            if time.monotonic() > deadline:
+                raise LabError(f"cannot remove control group {hierarchy / LABS / name}: in use")
+            time.sleep(_POLL_INTERVAL_S)
         with suppress(OSError):  # Another lab still uses the group.
-            (tree / LABS).rmdir()
+            (hierarchy / LABS).rmdir()
 
 
 def empty_directory(folder: Path) -> None:

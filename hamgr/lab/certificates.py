@@ -52,7 +52,7 @@ def _make(directory: Path, name: str, options: Sequence[str]) -> None:
     try:
         process = subprocess.run(argv, capture_output=True, text=True, check=False)
     except FileNotFoundError:
-        raise LabError("openssl missing: apt-get install openssl") from None
+        raise LabError("openssl is not installed; run `apt-get install openssl`") from None
     if process.returncode:
         raise LabError(f"{' '.join(argv)}: {process.stderr.strip()}")
     key.chmod(0o600)

@@ -21,9 +21,9 @@ from hamgr.lab.spec import LabError
 LABS = "hamgr-lab"
 """The parent group of all labs."""
 _EMPTY_WITHIN_S = 5.0
-_STEP_S = 0.002
+_POLL_INTERVAL_S = 0.002
 _JOIN = 'echo $$ >"$0/cgroup.procs" && exec "$@"'
-_JOIN_AND_LEAVE = """
+_JOIN_AND_DETACH = """
 echo $$ >"$0/cgroup.procs" || exit 70
 log=$1; shift
 "$@" </dev/null >>"$log" 2>&1 &
@@ -59,7 +59,7 @@ class Cgroup:
         try:
             self.path.mkdir(parents=True, exist_ok=True)
         except OSError as error:
-            raise LabError(f"cannot make control group {self.path}: {error.strerror}") from error
+            raise LabError(f"cannot create control group {self.path}: {error.strerror}") from error
         if not (self.path / "cgroup.kill").exists():
             raise LabError("cgroup.kill is missing: the lab needs Linux 5.14 or later")
 
@@ -69,7 +69,7 @@ class Cgroup:
         shell = (
             "sh",
             "-c",
-            _JOIN_AND_LEAVE,
+            _JOIN_AND_DETACH,
             str(self.path),
             str(log),
             "setsid",
@@ -108,9 +108,7 @@ class Cgroup:
 
     @property
     def runs(self) -> bool:
-        """Whether this group itself contains a process. Child groups, such as services, are
-        ignored.
-        """
+        """Whether this group itself, excluding its child groups, contains a process."""
         try:
             return bool((self.path / "cgroup.procs").read_text())
         except (FileNotFoundError, OSError):
@@ -150,27 +148,27 @@ class Cgroup:
 
     def wait_frozen(self) -> None:
         """Wait until all processes are frozen. Raises LabError after five seconds."""
-        end = time.monotonic() + _EMPTY_WITHIN_S
+        deadline = time.monotonic() + _EMPTY_WITHIN_S
         while self.populated and "frozen 1" not in (self.path / "cgroup.events").read_text():
-            if time.monotonic() > end:
+            if time.monotonic() > deadline:
                 raise LabError(f"processes {self.pids()} in {self.path} did not freeze")
-            time.sleep(_STEP_S)
+            time.sleep(_POLL_INTERVAL_S)
 
     def wait_empty(self) -> None:
         """Wait until all processes have exited. Raises LabError after five seconds."""
-        end = time.monotonic() + _EMPTY_WITHIN_S
+        deadline = time.monotonic() + _EMPTY_WITHIN_S
         while self.populated:
-            if time.monotonic() > end:
+            if time.monotonic() > deadline:
                 raise LabError(f"processes {self.pids()} in {self.path} did not exit")
-            time.sleep(_STEP_S)
+            time.sleep(_POLL_INTERVAL_S)
 
     def remove(self) -> None:
         """Kill all processes and remove the group tree. Raises LabError after five seconds."""
-        end = time.monotonic() + _EMPTY_WITHIN_S
+        deadline = time.monotonic() + _EMPTY_WITHIN_S
         while self.path.exists():
             self.kill()
             self.wait_empty()
-            if not self._remove_empty() and time.monotonic() > end:
+            if not self._remove_empty() and time.monotonic() > deadline:
                 raise LabError(f"cannot remove control group {self.path}: processes keep joining")
         with suppress(OSError):  # The parent is missing, or another lab uses it.
             self.path.parent.rmdir()

@@ -66,7 +66,7 @@ def remove(name: str) -> None:
 
 def _remove(name: str) -> None:
     Cgroup.for_lab(name).remove()  # First, so that no process creates more resources.
-    booted.forget(name)
+    booted.remove_containers(name)
     netns.delete(netns.existing(namespace(name, "")))
     shutil.rmtree(directory(name), ignore_errors=True)
 

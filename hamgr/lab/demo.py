@@ -2,12 +2,11 @@
 
 import os
 import time
-from collections.abc import Callable
 
 from msgspec import Struct
 
 from hamgr.lab import netns, responder, watch
-from hamgr.lab.lab import Lab
+from hamgr.lab.lab import Lab, Progress
 from hamgr.lab.probe import Probe, ProbeResult
 from hamgr.lab.spec import GROUP, VIP, VIP6, LabError, LabSpec
 from hamgr.lab.timeline import Entries, Failover, analyze_failover, format_timeline
@@ -16,7 +15,6 @@ from hamgr.model.types import SECOND, Instant
 
 _SERVED_WITHIN_S = 10.0
 _AFTERWARDS_S = 0.3
-Say = Callable[[str], None]
 _INTRODUCTION = """
 Three nodes share a virtual IP address (VIP) in the group "app". The holder has the VIP, like
 Keepalived's MASTER. The successor is the BACKUP that was chosen in advance to take over.
@@ -56,105 +54,115 @@ class _Scenario(Struct, frozen=True):
     recorders: dict[str, Entries]
 
 
-def run(say: Say) -> DemoResult:
+def run(progress: Progress) -> DemoResult:
     """Start a lab, run the three failovers and remove the lab. Raises LabError."""
     try:
         netns.check_privileges()
     except LabError as error:
         raise LabError(f"{error}; run `hamgr lab demo --simulated` instead") from error
     spec = LabSpec(name=f"demo{os.getpid()}")
-    with Lab.raised(spec, say=say) as lab, lab.watch() as address_watch, lab.probe() as client:
+    with (
+        Lab.running(spec, progress=progress) as lab,
+        lab.watch() as address_watch,
+        lab.probe() as client,
+    ):
         client.wait_served(_SERVED_WITHIN_S)
-        _show_status(lab, client, say)
-        acts = [
-            _crash(lab, client, say),
-            _switchover(lab, client, say),
-            _crash_without_zookeeper(lab, client, say),
+        _show_status(lab, client, progress)
+        scenarios = [
+            _crash(lab, client, progress),
+            _switchover(lab, client, progress),
+            _crash_without_zookeeper(lab, client, progress),
         ]
         time.sleep(_AFTERWARDS_S)
-        return _figures(lab, client.finish(), address_watch, acts, say)
+        return _summarize(lab, client.finish(), address_watch, scenarios, progress)
 
 
-def last_line(figures: DemoResult | str) -> str:
+def last_line(result: DemoResult | str) -> str:
     """Return the summary line for a result, or for an error message."""
-    if isinstance(figures, str):
-        return f"demo: FAILED  {figures}"
-    verdict = "ok" if figures.ok else "FAILED"
+    if isinstance(result, str):
+        return f"demo: FAILED  {result}"
+    verdict = "ok" if result.ok else "FAILED"
     return (
-        f"demo: {verdict}  crash {figures.crash.outage_ms:.0f} ms"
-        f"  switchover {figures.switchover.outage_ms:.0f} ms"
-        f"  without ZooKeeper {figures.without_zookeeper.outage_ms:.0f} ms"
-        f"  nodes with the VIP at once: {figures.owners_max}"
+        f"demo: {verdict}  crash {result.crash.outage_ms:.0f} ms"
+        f"  switchover {result.switchover.outage_ms:.0f} ms"
+        f"  without ZooKeeper {result.without_zookeeper.outage_ms:.0f} ms"
+        f"  nodes with the VIP at once: {result.owners_max}"
     )
 
 
-def _show_status(lab: Lab, client: Probe, say: Say) -> None:
-    say(_INTRODUCTION)
-    say(f"\n$ hamgr status   (on {client.served_by})")
-    say(lab.hamgr(client.served_by, "status").stdout.rstrip())
+def _show_status(lab: Lab, client: Probe, progress: Progress) -> None:
+    progress(_INTRODUCTION)
+    progress(f"\n$ hamgr status   (on {client.served_by})")
+    progress(lab.hamgr(client.served_by, "status").stdout.rstrip())
 
 
-def _crash(lab: Lab, client: Probe, say: Say) -> _Scenario:
-    say(f"\nCutting the power of {client.served_by}.")
-    act = _cut_power(lab, client, say)
+def _crash(lab: Lab, client: Probe, progress: Progress) -> _Scenario:
+    progress(f"\nCutting the power of {client.served_by}.")
+    scenario = _cut_power(lab, client, progress)
     lab.heal()
-    return act
+    return scenario
 
 
-def _switchover(lab: Lab, client: Probe, say: Say) -> _Scenario:
+def _switchover(lab: Lab, client: Probe, progress: Progress) -> _Scenario:
     origin = client.served_by
-    say(f"\n$ hamgr switchover {GROUP} --yes   (on {origin})")
+    progress(f"\n$ hamgr switchover {GROUP} --yes   (on {origin})")
     at = time.monotonic_ns()
-    done = lab.hamgr(origin, "switchover", GROUP, "--yes")
-    say(done.stdout.rstrip())
-    if done.returncode:
-        raise LabError(f"the switchover failed: {done.stdout}{done.stderr}")
-    return _served_elsewhere(lab, client, origin, (at, "hamgr switchover is run"))
+    process = lab.hamgr(origin, "switchover", GROUP, "--yes")
+    progress(process.stdout.rstrip())
+    if process.returncode:
+        raise LabError(f"the switchover failed: {process.stdout}{process.stderr}")
+    return _wait_for_takeover(lab, client, origin, (at, "hamgr switchover is run"))
 
 
-def _crash_without_zookeeper(lab: Lab, client: Probe, say: Say) -> _Scenario:
+def _crash_without_zookeeper(lab: Lab, client: Probe, progress: Progress) -> _Scenario:
     lab.wait_settled()
-    say("\nKilling all ZooKeeper servers.")
+    progress("\nKilling all ZooKeeper servers.")
     lab.zookeeper_down()
     lab.wait_status(lambda snapshot: not snapshot["zookeeper"], "still report ZooKeeper as up")
-    say(f"Cutting the power of {client.served_by}.")
-    act = _cut_power(lab, client, say)
-    say("\nRestarting ZooKeeper and the crashed node.")
+    progress(f"Cutting the power of {client.served_by}.")
+    scenario = _cut_power(lab, client, progress)
+    progress("\nRestarting ZooKeeper and the crashed node.")
     lab.heal()
-    return act
+    return scenario
 
 
-def _cut_power(lab: Lab, client: Probe, say: Say) -> _Scenario:
+def _cut_power(lab: Lab, client: Probe, progress: Progress) -> _Scenario:
     origin = client.served_by
     at = lab.crash(origin)
-    act = _served_elsewhere(lab, client, origin, (at, f"{origin} is powered off"))
-    say(f"{act.target} has taken over the VIP.")
-    return act
+    scenario = _wait_for_takeover(lab, client, origin, (at, f"{origin} is powered off"))
+    progress(f"{scenario.target} has taken over the VIP.")
+    return scenario
 
 
-def _served_elsewhere(
+def _wait_for_takeover(
     lab: Lab, client: Probe, origin: str, cause: tuple[Instant, str]
 ) -> _Scenario:
     target = client.wait_served(_SERVED_WITHIN_S, other_than=[origin])
     return _Scenario(cause, origin, target, lab.recorders())
 
 
-def _figures(
-    lab: Lab, result: ProbeResult, address_watch: AddressWatch, acts: list[_Scenario], say: Say
+def _summarize(
+    lab: Lab,
+    result: ProbeResult,
+    address_watch: AddressWatch,
+    scenarios: list[_Scenario],
+    progress: Progress,
 ) -> DemoResult:
-    crash, switchover, without = (_passage(act, result, address_watch) for act in acts)
-    say("\nTimes below are relative to the client's last reply from the old holder.")
+    crash, switchover, without_zookeeper = (
+        _analyze(scenario, result, address_watch) for scenario in scenarios
+    )
+    progress("\nTimes below are relative to the client's last reply from the old holder.")
     for title, failover in (
         ("Crash", crash),
         ("Switchover", switchover),
-        ("Crash without ZooKeeper", without),
+        ("Crash without ZooKeeper", without_zookeeper),
     ):
-        say(f"\n{title}: outage of {failover.outage_ms:.1f} ms")
+        progress(f"\n{title}: outage of {failover.outage_ms:.1f} ms")
         for line in format_timeline(failover):
-            say(line)
+            progress(line)
     owners = max(watch.max_owners(address_watch.tenures(vip)) for vip in (VIP, VIP6))
     writes = _writes(lab, result)
-    say(
+    progress(
         f"\n{writes.sent} writes sent, {writes.acknowledged} acknowledged, "
         f"{writes.lost} lost after acknowledgement, {writes.taken_twice} accepted by two nodes"
     )
@@ -162,20 +170,24 @@ def _figures(
         ok=owners == 1 and not writes.lost and not writes.taken_twice,
         crash=crash,
         switchover=switchover,
-        without_zookeeper=without,
+        without_zookeeper=without_zookeeper,
         owners_max=owners,
         writes=writes,
     )
 
 
-def _passage(act: _Scenario, result: ProbeResult, address_watch: AddressWatch) -> Failover:
+def _analyze(scenario: _Scenario, result: ProbeResult, address_watch: AddressWatch) -> Failover:
     # The cause is timestamped after it has taken effect. On a slow machine, the failover may
     # already be complete by then.
-    gaps = result.gaps(since=act.cause[0] - SECOND)
-    gap = next((gap for gap in gaps if (gap.before, gap.after) == (act.origin, act.target)), None)
+    gaps = result.gaps(since=scenario.cause[0] - SECOND)
+    gap = next(
+        (gap for gap in gaps if (gap.before, gap.after) == (scenario.origin, scenario.target)), None
+    )
     if gap is None:
-        raise LabError(f"expected a move from {act.origin} to {act.target}, but observed {gaps}")
-    return analyze_failover(gap, address_watch.tenures(VIP), act.recorders, act.cause)
+        raise LabError(
+            f"expected a move from {scenario.origin} to {scenario.target}, but observed {gaps}"
+        )
+    return analyze_failover(gap, address_watch.tenures(VIP), scenario.recorders, scenario.cause)
 
 
 def _writes(lab: Lab, result: ProbeResult) -> WriteCounts:
@@ -183,10 +195,10 @@ def _writes(lab: Lab, result: ProbeResult) -> WriteCounts:
         {number for number, _ in responder.entries(node.directory / "ledger")}
         for node in lab.nodes.values()
     ]
-    kept = set().union(*ledgers)
+    recorded = set().union(*ledgers)
     return WriteCounts(
         sent=result.sent,
         acknowledged=len(result.writes),
-        lost=sum(write.number not in kept for write in result.writes),
-        taken_twice=sum(map(len, ledgers)) - len(kept),
+        lost=sum(write.number not in recorded for write in result.writes),
+        taken_twice=sum(map(len, ledgers)) - len(recorded),
     )

@@ -22,7 +22,7 @@ def write(spec: LabSpec, directory: Path) -> None:
     """Write the configuration and its secrets to the lab's directory."""
     if spec.secure:
         zookeeper.make_secrets(spec)
-    if spec.at_home:
+    if spec.has_local_dir:
         own.local_dir(directory).mkdir()
     (directory / FILE).write_text(text(spec, directory))
     descriptor = os.open(directory / KEY, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
@@ -32,19 +32,23 @@ def write(spec: LabSpec, directory: Path) -> None:
 
 def text(spec: LabSpec, directory: Path) -> str:
     """Return the configuration as TOML."""
-    servers = _listed(f"{address(node, 1)}:{zookeeper.port(spec)}" for node in spec.servers)
+    servers = _toml_array(f"{address(node, 1)}:{zookeeper.port(spec)}" for node in spec.servers)
+    if spec.custom_groups:
+        groups = own.expand(spec.custom_groups, directory)
+    else:
+        groups = _generated(spec, directory)
     return (
         f'[cluster]\nname = "{spec.name}"\nzookeeper = {servers}\n'
         f'key_file = "{directory / KEY}"\n\n'
         f'[heartbeat]\ninterval = "{spec.interval / MILLISECOND:g}ms"\n\n'
         f"{_access(directory) if spec.secure else ''}"
         f"{''.join(_node(spec, node) for node in spec.members)}"
-        f"{own.expand(spec.own, directory) if spec.own else _generated(spec, directory)}"
+        f"{groups}"
     )
 
 
 def _node(spec: LabSpec, node: str) -> str:
-    addresses = _listed(address(node, ring) for ring in spec.rings_of(node))
+    addresses = _toml_array(address(node, ring) for ring in spec.rings_of(node))
     lines = [f"[node.{node}]", f"addresses = {addresses}"]
     if node not in spec.voters:
         lines.append("voter = false")
@@ -76,7 +80,7 @@ def _group(spec: LabSpec, group: str) -> str:
     vip, vip6 = vips(group)
     return (
         f"[group.{group}]\n"
-        f"nodes = {_listed(nodes[first:] + nodes[:first])}\n"
+        f"nodes = {_toml_array(nodes[first:] + nodes[:first])}\n"
         f'vips = ["{vip}/24", '
         f'{{ address = "{vip6}/64", interface = "{network.interface(1)}" }}]\n'
         f"{STOP_WITHIN if spec.hooks and group == GROUP else ''}\n"
@@ -85,7 +89,7 @@ def _group(spec: LabSpec, group: str) -> str:
 
 def _service(directory: Path) -> str:
     """Return the test service's table, which allows one restart within a short window."""
-    command = _listed((sys.executable, "-I", "-S", hook.__file__, str(directory)))
+    command = _toml_array((sys.executable, "-I", "-S", hook.__file__, str(directory)))
     return (
         f'[[group.{GROUP}.service]]\nname = "{SERVICE}"\n'
         f"promote = {command}\ndemote = {command}\n"
@@ -94,5 +98,5 @@ def _service(directory: Path) -> str:
     )
 
 
-def _listed(values: Iterable[str]) -> str:
+def _toml_array(values: Iterable[str]) -> str:
     return "[" + ", ".join(f'"{value}"' for value in values) + "]"

@@ -19,10 +19,10 @@ def _uninterrupted() -> Iterator[None]:
     A KeyboardInterrupt inside Popen.wait can lose the exit status. The signal gets an empty handler
     because children would inherit SIG_IGN.
     """
-    before = signal.getsignal(signal.SIGINT)
-    if before is not signal.SIG_IGN:
+    previous_handler = signal.getsignal(signal.SIGINT)
+    if previous_handler is not signal.SIG_IGN:
         signal.signal(signal.SIGINT, lambda number, frame: None)
     try:
         yield
     finally:
-        signal.signal(signal.SIGINT, before)
+        signal.signal(signal.SIGINT, previous_handler)

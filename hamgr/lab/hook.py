@@ -22,7 +22,7 @@ STATE = "lab.json"
 HERE = "here"
 FAIL, HANG = "fail", "hang"
 ACTIONS = ("start", "promote", "demote", "stop", "monitor")
-_STEP_S = 0.01
+_POLL_INTERVAL_S = 0.01
 FACTS = (
     "NODE",
     "GROUP",
@@ -51,10 +51,10 @@ def injected_fault(lab: Path, node: str, action: str, service: str) -> str:
     )
 
 
-def update_state(here: Path, facts: dict[str, str]) -> str:
+def update_state(local_dir: Path, variables: dict[str, str]) -> str:
     """Apply an action to the service's state file. Return an error message, or "" on success."""
-    state_file = here / f"{facts['group']}-{facts['service']}"
-    action, started_by = facts["action"], state_file.read_text() if state_file.exists() else ""
+    state_file = local_dir / f"{variables['group']}-{variables['service']}"
+    action, started_by = variables["action"], state_file.read_text() if state_file.exists() else ""
     if action == "monitor":
         return "" if started_by else "the service is not running"
     if action in ("start", "promote"):
@@ -66,14 +66,14 @@ def update_state(here: Path, facts: dict[str, str]) -> str:
 
 def main(lab: Path) -> int:
     """Run the hook and return its exit status."""
-    facts = {name.lower(): os.environ[f"HAMGR_{name}"] for name in FACTS}
-    node, action, run = facts["node"], facts["action"], os.getpid()
-    _record(lab, run=run, at=time.monotonic_ns(), facts=facts)
-    while (how := injected_fault(lab, node, action, facts["service"])) == HANG:
-        time.sleep(_STEP_S)
-    reason = f"{action} shall fail on {node}" if how == FAIL else ""
-    if not reason and (here := lab / HERE).exists():
-        reason = update_state(here, facts)
+    variables = {name.lower(): os.environ[f"HAMGR_{name}"] for name in FACTS}
+    node, action, run = variables["node"], variables["action"], os.getpid()
+    _record(lab, run=run, at=time.monotonic_ns(), facts=variables)
+    while (fault := injected_fault(lab, node, action, variables["service"])) == HANG:
+        time.sleep(_POLL_INTERVAL_S)
+    reason = f"injected failure of {action} on {node}" if fault == FAIL else ""
+    if not reason and (local_dir := lab / HERE).exists():
+        reason = update_state(local_dir, variables)
     _record(lab, run=run, at=time.monotonic_ns(), ok=not reason)
     if reason:
         sys.stderr.write(f"{reason}\n")

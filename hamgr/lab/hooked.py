@@ -28,14 +28,14 @@ class HookRun(NamedTuple):
 
 def hook_runs(lab: Path) -> list[HookRun]:
     """Return all hook runs of a lab in order of their start."""
-    record = lab / hook.RECORD
-    text = record.read_bytes() if record.exists() else b""
+    log_file = lab / hook.RECORD
+    text = log_file.read_bytes() if log_file.exists() else b""
     raw = text[: text.rfind(b"\n") + 1].splitlines()  # Skip an incomplete last line.
     runs: list[HookRun] = []
-    open_at: dict[int, int] = {}
+    index_by_pid: dict[int, int] = {}
     for line in (msgspec.json.decode(encoded, type=dict[str, Any]) for encoded in raw):
         if (facts := line.get("facts")) is not None:
-            open_at[line["run"]] = len(runs)
+            index_by_pid[line["run"]] = len(runs)
             runs.append(
                 HookRun(
                     facts["node"],
@@ -51,6 +51,6 @@ def hook_runs(lab: Path) -> list[HookRun]:
                 )
             )
         else:
-            at = open_at.pop(line["run"])
-            runs[at] = runs[at]._replace(end=line["at"], ok=line["ok"])
+            index = index_by_pid.pop(line["run"])
+            runs[index] = runs[index]._replace(end=line["at"], ok=line["ok"])
     return runs

@@ -1,6 +1,6 @@
 """Creates a test cluster in network namespaces and injects faults into it.
 
-    with Lab.raised(LabSpec(name="x")) as lab, lab.probe() as probe:
+    with Lab.running(LabSpec(name="x")) as lab, lab.probe() as probe:
         lab.crash(probe.served_by)
         ...
 
@@ -49,12 +49,12 @@ from hamgr.lab.spec import (
 from hamgr.model.types import Instant
 
 _SETTLED_WITHIN_S = 30.0
-_STEP_S = 0.02
-Say = Callable[[str], None]
+_POLL_INTERVAL_S = 0.02
+Progress = Callable[[str], None]
 
 
 class Lab:
-    """A test cluster. Create it with `raised` or `up`, or attach to it with `find`."""
+    """A test cluster. Create it with `running` or `up`, or attach to it with `find`."""
 
     def __init__(self, spec: LabSpec) -> None:
         self.spec = spec
@@ -63,37 +63,42 @@ class Lab:
         self._numbers = itertools.count(1)
 
     @classmethod
-    def up(cls, spec: LabSpec, *, say: Say = lambda text: None, owned: bool = False) -> "Lab":
+    def up(
+        cls, spec: LabSpec, *, progress: Progress = lambda text: None, owned: bool = False
+    ) -> "Lab":
         """Remove abandoned labs, then start a lab and wait until it is ready. Raises LabError.
 
         If `owned` is true, the lab counts as abandoned once this process has exited.
         """
-        if faults := spec.faults():
-            raise LabError("; ".join(faults))
+        if errors := spec.validate():
+            raise LabError("; ".join(errors))
         netns.check_privileges()
         with cleanup.registry():
             for name in cleanup.remove_abandoned():
-                say(f"removed the abandoned lab {name}")
+                progress(f"removed the abandoned lab {name}")
             if directory(spec.name).exists():
-                raise LabError(f"lab {spec.name} is up: hamgr lab down --name {spec.name}")
+                raise LabError(
+                    f"lab {spec.name} already exists; "
+                    f"remove it with `hamgr lab down --name {spec.name}`"
+                )
             cleanup.register(LabState(spec=spec, owner=OwnerProcess.current()))
             Cgroup.for_lab(spec.name).make()
         lab = cls(spec)
         try:
-            lab._raise(say)
+            lab._create(progress)
         except BaseException:
             lab.down()
             raise
-        with lab._changing() as state:
+        with lab._locked_state() as state:
             state.ready = True
             state.owner = state.owner if owned else None
         return lab
 
     @classmethod
     @contextmanager
-    def raised(cls, spec: LabSpec, say: Say = lambda text: None) -> Iterator["Lab"]:
+    def running(cls, spec: LabSpec, progress: Progress = lambda text: None) -> Iterator["Lab"]:
         """Start a lab and remove it at the end of the block."""
-        lab = cls.up(spec, say=say, owned=True)
+        lab = cls.up(spec, progress=progress, owned=True)
         try:
             yield lab
         finally:
@@ -104,7 +109,7 @@ class Lab:
         """Return an existing lab. Raises LabError if there is none with this name."""
         state = load(directory(name))
         if state is None:
-            raise LabError(f"no lab {name} is up: hamgr lab up --name {name}")
+            raise LabError(f"lab {name} does not exist; start it with `hamgr lab up --name {name}`")
         return cls(state.spec)
 
     def down(self) -> None:
@@ -148,8 +153,8 @@ class Lab:
 
     def watch(self) -> watch.AddressWatch:
         """Start recording which nodes have the VIPs."""
-        spaces = {name: node.namespace for name, node in self.nodes.items()}
-        return watch.AddressWatch(self._joined(CLIENT, watch.command(self.spec.vips, spaces)))
+        namespaces = {name: node.namespace for name, node in self.nodes.items()}
+        return watch.AddressWatch(self._joined(CLIENT, watch.command(self.spec.vips, namespaces)))
 
     # Faults. Each method returns the time of the injection.
 
@@ -160,7 +165,7 @@ class Lab:
         and hand over through the second. The steps run at real-time priority, so that even on a
         busy machine the node's addresses are gone before another node takes over.
         """
-        with self._changing() as state, realtime_section():
+        with self._locked_state() as state, realtime_section():
             self._check_power(names, state.faults, on=True)
             for name in names:
                 power = self._node(name).cgroup
@@ -179,7 +184,7 @@ class Lab:
 
     def boot(self, *names: str) -> None:
         """Power on the given nodes, or all crashed nodes. Only their disks keep their content."""
-        with self._changing() as state:
+        with self._locked_state() as state:
             self._check_power(names, state.faults, on=False)
             names = names or tuple(state.faults.off)
             for name in names:
@@ -188,88 +193,92 @@ class Lab:
                 self._node(name).reset_volatile_state()
             network.apply(self.spec, state.faults)
             # Under the lock, because a fence command may run concurrently.
-            self._start_parts(*names)
+            self._start_nodes(*names)
 
     def kill_agent(self, name: str) -> Instant:
         """Send SIGKILL to a node's agent only."""
-        return self._do(self._node(name).kill_agent)
+        return self._timed(self._node(name).kill_agent)
 
     def kill_deadman(self, name: str) -> Instant:
         """Send SIGKILL to a node's deadman only."""
-        return self._do(self._node(name).kill_deadman)
+        return self._timed(self._node(name).kill_deadman)
 
     def freeze(self, name: str) -> Instant:
         """Send SIGSTOP to a node's agent. The deadman keeps running."""
-        return self._do(self._node(name).freeze_agent)
+        return self._timed(self._node(name).freeze_agent)
 
     def freeze_all(self, name: str) -> Instant:
         """Freeze a node's agent and deadman together."""
-        return self._do(self._node(name).freeze_all)
+        return self._timed(self._node(name).freeze_all)
 
     def thaw(self, name: str) -> Instant:
         """Resume a node's agent and deadman."""
-        return self._do(self._node(name).thaw)
+        return self._timed(self._node(name).thaw)
 
     def stop_agent(self, name: str) -> Instant:
         """Shut a node's agent down cleanly and wait until it has exited."""
-        return self._do(self._node(name).stop_agent)
+        return self._timed(self._node(name).stop_agent)
 
     def start_agent(self, name: str) -> Instant:
-        """Start a node's agent, and wait until it answers."""
+        """Start a node's agent and wait until it responds."""
 
         def start() -> None:
             self._node(name).start_agent()
             self._node(name).wait_agent()
 
-        return self._do(start)
+        return self._timed(start)
 
     def cut(self, name: str, ring: int = 1) -> Instant:
         """Disconnect a node's link on one ring, so that it loses carrier."""
         if ring not in self.spec.rings_of(name):
-            raise LabError(f"no ring {ring}; there are {self.spec.rings}")
-        return self._break(lambda faults: faults.cut.append((self._node(name).name, ring)))
+            raise LabError(f"ring {ring} does not exist; the lab has {self.spec.rings} rings")
+        return self._change_faults(lambda faults: faults.cut.append((self._node(name).name, ring)))
 
     def isolate(self, name: str) -> Instant:
         """Drop all traffic of a node, including ZooKeeper's. Its links keep carrier."""
 
-        def both(faults: Faults) -> None:
-            faults.mute.append(self._node(name).name)
-            faults.deaf.append(name)
+        def drop_both_directions(faults: Faults) -> None:
+            faults.outbound_dropped.append(self._node(name).name)
+            faults.inbound_dropped.append(name)
 
-        return self._break(both)
+        return self._change_faults(drop_both_directions)
 
-    def deafen(self, name: str) -> Instant:
+    def drop_inbound(self, name: str) -> Instant:
         """Drop all traffic to a node."""
-        return self._break(lambda faults: faults.deaf.append(self._node(name).name))
+        return self._change_faults(
+            lambda faults: faults.inbound_dropped.append(self._node(name).name)
+        )
 
-    def mute(self, name: str) -> Instant:
+    def drop_outbound(self, name: str) -> Instant:
         """Drop all traffic from a node."""
-        return self._break(lambda faults: faults.mute.append(self._node(name).name))
+        return self._change_faults(
+            lambda faults: faults.outbound_dropped.append(self._node(name).name)
+        )
 
     def block(self, source: str, target: str, one_way: bool = False) -> Instant:
         """Drop the traffic between two nodes, or with `one_way` only from source to target."""
-        ways = [(self._node(source).name, self._node(target).name)]
+        directions = [(self._node(source).name, self._node(target).name)]
         if not one_way:
-            ways.append((target, source))
-        return self._break(lambda faults: faults.blocked.extend(ways))
+            directions.append((target, source))
+        return self._change_faults(lambda faults: faults.blocked.extend(directions))
 
     def lose(self, percent: int, *, heartbeats: bool = False) -> Instant:
         """Randomly drop a percentage of the frames between nodes, or of heartbeats only."""
         if not 0 <= percent <= 100:
-            raise LabError(f"loss {percent}: from 0 to 100 percent")
-        what = "heartbeat_loss" if heartbeats else "loss"
-        return self._break(lambda faults: setattr(faults, what, percent))
+            raise LabError(f"loss must be between 0 and 100 percent, not {percent}")
+        field = "heartbeat_loss" if heartbeats else "loss"
+        return self._change_faults(lambda faults: setattr(faults, field, percent))
 
-    def hook(self, name: str, action: str, how: str, service: str = "") -> Instant:
+    def hook(self, name: str, action: str, fault: str, service: str = "") -> Instant:
         """Make a hook action fail or hang on a node, for one service or by default for all."""
-        if not (self.spec.hooks or self.spec.own):
-            raise LabError("this lab has no hooks: start a lab with hamgr lab up --hooks")
-        bad = (self._node(name).name, action, how, service)
-        return self._break(lambda faults: faults.hooks.append(bad))
+        if not (self.spec.hooks or self.spec.custom_groups):
+            raise LabError("this lab has no hooks; start a lab with `hamgr lab up --hooks`")
+        entry = (self._node(name).name, action, fault, service)
+        return self._change_faults(lambda faults: faults.hooks.append(entry))
 
     def heal_hooks(self) -> Instant:
         """Clear the hook faults and keep all other faults."""
-        return self._break(lambda faults: faults.hooks.clear())
+        return self._change_faults(lambda faults: faults.hooks.clear())
 
     def zookeeper_down(self, *names: str) -> Instant:
         """Kill ZooKeeper servers, all if none is named."""
@@ -279,7 +288,7 @@ class Lab:
         return at
 
     def zookeeper_up(self, *names: str) -> None:
-        """Start ZooKeeper servers, all if none is named, and wait until they serve."""
+        """Start the named ZooKeeper servers (default: all) and wait until they accept clients."""
         for name in names or self.spec.servers:
             self._node(name).start_zookeeper()
         for name in names or self.spec.servers:
@@ -297,13 +306,13 @@ class Lab:
 
     def heal(self) -> None:
         """Undo all faults, restart stopped processes, and wait until the cluster has settled."""
-        with self._changing() as state:
+        with self._locked_state() as state:
             state.faults = Faults(off=state.faults.off)
             network.apply(self.spec, state.faults)
         for node in self.nodes.values():
             node.thaw()
         self.boot()
-        self._start_parts(*self.nodes)
+        self._start_nodes(*self.nodes)
         self._wait_up()
 
     def wait_settled(self, within_s: float = _SETTLED_WITHIN_S) -> None:
@@ -312,72 +321,77 @@ class Lab:
 
     def wait_status(
         self,
-        wanted: Callable[[dict[str, Any]], bool],
-        what: str,
+        predicate: Callable[[dict[str, Any]], bool],
+        failure: str,
         within_s: float = _SETTLED_WITHIN_S,
     ) -> None:
-        """Wait until every responding agent's snapshot satisfies `wanted`. Raises LabError."""
+        """Wait until every responding agent's snapshot satisfies `predicate`.
 
-        def reached() -> bool:
+        On timeout, raises LabError with the text "agents " followed by `failure`.
+        """
+
+        def condition() -> bool:
             statuses = (node.status() for node in self.nodes.values())
             return all(
-                status["snapshot"] is not None and wanted(status["snapshot"])
+                status["snapshot"] is not None and predicate(status["snapshot"])
                 for status in statuses
                 if status is not None
             )
 
-        self._wait(reached, within_s, lambda: f"agents {what}")
+        self._wait(condition, within_s, lambda: f"agents {failure}")
 
     # Internals
 
-    def _raise(self, say: Say) -> None:
-        say(f"starting lab {self.spec.name}: {self.spec.nodes} nodes, {self.spec.rings} networks")
+    def _create(self, progress: Progress) -> None:
+        progress(
+            f"starting lab {self.spec.name}: {self.spec.nodes} nodes, {self.spec.rings} networks"
+        )
         network.build(self.spec)
         document.write(self.spec, self.directory)
         for node in self.nodes.values():
             node.prepare()
-        self._start_parts(*self.nodes)
-        self._wait_up(say)
+        self._start_nodes(*self.nodes)
+        self._wait_up(progress)
 
-    def _start_parts(self, *names: str) -> None:
+    def _start_nodes(self, *names: str) -> None:
         for name in names:
             self._node(name).start_machine()
         for name in names:
             self._node(name).start_services()
 
-    def _wait_up(self, say: Say = lambda text: None) -> None:
+    def _wait_up(self, progress: Progress = lambda text: None) -> None:
         for name in self.spec.servers:
             self._node(name).wait_zookeeper()
         if self.spec.agents:
-            say("ZooKeeper is up; waiting for the cluster to form")
+            progress("ZooKeeper is up; waiting for the cluster to form")
             for name in self.spec.members:
                 self._node(name).wait_agent()
             self.wait_settled()
 
     @staticmethod
-    def _do(action: Callable[[], None]) -> Instant:
+    def _timed(action: Callable[[], None]) -> Instant:
         at = time.monotonic_ns()
         action()
         return at
 
-    def _break(self, change: Callable[[Faults], None]) -> Instant:
-        with self._changing() as state:
+    def _change_faults(self, change: Callable[[Faults], None]) -> Instant:
+        with self._locked_state() as state:
             change(state.faults)
             at = time.monotonic_ns()
             network.apply(self.spec, state.faults)
         return at
 
     def _wait(
-        self, reached: Callable[[], bool], within_s: float, reason: Callable[[], str]
+        self, condition: Callable[[], bool], within_s: float, reason: Callable[[], str]
     ) -> None:
-        end = time.monotonic() + within_s
-        while not reached():
-            if time.monotonic() > end:
+        deadline = time.monotonic() + within_s
+        while not condition():
+            if time.monotonic() > deadline:
                 tails = "\n".join(node.tail(AGENT) for node in self.nodes.values())
                 raise LabError(
-                    f"lab {self.spec.name}: not within {within_s:g} s: {reason()}\n{tails}"
+                    f"lab {self.spec.name}: timed out after {within_s:g} s: {reason()}\n{tails}"
                 )
-            time.sleep(_STEP_S)
+            time.sleep(_POLL_INTERVAL_S)
 
     def _unsettled(self) -> str:
         """Return the reason why the cluster has not settled, or "" if it has."""
@@ -390,11 +404,11 @@ class Lab:
     def _check_power(self, names: Sequence[str], faults: Faults, on: bool) -> None:
         for name in names:
             if (self._node(name).name not in faults.off) is not on:
-                raise LabError(f"{name} has {'no power' if on else 'power'} already")
+                raise LabError(f"{name} is already powered {'off' if on else 'on'}")
 
     def _node(self, name: str) -> Node:
         if name not in self.nodes:
-            raise LabError(f"no node {name}; there are {', '.join(self.nodes)}")
+            raise LabError(f"unknown node {name}; the nodes are {', '.join(self.nodes)}")
         return self.nodes[name]
 
     def _captured(self, host: str, argv: Sequence[str]) -> subprocess.CompletedProcess[str]:
@@ -421,11 +435,11 @@ class Lab:
     def _state(self) -> LabState:
         state = load(self.directory)
         if state is None:
-            raise LabError(f"lab {self.spec.name} is gone")
+            raise LabError(f"lab {self.spec.name} no longer exists")
         return state
 
     @contextmanager
-    def _changing(self) -> Iterator[LabState]:
+    def _locked_state(self) -> Iterator[LabState]:
         """Lock the lab's state, yield it for modification, and save it."""
         self._state()
         descriptor = os.open(self.directory, os.O_RDONLY | os.O_DIRECTORY)

@@ -29,7 +29,7 @@ class JsonLinesProcess:
 
     @property
     def lines(self) -> list[Line]:
-        """All lines so far."""
+        """The lines that the process has printed so far."""
         with self._changed:
             return list(self._lines)
 
@@ -39,17 +39,22 @@ class JsonLinesProcess:
         with self._changed:
             return self._ended and not self._asked_to_end
 
-    def wait(self, wanted: Callable[[list[Line]], bool], within_s: float, what: str) -> list[Line]:
-        """Return all lines once they satisfy `wanted`. Raises LabError on timeout or exit."""
-        end = time.monotonic() + within_s
+    def wait(
+        self, predicate: Callable[[list[Line]], bool], within_s: float, description: str
+    ) -> list[Line]:
+        """Return all lines once they satisfy `predicate`. Raises LabError on timeout or exit."""
+        deadline = time.monotonic() + within_s
         with self._changed:
-            while not wanted(self._lines):
-                left = end - time.monotonic()
+            while not predicate(self._lines):
+                remaining = deadline - time.monotonic()
                 if self._ended:
-                    raise LabError(f"{what}: {self._process.args!r} ended before")
-                if left <= 0:
-                    raise LabError(f"{what}: not within {within_s:g} s; last: {self._lines[-3:]}")
-                self._changed.wait(left)
+                    raise LabError(f"{self._process.args!r} exited while waiting for {description}")
+                if remaining <= 0:
+                    raise LabError(
+                        f"timed out after {within_s:g} s waiting for {description}; "
+                        f"last output: {self._lines[-3:]}"
+                    )
+                self._changed.wait(remaining)
             return list(self._lines)
 
     def after(self, count: int, within_s: float) -> list[Line]:

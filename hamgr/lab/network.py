@@ -109,16 +109,16 @@ def apply(spec: LabSpec, faults: Faults) -> None:
 
 def ruleset(faults: Faults) -> str:
     """Return the nftables script that implements these faults."""
-    rules = [f'iifname "{host}-r*" drop' for host in faults.mute]
-    rules += [f'oifname "{host}-r*" drop' for host in faults.deaf]
+    rules = [f'iifname "{host}-r*" drop' for host in faults.outbound_dropped]
+    rules += [f'oifname "{host}-r*" drop' for host in faults.inbound_dropped]
     rules += [
         f'iifname "{source}-r*" oifname "{target}-r*" drop' for source, target in faults.blocked
     ]
-    between = f'iifname != "{port(CLIENT, 1)}" oifname != "{port(CLIENT, 1)}"'
-    lost = [("", faults.loss), *((kind, faults.heartbeat_loss) for kind in HEARTBEATS)]
+    between_nodes = f'iifname != "{port(CLIENT, 1)}" oifname != "{port(CLIENT, 1)}"'
+    losses = [("", faults.loss), *((kind, faults.heartbeat_loss) for kind in HEARTBEATS)]
     rules += [
-        f"{between} {kind} numgen random mod 100 < {percent} drop"
-        for kind, percent in lost
+        f"{between_nodes} {kind} numgen random mod 100 < {percent} drop"
+        for kind, percent in losses
         if percent
     ]
     table = "bridge faults"

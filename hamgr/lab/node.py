@@ -17,7 +17,7 @@ from hamgr.lab.spec import LabError, LabSpec, directory, namespace
 AGENT, ZOOKEEPER, RESPONDER, EXEC = "agent", "zookeeper", "responder", "exec"
 SYSTEMD = "systemd"
 """The components of a node. Each has its own control group and log file."""
-_STEP_S = 0.01
+_POLL_INTERVAL_S = 0.01
 _STOP_WITHIN_S = 20.0
 _ZOOKEEPER_WITHIN_S = 60.0
 _AGENT_WITHIN_S = 30.0
@@ -25,7 +25,7 @@ _BOOTED_WITHIN_S = 60.0
 _LOG_LINES = 25
 _RECORDER_ENTRIES = 500
 _BOOT_ID = Path("/proc/sys/kernel/random/boot_id")
-_AT_HOME = (
+_BIND_MOUNT_SCRIPT = (
     'while [ "$1" != -- ]; do mount --bind "$1" "$2" || exit 70; shift 2; done; shift; exec "$@"'
 )
 
@@ -40,7 +40,7 @@ class Node:
         self.namespace = namespace(spec.name, name)
         self.cgroup = Cgroup.for_lab(spec.name).below(name)
         self._systemd = booted.NodeSystemd(spec, name) if spec.systemd else None
-        self._boots = False
+        self._booting = False
         self._boot = self.directory / "boot_id"
         """Mounted over the kernel's boot_id (random(4)), and regenerated at each boot."""
 
@@ -55,7 +55,7 @@ class Node:
         return self.directory / "state"
 
     @property
-    def own_dir(self) -> Path:
+    def local_dir(self) -> Path:
         """The node-local directory behind {here}, which is emptied at boot."""
         return self.directory / hook.HERE
 
@@ -64,13 +64,13 @@ class Node:
         """The configuration file, the same on all nodes."""
         return directory(self.spec.name) / document.FILE
 
-    def log(self, part: str) -> Path:
+    def log(self, component: str) -> Path:
         """Return the path of a component's log file."""
-        return self.directory / f"{part}.log"
+        return self.directory / f"{component}.log"
 
     def prepare(self) -> None:
         """Create the node's directories and files."""
-        for folder in (self.run_dir, self.state_dir, self.own_dir):
+        for folder in (self.run_dir, self.state_dir, self.local_dir):
             folder.mkdir(mode=0o700, parents=True)
         self._boot.write_text(f"{uuid4()}\n")
         if self.name in self.spec.servers:
@@ -81,17 +81,17 @@ class Node:
     def start_machine(self) -> None:
         """Start systemd and ZooKeeper, which are slow to start, unless they are running."""
         group = self.cgroup.below(SYSTEMD)
-        self._boots = self._systemd is not None and not group.populated
-        if self._systemd is not None and self._boots:
+        self._booting = self._systemd is not None and not group.populated
+        if self._systemd is not None and self._booting:
             group.remove()  # Remove the child groups of the previous boot.
-            self._start(SYSTEMD, self._systemd.command(self.own_dir))
+            self._start(SYSTEMD, self._systemd.command(self.local_dir))
         self.start_zookeeper()
 
     def start_services(self) -> None:
         """Wait for systemd, then start the agent and the responder. Raises LabError."""
-        if self._systemd is not None and self._boots:
+        if self._systemd is not None and self._booting:
             systemd = self._systemd
-            self.wait(lambda: systemd.listens, _BOOTED_WITHIN_S, "did not boot", SYSTEMD)
+            self.wait(lambda: systemd.is_listening, _BOOTED_WITHIN_S, "did not boot", SYSTEMD)
             subprocess.run(
                 self.joined(["systemctl", "is-system-running", "--wait"]),
                 stdout=subprocess.DEVNULL,
@@ -116,24 +116,24 @@ class Node:
 
     def start_agent(self) -> None:
         """Start the agent unless it is running."""
-        self._start(AGENT, self._at_home(self.agent_command()))
+        self._start(AGENT, self._with_bind_mounts(self.agent_command()))
 
     def joined(self, argv: Sequence[str]) -> list[str]:
         """Return the command line that runs `argv` on this node."""
-        return self.cgroup.below(EXEC).joined(self.namespace, self._at_home(argv))
+        return self.cgroup.below(EXEC).joined(self.namespace, self._with_bind_mounts(argv))
 
-    def _at_home(self, argv: Sequence[str]) -> list[str]:
+    def _with_bind_mounts(self, argv: Sequence[str]) -> list[str]:
         """Wrap a command in a mount namespace that contains the node-local bind mounts."""
-        shown = {
+        bind_mounts = {
             self._boot: _BOOT_ID,
             **(
-                {self.own_dir: own.local_dir(directory(self.spec.name))}
-                if self.spec.at_home
+                {self.local_dir: own.local_dir(directory(self.spec.name))}
+                if self.spec.has_local_dir
                 else {}
             ),
-            **(self._systemd.shown if self._systemd is not None else {}),
+            **(self._systemd.bind_mounts if self._systemd is not None else {}),
         }
-        pairs = [str(path) for pair in shown.items() for path in pair]
+        pairs = [str(path) for pair in bind_mounts.items() for path in pair]
         return [
             "unshare",
             "--mount",
@@ -141,7 +141,7 @@ class Node:
             "slave",
             "sh",
             "-c",
-            _AT_HOME,
+            _BIND_MOUNT_SCRIPT,
             "sh",
             *pairs,
             "--",
@@ -203,16 +203,18 @@ class Node:
         self.cgroup.below(AGENT).signal(self._running("deadman"), signal.SIGKILL)
 
     def kill_zookeeper(self) -> None:
-        """SIGKILL this node's ZooKeeper server. Raises LabError if it has none."""
+        """Send SIGKILL to this node's ZooKeeper server. Raises LabError if it has none."""
         self._check_server()
         group = self.cgroup.below(ZOOKEEPER)
         group.kill()
         group.wait_empty()
 
     def recorder(self) -> list[dict[str, Any]]:
-        """Return the newest entries of the agent's flight recorder; none if it did not respond."""
-        answer = control.send_request(self.run_dir, {"do": "recorder", "count": _RECORDER_ENTRIES})
-        entries: list[dict[str, Any]] = answer.get("entries", [])
+        """Return the agent's newest flight recorder entries, or [] if it does not respond."""
+        response = control.send_request(
+            self.run_dir, {"do": "recorder", "count": _RECORDER_ENTRIES}
+        )
+        entries: list[dict[str, Any]] = response.get("entries", [])
         return entries
 
     def wait_zookeeper(self) -> None:
@@ -221,7 +223,7 @@ class Node:
         self.wait(
             lambda: zookeeper.mode(self.spec, self.name) != "",
             _ZOOKEEPER_WITHIN_S,
-            "does not serve",
+            "did not accept clients",
             ZOOKEEPER,
         )
 
@@ -251,28 +253,35 @@ class Node:
         """Return the agent's response to a status request, or None if it does not respond."""
         return control.send_request(self.run_dir, {"do": "status"}).get("status")
 
-    def wait(self, reached: Callable[[], bool], within_s: float, what: str, part: str) -> None:
-        """Wait for a condition. Raises LabError with the log if `part` exits or time runs out."""
-        end = time.monotonic() + within_s
-        while not reached():
-            if not self._runs(part) and not reached():  # The condition may be the exit itself.
-                raise LabError(f"{self.name}: {part} has ended\n{self.tail(part)}")
-            if time.monotonic() > end:
-                raise LabError(
-                    f"{self.name}: {part} {what} within {within_s:g} s\n{self.tail(part)}"
-                )
-            time.sleep(_STEP_S)
+    def wait(
+        self, condition: Callable[[], bool], within_s: float, failure: str, component: str
+    ) -> None:
+        """Wait for a condition. Raises LabError on timeout or if `component` exits.
 
-    def tail(self, part: str) -> str:
+        `failure` describes a timeout, as in "did not stop". The error includes the component's log.
+        """
+        deadline = time.monotonic() + within_s
+        while not condition():
+            # The condition may be the exit itself.
+            if not self._runs(component) and not condition():
+                raise LabError(f"{self.name}: {component} has exited\n{self.tail(component)}")
+            if time.monotonic() > deadline:
+                raise LabError(
+                    f"{self.name}: {component} {failure} within {within_s:g} s\n"
+                    f"{self.tail(component)}"
+                )
+            time.sleep(_POLL_INTERVAL_S)
+
+    def tail(self, component: str) -> str:
         """Return the last lines of a component's log."""
-        log = self.log(part)
+        log = self.log(component)
         lines = log.read_text(errors="replace").splitlines() if log.exists() else []
         return "\n".join((f"{log}:", *lines[-_LOG_LINES:]))
 
     def reset_volatile_state(self) -> None:
         """Thaw the node, empty its volatile directories and change its boot id."""
         self.cgroup.below(AGENT).freeze(False)
-        for folder in (self.run_dir, self.own_dir):
+        for folder in (self.run_dir, self.local_dir):
             booted.empty_directory(folder)
         self._boot.write_text(f"{uuid4()}\n")
 
@@ -280,7 +289,7 @@ class Node:
         if self.name not in self.spec.servers:
             raise LabError(
                 f"{self.name} has no ZooKeeper server; "
-                f"there are some on {', '.join(self.spec.servers)}"
+                f"the servers run on {', '.join(self.spec.servers)}"
             )
 
     def _state_of(self, pid: int | None) -> str:
@@ -290,14 +299,14 @@ class Node:
             return "frozen"
         return "stopped" if _state(pid) == "T" else "running"
 
-    def _start(self, part: str, argv: Sequence[str]) -> None:
-        if not self._runs(part):
-            self.cgroup.below(part).start(self.namespace, argv, self.log(part))
+    def _start(self, component: str, argv: Sequence[str]) -> None:
+        if not self._runs(component):
+            self.cgroup.below(component).start(self.namespace, argv, self.log(component))
 
-    def _runs(self, part: str) -> bool:
+    def _runs(self, component: str) -> bool:
         """Return whether a component is running. Services that outlive the agent do not count."""
-        group = self.cgroup.below(part)
-        return group.runs if part == AGENT else group.populated
+        group = self.cgroup.below(component)
+        return group.runs if component == AGENT else group.populated
 
     def _signal_agent(self, number: signal.Signals) -> None:
         self.cgroup.below(AGENT).signal(self._running("hamgr\0agent\0"), number)
@@ -306,7 +315,7 @@ class Node:
         pid = self._find(pattern)
         if pid is None:
             name = pattern.strip("\0").replace("\0", " ")
-            raise LabError(f"{self.name}: {name} does not run\n{self.tail(AGENT)}")
+            raise LabError(f"{self.name}: {name} is not running\n{self.tail(AGENT)}")
         return pid
 
     def _find(self, pattern: str) -> int | None:

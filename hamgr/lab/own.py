@@ -20,7 +20,7 @@ from hamgr.lab import hook
 class CustomGroups(NamedTuple):
     """The properties of user-defined groups that the lab needs."""
 
-    moving: tuple[str, ...]
+    exclusive: tuple[str, ...]
     """The groups that run on one node at a time, in the order of the file."""
     clones: tuple[str, ...]
     vips: dict[str, tuple[str, ...]]
@@ -34,11 +34,12 @@ def read(text: str) -> CustomGroups:
     groups = tables.pop("group", None)
     if not tables.keys() <= {"fence", "fencing"} or not isinstance(groups, dict) or not groups:
         raise ValueError(
-            "it must have tables [group.NAME], and no others but [fencing] and [fence.NAME]"
+            "expected at least one [group.NAME] table, and no other tables "
+            "except [fencing] and [fence.NAME]"
         )
     clones = tuple(name for name, group in groups.items() if group.get("mode") == "clone")
     return CustomGroups(
-        moving=tuple(name for name in groups if name not in clones),
+        exclusive=tuple(name for name in groups if name not in clones),
         clones=clones,
         vips={name: tuple(map(_address, group.get("vips", ()))) for name, group in groups.items()},
     )

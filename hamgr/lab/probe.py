@@ -115,29 +115,29 @@ class Probe:
         Raises LabError on timeout.
         """
 
-        def wanted(node: str) -> bool:
+        def matches(node: str) -> bool:
             return bool(node) and (not by or node in by) and node not in other_than
 
-        what = f"served by {', '.join(by) or 'a node'}"
-        what += f" other than {', '.join(other_than)}" if other_than else ""
+        description = f"a reply from {', '.join(by) or 'a node'}"
+        description += f" other than {', '.join(other_than)}" if other_than else ""
         lines = self._lines.wait(
-            lambda events: bool(events) and wanted(str(events[-1].get("served", ""))),
+            lambda events: bool(events) and matches(str(events[-1].get("served", ""))),
             within_s,
-            what,
+            description,
         )
         return str(lines[-1]["served"])
 
     def wait_silent(self, within_s: float) -> None:
         """Wait until the client receives no replies. Raises LabError on timeout."""
-        self._lines.wait(lambda events: not events or "silent" in events[-1], within_s, "silence")
+        self._lines.wait(lambda events: not events or "silent" in events[-1], within_s, "an outage")
 
     def follow(self, seconds: float) -> Iterator[str]:
         """Yield a message whenever replies stop, resume or come from another node."""
-        end, seen = time.monotonic() + seconds, 0
-        while (left := end - time.monotonic()) > 0:
-            for line in self._lines.after(seen, left):
-                seen += 1
-                yield _sentence(line)
+        deadline, count = time.monotonic() + seconds, 0
+        while (remaining := deadline - time.monotonic()) > 0:
+            for line in self._lines.after(count, remaining):
+                count += 1
+                yield _describe_event(line)
 
     def finish(self) -> ProbeResult:
         """Stop the client and return its results."""
@@ -145,7 +145,7 @@ class Probe:
         return read(self._record)
 
 
-def _sentence(line: Line) -> str:
+def _describe_event(line: Line) -> str:
     if "silent" in line:
         return f"{line['since'] / SECOND:.3f}  {line['silent']} stopped replying"
     after = f" after {line['after'] / MILLISECOND:.1f} ms" if line["after"] else ""

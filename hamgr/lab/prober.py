@@ -25,7 +25,7 @@ ROW = struct.Struct("!QQH")
 
 
 class Prober:
-    """One client of one address."""
+    """A client that sends numbered writes to one address and records the replies."""
 
     def __init__(self, address: str) -> None:
         family = socket.AF_INET6 if ":" in address else socket.AF_INET
@@ -103,7 +103,7 @@ def _print_line(**line: str | int) -> None:
 
 
 def main(address: str, record: Path) -> None:
-    """Probe an address, then write the record."""
+    """Probe an address until standard input closes, then write the result file."""
     enable_realtime()
     prober = Prober(address)
     try:

@@ -21,7 +21,7 @@ class NodeReport(Struct, frozen=True, kw_only=True):
     deadman_state: str
     """The state of the deadman, with the same values as `agent`."""
     zookeeper: str
-    """leader, follower, down, or empty for a node without a server."""
+    """`leader`, `follower`, `down`, or "" for a node without a ZooKeeper server."""
     vips: tuple[str, ...]
 
 
@@ -43,14 +43,22 @@ def report(lab: Lab) -> LabReport:
 
 def describe_faults(faults: Faults) -> list[str]:
     """Return a description of each injected fault."""
-    isolated = [node for node in faults.deaf if node in faults.mute]
+    isolated = [node for node in faults.inbound_dropped if node in faults.outbound_dropped]
     return [
         *(f"{node} has no power" for node in faults.off),
         *(f"{node} has no carrier on ring {ring}" for node, ring in faults.cut),
         *(f"{node} is isolated" for node in isolated),
-        *(f"traffic to {node} is dropped" for node in faults.deaf if node not in isolated),
-        *(f"traffic from {node} is dropped" for node in faults.mute if node not in isolated),
-        *(f"nothing passes from {source} to {target}" for source, target in faults.blocked),
+        *(
+            f"traffic to {node} is dropped"
+            for node in faults.inbound_dropped
+            if node not in isolated
+        ),
+        *(
+            f"traffic from {node} is dropped"
+            for node in faults.outbound_dropped
+            if node not in isolated
+        ),
+        *(f"traffic from {source} to {target} is dropped" for source, target in faults.blocked),
         *([f"{faults.loss} % of the frames between nodes are lost"] if faults.loss else []),
         *(
             [f"{faults.heartbeat_loss} % of the heartbeats are lost"]
@@ -58,33 +66,33 @@ def describe_faults(faults: Faults) -> list[str]:
             else []
         ),
         *(
-            f"{action} {f'of {service} ' if service else ''}{how}s on {node}"
-            for node, action, how, service in faults.hooks
+            f"{action} {f'of {service} ' if service else ''}{fault}s on {node}"
+            for node, action, fault, service in faults.hooks
         ),
     ]
 
 
 def _node(lab: Lab, name: str, power: bool) -> NodeReport:
     node = lab.nodes[name]
-    serves = zookeeper.mode(lab.spec, name) or "down" if name in lab.spec.servers else ""
+    zookeeper_mode = zookeeper.mode(lab.spec, name) or "down" if name in lab.spec.servers else ""
     links = json.loads(netns.run("ip", "-n", node.namespace, "-json", "address", "show"))
     addresses = {info["local"] for link in links for info in link.get("addr_info", ())}
     return NodeReport(
         name=name,
         power=power,
         agent=node.agent_state,
-        zookeeper=serves,
+        zookeeper=zookeeper_mode,
         deadman=node.deadman_pid() is not None,
         deadman_state=node.deadman_state,
         vips=tuple(vip for vip in lab.spec.vips if vip in addresses),
     )
 
 
-def rows(found: LabReport) -> list[tuple[str, ...]]:
+def rows(lab_report: LabReport) -> list[tuple[str, ...]]:
     """Return a header row followed by one row per node."""
-    head = ("NODE", "POWER", "AGENT", "DEADMAN", "ZOOKEEPER", "VIP")
+    header = ("NODE", "POWER", "AGENT", "DEADMAN", "ZOOKEEPER", "VIP")
     return [
-        head,
+        header,
         *(
             (
                 node.name,
@@ -94,6 +102,6 @@ def rows(found: LabReport) -> list[tuple[str, ...]]:
                 node.zookeeper or "-",
                 " ".join(node.vips) or "-",
             )
-            for node in found.nodes
+            for node in lab_report.nodes
         ),
     ]

@@ -19,19 +19,19 @@ def _obstacles(
     snapshots: dict[str, dict[str, Any]] = {}
     for name, status in statuses.items():
         if status is None:
-            yield f"{name}: the agent does not answer"
+            yield f"{name}: the agent does not respond"
         elif status["snapshot"] is None:
             yield f"{name}: still starting: {status['process']['reason']}"
         else:
             snapshots[name] = status["snapshot"]
             if not status["process"]["deadman_alive"]:
                 yield f"{name}: the deadman is not running"
-            yield from _of_node(name, status["snapshot"])
-            yield from _of_clones(name, status["snapshot"], clones)
-    yield from _of_plan(snapshots, groups)
+            yield from _node_obstacles(name, status["snapshot"])
+            yield from _clone_obstacles(name, status["snapshot"], clones)
+    yield from _plan_obstacles(snapshots, groups)
 
 
-def _of_node(name: str, snapshot: dict[str, Any]) -> Iterator[str]:
+def _node_obstacles(name: str, snapshot: dict[str, Any]) -> Iterator[str]:
     if not snapshot["zookeeper"]:
         yield f"{name}: not connected to ZooKeeper: {snapshot['zookeeper_reason']}"
     if snapshot["lease"] != "online":
@@ -43,14 +43,14 @@ def _of_node(name: str, snapshot: dict[str, Any]) -> Iterator[str]:
             yield f"{name}: {peer['node']} is suspected by {', '.join(peer['suspected_by'])}"
 
 
-def _of_clones(name: str, snapshot: dict[str, Any], groups: Collection[str]) -> Iterator[str]:
+def _clone_obstacles(name: str, snapshot: dict[str, Any], groups: Collection[str]) -> Iterator[str]:
     for group in snapshot["groups"]:
         for service in group["services"] if group["name"] in groups else ():
             if service["state"] not in ("started", "promoted"):
                 yield f"{name}: {service['name']} of {group['name']} is {service['state']}"
 
 
-def _of_plan(snapshots: dict[str, dict[str, Any]], groups: Collection[str]) -> Iterator[str]:
+def _plan_obstacles(snapshots: dict[str, dict[str, Any]], groups: Collection[str]) -> Iterator[str]:
     plans = {node: snapshot["plan"] for node, snapshot in snapshots.items()}
     if len({plan["revision"] if plan else 0 for plan in plans.values()}) > 1:
         yield "the nodes have read different plans"

@@ -39,7 +39,7 @@ class LabSpec(Struct, frozen=True, kw_only=True):
     """The number of nodes. At most seven are voters."""
     witnesses: int = 0
     """The number of cluster members, counted from the last, that vote but run no group."""
-    bystanders: int = 0
+    non_members: int = 0
     """The number of nodes, counted from the last, that have no agent and are not cluster members.
     If there are at least three, all ZooKeeper servers run on them.
     """
@@ -52,7 +52,7 @@ class LabSpec(Struct, frozen=True, kw_only=True):
     """The number of generated groups. Each has its own VIPs and node order."""
     hooks: bool = False
     """Whether the first group has a service that uses the test hook (hamgr.lab.hook)."""
-    own: str = ""
+    custom_groups: str = ""
     """TOML that replaces the generated groups (hamgr.lab.own)."""
     systemd: bool = False
     """Whether each node runs systemd (hamgr.lab.booted)."""
@@ -61,64 +61,66 @@ class LabSpec(Struct, frozen=True, kw_only=True):
     secure: bool = False
     """Whether ZooKeeper requires TLS and SASL and uses ACLs."""
 
-    def faults(self) -> list[str]:
-        """Return a message for each invalid parameter."""
-        found = []
+    def validate(self) -> list[str]:
+        """Return an error message for each invalid parameter."""
+        errors = []
         if not re.fullmatch(r"[a-z][a-z0-9]{0,15}", self.name):
-            found.append(
-                f"name {self.name!r}: a lower-case letter, then up to 15 of a-z and 0-9, "
-                f"since namespaces and control groups are named by it"
+            errors.append(
+                f"invalid name {self.name!r}: use a lower-case letter followed by up to 15 "
+                "lower-case letters or digits"
             )
         if not SERVERS <= self.nodes <= 16:
-            found.append(f"nodes {self.nodes}: from {SERVERS} (one ZooKeeper server each) to 16")
-        if not 0 <= self.bystanders <= self.nodes - 2:
-            found.append(f"bystanders {self.bystanders}: from 0 to two fewer than nodes")
-        elif not 0 <= self.witnesses <= min(len(self.members) - 2, VOTERS_MAX):
-            found.append(
-                f"witnesses {self.witnesses}: from 0 to {VOTERS_MAX}, and to two fewer "
-                "than nodes, since a group needs a holder and a successor"
+            errors.append(f"nodes must be between {SERVERS} and 16, not {self.nodes}")
+        if not 0 <= self.non_members <= self.nodes - 2:
+            errors.append(
+                f"non_members must be between 0 and {self.nodes - 2}, not {self.non_members}"
+            )
+        elif not 0 <= self.witnesses <= (limit := min(len(self.members) - 2, VOTERS_MAX)):
+            errors.append(
+                f"witnesses must be between 0 and {limit}, not {self.witnesses}: "
+                f"two members must run groups, and at most {VOTERS_MAX} can vote"
             )
         if not 1 <= self.rings <= 4:
-            found.append(f"rings {self.rings}: from 1 to 4")
+            errors.append(f"rings must be between 1 and 4, not {self.rings}")
         if not 1 <= self.groups <= 16:
-            found.append(f"groups {self.groups}: from 1 to 16")
-        found += [
+            errors.append(f"groups must be between 1 and 16, not {self.groups}")
+        errors += [
             text
             for name, text in timing_violations(timing_for_interval(self.interval))
             if name == "interval"
         ]  # The other timing values are derived from the interval.
         if self.interval > INTERVAL_MAX:
-            found.append(f"interval must be at most {INTERVAL_MAX // SECOND}s")
-        found += self._own_faults()
+            errors.append(f"interval must be at most {INTERVAL_MAX // SECOND}s")
+        errors += self._validate_custom_groups()
         if self.units and not self.systemd:
-            found.append("unit files are for nodes with a systemd of their own")
-        found += [
-            f"units: {name} is not the name of a unit that has a file"
+            errors.append("unit files require systemd on the nodes")
+        errors += [
+            f"units: {name} is not a valid unit file name"
             for name in self.units
             if not _UNIT.fullmatch(name)
         ]
         if self.secure and not self.zookeeper:
-            found.append("only ZooKeeper can be secure, and there is none")
+            errors.append("a secure lab requires ZooKeeper")
         if self.agents and not self.zookeeper:
-            found.append("agents need ZooKeeper")
-        return found
+            errors.append("agents require ZooKeeper")
+        return errors
 
-    def _own_faults(self) -> list[str]:
-        if self.own and (self.hooks or self.groups != 1):
+    def _validate_custom_groups(self) -> list[str]:
+        if self.custom_groups and (self.hooks or self.groups != 1):
             return ["custom groups cannot be combined with generated groups or hooks"]
         try:
-            self._own()
+            self._parsed_groups()
         except ValueError as error:
             return [f"groups: {error}"]
         return []
 
-    def _own(self) -> CustomGroups | None:
-        return read(self.own) if self.own else None
+    def _parsed_groups(self) -> CustomGroups | None:
+        return read(self.custom_groups) if self.custom_groups else None
 
     @property
-    def at_home(self) -> bool:
+    def has_local_dir(self) -> bool:
         """Whether each node has a node-local directory, mounted at the same path on all nodes."""
-        return bool(self.own) or self.systemd
+        return bool(self.custom_groups) or self.systemd
 
     @property
     def node_names(self) -> tuple[str, ...]:
@@ -128,7 +130,7 @@ class LabSpec(Struct, frozen=True, kw_only=True):
     @property
     def members(self) -> tuple[str, ...]:
         """The nodes that run an agent."""
-        return self.node_names[: self.nodes - self.bystanders]
+        return self.node_names[: self.nodes - self.non_members]
 
     @property
     def group_nodes(self) -> tuple[str, ...]:
@@ -148,20 +150,20 @@ class LabSpec(Struct, frozen=True, kw_only=True):
         """The nodes that run ZooKeeper: three nodes without an agent, or else the first three."""
         if not self.zookeeper:
             return ()
-        apart = self.bystanders >= SERVERS
-        return self.node_names[-SERVERS:] if apart else self.node_names[:SERVERS]
+        dedicated = self.non_members >= SERVERS
+        return self.node_names[-SERVERS:] if dedicated else self.node_names[:SERVERS]
 
     @property
     def group_names(self) -> tuple[str, ...]:
-        """The groups that are on one node at a time, in order."""
-        if (custom := self._own()) is not None:
-            return custom.moving
+        """The groups that run on one node at a time, in order."""
+        if (custom := self._parsed_groups()) is not None:
+            return custom.exclusive
         return (GROUP, *(f"{GROUP}{number}" for number in range(2, self.groups + 1)))
 
     @property
     def clones(self) -> tuple[str, ...]:
         """The clone groups."""
-        custom = self._own()
+        custom = self._parsed_groups()
         return () if custom is None else custom.clones
 
     @property
@@ -171,7 +173,7 @@ class LabSpec(Struct, frozen=True, kw_only=True):
 
     def vips_of(self, group: str) -> tuple[str, ...]:
         """Return the addresses of one group."""
-        custom = self._own()
+        custom = self._parsed_groups()
         return vips(group) if custom is None else custom.vips[group]
 
     @property
@@ -191,14 +193,14 @@ class Faults(Struct, kw_only=True):
     """Nodes without power."""
     cut: list[tuple[str, int]] = field(default_factory=list)
     """Links (node, ring) without carrier."""
-    deaf: list[str] = field(default_factory=list)
+    inbound_dropped: list[str] = field(default_factory=list)
     """Nodes whose incoming traffic is dropped."""
-    mute: list[str] = field(default_factory=list)
+    outbound_dropped: list[str] = field(default_factory=list)
     """Nodes whose outgoing traffic is dropped."""
     blocked: list[tuple[str, str]] = field(default_factory=list)
     """The (source, target) pairs whose traffic is dropped."""
     loss: int = 0
-    """Percent of the frames between nodes that the switch drops, drawn for each receiver."""
+    """The percentage of frames between nodes that the switch drops, independently per receiver."""
     heartbeat_loss: int = 0
     """The percentage of heartbeats that the switch drops."""
     hooks: list[tuple[str, str, str, str]] = field(default_factory=list)
@@ -209,7 +211,10 @@ class Faults(Struct, kw_only=True):
 
 
 class OwnerProcess(Struct, frozen=True):
-    """A process, identified by pid and start time (clock ticks since boot) as pids are reused."""
+    """A process, identified by its pid and start time (clock ticks since boot).
+
+    The start time is needed because pids are reused.
+    """
 
     pid: int
     started: int
@@ -255,7 +260,7 @@ def directory(name: str) -> Path:
 
 
 def namespace(name: str, host: str) -> str:
-    """Return the network namespace of a host, as ip-netns(8) knows it."""
+    """Return the name of a host's network namespace."""
     return f"hamgrlab-{name}-{host}"
 
 
@@ -289,6 +294,6 @@ def load(path: Path) -> LabState | None:
 
 def save(path: Path, state: LabState) -> None:
     """Write the state file atomically."""
-    fresh = path / f"{STATE_FILE}.new"
-    fresh.write_bytes(msgspec.json.format(msgspec.json.encode(state)))
-    fresh.replace(path / STATE_FILE)
+    temporary = path / f"{STATE_FILE}.new"
+    temporary.write_bytes(msgspec.json.format(msgspec.json.encode(state)))
+    temporary.replace(path / STATE_FILE)

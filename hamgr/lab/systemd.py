@@ -27,7 +27,7 @@ _SPAWN = (
     "--link-journal=no",
     "--console=pipe",
 )
-_LEFT_BY_SPAWN = Path("/run/systemd/nspawn")
+_NSPAWN_RUN_DIR = Path("/run/systemd/nspawn")
 _JOIN = (
     'while [ "$1" != -- ]; do mkdir -p "$1" && echo $$ >"$1/cgroup.procs" || exit 70; shift; '
     'done; shift; exec "$@"'
@@ -89,7 +89,7 @@ class OverlayRoot:
         """Unmount the overlay, even if it is in use. Raises LabError."""
         if os.path.ismount(self.root):
             stat = self.root.stat()
-            (_LEFT_BY_SPAWN / f"locks/inode-{stat.st_dev}:{stat.st_ino}").unlink(missing_ok=True)
+            (_NSPAWN_RUN_DIR / f"locks/inode-{stat.st_dev}:{stat.st_ino}").unlink(missing_ok=True)
         for mounted in filter(os.path.ismount, (self.root, self._layers)):
             run("umount", "--lazy", str(mounted))
 
@@ -99,21 +99,21 @@ def command(
     root: Path,
     namespace: str,
     *,
-    shown: Sequence[Path] = (),
-    bound: Mapping[Path, Path] | None = None,
+    read_only: Sequence[Path] = (),
+    bind_mounts: Mapping[Path, Path] | None = None,
 ) -> list[str]:
     """Return the command that runs a container from `root` in a network namespace.
 
-    Paths in `shown` are mounted read-only at the same path. `bound` maps host paths to container
-    paths.
+    Paths in `read_only` are mounted read-only at the same path. `bind_mounts` maps host paths to
+    container paths.
     """
     return [
         *_SPAWN,
         f"--directory={root}",
         f"--machine={machine}",
         f"--network-namespace-path={NETNS / namespace}",
-        *(f"--bind-ro={path}" for path in shown),
-        *(f"--bind={here}:{there}" for here, there in (bound or {}).items()),
+        *(f"--bind-ro={path}" for path in read_only),
+        *(f"--bind={source}:{target}" for source, target in (bind_mounts or {}).items()),
     ]
 
 
@@ -137,5 +137,5 @@ def remove_cgroup_tree(group: Path) -> bool:
 def remove_leftovers(machines: str) -> None:
     """Remove systemd-nspawn's files for killed containers that match the glob `machines`."""
     for kind in ("propagate", "unix-export"):
-        for leftover in _LEFT_BY_SPAWN.glob(f"{kind}/{machines}"):
+        for leftover in _NSPAWN_RUN_DIR.glob(f"{kind}/{machines}"):
             shutil.rmtree(leftover, ignore_errors=True)

@@ -103,15 +103,13 @@ def analyze_failover(
     cause: tuple[Instant, str],
 ) -> Failover:
     """Analyze the outage `gap`. `cause` is the time and description of the injected event."""
-    logs = [
-        item for item in agent_logs(recorders) if min(gap.start, cause[0]) <= item.at <= gap.end
-    ]
-    starts = [item.at for item in logs if item.node == gap.after and item.reason is Code.STARTING]
+    logs = [log for log in agent_logs(recorders) if min(gap.start, cause[0]) <= log.at <= gap.end]
+    starts = [log.at for log in logs if log.node == gap.after and log.reason is Code.STARTING]
     address = arrival(gap, tenures, starts[-1] if starts else gap.start)
-    moments = [
+    events = [
         (gap.start, gap.before, "last reply"),
         (cause[0], "", cause[1]),
-        *((item.at, item.node, item.text) for item in logs),
+        *((log.at, log.node, log.text) for log in logs),
         *([(address.at, gap.after, f"VIP {address.address} added")] if address else []),
         (gap.end, gap.after, "first reply"),
     ]
@@ -122,7 +120,7 @@ def analyze_failover(
         phases=_phases(gap, address, logs, starts),
         timeline=tuple(
             TimelineEntry(ms=_ms(gap.start, at), node=node, what=what)
-            for at, node, what in sorted(moments, key=lambda moment: moment[0])
+            for at, node, what in sorted(events, key=lambda event: event[0])
         ),
         address_late_ms=round(address.late / MILLISECOND, 2) if address else 0.0,
     )
@@ -161,22 +159,22 @@ def _phases(
 def _until_start(gap: Gap, logs: list[AgentLog], start: Instant) -> dict[str, Instant]:
     """Return the end time of each phase that precedes the successor's start."""
     suspicions = [
-        item
-        for item in logs
-        if item.reason in _SUSPICIONS
-        and gap.before in (item.facts.get("peer"), item.facts.get("suspect"))
+        log
+        for log in logs
+        if log.reason in _SUSPICIONS
+        and gap.before in (log.facts.get("peer"), log.facts.get("suspect"))
     ]
     if suspicions:
-        known = [item.at for item in suspicions if item.node == gap.after and item.at <= start]
+        received = [log.at for log in suspicions if log.node == gap.after and log.at <= start]
         return {
             "detection": suspicions[0].at,
-            "quorum": max(known, default=suspicions[0].at),
+            "quorum": max(received, default=suspicions[0].at),
             "decision": start,
         }
     stopped = [
-        item.at
-        for item in logs
-        if item.node == gap.before and item.reason is Code.STOPPED and item.at <= start
+        log.at
+        for log in logs
+        if log.node == gap.before and log.reason is Code.STOPPED and log.at <= start
     ]
     return {"stop": stopped[-1], "handover": start} if stopped else {}
 
@@ -192,22 +190,22 @@ def agent_logs(recorders: Mapping[str, Entries]) -> list[AgentLog]:
             if name == "Log"
             and (reason := convert(fields["reason"], Reason)).code in _TIMELINE_CODES
         ),
-        key=lambda item: item.at,
+        key=lambda log: log.at,
     )
 
 
 def format_timeline(failover: Failover) -> list[str]:
     """Return one line for each event, followed by a line with the phase durations."""
-    shown = [f"{moment.ms:9.1f} ms  {moment.node:<4}{moment.what}" for moment in failover.timeline]
+    lines = [f"{event.ms:9.1f} ms  {event.node:<4}{event.what}" for event in failover.timeline]
     if failover.phases:
         phases = ", ".join(f"{name} {ms:.1f}" for name, ms in failover.phases.items())
-        shown.append(f"  phases (ms): {phases}")
+        lines.append(f"  phases (ms): {phases}")
     if failover.address_late_ms > _DELAY_WARNING_MS:
-        shown.append(
+        lines.append(
             f"  the VIP may have been added up to {failover.address_late_ms:.1f} ms earlier; "
             "machine load delayed the measurement"
         )
-    return shown
+    return lines
 
 
 def _ms(start: Instant, at: Instant) -> float:

@@ -40,7 +40,7 @@ class AddressWatch:
         self._lines.wait(
             lambda events: any("watching" in line for line in events),
             _READY_WITHIN_S,
-            "watching the addresses",
+            "the address watcher to start",
         )
 
     def __enter__(self) -> "AddressWatch":
@@ -71,16 +71,16 @@ class AddressWatch:
         """Return the nodes that have an address now."""
         return [tenure.node for tenure in self.tenures(address) if tenure.end == NEVER]
 
-    def wait_owners(self, address: str, wanted: Collection[str], within_s: float) -> None:
+    def wait_owners(self, address: str, expected: Collection[str], within_s: float) -> None:
         """Wait until exactly these nodes have the address. Raises LabError on timeout."""
 
-        def reached(events: list[Line]) -> bool:
+        def condition(events: list[Line]) -> bool:
             matching = [line for line in events if line.get("address") == address]
             return {tenure.node for tenure in tenures(matching) if tenure.end == NEVER} == set(
-                wanted
+                expected
             )
 
-        self._lines.wait(reached, within_s, f"{address} on {', '.join(wanted) or 'no node'}")
+        self._lines.wait(condition, within_s, f"{address} on {', '.join(expected) or 'no node'}")
 
 
 def tenures(lines: list[Line]) -> list[Tenure]:

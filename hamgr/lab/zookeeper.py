@@ -8,9 +8,9 @@ from hamgr.lab import netns, secured
 from hamgr.lab.spec import LabError, LabSpec, address, directory, namespace
 
 PORT = 2181
-_HERE = "127.0.0.1"
+_LOOPBACK = "127.0.0.1"
 _JARS = ("zookeeper.jar", "slf4j-simple.jar")
-"""Without a binding of slf4j ZooKeeper writes no log at all."""
+"""ZooKeeper writes no log without an SLF4J binding."""
 _JAVA = (
     "java",
     "-Xms32m",
@@ -25,7 +25,7 @@ _JAVA = (
     "-Dzookeeper.jmx.log4j.disable=true",
 )
 _MAIN = "org.apache.zookeeper.server.quorum.QuorumPeerMain"
-_ANSWER_WITHIN_S = 0.5
+_RESPONSE_TIMEOUT_S = 0.5
 
 
 def port(spec: LabSpec) -> int:
@@ -36,7 +36,7 @@ def port(spec: LabSpec) -> int:
 def make_secrets(spec: LabSpec) -> None:
     """Create the certificates and the password of a secure lab in its directory."""
     secured.prepare(
-        directory(spec.name), {node: [address(node, 1), _HERE] for node in spec.servers}
+        directory(spec.name), {node: [address(node, 1), _LOOPBACK] for node in spec.servers}
     )
 
 
@@ -76,8 +76,8 @@ def command(spec: LabSpec, folder: Path) -> Sequence[str]:
     missing = [str(jar) for jar in jars if not jar.exists()]
     if missing:
         raise LabError(
-            f"{', '.join(missing)} missing: "
-            f"apt-get install libzookeeper-java libslf4j-java default-jre-headless"
+            f"missing {', '.join(missing)}; "
+            "run `apt-get install libzookeeper-java libslf4j-java default-jre-headless`"
         )
     return (
         *_JAVA,
@@ -92,7 +92,7 @@ def command(spec: LabSpec, folder: Path) -> Sequence[str]:
 
 
 def mode(spec: LabSpec, node: str) -> str:
-    """Return leader, follower, or an empty string for a server that does not serve."""
+    """Return `leader`, `follower`, or "" if the server does not accept clients."""
     return _server_status(spec, node).get("Mode", "")
 
 
@@ -100,20 +100,20 @@ def last_transaction(spec: LabSpec, node: str) -> int:
     """Return the id (zxid) of a server's last transaction. Raises LabError."""
     fields = _server_status(spec, node)
     if "Zxid" not in fields:
-        raise LabError(f"the ZooKeeper server of {node} does not answer")
+        raise LabError(f"the ZooKeeper server on {node} does not respond")
     return int(fields["Zxid"], 16)
 
 
 def _server_status(spec: LabSpec, node: str) -> dict[str, str]:
     """Return the fields of the server's response to `srvr`, or {} if it does not respond."""
     with netns.open_socket(namespace(spec.name, node), socket.AF_INET, socket.SOCK_STREAM) as sock:
-        sock.settimeout(_ANSWER_WITHIN_S)
+        sock.settimeout(_RESPONSE_TIMEOUT_S)
         try:
-            sock.connect((_HERE, port(spec)))
-            answer = _query(spec, sock)
+            sock.connect((_LOOPBACK, port(spec)))
+            response = _query(spec, sock)
         except OSError:  # The server is not listening.
             return {}
-    pairs = (line.partition(": ") for line in answer.decode().splitlines())
+    pairs = (line.partition(": ") for line in response.decode().splitlines())
     return {name: value for name, _, value in pairs}
 
 
@@ -121,7 +121,7 @@ def _query(spec: LabSpec, sock: socket.socket) -> bytes:
     if not spec.secure:
         return _send_srvr(sock)
     context = secured.client_context(directory(spec.name))
-    with context.wrap_socket(sock, server_hostname=_HERE) as encrypted:
+    with context.wrap_socket(sock, server_hostname=_LOOPBACK) as encrypted:
         return _send_srvr(encrypted)
 
 

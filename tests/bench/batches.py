@@ -117,7 +117,7 @@ def plan_batches(
 @contextmanager
 def start_system(setting: Setting, topology: Topology) -> Iterator[SystemUnderTest]:
     """Start a system in a new lab, and remove the lab on exit."""
-    with Lab.raised(setting.spec(topology)) as lab:
+    with Lab.running(setting.spec(topology)) as lab:
         frames.count(lab)
         if setting.system == HAMGR:
             yield Hamgr(setting, lab)

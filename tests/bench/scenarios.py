@@ -179,7 +179,7 @@ def _zookeeper_down(system: SystemUnderTest) -> None:
 _FIVE = Topology(nodes=5)
 _TWO_RINGS = Topology(rings=2)
 _WITNESS = Topology(witnesses=1)
-_TWO_VOTERS = Topology(bystanders=1)
+_TWO_VOTERS = Topology(non_members=1)
 
 SCENARIOS = (
     Scenario(
@@ -227,7 +227,7 @@ SCENARIOS = (
         name="deaf_active",
         description="all packets to the holder are dropped",
         batch=2,
-        fault=_lab_fault("deafen"),
+        fault=_lab_fault("drop_inbound"),
         hold_s=3.0,
         after_s=2.0,
         runs=_runs(hamgr=(3, 1), keepalived=(3, 1, 1)),
@@ -236,7 +236,7 @@ SCENARIOS = (
         name="mute_active",
         description="all packets from the holder are dropped",
         batch=2,
-        fault=_lab_fault("mute"),
+        fault=_lab_fault("drop_outbound"),
         hold_s=3.0,
         after_s=2.0,
         runs=_runs(hamgr=(3, 1), keepalived=(3, 1, 1)),

@@ -20,7 +20,7 @@ class Topology(Struct, frozen=True, kw_only=True):
     nodes: int = 3
     rings: int = 1
     witnesses: int = 0
-    bystanders: int = 0
+    non_members: int = 0
     """Nodes that only run a ZooKeeper server."""
 
 
@@ -51,7 +51,7 @@ class Setting(Struct, frozen=True, kw_only=True):
             nodes=topology.nodes,
             rings=topology.rings,
             witnesses=topology.witnesses,
-            bystanders=topology.bystanders,
+            non_members=topology.non_members,
             interval=self.interval,
             agents=is_hamgr,
             zookeeper=is_hamgr,

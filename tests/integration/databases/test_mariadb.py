@@ -214,7 +214,7 @@ def running_cluster(agent: str, **options: int) -> Iterator[Cluster]:
     with disks() as base:
         create_databases(base)
         own = group(base, service(base, agent))
-        with running_lab(f"my{agent[1]}", own=own, agents=False, **options) as lab:
+        with running_lab(f"my{agent[1]}", custom_groups=own, agents=False, **options) as lab:
             start_agents(lab, *NODES)
             for name in {*lab.nodes} - {*NODES}:
                 lab.start_agent(name)

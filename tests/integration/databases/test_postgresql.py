@@ -165,7 +165,7 @@ def cluster() -> Iterator[Cluster]:
     """A new cluster. The agents start after the lab, because the first promotion is slow."""
     with disks() as base:
         create_databases(base)
-        with running_lab("pg", own=group(base, service(base)), agents=False) as lab:
+        with running_lab("pg", custom_groups=group(base, service(base)), agents=False) as lab:
             start_agents(lab, *NODES)
             yield Cluster(lab, base)
 

@@ -138,7 +138,7 @@ def lab_with_devices(purpose: str, folder: Path) -> Iterator[tuple[Lab, FenceDev
     secret = folder / PASSWORD_FILE
     secret.touch(mode=0o600)
     secret.write_text(f"{PASSWORD}\n")
-    with running_lab(purpose, own=text(folder), nodes=7, bystanders=4) as lab:
+    with running_lab(purpose, custom_groups=text(folder), nodes=7, non_members=4) as lab:
         devices = FenceDevices(lab, folder)
         devices.set_mode(NORMAL)
         for device in DEVICES:

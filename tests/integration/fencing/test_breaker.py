@@ -33,7 +33,7 @@ def run_request(lab: Lab, node: str, *arguments: str) -> None:
 @pytest.mark.timeout(300)
 def test_fenced_nodes_can_run_services_after_reboot() -> None:
     """A node's private directory must survive a reboot of the node that powered it on."""
-    with running_lab("breaker", own=CONFIG) as lab:
+    with running_lab("breaker", custom_groups=CONFIG) as lab:
         lab.heal()
         for node, requester in (("n1", "n2"), ("n2", "n3"), ("n3", "n1")):
             run_request(lab, requester, "fence", node)

@@ -40,7 +40,7 @@ def running_lab(purpose: str, **options: Any) -> Iterator[Lab]:
     """
     spec = LabSpec(name=f"t{purpose}{os.getpid()}", **options)
     try:
-        with Lab.raised(spec) as lab:
+        with Lab.running(spec) as lab:
             yield lab
     finally:
         assert leftovers(spec.name) == {}

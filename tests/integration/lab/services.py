@@ -175,7 +175,7 @@ def wait(
 
 def node_dir(lab: Lab, node: str) -> Path:
     """Return the node's private directory, which is `{here}` in the configuration."""
-    return lab.nodes[node].own_dir
+    return lab.nodes[node].local_dir
 
 
 def has_state_file(lab: Lab, node: str, service: str, group: str = "app") -> bool:

@@ -77,7 +77,7 @@ class Pair(NamedTuple):
 @pytest.fixture(scope="module")
 def cluster() -> Iterator[Pair]:
     with (
-        running_lab("active", own=GROUPS, nodes=6, bystanders=3) as lab,
+        running_lab("active", custom_groups=GROUPS, nodes=6, non_members=3) as lab,
         settled_harness(lab) as app,
         lab.probe("10.77.1.101") as client,
     ):

@@ -70,7 +70,7 @@ def gated(text: str) -> str:
 @pytest.fixture(scope="module")
 def cluster() -> Iterator[Harness]:
     with (
-        running_lab("killed", own=gated(APP), systemd=True, units=UNITS) as lab,
+        running_lab("killed", custom_groups=gated(APP), systemd=True, units=UNITS) as lab,
         settled_harness(lab) as harness,
     ):
         yield harness

@@ -65,7 +65,7 @@ def lab() -> Iterator[Lab]:
         second_down = hamgr_lab(name, "down")
         assert (second_down.returncode, second_down.stderr) == (
             1,
-            f"Error: there is no lab {name}\n",
+            f"Error: lab {name} does not exist\n",
         )
     finally:
         with cleanup.registry():
@@ -99,7 +99,7 @@ def test_exec_returns_output_and_exit_status(lab: Lab) -> None:
     unknown_node = hamgr_lab(name, "exec", "n9", "--", "true")
     assert (unknown_node.returncode, unknown_node.stderr) == (
         1,
-        "Error: no node n9; there are n1, n2, n3\n",
+        "Error: unknown node n9; the nodes are n1, n2, n3\n",
     )
 
 
@@ -109,7 +109,7 @@ def test_network_faults_are_listed_in_status_until_healed(lab: Lab) -> None:
         ("isolate", "n3"): "n3 is isolated",
         ("drop-inbound", "n1"): "traffic to n1 is dropped",
         ("drop-outbound", "n2"): "traffic from n2 is dropped",
-        ("block", "n1", "n2", "--one-way"): "nothing passes from n1 to n2",
+        ("block", "n1", "n2", "--one-way"): "traffic from n1 to n2 is dropped",
         ("loss", "7"): "7 % of the frames between nodes are lost",
         ("loss", "3", "--heartbeats"): "3 % of the heartbeats are lost",
         ("hook", "n1", "demote", "fail"): "demote fails on n1",
@@ -153,11 +153,11 @@ def test_power_and_process_faults_take_effect(lab: Lab) -> None:
 @pytest.mark.parametrize(
     "args, expected",
     [
-        (("crash", "n9"), "no node n9; there are n1, n2, n3"),
-        (("boot", "n1"), "n1 has power already"),
-        (("cut", "n1", "--ring", "3"), "no ring 3; there are 2"),
-        (("loss", "101"), "loss 101: from 0 to 100 percent"),
-        (("zookeeper-down", "n4"), "no node n4; there are n1, n2, n3"),
+        (("crash", "n9"), "unknown node n9; the nodes are n1, n2, n3"),
+        (("boot", "n1"), "n1 is already powered on"),
+        (("cut", "n1", "--ring", "3"), "ring 3 does not exist; the lab has 2 rings"),
+        (("loss", "101"), "loss must be between 0 and 100 percent, not 101"),
+        (("zookeeper-down", "n4"), "unknown node n4; the nodes are n1, n2, n3"),
     ],
     ids=str,
 )

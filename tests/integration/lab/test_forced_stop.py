@@ -30,7 +30,7 @@ stop = ["/bin/sh", "-c", "! kill -0 $(cat '{here}/work.pid' || echo none)"]
 def test_service_is_killed_before_another_node_starts_it(
     fault: Callable[[Lab, str], object],
 ) -> None:
-    with running_lab("stubborn", own=STUBBORN) as lab, settled_harness(lab) as harness:
+    with running_lab("stubborn", custom_groups=STUBBORN) as lab, settled_harness(lab) as harness:
         holder = harness.client.served_by
         process = os.pidfd_open(int((node_dir(lab, holder) / "work.pid").read_text()))
         try:
@@ -45,7 +45,7 @@ def test_service_is_killed_before_another_node_starts_it(
 
 def test_service_survives_agent_restart_in_maintenance() -> None:
     """The restarted agent must adopt the running process, which might be serving a mounted disk."""
-    with running_lab("kept", own=STUBBORN) as lab, settled_harness(lab) as harness:
+    with running_lab("kept", custom_groups=STUBBORN) as lab, settled_harness(lab) as harness:
         holder = harness.client.served_by
         pid = (node_dir(lab, holder) / "work.pid").read_text()
         assert lab.hamgr(holder, "maintenance", "on", "--yes").returncode == 0
@@ -79,7 +79,7 @@ TimeoutStopSec=infinity
 def test_unit_is_killed_after_agent_is_killed() -> None:
     with (
         running_lab(
-            "deaf", own=UNIT, systemd=True, units={"stubborn.service": IGNORES_SIGTERM}
+            "deaf", custom_groups=UNIT, systemd=True, units={"stubborn.service": IGNORES_SIGTERM}
         ) as lab,
         settled_harness(lab) as harness,
     ):

@@ -203,7 +203,9 @@ def test_promote_failing_on_all_nodes_is_reported_and_recovers(
 
     wait(is_reported, lambda: f"status does not report the failures: {problems()}")
     for name in others:
-        assert f"promote shall fail on {name}" in fresh.lab.nodes[name].log(AGENT).read_text()
+        assert (
+            f"injected failure of promote on {name}" in fresh.lab.nodes[name].log(AGENT).read_text()
+        )
     assert fresh.client.served_by == ""
     assert promoted_exclusively(fresh, since)
     fresh.lab.heal()

@@ -35,7 +35,7 @@ def lab_name(purpose: str) -> str:
 @pytest.fixture(scope="module")
 def lab() -> Iterator[Lab]:
     name = lab_name("net")
-    with Lab.raised(LabSpec(name=name, agents=False)) as lab:
+    with Lab.running(LabSpec(name=name, agents=False)) as lab:
         yield lab
     assert leftovers(name) == {}
 
@@ -184,8 +184,8 @@ def test_isolated_node_keeps_carrier_but_is_unreachable(lab: Lab) -> None:
 
 def test_deaf_drops_inbound_and_mute_drops_outbound_traffic(lab: Lab) -> None:
     prime_arp(lab, ("client", "n1"), ("client", "n2"))
-    lab.deafen("n1")
-    lab.mute("n2")
+    lab.drop_inbound("n1")
+    lab.drop_outbound("n2")
     assert measure_writes(lab, "client", "n1") == (0, 0)
     fraction, observed = measure_writes(lab, "client", "n2")
     assert fraction == 0 and observed > 0
@@ -293,7 +293,7 @@ def test_probe_records_serving_nodes_and_outage(lab: Lab) -> None:
 
 def test_concurrent_labs_are_independent(lab: Lab) -> None:
     name = lab_name("second")
-    with Lab.raised(LabSpec(name=name, zookeeper=False, agents=False)) as other:
+    with Lab.running(LabSpec(name=name, zookeeper=False, agents=False)) as other:
         prime_arp(lab, ("client", "n2"))
         prime_arp(other, ("client", "n1"))
         lab.isolate("n1")
@@ -373,7 +373,7 @@ def test_next_lab_cleans_up_after_killed_demo() -> None:
         process.kill()
         process.wait()
     assert set(parts.values()) == {3}, parts
-    with Lab.raised(LabSpec(name=following, zookeeper=False, agents=False)):
+    with Lab.running(LabSpec(name=following, zookeeper=False, agents=False)):
         assert leftovers(name) == {}
         assert [process for process in survivors if process.alive] == []
         assert leftovers(following)["namespaces"] != []

@@ -39,7 +39,7 @@ GROUPS = "".join(
 
 @pytest.fixture(scope="module")
 def lab() -> Iterator[Lab]:
-    with running_lab("clone", own=GROUPS, systemd=True, units=UNITS) as lab:
+    with running_lab("clone", custom_groups=GROUPS, systemd=True, units=UNITS) as lab:
         yield lab
 
 

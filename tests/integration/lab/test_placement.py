@@ -82,7 +82,7 @@ class Pair(NamedTuple):
 
 @pytest.fixture(scope="module")
 def lab() -> Iterator[Lab]:
-    with running_lab("place", own=GROUPS, nodes=6, bystanders=3) as lab:
+    with running_lab("place", custom_groups=GROUPS, nodes=6, non_members=3) as lab:
         yield lab
 
 

@@ -64,7 +64,7 @@ CACHE_RESTART = ["stop work", "stop cache", "start cache", "start work"]
 
 @pytest.fixture(scope="module")
 def lab() -> Iterator[Lab]:
-    with running_lab("five", own=APP + BALANCER, systemd=True, units=UNITS) as lab:
+    with running_lab("five", custom_groups=APP + BALANCER, systemd=True, units=UNITS) as lab:
         yield lab
 
 
@@ -321,14 +321,14 @@ def test_failed_stop_blocks_start_on_other_nodes(harness: Harness) -> None:
         lambda: len(finished_hook_runs(harness.lab, "disk", "stop", since, holder)) == 2,
         lambda: harness.lab.hook_runs()[-9:],
     )
-    assert f"stop shall fail on {holder}" in cli_output(harness.lab, holder, "status")
+    assert f"injected failure of stop on {holder}" in cli_output(harness.lab, holder, "status")
     output = cli_output(harness.lab, target, "explain", "app")
     assert (
         f"moving to {target}: {holder} is handing" in output and f"stays on {holder}" not in output
     )
     assert (
-        f"{holder}: service disk failed to stop: exit status 1: stop shall fail on {holder}"
-        in output
+        f"{holder}: service disk failed to stop: exit status 1: "
+        f"injected failure of stop on {holder}" in output
     )
     assert f"app is moving to {target}: {holder} is handing the group over" in cli_output(
         harness.lab, target, "why-not", "app", target

@@ -12,7 +12,7 @@ from tests.integration.lab.harness import (
 
 
 def test_two_nodes_fail_over_through_zookeeper() -> None:
-    with running_lab("two", bystanders=1) as lab, settled_harness(lab) as harness:
+    with running_lab("two", non_members=1) as lab, settled_harness(lab) as harness:
         holder = harness.client.served_by
         lab.crash(holder)
         assert {holder, harness.wait_moved_from(holder)} == {"n1", "n2"}

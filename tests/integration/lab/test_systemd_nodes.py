@@ -49,7 +49,7 @@ def test_each_node_has_private_units_and_directory(lab: Lab) -> None:
         "inactive",
         "inactive",
     ]
-    name_file = lab.nodes["n1"].own_dir / "name"
+    name_file = lab.nodes["n1"].local_dir / "name"
     eventually(lambda: name_file.exists() and name_file.read_text() == "n1\n")
     path = local_dir(lab.directory) / "name"
     assert lab.output("n1", ["cat", str(path)]) == "n1\n", (
@@ -58,7 +58,7 @@ def test_each_node_has_private_units_and_directory(lab: Lab) -> None:
     assert not path.exists()
     assert UNITS["other.service"] in systemctl(lab, "n1", "cat", "other.service") + "\n"
     systemctl(lab, "n1", "stop", "here.service")
-    assert list(lab.nodes["n1"].own_dir.iterdir()) == []
+    assert list(lab.nodes["n1"].local_dir.iterdir()) == []
 
 
 def test_node_journal_is_readable(lab: Lab) -> None:
@@ -89,7 +89,7 @@ def test_crash_stops_units_and_preserves_disk(lab: Lab) -> None:
         == "inactive"
     )
     assert lab.output("n2", ["sh", "-c", "ls -d /run/systemd/system/*.d || true"]) == ""
-    assert list(node.own_dir.iterdir()) == []
+    assert list(node.local_dir.iterdir()) == []
     assert etc.read_text() == "it is\n"
     assert (etc.parent / "machine-id").read_text() == machine != ""
 
@@ -106,7 +106,7 @@ def test_lab_up_fails_without_systemd_nspawn(monkeypatch: pytest.MonkeyPatch) ->
     spec = LabSpec(name=f"tnone{os.getpid()}", zookeeper=False, agents=False, systemd=True)
     with pytest.raises(
         LabError,
-        match="no node can have a systemd of its own here: "
+        match="cannot run systemd on the nodes: "
         r"systemd-nspawn is not installed \(Debian: systemd-container\)",
     ):
         Lab.up(spec)
@@ -120,18 +120,18 @@ def test_lab_up_shows_output_of_systemd_that_fails_to_boot(
         booted.NodeSystemd, "command", lambda self, local_dir: ["sh", "-c", "echo no room; exit 1"]
     )
     spec = LabSpec(name=f"tsick{os.getpid()}", zookeeper=False, agents=False, systemd=True)
-    with pytest.raises(LabError, match="(?s)n1: systemd has ended.*no room"):
+    with pytest.raises(LabError, match="(?s)n1: systemd has exited.*no room"):
         Lab.up(spec)
     assert leftovers(spec.name) == {}
 
 
 @pytest.mark.parametrize("name", ["here", "a/b.service", "x.conf"])
 def test_invalid_unit_file_name_is_rejected(name: str) -> None:
-    assert LabSpec(systemd=True, units={name: ""}).faults() == [
-        f"units: {name} is not the name of a unit that has a file"
+    assert LabSpec(systemd=True, units={name: ""}).validate() == [
+        f"units: {name} is not a valid unit file name"
     ]
-    assert LabSpec(units={"x.service": ""}).faults() == [
-        "unit files are for nodes with a systemd of their own"
+    assert LabSpec(units={"x.service": ""}).validate() == [
+        "unit files require systemd on the nodes"
     ]
 
 
@@ -190,17 +190,17 @@ def test_interrupt_during_teardown_leaves_nothing(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """A test that times out is interrupted in the same way."""
-    forget, snapshots = booted.forget, []
+    remove_containers, snapshots = booted.remove_containers, []
 
     def interrupted(name: str) -> None:
         snapshots.append(leftovers(name))
         if len(snapshots) == 1:
             raise KeyboardInterrupt
-        forget(name)
+        remove_containers(name)
 
     with (
         pytest.raises(KeyboardInterrupt),
         running_lab("interrupt", zookeeper=False, agents=False, systemd=True),
     ):
-        monkeypatch.setattr(booted, "forget", interrupted)
+        monkeypatch.setattr(booted, "remove_containers", interrupted)
     assert {"namespaces", "mounts", "files"} <= snapshots[0].keys()

@@ -132,7 +132,7 @@ def test_watcher_reports_existing_addresses_and_ignores_other_namespaces(
 
 def test_queries_fail_after_watcher_process_dies(pausable: PausableWatcher) -> None:
     pausable.signal(signal.SIGKILL)
-    with pytest.raises(LabError, match="ended before"):
+    with pytest.raises(LabError, match="exited while waiting"):
         pausable.watcher.wait_owners(VIP, ["a"], PATIENCE_S)
     with pytest.raises(LabError, match="exited unexpectedly"):
         pausable.watcher.tenures(VIP)

@@ -90,7 +90,7 @@ class SystemdNode(Segment):
             systemd.in_cgroups(
                 self._groups,
                 systemd.command(
-                    self.name, self.root, self.namespace("node"), shown=[*SHARED_PATHS]
+                    self.name, self.root, self.namespace("node"), read_only=[*SHARED_PATHS]
                 ),
             ),
             stdin=subprocess.DEVNULL,

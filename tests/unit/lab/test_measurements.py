@@ -75,13 +75,13 @@ def test_probe_record_round_trips_through_file(tmp_path: Path) -> None:
     )
 
 
-def event(at: int, node: str, here: bool, after: int | None = None) -> dict[str, object]:
+def event(at: int, node: str, present: bool, after: int | None = None) -> dict[str, object]:
     return {
         "at": at,
         "after": at if after is None else after,
         "node": node,
         "address": "10.77.1.100",
-        "here": here,
+        "here": present,
     }
 
 
@@ -137,7 +137,7 @@ def test_netlink_messages_are_parsed(address: str) -> None:
     assert list(watcher.messages(link + message + done)) == [(20, address), (3, "")]
 
 
-def snapshot(*, switch: bool = True, **changes: object) -> dict[str, object]:
+def snapshot(*, deadman_alive: bool = True, **changes: object) -> dict[str, object]:
     group = {
         "holder": {"node": "n1"},
         "successor": {"node": "n2"},
@@ -153,15 +153,18 @@ def snapshot(*, switch: bool = True, **changes: object) -> dict[str, object]:
         "plan": {"revision": 3, "groups": {"app": group | dict(changes.pop("app", {}))}},
         "groups": [{"name": "app", "phase": "active"}],
     }
-    return {"process": {"reason": "", "deadman_alive": switch}, "snapshot": defaults | changes}
+    return {
+        "process": {"reason": "", "deadman_alive": deadman_alive},
+        "snapshot": defaults | changes,
+    }
 
 
 @pytest.mark.parametrize(
     "statuses, obstacle",
     [
         ({"n1": snapshot(), "n2": snapshot()}, ""),
-        ({"n1": None, "n2": snapshot()}, "n1: the agent does not answer"),
-        ({"n1": snapshot(switch=False)}, "n1: the deadman is not running"),
+        ({"n1": None, "n2": snapshot()}, "n1: the agent does not respond"),
+        ({"n1": snapshot(deadman_alive=False)}, "n1: the deadman is not running"),
         ({"n1": snapshot(lease="zk-lease")}, "n1: the lease is zk-lease, not online"),
         (
             {"n1": snapshot(zookeeper=False, zookeeper_reason="refused")},
@@ -206,14 +209,16 @@ def test_first_obstacle_to_settling_is_reported(
 def test_nftables_rules_follow_from_faults() -> None:
     healthy = ruleset(Faults()).count("drop")
     assert healthy == 0
-    broken = ruleset(Faults(deaf=["n1"], mute=["n2"], blocked=[("n1", "n3")], loss=20))
-    assert 'oifname "n1-r*" drop' in broken
-    assert 'iifname "n2-r*" drop' in broken
-    assert 'iifname "n1-r*" oifname "n3-r*" drop' in broken
-    assert "numgen random mod 100 < 20 drop" in broken
-    of_heartbeats = ruleset(Faults(heartbeat_loss=7)).splitlines()
-    losing = [line for line in of_heartbeats if "numgen random mod 100 < 7 drop" in line]
-    assert len(losing) == 2 and all("7410" in line or "112" in line for line in losing)
+    faulty = ruleset(
+        Faults(inbound_dropped=["n1"], outbound_dropped=["n2"], blocked=[("n1", "n3")], loss=20)
+    )
+    assert 'oifname "n1-r*" drop' in faulty
+    assert 'iifname "n2-r*" drop' in faulty
+    assert 'iifname "n1-r*" oifname "n3-r*" drop' in faulty
+    assert "numgen random mod 100 < 20 drop" in faulty
+    heartbeat_rules = ruleset(Faults(heartbeat_loss=7)).splitlines()
+    loss_rules = [line for line in heartbeat_rules if "numgen random mod 100 < 7 drop" in line]
+    assert len(loss_rules) == 2 and all("7410" in line or "112" in line for line in loss_rules)
 
 
 @pytest.mark.parametrize(
@@ -225,12 +230,12 @@ def test_nftables_rules_follow_from_faults() -> None:
         (LabSpec(rings=0), "rings"),
         (LabSpec(zookeeper=False), "ZooKeeper"),
         (LabSpec(groups=0), "groups"),
-        (LabSpec(zookeeper=False, agents=False, secure=True), "only ZooKeeper can be secure"),
+        (LabSpec(zookeeper=False, agents=False, secure=True), "requires ZooKeeper"),
     ],
 )
 def test_invalid_lab_spec_is_rejected(spec: LabSpec, expected: str) -> None:
-    assert len(spec.faults()) == 1 and expected in spec.faults()[0]
-    assert LabSpec().faults() == []
+    assert len(spec.validate()) == 1 and expected in spec.validate()[0]
+    assert LabSpec().validate() == []
 
 
 def test_lab_is_abandoned_when_its_owning_process_is_gone(tmp_path: Path) -> None:
@@ -249,10 +254,10 @@ def test_lab_is_abandoned_when_its_owning_process_is_gone(tmp_path: Path) -> Non
 def test_demo_fails_if_agents_do_not_notice_zookeeper_outage(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    def never(lab: Lab, reached: object, within_s: float, reason: Callable[[], str]) -> None:
+    def time_out(lab: Lab, condition: object, within_s: float, reason: Callable[[], str]) -> None:
         raise LabError(reason())
 
-    monkeypatch.setattr(Lab, "_wait", never)
+    monkeypatch.setattr(Lab, "_wait", time_out)
     monkeypatch.setattr(Lab, "wait_settled", lambda lab: None)
     monkeypatch.setattr(Lab, "zookeeper_down", lambda lab: None)
     with pytest.raises(LabError, match="^agents still report ZooKeeper as up$"):
@@ -287,16 +292,16 @@ def test_failover_phases_add_up_to_outage() -> None:
             log_entry(1285, Code.SUSPECTED, peer="n1", incarnation=1, generation=1, silence_ms=350)
         ],
     }
-    passed = analyze_failover(gap, [tenure], recorders, (990 * MILLISECOND, "power cut"))
-    assert passed.phases == {
+    failover = analyze_failover(gap, [tenure], recorders, (990 * MILLISECOND, "power cut"))
+    assert failover.phases == {
         "detection": 285,
         "quorum": 9,
         "decision": 2,
         "address": 2,
         "first reply": 2,
     }
-    assert sum(passed.phases.values()) == passed.outage_ms == 300
-    assert [(moment.ms, moment.node) for moment in passed.timeline] == [
+    assert sum(failover.phases.values()) == failover.outage_ms == 300
+    assert [(entry.ms, entry.node) for entry in failover.timeline] == [
         (-10, ""),
         (0, "n1"),
         (285, "n3"),
@@ -306,8 +311,8 @@ def test_failover_phases_add_up_to_outage() -> None:
         (298, "n2"),
         (300, "n2"),
     ]
-    assert "n1 was evicted" in passed.timeline[5].what
-    assert any("detection 285.0" in line for line in format_timeline(passed))
+    assert "n1 was evicted" in failover.timeline[5].what
+    assert any("detection 285.0" in line for line in format_timeline(failover))
 
 
 def test_switchover_has_its_own_phases() -> None:
@@ -315,10 +320,10 @@ def test_switchover_has_its_own_phases() -> None:
     tenure = watch.Tenure("n2", "10.77.1.100", 1003 * MILLISECOND, NEVER)
     stopping = [log_entry(1001, Code.STOPPING, epoch=1, cause="handover")]
     trigger = (995 * MILLISECOND, "asked for")
-    passed = analyze_failover(gap, [], {"n1": stopping}, trigger)
-    assert passed.phases == {}
-    assert [moment.ms for moment in passed.timeline] == [-5, 0, 1, 4]
-    passed = analyze_failover(
+    failover = analyze_failover(gap, [], {"n1": stopping}, trigger)
+    assert failover.phases == {}
+    assert [entry.ms for entry in failover.timeline] == [-5, 0, 1, 4]
+    failover = analyze_failover(
         gap,
         [tenure],
         {
@@ -327,19 +332,19 @@ def test_switchover_has_its_own_phases() -> None:
         },
         trigger,
     )
-    assert passed.phases == {"stop": 1, "handover": 1, "address": 1, "first reply": 1}
+    assert failover.phases == {"stop": 1, "handover": 1, "address": 1, "first reply": 1}
 
 
 @pytest.mark.parametrize(
-    "read, after, shown, late",
+    "received, after, address_ms, late",
     [(1310, 1250, 4, 4), (1310, 1299, 4, 1), (1302, 1297.5, 4, 2.5), (1299, 1298, 3, 1)],
 )
 def test_late_watcher_does_not_distort_phases(
-    read: float, after: float, shown: float, late: float
+    received: float, after: float, address_ms: float, late: float
 ) -> None:
     """The VIP was added after the successor started, at 1296 ms, and before its first reply."""
     gap = Gap(1000 * MILLISECOND, 1300 * MILLISECOND, "n1", "n2")
-    at = int(read * MILLISECOND)
+    at = int(received * MILLISECOND)
     tenure = watch.Tenure("n2", "10.77.1.100", at, NEVER, at - int(after * MILLISECOND))
     recorders = {
         "n2": [
@@ -347,21 +352,21 @@ def test_late_watcher_does_not_distort_phases(
             log_entry(1296, Code.STARTING, epoch=2, cause="n1 was evicted"),
         ]
     }
-    passed = analyze_failover(gap, [tenure], recorders, (990 * MILLISECOND, "power cut"))
-    assert passed.phases == {
+    failover = analyze_failover(gap, [tenure], recorders, (990 * MILLISECOND, "power cut"))
+    assert failover.phases == {
         "detection": 290,
         "quorum": 0,
         "decision": 6,
-        "address": shown,
-        "first reply": 4 - shown,
+        "address": address_ms,
+        "first reply": 4 - address_ms,
     }
-    assert [moment.what for moment in passed.timeline][-2:] == [
+    assert [entry.what for entry in failover.timeline][-2:] == [
         "VIP 10.77.1.100 added",
         "first reply",
     ]
-    assert passed.address_late_ms == late
+    assert failover.address_late_ms == late
     assert (
-        format_timeline(passed)[-1]
+        format_timeline(failover)[-1]
         == f"  the VIP may have been added up to {late:.1f} ms earlier; "
         "machine load delayed the measurement"
     ) == (late > 2)

@@ -24,8 +24,8 @@ stop = ["/bin/rm", "{here}/proxy"]
 
 
 def test_spec_reads_custom_groups_and_their_addresses() -> None:
-    spec = LabSpec(own=TEXT)
-    assert spec.faults() == []
+    spec = LabSpec(custom_groups=TEXT)
+    assert spec.validate() == []
     assert (spec.group_names, spec.clones) == (("web",), ("lb",))
     assert spec.vips == spec.vips_of("web") == ("10.77.1.100", "fd77:1::100")
 
@@ -34,34 +34,34 @@ def test_spec_reads_custom_groups_and_their_addresses() -> None:
     "text, more, reason",
     [
         ("[group", {}, "groups: "),
-        ("[node.n1]\n", {}, "tables [group.NAME], and no others"),
-        (f"{TEXT}[cluster]\n", {}, "no others"),
+        ("[node.n1]\n", {}, "at least one [group.NAME] table"),
+        (f"{TEXT}[cluster]\n", {}, "no other tables"),
         (TEXT, {"groups": 2}, "cannot be combined"),
         (TEXT, {"hooks": True}, "cannot be combined"),
     ],
 )
 def test_invalid_custom_groups_are_rejected(text: str, more: dict[str, int], reason: str) -> None:
-    [fault] = LabSpec(own=text, **more).faults()  # type: ignore[arg-type]
-    assert reason in fault
+    [error] = LabSpec(custom_groups=text, **more).validate()  # type: ignore[arg-type]
+    assert reason in error
 
 
 def test_custom_groups_may_include_fence_devices() -> None:
     fences = '[fencing]\nmax_per_hour = 9\n[fence.pdu]\ncommand = "{here}/pdu"\nnodes = ["n1"]\n'
-    assert LabSpec(own=TEXT + fences).faults() == []
-    [fault] = LabSpec(own=fences).faults()
-    assert "it must have tables [group.NAME]" in fault
+    assert LabSpec(custom_groups=TEXT + fences).validate() == []
+    [error] = LabSpec(custom_groups=fences).validate()
+    assert "at least one [group.NAME] table" in error
 
 
 def test_placeholders_are_expanded() -> None:
-    filled = own.expand(TEXT, Path("/run/lab"))
-    assert f'{hook.__file__} /run/lab"' in filled and '"/run/lab/here/proxy"' in filled
-    assert "{" not in filled.replace("{ address", "")
+    expanded = own.expand(TEXT, Path("/run/lab"))
+    assert f'{hook.__file__} /run/lab"' in expanded and '"/run/lab/here/proxy"' in expanded
+    assert "{" not in expanded.replace("{ address", "")
     assert own.expand("{fence}", Path("/run/lab")).endswith(" -m hamgr.lab.breaker lab")
 
 
 def test_zookeeper_runs_on_dedicated_nodes_if_there_are_three() -> None:
-    assert LabSpec(nodes=6, bystanders=3).servers == ("n4", "n5", "n6")
-    assert LabSpec(nodes=3, bystanders=1).servers == ("n1", "n2", "n3")
+    assert LabSpec(nodes=6, non_members=3).servers == ("n4", "n5", "n6")
+    assert LabSpec(nodes=3, non_members=1).servers == ("n1", "n2", "n3")
 
 
 @pytest.mark.parametrize(
