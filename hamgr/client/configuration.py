@@ -11,6 +11,7 @@ from hamgr.client.operations import submit_to_agent
 from hamgr.config.keys import INVALID_SIGNATURE, has_valid_signature, read_keys, sign_config
 from hamgr.config.load import ParseResult, load, parse
 from hamgr.config.schema import Config
+from hamgr.control import ErrorCode
 from hamgr.model.records import ConfigRecord, Plan, Request
 from hamgr.model.types import NodeName
 from hamgr.options.issues import ConfigError
@@ -104,6 +105,8 @@ class ConfigClient:
             try:
                 agent.run(self._run_dir, message, progress, WRITE_TIMEOUT_S)
             except AgentRefused as error:
+                if error.code == ErrorCode.OUTCOME_UNKNOWN:
+                    raise StateUnknown(str(error)) from None
                 raise ChangeRefused(str(error)) from None
             except AgentDown as error:
                 raise StateUnknown(str(error)) from None

@@ -11,7 +11,7 @@ import msgspec
 from hamgr.client import agent
 from hamgr.client.agent import AgentDown, AgentRefused, Progress
 from hamgr.config.load import load
-from hamgr.control import FenceTestResult
+from hamgr.control import ErrorCode, FenceTestResult
 from hamgr.model.records import Request
 from hamgr.model.types import GroupName, NodeName, RequestKind
 from hamgr.options.issues import ConfigError
@@ -126,7 +126,8 @@ def rebuild(down: tuple[NodeName, ...], run_dir: Path, progress: Progress) -> Op
     try:
         summary = agent.run(run_dir, {"do": "rebuild", "down": down}, progress, REBUILD_TIMEOUT_S)
     except AgentRefused as error:
-        return OperationResult(state="refused", reason=str(error))
+        state = "unknown" if error.code == ErrorCode.OUTCOME_UNKNOWN else "refused"
+        return OperationResult(state=state, reason=str(error))
     except AgentDown as error:
         return OperationResult(state="unknown", reason=str(error), source="nothing")
     return OperationResult(state="done", reason=summary)

@@ -151,7 +151,7 @@ def _other_kind(name: GroupName, old: Group, new: Group) -> Iterator[ConfigIssue
 def _changed_immutable_keys(old: Service, new: Service) -> Iterator[str]:
     if old.driver != new.driver:
         yield "driver"
-    else:
+    elif old.effective_driver == new.effective_driver:  # A placeholder's keys are unknown.
         for key in new.driver_class.immutable_keys:
             if getattr(old.settings, key) != getattr(new.settings, key):
                 yield key

@@ -15,6 +15,7 @@ from msgspec import Struct, structs
 from hamgr.config.schema import Config, Constraint, Vip
 from hamgr.config.specs import device_spec, group_spec, server_nodes
 from hamgr.config.validate import check, check_files, check_secrets
+from hamgr.drivers.settings import PlaceholderSettings
 from hamgr.model.spec import FORBIDDEN, MANDATORY, ClusterSpec, NodeSpec
 from hamgr.model.types import NodeName
 from hamgr.options.convert import convert
@@ -55,6 +56,8 @@ def _plain(value: object, defaults: bool) -> Any:
             return value.group
         case Command() if len(value) == 1 and shlex.split(value[0]) == [value[0]]:
             return value[0]
+        case PlaceholderSettings():
+            return value.table
         case Struct():
             table = {
                 info.encode_name: _plain(item, defaults)
@@ -182,11 +185,15 @@ def load(path: str | Path, *, files: bool = False) -> Config:
     return reading.config
 
 
-def read(path: str | Path, *, files: bool = False, agent: bool = True) -> ParseResult:
+def read(
+    path: str | Path, *, files: bool = False, agent: bool = True, placeholders: bool = False
+) -> ParseResult:
     """Read and validate a configuration file. An unreadable file is reported as an error.
 
     If `files` is true, also check the local files that it names, except the cluster key. If `agent`
-    is false, a systemd credential that is not visible causes only a warning.
+    is false, a systemd credential that is not visible causes only a warning. If `placeholders` is
+    true, a missing or broken driver is not an error, and a placeholder whose actions all fail takes
+    its place.
     """
     try:
         text = Path(path).read_bytes().decode()
@@ -201,13 +208,15 @@ def read(path: str | Path, *, files: bool = False, agent: bool = True) -> ParseR
                 text="not valid TOML: this line is not UTF-8; save the file in that encoding",
             )
         )
-    return parse(text, files=files, agent=agent)
+    return parse(text, files=files, agent=agent, placeholders=placeholders)
 
 
-def parse(text: str, *, files: bool = False, agent: bool = True) -> ParseResult:
+def parse(
+    text: str, *, files: bool = False, agent: bool = True, placeholders: bool = False
+) -> ParseResult:
     """Parse and validate configuration text. Never raises. The options are those of `read`."""
     try:
-        return _parsed(text, files, agent)
+        return _parsed(text, files, agent, placeholders)
     except RecursionError:
         return _failed(
             ConfigIssue(
@@ -219,7 +228,7 @@ def parse(text: str, *, files: bool = False, agent: bool = True) -> ParseResult:
         )
 
 
-def _parsed(text: str, files: bool, agent: bool) -> ParseResult:
+def _parsed(text: str, files: bool, agent: bool, placeholders: bool) -> ParseResult:
     try:
         tree = tomllib.loads(text)
     except tomllib.TOMLDecodeError as error:
@@ -232,13 +241,18 @@ def _parsed(text: str, files: bool, agent: bool) -> ParseResult:
                 text="not valid TOML: a number has too many digits; put strings in quotes",
             )
         )
-    issues = Issues(key_lines(text), agent=agent)
-    config = convert(Config, tree, issues)
-    if config is not None:
-        check(config, issues)
-        if files and not issues.errors:
-            check_files(config, issues)
-            check_secrets(config, issues)
+    lines, replaced = key_lines(text), dict[str, str]()
+    while True:  # One broken driver can hide another, so repeat until no new one is found.
+        issues = Issues(lines, agent=agent, placeholders=replaced)
+        config = convert(Config, tree, issues)
+        if config is not None:
+            check(config, issues)
+        if not placeholders or issues.broken_drivers.keys() <= replaced.keys():
+            break
+        replaced |= issues.broken_drivers
+    if config is not None and files and not issues.errors:
+        check_files(config, issues)
+        check_secrets(config, issues)
     return ParseResult(
         config=None if issues.errors else config,
         text=text,

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Annotated, Any, ClassVar
 from msgspec import Meta, Struct, field
 
 from hamgr.drivers import registry
-from hamgr.drivers.settings import Monitor
+from hamgr.drivers.settings import Monitor, PlaceholderSettings
 from hamgr.model.spec import (
     CLUSTER_DEFAULTS,
     DEVICE_DEFAULTS,
@@ -233,9 +233,15 @@ class Service(Struct, frozen=True, kw_only=True):
     failures and never restarts the service."""
 
     @property
+    def effective_driver(self) -> str:
+        """`driver`, or `registry.PLACEHOLDER` if a placeholder stands in for that driver."""
+        is_replaced = isinstance(self.settings, PlaceholderSettings)
+        return registry.PLACEHOLDER if is_replaced else self.driver
+
+    @property
     def driver_class(self) -> "DriverClass":
-        """The class that implements `driver`."""
-        return registry.load(self.driver)
+        """The class that implements `effective_driver`."""
+        return registry.resolve(self.effective_driver)
 
     @property
     def actions(self) -> tuple[str, ...]:
@@ -247,24 +253,29 @@ class Service(Struct, frozen=True, kw_only=True):
     @classmethod
     def inline_type(
         cls, table: dict[str, Any], path: KeyPath, issues: Issues
-    ) -> type[Struct] | None:
+    ) -> type[Struct] | PlaceholderSettings | None:
         """Return the settings struct of the driver that a service table names.
 
-        Rejects keys that belong to another driver. Returns None if the driver is unusable.
+        Rejects keys that belong to another driver. Returns None if the driver is unusable, and
+        finished settings if the driver is one of `issues.placeholders`.
         """
         common = cls.__struct_encode_fields__
         name = _driver_name(table)
         if not isinstance(name, str):
             return None  # reported when the key is converted
+        if name in issues.placeholders:
+            own = {key: value for key, value in table.items() if key not in common}
+            return PlaceholderSettings(table=own, error=issues.placeholders[name])
         try:
             driver = registry.load(name)
         except registry.DriverLoadError as error:
-            issues.reject((*path, "driver"), str(error))
+            issues.reject_driver(path, name, str(error))
             return None
         keys = registry.setting_keys(driver)
         if reserved := [key for key in keys if key in common]:
-            issues.reject(
-                (*path, "driver"),
+            issues.reject_driver(
+                path,
+                name,
                 f'driver "{name}" redefines the reserved key {reserved[0]}; upgrade its package',
             )
             return None
@@ -276,6 +287,15 @@ class Service(Struct, frozen=True, kw_only=True):
                     "or change the driver",
                 )
         return driver.settings_type
+
+    @classmethod
+    def inline_failed(
+        cls, table: dict[str, Any], path: KeyPath, issues: Issues, error: Exception
+    ) -> None:
+        """Report an exception that was raised while building the driver's settings."""
+        name = str(_driver_name(table))
+        message = registry.describe_exception(name, "read its settings", error)
+        issues.reject_driver(path, name, message)
 
 
 def _driver_name(table: dict[str, Any]) -> object:

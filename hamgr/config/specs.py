@@ -80,7 +80,7 @@ def service_config(
     return ServiceConfig(
         group=name,
         name=service.name,
-        driver=service.driver,
+        driver=service.effective_driver,
         settings=service.settings,
         nodes=group.nodes,
         promotable=service.promotable,

@@ -498,7 +498,28 @@ def _driver_settings(config: Config, issues: Issues) -> None:
         if service.settings is not None
     )
     for driver, configs in registry.by_driver(services).items():
-        registry.load(driver).validate(configs, issues)
+        try:
+            registry.resolve(driver).validate(configs, issues)
+        except Exception as error:  # third-party code can raise anything
+            message = registry.describe_exception(driver, "validate its services", error)
+            issues.reject_driver(configs[0].path, driver, message)
+
+
+def _drivers_describe_services(config: Config, issues: Issues) -> bool:
+    """Return whether the driver methods that other code calls unguarded work for every service."""
+    is_usable = True
+    for name, group in config.group.items():
+        for path, service in issues.items(("group", name, "service"), group.service):
+            if service.settings is None:
+                continue
+            try:
+                service_config(name, group, service)
+                hash(service.driver_class.identity(service.settings))
+            except Exception as error:  # third-party code can raise anything
+                message = registry.describe_exception(service.driver, "describe a service", error)
+                issues.reject_driver(path, service.driver, message)
+                is_usable = False
+    return is_usable
 
 
 def check_policies(config: Config, issues: Issues) -> None:
@@ -792,6 +813,8 @@ _NAME = re.compile(r"[a-z0-9][a-z0-9_.-]{0,31}")
 
 def check(config: Config, issues: Issues) -> None:
     """Run all checks that need only the configuration itself, recording results in `issues`."""
+    if not _drivers_describe_services(config, issues):
+        return
     _cluster(config, issues)
     _times(config, issues)
     _nodes(config, issues)

@@ -116,7 +116,7 @@ async def _run_cleanup(startup: StartupConfig, store: DirectoryStore, watchdog: 
 
     addresses = create_addresses(startup.merged, post)
     drivers = create_drivers(startup, post, create_attributes(startup))
-    await drivers.start()
+    await drivers.start_usable()
     try:
         job = Cleanup(
             startup.node,

@@ -10,6 +10,8 @@ from hamgr.adapters.store import Configuration, load_configuration
 from hamgr.config.diff import merge_configs, requires_cluster_restart
 from hamgr.config.load import ParseResult, parse, read
 from hamgr.config.schema import Config
+from hamgr.config.specs import service_configs
+from hamgr.drivers.settings import PlaceholderSettings
 from hamgr.model.types import NodeName
 from hamgr.options.issues import ConfigError
 
@@ -53,16 +55,20 @@ def load_startup_config(
     because that is the only way to change such a setting. If `files` is true, the files that the
     local file refers to are checked too.
 
+    A placeholder stands in for each missing or broken driver, so that the node can still clean up
+    all other services and its VIPs.
+
     Raises ConfigError if neither configuration is valid, and OSError if the saved one cannot be
     read.
     """
-    saved, local = load_configuration(state_dir), read(config_file, files=files)
-    applied = parse(saved.document) if saved.revision else local
+    saved = load_configuration(state_dir)
+    local = read(config_file, files=files, placeholders=True)
+    applied = parse(saved.document, placeholders=True) if saved.revision else local
     config, text, revision = _choose(config_file, local, applied, saved)
     is_saved_replaced = saved.revision and not revision
     former_texts = (*saved.former, saved.document) if is_saved_replaced else saved.former
-    former = [parse(former_text).config for former_text in former_texts]
-    return StartupConfig(
+    former = [parse(former_text, placeholders=True).config for former_text in former_texts]
+    startup = StartupConfig(
         config=config,
         text=text,
         revision=revision,
@@ -72,6 +78,15 @@ def load_startup_config(
         run_dir=run_dir,
         state_dir=state_dir,
     )
+    for service in service_configs(startup.merged):
+        if isinstance(service.settings, PlaceholderSettings):
+            logger.error(
+                "cannot manage service %s of group %s: %s; restart hamgr once the driver works",
+                service.name,
+                service.group,
+                service.settings.error,
+            )
+    return startup
 
 
 def _choose(

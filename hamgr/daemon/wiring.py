@@ -159,8 +159,7 @@ class Adapters:
             )
         except ValueError as error:  # The deadman's limit on groups or VIPs is exceeded.
             raise OSError(str(error)) from error
-        self.drivers.configure(drivers_config(merged))
-        await self.drivers.start()
+        await self.drivers.switch_to(drivers_config(merged))
         self.devices.configure((*configured_devices(self.config), *configured_devices(new)))
         await self.devices.start()
         self.transport.configure(config.rings)

@@ -217,17 +217,7 @@ class Driver(ABC, Generic[SettingsT]):
 
     def finish(self, effect: RunService, result: ActionResult) -> None:
         """Report the result of an action to the engine."""
-        self.context.post(
-            ServiceAnswered(
-                run=effect.run,
-                group=effect.group,
-                service=effect.service,
-                action=effect.action,
-                ok=result.ok,
-                reason=result.reason,
-                found=result.state,
-            )
-        )
+        self.context.post(answer(effect, result))
 
     def report_score(self, service: ServiceKey, score: int, reason: str = "") -> None:
         """Report how suitable this node is for a service, and remember it for `replay_scores`.
@@ -304,6 +294,19 @@ class AsyncDriver(Driver[SettingsT]):
 
 
 DriverClass = type[Driver[Any]]
+
+
+def answer(effect: RunService, result: ActionResult) -> ServiceAnswered:
+    """Return the event that reports the result of an action to the engine."""
+    return ServiceAnswered(
+        run=effect.run,
+        group=effect.group,
+        service=effect.service,
+        action=effect.action,
+        ok=result.ok,
+        reason=result.reason,
+        found=result.state,
+    )
 
 
 def internal_error(effect: RunService, error: BaseException) -> ActionResult:

@@ -2,7 +2,8 @@
 
 import asyncio
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -13,7 +14,7 @@ from hamgr.attributes.replication import SharedAttributes
 from hamgr.attributes.store import SCORE_PREFIX, Attributes, Lifetime
 from hamgr.control import Attribute, AttributesCommand
 from hamgr.drivers import registry
-from hamgr.drivers.base import Driver, DriverContext
+from hamgr.drivers.base import ActionResult, Driver, DriverContext, answer, internal_error
 from hamgr.drivers.settings import DriversConfig
 from hamgr.model.effects import NotifyReplicas, RunService
 from hamgr.model.events import AttributeChanged, Event, ServiceAnswered
@@ -24,8 +25,19 @@ from hamgr.ports import Post
 log = logging.getLogger(__name__)
 
 
+class DriverError(OSError):
+    """A driver cannot be created, configured or started.
+
+    This is an OSError so that the agent treats it like the failure of any other adapter.
+    """
+
+
 class DriverManager:
-    """Owns one instance of each driver in use, and the node attributes that they share."""
+    """Owns one instance of each driver in use, and the node attributes that they share.
+
+    Drivers may be third-party code. Their exceptions become a DriverError, a failed action or a log
+    message, and never end the agent.
+    """
 
     def __init__(
         self,
@@ -35,7 +47,10 @@ class DriverManager:
         attributes: SharedAttributes,
         state_dir: Path,
     ) -> None:
-        """Create the drivers. Each gets a subdirectory of `state_dir` that is named after it."""
+        """Create the drivers. Each gets a subdirectory of `state_dir` that is named after it.
+
+        A driver that cannot be created or configured is reported by `start`.
+        """
         self._node = node
         self._post = post
         self._attributes = attributes
@@ -43,15 +58,33 @@ class DriverManager:
         self._topology: Callable[[], ClusterTopology] = partial(single_node_topology, node)
         self._cgroup_mount = cgroup.mount_point()
         self._drivers: dict[str, Driver[Any]] = {}
-        self._running: dict[int, Driver[Any]] = {}
-        """The driver of each action in progress, by `RunService.run`."""
-        self._configure_drivers(config)
+        self._running: dict[int, str] = {}
+        """The name of the driver of each action in progress, by `RunService.run`."""
+        self._unusable = self._configure_drivers(config)
+        """The error of each driver that cannot run actions, by name."""
         forward_attribute_changes(node, attributes, post)
 
     def configure(self, config: DriversConfig) -> None:
-        """Apply a configuration from the next action on. Call `start` if services were added."""
-        self._configure_drivers(config)
+        """Apply a configuration from the next action on. Call `start` if services were added.
+
+        Raises DriverError, after restoring the previous configuration.
+        """
+        previous = self._config
+        if errors := self._configure_drivers(config):
+            self._restore(previous)
+            raise next(iter(errors.values()))
+        self._unusable = {}
         self._attributes.configure(config.node_attributes)
+
+    async def switch_to(self, config: DriversConfig) -> None:
+        """Configure and start the drivers. Raises OSError, after restoring the previous state."""
+        previous = self._config
+        self.configure(config)
+        try:
+            await self.start()
+        except OSError:
+            self._restore(previous)
+            raise
 
     def set_topology_source(self, topology: Callable[[], ClusterTopology]) -> None:
         """Set the function that gives drivers and attributes their view of the cluster."""
@@ -61,29 +94,44 @@ class DriverManager:
 
     async def start(self) -> None:
         """Prepare all drivers to run actions. Raises the OSError of the first driver that fails."""
-        for driver in list(self._drivers.values()):
-            await driver.start()
+        if self._unusable:
+            self.configure(self._config)
+        if errors := await self._start_drivers():
+            raise next(iter(errors.values()))
+
+    async def start_usable(self) -> None:
+        """Start the drivers that work. All actions of the others will fail with their error."""
+        self._unusable |= await self._start_drivers()
 
     def run(self, effect: RunService) -> None:
         """Begin an action. Exactly one ServiceAnswered event follows."""
-        driver = self._driver_of[effect.group, effect.service]
-        self._running[effect.run] = driver
-        driver.run(effect)
+        name = self._running[effect.run] = self._driver_of[effect.group, effect.service]
+        if name in self._unusable:
+            self._fail(effect, ActionResult(False, reason=str(self._unusable[name])))
+            return
+        try:
+            self._drivers[name].run(effect)
+        except Exception as error:
+            self._fail(effect, internal_error(effect, error))
 
     def cancel(self, run: int) -> None:
         """Abort an action if it is still in progress."""
-        if run in self._running:
-            self._running[run].cancel(run)
+        name = self._running.get(run, "")
+        if name in self._drivers:
+            with _log_exception(name, "cancel an action"):
+                self._drivers[name].cancel(run)
 
     def notify_replicas(self, effect: NotifyReplicas) -> None:
         """Notify all drivers that a group was promoted or demoted on another node."""
-        for driver in self._drivers.values():
-            driver.notify(effect)
+        for name, driver in self._drivers.items():
+            with _log_exception(name, "notify its replicas"):
+                driver.notify(effect)
 
     def repost_state(self) -> None:
         """Post all scores and local attributes again, for a new engine."""
-        for driver in self._drivers.values():
-            driver.replay_scores()
+        for name, driver in self._drivers.items():
+            with _log_exception(name, "report its scores"):
+                driver.replay_scores()
         replay_attributes(self._node, self._attributes, self._post)
 
     def attributes(self, request: AttributesCommand) -> tuple[Attribute, ...]:
@@ -103,7 +151,10 @@ class DriverManager:
         """Return the control groups of a group's services, relative to the cgroup2 mount point."""
         if self._cgroup_mount is None:
             return ()
-        paths = (path for driver in self._drivers.values() for path in driver.control_groups(group))
+        paths: list[str] = []
+        for name, driver in self._drivers.items():
+            with _log_exception(name, "list its control groups"):
+                paths += driver.control_groups(group)
         return tuple(dict.fromkeys(paths))
 
     def kill(self, group: GroupName) -> None:
@@ -122,20 +173,67 @@ class DriverManager:
 
     async def close(self) -> None:
         """Abort all actions in progress and write the attributes to disk."""
-        await asyncio.gather(*(driver.close() for driver in self._drivers.values()))
+
+        async def close_driver(name: str) -> None:
+            with _log_exception(name, "shut down"):
+                await self._drivers[name].close()
+
+        await asyncio.gather(*map(close_driver, self._drivers))
         await self._attributes.close()
 
-    def _configure_drivers(self, config: DriversConfig) -> None:
+    def _configure_drivers(self, config: DriversConfig) -> dict[str, OSError]:
+        """Create and configure the drivers. Return the errors of those in use, by name."""
+        self._config = config
+        self._driver_of = {service.key: service.driver for service in config.services}
         services = registry.by_driver(config.services)
-        for name in services:
-            if name not in self._drivers:
-                self._drivers[name] = registry.load(name)(self._context(config.cluster, name))
+        errors: dict[str, OSError] = {}
         # A driver without services is kept, because it may still have actions in progress.
-        for name, driver in self._drivers.items():
-            driver.configure(services.get(name, ()))
-        self._driver_of = {
-            service.key: self._drivers[service.driver] for service in config.services
-        }
+        for name in dict.fromkeys((*self._drivers, *services)):
+            with self._collect_error(name, "load its configuration", errors):
+                if name not in self._drivers:
+                    context = self._context(config.cluster, name)
+                    self._drivers[name] = registry.resolve(name)(context)
+                self._drivers[name].configure(services.get(name, ()))
+        return errors
+
+    async def _start_drivers(self) -> dict[str, OSError]:
+        """Start the configured drivers. Return the errors of those in use, by name."""
+        errors: dict[str, OSError] = {}
+        for name, driver in list(self._drivers.items()):
+            if name not in self._unusable:
+                with self._collect_error(name, "start", errors):
+                    await driver.start()
+        return errors
+
+    @contextmanager
+    def _collect_error(
+        self, name: str, activity: str, errors: dict[str, OSError]
+    ) -> Iterator[None]:
+        """Store an exception in `errors`. A driver without services must not block the others."""
+        try:
+            yield
+        except Exception as error:
+            message = registry.describe_exception(name, activity, error)
+            if name not in self._driver_of.values():
+                log.debug("%s", message)
+            elif isinstance(error, OSError):
+                errors[name] = error
+            else:
+                errors[name] = DriverError(message)
+
+    def _restore(self, config: DriversConfig) -> None:
+        for error in self._configure_drivers(config).values():
+            log.error("cannot restore the previous configuration of a driver: %s", error)
+        self._attributes.configure(config.node_attributes)
+
+    def _fail(self, effect: RunService, result: ActionResult) -> None:
+        """Report a failed action after `run` has returned, unless the driver has reported it."""
+
+        def report() -> None:
+            if effect.run in self._running:
+                self._on_event(answer(effect, result))
+
+        asyncio.get_running_loop().call_soon(report)
 
     def _context(self, cluster: str, driver: str) -> DriverContext:
         mount = self._cgroup_mount
@@ -156,6 +254,14 @@ class DriverManager:
         if isinstance(event, ServiceAnswered):
             self._running.pop(event.run, None)
         self._post(event)
+
+
+@contextmanager
+def _log_exception(driver: str, activity: str) -> Iterator[None]:
+    try:
+        yield
+    except Exception as error:
+        log.exception("%s", registry.describe_exception(driver, activity, error))
 
 
 def forward_attribute_changes(node: NodeName, attributes: Attributes, post: Post) -> None:

@@ -28,6 +28,8 @@ BUILTIN = {
     "ocf": "hamgr.drivers.ocf.driver:OcfDriver",
 }
 """The drivers that ship with hamgr, as "module:class"."""
+PLACEHOLDER = "(placeholder)"
+"""Internal name of the stand-in for unusable drivers. A configuration cannot select it."""
 
 
 class DriverLoadError(Exception):
@@ -62,6 +64,20 @@ def load(name: str) -> "DriverClass":
             f'driver "{name}" is registered by the packages {packages}; uninstall all but one'
         )
     return _load_entry_point(entries[0])
+
+
+def resolve(name: str) -> "DriverClass":
+    """Like `load`, but also accept PLACEHOLDER."""
+    if name == PLACEHOLDER:
+        from hamgr.drivers.placeholder import PlaceholderDriver
+
+        return PlaceholderDriver
+    return load(name)
+
+
+def describe_exception(name: str, activity: str, error: Exception) -> str:
+    """Return the message for an exception that a driver raised while trying to do `activity`."""
+    return f'driver "{name}" failed to {activity}: {error!r}; repair or upgrade its package'
 
 
 def by_driver(

@@ -33,6 +33,15 @@ class Monitor(Struct, frozen=True, kw_only=True):
     """Maximum duration of a check. A check that takes longer counts as failed."""
 
 
+class PlaceholderSettings(Struct, frozen=True, kw_only=True):
+    """The settings of a service whose driver is missing or broken."""
+
+    table: dict[str, Any]
+    """The driver's own keys, as written in the file."""
+    error: str
+    """The reason why the driver cannot be used."""
+
+
 @dataclass(frozen=True, kw_only=True)
 class ServiceConfig(Generic[SettingsT]):
     """The configuration of one service, as its driver sees it."""

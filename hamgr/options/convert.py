@@ -8,7 +8,9 @@ the field that receives that value.
 
 A struct with the class variable INLINE has a field of that name whose keys are written in the
 struct's own table. Its class method `inline_type(table, path, issues)` returns the struct type of
-that field, or None after reporting an error. In that case the field is None.
+that field, a finished value for it, or None after reporting an error. In the last case the field is
+None. The struct type may be third-party code, so an exception while building it is passed to the
+class method `inline_failed(table, path, issues, error)`.
 """
 
 import json
@@ -104,15 +106,21 @@ def _struct(kind: type[Struct], raw: dict[str, Any], path: KeyPath, issues: Issu
 def _struct_with_inline(kind: Any, raw: dict[str, Any], path: KeyPath, issues: Issues) -> Any:
     own_keys = [key for key in kind.__struct_encode_fields__ if key != kind.INLINE]
     inline = kind.inline_type(raw, path, issues)
-    if inline is None:
+    if inline is None or isinstance(inline, Struct):
         given = _fields(kind, raw, path, issues)
-        return REJECTED if REJECTED in given.values() else kind(**given, **{kind.INLINE: None})
+        return REJECTED if REJECTED in given.values() else kind(**given, **{kind.INLINE: inline})
     raw = {key: value for key, value in raw.items() if not issues.rejected((*path, key))}
     raw = _known_keys(raw, [*own_keys, *inline.__struct_encode_fields__], path, issues)
-    given, inlined = _fields(kind, raw, path, issues), _fields(inline, raw, path, issues)
-    if REJECTED in (*given.values(), *inlined.values()):
+    given = _fields(kind, raw, path, issues)
+    try:
+        inlined = _fields(inline, raw, path, issues)
+        if REJECTED in (*given.values(), *inlined.values()):
+            return REJECTED
+        value = inline(**inlined)
+    except Exception as error:
+        kind.inline_failed(raw, path, issues, error)
         return REJECTED
-    return kind(**given, **{kind.INLINE: inline(**inlined)})
+    return kind(**given, **{kind.INLINE: value})
 
 
 def _fields(kind: Any, raw: dict[str, Any], path: KeyPath, issues: Issues) -> dict[str, Any]:

@@ -49,12 +49,22 @@ class Issues:
     message.
     """
 
-    def __init__(self, lines: Mapping[KeyPath, int], *, agent: bool = True) -> None:
+    def __init__(
+        self,
+        lines: Mapping[KeyPath, int],
+        *,
+        agent: bool = True,
+        placeholders: Mapping[str, str] | None = None,
+    ) -> None:
         """Create an empty collection. `lines` maps each key path to its line number.
 
         If `agent` is false, the caller is not the agent and cannot see systemd credentials, so a
         missing credential is only a warning.
         """
+        self.placeholders = dict(placeholders or {})
+        """The drivers to replace with a placeholder: the error message of each, by name."""
+        self.broken_drivers: dict[str, str] = {}
+        """The drivers that `reject_driver` reported: the error message of each, by name."""
         self._lines = lines
         self._agent = agent
         self._rejected: set[KeyPath] = set()
@@ -66,6 +76,11 @@ class Issues:
         """Record an error for an unusable value, and suppress later issues about that value."""
         self._errors.append(self._issue(path, text))
         self._rejected.add(path)
+
+    def reject_driver(self, service: KeyPath, driver: str, text: str) -> None:
+        """Record that the driver of the service table at `service` is missing or broken."""
+        self.broken_drivers.setdefault(driver, text)
+        self.reject((*service, "driver"), text)
 
     def error(self, path: KeyPath, text: str) -> None:
         """Record an error, unless the value at `path` has been rejected."""

@@ -12,12 +12,14 @@ from pathlib import Path
 
 import pytest
 
+from hamgr.adapters.store import Configuration, DirectoryStore
 from hamgr.attributes.persistence import AttributeFile
 from hamgr.attributes.replication import SharedAttributes
 from hamgr.attributes.store import Lifetime
 from hamgr.config.load import cluster_spec, parse
 from hamgr.config.schema import Config
 from hamgr.config.specs import drivers_config
+from hamgr.daemon.startup import load_startup_config
 from hamgr.doctor.collect.services import check_services
 from hamgr.drivers import registry
 from hamgr.drivers.manager import DriverManager
@@ -271,3 +273,91 @@ def test_only_the_drivers_in_use_are_imported() -> None:
     modules = subprocess.check_output([sys.executable, "-c", program, GOOD], text=True).split()
     assert "hamgr.drivers.hook" in modules
     assert not {"hamgr.drivers.ocf", "hamgr.drivers.systemd", "dbus_fast"} & set(modules)
+
+
+def raising(method: str) -> str:
+    """Return the example driver with one method that raises ImportError."""
+    body = f"def {method}(*arguments):\n        import no_such_library\n"
+    if method == "__post_init__":
+        return EXAMPLE.replace("\n\nclass PodmanDriver", f"\n    {body}\n\nclass PodmanDriver")
+    prefix = "async " if method == "start" else ""
+    return f"{EXAMPLE}\n    {prefix}{body}"
+
+
+@pytest.mark.parametrize("method", ["validate", "actions", "identity", "__post_init__"])
+def test_exception_during_parsing_is_a_located_error(install: Install, method: str) -> None:
+    install(raising(method))
+    (error,) = parse(f"{GOOD}\n{SERVICE}").errors
+    assert error.key == "group.web.service[0].driver" and error.line is not None
+    assert "no_such_library" in error.text
+
+
+@pytest.mark.parametrize("method", ["__init__", "configure", "start"])
+def test_exception_during_setup_refuses_only_that_configuration(
+    install: Install, tmp_path: Path, method: str
+) -> None:
+    install(raising(method))
+    good = parse(GOOD).config
+    assert good is not None
+
+    async def scenario() -> None:
+        async with running(good, tmp_path) as node:
+            with pytest.raises(OSError, match="no_such_library"):
+                await node.manager.switch_to(drivers_config(load_config(tmp_path)))
+            await node.manager.switch_to(drivers_config(good))
+
+    asyncio.run(scenario())
+
+
+@pytest.mark.parametrize("method", ["__init__", "configure", "start"])
+def test_exception_during_setup_delays_startup_but_not_the_cleanup(
+    install: Install, tmp_path: Path, method: str
+) -> None:
+    install(raising(method))
+
+    async def scenario() -> None:
+        node = Node(load_config(tmp_path), tmp_path)
+        with pytest.raises(OSError, match="no_such_library"):
+            await node.manager.start()
+        await node.manager.start_usable()
+        result = await node.run("stop")
+        await node.manager.close()
+        assert not result.ok and "no_such_library" in result.reason
+
+    asyncio.run(scenario())
+
+
+def test_exception_in_run_is_a_failed_action(install: Install, tmp_path: Path) -> None:
+    install(raising("run"))
+
+    async def scenario() -> None:
+        async with running(load_config(tmp_path), tmp_path) as node:
+            result = await node.run("start")
+            assert not result.ok and "no_such_library" in result.reason
+
+    asyncio.run(scenario())
+
+
+@pytest.mark.parametrize("source", ["", raising("validate")], ids=["missing", "broken"])
+@pytest.mark.parametrize("named_by", ["both", "applied", "former"])
+def test_startup_replaces_an_unusable_driver_with_a_placeholder(
+    install: Install, tmp_path: Path, source: str, named_by: str
+) -> None:
+    if source:
+        install(source)
+    text, file = f"{GOOD}\n{SERVICE}", tmp_path / "hamgr.toml"
+    file.write_text(text if named_by == "both" else GOOD)
+    saved = Configuration(3, GOOD, (text,)) if named_by == "former" else Configuration(3, text, ())
+    DirectoryStore(tmp_path, {}, boot="boot").save_configuration(saved)
+    startup = load_startup_config(file, lambda config: "n1", tmp_path, tmp_path, files=False)
+    assert startup.revision == 3
+    assert {group.name for group in cluster_spec(startup.merged).groups} == {"crm", "web"}
+    (error,) = parse(text).errors
+
+    async def scenario() -> None:
+        async with running(startup.merged, tmp_path) as node:
+            for action in ("probe", "stop"):
+                result = await node.run(action)
+                assert (result.ok, result.reason) == (False, error.text)
+
+    asyncio.run(scenario())
