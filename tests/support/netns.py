@@ -29,7 +29,7 @@ from typing import Any, Self
 from hamgr.lab.netns import NETNS
 from hamgr.lab.spec import OwnerProcess
 
-PATIENCE_S = 60.0
+EVENT_TIMEOUT_S = 60.0
 """Timeout for expected events, long enough for a heavily loaded machine."""
 _CLONE_NEWNET = 0x40000000
 _OWNED = re.compile("hgt([0-9a-f]+)-([0-9a-f]+)-[0-9a-f]{4}-")
@@ -183,7 +183,7 @@ def sweep() -> None:
         subprocess.run(["ip", "netns", "del", path.name], check=False, stderr=subprocess.DEVNULL)
 
 
-def eventually(condition: Callable[[], object], *, within_s: float = PATIENCE_S) -> None:
+def eventually(condition: Callable[[], object], *, within_s: float = EVENT_TIMEOUT_S) -> None:
     """Poll until a condition is true. Raises AssertionError after `within_s` seconds."""
     until = time.monotonic() + within_s
     while not condition():

@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any
 
 from hamgr.client import agent
-from tests.support.netns import PATIENCE_S, Segment, eventually
+from tests.support.netns import EVENT_TIMEOUT_S, Segment, eventually
 from tests.support.zookeeper import JAVA
 
 VIP = "10.0.0.100"
@@ -60,7 +60,7 @@ class Machine:
         key.chmod(0o600)
         self.set_demote_script("exit 0")
         self.notify_socket = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)
-        self.notify_socket.settimeout(PATIENCE_S)
+        self.notify_socket.settimeout(EVENT_TIMEOUT_S)
         self.notify_socket.bind(str(folder / "notify"))
         self.notifications: list[str] = []
         self.inside: tuple[str, ...] = ()
@@ -159,7 +159,7 @@ class Machine:
         with contextlib.suppress(BlockingIOError):
             while True:
                 self.notify_socket.recv(4096)
-        self.notify_socket.settimeout(PATIENCE_S)
+        self.notify_socket.settimeout(EVENT_TIMEOUT_S)
 
     def until_active(self) -> None:
         eventually(lambda: self.has_vip() and self.phase() == "active")
@@ -197,7 +197,7 @@ class Machine:
     def ends(self) -> int:
         """Wait for the agent to exit and return its exit status."""
         assert self.agent is not None
-        return int(self.agent.wait(PATIENCE_S))
+        return int(self.agent.wait(EVENT_TIMEOUT_S))
 
     def stop(self) -> int:
         assert self.agent is not None

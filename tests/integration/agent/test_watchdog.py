@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from tests.integration.agent.machine import Machine
-from tests.support.netns import PATIENCE_S, eventually, frozen
+from tests.support.netns import EVENT_TIMEOUT_S, eventually, frozen
 from tests.unit.adapters.dog import WatchdogFifo
 
 ROOT = Path(__file__).parents[3]
@@ -142,7 +142,7 @@ def test_slow_cleanup_feeds_the_device(machine: Machine, dog: WatchdogFifo) -> N
     dog.until_fed(3)
     go.touch()
     assert dog.until_closed() == "magic"
-    assert cleanup.wait(PATIENCE_S) == 0
+    assert cleanup.wait(EVENT_TIMEOUT_S) == 0
 
 
 def test_failed_cleanup_leaves_the_device_running(machine: Machine, dog: WatchdogFifo) -> None:

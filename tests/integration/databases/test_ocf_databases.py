@@ -20,7 +20,7 @@ from hamgr.drivers.ocf.agent import ResourceAgent
 from hamgr.model.topology import ClusterTopology, ServiceLocations
 from hamgr.model.types import ObservedState
 from tests.integration.ocf.ocf_service import INSTANCE, Service, serve, service
-from tests.support.netns import PATIENCE_S, eventually
+from tests.support.netns import EVENT_TIMEOUT_S, eventually
 
 PG_BIN = max(Path("/usr/lib/postgresql").glob("*/bin"), default=Path("/usr/lib/postgresql"))
 
@@ -65,7 +65,7 @@ async def wait_attribute(
 ) -> None:
     """Run monitors until a node attribute has the given value."""
     lifetime = Lifetime.FOREVER if attribute.endswith("data-status") else Lifetime.REBOOT
-    async with asyncio.timeout(PATIENCE_S):
+    async with asyncio.timeout(EVENT_TIMEOUT_S):
         while service.attributes.get(node, attribute, lifetime) != value:
             result = await service.run("monitor", active=False)
             assert result.found in (ObservedState.STARTED, ObservedState.PROMOTED), result

@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Any
 
 from hamgr import deadman
-from tests.support.netns import PATIENCE_S, Segment
+from tests.support.netns import EVENT_TIMEOUT_S, Segment
 
 ROOT = Path(__file__).resolve().parents[3]
 FEEDER = Path(__file__).with_name("feeder.py")
@@ -44,7 +44,7 @@ class Node(Segment):
     def holds(self, cidr: str) -> bool:
         return self.has("node", cidr.split("/")[0])
 
-    def removed_at(self, cidr: str, within: float = PATIENCE_S) -> int:
+    def removed_at(self, cidr: str, within: float = EVENT_TIMEOUT_S) -> int:
         """Wait until the kernel reports the address as removed. Return the monotonic time in ns."""
         wanted = socket.inet_pton(
             socket.AF_INET6 if ":" in cidr else socket.AF_INET, cidr.split("/")[0]

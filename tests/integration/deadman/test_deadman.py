@@ -18,7 +18,7 @@ import pytest
 
 from hamgr import deadman
 from tests.integration.deadman.deadman_host import Agent, Node
-from tests.support.netns import PATIENCE_S
+from tests.support.netns import EVENT_TIMEOUT_S
 
 pytestmark = pytest.mark.sample
 
@@ -59,7 +59,7 @@ def armed(node, agents):
     return agent
 
 
-def wait_for_exit(process: int, within: float = PATIENCE_S) -> None:
+def wait_for_exit(process: int, within: float = EVENT_TIMEOUT_S) -> None:
     with contextlib.suppress(ProcessLookupError):
         pidfd = os.pidfd_open(process)
         try:
@@ -247,7 +247,7 @@ def test_removal_is_verified_when_interface_was_deleted(node, agents):
 
 
 def wait_for_removal_report(agent: Agent) -> str:
-    until = time.monotonic() + PATIENCE_S
+    until = time.monotonic() + EVENT_TIMEOUT_S
     while time.monotonic() < until:
         if act := agent.call("facts")["last_act"]:
             return act
@@ -294,7 +294,7 @@ def test_killed_deadman_is_replaced_with_same_state(node, armed):
 def test_second_agent_cannot_use_same_run_directory(agents):
     first = agents()
     second = agents(begin=False)
-    _, error = second.process.communicate(timeout=PATIENCE_S)
+    _, error = second.process.communicate(timeout=EVENT_TIMEOUT_S)
     assert second.process.returncode != 0
     assert f"process {first.process.pid}" in error
 
@@ -344,7 +344,7 @@ def unit_deadman(tmp_path):
     command = command.replace("/opt/hamgr/bin/python3", DEBIAN_PYTHON)
     command = command.replace("/opt/hamgr/libexec/hamgr/deadman.py", deadman.__file__)
     agent_end, deadman_end = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
-    agent_end.settimeout(PATIENCE_S)
+    agent_end.settimeout(EVENT_TIMEOUT_S)
     with agent_end, (tmp_path / "page").open("wb+") as page, (tmp_path / "lock").open("wb") as lock:
         page.truncate(deadman.PAGE)
         with deadman_end:

@@ -14,7 +14,7 @@ import pytest
 from hamgr.adapters.process import cgroup
 from tests.integration.deadman.deadman_host import Agent, Node
 from tests.integration.deadman.test_deadman import V4, wait_for_exit
-from tests.support.netns import PATIENCE_S
+from tests.support.netns import EVENT_TIMEOUT_S
 
 pytestmark = pytest.mark.sample
 
@@ -36,7 +36,7 @@ class Service:
             time.sleep(0.001)
 
     def killed_at(self) -> int:
-        assert self.process.wait(PATIENCE_S) == -signal.SIGKILL
+        assert self.process.wait(EVENT_TIMEOUT_S) == -signal.SIGKILL
         return time.monotonic_ns()
 
     def close(self) -> None:
@@ -93,7 +93,7 @@ def test_orphaned_deadman_kills_services_on_sigterm_but_not_on_sigusr1(
     armed.call("kill_rule", "crm", 600_000, service.group)
     armed.call("arm", "crm")
     armed.signal(signal.SIGKILL)
-    armed.process.wait(PATIENCE_S)
+    armed.process.wait(EVENT_TIMEOUT_S)
     os.kill(armed.deadman_pid, signal_number)
     wait_for_exit(armed.deadman_pid)
     if signal_number == signal.SIGTERM:

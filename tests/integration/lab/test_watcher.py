@@ -13,7 +13,7 @@ from hamgr.lab import watch
 from hamgr.lab.spec import LabError
 from hamgr.lab.watch import AddressWatch
 from hamgr.model.types import MILLISECOND, NEVER
-from tests.support.netns import PATIENCE_S, Segment
+from tests.support.netns import EVENT_TIMEOUT_S, Segment
 
 VIP, VIP6 = "10.0.0.100", "2001:db8::100"
 
@@ -70,12 +70,12 @@ def test_move_while_watcher_is_paused_is_no_overlap(
     pausable: PausableWatcher, origin: str, target: str, vip: str
 ) -> None:
     pausable.add(origin, vip)
-    pausable.watcher.wait_owners(vip, [origin], PATIENCE_S)
+    pausable.watcher.wait_owners(vip, [origin], EVENT_TIMEOUT_S)
     with pausable.paused():
         pausable.remove(origin, vip)
         pausable.add(target, vip)
         time.sleep(0.2)  # The kernel reports an IPv6 address only once it is usable.
-    pausable.watcher.wait_owners(vip, [target], PATIENCE_S)
+    pausable.watcher.wait_owners(vip, [target], EVENT_TIMEOUT_S)
     result = pausable.watcher.tenures(vip)
     assert [tenure.node for tenure in result] == [origin, target]
     assert watch.max_owners(result) == 1
@@ -87,13 +87,13 @@ def test_overlap_while_watcher_is_paused_is_counted_in_full(
     pausable: PausableWatcher, origin: str, target: str
 ) -> None:
     pausable.add(origin)
-    pausable.watcher.wait_owners(VIP, [origin], PATIENCE_S)
+    pausable.watcher.wait_owners(VIP, [origin], EVENT_TIMEOUT_S)
     with pausable.paused():
         before = time.monotonic_ns()
         pausable.add(target)
         pausable.remove(origin)
         overlap = time.monotonic_ns() - before
-    pausable.watcher.wait_owners(VIP, [target], PATIENCE_S)
+    pausable.watcher.wait_owners(VIP, [target], EVENT_TIMEOUT_S)
     result = pausable.watcher.tenures(VIP)
     assert [tenure.node for tenure in result] == [origin, target]
     assert watch.max_owners(result) == 2
@@ -105,7 +105,7 @@ def test_watcher_reports_its_lateness(pausable: PausableWatcher) -> None:
         before = time.monotonic_ns()
         pausable.add("a")
         done = time.monotonic_ns()
-    pausable.watcher.wait_owners(VIP, ["a"], PATIENCE_S)
+    pausable.watcher.wait_owners(VIP, ["a"], EVENT_TIMEOUT_S)
     (result,) = pausable.watcher.tenures(VIP)
     assert result.earliest <= before < done < result.begin
     assert result.begin_late > 50 * MILLISECOND
@@ -122,7 +122,7 @@ def test_watcher_reports_existing_addresses_and_ignores_other_namespaces(
             for machine in ("other", "switch"):
                 lan.ip(machine, f"address add {VIP}/24 dev lo")
             lan.ip("b", f"address add {VIP}/24 dev eth0")
-            watcher.wait_owners(VIP, ["a", "b"], PATIENCE_S)
+            watcher.wait_owners(VIP, ["a", "b"], EVENT_TIMEOUT_S)
             assert [(tenure.node, tenure.end) for tenure in watcher.tenures(VIP)] == [
                 ("a", NEVER),
                 ("b", NEVER),
@@ -133,7 +133,7 @@ def test_watcher_reports_existing_addresses_and_ignores_other_namespaces(
 def test_queries_fail_after_watcher_process_dies(pausable: PausableWatcher) -> None:
     pausable.signal(signal.SIGKILL)
     with pytest.raises(LabError, match="exited while waiting"):
-        pausable.watcher.wait_owners(VIP, ["a"], PATIENCE_S)
+        pausable.watcher.wait_owners(VIP, ["a"], EVENT_TIMEOUT_S)
     with pytest.raises(LabError, match="exited unexpectedly"):
         pausable.watcher.tenures(VIP)
     pausable.watcher.close()

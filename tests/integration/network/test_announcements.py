@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterator
 import pytest
 
 from tests.integration.network.vips import V4, V6, VipHost
-from tests.support.netns import PATIENCE_S, Segment
+from tests.support.netns import EVENT_TIMEOUT_S, Segment
 
 SO_TIMESTAMPNS = 35
 DUE_S = (0, 0.2, 1, 5, 65)
@@ -35,7 +35,7 @@ def wire(lan: Segment) -> Iterator[socket.socket]:
         sock = socket.socket(socket.AF_PACKET, socket.SOCK_RAW, socket.htons(3))
         sock.bind(("eth0", 3))
         sock.setsockopt(socket.SOL_SOCKET, SO_TIMESTAMPNS, 1)
-        sock.settimeout(PATIENCE_S)
+        sock.settimeout(EVENT_TIMEOUT_S)
         opened.append(sock)
 
     thread = threading.Thread(target=there)
@@ -83,7 +83,7 @@ def test_client_receives_announcements_on_schedule(lan: Segment, wire: socket.so
     wanted = announcements(lan)
     times: dict[str, list[float]] = {kind: [] for kind in wanted}
     a = VipHost(lan, "a", g=[V4, V6])
-    until = time.monotonic() + PATIENCE_S
+    until = time.monotonic() + EVENT_TIMEOUT_S
     a.add()
     while any(len(of_kind) < 4 for of_kind in times.values()):
         assert time.monotonic() < until, times

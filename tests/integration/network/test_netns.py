@@ -5,7 +5,7 @@ import sys
 
 from hamgr.lab.netns import existing
 from hamgr.lab.spec import OwnerProcess
-from tests.support.netns import PATIENCE_S, Segment, eventually
+from tests.support.netns import EVENT_TIMEOUT_S, Segment, eventually
 
 RUN = """
 from tests.support.netns import Segment
@@ -29,11 +29,11 @@ def test_next_run_removes_only_the_namespaces_of_killed_runs() -> None:
         later.stdout.readline()
         killed.kill()
         killed.wait()
-        later.communicate("\n", PATIENCE_S)
+        later.communicate("\n", EVENT_TIMEOUT_S)
         prefix = name.removesuffix("a")
         assert existing(prefix) == [f"{prefix}a", f"{prefix}switch"] and sleeper.alive
         with run() as fresh:
-            fresh.communicate("\n", PATIENCE_S)
+            fresh.communicate("\n", EVENT_TIMEOUT_S)
         assert existing(prefix) == []
         eventually(lambda: not sleeper.alive)
         assert alive.has("a", alive.address("a"))

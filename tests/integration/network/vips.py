@@ -9,7 +9,7 @@ import threading
 from pathlib import Path
 from typing import Any
 
-from tests.support.netns import PATIENCE_S, Segment, eventually, frozen
+from tests.support.netns import EVENT_TIMEOUT_S, Segment, eventually, frozen
 
 HOST = Path(__file__).with_name("vip_host.py")
 V4, V6 = ("10.0.0.100", 24, None), ("2001:db8::100", 64, None)
@@ -32,7 +32,7 @@ class VipHost:
         self._answers: queue.Queue[dict[str, Any]] = queue.Queue()
         self._events: queue.Queue[dict[str, Any]] = queue.Queue()
         threading.Thread(target=self._read, daemon=True).start()
-        assert self._answers.get(timeout=PATIENCE_S)["answer"] == "ready"
+        assert self._answers.get(timeout=EVENT_TIMEOUT_S)["answer"] == "ready"
 
     def call(self, method: str, *arguments: Any) -> Any:
         """Call a method of Addresses and return its result."""
@@ -47,7 +47,7 @@ class VipHost:
 
     def result(self) -> Any:
         """Wait for the result of the call made with `begin`."""
-        return self._answers.get(timeout=PATIENCE_S)["answer"]
+        return self._answers.get(timeout=EVENT_TIMEOUT_S)["answer"]
 
     def frozen(self) -> bool:
         """Whether the process is stopped (SIGSTOP)."""
@@ -64,7 +64,7 @@ class VipHost:
 
     def event(self, name: str, **facts: Any) -> dict[str, Any]:
         """Return the next event, asserting its type and the given fields."""
-        event = self._events.get(timeout=PATIENCE_S)
+        event = self._events.get(timeout=EVENT_TIMEOUT_S)
         assert event["event"] == name, event
         assert {key: event[key] for key in facts} == facts, event
         return event

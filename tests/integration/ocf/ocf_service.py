@@ -17,7 +17,7 @@ from hamgr.model.topology import ClusterTopology, single_node_topology
 from hamgr.model.types import SECOND, ObservedState
 from hamgr.options.values import TimeSpan
 from tests.support.drivers import driver_context
-from tests.support.netns import PATIENCE_S
+from tests.support.netns import EVENT_TIMEOUT_S
 
 LONG = 60 * SECOND
 GROUP, SERVICE, NODE = "crm", "app", "n1"
@@ -99,7 +99,7 @@ class Service:
 
     async def answer(self) -> ServiceAnswered:
         """Wait for the next action result."""
-        return await asyncio.wait_for(self.answers.get(), PATIENCE_S)
+        return await asyncio.wait_for(self.answers.get(), EVENT_TIMEOUT_S)
 
     async def run(self, action: str, within: int = LONG, active: bool = True) -> ServiceAnswered:
         """Run an action and return its result."""
@@ -123,7 +123,7 @@ class Service:
                 "OCF_RESOURCE_INSTANCE": instance,
             },
         )
-        out, err = await asyncio.wait_for(process.communicate(), PATIENCE_S)
+        out, err = await asyncio.wait_for(process.communicate(), EVENT_TIMEOUT_S)
         assert process.returncode is not None
         return process.returncode, out.decode(), err.decode()
 

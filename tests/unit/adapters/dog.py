@@ -12,7 +12,7 @@ import struct
 from pathlib import Path
 from typing import Any
 
-from tests.support.netns import PATIENCE_S
+from tests.support.netns import EVENT_TIMEOUT_S
 
 IDENTITY = "stand-in"
 GETSUPPORT, SETTIMEOUT = 0x80285700, 0xC0045706
@@ -45,7 +45,7 @@ class WatchdogFifo:
         self.received = b""
         """All bytes received, with a "." for each end of file."""
 
-    def receive(self, within_s: float = PATIENCE_S) -> bool:
+    def receive(self, within_s: float = EVENT_TIMEOUT_S) -> bool:
         """Wait for more bytes or end of file. Return False after a timeout."""
         poll = select.poll()
         poll.register(self._fd, select.POLLIN)

@@ -14,7 +14,7 @@ from hamgr.adapters.fence import Device, Devices
 from hamgr.model.effects import RunDevice
 from hamgr.model.events import DeviceAnswered, Event
 from hamgr.model.types import SECOND
-from tests.support.netns import PATIENCE_S
+from tests.support.netns import EVENT_TIMEOUT_S
 
 LONG = 60 * SECOND
 
@@ -64,7 +64,7 @@ class Asked:
 
     async def answer(self, run: int) -> DeviceAnswered:
         """Wait for the single answer to a run."""
-        async with asyncio.timeout(PATIENCE_S):
+        async with asyncio.timeout(EVENT_TIMEOUT_S):
             while not (found := [item for item in self.answers if item.run == run]):
                 self._changed.clear()
                 await self._changed.wait()
@@ -128,7 +128,7 @@ def scripted(script: str, **changes: object) -> Device:
 
 async def written(path: Path) -> str:
     """Wait until a device has written a whole line to a file."""
-    async with asyncio.timeout(PATIENCE_S):
+    async with asyncio.timeout(EVENT_TIMEOUT_S):
         while True:
             if (text := _content(path)).endswith("\n"):
                 return text
@@ -137,7 +137,7 @@ async def written(path: Path) -> str:
 
 async def dies(pid: int) -> None:
     """Wait until a process has exited."""
-    async with asyncio.timeout(PATIENCE_S):
+    async with asyncio.timeout(EVENT_TIMEOUT_S):
         while True:
             if not running(pid):
                 return

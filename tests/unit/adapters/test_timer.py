@@ -8,7 +8,7 @@ from contextlib import closing
 from hamgr.adapters.runtime.timer import PreciseTimer
 from hamgr.model.types import MICROSECOND, MILLISECOND, SECOND
 
-PATIENCE_S = 5
+EVENT_TIMEOUT_S = 5
 
 
 def story(body: Callable[[PreciseTimer, list[str]], Awaitable[None]]) -> list[str]:
@@ -26,7 +26,7 @@ async def until(alarm: PreciseTimer, when: int) -> int:
     """Set the timer, and return the time at which it fired."""
     rang = asyncio.get_running_loop().create_future()
     alarm.call_at(when, lambda: rang.set_result(time.monotonic_ns()))
-    async with asyncio.timeout(PATIENCE_S):
+    async with asyncio.timeout(EVENT_TIMEOUT_S):
         return await rang
 
 
@@ -76,7 +76,7 @@ def test_timer_that_is_reset_after_expiring_waits_for_the_new_time() -> None:
         alarm.call_at(now + SECOND // 20, lambda: later.set_result(None))
         await asyncio.sleep(0)
         assert not later.done()
-        async with asyncio.timeout(PATIENCE_S):
+        async with asyncio.timeout(EVENT_TIMEOUT_S):
             await later
 
     assert story(body) == []
