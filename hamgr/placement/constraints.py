@@ -34,7 +34,7 @@ def may_be_moved(cluster: ClusterSpec, group: GroupSpec) -> bool:
 
 
 def eligibility_under(ban: Ban | None) -> int:
-    """Return the eligibility level of a node that has the given ban."""
+    """Return ELIGIBLE if a node has no ban for a group, or else LAST_RESORT or BANNED."""
     if ban is None:
         return ELIGIBLE
     return LAST_RESORT if ban.last_resort else BANNED
@@ -65,7 +65,7 @@ class ConstraintGraph:
         self._number_components()
 
     def has_optional(self, name: GroupName) -> bool:
-        """Return whether optional constraints contribute to the group's scores."""
+        """Return whether optional colocations or anti-colocations affect the group's scores."""
         return name in self._has_optional
 
     def _add_colocations(self, spec: GroupSpec, specs: dict[GroupName, GroupSpec]) -> None:
@@ -115,10 +115,10 @@ class ConstraintGraph:
 
 
 class PlacementContext:
-    """The working state of a placement run.
+    """The working state while groups are assigned to nodes, one group at a time.
 
-    The context records the groups that have been placed so far. From these it derives the bans,
-    eligibility levels and scores of nodes for the remaining groups.
+    The context records the groups that have been placed so far. From these it derives which nodes
+    the remaining groups may use, and the scores of those nodes.
     """
 
     def __init__(self, inputs: PlacementInput) -> None:
@@ -147,7 +147,7 @@ class PlacementContext:
         return self._states.get(name, UNPLACED)
 
     def current_nodes(self, name: GroupName) -> Nodes:
-        """Return the group's holder or, for a clone, the nodes on which it is running."""
+        """Return the node now assigned to the group or, for a clone, the nodes that run it."""
         state = self.state(name)
         return (state.holder,) if state.holder else state.up
 
@@ -156,11 +156,14 @@ class PlacementContext:
         return name in self.graph.components
 
     def anti_colocated(self, name: GroupName) -> Collection[GroupName]:
-        """Return the groups that must not share a node with the group, in decision order."""
+        """Return the groups that must not share a node with the group, in placement order."""
         return self.graph.anti_colocated.get(name, ())
 
     def targets(self, spec: GroupSpec, *, clone: bool) -> list[GroupName]:
-        """Return the group's colocation targets: either those that are clones, or the others."""
+        """Return the groups that this group must be colocated with.
+
+        `clone` selects whether only the clones or only the other groups are returned.
+        """
         return [
             constraint.group
             for constraint in spec.colocate_with
@@ -170,7 +173,10 @@ class PlacementContext:
         ]
 
     def dependents(self, name: GroupName) -> list[GroupName]:
-        """Return the direct and indirect dependents, by descending priority and decision order."""
+        """Return the groups that must be colocated with this group, directly or indirectly.
+
+        They are sorted by descending priority, and then in placement order.
+        """
         dependents: set[GroupName] = set()
         queue = [name]
         while queue:
@@ -183,7 +189,10 @@ class PlacementContext:
         )
 
     def has_lower_priority(self, dependent: GroupName, target: GroupName) -> bool:
-        """Compare the configured priorities of two groups, ignoring inherited priorities."""
+        """Return whether group `dependent` has a lower configured priority than group `target`.
+
+        Priorities inherited through `start_after` are ignored.
+        """
         return self._configured_priorities[dependent] < self._configured_priorities[target]
 
     def assign(self, name: GroupName, nodes: Nodes) -> None:
@@ -197,10 +206,10 @@ class PlacementContext:
         self._reserved[name] = nodes
 
     def begin_next_pass(self) -> bool:
-        """Prepare to place again every connected component whose result was mispredicted.
+        """Prepare another placement pass if a group did not end up on the nodes assumed for it.
 
-        The result of the last pass becomes the new prediction. Return False if all predictions
-        were correct, so that no further pass is needed.
+        That group and all groups linked to it by constraints will be placed again, with the last
+        result as the new assumption. Return False if no further pass is needed.
         """
         components = self.graph.components
         mispredicted = {
@@ -220,25 +229,28 @@ class PlacementContext:
         return True
 
     def is_placed_on(self, name: GroupName, node: NodeName) -> bool:
-        """Return whether the group has been placed on the node in this pass."""
+        """Return whether the current placement pass has already selected the node for the group."""
         return node in self.placed.get(name, ())
 
     def is_expected_on(self, name: GroupName, node: NodeName) -> bool:
-        """Return whether the group is placed on the node, or is predicted and able to be there."""
+        """Return whether the group is placed on the node or, if not placed yet, should stay there.
+
+        A group is assumed to stay on its current or previously selected node unless banned from it.
+        """
         placed = self.placed.get(name)
         if placed is not None:
             return node in placed
         return node in self.predicted[name] and self.eligibility(name, node) != BANNED
 
     def ban(self, spec: GroupSpec, node: NodeName) -> Ban | None:
-        """Return the node's ban for the group, including bans that follow from constraints."""
+        """Return why the group must avoid the node, considering other groups too, or None."""
         own = self.own_ban(spec, node)
         if own is not None and not own.last_resort:
             return own
         return self._colocation_ban(spec, node) or self._anti_colocation_ban(spec, node) or own
 
     def own_ban(self, spec: GroupSpec, node: NodeName) -> Ban | None:
-        """Return the node's ban for the group, disregarding all other groups."""
+        """Return why the group must avoid the node regardless of other groups, or None."""
         state, node_state = self.state(spec.name), self.nodes.get(node)
         node_ban = node_state.ban if node_state is not None else None
         if node_ban is not None and node_ban.transient and node in state.up:
@@ -299,11 +311,11 @@ class PlacementContext:
     def keeps_node(
         self, occupant: GroupName, node: NodeName, newcomer: GroupName, priority: int
     ) -> bool:
-        """Return whether `occupant`, which is not placed yet, keeps the node against `newcomer`.
+        """Return whether group `occupant` keeps the node that anti-colocated `newcomer` wants.
 
-        The occupant keeps the node if it has at least the given priority and cannot move
-        elsewhere. A clone always yields, and so does a stopped group that cannot start before
-        the newcomer has a node.
+        The occupant has not been placed yet. It keeps the node if it has at least the given
+        priority and cannot move elsewhere. A clone always yields, and so does a stopped group that
+        cannot start before the newcomer has a node.
         """
         spec = self.specs[occupant]
         waits_for_newcomer = not self.state(occupant).up and self._depends_on(spec, newcomer)
@@ -316,7 +328,10 @@ class PlacementContext:
         )
 
     def _depends_on(self, spec: GroupSpec, name: GroupName) -> bool:
-        """Return whether `name` is reachable through `start_after` and non-clone colocations."""
+        """Return whether the group needs group `name`, directly or indirectly.
+
+        Only `start_after` and mandatory colocations with non-clone groups count.
+        """
         reached, queue = {spec.name}, [spec]
         while queue:
             group = queue.pop()
@@ -343,7 +358,10 @@ class PlacementContext:
         visited: set[GroupName],
         priority: int,
     ) -> bool:
-        """Search depth-first for a chain of moves that frees a node. Each group is tried once."""
+        """Return whether the group has a node to move to, if anti-colocated groups move in turn.
+
+        The search is depth-first and tries each group once.
+        """
         if self.state(spec.name).up and self.wait_reason(spec, (), permanent_only=True):
             return False  # The group could not start again after the move.
         visited.add(spec.name)
@@ -371,9 +389,9 @@ class PlacementContext:
     def wait_reason(self, spec: GroupSpec, nodes: Nodes, *, permanent_only: bool = False) -> str:
         """Return why the group cannot start on the given nodes yet, or "" if it can.
 
-        A group waits until its `start_after` groups are active on some node, and until its clone
-        targets are active on the given nodes. With `permanent_only`, an inactive `start_after`
-        group counts only if no node can run it.
+        A group waits until its `start_after` groups are active on some node, and until the clones
+        that it must be colocated with are active on the given nodes. With `permanent_only`, an
+        inactive `start_after` group counts only if no node can run it.
         """
         for prerequisite in spec.start_after:
             if prerequisite not in self.specs:
@@ -396,10 +414,10 @@ class PlacementContext:
         return [node for node in self.specs[name].nodes if self.eligibility(name, node) != BANNED]
 
     def eligibility(self, name: GroupName, node: NodeName) -> int:
-        """Return the node's eligibility level for the group.
+        """Return whether the node is ELIGIBLE, a LAST_RESORT or BANNED for the group.
 
-        Colocation targets that are not placed yet would have to use the same node, so the result
-        is the lowest level among the group and those targets.
+        Unplaced groups that this group must be colocated with would have to use the same node, so
+        the result is the worst level among the group and those groups.
         """
         level = self._eligibility.get((name, node))
         if level is None:
@@ -422,7 +440,8 @@ class PlacementContext:
     def only_node(self, spec: GroupSpec) -> NodeName:
         """Return the only node that can run the group, or "" if there are none or several.
 
-        A last resort counts if no node is eligible. A node with a transient ban always counts.
+        A last-resort node counts if no node is fully eligible. A node that is expected to become
+        eligible soon always counts.
         """
         levels = {node: self.eligibility(spec.name, node) for node in spec.nodes}
         best = max(levels.values(), default=BANNED)
@@ -474,7 +493,7 @@ class PlacementContext:
     def score(
         self, spec: GroupSpec, node: NodeName, moving_along: Collection[GroupName] = ()
     ) -> int:
-        """Return the sum of `score_parts`."""
+        """Return the node's total placement score for the group: the sum of `score_parts`."""
         if self.graph.has_optional(spec.name):
             return sum([value for _, value in self.score_parts(spec, node, moving_along)])
         # Most groups have no optional constraints; avoid building the list for them.
@@ -485,7 +504,7 @@ class PlacementContext:
         return score if node_state is None else score + node_state.score
 
     def _could_join(self, dependent: GroupName, node: NodeName) -> bool:
-        """Return whether an optional dependent will stay on the node or is free to move to it."""
+        """Return whether an optionally colocated group will stay on or may move to the node."""
         if dependent in self.placed:
             return self.is_placed_on(dependent, node)
         current = [
@@ -499,7 +518,10 @@ class PlacementContext:
 
 
 def _effective_ban(ban: Ban, state: GroupState, node: NodeName) -> Ban:
-    """Weaken a `spares_running` ban to a last resort if the group is already on the node."""
+    """Return the ban, weakened to "last resort" if it exempts a group already on the node.
+
+    Standby is an example of such a ban (`spares_running`).
+    """
     if ban.spares_running and (node == state.holder or node in state.up):
         return Ban(ban.reason, last_resort=True)
     return ban

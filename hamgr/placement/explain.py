@@ -28,17 +28,17 @@ def explain(decision: Decision) -> list[str]:
 
 
 def headline(decision: Decision) -> str:
-    """Return the decision and its reason in one line, beginning with the group's name."""
+    """Return one line that names the group and states where it is placed and why."""
     return f"{decision.group} {summary(decision)}"
 
 
 def summary(decision: Decision) -> str:
-    """Return the headline without the group's name, such as "stays on n1: ..."."""
+    """Return where a group is placed and why, without its name, such as "stays on n1: ..."."""
     return f"{_outcome(decision)}: {_reason(decision)}"
 
 
 def move_reason(decision: Decision) -> str:
-    """Return why the group moves from its holder to another node."""
+    """Return why the group moves from its current node to another node."""
     holder = _candidate(decision, decision.holder)
     is_failback = holder is not None and holder.ban is None and not holder.rejection
     return f"failback, because {_reason(decision)}" if is_failback else _reason(decision)
@@ -108,7 +108,7 @@ def _reason_for_leaving(decision: Decision) -> str:
 
 
 def _best_rejected(decision: Decision) -> Candidate | None:
-    """Return the rejected candidate that would have won on score alone, or None."""
+    """Return the top node that outscores the selected node but was dropped by a rule, or None."""
     better = [
         candidate
         for candidate in decision.candidates

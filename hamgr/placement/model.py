@@ -37,7 +37,7 @@ class Immovable(str, Enum):
 
 
 class NodeState(Struct, frozen=True, kw_only=True):
-    """The state of a node that applies to all groups."""
+    """The placement inputs that apply to a node for all groups: any ban, and its health score."""
 
     ban: Ban | None = None
     """Set if, for example, the node is unreachable or in standby."""
@@ -124,7 +124,7 @@ class Candidate(Struct, frozen=True, kw_only=True):
 
 
 class Decision(Struct, frozen=True, kw_only=True):
-    """The assignment of a group together with the reasoning that led to it."""
+    """The nodes selected for a group, together with the reasoning that led to them."""
 
     group: GroupName
     assignment: Assignment
@@ -143,7 +143,7 @@ class Decision(Struct, frozen=True, kw_only=True):
 
 
 class Placement(Struct, frozen=True, kw_only=True):
-    """The result of `scheduler.place`."""
+    """The nodes selected for all groups, with any requested explanations; the result of `place`."""
 
     assignments: dict[GroupName, Assignment]
     """An entry for every configured group, in the order in which the groups were placed."""

@@ -33,7 +33,7 @@ EXTRA_PASSES_MAX = 5
 
 
 def place(inputs: PlacementInput, explain: Collection[GroupName] = ()) -> Placement:
-    """Return the assignment of every group, and a `Decision` for each group in `explain`.
+    """Select nodes for every group, and return them with the reasons for the groups in `explain`.
 
     Constraints that `validate.find_errors` would reject do not raise an exception.
     """
@@ -117,7 +117,10 @@ class _Scheduler:
         context.assign(spec.name, nodes)
 
     def _clone_nodes(self, spec: GroupSpec) -> Nodes:
-        """Return the eligible nodes, plus the last resorts until the clone is up on one of them."""
+        """Return the nodes on which a clone group should run: all eligible nodes.
+
+        Last-resort nodes are included too, until the clone has started on an eligible node.
+        """
         context = self._context
         levels = {node: eligibility_under(context.ban(spec, node)) for node in spec.nodes}
         # Dropping a last resort earlier would move dependents to a node where they cannot start.
@@ -155,9 +158,10 @@ def _successors(
 ) -> Nodes:
     """Return the nodes that could take over the group if its node fails, best first.
 
-    A successor starts the group without waiting for a new plan. Last resorts and the nodes of
-    anti-colocated groups are therefore excluded, and a dependent uses the successors of its
-    targets. `earlier` contains the assignments of the groups that precede this group.
+    Such a node starts the group without asking the leader. Last-resort nodes and the nodes of
+    anti-colocated groups are therefore excluded, and a group that must be colocated with others
+    uses their failover nodes. `earlier` contains the assignments of the groups placed before this
+    group.
     """
     placed = context.placed[spec.name]
     if spec.clone or not placed or context.state(spec.name).maintenance:
@@ -202,7 +206,11 @@ def _can_take_over(context: PlacementContext, spec: GroupSpec, node: NodeName) -
 def _shared_failover_score(
     context: PlacementContext, spec: GroupSpec, node: NodeName, earlier: dict[GroupName, Assignment]
 ) -> int:
-    """Sum the optional colocations whose target would fail over to `node` with this group."""
+    """Return the score bonus of `node` as this group's failover node from optional colocations.
+
+    A colocation counts if the other group shares this group's node and would also fail over to
+    `node`.
+    """
     [assigned] = context.placed[spec.name]
     return sum(
         constraint.score

@@ -22,7 +22,7 @@ FENCING_WAIT_MAX: Duration = 30 * SECOND
 
 
 class NodeSelection:
-    """Selects the node for a group and its dependents, and records the reasons for display."""
+    """Selects the node for a group and the groups colocated with it, and records the reasons."""
 
     def __init__(self, context: PlacementContext, spec: GroupSpec) -> None:
         self._context = context
@@ -47,7 +47,7 @@ class NodeSelection:
         """When a delay ends that affected the selection."""
 
     def select(self) -> NodeName:
-        """Apply the rules and return the selected node, or "" if no candidate remains."""
+        """Narrow down the group's nodes and return the best one, or "" if none can run it."""
         is_constrained = self._context.is_constrained(self._spec.name)
         self._drop_banned()
         if self._is_draining():
@@ -78,7 +78,10 @@ class NodeSelection:
         return best
 
     def score_parts(self, node: NodeName) -> ScoreParts:
-        """Return the non-zero terms of the node's score, including those of the dependents."""
+        """Return the non-zero terms of the node's placement score as (label, value).
+
+        The terms of the groups that must be colocated with this group are included.
+        """
         names = self._member_names()
         parts = self._context.score_parts(self._spec, node, names)
         for member in self._members[1:]:
@@ -89,7 +92,10 @@ class NodeSelection:
         return [(label, value) for label, value in parts if value]
 
     def _score(self, node: NodeName) -> int:
-        """Return the node's score summed over the group and its dependents, as Pacemaker does."""
+        """Return the node's score summed over this group and those that must run with it.
+
+        Pacemaker combines the scores of colocated resources in the same way.
+        """
         if len(self._members) == 1:
             return self._context.score(self._spec, node)
         names = self._member_names()
@@ -101,9 +107,10 @@ class NodeSelection:
     def _narrow(
         self, kept: list[NodeName], rejection: str, reason: str, left_to: GroupName = ""
     ) -> bool:
-        """Reduce the candidates to `kept`. If `kept` is empty, change nothing and return False.
+        """Reduce the candidate nodes to `kept`. If it is empty, change nothing and return False.
 
-        `rejection` is recorded for each dropped node, and `reason` for the selection.
+        `rejection` is recorded as the explanation for each dropped node, and `reason` as that for
+        the final choice.
         """
         if not kept:
             return False
@@ -114,19 +121,22 @@ class NodeSelection:
         return True
 
     def _reject(self, nodes: list[NodeName], rejection: str, left_to: GroupName = "") -> None:
-        """Drop the nodes, even if no candidate remains."""
+        """Remove the nodes from the group's candidates and record why, even if none remains."""
         self.rejections.update(dict.fromkeys(nodes, rejection))
         self.left_to.update(dict.fromkeys(nodes, left_to))
         self._candidates = [node for node in self._candidates if node not in nodes]
 
     def _already_there(self, member: GroupSpec) -> str:
-        """Return a clause stating that a group runs on its holder or is only assigned to it."""
+        """Return text for an explanation, such as "it is already running there", for a group.
+
+        The text has "assigned" instead of "running" if the group has not started on its node.
+        """
         state = self._context.state(member.name)
         subject = "it" if member is self._spec else member.name
         return f"{subject} is already {'running' if state.holder in state.up else 'assigned'} there"
 
     def _drop_banned(self) -> None:
-        """Start with the eligible nodes or, if there are none, with the last resorts."""
+        """Set the group's candidates to its eligible nodes or, if none, its last-resort nodes."""
         by_level: tuple[list[NodeName], ...] = ([], [], [])
         for node in self._spec.nodes:
             by_level[eligibility_under(self._context.ban(self._spec, node))].append(node)
@@ -146,7 +156,7 @@ class NodeSelection:
         )
 
     def _stay_for_dependents(self) -> None:
-        """Stay on the standby node if a running dependent could not follow to any candidate."""
+        """Keep the group on its standby node if a running colocated group could not follow it."""
         context = self._context
         if self._holder in self._candidates:
             return
@@ -162,7 +172,10 @@ class NodeSelection:
                 return
 
     def _wait_for_transient_bans(self) -> None:
-        """Do not displace other groups to leave standby if a node is about to become eligible."""
+        """Keep a group that leaves a standby node from displacing anti-colocated groups.
+
+        This applies only while another node is about to become eligible, so the group can wait.
+        """
         context, name = self._context, self._spec.name
         soon_eligible = [
             node for node in self._spec.nodes if context.has_transient_ban(self._spec, node)
@@ -199,10 +212,10 @@ class NodeSelection:
         self.reason = f"{self._already_there(member)} and could not start on another node yet"
 
     def _yield_while_unable_to_start(self) -> None:
-        """Leave nodes to anti-colocated groups while this group cannot start anywhere (rule 18).
+        """Leave nodes to anti-colocated groups while this group cannot start anywhere.
 
-        A group that has a node keeps it. For a group that has none, all its eligible nodes stay
-        free.
+        An anti-colocated group that has a node keeps it. If it has none, all its eligible nodes
+        stay free (protocol rule 18).
         """
         context, name = self._context, self._spec.name
         obstacle = "" if context.state(name).up else self._start_obstacle()
@@ -234,10 +247,11 @@ class NodeSelection:
         return context.wait_reason(spec, (), permanent_only=True)
 
     def _prefer_nodes_of_dependents(self) -> None:
-        """Keep the candidates on which the dependents can also run, in order of their priority.
+        """Keep the candidate nodes that can also run the groups that must run with this group.
 
-        A dependent with a lower priority than this group never causes a move. Pacemaker has no
-        such rule; its closest equivalent is a colocation with `influence=false`.
+        Those groups are considered by descending priority. A group with a lower priority than this
+        group never causes a move. Pacemaker has no such rule; its closest equivalent is a
+        colocation with `influence=false`.
         """
         context = self._context
         for name in context.dependents(self._spec.name):
@@ -263,12 +277,18 @@ class NodeSelection:
         self._add_targets_of_dependents()
 
     def _conflicts_with_members(self, dependent: GroupName) -> bool:
-        """Return whether the dependent is anti-colocated with a group that shares this node."""
+        """Return whether group `dependent` is anti-colocated with a group being placed here.
+
+        These are this group and the groups already chosen to share its node.
+        """
         names = self._member_names()
         return any(other in names for other in self._context.anti_colocated(dependent))
 
     def _would_stop_other(self, node: NodeName, dependent: GroupName) -> bool:
-        """Return whether a move to the node would stop a group of equal or higher priority."""
+        """Return whether moving this group and `dependent` to the node would stop another group.
+
+        Only anti-colocated groups with at least the priority of `dependent` count.
+        """
         context, priority = self._context, self._context.specs[dependent].priority
         return node != self._holder and any(
             [
@@ -279,7 +299,10 @@ class NodeSelection:
         )
 
     def _add_targets_of_dependents(self) -> None:
-        """Include the dependents' other unplaced targets, which will need the same node."""
+        """Add to the selection the unplaced groups that will need the same node indirectly.
+
+        If B must run with both this group and C, then C is added.
+        """
         context, included = self._context, set(self._member_names())
         for member in self._members[1:]:
             for constraint in member.colocate_with:
@@ -289,7 +312,10 @@ class NodeSelection:
                     self._members.append(context.specs[target])
 
     def _prefer_current_node(self) -> None:
-        """Keep each group on its holder if that is a candidate, unless failback allows a move."""
+        """Keep this group and its colocated groups on their current node unless failback applies.
+
+        This has no effect if the current node is no longer a candidate.
+        """
         for member in self._members:
             state = self._context.state(member.name)
             holder = state.holder
@@ -308,7 +334,7 @@ class NodeSelection:
             self._narrow([holder], rejection, reason)
 
     def _apply_failback(self, member: GroupSpec, holder: NodeName, label: str) -> None:
-        """Keep the holder and the higher-scoring nodes whose failback delay has passed."""
+        """Keep as candidates the current node and better nodes whose failback delay is over."""
         state = self._context.state(member.name)
         if holder not in state.up or state.problem:
             if holder in state.up:
@@ -363,7 +389,10 @@ class NodeSelection:
             )
 
     def _unplaced_anti_colocated(self) -> Iterator[tuple[GroupSpec, GroupSpec]]:
-        """Yield (member, other) for each unplaced group that is anti-colocated with a member."""
+        """Yield pairs of anti-colocated groups: one being placed now, and one not placed yet.
+
+        The first is this group or a group that will share its node.
+        """
         names = self._member_names()
         for member in self._members:
             for other in self._context.anti_colocated(member.name):
@@ -388,9 +417,9 @@ class NodeSelection:
             self._avoid_only_node(other, exempt="")
 
     def _avoid_displacing(self, other: GroupSpec) -> None:
-        """Drop candidates on which an anti-colocated group is expected, unless none would remain.
+        """Drop candidate nodes that anti-colocated group `other` is expected to use.
 
-        The current holder is not dropped.
+        This group's current node is kept, and nothing is dropped if no candidate would remain.
         """
         if not self._context.predicted[other.name]:
             return
@@ -419,7 +448,10 @@ class NodeSelection:
         )
 
     def _best(self) -> NodeName:
-        """Return the highest-scoring candidate. The holder wins a draw, then the first listed."""
+        """Return the highest-scoring candidate node.
+
+        On equal scores the group's current node wins, and then the node listed first.
+        """
         if len(self._candidates) == 1:
             if not self.reason:
                 targets = self._context.targets(self._spec, clone=False)
@@ -445,7 +477,10 @@ class NodeSelection:
 
 
 def _dependent_texts(dependent: GroupName) -> tuple[str, str]:
-    """Return the rejection and the reason for a selection that a dependent has restricted."""
+    """Return two messages for when colocated group `dependent` restricts the choice of node.
+
+    The first explains why a node was dropped, and the second why the remaining node was chosen.
+    """
     return (
         f"colocated group {dependent} cannot run there",
         f"colocated group {dependent} cannot run on the other nodes",

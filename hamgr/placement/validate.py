@@ -160,7 +160,7 @@ def _chain_errors(colocations: _Edges) -> Iterator[PlacementIssue]:
 
 
 def _impossible_colocations(spec: GroupSpec, specs: _Specs) -> Iterator[PlacementIssue]:
-    """Report if the group and its direct and indirect targets can never share a node."""
+    """Yield errors if the group and those it must be colocated with can never share a node."""
     colocated = _group_and_targets(spec.name, specs)
     if len(colocated) < 2:
         return
@@ -203,7 +203,7 @@ def _impossible_anti_colocations(spec: GroupSpec, specs: _Specs) -> Iterator[Pla
 
 
 def _group_and_targets(name: GroupName, specs: _Specs) -> list[GroupName]:
-    """Return the group followed by its direct and indirect mandatory colocation targets."""
+    """Return the group, then all groups that it must be colocated with, directly or indirectly."""
     groups = [name]
     for group in groups:  # The list grows during this breadth-first search.
         for constraint in specs[group].colocate_with:

@@ -32,10 +32,11 @@ LIVE_STATES = (MemberState.ZK_LEASE, MemberState.ONLINE)
 
 
 class Draft:
-    """The next plan and the other operations of its ZooKeeper transaction (rules 16, 17).
+    """The leader's next plan (the assignment of groups to nodes) while it is being computed.
 
-    The leader creates a draft for each planning step. Other modules read its attributes and change
-    it only through its methods.
+    The draft also collects the other operations of the ZooKeeper transaction that will write the
+    plan (protocol rules 16, 17). The leader creates a draft for each planning step. Other modules
+    read its attributes and change it only through its methods.
     """
 
     def __init__(
@@ -82,19 +83,23 @@ class Draft:
         return self.own if is_own else self.view.detector.last_heartbeat(node, self.now)
 
     def report(self, grant: Grant, group: GroupName) -> GroupReport | None:
-        """Return the grantee's report on the group, or None if that incarnation is unreachable."""
+        """Return the group's status from the latest heartbeat of the node named in `grant`.
+
+        Return None if that node is unreachable or its agent has restarted since it was permitted to
+        run the group.
+        """
         heartbeat = self.heartbeat_of(grant.node)
         if heartbeat is None or heartbeat.incarnation != grant.incarnation:
             return None
         return heartbeat.report(group)
 
     def is_waiting(self, grant: Grant, group: GroupName) -> bool:
-        """Return whether the grantee reports an unmet start condition for the group."""
+        """Return whether the node permitted to run the group reports an unmet start condition."""
         report = self.report(grant, group)
         return report is not None and report.waiting
 
     def has_read(self, node: NodeName) -> bool:
-        """Return whether the node reports that it has read the stored plan."""
+        """Return whether the node reports having read the group assignments now in ZooKeeper."""
         heartbeat = self.heartbeat_of(node)
         return heartbeat is not None and heartbeat.revision >= self.view.records.revision
 
@@ -107,15 +112,15 @@ class Draft:
         self.lines.append(str(change))
 
     def mark_plan_read(self, at: Instant) -> None:
-        """Record when all live nodes had read the stored plan."""
+        """Record when all live nodes had read the group assignments now in ZooKeeper."""
         self.plan_read_at = at
 
     def mark_unplaced(self, name: GroupName) -> Instant:
-        """Record that the group waits for a holder, and return when the wait began."""
+        """Record that the group waits to be assigned a node, and return when the wait began."""
         return self._unplaced_since.setdefault(name, self.now)
 
     def mark_placed(self, name: GroupName) -> None:
-        """Record that the group has a holder."""
+        """Record that the group is assigned to a node and no longer waits for one."""
         self._unplaced_since.pop(name, None)
 
     def mark_confirmed_down(self, node: NodeName, confirmation: Reason) -> None:
@@ -123,7 +128,7 @@ class Draft:
         self.confirmed_down[node] = confirmation
 
     def mark_bumping(self, node: NodeName) -> None:
-        """Exclude the node from new grants while its generation is being bumped."""
+        """Assign no further groups to the node while the leader renumbers the node's lease."""
         self.bump_node = node
 
     def set_standby(self, node: NodeName, standby: bool) -> None:
@@ -132,17 +137,20 @@ class Draft:
         self.plan = replace(self.plan, standby=(*others, node) if standby else others)
 
     def set_voters(self, voters: Voters, change: Reason) -> None:
-        """Replace the plan's voter set and describe the change."""
+        """Store a new set of voting nodes in the next plan, and log `change`."""
         self.plan = replace(self.plan, voters=voters)
         self.note(change)
 
     def set_timing(self, timing: Timing, change: Reason) -> None:
-        """Replace the plan's timing and describe the change."""
+        """Store new heartbeat and lease timing in the next plan, and log `change`."""
         self.plan = replace(self.plan, times=timing)
         self.note(change)
 
     def set_generation_bump(self, node: NodeName) -> None:
-        """Permit the node to acquire a ZooKeeper lease in its current generation; "" for none."""
+        """Record in the plan which node is to get a new lease number (generation); "" for none.
+
+        This permits the node to renew its current lease through ZooKeeper in the meantime.
+        """
         self.plan = replace(self.plan, generation_bump=node)
 
     def set_fence_record(self, node: NodeName, record: FenceRecord) -> None:
@@ -150,9 +158,9 @@ class Draft:
         self.plan = replace(self.plan, fences={**self.plan.fences, node: record})
 
     def set_group(self, name: GroupName, group: GroupPlan, change: Reason) -> GroupPlan:
-        """Replace the group's entry in the plan, describe the change, and return the entry.
+        """Store the group's new node assignment in the next plan, log `change`, and return it.
 
-        Stop failures of grants that are no longer in the entry are dropped.
+        A recorded stop failure is dropped if the assignment no longer lists the run that failed.
         """
         line = str(change)
         self.lines.append(f"{name}: {line}")
@@ -173,13 +181,16 @@ class Draft:
         self.requests[request.id] = request
 
     def write_member(self, node: NodeName, record: MemberRecord) -> None:
-        """Add an update of the node's member record, conditional on the version last read."""
+        """Add a write of the node's membership record to the ZooKeeper transaction.
+
+        The transaction fails if the record has changed since it was last read.
+        """
         self.members[node] = (record, self.view.members[node].version)
 
     def check_member(self, node: NodeName) -> bool:
-        """Make the transaction fail if the node's member record has changed since it was read.
+        """Make the ZooKeeper transaction fail if the node's membership record has changed.
 
-        Return False if the record has not been read.
+        The comparison is with the version last read. Return False if the record has not been read.
         """
         member = self.view.members.get(node)
         if member is None:
@@ -188,9 +199,10 @@ class Draft:
         return True
 
     def is_ended(self, grant: Grant, group: GroupName, maintenance: Maintenance) -> bool:
-        """Return whether the grant can certainly no longer be used (rule 17).
+        """Return whether a node can certainly no longer use its permission to run the group.
 
-        If the grantee is evicted, this also adds its `dead` record to the transaction.
+        If the voters have declared that node failed, this also marks it `dead` in the pending
+        ZooKeeper transaction (protocol rule 17).
         """
         view = self.view
         if maintenance is Maintenance.ON:
@@ -208,7 +220,10 @@ class Draft:
         )
 
     def is_released(self, grant: Grant, group: GroupName) -> bool:
-        """Return whether the grantee, which may be this node, has released the grant."""
+        """Return whether the node permitted to run the group has stopped it and given that up.
+
+        `grant` is the permission. Its node may be the leader itself.
+        """
         if grant.node == self.own.sender:
             return grant.incarnation == self.own.incarnation and self._is_released_locally(
                 grant, group
@@ -220,9 +235,10 @@ class Draft:
         return report is not None and report.released >= grant.epoch
 
     def declare_evicted_dead(self) -> None:
-        """Declare all evicted nodes dead, except holders of groups in maintenance (rule 17).
+        """Mark as `dead` every node that too many voters consider failed to keep its lease.
 
-        This includes nodes without a grant, because a dead voter counts towards evicting others.
+        Nodes assigned a group in maintenance are exempt (protocol rule 17). Nodes that run no group
+        are included, because a dead voter counts as a vote that other nodes have failed.
         """
         in_maintenance = [
             group.holder.node
@@ -234,9 +250,9 @@ class Draft:
                 self.declare_dead(node.name)
 
     def declare_dead(self, node: NodeName) -> bool:
-        """Mark the node's member record `dead` if the node is evicted.
+        """Mark the node `dead` if too many voters consider it failed for it to keep its lease.
 
-        Return whether this transaction writes the record as `dead`.
+        Return whether the pending ZooKeeper transaction writes its membership record as `dead`.
         """
         if node in self.members:
             return self.members[node][0].state is MemberState.DEAD
@@ -264,10 +280,10 @@ class Draft:
         return True
 
     def write_dead(self, node: NodeName, reason: Reason) -> bool:
-        """Mark the node's member record `dead`, and return True.
+        """Mark the node `dead` in the pending ZooKeeper transaction, and return True.
 
-        Return False instead if the record is not live or the node's ZooKeeper lease may still be
-        valid.
+        Return False instead if the node is not a live member, or if a lease that it renews through
+        ZooKeeper may still be valid.
         """
         member = self.view.members.get(node)
         if member is None or member.record.state not in LIVE_STATES:
@@ -296,9 +312,9 @@ class FenceCounter:
         """When this leader first learned of each counted operation."""
 
     def note(self, draft: Draft) -> None:
-        """Add newly confirmed fencing operations to the plan, and expire the old ones.
+        """Record newly confirmed fencing operations in the plan, and stop counting hour-old ones.
 
-        An operation is recorded even if the node has already rejoined.
+        An operation is recorded even if the fenced node has already rejoined.
         """
         view = draft.view
         for node, lease_id in view.fenced.ended.items():
@@ -326,7 +342,7 @@ class FenceCounter:
                 draft.note(code(node=node))
 
     def _add(self, draft: Draft, node: NodeName, lease_id: LeaseId, count: int) -> None:
-        """Record a fencing operation. It is not counted if an operator requested it."""
+        """Record that the node was fenced, and count it unless an operator requested that."""
         power_on = pending_power_ons(draft.view, draft.now).get(node)
         draft.set_fence_record(
             node,

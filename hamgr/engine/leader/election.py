@@ -41,7 +41,7 @@ class Election:
         """When the result of `reason` can change even if no event occurs."""
 
     def reason(self, own: OwnHeartbeat, now: Instant) -> Reason | None:
-        """Return why this node may take the leader record, or None if it may not."""
+        """Return why this node may become the leader now, or None if it may not."""
         self.wake = NEVER
         view = self._view
         leader = view.leader
@@ -78,10 +78,10 @@ class Election:
         )
 
     def _no_leader(self, now: Instant) -> Reason | None:
-        """Return the reason to take a vacant record, or None (rule 15.2).
+        """Return why this node may become leader while the cluster has none, or None.
 
-        Without a majority, this node would have to resign again. It then takes the record only to
-        answer an open request.
+        A node that reaches no majority would have to resign again, so it becomes leader only to
+        answer an open operator request (protocol rule 15.2).
         """
         view = self._view
         has_open_request = any(
@@ -92,10 +92,11 @@ class Election:
         return Code.FIRST_LEADER() if view.leader is None else Code.NO_LEADER()
 
     def _holds_zk_lease(self, member: KnownMember, now: Instant) -> bool:
-        """Return whether the leader is protected by its ZooKeeper lease (rule 15.8).
+        """Return whether the leader must not be replaced, as it renews its lease in ZooKeeper.
 
-        This applies only if two voters remain or this node reaches no majority. If the link between
-        two voters fails, each evicts the other, and they would otherwise take the record in turn.
+        This applies only if at most two voters remain or this node reaches no majority (protocol
+        rule 15.8). If the link between two voters fails, each considers the other failed, and they
+        would otherwise replace each other as leader in turn.
         """
         view = self._view
         expiry = zk_lease_expiry(member, view)
@@ -107,9 +108,10 @@ class Election:
         return True
 
     def _misses_eligible_node(self, leader: NodeName, own: OwnHeartbeat, now: Instant) -> bool:
-        """Return whether the leader has no grant while this node could run an unassigned group.
+        """Return whether the leader leaves a group unassigned although this node could run it.
 
-        This indicates that the leader does not receive this node's heartbeats (rule 15.8).
+        This counts only if the leader has no group assigned to itself. It indicates that the leader
+        does not receive this node's heartbeats (protocol rule 15.8).
         """
         view = self._view
         if view.is_standby() or any(
@@ -127,10 +129,10 @@ class Election:
         return any(report is not None and report.eligible for report in reports.values())
 
     def _confirmed_down(self, leader: NodeName, now: Instant) -> Reason | None:
-        """Return a reason if an operator has confirmed that all unreachable voters are down.
+        """Return a reason to replace the leader if an operator has confirmed it down, or None.
 
-        The leader must be among them, and must have left the request unanswered for longer than a
-        ZooKeeper lease lasts (rule 15.6).
+        The operator must have confirmed all unreachable voters, and the leader must have left the
+        request unanswered for longer than a lease in ZooKeeper lasts (protocol rule 15.6).
         """
         unreachable, confirmed = unreachable_and_confirmed_down(self._view, now)
         if leader not in unreachable or not unreachable <= confirmed:
@@ -142,7 +144,10 @@ class Election:
         return Code.LEADER_CONFIRMED_DOWN(node=leader) if now >= due else None
 
     def _after_failure_timeout(self, problem: Reason | None, now: Instant) -> Reason | None:
-        """Return the leader's problem once it has persisted for the failure timeout."""
+        """Return `problem`, a reason to replace the leader, once it has lasted a failure timeout.
+
+        Return None until then.
+        """
         if self._problem[0] != problem:
             self._problem = problem, now
         due = self._problem[1] + self._view.timing.failure_timeout
@@ -151,7 +156,10 @@ class Election:
         return problem if now >= due else None
 
     def _lacks_zookeeper(self, leader: NodeName, now: Instant) -> Reason | None:
-        """Return a reason if the leader reports that it cannot use ZooKeeper (rule 15.5)."""
+        """Return a reason to replace the leader if it reports that it cannot use ZooKeeper.
+
+        Otherwise return None (protocol rule 15.5).
+        """
         # The last report of an unreachable leader is ignored, because it may be outdated.
         heartbeat = self._view.detector.last_heartbeat(leader, now)
         if heartbeat is None or heartbeat.zk_usable:
@@ -161,11 +169,11 @@ class Election:
     def _stop_failed_on_leader(
         self, leader: NodeName, own: OwnHeartbeat, now: Instant
     ) -> Reason | None:
-        """Return a reason if a group failed to stop on the leader and has no successor.
+        """Return a reason to replace the leader if a group failed to stop on it, or None.
 
-        This applies if the leader can be fenced and this node reaches an eligible node that the
-        leader suspects. A new leader can then let that node fence the old leader and take over
-        (rule 15.7).
+        This applies if no node is designated to take over the group, the leader can be fenced, and
+        this node reaches an eligible node that the leader considers failed. A new leader can then
+        let that node fence the old leader and take over (protocol rule 15.7).
         """
         view = self._view
         if not view.detector.is_reachable(leader, now) or not any(
@@ -217,9 +225,9 @@ def peer_has_newer_config(view: ClusterView, now: Instant) -> bool:
 
 
 def is_majority_reachable(view: ClusterView, now: Instant) -> bool:
-    """Return whether this node reaches a majority of the remaining voters, including itself.
+    """Return whether this node reaches a majority of the voters that have not died or left.
 
-    The result is always True if at most two voters remain.
+    This node counts itself. The result is always True if at most two voters remain.
     """
     names = view.remaining_voters(now)
     reachable = sum(view.detector.is_reachable(name, now) for name in names)
@@ -229,9 +237,10 @@ def is_majority_reachable(view: ClusterView, now: Instant) -> bool:
 def unreachable_and_confirmed_down(
     view: ClusterView, now: Instant
 ) -> tuple[set[NodeName], set[NodeName]]:
-    """Return the unreachable remaining voters, and the nodes named in open `down` requests.
+    """Return two sets: the unreachable voters, and the nodes that an operator declares down.
 
-    A request for an earlier incarnation of a node is ignored.
+    The first omits voters that are known to have died or left. The second comes from open requests,
+    ignoring those made before the node's agent last restarted.
     """
     unreachable = {
         name

@@ -107,13 +107,14 @@ def nodes_being_fenced(heartbeats: Iterable[Heartbeat]) -> set[NodeName]:
 
 
 def reported_problem(report: GroupReport | None) -> str:
-    """Return the problem reported for a group that is running on an eligible node, or ""."""
+    """Return the problem that a node reports for a group that it runs and may keep, or ""."""
     return text(report.reason) if report is not None and report.up and report.eligible else ""
 
 
 def is_last_resort(report: GroupReport | None) -> bool:
-    """Return whether the node is ineligible because a service failed there, making it a last
-    resort.
+    """Return whether a service of the group failed on the reporting node and disqualifies it.
+
+    Such a node gets the group only if no other node can run it.
     """
     return report is not None and not report.eligible and report.failed
 
@@ -121,7 +122,10 @@ def is_last_resort(report: GroupReport | None) -> bool:
 def successor_ineligibility(
     node: NodeName, holder: NodeName, view: ClusterView, heartbeat_of: HeartbeatLookup, now: Instant
 ) -> Reason | None:
-    """Return why an eligible node's lease is too weak for a successor, or None (rules 18, 19)."""
+    """Return why `node` cannot be chosen in advance to take over from `holder`, or None.
+
+    The node needs a lease that would survive the failure of `holder` (protocol rules 18, 19).
+    """
     member = view.members.get(node)
     if member is None or member.record.state is not MemberState.ONLINE:
         return Code.NODE_NOT_ONLINE()
@@ -144,10 +148,10 @@ def successor_ineligibility(
 def is_partitioned(
     node: NodeName, holder: NodeName, view: ClusterView, heartbeat_of: HeartbeatLookup
 ) -> bool:
-    """Return whether either of the two nodes suspects the other, although both may be online.
+    """Return whether either of the two nodes considers the other failed, even if both are online.
 
-    The holder then cannot step down by itself. It would not learn that the successor is ready, or
-    the successor would not learn of the release (rule 12).
+    `holder`, which runs a group, then cannot pass the group to `node` without the leader: it would
+    not learn that `node` is ready, or `node` would not learn of the stop (protocol rule 12).
     """
     for observer, peer in ((node, holder), (holder, node)):
         heartbeat, member = heartbeat_of(observer), view.members.get(peer)
@@ -168,9 +172,11 @@ def is_partitioned(
 def has_quorum_without_holder(
     heartbeat: Heartbeat, holder: NodeName, view: ClusterView, heartbeat_of: HeartbeatLookup
 ) -> bool:
-    """Return whether the sender has acks from a majority without the holder's ack (rule 18.7).
+    """Return whether the heartbeat's sender would keep its lease if the node `holder` failed.
 
-    Also return True if too few voters are reachable for any node to achieve that (rule 20).
+    That requires a majority of voters, not counting `holder`, to acknowledge its heartbeats
+    (protocol rule 18.7). Also return True if too few voters are reachable for any node to achieve
+    that (protocol rule 20).
     """
     quorum = view.quorum
     alive = [
@@ -190,11 +196,11 @@ EligibleSince = dict[tuple[GroupName, NodeName], Instant]
 def effective_plan(
     view: ClusterView, heartbeat_of: HeartbeatLookup, now: Instant, plan: Plan | None = None
 ) -> Plan | None:
-    """Return the plan with the takeovers applied that are under way or inevitable (rule 18).
+    """Return the plan (the assignment of groups to nodes) updated for unrecorded failovers.
 
-    A successor takes over without a plan change. The leader records the takeover later, and cannot
-    record it during a ZooKeeper outage. `plan` defaults to the stored plan. Return None if no plan
-    is known.
+    These are the failovers that are under way or inevitable (protocol rule 18). The node chosen in
+    advance takes over by itself. The leader records that later, and cannot do so during a ZooKeeper
+    outage. `plan` defaults to the stored plan. Return None if no plan is known.
     """
     plan = plan or view.plan
     if plan is None:
@@ -227,9 +233,10 @@ def effective_plan(
 
 
 def has_ended(grant: Grant, view: ClusterView, now: Instant) -> bool:
-    """Return whether the grant's generation has ended (rule 17).
+    """Return whether the lease under which a node was permitted to run a group has ended.
 
-    Either the member record shows this, or the grantee is evicted and has no valid ZooKeeper lease.
+    Either the node's membership record shows this, or too many voters consider the node failed and
+    it has no valid lease through ZooKeeper (protocol rule 17).
     """
     if is_ended_by_member_record(grant, view):
         return True
@@ -239,15 +246,18 @@ def has_ended(grant: Grant, view: ClusterView, now: Instant) -> bool:
 
 
 def zk_lease_wait(timing: Timing) -> Duration:
-    """Return how long a member record must stay unchanged until its ZooKeeper lease has expired.
+    """Return how long after its last renewal a lease kept in ZooKeeper has certainly expired.
 
-    The margin of 10% allows for clock drift (rule 17.2).
+    The margin of 10% allows for clock drift (protocol rule 17.2).
     """
     return timing.lease_ttl * 11 // 10
 
 
 def zk_lease_expiry(member: KnownMember, view: ClusterView) -> Instant:
-    """Return the time until which the node's ZooKeeper lease may be valid, or 0 if it has none."""
+    """Return the time until which a lease that the node renews in ZooKeeper may be valid.
+
+    Return 0 if the node does not renew its lease that way.
+    """
     has_zk_lease = member.record.state is MemberState.ZK_LEASE
     return member.since + zk_lease_wait(view.timing) if has_zk_lease else 0
 
@@ -255,10 +265,11 @@ def zk_lease_expiry(member: KnownMember, view: ClusterView) -> Instant:
 def evicting_voters(
     view: ClusterView, node: NodeName, lease_id: LeaseId, now: Instant
 ) -> tuple[NodeName, ...]:
-    """Return the voters that evict the node's lease id, or () if it is not evicted (rules 9, 17.4).
+    """Return the voters that consider the node failed, if they suffice to end its lease, or ().
 
-    A `dead` or `left` voter counts as suspecting once its record has been unchanged for the failure
-    timeout, because its last acks have expired by then.
+    They suffice if the other voters cannot form a majority (protocol rules 9, 17.4). A `dead` or
+    `left` voter is included once its record has been unchanged for the failure timeout, because its
+    last heartbeat acknowledgements have expired by then.
     """
     gone = [voter for voter in view.voters.voting if voter != node and view.is_gone(voter, now)]
     suspecters = tuple(dict.fromkeys((*view.detector.suspecters(node, lease_id, now), *gone)))
@@ -266,7 +277,10 @@ def evicting_voters(
 
 
 def is_ended_by_member_record(grant: Grant, view: ClusterView) -> bool:
-    """Return whether the grantee's member record shows that the grant has ended (rule 17.1)."""
+    """Return whether ZooKeeper shows that a node's permission to run a group has ended.
+
+    It has if the node has since rejoined, been declared dead, or left (protocol rule 17.1).
+    """
     member = view.members.get(grant.node)
     return member is not None and (
         member.record.lease_id > grant.lease_id
@@ -278,7 +292,7 @@ def is_ended_by_member_record(grant: Grant, view: ClusterView) -> bool:
 
 
 class Placer:
-    """Runs placement on the current cluster view when first needed, and caches the result."""
+    """Computes which nodes the groups should run on when first asked, and caches the result."""
 
     def __init__(
         self,
@@ -304,25 +318,25 @@ class Placer:
         )
 
     def assignment(self, group: GroupName) -> Assignment:
-        """Return the group's assignment, which is empty if the group is not configured."""
+        """Return the nodes selected for the group; none if the group is not configured."""
         return self._all.assignments.get(group, Assignment())
 
     @property
     def wake(self) -> Instant:
-        """When a delay ends that can change the placement, such as a failback delay."""
+        """The next time at which a delay, such as for failback, ends and may change placement."""
         return self._all.wake
 
     def order(self, group: GroupName) -> int:
-        """Return the group's position in the decision order."""
+        """Return the group's index in the order in which groups are assigned their nodes."""
         return list(self._all.assignments).index(group)
 
     def ranked(self, spec: GroupSpec, excluded: NodeName) -> list[NodeName]:
-        """Return the group's assigned node and successors, best first, without `excluded`."""
+        """Return the group's selected node and then its failover nodes, omitting `excluded`."""
         assignment = self.assignment(spec.name)
         return [node for node in (*assignment.nodes, *assignment.successors) if node != excluded]
 
     def decision(self, group: GroupName) -> Decision | None:
-        """Return the explanation of the group's assignment, or None if it is not configured."""
+        """Return the nodes selected for the group and why, or None if it is not configured."""
         return self._decide((group,)).decisions.get(group)
 
     def move_cause(self, group: GroupName) -> Reason | None:
@@ -353,7 +367,7 @@ class Placer:
         )
 
     def decision_if_moved(self, group: GroupName, target: NodeName) -> Decision | None:
-        """Return the decision for the group assuming that an operator moves it to `target`."""
+        """Return the placement, with reasons, that a switchover to node `target` would produce."""
         other = Placer(self._view, self._plan, self._heartbeat_of, self._now)
         other.reset({**self.requested, group: target}, {})
         return other.decision(group)
@@ -365,7 +379,11 @@ class Placer:
         return self._placement
 
     def reset(self, requested: Mapping[GroupName, NodeName], eligible_since: EligibleSince) -> None:
-        """Set the requested moves and the eligibility times, and discard the cached placement."""
+        """Discard the cached placement and set new inputs for the next one.
+
+        These are the target nodes of requested moves, and since when each node has been eligible
+        for each group (for failback delays).
+        """
         self.requested, self.eligible_since = requested, eligible_since
         self._placement = self._move_decisions = None
 
@@ -397,7 +415,10 @@ class Placer:
         )
 
     def _effective_spec(self, spec: GroupSpec) -> GroupSpec:
-        """Disable failback during a requested move. Its delay starts again after the move."""
+        """Return the group's configuration, with failback disabled during a requested move.
+
+        The failback delay starts again after the move.
+        """
         return replace(spec, failback=None) if spec.name in self.requested else spec
 
     def _state(self, spec: GroupSpec, plan: Plan | None) -> GroupState:
@@ -446,9 +467,9 @@ class Placer:
         )
 
     def _unfenced(self, spec: GroupSpec, group: GroupPlan) -> tuple[NodeName, Instant]:
-        """Return a former grantee that must be fenced before the group starts, or ("", 0).
+        """Return a node that may still run the group and must be fenced before it starts anew.
 
-        The second element is the time at which its member record last changed.
+        The result is (node, time at which its membership record last changed), or ("", 0).
         """
         for grant in group.unclean if spec.fencing_required or group.stop_failed else ():
             member = self._view.members.get(grant.node)
@@ -487,7 +508,7 @@ class Placer:
         return Immovable.STOP_FAILED if is_constrained and not can_be_fenced else None
 
     def _up(self, spec: GroupSpec, group: GroupPlan) -> tuple[NodeName, ...]:
-        """Return the nodes that report the group as completely started under the current epoch."""
+        """Return the nodes on which the group has fully started under its current assignment."""
         if spec.clone:
             nodes, epoch = spec.nodes, 0
         elif group.holder is not None:

@@ -53,7 +53,7 @@ ERROR_BACKOFF: Duration = 60 * SECOND
 
 
 class _Purpose(Enum):
-    """The purpose of a transaction."""
+    """What a ZooKeeper transaction for the leader election or the leader's work is meant to do."""
 
     CREATE_ROOT = auto()
     ACQUIRE = auto()
@@ -74,9 +74,9 @@ class _Transaction(NamedTuple):
 
 
 class Leadership:
-    """Takes part in the leader election and, while this node is leader, writes the plan.
+    """Takes part in the leader election and, as leader, writes the assignment of groups to nodes.
 
-    At most one transaction is awaited at a time. `next_write_id` numbers the writes.
+    At most one ZooKeeper transaction is awaited at a time. `next_write_id` numbers the writes.
     `new_cluster_id` is used if this node has to create the cluster.
     """
 
@@ -118,7 +118,7 @@ class Leadership:
 
     @property
     def is_leader(self) -> bool:
-        """Whether the leader record, as last read, names this incarnation."""
+        """Whether ZooKeeper, as last read, names the current run of this agent as the leader."""
         leader = self._view.leader
         return (
             leader is not None
@@ -132,7 +132,10 @@ class Leadership:
         return self._rebalancer.eligible_since
 
     def on_rebuild(self, now: Instant) -> None:
-        """Pause planning after a rebuild, so that all nodes can rewrite their records (rule 25)."""
+        """Pause the leader's work after the cluster's lost ZooKeeper data has been recreated.
+
+        The pause lets all nodes rewrite their records (protocol rule 25).
+        """
         self._not_before = now + self._view.timing.failure_timeout
 
     def wake(self) -> Instant:
@@ -140,7 +143,7 @@ class Leadership:
         return NEVER if self._pending is not None else max(self._wake, self._retry_at)
 
     def record_read(self) -> None:
-        """Allow an immediate retry of a failed write, because a record has been read since."""
+        """Allow an immediate retry of a failed ZooKeeper write, because newer data was read."""
         self._retry_at = 0
 
     def disconnected(self) -> None:
@@ -150,7 +153,7 @@ class Leadership:
     def answered(
         self, write: int, outcome: Outcome, versions: tuple[int, ...], now: Instant
     ) -> list[Effect]:
-        """Process the result of a write and return the follow-up effects.
+        """Process the result of a ZooKeeper write, and return follow-up writes and log messages.
 
         Results of writes by other components are ignored.
         """
@@ -182,7 +185,10 @@ class Leadership:
         return []
 
     def _planned(self, pending: _Transaction) -> list[Effect]:
-        """Log a written plan, add its history entry and delete the oldest entry."""
+        """Return the log message and history writes that follow a stored change of assignments.
+
+        The writes add a history entry and delete the oldest entry beyond HISTORY_KEPT.
+        """
         plan = next(op.record for op in pending.ops if op.path == rec.PLAN)
         assert isinstance(plan, rec.Plan)
         history = rec.History(revision=plan.revision, by=plan.by, lines=pending.lines)
@@ -201,10 +207,11 @@ class Leadership:
         return effects
 
     def act(self, own: OwnHeartbeat, lease_manager: LeaseManager, now: Instant) -> list[Effect]:
-        """Run one step of the election or of planning, and return its effects.
+        """Run one step of the leader election or, as leader, of assigning groups to nodes.
 
-        If planning raises an exception, nothing is written and no group is stopped. The node logs
-        the error and refrains from leading for ERROR_BACKOFF (rule 15.10).
+        Return the ZooKeeper writes and log messages for the caller to carry out. If the step raises
+        an exception, its changes are not written and no group is stopped. The node logs the error
+        and refrains from leading for ERROR_BACKOFF (protocol rule 15.10).
         """
         try:
             return self._act(own, lease_manager, now)
@@ -243,7 +250,11 @@ class Leadership:
         return self._take_when_due(reason, now)
 
     def _create_root(self, now: Instant) -> list[Effect]:
-        """Create the cluster if no peer has reported one within the failure timeout (rule 25.1)."""
+        """Return the write that creates a new cluster in ZooKeeper, or [] if it is too early.
+
+        After starting, the agent waits one failure timeout for a peer to report an existing cluster
+        (protocol rule 25.1).
+        """
         due = self._view.started + self._view.timing.failure_timeout
         if now < due:
             self._wake = due
@@ -254,7 +265,11 @@ class Leadership:
         )
 
     def _take_when_due(self, reason: Reason, now: Instant) -> list[Effect]:
-        """Take the leader record after the delay and the rate limit of rule 15.9."""
+        """Return the ZooKeeper write that makes this node the leader, or [] if it must still wait.
+
+        The node waits for voters listed before it, and longer if it was elected twice recently
+        (protocol rule 15.9).
+        """
         timing = self._view.timing
         if self._candidate_since is None:
             self._candidate_since = now
@@ -294,7 +309,7 @@ class Leadership:
         )
 
     def resign_op(self) -> Op | None:
-        """Return the operation that vacates the leader record, or None if not leader."""
+        """Return the ZooKeeper operation that gives up leadership, or None if not the leader."""
         leader = self._view.leader
         if leader is None or not self.is_leader:
             return None
@@ -339,7 +354,10 @@ class Leadership:
         return now < due
 
     def _draft(self, own: OwnHeartbeat, now: Instant) -> Draft:
-        """Compute the next plan: first apply requests and moves, then advance each group."""
+        """Compute and return the next assignment of groups to nodes, without writing it.
+
+        Operator requests and rebalancing are applied first. Then each group advances by one step.
+        """
         view = self._view
         draft = Draft(view, own(now), self._led_since, now, self._unplaced_since)
         if reconfigure.all_have_read(draft, revision=view.records.revision):
@@ -376,9 +394,10 @@ class Leadership:
         return draft
 
     def _node_to_bump(self, draft: Draft, now: Instant) -> NodeName:
-        """Return the node whose generation is to be bumped now, or "".
+        """Return the node that should now get a new lease number (generation), or "".
 
-        A node is bumped at most once in ten failure timeouts (rule 19.7).
+        The new number makes voters that had considered the node failed acknowledge it again. A node
+        gets one at most once in ten failure timeouts (protocol rule 19.7).
         """
         pause = 10 * self._view.timing.failure_timeout
         for node in reconfigure.nodes_to_bump(draft) or [self._required_voter_due(draft, pause)]:
@@ -389,9 +408,11 @@ class Leadership:
         return ""
 
     def _required_voter_due(self, draft: Draft, pause: Duration) -> NodeName:
-        """Return a required voter that has had a stale suspicion for `pause`, or "" (rule 19.6).
+        """Return a voter whose lease the leader should now renumber, or "" (protocol rule 19.6).
 
-        The delay gives the voter a chance to rejoin by itself, which it usually does.
+        Another node's lease depends on this voter, and a peer has wrongly considered the voter
+        failed for the duration `pause`. The delay lets the voter rejoin by itself, which it usually
+        does.
         """
         node = reconfigure.required_suspected_voter(draft)
         if not node:
@@ -404,7 +425,10 @@ class Leadership:
         return node if draft.now >= due else ""
 
     def _submit(self, draft: Draft) -> list[Effect]:
-        """Write the draft. If nothing has changed, delete an old request instead."""
+        """Return the ZooKeeper write that stores the drafted assignments and request answers.
+
+        If nothing has changed, return the deletion of an old answered request, if one is due.
+        """
         view = self._view
         extra = [
             Op(kind=OpKind.SET, path=rec.member_path(node), version=version, record=record)
@@ -459,7 +483,10 @@ class Leadership:
     def _write_plan(
         self, plan: rec.Plan, extra: tuple[Op, ...], lines: tuple[str, ...]
     ) -> list[Effect]:
-        """Write the plan, conditional on the versions of the leader record and plan (rule 16)."""
+        """Return the ZooKeeper transaction that stores the assignment of groups to nodes.
+
+        It fails if the leader or the stored assignment has changed meanwhile (protocol rule 16).
+        """
         view = self._view
         leader_op = Op(kind=OpKind.CHECK, path=rec.LEADER, version=view.records.leader_version)
         if view.plan is None:

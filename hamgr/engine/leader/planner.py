@@ -40,11 +40,11 @@ REPLICA_WAIT_MAX: Duration = 60 * SECOND
 
 
 def must_wait(draft: Draft, spec: GroupSpec) -> bool:
-    """Return whether a group without a holder must not be assigned yet (rule 18.5).
+    """Return whether an unassigned group must wait before it gets a node (protocol rule 18.5).
 
-    The group waits while a new configuration propagates, and while a colocation target has no
-    holder. It also waits for starting replicas: its own, those of its `start_after` groups, and
-    those of anti-colocated groups that are placed before it.
+    The group waits while a new configuration propagates, and while a group that it must be
+    colocated with is unassigned. It also waits for starting replicas: its own, those of its
+    `start_after` groups, and those of anti-colocated groups that are placed before it.
     """
     cluster = draft.view.spec
     return (
@@ -64,10 +64,10 @@ def must_wait(draft: Draft, spec: GroupSpec) -> bool:
 
 
 def awaits_better_node(draft: Draft, spec: GroupSpec, best: NodeName) -> bool:
-    """Return whether to wait briefly for a node that may be better than `best` (rule 18.5).
+    """Return whether to delay assigning the group, as a node better than `best` may yet appear.
 
-    This applies only to a group that is promotable or has never had a holder, and only shortly
-    after a leader or configuration change.
+    This applies only to a group that is promotable or has never been assigned, and only shortly
+    after a leader or configuration change (protocol rule 18.5).
     """
     standby, members = draft.plan.standby, draft.view.members
     joining = [
@@ -139,10 +139,11 @@ def _is_settling(draft: Draft, since: Instant) -> bool:
 
 
 def planned_groups(draft: Draft) -> list[GroupSpec]:
-    """Return the non-clone groups, and a placeholder for each removed group in the plan.
+    """Return the specs of the groups that the leader assigns to nodes: all except clones.
 
-    A placeholder has no nodes, so its grants end and are not replaced. The plan keeps its epochs
-    and unclean grants in case the group is configured again (rule 17.5).
+    A group that was removed from the configuration gets a placeholder without nodes, so it is not
+    assigned again. Its fencing tokens and unconfirmed stops stay on record in case it is configured
+    again (protocol rule 17.5).
     """
     specs = [spec for spec in draft.view.spec.groups if not spec.clone]
     names = {spec.name for spec in specs}
@@ -157,10 +158,10 @@ def planned_groups(draft: Draft) -> list[GroupSpec]:
 
 
 def plan_group(draft: Draft, spec: GroupSpec, wanted: NodeName, frozen: bool) -> None:
-    """Advance the group's entry in the draft by one step.
+    """Update by one safe step which node runs the group and which node would take it over.
 
-    `wanted` is the node to which the group should move, or "". If `frozen` is set, the group must
-    not have a successor (rules 19, 22, 23).
+    `wanted` is the node to which the group should move, or "". If `frozen` is set, no node may be
+    designated to take over (protocol rules 19, 22, 23).
     """
     group = draft.plan.groups.get(spec.name, UNPLANNED)
     if group.maintenance in (Maintenance.ON, Maintenance.ENDING):
@@ -179,10 +180,10 @@ def plan_group(draft: Draft, spec: GroupSpec, wanted: NodeName, frozen: bool) ->
 
 
 def _clear_unclean(draft: Draft, spec: GroupSpec, group: GroupPlan, holder: Grant) -> GroupPlan:
-    """Drop the unclean grants once the holder is active, because it has waited for them.
+    """Forget unconfirmed stops on the group's former nodes, and return its updated assignment.
 
-    A grant whose stop failure was reported too late for the holder is kept. Its node must still be
-    fenced.
+    Call this once the group is active on its new node, which has waited for those nodes. A stop
+    failure that was reported too late for that wait is kept, because its node must still be fenced.
     """
     unfenced = tuple(
         grant
@@ -199,7 +200,10 @@ def _clear_unclean(draft: Draft, spec: GroupSpec, group: GroupPlan, holder: Gran
 
 
 def _record_stop_failures(draft: Draft, spec: GroupSpec, group: GroupPlan) -> GroupPlan:
-    """Record failed stops in the plan, for the nodes that missed the report (rule 13)."""
+    """Record on which nodes the group failed to stop, and return its updated assignment.
+
+    Nodes that missed the original report learn of it from this record (protocol rule 13).
+    """
     unplanned = unplanned_stop_failures(spec.name, draft.view, draft.now)
     if unplanned:
         nodes = ", ".join(grant.node for grant in unplanned)
@@ -222,7 +226,10 @@ def _record_stop_failures(draft: Draft, spec: GroupSpec, group: GroupPlan) -> Gr
 
 
 def _has_failed_to_stop(draft: Draft, spec: GroupSpec, grant: Grant) -> bool:
-    """Use the grantee's current report or, if it is unreachable, the last known state."""
+    """Return whether the group failed to stop on the node that `grant` permitted to run it.
+
+    If that node is unreachable, its last known state is used.
+    """
     report = draft.report(grant, spec.name)
     if report is None:
         return is_stop_failed(grant, spec.name, draft.view)
@@ -230,7 +237,10 @@ def _has_failed_to_stop(draft: Draft, spec: GroupSpec, grant: Grant) -> bool:
 
 
 def _apply_confirmations(draft: Draft, spec: GroupSpec, group: GroupPlan) -> GroupPlan:
-    """Drop the unclean grants of nodes that an operator has confirmed to be down."""
+    """Treat the group as stopped on former nodes that an operator has confirmed to be down.
+
+    Return the group's updated assignment.
+    """
     confirmed = [grant for grant in group.unclean if grant.node in draft.confirmed_down]
     if not confirmed:
         return group
@@ -243,7 +253,11 @@ def _apply_confirmations(draft: Draft, spec: GroupSpec, group: GroupPlan) -> Gro
 
 
 def _record_takeover(draft: Draft, spec: GroupSpec, group: GroupPlan) -> GroupPlan:
-    """Make an active grant the holder if its epoch is higher than the holder's (rule 18.2)."""
+    """Record that another node has taken over the group, and return its updated assignment.
+
+    A node has taken over if it reports the group active under a higher fencing token (epoch) than
+    that of the recorded node (protocol rule 18.2).
+    """
     holder_epoch = group.holder.epoch if group.holder is not None else 0
     for grant in (group.successor, *group.revoked):
         if (
@@ -264,9 +278,10 @@ def _record_takeover(draft: Draft, spec: GroupSpec, group: GroupPlan) -> GroupPl
 
 
 def is_reported_active(draft: Draft, grant: Grant, group: GroupName, *, up: bool = False) -> bool:
-    """Return whether the grantee reports the group as active under the grant's epoch.
+    """Return whether the node permitted by `grant` to run the group reports it as active.
 
-    With `up`, the group must also have started completely.
+    The report must carry the fencing token (epoch) of that permission. With `up`, the group must
+    also have started completely.
     """
     own = draft.own
     is_own = (grant.node, grant.incarnation) == (own.sender, own.incarnation)
@@ -275,7 +290,11 @@ def is_reported_active(draft: Draft, grant: Grant, group: GroupName, *, up: bool
 
 
 def _remove_ended_grants(draft: Draft, spec: GroupSpec, group: GroupPlan) -> GroupPlan:
-    """Remove ended grants, and replace an ended holder with the successor (rules 17, 18)."""
+    """Remove permissions to run the group that have ended, and return its updated assignment.
+
+    If the permission of the group's current node has ended, the node chosen in advance to take over
+    replaces it (protocol rules 17, 18).
+    """
     revoked = tuple(
         grant for grant in group.revoked if not draft.is_ended(grant, spec.name, group.maintenance)
     )
@@ -330,10 +349,10 @@ def _remove_ended_grants(draft: Draft, spec: GroupSpec, group: GroupPlan) -> Gro
 
 
 def _successor_never_started(draft: Draft, spec: GroupSpec, group: GroupPlan) -> bool:
-    """Return whether the successor certainly has not started the group.
+    """Return whether the node chosen to take over the group certainly has not started it.
 
-    This is known if the leader is the holder, has not released its grant, and provides acks without
-    which the successor has no lease.
+    This is known if the leader itself still holds the group, and the chosen node has no lease
+    without the leader's heartbeat acknowledgements.
     """
     holder, successor, own = group.holder, group.successor, draft.own
     return (
@@ -350,9 +369,10 @@ def _successor_never_started(draft: Draft, spec: GroupSpec, group: GroupPlan) ->
 def _record_unclean(
     draft: Draft, spec: GroupSpec, group: GroupPlan, ended: list[Grant]
 ) -> GroupPlan:
-    """Keep the ended grants that lack a confirmed stop as unclean (rules 13, 14).
+    """Return the group's assignment with a record of the nodes on which it may still be running.
 
-    This is necessary only if the next holder has to wait for `stop_within` or for fencing.
+    `ended` lists permissions to run the group that have ended. Those without a confirmed stop are
+    recorded if the next node has to wait for `stop_within` or for fencing (protocol rules 13, 14).
     """
     unconfirmed = tuple(
         grant
@@ -365,7 +385,10 @@ def _record_unclean(
 
 
 def _has_stopped(draft: Draft, spec: GroupSpec, grant: Grant) -> bool:
-    """Return whether a release, the member record or fencing shows that the group has stopped."""
+    """Return whether the group is known to have stopped on the node that was allowed to run it.
+
+    The evidence is the node's own report, its membership record in ZooKeeper, or completed fencing.
+    """
     view = draft.view
     return (
         draft.is_released(grant, spec.name)
@@ -375,7 +398,10 @@ def _has_stopped(draft: Draft, spec: GroupSpec, grant: Grant) -> bool:
 
 
 def _assign_holder(draft: Draft, spec: GroupSpec, group: GroupPlan) -> GroupPlan:
-    """Grant the group to the best available node once all other grants have ended (rule 18.4)."""
+    """Assign the group to the best available node, and return its possibly updated assignment.
+
+    Nothing changes while another node still has permission to run the group (protocol rule 18.4).
+    """
     if group.successor is not None or group.revoked or not spec.nodes or must_wait(draft, spec):
         return group
     assignment = draft.placer.assignment(spec.name)
@@ -403,9 +429,9 @@ def _assign_holder(draft: Draft, spec: GroupSpec, group: GroupPlan) -> GroupPlan
 
 
 def is_last_resort_node(draft: Draft, spec: GroupSpec, node: NodeName) -> bool:
-    """Return whether the node may hold the group only if no other node can.
+    """Return whether the node may run the group only if no other node can.
 
-    Such a node is never made the successor.
+    A service of the group has failed on such a node, so it is never chosen in advance for failover.
     """
     heartbeat = draft.heartbeat_of(node)
     is_excluded = node in draft.members or node_ineligibility(
@@ -415,23 +441,30 @@ def is_last_resort_node(draft: Draft, spec: GroupSpec, node: NodeName) -> bool:
 
 
 def draft_ineligibility(draft: Draft, spec: GroupSpec, node: NodeName) -> Reason | None:
-    """Like `ineligibility`, but also exclude a node whose member record this draft writes."""
+    """Return why the node cannot be given the group now, or None if it can.
+
+    Unlike `ineligibility`, this also excludes a node whose membership record the leader is about to
+    rewrite, for example to declare it dead.
+    """
     if node in draft.members:
         return Code.NODE_DEAD()
     return ineligibility(node, spec, draft.view, draft.heartbeat_of, draft.plan.standby)
 
 
 def _can_read_plan(draft: Draft, node: NodeName) -> bool:
-    """Return whether the node can use ZooKeeper and would learn of a new grant (rule 18.10)."""
+    """Return whether the node can use ZooKeeper, and so would learn of a group assigned to it.
+
+    Other nodes get no new assignments (protocol rule 18.10).
+    """
     heartbeat = draft.heartbeat_of(node)
     return heartbeat is not None and heartbeat.zk_usable
 
 
 def anti_colocated_on(draft: Draft, spec: GroupSpec, node: NodeName) -> list[GroupSpec]:
-    """Return the anti-colocated groups that may still be running on the node.
+    """Return the groups that must not share a node with this group and may be running on `node`.
 
-    If the group has none there, return those of its colocation targets, which would have to use the
-    node too.
+    If there are none, return those that conflict with the groups that this group must be colocated
+    with, which would have to use the node too.
     """
     cluster, occupants = draft.view.spec, []
     for name in cluster.anti_colocated.get(spec.name, ()):
@@ -459,7 +492,11 @@ def _new_grant(draft: Draft, node: NodeName, group: GroupPlan) -> Grant:
 def _plan_successor(
     draft: Draft, spec: GroupSpec, group: GroupPlan, wanted: NodeName, frozen: bool
 ) -> None:
-    """Assign or revoke the successor, or start or cancel a handover (rules 12, 18)."""
+    """Choose or withdraw the node that would take over the group, or start or cancel a move to it.
+
+    `wanted` is the node to which the group should move, or "". If `frozen` is set, no node may be
+    designated to take over (protocol rules 12, 18).
+    """
     holder, successor = group.holder, group.successor
     assert holder is not None
     # Ranking is expensive with many groups, so skip it unless the result is needed.
@@ -501,13 +538,20 @@ def _plan_successor(
 
 
 def _is_unused(draft: Draft, group: GroupPlan, name: GroupName) -> bool:
-    """Return whether the holder has become ineligible before starting the group (rule 10)."""
+    """Return whether the group's assigned node became ineligible while waiting to start it.
+
+    The result is False once a move has been ordered (protocol rule 10).
+    """
     report = draft.report(group.holder, name) if group.holder is not None else None
     return report is not None and report.waiting and not report.eligible and not group.handover
 
 
 def _may_hand_over(draft: Draft, spec: GroupSpec, holder: Grant, successor: Grant) -> bool:
-    """Return whether the successor could take over immediately, together with all targets."""
+    """Return whether the leader may now order the group to move from `holder` to `successor`.
+
+    The new node must be ready to start it at once. If the group is active, the groups that it must
+    be colocated with must run on that node or be set to move there.
+    """
     return (
         _is_ready_to_take_over(draft, successor)
         and draft.has_read(holder.node)
@@ -523,9 +567,10 @@ def _may_hand_over(draft: Draft, spec: GroupSpec, holder: Grant, successor: Gran
 
 
 def unfenced_grantee_reason(draft: Draft, name: GroupName) -> Reason | None:
-    """Return why an active group must not move because a failed stop is unfenced, or None.
+    """Return why an active group must not move until a former node is fenced, or None.
 
-    The group could not start on the new node until the former grantee is fenced (rule 13).
+    The group failed to stop on that node, so it could not start on a new node before the fencing
+    (protocol rule 13).
     """
     group = draft.plan.groups.get(name, UNPLANNED)
     unfenced = [grant.node for grant in group.unclean if grant.epoch in group.stop_failed]
@@ -535,9 +580,9 @@ def unfenced_grantee_reason(draft: Draft, name: GroupName) -> Reason | None:
 
 
 def revoke_successor(draft: Draft, spec: GroupSpec, reason: Reason) -> GroupPlan:
-    """Revoke the successor's grant and return the group's new entry.
+    """Withdraw the advance permission to take over the group, and return the updated assignment.
 
-    The grant stays in `revoked` until it has ended.
+    The permission stays listed in `revoked` until its node can certainly no longer use it.
     """
     group = draft.plan.groups[spec.name]
     successor = group.successor
@@ -550,7 +595,10 @@ def revoke_successor(draft: Draft, spec: GroupSpec, reason: Reason) -> GroupPlan
 
 
 def _constraint_violation(draft: Draft, spec: GroupSpec, successor: NodeName) -> Reason | None:
-    """Return a reason if a takeover by the successor would violate a constraint, or None."""
+    """Return a reason if failing over to `successor` would break a colocation or anti-colocation.
+
+    Otherwise return None.
+    """
     if not spec.colocate_with and spec.name not in draft.view.spec.anti_colocated:
         return None
     assignment = draft.placer.assignment(spec.name)
@@ -563,9 +611,10 @@ def _constraint_violation(draft: Draft, spec: GroupSpec, successor: NodeName) ->
 def _targets_follow(
     draft: Draft, spec: GroupSpec, node: NodeName, *, at_once: bool = False
 ) -> bool:
-    """Return whether the node is the holder or successor of every non-clone colocation target.
+    """Return whether all groups that this group must be colocated with are on or bound for `node`.
 
-    A target without a successor is ignored unless the group is to move `at_once`.
+    A group is bound for the node if it would fail over to it. Clones are ignored. So is a group
+    with no failover node, unless this group is to move `at_once`.
     """
     for target in draft.view.spec.colocation_targets(spec):
         group = draft.plan.groups.get(target.name)
@@ -578,10 +627,10 @@ def _targets_follow(
 
 
 def best_successor(draft: Draft, spec: GroupSpec, holder: NodeName, wanted: NodeName) -> NodeName:
-    """Return the node that should be the successor, or "" if there is none.
+    """Return the best node to choose in advance to take over the group from `holder`, or "".
 
     If `wanted` is given, only that node is considered. Otherwise the node needs a lease that does
-    not depend on the holder, and a node with a working link to the holder is preferred.
+    not depend on `holder`, and a node with a working link to `holder` is preferred.
     """
     eligible, view = _eligible_alternatives(draft, spec, holder), draft.view
     if wanted:
@@ -600,7 +649,7 @@ def best_successor(draft: Draft, spec: GroupSpec, holder: NodeName, wanted: Node
 
 
 def _eligible_alternatives(draft: Draft, spec: GroupSpec, holder: NodeName) -> list[NodeName]:
-    """Return the nodes other than the holder that could be granted the group now, best first."""
+    """Return the nodes that could be given the group now, best first, except its current node."""
     return [
         node
         for node in draft.placer.ranked(spec, holder)
@@ -613,10 +662,11 @@ def _eligible_alternatives(draft: Draft, spec: GroupSpec, holder: NodeName) -> l
 
 
 def _lacks_voters_for_successor(draft: Draft, group: GroupPlan) -> bool:
-    """Return whether too few voters remain for a successor, and no handover is under way.
+    """Return whether too few voters remain to choose a failover node for the group in advance.
 
-    The holder then uses a ZooKeeper lease, so a successor could not take over after missed
-    heartbeats (rule 18.9).
+    The group's node then renews its lease through ZooKeeper, so missed heartbeats would not justify
+    a takeover (protocol rule 18.9). The result is False while a move is under way or a withdrawn
+    permission to run the group is outstanding.
     """
     view = draft.view
     remaining = view.remaining_voters(draft.now)
@@ -626,10 +676,10 @@ def _lacks_voters_for_successor(draft: Draft, group: GroupPlan) -> bool:
 def _release_without_successor(
     draft: Draft, spec: GroupSpec, group: GroupPlan, wanted: NodeName
 ) -> None:
-    """Tell a holder that has no successor to stop, if the group must move and another node can run
-    it.
+    """Order the group's node to stop it for a move, although no next node is designated yet.
 
-    A later step assigns the new holder (rule 18.9).
+    This happens only if the group must move and another node can run it. A later planning step
+    assigns the new node (protocol rule 18.9).
     """
     assert group.holder is not None
     holder = group.holder.node
@@ -650,7 +700,11 @@ def _successor_ineligibility(draft: Draft, node: NodeName, holder: NodeName) -> 
 
 
 def _may_have_successor(draft: Draft, group: GroupPlan) -> bool:
-    """Return whether no grant is revoked and the holder is `online` in its grant's generation."""
+    """Return whether the leader may designate a node in advance to take over the group.
+
+    No withdrawn permission to run the group may be outstanding, and the group's current node must
+    be `online` with the same lease under which it was given the group.
+    """
     holder = group.holder
     member = draft.view.members.get(holder.node) if holder is not None else None
     return (
@@ -663,9 +717,10 @@ def _may_have_successor(draft: Draft, group: GroupPlan) -> bool:
 
 
 def _assign_successor(draft: Draft, spec: GroupSpec, group: GroupPlan, node: NodeName) -> None:
-    """Grant the next epoch to the node if it and the holder are both `online` (rule 18.6).
+    """Permit `node` in advance to take over the group, under the next fencing token (epoch).
 
-    The transaction checks both member records.
+    Both `node` and the group's current node must be `online`. The ZooKeeper transaction fails if
+    either membership record has changed (protocol rule 18.6).
     """
     holder = group.holder
     assert holder is not None and not group.revoked
@@ -685,7 +740,7 @@ def _assign_successor(draft: Draft, spec: GroupSpec, group: GroupPlan, node: Nod
 
 
 def _is_ready_to_take_over(draft: Draft, successor: Grant) -> bool:
-    """Return whether the successor has read its grant and has the lease needed to use it."""
+    """Return whether the node chosen to take over a group knows this and has a valid lease."""
     heartbeat = draft.heartbeat_of(successor.node)
     return (
         heartbeat is not None

@@ -27,7 +27,7 @@ SUCCESSOR_REPLACEMENT_TIMEOUTS = 10
 
 
 class Rebalancer:
-    """Turns placement results into moves, and tracks the delays that apply to them."""
+    """Decides when constraints or failback require moving a group off a healthy node."""
 
     def __init__(self) -> None:
         self.eligible_since: EligibleSince = {}
@@ -45,9 +45,10 @@ class Rebalancer:
     def plan_moves(
         self, draft: Draft, requested: dict[GroupName, NodeName]
     ) -> dict[GroupName, NodeName]:
-        """Return the moves requested by operators together with the moves that placement needs.
+        """Return the target node of each group that an operator, a constraint or failback moves.
 
-        A group that must leave its node and cannot be handed over is stopped in the draft.
+        If a group must leave its node and no other node can take it, its stop is ordered in
+        `draft`.
         """
         handovers = {
             name: group.successor.node
@@ -74,7 +75,10 @@ class Rebalancer:
         return moves
 
     def _rebalance(self, draft: Draft, spec: GroupSpec, assignment: Assignment) -> NodeName:
-        """Return the node to which the leader must move the group, or "". May stop the group."""
+        """Return the node to which the leader must move the group, or "" for no move.
+
+        If the group must leave its node but cannot move directly, order it to stop instead.
+        """
         group = draft.plan.groups.get(spec.name, UNPLANNED)
         holder = group.holder
         if (
@@ -125,9 +129,9 @@ class Rebalancer:
         return draft.now < self._clones_settled_at
 
     def replace_successors(self, draft: Draft, moves: dict[GroupName, NodeName]) -> None:
-        """Revoke each successor that another node has outranked for long enough (rule 18.8).
+        """Withdraw each group's designated failover node if another has ranked higher for long.
 
-        The group itself does not move.
+        The group itself does not move (protocol rule 18.8).
         """
         failure_timeout = draft.view.timing.failure_timeout
         if draft.now < self._compared_at + failure_timeout:
@@ -157,9 +161,10 @@ class Rebalancer:
             draft.wake_at(self._compared_at + failure_timeout)
 
     def _stop_group(self, draft: Draft, spec: GroupSpec) -> None:
-        """Tell the holder to stop the group by starting a handover without a successor.
+        """Order the node that runs the group to stop it, with no node designated to take over.
 
-        The rate limit for stepping down also applies to these stops (rule 12).
+        These stops have the same rate limit as a node's giving up a group by itself (protocol rule
+        12).
         """
         group, stops = draft.plan.groups[spec.name], self._stops.get(spec.name, [])
         if (
@@ -183,10 +188,10 @@ class Rebalancer:
         )
 
     def _track_eligibility(self, draft: Draft, specs: list[GroupSpec]) -> None:
-        """Update `eligible_since` for the groups that have failback enabled.
+        """Update since when each node has been eligible for each group that has failback enabled.
 
-        A new epoch resets the times, so that a group does not fail back immediately after a
-        switchover.
+        A new assignment of a group resets its times, so that the group does not fail back
+        immediately after a switchover.
         """
         before, self.eligible_since = self.eligible_since, {}
         epochs, self._epochs = self._epochs, {}
@@ -206,10 +211,11 @@ class Rebalancer:
 def _partitioned_handovers(
     draft: Draft, moves: dict[GroupName, NodeName]
 ) -> dict[GroupName, NodeName]:
-    """Return moves for ineligible holders that cannot step down by themselves.
+    """Return {group: target node} for groups that cannot leave an ineligible node unaided.
 
-    This is the case if the holder and its successor are partitioned from each other. Dependents are
-    excluded, because they move only with their targets.
+    The leader must order such a move if the node has lost contact with the node chosen to take
+    over. Groups that must be colocated with another group are excluded, because they follow that
+    group.
     """
     cluster, handovers = draft.view.spec, {}
     for heartbeat in (draft.own, *draft.view.detector.reachable_heartbeats(draft.now)):
@@ -287,7 +293,7 @@ def _groups_to_leave_first(draft: Draft, spec: GroupSpec) -> list[GroupSpec]:
 
 
 def _better_successor(draft: Draft, spec: GroupSpec, is_scored: bool) -> NodeName:
-    """Return a node that ranks higher than the group's current successor, or ""."""
+    """Return a better failover node for the group than the one now designated, or ""."""
     group = draft.plan.groups.get(spec.name, UNPLANNED)
     holder, successor = group.holder, group.successor
     if (

@@ -48,10 +48,11 @@ class Answer(NamedTuple):
 
 
 def nodes_to_bump(draft: Draft) -> list[NodeName]:
-    """Return the holders that need a generation bump, or the node whose bump is in progress.
+    """Return the nodes that run groups and need a new lease number (generation) from the leader.
 
-    A holder needs a bump if it has a stale suspicion (rule 19.4), or if it depends on the acks of
-    an inactive voter that is shutting down (rule 21.6).
+    A node needs one if a voter that receives its heartbeats again still considers it failed
+    (protocol rule 19.4), or if its lease depends on an idle voter that is shutting down (protocol
+    rule 21.6). While a renumbering is in progress, return only that node.
     """
     if draft.plan.generation_bump:
         return [draft.plan.generation_bump]
@@ -67,10 +68,10 @@ def nodes_to_bump(draft: Draft) -> list[NodeName]:
 
 
 def required_suspected_voter(draft: Draft) -> NodeName:
-    """Return an inactive voter with a stale suspicion whose acks a holder needs, or "".
+    """Return an idle voter that is wrongly considered failed but that another node needs, or "".
 
-    Such a voter may not rejoin by itself, because it would stop sending acks. The leader bumps its
-    generation instead (rule 19.6).
+    The other node runs a group and would lose its lease if the voter paused its heartbeat
+    acknowledgements to rejoin. The leader renumbers the voter's lease instead (protocol rule 19.6).
     """
     return next(
         (
@@ -86,7 +87,7 @@ def required_suspected_voter(draft: Draft) -> NodeName:
 
 
 def _holder_heartbeats(draft: Draft) -> Iterator[Heartbeat]:
-    """Yield the heartbeats of the holders that have a valid lease and can use ZooKeeper."""
+    """Yield the heartbeats of nodes that have a group, a valid lease and access to ZooKeeper."""
     for node, lease_id in dict.fromkeys(
         (group.holder.node, group.holder.lease_id)
         for group in draft.plan.groups.values()
@@ -100,7 +101,10 @@ def _holder_heartbeats(draft: Draft) -> Iterator[Heartbeat]:
 
 
 def _required_ackers(draft: Draft, holder: Heartbeat) -> Iterator[Heartbeat]:
-    """Yield the heartbeats of the voters without whose acks the holder would lose its lease."""
+    """Yield the latest heartbeat of each voter that the sender of `holder` needs for its lease.
+
+    Without that voter, fewer than a majority would acknowledge the sender's heartbeats.
+    """
     if holder.lease_state == LeaseState.ZK_LEASE:
         return
     ackers = {holder.sender, *holder.ackers}
@@ -111,11 +115,12 @@ def _required_ackers(draft: Draft, holder: Heartbeat) -> Iterator[Heartbeat]:
 
 
 def bump_generation(draft: Draft, node: NodeName) -> None:
-    """Take the next step in raising the node's generation without stopping its groups (rule 19.4).
+    """Take the next step in giving the node a new lease number (generation) while its groups run.
 
-    First the planner revokes the successors of the node's groups. Then the plan permits the node to
-    acquire a ZooKeeper lease. Finally, one transaction raises the generation in the member record
-    and in the grants.
+    Voters that had considered the node failed then acknowledge it again (protocol rule 19.4). First
+    the failover nodes of its groups are withdrawn. Then the node is permitted to renew its lease
+    through ZooKeeper. Finally, one transaction raises the number in its membership record and in
+    its group assignments.
     """
     member, heartbeat = draft.view.members.get(node), draft.heartbeat_of(node)
     granted = {
@@ -165,10 +170,11 @@ def _write_new_generation(draft: Draft, node: NodeName, granted: dict[str, Group
 
 
 def change_voters(draft: Draft, request: Request) -> Answer:
-    """Take the next step towards the requested voter set, and return the progress (rule 23).
+    """Take the next step towards the requested set of voting nodes, and return the progress.
 
-    The new voters first send acks without being counted, until every node would keep its lease with
-    them. The new set takes effect once no group has a successor or a revoked grant.
+    The new voters first acknowledge heartbeats without being counted, until every node would keep
+    its lease with them. The new set takes effect once no node has advance permission to take over a
+    group (protocol rule 23).
     """
     voters, requested = draft.plan.voters, request.voters
     if voters.outgoing:
@@ -227,7 +233,7 @@ def _node_without_quorum(draft: Draft, quorum: Quorum) -> NodeName:
 
 
 def cancel_voter_change(draft: Draft) -> None:
-    """Remove the pending voter set, which no open request asks for any more (rule 23.3)."""
+    """Drop a proposed set of voting nodes that no request asks for now (protocol rule 23.3)."""
     voters = draft.plan.voters
     if voters.pending:
         draft.set_voters(
@@ -237,7 +243,10 @@ def cancel_voter_change(draft: Draft) -> None:
 
 
 def finish_voter_change(draft: Draft) -> None:
-    """Remove the outgoing voter set once all live nodes have read the new set (rule 23.5)."""
+    """Drop the previous set of voting nodes once all live nodes have read the new set.
+
+    This completes a change of voters (protocol rule 23.5).
+    """
     voters = draft.plan.voters
     if voters.outgoing and all_have_read(draft, voters=voters.number):
         draft.set_voters(
@@ -287,7 +296,10 @@ def _describe_timing(timing: Timing) -> Reason:
 
 
 def all_have_read(draft: Draft, revision: int = 0, voters: int = 0) -> bool:
-    """Return whether every live node reports at least this plan revision and voter set number."""
+    """Return whether all live nodes have read the given versions of the leader's data, or newer.
+
+    `revision` is a version of the group assignments, and `voters` of the set of voting nodes.
+    """
     for node in _live_nodes(draft):
         heartbeat = draft.heartbeat_of(node)
         if heartbeat is None or heartbeat.revision < revision or heartbeat.voters < voters:
@@ -296,7 +308,7 @@ def all_have_read(draft: Draft, revision: int = 0, voters: int = 0) -> bool:
 
 
 def _live_nodes(draft: Draft) -> list[NodeName]:
-    """Return the nodes that have a live member record and are still part of the cluster."""
+    """Return the cluster's nodes that ZooKeeper lists as joined and neither `dead` nor `left`."""
     peers = draft.view.detector.peers
     return [
         node
@@ -308,7 +320,7 @@ def _live_nodes(draft: Draft) -> list[NodeName]:
 def rebuild_transaction(
     view: ClusterView, cluster_id: str, down: tuple[NodeName, ...]
 ) -> tuple[tuple[Op, ...], str]:
-    """Return the operations that recreate the cluster's records, and a message for the operator.
+    """Return the operations that recreate lost ZooKeeper data, and a message for the operator.
 
     Call this only if `rebuild_refusal` returns None. `cluster_id` is a new random id. `down` lists
     the nodes that the operator has confirmed to be powered off.
@@ -333,7 +345,7 @@ def rebuild_transaction(
 
 
 def rebuild_refusal(view: ClusterView, down: tuple[NodeName, ...], now: Instant) -> Reason | None:
-    """Return why a rebuild is unnecessary or unsafe, or None if it may proceed."""
+    """Return why recreating the cluster's ZooKeeper data is unnecessary or unsafe, or None."""
     if not view.zk_problem():
         return Code.REBUILD_NOT_NEEDED()
     if (
@@ -386,7 +398,7 @@ def _put(path: str, view: ClusterView, record: rec.Record) -> Op:
 
 
 def _dead_member_ops(view: ClusterView, down: tuple[NodeName, ...]) -> list[Op]:
-    """Return operations that mark the given nodes `dead`, so that their grants can end."""
+    """Return ZooKeeper operations that mark the nodes `dead`, so that their groups can move."""
     ops = []
     for node in dict.fromkeys(down):
         lease_id = max(view.detector.peers[node].known, LeaseId(1, 0))

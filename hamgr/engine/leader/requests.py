@@ -44,7 +44,7 @@ from hamgr.placement.model import Immovable
 
 
 class RequestedChanges(Struct):
-    """The effect of the open requests and of standby nodes on the current planning step."""
+    """The group moves and other changes that operator requests and standby nodes now call for."""
 
     since: dict[str, Instant] = field(default_factory=dict)
     """When this leader first saw each request."""
@@ -79,7 +79,10 @@ def requested_groups(draft: Draft, request: Request) -> list[GroupName]:
 def wait_or_answer(
     draft: Draft, request: Request, changes: RequestedChanges, waits: list[Reason], done: Reason
 ) -> None:
-    """Record the first wait reason or, if there is none, complete the unanswered request."""
+    """Keep an operator's request open if `waits` lists any obstacle, or else answer it as done.
+
+    The first obstacle is recorded. A request that already has an answer keeps it.
+    """
     if waits:
         changes.waits[request.id] = waits[0]
     elif request.id not in draft.requests:
@@ -87,7 +90,7 @@ def wait_or_answer(
 
 
 def voters_not_suspecting(draft: Draft, node: NodeName) -> list[NodeName]:
-    """Return the reachable voters that do not suspect the node and may still be receiving it."""
+    """Return the reachable voters that have not declared the node failed and may still reach it."""
     view = draft.view
     member = view.members.get(node)
     if member is None or member.record.state not in LIVE_STATES:
@@ -112,11 +115,12 @@ PROBE_WAIT_MAX: Duration = 20 * SECOND
 
 
 def maintenance_on(draft: Draft, request: Request, changes: RequestedChanges) -> None:
-    """Advance a request to enter maintenance (rule 22.1).
+    """Advance an operator's request to put groups into maintenance (protocol rule 22.1).
 
-    The successor is revoked first. The plan records maintenance once the holder has read that
-    change, and the holder then disarms its deadman. A group in state `ending` returns to `on`
-    directly, because it may still be running on an unreachable holder.
+    Each group's designated failover node is withdrawn first. Maintenance is recorded once the
+    group's node has read that change. That node then disarms its deadman, the process that kills
+    the group on lease expiry. A group in state `ending` returns to `on` directly, because it may
+    still be running on an unreachable node.
     """
     names = requested_groups(draft, request)
     waits = []
@@ -149,9 +153,9 @@ def maintenance_on(draft: Draft, request: Request, changes: RequestedChanges) ->
 
 
 def _is_stepping_down(draft: Draft, group: GroupPlan, name: GroupName) -> bool:
-    """Return whether the holder is stopping the group to hand it to the successor.
+    """Return whether the group's node is stopping it so that the failover node can take over.
 
-    Revoking the successor now would leave the group stopped for the whole maintenance.
+    Withdrawing the failover node now would leave the group stopped for the whole maintenance.
     """
     heartbeat = draft.heartbeat_of(group.holder.node) if group.holder is not None else None
     report = heartbeat.report(name) if heartbeat is not None else None
@@ -177,14 +181,14 @@ def _is_inactive(draft: Draft, name: GroupName) -> bool:
 
 
 def _armed(draft: Draft, group: GroupPlan, name: GroupName) -> bool | None:
-    """Return whether the holder's deadman is armed for the group, or None if unknown."""
+    """Return whether the group's node is set to kill the group on lease expiry; None if unknown."""
     heartbeat = draft.heartbeat_of(group.holder.node) if group.holder is not None else None
     report = heartbeat.report(name) if heartbeat is not None else None
     return report.armed if report is not None else None
 
 
 def disarmed(draft: Draft) -> list[GroupName]:
-    """Return the groups in maintenance whose holders have confirmed disarming the deadman."""
+    """Return the groups in maintenance whose nodes confirm that lease expiry will not kill them."""
     return [
         name
         for name, group in draft.plan.groups.items()
@@ -216,10 +220,10 @@ def cancel_incomplete_maintenance(draft: Draft, changes: RequestedChanges) -> No
 
 
 def maintenance_off(draft: Draft, request: Request, changes: RequestedChanges) -> None:
-    """Advance a request to leave maintenance (rules 22.7, 22.9).
+    """Advance an operator's request to leave maintenance (protocol rules 22.7, 22.9).
 
     The request sets the state `ending`, and `end_maintenance` normally completes the exit. With
-    `--holder-is-down`, the request itself removes an unreachable holder.
+    `--holder-is-down`, the request itself takes the group away from its unreachable node.
     """
     names = requested_groups(draft, request)
     if not _no_unexpected_instances(draft, request, changes, names):
@@ -250,10 +254,10 @@ def maintenance_off(draft: Draft, request: Request, changes: RequestedChanges) -
 def _no_unexpected_instances(
     draft: Draft, request: Request, changes: RequestedChanges, names: list[GroupName]
 ) -> bool:
-    """Return whether the probes have found no service that was started outside of hamgr.
+    """Return whether maintenance may end because no service was found started outside of hamgr.
 
-    Return False while probes are outstanding, for at most PROBE_WAIT_MAX. If a probe finds such a
-    service, refuse the request. The holder would start a second instance, and only the operator
+    Return False while the nodes are still probing, for at most PROBE_WAIT_MAX. If a probe finds
+    such a service, refuse the request. hamgr would start a second instance, and only the operator
     knows which instance has the current data.
     """
     in_maintenance = {
@@ -290,7 +294,10 @@ def _maintenance_exit_wait(draft: Draft, name: GroupName, group: GroupPlan) -> R
 
 
 def _holder_confirmed_down(draft: Draft, group: GroupPlan, request: Request) -> NodeName:
-    """Return the holder if the request confirms it as down and no voter contradicts, or ""."""
+    """Return the group's node if the operator's request declares it down, or else "".
+
+    Also return "" if the leader or another voter may still be receiving its heartbeats.
+    """
     node = group.holder.node if group.holder is not None and request.confirmed else ""
     return (
         "" if draft.heartbeat_of(node) is not None or voters_not_suspecting(draft, node) else node
@@ -298,10 +305,10 @@ def _holder_confirmed_down(draft: Draft, group: GroupPlan, request: Request) -> 
 
 
 def end_maintenance(draft: Draft) -> None:
-    """Complete the exit from maintenance for the groups in state `ending` (rules 22.8, 22.9).
+    """Complete the exit from maintenance for groups in state `ending` (protocol rules 22.8, 22.9).
 
-    The exit is complete when the holder has armed its deadman again, has released the grant, has
-    been fenced, or is confirmed to be down.
+    The exit is complete when the group's node is again set to kill the group on lease expiry, has
+    stopped and given up the group, has been fenced, or is confirmed to be down.
     """
     for name, group in draft.plan.groups.items():
         if group.maintenance is not Maintenance.ENDING:
@@ -480,14 +487,14 @@ def _is_under_way(draft: Draft, request: Request) -> bool:
 
 
 def _is_being_fenced(draft: Draft, node: NodeName) -> bool:
-    """Return whether a node reports that the given node is being fenced or has a failed stop."""
+    """Return whether heartbeats show that the node is being fenced or failed to stop a group."""
     return node in nodes_being_fenced(
         (draft.own, *draft.view.detector.reachable_heartbeats(draft.now))
     )
 
 
 def _refuse(draft: Draft, request: Request, changes: RequestedChanges, reason: Reason) -> None:
-    """Refuse the request and withdraw its changes, so that it has no later effect (rule 12)."""
+    """Refuse an operator's request and cancel its pending changes (protocol rule 12)."""
     if request.kind == RequestKind.MAINTENANCE_ON and (entered := disarmed(draft)):
         reason = join([reason, Code.GROUPS_IN_MAINTENANCE(groups=", ".join(entered))])
     draft.answer(request, RequestState.REFUSED, reason)
@@ -519,7 +526,10 @@ def _supersedes(later: Request, earlier: Request) -> bool:
 
 
 def _switchover(draft: Draft, request: Request, changes: RequestedChanges) -> None:
-    """Move the group to the given node or the successor, and complete once it is up there."""
+    """Advance a switchover request, and answer it once the group has started on the new node.
+
+    If the request names no node, the group moves to the node chosen in advance for failover.
+    """
     spec = draft.view.spec.group(request.group)
     if spec is None:
         return draft.answer(request, RequestState.REFUSED, Code.NO_SUCH_GROUP(group=request.group))
@@ -584,7 +594,7 @@ def _switchover(draft: Draft, request: Request, changes: RequestedChanges) -> No
 
 
 def _stopped_dependents(draft: Draft, spec: GroupSpec) -> Iterator[str]:
-    """Yield an explanation for each dependent of the group that cannot run on any node."""
+    """Yield a message for each group that must be colocated with this group but can run nowhere."""
     for other in draft.view.spec.groups:
         is_dependent = spec in draft.view.spec.colocation_targets(other)
         decision = draft.placer.decision(other.name) if is_dependent else None
@@ -593,7 +603,7 @@ def _stopped_dependents(draft: Draft, spec: GroupSpec) -> Iterator[str]:
 
 
 def _handover_wait(draft: Draft, name: GroupName, holder: NodeName, target: NodeName) -> Reason:
-    """Return what the handover of a group from `holder` to `target` waits for."""
+    """Return the condition that delays the move of a group from node `holder` to node `target`."""
     group = draft.plan.groups[name]
     if not draft.has_read(holder):
         return Code.AWAIT_PLAN_READ(node=holder)
@@ -723,9 +733,10 @@ def _resume(draft: Draft, request: Request, changes: RequestedChanges) -> None:
 
 
 def _fence(draft: Draft, request: Request, changes: RequestedChanges) -> None:
-    """Validate a fence request, bind it to a generation, and report its result.
+    """Validate an operator's request to fence a node, and answer it once the node is fenced.
 
-    The leader does not start the operation. The responsible voter reads the request itself; see
+    The request is bound to the node's current lease, so that it does not apply after a rejoin. The
+    leader does not start the operation. The responsible voter reads the request itself; see
     `hamgr.engine.fencing`.
     """
     view, node = draft.view, request.node
@@ -765,10 +776,10 @@ def _incarnation_mismatch(request: Request) -> Reason:
 
 
 def _down(draft: Draft, request: Request, changes: RequestedChanges) -> None:
-    """Apply an operator's confirmation that a node is down (rule 13).
+    """Apply an operator's confirmation that a node is down (protocol rule 13).
 
-    The request is refused if the leader still receives the node, and it waits while another voter
-    may receive it.
+    The request is refused if the leader still receives the node's heartbeats, and it waits while
+    another voter may receive them.
     """
     node, member = request.node, draft.view.members.get(request.node)
     groups = [
@@ -807,10 +818,10 @@ def _down(draft: Draft, request: Request, changes: RequestedChanges) -> None:
 
 
 def _confirm_down_without_quorum(draft: Draft, request: Request) -> Reason | None:
-    """Declare the node dead on the operator's confirmation if no majority can evict it (rule 13).
+    """Declare a node dead on an operator's confirmation when no majority of voters is reachable.
 
-    All unreachable voters must have been confirmed. Return the wait reason if some are missing, and
-    otherwise None.
+    The operator must have confirmed all unreachable voters as down (protocol rule 13). Return a
+    reason to wait if confirmations are missing, and otherwise None.
     """
     view = draft.view
     if is_majority_reachable(view, draft.now):
@@ -824,7 +835,7 @@ def _confirm_down_without_quorum(draft: Draft, request: Request) -> Reason | Non
 
 
 def _groups_to_drain(draft: Draft) -> dict[GroupName, tuple[NodeName, NodeName]]:
-    """Return (holder, target) for each group that must leave a standby node.
+    """Return (current node, target node) for each group that must leave a standby node.
 
     The target is "" if no other node can take the group.
     """
@@ -845,7 +856,10 @@ def _groups_to_drain(draft: Draft) -> dict[GroupName, tuple[NodeName, NodeName]]
 
 
 def _clear(draft: Draft, request: Request, changes: RequestedChanges) -> None:
-    """Wait until the nodes report no failures. Each node clears its own on reading the request."""
+    """Answer a `hamgr clear` request once the nodes no longer report failures of its groups.
+
+    Each node clears its own failures when it reads the request.
+    """
     if request.node and draft.view.spec.node(request.node) is None:
         return draft.answer(request, RequestState.REFUSED, Code.NO_SUCH_NODE(node=request.node))
     names, waits = requested_groups(draft, request), []
