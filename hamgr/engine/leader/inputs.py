@@ -467,7 +467,7 @@ class Placer:
         )
 
     def _unfenced(self, spec: GroupSpec, group: GroupPlan) -> tuple[NodeName, Instant]:
-        """Return a node that may still run the group and must be fenced before it starts anew.
+        """Return a node that may still run the group and must be fenced before the next start.
 
         The result is (node, time at which its membership record last changed), or ("", 0).
         """
