@@ -33,10 +33,10 @@ Post = Callable[[Event], None]
 
 
 class Transport(Protocol):
-    """Sends and receives heartbeats on every ring."""
+    """Sends and receives heartbeats on every heartbeat network (ring)."""
 
     async def start(self) -> None:
-        """Open one socket per ring. Raises OSError if a local address cannot be bound."""
+        """Open one socket per heartbeat network. Raises OSError if an address cannot be bound."""
 
     def send(self, to: NodeName, heartbeat: Heartbeat) -> None:
         """Send a heartbeat without blocking. Send errors are counted, not raised."""
@@ -55,14 +55,19 @@ class Coordinator(Protocol):
         """Start connecting in the background and return immediately."""
 
     def write(self, write: Write) -> None:
-        """Submit a transaction. Exactly one WriteAnswered follows within the call deadline."""
+        """Submit a ZooKeeper transaction. Exactly one WriteAnswered event reports its result or
+        timeout.
+        """
 
     def read(self, paths: tuple[str, ...]) -> None:
         """Read these records again. A RecordRead follows for each record that can be read."""
 
     @property
     def access_error(self) -> str:
-        """Which server rejects this node's login or writes, and why; empty if none does."""
+        """A message that says which ZooKeeper server rejects this node's login or writes, and why.
+
+        Empty if no server does.
+        """
 
     async def close(self, within_s: float) -> None:
         """End the session. Returns within `within_s` seconds even if ZooKeeper does not respond."""
@@ -72,7 +77,7 @@ class Addresses(Protocol):
     """Adds, announces and removes the VIPs of the groups on this node."""
 
     async def start(self) -> None:
-        """Open all sockets and build all frames, so that a failover has nothing to prepare."""
+        """Open all sockets and build ARP/ND packets, so that a failover has nothing to prepare."""
 
     async def clean(self, keep: frozenset[GroupName]) -> None:
         """Remove the VIPs of all groups except `keep`. Raises OSError if a VIP remains."""
@@ -81,7 +86,9 @@ class Addresses(Protocol):
         """Set the lease deadline. No VIP is added or renewed after this instant."""
 
     def announce_again(self) -> None:
-        """Announce all held VIPs again, in case another host announced them during a stall."""
+        """Announce this node's VIPs again, in case another host announced them while the agent
+        hung.
+        """
 
     def add(self, group: GroupName, epoch: Epoch, probe: ProbeMode) -> None:
         """Add and announce a group's VIPs. AddressesAdded follows."""
@@ -90,13 +97,15 @@ class Addresses(Protocol):
         """Reset connections to a group's VIPs and remove the VIPs. AddressesRemoved follows."""
 
     def pin(self, group: GroupName) -> None:
-        """Give a group's VIPs an unlimited lifetime for maintenance. Retries until it succeeds."""
+        """Keep the kernel from expiring a group's VIPs during maintenance. Retries until it
+        succeeds.
+        """
 
     def unpin(self, group: GroupName, epoch: Epoch) -> None:
-        """Limit the lifetime of a group's VIPs again. AddressesAdded follows."""
+        """After maintenance, let a group's VIPs expire unless renewed. AddressesAdded follows."""
 
     async def close(self) -> None:
-        """Close the sockets. Pinned VIPs stay on their interfaces."""
+        """Close the sockets. The VIPs of groups in maintenance stay on their interfaces."""
 
 
 class DeadmanPort(Protocol):
@@ -106,16 +115,22 @@ class DeadmanPort(Protocol):
         """Start the process and wait until it is ready. Raises OSError on failure."""
 
     def set_deadline(self, deadline: Instant, serial: int, confirm: bool) -> None:
-        """Set the lease deadline. DeadlineSet with `serial` follows if `confirm` is true."""
+        """Tell the deadman process when this node's lease expires, so that it removes the VIPs
+        then.
+
+        If `confirm` is true, a DeadlineSet event with `serial` follows.
+        """
 
     def arm(self, group: GroupName) -> None:
-        """Make the deadman remove a group's VIPs at the deadline. Takes effect immediately."""
+        """Make the deadman process remove a group's VIPs on lease expiry, effective immediately."""
 
     def disarm(self, group: GroupName) -> None:
-        """Make the deadman ignore a group. Takes effect immediately."""
+        """Make the deadman process leave a group's VIPs alone on lease expiry, effective
+        immediately.
+        """
 
     async def close(self) -> None:
-        """Stop the process. The VIPs of disarmed groups are not removed."""
+        """Stop the deadman process. It does not remove the VIPs of groups passed to `disarm`."""
 
 
 class WatchdogStatus(Struct, frozen=True, kw_only=True):
@@ -141,22 +156,29 @@ class Watchdog(Protocol):
         """The current state of the device."""
 
     def set_deadline(self, deadline: Instant) -> None:
-        """Set the lease deadline. Feeding continues past it only as far as `stop_within` allows."""
+        """Set the time at which this node's lease expires.
+
+        The watchdog is fed past that time only as long as the groups' `stop_within` setting allows.
+        """
 
     def arm(self, group: GroupName) -> None:
-        """Keep the device open for this group. Retries until the device can be opened."""
+        """Enable the kernel watchdog to protect this group. Retries until the device opens."""
 
     def disarm(self, group: GroupName) -> None:
-        """Release the device for this group, and close it cleanly if no other group is armed."""
+        """Stop protecting this group with the watchdog, and turn the watchdog off if no group needs
+        it.
+        """
 
     def progress(self, now: Instant) -> None:
         """Report that the agent has handled all pending events and timers."""
 
     def cleanup_done(self) -> None:
-        """Report that no exclusive service runs here, not even from an earlier incarnation."""
+        """Tell the watchdog that no service that must run on only one node is running here, not
+        even a leftover from an earlier run of the agent.
+        """
 
     async def close(self) -> None:
-        """Stop feeding. If a group is still armed, the watchdog resets the machine."""
+        """Stop feeding the watchdog. If it still protects a group, it resets the machine."""
 
 
 class Services(Protocol):
@@ -178,7 +200,9 @@ class Services(Protocol):
         """Notify the local replicas of a group of a role change on another node (best effort)."""
 
     def repost_state(self) -> None:
-        """Post the current promotion scores and node attributes again, for a new engine."""
+        """Send the current promotion scores and node attributes as events again, so that a newly
+        started engine learns them.
+        """
 
     async def close(self) -> None:
         """Kill all running actions."""
@@ -191,10 +215,12 @@ class FenceDevices(Protocol):
         """Prepare everything that running an action needs. Raises OSError on failure."""
 
     def run(self, effect: RunDevice) -> None:
-        """Run an action after the effect's delay. Exactly one DeviceAnswered follows."""
+        """Run a fence device action after the given delay. Exactly one DeviceAnswered follows."""
 
     def cancel(self, run: int) -> None:
-        """Cancel an action that has not started, and post its result. A started one continues."""
+        """Cancel a fence action that has not started, and report its result. A started one
+        continues.
+        """
 
     def abort_all(self) -> None:
         """Kill running actions and drop queued ones. A DeviceAnswered follows for each."""
@@ -240,16 +266,20 @@ class Store(Protocol):
     """
 
     def next_incarnation(self, above: int) -> int:
-        """Save and return an incarnation greater than `above` and than all earlier ones."""
+        """Save and return a new number for this run of the agent, above `above` and all earlier
+        ones.
+        """
 
     def revision(self) -> tuple[str, int]:
-        """Return the saved cluster id and plan revision, or ("", 0) if none was saved."""
+        """Return the cluster ID and the plan's version number as saved on disk, or ("", 0) if
+        unsaved.
+        """
 
     def save_revision(self, cluster_id: str, revision: int) -> None:
         """Save the cluster id and plan revision atomically."""
 
     def maintenance(self) -> Mapping[GroupName, Epoch]:
-        """Return the groups that are in maintenance on this node, each with its epoch."""
+        """Return the groups in maintenance on this node, each with its epoch (fencing token)."""
 
     @property
     def rebooted(self) -> bool:
@@ -360,7 +390,8 @@ class Configurator(Protocol):
         """Make a prepared configuration the current one."""
 
     async def prune(self) -> None:
-        """Make the adapters drop everything that only former configurations name.
+        """Make the adapters forget the peers, VIPs, services and devices that are no longer
+        configured.
 
         Raises OSError.
         """
@@ -416,7 +447,9 @@ class KernelAddress(Struct, frozen=True, kw_only=True):
 
 
 class AdapterStatus(Struct, frozen=True, kw_only=True):
-    """Status data from the adapters. `hamgr.control` describes the fields of the same names."""
+    """Status data from the I/O components, for `hamgr status`. `hamgr.control` describes the
+    fields.
+    """
 
     is_realtime: bool
     realtime: str
@@ -429,7 +462,7 @@ class AdapterStatus(Struct, frozen=True, kw_only=True):
 
 
 class Diagnostics(Protocol):
-    """Read-only queries about the adapters."""
+    """Read-only queries about the state of the agent's I/O components (adapters)."""
 
     def kernel_addresses(self) -> tuple[KernelAddress, ...]:
         """Return the state of every configured VIP. Raises OSError."""
@@ -440,7 +473,9 @@ class Diagnostics(Protocol):
 
 @dataclass(frozen=True, kw_only=True)
 class Ports:
-    """All ports of one agent."""
+    """All interfaces through which one agent does I/O: network, ZooKeeper, VIPs, services and so
+    on.
+    """
 
     transport: Transport
     coordinator: Coordinator

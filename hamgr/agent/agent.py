@@ -68,7 +68,11 @@ class StepTimeoutError(Exception):
 
 
 class Agent:
-    """Runs one engine per incarnation and connects it to the ports."""
+    """The node's daemon. It runs the decision engine and connects it to the I/O interfaces (ports).
+
+    Each time the node rejoins the cluster from scratch (a new incarnation), it creates a new
+    engine.
+    """
 
     def __init__(
         self, info: AgentInfo, config: NodeConfig, ports: Ports, attributes: AttributesHandler
@@ -140,7 +144,9 @@ class Agent:
         return self._loop.post
 
     def current_engine(self) -> Engine | None:
-        """Return the running engine, or None during startup and between two incarnations."""
+        """Return the running decision engine, or None during startup and while it is being
+        replaced.
+        """
         return self._engine if self._loop.engine else None
 
     async def run(self) -> int:
@@ -174,7 +180,7 @@ class Agent:
         return EXIT_BUG
 
     async def _start_adapters(self) -> EndCause | None:
-        """Start every adapter. Returns None on success, or the cause if the agent must exit."""
+        """Start all I/O components. Returns None, or the reason if the agent must exit."""
         self._disk.start()
         ports = self._ports
         return await self._run_steps(
@@ -189,7 +195,10 @@ class Agent:
         )
 
     async def _run_incarnation(self, above: int) -> EndCause:
-        """Run an engine whose incarnation is greater than `above`, and return why it ended."""
+        """Clean up, start a new decision engine, run it until it ends, and return why it ended.
+
+        The run gets a number (incarnation) greater than `above`.
+        """
         self._ended = asyncio.get_running_loop().create_future()
         if cause := await self._run_steps(
             ("end the previous incarnation", self._drain_previous_engine),
@@ -213,7 +222,8 @@ class Agent:
         return None
 
     async def _retry(self, description: str, step: Step) -> EndCause | None:
-        """Run a step until it succeeds. Returns None then, or the cause if the agent must exit.
+        """Run a startup step until it succeeds. Returns None then, or the reason if the agent must
+        exit.
 
         A step that raises OSError is retried indefinitely, because restarting the agent would not
         fix the error.
@@ -243,11 +253,11 @@ class Agent:
         return Exit()
 
     async def _wait_for(self, description: str, attempt: asyncio.Future[None]) -> None:
-        """Wait until the attempt or the incarnation ends. An attempt that hangs ends the agent.
+        """Wait until an attempt at a startup step finishes or the agent's current run is ended.
 
-        systemd's timeouts are extended meanwhile, because a restart at this point would not make
-        anything safer. The loop counts iterations instead of measuring time, so that a frozen
-        process does not time out when it resumes.
+        An attempt that hangs ends the agent. systemd's timeouts are extended meanwhile, because a
+        restart at this point would not make anything safer. The loop counts iterations instead of
+        measuring time, so that a frozen process does not time out when it resumes.
         """
         timeout_s = (GRACE + self._max_service_time()) // SECOND
         for _ in range(timeout_s):
@@ -313,10 +323,10 @@ class Agent:
         )
 
     async def _restore_maintenance(self) -> dict[GroupName, Epoch]:
-        """Return the epochs of the groups in maintenance that may still run here (rule 22).
+        """Return the groups saved as in maintenance that may still run here (protocol rule 22).
 
-        The saved state of the other groups is cleared, so that a later start does not mistake
-        them for running.
+        Each group maps to its epoch (fencing token). The saved state of the other groups is
+        cleared, so that a later start does not mistake them for running.
         """
         store, spec = self._ports.store, self._config.current.spec
         saved = store.maintenance()
@@ -385,7 +395,9 @@ class Agent:
             self._ports.addresses.announce_again()
 
     def _end(self, cause: EndCause) -> None:
-        """End the incarnation, and keep the address adapter from restoring any removed VIP."""
+        """Stop the current engine for the given reason, and prevent any VIP from being added or
+        renewed.
+        """
         self._loop.end()
         self._ports.addresses.hold_until(0)
         if not self._ended.done():

@@ -16,7 +16,7 @@ Result = WriteAnswered | ServiceAnswered | DeviceAnswered
 
 
 class PendingCalls:
-    """Matches result events with the calls that wait for them."""
+    """Matches result events with the agent's own asynchronous calls, such as ZooKeeper writes."""
 
     def __init__(self) -> None:
         self._numbers = count(-1, -1)
@@ -30,7 +30,10 @@ class PendingCalls:
         return number, result
 
     def resolve(self, event: Event) -> bool:
-        """Deliver the event to the waiting call. Returns False if the event is for the engine."""
+        """Pass a result event to the call that waits for it.
+
+        Returns False if the event answers no such call and must go to the engine instead.
+        """
         if not isinstance(event, Result):
             return False
         number = event.write if isinstance(event, WriteAnswered) else event.run

@@ -33,7 +33,10 @@ REASON = "cleanup after the previous incarnation"
 
 
 class Cleanup:
-    """Removes all VIPs and exclusive services, except those of groups in maintenance."""
+    """Removes this node's VIPs and stops or demotes services that must be active on only one node.
+
+    Groups in maintenance are left alone.
+    """
 
     def __init__(
         self,
@@ -95,7 +98,9 @@ class Cleanup:
         await cleanup
 
     async def _stop_group(self, group: GroupSpec) -> list[str]:
-        """Stop a group's services, enforcing `stop_within`. Returns a message for each failure."""
+        """Stop a group's services within its `stop_within` time limit. Returns a message per
+        failure.
+        """
         if not group.stop_within:
             return await self._stop_services(group)
         # Another node starts the group after stop_within, and the previous deadman, which would
@@ -122,7 +127,7 @@ class Cleanup:
         return failures
 
     async def _lower(self, group: GroupName, service: ServiceSpec, target: Role) -> str:
-        """Bring a service down to `target`. Returns the error, or "" on success."""
+        """Demote or stop a service until its role is at most `target`. Returns the error, or ""."""
         if service.has_status:
             # Probe first, because some resource agents stop a replica when asked to demote it.
             probe = await self._run_action(group, service, ServiceAction.PROBE)

@@ -61,7 +61,10 @@ _LongCommand = RequestCommand | ApplyCommand | RebuildCommand | FenceTestCommand
 
 
 class ControlHandlers(msgspec.Struct, frozen=True, kw_only=True):
-    """The function that executes each command. Those with a `Progress` may raise CommandError."""
+    """The handler function for each command of the control socket.
+
+    Handlers that take a `Progress` callback may raise CommandError.
+    """
 
     status: Callable[[], AgentStatus]
     request: Callable[[Request, Progress, float], Awaitable[Request | None]]
@@ -77,7 +80,7 @@ class ControlHandlers(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class _Client:
-    """The sending side of one connection."""
+    """Sends replies to one client of the control socket."""
 
     def __init__(self, writer: asyncio.StreamWriter, write_timeout_s: float) -> None:
         self._writer, self._write_timeout_s = writer, write_timeout_s

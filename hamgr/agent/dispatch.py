@@ -35,11 +35,12 @@ logger = logging.getLogger("hamgr.engine")
 
 
 class Outstanding:
-    """Tracks the effects whose result events have not arrived yet.
+    """Tracks the operations (effects) that the engine requested and whose results are still
+    pending.
 
-    Each engine numbers its effects from the beginning, so a new engine must not start until all
+    Each engine numbers its operations from the beginning, so a new engine must not start until all
     results for the previous engine have arrived. Fence actions are not tracked, because their
-    numbers differ in each incarnation and they can take minutes.
+    numbers differ for each engine and they can take minutes.
     """
 
     def __init__(self) -> None:
@@ -51,7 +52,7 @@ class Outstanding:
         return bool(self._open)
 
     def note_call(self, effect: Effect) -> None:
-        """Start tracking the effect if it has a result event."""
+        """Record an operation that the engine requested as pending, if a result will follow."""
         match effect:
             case Write(write=number):
                 self._open.add((WriteAnswered, number))
@@ -63,7 +64,7 @@ class Outstanding:
                 pass
 
     def note_result(self, event: Event) -> None:
-        """Stop tracking the effect that this event answers, if any."""
+        """If this event is the result of a pending operation, mark the operation as finished."""
         match event:
             case WriteAnswered(write=number) | ServiceAnswered(run=number):
                 self._open.discard((type(event), number))
@@ -76,7 +77,9 @@ class Outstanding:
 
 
 class Dispatcher:
-    """Passes each effect to its port."""
+    """Passes each action that the engine requests (an effect) to the I/O component that performs
+    it.
+    """
 
     def __init__(
         self,
@@ -86,12 +89,14 @@ class Dispatcher:
         *,
         ended: Callable[[BeginNewIncarnation | Exit], None],
     ) -> None:
-        """`ended` is called when the engine ends its incarnation or requests the agent's exit."""
+        """Create the dispatcher. It calls `ended` when the engine asks to be replaced or to exit."""
         self._ports, self._disk, self._post, self._ended = ports, disk, post, ended
         self.outstanding = Outstanding()
 
     def perform(self, effect: Effect) -> None:
-        """Execute or start an effect. Its result, if any, is posted later as an event."""
+        """Execute or start an action that the engine requested. Any result arrives later as an
+        event.
+        """
         if isinstance(effect, SendHeartbeat):  # The most frequent effect; has no result.
             self._ports.transport.send(effect.to, effect.heartbeat)
             return
@@ -174,7 +179,7 @@ class Dispatcher:
 
 
 def report(effect: Log) -> None:
-    """Write a Log effect to the log, with its code and values as structured journal fields."""
+    """Log a message from the engine, with its code and values as structured journal fields."""
     subject = ": ".join(name for name in (effect.group, effect.node) if name)
     message = str(effect.reason)
     logger.log(

@@ -75,7 +75,7 @@ class FenceTester:
         self._cycles: list[_PowerCycle] = []
 
     def update(self, now: Instant) -> None:
-        """Update the power cycles in progress. Call this after every event."""
+        """Advance the fence tests that are power-cycling a node. Call this after every event."""
         for cycle in self._cycles:
             if (engine := self._engine()) is not None:
                 cycle.update(engine, now)
@@ -229,7 +229,7 @@ class _PowerCycle:
         return self._off_s is not None
 
     def update(self, engine: Engine, now: Instant) -> None:
-        """Record and report the steps that have completed since the last call."""
+        """Record and report the power-cycle test's progress since the last call."""
         node, elapsed_s = self._node, (now - self._started_at) / SECOND
         if not self.is_confirmed_off and inspect.is_fenced(engine, node, self._lease_id):
             self._off_s = round(elapsed_s, 3)
@@ -250,7 +250,9 @@ class _PowerCycle:
             self.finished.set()
 
     def _record_recovery(self, heartbeat: Heartbeat, now: Instant) -> None:
-        """Record the groups that the sender runs, and whether the fenced node is back."""
+        """Note from a heartbeat which groups have recovered on its sender, and whether the fenced
+        node is online again.
+        """
         elapsed_s = (now - self._started_at) / SECOND
         for name in self._inactive_groups():
             if _is_active(heartbeat, name):
@@ -270,7 +272,7 @@ class _PowerCycle:
             self._progress(f"{self._node} is online again after {elapsed_s:.2f} s")
 
     def on_request_done(self, request: Request | None) -> None:
-        """Fail the test unless the leader completed the request. None means no result."""
+        """Fail the fence test unless the leader completed the request. None means no result."""
         if not self.is_confirmed_off and (request is None or request.state != "done"):
             self._failure = (
                 request.reason if request is not None else "the leader did not answer the request"
@@ -278,7 +280,7 @@ class _PowerCycle:
             self.finished.set()
 
     def timeline(self) -> FenceCycle:
-        """Return the times measured so far."""
+        """Return how long each phase of the power-cycle test has taken so far."""
         return FenceCycle(
             off_s=self._off_s, groups=tuple(self._groups.values()), back_s=self._back_s
         )
@@ -308,7 +310,10 @@ def _not_ready() -> CommandError:
 
 
 def _devices_to_test(spec: ClusterSpec, local_node: NodeName, node: NodeName) -> list[DeviceSpec]:
-    """Return the devices of `node` by level. Raises CommandError if they cannot be tested here."""
+    """Return the fence devices of `node`, sorted by fencing level.
+
+    Raises CommandError if they cannot be tested from this node.
+    """
     if spec.node(node) is None:
         raise CommandError(ErrorCode.INVALID_ARGUMENT, f"there is no node {node!r}")
     if node == local_node:

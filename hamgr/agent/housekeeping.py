@@ -73,7 +73,11 @@ class Housekeeping:
         self._is_flushing = False
 
     def record(self, now: Instant, event: Event, effects: list[Effect]) -> None:
-        """Add an event to the flight recorder, and note whether it ends the steady state."""
+        """Add an event and the engine's response to the flight recorder (the on-disk event log).
+
+        Also note the time if the response is more than routine work, such as heartbeats and
+        monitors.
+        """
         self._recorder.record(now, event, effects)
         if isinstance(event, StopRequested) and self._stop_deadline == -NEVER:
             self._stop_deadline = now + self._max_stop_time()
@@ -83,7 +87,9 @@ class Housekeeping:
                 self._changed_at = now
 
     def idle(self, now: Instant, due: Instant) -> None:
-        """Run the tasks that are due. `due` is the engine's next deadline."""
+        """Run the housekeeping tasks that are due. `due` is the time at which the engine next needs
+        to run.
+        """
         self._runtime.on_idle(now)
         if now - self._fed_at >= self._feed_interval:
             self._fed_at = now
@@ -111,7 +117,9 @@ class Housekeeping:
         self._runtime.notify(EXTEND_TIMEOUT)
 
     def flush(self, now: Instant) -> None:
-        """Pass buffered recorder entries to the disk thread, unless a write is still pending."""
+        """Have the disk thread write the buffered event log entries, unless a write is still
+        pending.
+        """
         if self._is_flushing:
             return
         if block := self._recorder.take_block(now):

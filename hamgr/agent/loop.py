@@ -38,14 +38,17 @@ class Engine(Protocol):
     """The part of `hamgr.engine.engine.Engine` that the loop uses."""
 
     def handle(self, event: Event, now: Instant) -> list[Effect]:
-        """Handle an event and return the resulting effects in the order of execution."""
+        """Handle an event and return the actions (effects) to perform, in order."""
 
     def deadline(self) -> Instant:
-        """Return when the next Tick is due, or NEVER if none is needed."""
+        """Return the time at which the engine next needs a timer event (Tick), or NEVER."""
 
 
 class ReplayCache:
-    """Keeps the latest state events, which adapters post only once, for the next engine."""
+    """Remembers the latest events that describe current state, to replay them to a new engine.
+
+    The I/O components send these events only once.
+    """
 
     def __init__(self) -> None:
         self.zookeeper: ZooKeeperChanged | None = None
@@ -74,7 +77,9 @@ class ReplayCache:
 
 
 class EngineLoop:
-    """The only caller of the engine's `handle` method."""
+    """Delivers events and timer ticks to the engine one at a time, and executes the resulting
+    actions.
+    """
 
     def __init__(
         self,
@@ -115,7 +120,9 @@ class EngineLoop:
         return self._engine
 
     def begin(self, engine: Engine) -> None:
-        """Start delivering events to `engine`: first a Tick, then the cached state events."""
+        """Start delivering events to `engine`: first a timer tick, then the remembered state
+        events.
+        """
         assert self._engine is None, "the previous engine is still running"
         self._engine = engine
         self._due = NEVER
@@ -161,7 +168,9 @@ class EngineLoop:
         self._arm()
 
     def _catch_up(self) -> None:
-        """If the deadline has passed, report the delay and deliver a Tick."""
+        """If the engine's timer is overdue, deliver its Tick now, after reporting any significant
+        delay.
+        """
         due, now = self._due, self._clock()
         if self._engine is None or now < due:
             return

@@ -21,14 +21,15 @@ class Rebuilder:
     def __init__(
         self, engine: Callable[[], Engine | None], coordinator: Coordinator, calls: PendingCalls
     ) -> None:
-        """`engine` returns the running engine, or None if there is none."""
+        """Create the handler. `engine` returns the running engine, or None if there is none."""
         self._engine, self._coordinator, self._calls = engine, coordinator, calls
 
     async def rebuild(self, down: tuple[NodeName, ...], progress: Callable[[str], None]) -> str:
-        """Write this node's copy of the plan under a new cluster id, and return a summary.
+        """Restore lost ZooKeeper data from this node's copy of the plan, and return a summary.
 
-        `down` lists the nodes that the operator has confirmed to be powered off. Raises
-        CommandError if the rebuild is refused, fails, or has an unknown outcome.
+        The plan (the assignment of groups to nodes) is written under a new cluster ID. `down` lists
+        the nodes that the operator has confirmed to be powered off. Raises CommandError if the
+        rebuild is refused, fails, or has an unknown outcome.
         """
         engine = self._engine()
         if engine is None:

@@ -85,23 +85,29 @@ class ConfigManager:
 
     @property
     def applied(self) -> ConfigRecord | None:
-        """The record as last read from ZooKeeper; None if it is missing or has not been read."""
+        """The cluster configuration as last read from ZooKeeper; None if it is missing or not read
+        yet.
+        """
         record = self._last_read.record if self._last_read is not None else None
         return record if isinstance(record, ConfigRecord) else None
 
     def start(self) -> None:
-        """Start following the record. Call this again for every new engine."""
+        """Start applying changes of the configuration in ZooKeeper. Call this again for every new
+        engine.
+        """
         self._wakeup.set()
         if self._task is None:
             self._task = spawn(self._follow_record())
 
     def close(self) -> None:
-        """Stop following the record."""
+        """Stop applying changes of the configuration in ZooKeeper."""
         if self._task is not None:
             self._task.cancel()
 
     def observe(self, event: Event) -> None:
-        """Inspect an event before the engine handles it."""
+        """If the event is a ZooKeeper read, note any configuration in it and wake the background
+        task.
+        """
         if isinstance(event, RecordRead):
             if event.path == CONFIG:
                 self._last_read = event
@@ -118,7 +124,10 @@ class ConfigManager:
         }
 
     async def prune_after_cleanup(self) -> None:
-        """Drop former configurations, whose services the cleanup has stopped. Raises OSError."""
+        """Forget earlier configurations once the startup cleanup has stopped their services.
+
+        Raises OSError.
+        """
         async with self._lock:
             if self.current.has_former:
                 await self._prune()
@@ -180,7 +189,9 @@ class ConfigManager:
                     await self._reconcile(engine)
 
     def _is_idle(self) -> bool:
-        """Return whether there is nothing to do until another record is read."""
+        """Return whether this node has fully applied the configuration that it last read from
+        ZooKeeper.
+        """
         applied, current, engine = self.applied, self.current.record, self._engine()
         return (
             applied is not None
@@ -258,7 +269,10 @@ class ConfigManager:
         )
 
     async def _publish(self, version: int) -> None:
-        """Write the configuration in use over the znode `version`, which is -1 if it is missing."""
+        """Store this node's current configuration in ZooKeeper.
+
+        `version` is the expected version of the znode, or -1 to create it.
+        """
         current = self.current.record
         try:
             record = await self._sign(
@@ -280,7 +294,9 @@ class ConfigManager:
         )
 
     async def _write(self, record: ConfigRecord) -> Outcome:
-        """Replace the record, on the condition that it is unchanged since it was last read."""
+        """Replace the configuration in ZooKeeper, provided that it is unchanged since it was last
+        read.
+        """
         assert self._last_read is not None
         op = Op(kind=OpKind.SET, path=CONFIG, record=record, version=self._last_read.version)
         return await self._calls.write(self._coordinator, op)
@@ -291,7 +307,10 @@ class ConfigManager:
         )
 
     async def _check(self, record: ConfigRecord, engine: Engine) -> NodeConfig:
-        """Run `Configurator.check` in the disk thread. Raises ConfigRefusedError or OSError."""
+        """Verify in the disk thread that this node can use a configuration.
+
+        Raises ConfigRefusedError or OSError.
+        """
         plan = config_state(engine).plan
 
         def check() -> NodeConfig | ConfigRefusedError:

@@ -47,7 +47,9 @@ logger = logging.getLogger("hamgr.recorder")
 
 
 class RecorderEntry(Struct, frozen=True, kw_only=True):
-    """One recorded event and the effects that the engine returned for it."""
+    """One entry of the event log: an event and the actions (effects) that the engine returned for
+    it.
+    """
 
     at: Instant
     """The time on CLOCK_MONOTONIC, which is comparable only within one boot."""
@@ -59,7 +61,10 @@ class RecorderEntry(Struct, frozen=True, kw_only=True):
 
 
 class Recorder:
-    """Buffers entries in the event loop's thread and writes them as blocks in the disk thread."""
+    """The flight recorder, an on-disk log of the engine's events and actions.
+
+    It buffers entries in the event loop's thread and writes them as blocks in the disk thread.
+    """
 
     def __init__(self, directory: Path, segment_bytes: int = SEGMENT_BYTES) -> None:
         self._directory, self._segment_bytes = directory, segment_bytes
@@ -76,7 +81,7 @@ class Recorder:
         """The number of entries dropped because the buffer was full."""
 
     def open(self) -> None:
-        """Continue after the last complete block on disk. Blocking; raises OSError."""
+        """Open the event log to append after its last complete block. Blocking; raises OSError."""
         self._directory.mkdir(mode=0o700, parents=True, exist_ok=True)
         orders = [_segment_order(path) for path in self._paths()]
         self._segment = int(orders[1] > orders[0])
@@ -88,7 +93,9 @@ class Recorder:
                 file.truncate(self._size)
 
     def record(self, now: Instant, event: Event, effects: list[Effect]) -> None:
-        """Add an event and its effects to the buffer."""
+        """Buffer an event and the actions that the engine returned for it, for writing to the event
+        log.
+        """
         self._tail.append((now, event, effects))
         if len(self._buffer) > BUFFER_BYTES_MAX:
             self.lost += 1
@@ -111,7 +118,9 @@ class Recorder:
         return payload
 
     def write(self, payload: bytes) -> None:
-        """Compress and append a result of `take_block`. Blocking; raises OSError."""
+        """Compress a block from `take_block` and append it to the event log. Blocking; raises
+        OSError.
+        """
         packed = zlib.compress(payload, 1)
         block = _HEADER.pack(MAGIC, len(packed)) + packed
         if self._size + len(block) > self._segment_bytes:
@@ -156,7 +165,7 @@ class Recorder:
 
 
 def segments(directory: Path) -> tuple[Path, Path]:
-    """Return the paths of the two segment files."""
+    """Return the paths of the two files that the event log (flight recorder) writes in turn."""
     return directory / "recorder.0", directory / "recorder.1"
 
 
@@ -197,9 +206,9 @@ def _blocks(data: bytes) -> Iterator[tuple[bytes, int]]:
 
 
 def _segment_order(path: Path) -> tuple[int, int]:
-    """Return a sort key that is greater for the newer segment.
+    """Return a sort key that is greater for the newer of the event log's files.
 
-    The key is the number of the first block, followed by the modification time for segments without
+    The key is the number of the first block, followed by the modification time for files without
     block numbers.
     """
     try:

@@ -40,7 +40,9 @@ class RequestSubmitter:
         """The member records by path."""
 
     def observe(self, event: Event) -> None:
-        """Inspect an event for member records and for results that the leader has written."""
+        """Note nodes' membership records as they are read from ZooKeeper, and pass each read to the
+        submitted requests that wait for the leader's result.
+        """
         if isinstance(event, RecordRead):
             if event.path.startswith(MEMBERS):
                 self._members[event.path] = event.record

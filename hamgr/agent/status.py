@@ -104,7 +104,7 @@ def _protection_layers(
 ) -> dict[GroupName, tuple[str, ...]]:
     """Return, for each group that runs here, the mechanisms that stop it if the lease expires.
 
-    Only the kernel watchdog counts as a layer. The systemd watchdog restarts a hung agent, but it
+    The kernel watchdog is listed but the systemd watchdog is not: it restarts a hung agent, but
     does not cover a hung kernel or machine. Fence devices are not listed.
     """
     if snapshot is None:

@@ -42,7 +42,8 @@ def run(startup: StartupConfig) -> int:
 
     Raises AgentRunsError if another agent is running, SecretFileError if the cluster key is
     unusable, and ConfigError if the configuration lacks a group or VIP that is in maintenance on
-    this node. Raises OSError if a directory or socket is unusable or an old deadman does not exit.
+    this node. Raises OSError if a directory or socket is unusable, or if the previous agent's
+    deadman (the process that removes VIPs on lease expiry) does not exit.
     """
     configure_logging()
     lock = RunLock(startup.run_dir)

@@ -37,7 +37,7 @@ class LoadedConfig(NodeConfig):
 def loaded_config(
     record: ConfigRecord, config: Config, merged: Config, *, has_former: bool
 ) -> LoadedConfig:
-    """Combine a record with its parsed form `config` and derive the agent's view of it."""
+    """Bundle a stored configuration record, its parsed form and the settings derived from it."""
     return LoadedConfig(
         record=record,
         spec=cluster_spec(config),
@@ -86,7 +86,9 @@ def check_config(record: ConfigRecord, state: NodeState) -> LoadedConfig:
 
 
 def _checks(new: Config, state: NodeState) -> Iterator[tuple[RefusalCode, Iterable[object]]]:
-    """Run the checks one at a time, and yield each one's code with the problems that it found."""
+    """Run each check of a proposed configuration, and yield its refusal code and the problems
+    found.
+    """
     old, node = state.config, state.node
     if node not in new.node:
         message = (

@@ -37,7 +37,9 @@ class StartupConfig:
 
     @property
     def merged(self) -> Config:
-        """`config` plus the groups and services of the former configurations."""
+        """The configuration plus the groups and services of earlier ones, which may still need
+        stopping.
+        """
         return reduce(merge_configs, self.former, self.config)
 
 

@@ -54,7 +54,7 @@ from hamgr.ports import (
 
 
 class Adapters:
-    """The adapters of one agent and the configuration that they use.
+    """The I/O components of one agent (network, ZooKeeper, VIPs, services) and their configuration.
 
     Implements `hamgr.ports.Configurator`.
     """
@@ -105,7 +105,7 @@ class Adapters:
         self.store = create_store(startup)
 
     def ports(self, alarm: PreciseTimer, realtime: RealTime) -> Ports:
-        """Return the ports through which the agent uses these adapters."""
+        """Return these I/O components bundled as the `Ports` object that the agent uses."""
         return Ports(
             transport=self.transport,
             coordinator=self.coordinator,
@@ -122,7 +122,9 @@ class Adapters:
         )
 
     def connect_engine(self, current_engine: Callable[[], Engine | None]) -> None:
-        """Give the drivers the engine's view of the cluster, whenever an engine is running."""
+        """Let the service drivers query the running engine for the cluster's nodes and service
+        locations.
+        """
 
         def topology() -> ClusterTopology:
             if (engine := current_engine()) is None:
@@ -132,11 +134,13 @@ class Adapters:
         self.drivers.set_topology_source(topology)
 
     def sign(self, record: ConfigRecord) -> ConfigRecord:
-        """Return the record signed with the first key in the key file. Raises OSError."""
+        """Return a configuration record signed with the key file's first key. Raises OSError."""
         return sign_config(record, self._read_keys()[0])
 
     def check(self, record: ConfigRecord, plan: Plan | None) -> LoadedConfig:
-        """Check a record against this node's state. Raises ConfigRefusedError or OSError."""
+        """Verify that this node can use a configuration record. Raises ConfigRefusedError or
+        OSError.
+        """
         state = NodeState(
             node=self._node,
             config=self.config,
@@ -166,7 +170,7 @@ class Adapters:
         self.store.configure(_vips_by_group(new))
 
     def save(self, record: ConfigRecord, *, keep_former: bool) -> None:
-        """Write the record to the state directory, optionally with its predecessors."""
+        """Save a configuration to the state directory, optionally along with the earlier ones."""
         saved = self.store.configuration()
         former = tuple(dict.fromkeys((*saved.former, self._text))) if keep_former else ()
         self.store.save_configuration(Configuration(record.revision, record.document, former))
@@ -180,7 +184,7 @@ class Adapters:
         self.deadman.configure(tuple(self._merged.group))
 
     async def prune(self) -> None:
-        """Reduce the adapters to the current configuration. Raises OSError."""
+        """Make the I/O components forget all that is no longer configured. Raises OSError."""
         config = self.config
         await self._configure_addresses(config.group, config)
         self.drivers.configure(drivers_config(config))
@@ -237,7 +241,12 @@ class Adapters:
             self.deadman.load(group, messages)
 
     def _kill_policy(self, name: GroupName) -> KillRule:
-        """Return when the deadman must kill a group's services, and their cgroups (rule 14)."""
+        """Return the delay after lease expiry at which a group's services are killed, and their
+        cgroups.
+
+        The deadman, a separate process, does the killing (protocol rule 14). The result is empty if
+        the group does not set `stop_within`.
+        """
         group = self._merged.group.get(name)
         if group is None or not group.stop_within:
             return KillRule()
@@ -245,7 +254,9 @@ class Adapters:
 
 
 class _Runtime:
-    """Implements `hamgr.ports.Runtime`."""
+    """The real process's systemd notification, timer and garbage collection
+    (`hamgr.ports.Runtime`).
+    """
 
     def __init__(self, adapters: Adapters, alarm: PreciseTimer) -> None:
         self._adapters, self._alarm = adapters, alarm
@@ -274,7 +285,7 @@ class _Runtime:
 
 
 class _Diagnostics:
-    """Implements `hamgr.ports.Diagnostics`."""
+    """Answers status queries about the VIPs and I/O components (`hamgr.ports.Diagnostics`)."""
 
     def __init__(self, adapters: Adapters, realtime: RealTime) -> None:
         self._adapters, self._realtime = adapters, realtime
@@ -325,7 +336,7 @@ class _Diagnostics:
 
 
 def create_store(startup: StartupConfig) -> DirectoryStore:
-    """Return the adapter for the state directory."""
+    """Return the object that persists this node's state in its state directory."""
     return DirectoryStore(startup.state_dir, _vips_by_group(startup.config), boot=current_boot_id())
 
 
@@ -354,7 +365,7 @@ def create_drivers(
 def create_addresses(
     config: Config, post: Post, interfaces_changed: Callable[[], None] = lambda: None
 ) -> Addresses:
-    """Return the adapter for the VIPs of `config`."""
+    """Return the object that adds, announces and removes the VIPs of `config`."""
     return Addresses(
         {name: vips(group) for name, group in config.group.items()},
         post,

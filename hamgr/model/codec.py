@@ -166,7 +166,9 @@ def fingerprint(key: bytes) -> str:
 
 
 def fingerprints(ids: bytes) -> tuple[str, ...]:
-    """Return the one or two fingerprints in `datagram[KEYS]`, starting with the signing key."""
+    """Return the IDs of the sender's one or two cluster keys, given `datagram[KEYS]`. The ID of the
+    signing key comes first.
+    """
     return tuple(key_id.hex() for key_id in (ids[:4], ids[4:]) if key_id != _NO_KEY)
 
 
@@ -186,7 +188,7 @@ def _mac_state(cluster: str, key: bytes) -> blake2b:
 
 
 def _is_valid(heartbeat: Heartbeat) -> bool:
-    """Check the constraints that the field types cannot express."""
+    """Return whether a decoded heartbeat meets constraints that its field types cannot express."""
     for report in heartbeat.groups:
         if report.reason is not None and size(report.reason) > REASON_MAX:
             return False
@@ -216,7 +218,7 @@ class OlderFormatError(msgspec.ValidationError):
 
 
 def record_type(path: str) -> type[Record] | None:
-    """Return the record type stored at a path, or None if the path holds no such record."""
+    """Return the record class that belongs at a ZooKeeper path, or None if no record does."""
     if path in _FIXED:
         return _FIXED[path]
     folder, slash, name = path.partition("/")

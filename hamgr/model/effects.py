@@ -21,7 +21,7 @@ from hamgr.model.types import (
 
 
 class SendHeartbeat(Struct, frozen=True, kw_only=True):
-    """Send a heartbeat to a peer on every ring. A reply uses one ring only."""
+    """Send a heartbeat to a peer on every heartbeat network (ring). A reply uses only one."""
 
     to: NodeName
     heartbeat: Heartbeat
@@ -45,14 +45,20 @@ class Write(Struct, frozen=True, kw_only=True):
 
 
 class Read(Struct, frozen=True, kw_only=True):
-    """Read records again without waiting for a watch. Each result arrives as `RecordRead`."""
+    """Read ZooKeeper records again without waiting for a watch. Each result arrives as
+    `RecordRead`.
+    """
 
     paths: tuple[str, ...]
     """The paths to read. An empty tuple means all records."""
 
 
 class SaveClusterState(Struct, frozen=True, kw_only=True):
-    """Store the cluster ID and plan revision on disk for the next agent start (rule 25.1)."""
+    """Store the cluster ID and the revision of the plan (the assignment of groups to nodes) on
+    disk.
+
+    The next agent start uses them to detect lost or outdated ZooKeeper data (protocol rule 25.1).
+    """
 
     cluster_id: str
     revision: int
@@ -67,7 +73,10 @@ class SaveMaintenance(Struct, frozen=True, kw_only=True):
 
 
 class SetDeadline(Struct, frozen=True, kw_only=True):
-    """Pass the lease deadline to the deadman. If `confirm` is set, `DeadlineSet` confirms it."""
+    """Tell the deadman, the process that removes VIPs on lease expiry, when this node's lease ends.
+
+    If `confirm` is set, a `DeadlineSet` event confirms that the deadman has the new deadline.
+    """
 
     deadline: Instant
     serial: int
@@ -75,13 +84,16 @@ class SetDeadline(Struct, frozen=True, kw_only=True):
 
 
 class ArmDeadman(Struct, frozen=True, kw_only=True):
-    """Make the deadman remove the group's VIPs when the lease deadline passes."""
+    """Make the deadman, a separate process, remove the group's VIPs if the lease expires."""
 
     group: GroupName
 
 
 class DisarmDeadman(Struct, frozen=True, kw_only=True):
-    """Make the deadman ignore a group, because it has stopped or is in maintenance."""
+    """Tell the deadman process not to remove the group's VIPs when this node's lease expires.
+
+    This is done when the group has stopped or is in maintenance.
+    """
 
     group: GroupName
 
@@ -106,7 +118,7 @@ class RemoveAddresses(Struct, frozen=True, kw_only=True):
 
 
 class PinAddresses(Struct, frozen=True, kw_only=True):
-    """Give the group's VIPs an unlimited lifetime when maintenance begins (rule 22.2)."""
+    """Keep the kernel from expiring the group's VIPs during maintenance (protocol rule 22.2)."""
 
     group: GroupName
 
@@ -157,7 +169,9 @@ class NotifyReplicas(Struct, frozen=True, kw_only=True):
 
 
 class RunDevice(Struct, frozen=True, kw_only=True):
-    """Run a fence device action on a node. The result arrives as `DeviceAnswered`."""
+    """Run a fence device action, such as power-off, against a node. `DeviceAnswered` has the
+    result.
+    """
 
     run: int
     device: DeviceName
@@ -189,7 +203,10 @@ class Log(Struct, frozen=True, kw_only=True):
 
 
 class BeginNewIncarnation(Struct, frozen=True, kw_only=True):
-    """Clean up and start a new engine. This incarnation has ended and has no active groups."""
+    """Ask the agent to clean up and rejoin the cluster as if it had restarted, with a new engine.
+
+    The current engine has finished and has no active groups.
+    """
 
     incarnation_above: int
     """The next incarnation must be greater than this."""

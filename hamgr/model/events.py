@@ -20,7 +20,7 @@ from hamgr.model.types import (
 
 
 class Tick(Struct, frozen=True, kw_only=True):
-    """The time returned by `Engine.deadline` has been reached."""
+    """The timer has fired: the time for which `Engine.deadline` asked has been reached."""
 
 
 class LoopDelayed(Struct, frozen=True, kw_only=True):
@@ -30,7 +30,7 @@ class LoopDelayed(Struct, frozen=True, kw_only=True):
 
 
 class HeartbeatReceived(Struct, frozen=True, kw_only=True):
-    """An authenticated heartbeat arrived. Rings are numbered from 0."""
+    """An authenticated heartbeat arrived on a ring (a heartbeat network, numbered from 0)."""
 
     heartbeat: Heartbeat
     ring: int = 0
@@ -43,7 +43,7 @@ class ZooKeeperChanged(Struct, frozen=True, kw_only=True):
 
 
 class RecordRead(Struct, frozen=True, kw_only=True):
-    """A record was read. If it does not exist, `record` is None and `version` is -1."""
+    """A ZooKeeper record was read. If it does not exist, `record` is None and `version` is -1."""
 
     path: str
     record: Record | None
@@ -51,7 +51,7 @@ class RecordRead(Struct, frozen=True, kw_only=True):
 
 
 class WriteAnswered(Struct, frozen=True, kw_only=True):
-    """A `Write` has finished."""
+    """The result of a ZooKeeper transaction that was requested with `Write`."""
 
     write: int
     outcome: Outcome
@@ -60,13 +60,17 @@ class WriteAnswered(Struct, frozen=True, kw_only=True):
 
 
 class DeadlineSet(Struct, frozen=True, kw_only=True):
-    """The deadman has confirmed the `SetDeadline` with this serial."""
+    """The deadman, the process that removes VIPs on lease expiry, has accepted a new deadline.
+
+    `serial` identifies the `SetDeadline` request.
+    """
 
     serial: int
 
 
 class AddressesAdded(Struct, frozen=True, kw_only=True):
-    """An `AddAddresses` or `UnpinAddresses` has finished.
+    """The result of adding a group's VIPs (`AddAddresses`) or resuming their renewal
+    (`UnpinAddresses`).
 
     After a failed `AddAddresses`, none of the group's VIPs is left on this node.
     """
@@ -95,7 +99,7 @@ class AddressesDisturbed(Struct, frozen=True, kw_only=True):
 
 
 class ConditionChanged(Struct, frozen=True, kw_only=True):
-    """A local condition of a group, such as carrier on a VIP's interface, changed (rule 12.4)."""
+    """A local condition for running a group (e.g. link carrier) changed (protocol rule 12.4)."""
 
     group: GroupName
     ok: bool
@@ -103,7 +107,7 @@ class ConditionChanged(Struct, frozen=True, kw_only=True):
 
 
 class ServiceAnswered(Struct, frozen=True, kw_only=True):
-    """A `RunService` has finished."""
+    """The result of a service action, such as a start or monitor, requested with `RunService`."""
 
     run: int
     group: GroupName
@@ -143,7 +147,7 @@ class AttributeChanged(Struct, frozen=True, kw_only=True):
 
 
 class MaintenanceSaved(Struct, frozen=True, kw_only=True):
-    """A `SaveMaintenance` has been written to disk."""
+    """A group's maintenance state has been written to disk, as requested with `SaveMaintenance`."""
 
     group: GroupName
     on: bool
@@ -159,7 +163,7 @@ class ConfigurationApplied(Struct, frozen=True, kw_only=True):
 
 
 class DeviceAnswered(Struct, frozen=True, kw_only=True):
-    """A `RunDevice` has finished. `ok` is false if the device failed or timed out."""
+    """The result of a fence device action. `ok` is false if the device failed or timed out."""
 
     run: int
     ok: bool

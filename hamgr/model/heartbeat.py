@@ -28,9 +28,10 @@ REASON_MAX = 80
 
 
 class Echo(NamedTuple):
-    """Identifies the newest regular heartbeat that the sender has received from the receiver.
+    """The part of a heartbeat that tells the receiver which of its own heartbeats arrived last.
 
-    If `acked` is true, the echo is an ack and extends the receiver's lease.
+    Only regular heartbeats count, not replies. If `acked` is true, the echo is also an
+    acknowledgement that extends the receiver's lease.
     """
 
     incarnation: Number
@@ -76,7 +77,9 @@ class GroupReport(Struct, frozen=True, array_like=True, gc=False):
 
 
 class Relay(NamedTuple):
-    """Another node's release of a grant, forwarded by a voter (rule 12.1)."""
+    """A voter's forwarded notice that another node has stopped a group and given up its permission
+    to run it (protocol rule 12.1).
+    """
 
     node: NodeName
     incarnation: Number
@@ -85,7 +88,11 @@ class Relay(NamedTuple):
 
 
 class Suspicion(NamedTuple):
-    """The sender's promise never again to ack a node up to this lease ID (rule 8.3)."""
+    """A voter's declaration that it considers a node failed and will no longer extend its lease.
+
+    The promise is permanent for all lease periods of the node up to the given one (protocol rule
+    8.3).
+    """
 
     node: NodeName
     incarnation: Number
@@ -93,7 +100,9 @@ class Suspicion(NamedTuple):
 
     @property
     def lease_id(self) -> LeaseId:
-        """The highest suspected lease ID."""
+        """The newest lease period (incarnation and generation) of the node that this suspicion
+        covers.
+        """
         return LeaseId(self.incarnation, self.generation)
 
 
@@ -113,12 +122,16 @@ class FenceReport(NamedTuple):
 
     @property
     def lease_id(self) -> LeaseId:
-        """The highest lease ID of the target that the fence covers."""
+        """The newest lease period (incarnation and generation) of the fenced node that the fence
+        ends.
+        """
         return LeaseId(self.incarnation, self.generation)
 
 
 class AttributeUpdate(NamedTuple):
-    """A change of a node attribute that cannot reach the receiver through ZooKeeper (rule 1.5)."""
+    """A change of a node attribute, sent in a heartbeat because it cannot reach the receiver
+    through ZooKeeper (protocol rule 1.5).
+    """
 
     time: Number
     by: str
@@ -194,12 +207,14 @@ class Heartbeat(Struct, frozen=True, kw_only=True, array_like=True, dict=True):
 
     @property
     def lease_id(self) -> LeaseId:
-        """The sender's incarnation and generation."""
+        """The sender's lease ID: its agent run (incarnation) and lease period (generation)."""
         return LeaseId(self.incarnation, self.generation) if self.incarnation else NO_LEASE_ID
 
     @cached_property
     def decision_fields(self) -> tuple[object, ...]:
-        """The fields whose change makes the receiver evaluate its state again."""
+        """The values of the fields that affect decisions. If one changes, the receiver decides
+        again.
+        """
         return (
             self.incarnation,
             self.generation,
@@ -252,9 +267,11 @@ class Reassembler:
         )
 
     def add_fragment(self, fragment: Heartbeat) -> Heartbeat:
-        """Add a fragment of the peer's newest heartbeat, and return the joined heartbeat.
+        """Add a fragment of the peer's newest heartbeat, and return the heartbeat as assembled so
+        far.
 
-        While fragments are missing, their groups keep the reports of the last complete payload.
+        Groups in fragments that are still missing keep their state from the last complete
+        heartbeat.
         """
         if fragment.incarnation != self._key[0]:
             self._last_complete = ()
@@ -294,10 +311,10 @@ send time, three fragment fields and three list lengths.
 
 
 def fixed_bytes(nodes: Iterable[NodeName]) -> int:
-    """Return the worst-case size of a heartbeat without group reports, for these node names.
+    """Return the worst-case size in bytes of a heartbeat without per-group state, for these nodes.
 
-    In the worst case, the seven longest names are voters. A suspected node is unreachable, so it
-    appears neither among the ackers nor among the stale suspicions.
+    In the worst case, the seven longest names are voters. A node that the sender considers failed
+    is unreachable, so it is not counted again in `ackers` or `stale_suspicions`.
     """
     names = sorted(nodes, key=len, reverse=True)
     voters = tuple(names[:VOTERS_MAX])
@@ -344,14 +361,21 @@ class Fragmenter:
     """Splits this node's heartbeats into fragments that each fit into a datagram."""
 
     def __init__(self, nodes: Iterable[NodeName], odd_ids: bool = False) -> None:
-        """Use even or odd payload IDs, so that two fragmenters of a node never share an ID."""
+        """Create a fragmenter for a cluster with these nodes.
+
+        Fragments that belong together share a payload ID. `odd_ids` selects odd instead of even
+        IDs, so that two fragmenters of a node never use the same one.
+        """
         self._payload_id = int(odd_ids)
         self._chunks: list[list[Entry]] = []
         """Computed once per payload, because a receiver combines fragments of several sends."""
         self.configure(nodes)
 
     def configure(self, nodes: Iterable[NodeName]) -> None:
-        """Reserve space for these node names. The next split uses a new payload ID."""
+        """Recompute how much group state fits in a fragment, given the cluster's node names.
+
+        The next `split` starts a new set of fragments, with a new payload ID.
+        """
         self._capacity = BODY_MAX - fixed_bytes(nodes) - ATTRIBUTE_BYTES
         self._payload: tuple[object, ...] = ()
 

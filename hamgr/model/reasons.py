@@ -247,7 +247,7 @@ class Code(Enum):
     )
     NO_LEASE = "no lease was acquired"
     SELF_FENCED = "a fence device reported that this node was powered off"
-    STALE_SUSPICION = "a new generation is needed to clear a stale suspicion"
+    STALE_SUSPICION = "the lease must be restarted, because a voter still treats the node as failed"
     PLAN_MISSED = "other nodes use a newer plan that this node cannot read"
     NEWER_INCARNATION = "this node's member record already has incarnation {incarnation}"
     DECLARED_DEAD_BY = "{leader} declared this node dead: {detail}"
@@ -269,7 +269,7 @@ class Code(Enum):
     SHUTTING_DOWN = "the agent is shutting down"
     LEASE_LOST = "this node's lease expired"
     GRANT_REMOVED = "the plan no longer assigns the group to this node"
-    GRANT_ABANDONED = "this node has given up its grant for the group"
+    GRANT_ABANDONED = "this node has given up its permission to run the group"
     NEWER_HOLDER = "the plan has a newer holder (epoch {epoch})"
     NEWER_EPOCH = "another node has started the group with the newer epoch {epoch}"
     SELF_EVICTED = "this node was evicted (suspected by {voters})"
@@ -335,11 +335,11 @@ class Code(Enum):
     NODE_UNREACHABLE = "unreachable"
     NODE_EXPIRED = "its lease has expired"
     NODE_SHUTTING_DOWN = "its agent is shutting down"
-    NODE_REJOINING = "rejoining with a new generation"
+    NODE_REJOINING = "rejoining the cluster with a new lease"
     NODE_BEING_FENCED = "being fenced, or failed to stop a group"
     NODE_NOT_ONLINE = "not online yet"
     NODE_SUSPECTED = "suspected by {voters}"
-    NODE_NEEDS_HOLDER = "its lease depends on the holder's acknowledgements"
+    NODE_NEEDS_HOLDER = "it would lose quorum if the node that runs the group failed"
     NODE_CONSTRAINED = "a colocation or anti-colocation constraint excludes the node"
 
     # Why a node takes over as the leader.
@@ -361,10 +361,12 @@ class Code(Enum):
     TAKING_OVER = "{node} is taking over; the plan does not record this yet"
     HOLDER_ENDED = "{node} is no longer the holder: {cause}"
     HOLDER_REPLACED = "{successor} replaces {node} as holder (epoch {epoch}): {cause}"
-    SUCCESSOR_ENDED = "removed the ended successor grant of {node} (epoch {epoch})"
-    SUCCESSOR_REVOKED = "revoked the successor grant of {node}: {cause}"
-    REVOKED_RELEASED = "removed the released grant of {nodes}"
-    REVOKED_ENDED = "removed the expired grant of {nodes}"
+    SUCCESSOR_ENDED = (
+        "{node} is no longer the failover target: its permission (epoch {epoch}) ended"
+    )
+    SUCCESSOR_REVOKED = "withdrew {node} as the failover target: {cause}"
+    REVOKED_RELEASED = "{nodes} gave back its withdrawn permission to run the group"
+    REVOKED_ENDED = "the withdrawn permission of {nodes} to run the group has expired"
     HANDOVER_STARTED = "{node} is handing over to {successor}: {cause}"
     HANDOVER_CANCELLED = "cancelled the handover from {node}"
     HOLDER_STOPS = "{node} must stop the group: {cause}"
@@ -382,7 +384,9 @@ class Code(Enum):
     # Causes of those changes.
     BETTER_SUCCESSOR = "{node} is a better successor"
     MOVING_TO = "the group is moving to {node}"
-    SUCCESSORS_SUSPENDED = "successors are suspended for maintenance, a voter change or a rejoin"
+    SUCCESSORS_SUSPENDED = (
+        "no failover target is kept during maintenance, a voter change or a rejoin"
+    )
     REQUESTED_BY = "requested by {operator}"
     NOT_RUNNING = "the group was not running"
     STILL_HOLDER = "{node} remains the holder"
@@ -402,9 +406,11 @@ class Code(Enum):
     BACK_AFTER_FENCING = "{node} is back after fencing"
     STANDBY_SET = "put {node} in standby"
     STANDBY_ENDED = "took {node} out of standby"
-    BUMP_PREPARED = "{node} may acquire a ZooKeeper lease to prepare for a new generation"
-    BUMP_CANCELLED = "cancelled the new generation for {node}"
-    BUMPED = "{node} continues with generation {generation}"
+    BUMP_PREPARED = (
+        "{node} may renew its lease through ZooKeeper, to keep its groups running while it rejoins"
+    )
+    BUMP_CANCELLED = "cancelled the planned rejoin of {node}"
+    BUMPED = "{node} rejoined with a new lease (generation {generation}) without stopping groups"
     VOTERS_PENDING = "preparing to change the voters to {voters}"
     VOTERS_CHANGING = "changing the voters to {voters}"
     VOTERS_CHANGED = "the voters are {voters}"
@@ -467,7 +473,9 @@ class Code(Enum):
     AWAIT_CLUSTER = "waiting for the cluster"
     AWAIT_HANDOVER = "waiting for the holder of {group} to hand it over"
     AWAIT_HOLDER_READ = "waiting for the holder of {group} to read the plan"
-    AWAIT_NO_SUCCESSOR = "waiting for the successor of {group} to release its grant"
+    AWAIT_NO_SUCCESSOR = (
+        "waiting for the failover target of {group} to confirm that it will not take over"
+    )
     AWAIT_DISARM = "waiting for the holder of {group} to confirm maintenance"
     AWAIT_REARM = "waiting for {node} to resume managing {group}"
     AWAIT_REARM_UNREACHABLE = (
@@ -490,7 +498,7 @@ class Code(Enum):
     AWAIT_FENCING = "waiting for {fencer} to fence {node}; see the log of {fencer}"
     AWAIT_FENCER = "waiting for a voter that can fence {node}; no other voter is reachable"
     AWAIT_SUSPICION = "waiting for {voters} to stop receiving heartbeats from {node}"
-    AWAIT_GRANTS_ENDED = "waiting for the grants of {node} to end"
+    AWAIT_GRANTS_ENDED = "waiting until {node} no longer has permission to run any group"
     AWAIT_CONFIRMATIONS = (
         "waiting for `hamgr fence --confirm` for {nodes} as well: without a majority, every "
         "unreachable voter must be confirmed as down"
@@ -544,7 +552,7 @@ class Code(Enum):
     AWAITS_OWN_STOP = (
         "{node} starts the group only after its earlier instance has certainly stopped"
     )
-    NOT_RELEASED = "{nodes} has not released its revoked grant yet"
+    NOT_RELEASED = "{nodes} has not yet given back its withdrawn permission to run the group"
     LAST_CHANGE = "last change: {detail}"
 
 

@@ -38,14 +38,16 @@ EPOCHS_SKIPPED = 1 << 20
 
 
 class BaseRecord(Struct, frozen=True, kw_only=True, dict=True):
-    """The fields common to all records. `extra` preserves fields that this version does not know."""
+    """Fields common to all records. `extra` preserves fields that this version does not know."""
 
     format: int = FORMAT
     extra: dict[str, Any] = field(default_factory=dict)
 
 
 class Root(BaseRecord, frozen=True, kw_only=True):
-    """Identifies the cluster by a random ID, which reveals lost or replaced data (rule 25.1)."""
+    """The cluster's top-level ZooKeeper record. Its random ID reveals lost or replaced data
+    (protocol rule 25.1).
+    """
 
     cluster_id: str
     follows: tuple[str, ...] = ()
@@ -53,7 +55,10 @@ class Root(BaseRecord, frozen=True, kw_only=True):
 
 
 class Leader(BaseRecord, frozen=True, kw_only=True):
-    """Names the leader, the node that writes the plan. `node` is empty if there is no leader."""
+    """The ZooKeeper record that names the leader, the node that assigns groups to nodes.
+
+    `node` is empty if there is no leader.
+    """
 
     term: int
     node: NodeName = ""
@@ -72,12 +77,16 @@ class MemberRecord(BaseRecord, frozen=True, kw_only=True):
 
     @cached_property
     def lease_id(self) -> LeaseId:
-        """The recorded incarnation and generation."""
+        """The ID of the node's lease: its agent run (incarnation) and lease period (generation)."""
         return LeaseId(self.incarnation, self.generation)
 
 
 class Grant(Struct, frozen=True, kw_only=True, dict=True):
-    """Permission for one lease ID of a node to run a group under one epoch."""
+    """A node's permission to run a group.
+
+    It is valid for one uninterrupted lease period of the node and carries a fencing token, the
+    epoch.
+    """
 
     node: NodeName
     incarnation: int
@@ -86,12 +95,12 @@ class Grant(Struct, frozen=True, kw_only=True, dict=True):
 
     @cached_property
     def lease_id(self) -> LeaseId:
-        """The lease ID for which the grant is valid."""
+        """The node's lease period (incarnation and generation) in which it may run the group."""
         return LeaseId(self.incarnation, self.generation)
 
 
 class GroupPlan(Struct, frozen=True, kw_only=True, dict=True):
-    """The plan's entry for one group."""
+    """The leader's decisions for one group, e.g. which node runs it and which takes over next."""
 
     holder: Grant | None = None
     successor: Grant | None = None
@@ -116,7 +125,9 @@ class GroupPlan(Struct, frozen=True, kw_only=True, dict=True):
 
     @cached_property
     def grants(self) -> tuple[Grant, ...]:
-        """The holder's, the successor's and the revoked grants, in that order."""
+        """All permissions to run the group, in this order: that of the current node, that of the
+        node chosen to take over, and those withdrawn but possibly still in use.
+        """
         first = [grant for grant in (self.holder, self.successor) if grant is not None]
         return (*first, *self.revoked)
 
@@ -126,7 +137,10 @@ UNPLANNED = GroupPlan()
 
 
 class Voters(Struct, frozen=True, kw_only=True, dict=True):
-    """The numbered voter set, with the pending or outgoing set during a change (rule 23)."""
+    """The nodes that count toward a majority, and the version number of that set.
+
+    During a change of voters, it also has the next or the previous set (protocol rule 23).
+    """
 
     number: int
     names: tuple[NodeName, ...]
@@ -137,12 +151,16 @@ class Voters(Struct, frozen=True, kw_only=True, dict=True):
 
     @cached_property
     def voting(self) -> tuple[NodeName, ...]:
-        """All nodes that ack and suspect. A name may occur more than once."""
+        """All nodes that acknowledge heartbeats and report failures: current, previous and next
+        voters.
+
+        A name may occur more than once.
+        """
         return (*self.names, *self.outgoing, *self.pending)
 
 
 class FenceRecord(Struct, frozen=True, kw_only=True):
-    """The plan's entry for the last confirmed fence of a node (rule 13.19)."""
+    """The leader's record of the last confirmed fencing of a node (protocol rule 13.19)."""
 
     incarnation: int
     generation: int
@@ -155,12 +173,15 @@ class FenceRecord(Struct, frozen=True, kw_only=True):
 
     @property
     def lease_id(self) -> LeaseId:
-        """The highest lease ID that the fence covers."""
+        """The last lease period (incarnation and generation) of the node that the fencing ended."""
         return LeaseId(self.incarnation, self.generation)
 
 
 class Plan(BaseRecord, frozen=True, kw_only=True):
-    """The grants of all groups, and the cluster-wide settings. Only the leader writes the plan."""
+    """The ZooKeeper record that assigns groups to nodes and holds the cluster-wide settings.
+
+    Only the leader writes it.
+    """
 
     revision: int
     by: NodeName
@@ -213,7 +234,11 @@ class Request(BaseRecord, frozen=True, kw_only=True):
 
 
 class History(BaseRecord, frozen=True, kw_only=True):
-    """Describes one change of the plan for the operator. The znode's creation time dates it."""
+    """A log entry for the operator about one change of the plan (the assignment of groups to
+    nodes).
+
+    The znode's creation time is the time of the change.
+    """
 
     revision: int
     by: NodeName
@@ -224,15 +249,15 @@ Record = Root | Leader | MemberRecord | Plan | ConfigRecord | Request | History
 
 
 def member_path(node: NodeName) -> str:
-    """Return the path of a node's member record."""
+    """Return the ZooKeeper path of a node's membership record."""
     return f"{MEMBERS}/{node}"
 
 
 def bind_to_incarnation(request: Request, member: Record | None) -> Request:
-    """Bind a `fence` or `down` request to the incarnation in the node's member record.
+    """Return a `fence` or `down` request restricted to the current run of the target node's agent.
 
-    The request then cannot affect the node after a restart (rule 13.24). Other requests are
-    returned unchanged.
+    The run number (incarnation) comes from the node's membership record. The request then cannot
+    affect the node after a restart (protocol rule 13.24). Other requests are returned unchanged.
     """
     if request.kind in (RequestKind.FENCE, RequestKind.CONFIRM_DOWN) and isinstance(
         member, MemberRecord

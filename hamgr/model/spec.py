@@ -193,7 +193,9 @@ class ClusterSpec(Struct, frozen=True, kw_only=True, dict=True):
         ]
 
     def is_dependent(self, group: GroupSpec) -> bool:
-        """Return whether a group must run with a non-clone group, and so never moves alone."""
+        """Return whether a group must be colocated with another, non-clone group, and so never
+        moves alone.
+        """
         return any([not target.clone for target in self.colocation_targets(group)])
 
     def has_mandatory_constraint(self, name: GroupName) -> bool:

@@ -21,12 +21,16 @@ class Timing(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def zk_lease_validity(self) -> Duration:
-        """How long a node relies on its ZooKeeper lease after sending a renewal (rule 6.2)."""
+        """How long a lease that is renewed by a ZooKeeper write lasts after the write was sent
+        (protocol rule 6.2).
+        """
         return self.lease_ttl * 9 // 10
 
     @property
     def stable_margin(self) -> Duration:
-        """The ack time that must remain before a node drops its ZooKeeper lease (rule 7.1)."""
+        """The lease time that heartbeat acknowledgements alone must still provide before a node
+        stops renewing its lease through ZooKeeper (protocol rule 7.1).
+        """
         return self.lease * 3 // 10
 
 
@@ -73,9 +77,9 @@ def timing_for_interval(interval: Duration) -> Timing:
     """Return the default timing for a heartbeat interval.
 
     From 100 ms upwards, `lease` is 2.8 intervals and `failure_timeout` is 3.5. At shorter
-    intervals, the fixed cost of a takeover and the 10 ms deadman margin weigh more, so the factors
-    fall to 2.25 and 3.25 at 20 ms. Such a lease still survives one lost heartbeat. Below 20 ms,
-    `min_failure_timeout` determines `failure_timeout`.
+    intervals, the fixed cost of a takeover and the 10 ms allowed for removing VIPs after lease
+    expiry weigh more, so the factors fall to 2.25 and 3.25 at 20 ms. Such a lease still survives
+    one lost heartbeat. Below 20 ms, `min_failure_timeout` determines `failure_timeout`.
     """
     reduction = max(0, Timing().interval - interval) // 16
     failure_timeout = interval * 35 // 10 - reduction // MILLISECOND * MILLISECOND

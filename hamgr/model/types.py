@@ -27,7 +27,12 @@ NEVER: Instant = 2**62
 
 
 class LeaseId(NamedTuple):
-    """An incarnation and generation of a node. Acks, suspicions and grants are bound to one."""
+    """Identifies one uninterrupted lease period of a node.
+
+    The incarnation numbers the runs of the node's agent, and the generation increases when the node
+    rejoins. Heartbeat acknowledgements, failure suspicions and permissions to run a group each
+    refer to one such period.
+    """
 
     incarnation: int
     generation: int
@@ -42,7 +47,9 @@ def majority(voters: Collection[NodeName]) -> int:
 
 
 class MemberState(str, Enum):
-    """The state in a node's member record. See the diagram in docs/reference/protocol.md."""
+    """A node's membership state as stored in ZooKeeper. See the diagram in
+    docs/reference/protocol.md.
+    """
 
     ZK_LEASE = "zk-lease"
     """The node holds a lease that it renews by writing this record."""
@@ -96,7 +103,10 @@ class Maintenance(str, Enum):
 
 
 class Role(IntEnum):
-    """How far a service is up on a node. Each role includes the lower ones."""
+    """The level to which a service is running on a node, such as started or promoted.
+
+    Each level includes the lower ones.
+    """
 
     STOPPED = 0
     STARTED = 1

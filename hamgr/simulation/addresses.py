@@ -79,7 +79,7 @@ class SimulatedAddresses:
         self._later(group, NETLINK_TIME, self._finish_unpin, group, epoch)
 
     def end(self) -> None:
-        """Discard pending operations and stop renewing, because the incarnation has ended."""
+        """Discard pending VIP operations and stop renewing VIPs, as the agent's run has ended."""
         self._ended = True
         self._adding.clear()
         self._renewed.clear()

@@ -62,7 +62,7 @@ SPINS_MAX = 300
 
 
 class SimulatedAgent:
-    """One agent process. It can run several incarnations, each with a new engine."""
+    """One simulated agent process. Each time it rejoins from scratch, it creates a new engine."""
 
     def __init__(self, host: AgentHost, rng: random.Random) -> None:
         self.host = host
@@ -100,7 +100,9 @@ class SimulatedAgent:
         return self._addresses is not None and self._addresses.is_adding(group)
 
     def start(self) -> None:
-        """Replace the previous deadman, clean up, and start the first incarnation."""
+        """Start the agent: replace the deadman (the process that removes VIPs on lease expiry),
+        clean up leftovers, and create the first engine.
+        """
         self.host.new_deadman()
         self._clean_later()
 
@@ -120,7 +122,9 @@ class SimulatedAgent:
         self.frozen = True
 
     def thaw(self) -> None:
-        """Resume the process: deliver the late tick, then the queued input in order."""
+        """Resume the frozen process: deliver the overdue timer event, then the queued input in
+        order.
+        """
         self.frozen = False
         self._datagrams = 0
         if self.engine is not None:
@@ -138,7 +142,9 @@ class SimulatedAgent:
             self._mailbox.append((self.receive, (datagram, ring)))
 
     def unread(self) -> list[tuple[NodeName, int]]:
-        """Return (sender, incarnation) of each queued heartbeat that is not a reply."""
+        """Return the sender and its agent run number (incarnation) for each heartbeat that waits in
+        the frozen process's queue. Replies are omitted.
+        """
         queued = [
             self._read_datagram(args[0]) for action, args in self._mailbox if action == self.receive
         ]
@@ -163,12 +169,15 @@ class SimulatedAgent:
             action(*args)
 
     def post(self, event: Event) -> None:
-        """Pass an event to the engine and execute the resulting effects."""
+        """Pass an event to the engine and execute the actions that it returns."""
         if self.engine is not None and self.alive:
             self._handle(event, self.host.clock.now())
 
     def deadman_died(self) -> None:
-        """Start a new deadman and restore the deadline and the armed groups."""
+        """Replace the crashed deadman, the process that removes VIPs on lease expiry.
+
+        The new process is given the lease deadline and the groups to guard.
+        """
         deadman = self.host.new_deadman()
         deadman.deadline = self._deadline  # the agent owns the shared page, so it survives
         for group in self._armed:
@@ -431,7 +440,9 @@ class SimulatedAgent:
         )
 
     def fence_started(self, target: NodeName) -> None:
-        """Notify the observer that a device is starting to power off `target` for this agent."""
+        """Tell the invariant checker that a fence device starts to power off `target` for this
+        agent.
+        """
         self._world.observer.on_fence_start(self.host.name, target)
 
     def _cancel_device(self, effect: fx.CancelDevice) -> None:

@@ -59,7 +59,7 @@ HARMLESS = (
 
 
 class AvailabilityChecker:
-    """Tracks which nodes are affected by faults and checks availability against that."""
+    """Checks that groups stay available as far as the injected faults allow."""
 
     def __init__(self, world: SimulatedCluster, violate: Callable[[str, str], None]) -> None:
         self.needless_failovers = 0
@@ -133,7 +133,9 @@ class AvailabilityChecker:
         self._stopped_at[group] = self._world.now
 
     def started(self, group: GroupName, node: NodeName) -> None:
-        """Record that a group starts under a new epoch, and count the failover if needless."""
+        """Record that a node starts a group, and count a needless failover if its last node was
+        healthy.
+        """
         before = self._holders.get(group, "")
         self._holders[group] = node
         world, spec = self._world, self._world.spec.group(group)

@@ -21,7 +21,9 @@ class Livelock(Exception):
 
 
 class Scheduler:
-    """Runs actions in order of world time, then of insertion. World time starts at 0."""
+    """Runs actions in order of world time (the simulation's global clock, from 0), then of
+    insertion.
+    """
 
     def __init__(self) -> None:
         self.now: Instant = 0
@@ -30,13 +32,13 @@ class Scheduler:
         self._counter = 0
 
     def at(self, instant: Instant, action: Action, *args: Any) -> None:
-        """Run an action at a world time, which must not have passed."""
+        """Schedule an action for a simulated time, which must not have passed."""
         assert instant >= self.now, "cannot schedule an action in the past"
         self._counter += 1
         heapq.heappush(self._heap, (instant, self._counter, action, args))
 
     def after(self, delay: Duration, action: Action, *args: Any) -> None:
-        """Run an action after a delay of world time."""
+        """Schedule an action to run after a delay in simulated time."""
         self._counter += 1
         heapq.heappush(self._heap, (self.now + delay, self._counter, action, args))
 
@@ -75,14 +77,16 @@ class Clock:
         return self._shown + (self._scheduler.now - self._since) * self._rate // PPM
 
     def world(self, instant: Instant) -> Instant:
-        """Return the world time at which this clock reaches `instant`, or NEVER if stopped."""
+        """Return the global simulation time at which this host clock reads `instant`; NEVER if
+        stopped.
+        """
         if self._stopped or instant >= NEVER:
             return NEVER
         ahead = instant - self._shown
         return max(self._scheduler.now, self._since - (-ahead * PPM // self._rate))
 
     def slew(self, ppm: int) -> None:
-        """Change the clock's rate to `ppm` parts per million faster than world time."""
+        """Make the clock run `ppm` parts per million faster than the simulation's global time."""
         self._shown, self._since = self.now(), self._scheduler.now
         self._rate = PPM + ppm
         self._wake_timers()
@@ -128,7 +132,7 @@ class Timer:
         self._wakeup: Instant = NEVER
 
     def set(self, instant: Instant, lateness: Duration = 0) -> None:
-        """Fire `lateness` of world time after the clock reaches `instant`."""
+        """Fire the timer when the host's clock reaches `instant`, plus a delay of `lateness`."""
         self.instant, self._lateness = instant, lateness
         self.rearm()
 

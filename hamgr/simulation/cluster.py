@@ -24,7 +24,9 @@ class SimulatedCluster(Environment):
         self.fence_devices.update((name, host.device) for name, host in self.hosts.items())
 
     def plan(self) -> Plan | None:
-        """Return the plan that ZooKeeper has committed, or None before the first plan."""
+        """Return the plan (the assignment of groups to nodes) stored in ZooKeeper, or None if there
+        is none.
+        """
         stored = self.ensemble.tree.get(PLAN)
         return stored.record if stored and isinstance(stored.record, Plan) else None
 
@@ -38,7 +40,9 @@ class SimulatedCluster(Environment):
         )
 
     def can_reach(self, sender: NodeName, receiver: NodeName) -> bool:
-        """Return whether TCP segments from `sender` reach `receiver` over the first ring."""
+        """Return whether TCP segments from `sender` reach `receiver` over the first heartbeat
+        network.
+        """
         return sender == receiver or (
             self.network.is_open(sender, receiver)
             and self.hosts[sender].powered

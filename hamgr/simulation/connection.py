@@ -31,7 +31,7 @@ class Client(Protocol):
         """Handle the loss of the connection."""
 
     def on_reply(self, applied: int) -> None:
-        """Record a reply from a server that has applied `applied` transactions."""
+        """Note that a ZooKeeper server has replied and has applied `applied` transactions."""
 
     def record_changed(self, connection: "Connection", path: str) -> None:
         """Handle a data watch event."""
@@ -131,7 +131,9 @@ class Connection:
             self._notify(self._client.folder_changed, folder)
 
     def leader_found(self) -> None:
-        """Serve the requests that waited for a leader, even if the client has since closed."""
+        """Serve the requests that waited for a ZooKeeper leader, even if the client has since
+        closed.
+        """
         held, self._held = self._held, deque()
         for request in held:
             self._serve(request)
@@ -139,7 +141,9 @@ class Connection:
             self._forget()
 
     def dropped(self) -> None:
-        """Close from the server side. The client receives a reset once the path is open."""
+        """Close the connection from the server side. The client sees a reset once the network
+        allows.
+        """
         self._to_server.close()
         self._held.clear()
         if self.is_live:

@@ -32,14 +32,16 @@ class ConstraintChecker:
         self._started: dict[tuple[NodeName, GroupName], Epoch] = {}
 
     def on_heartbeat(self, heartbeat: Heartbeat) -> None:
-        """Record which prerequisite groups a heartbeat reports as up."""
+        """Record which groups a heartbeat reports as up, among those other groups depend on."""
         for name in self._required:
             report = heartbeat.report(name)
             if report is not None and report.up:
                 self._reported_up[name] = self._world.now
 
     def on_effect(self, host: Host, effect: AddAddresses | RunService) -> None:
-        """Check the constraints of a group if the effect is part of starting it."""
+        """Check a group's placement and order constraints if the engine's action is part of
+        starting it.
+        """
         group = self._world.spec.group(effect.group)
         if (
             not effect.epoch

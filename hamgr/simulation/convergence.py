@@ -22,7 +22,7 @@ SETTLED: Duration = 4 * SECOND
 
 
 class ConvergenceChecker:
-    """Observes the cluster from the end of the last fault."""
+    """Checks that the cluster returns to a stable, working state after the last fault has ended."""
 
     def __init__(
         self,
@@ -71,7 +71,10 @@ class ConvergenceChecker:
             self._down_since[group] = now
 
     def on_commit(self, commit: Commit) -> None:
-        """Record a transaction, unless it only renews a ZooKeeper lease or updates requests."""
+        """Record a ZooKeeper transaction as a sign that the cluster is still changing.
+
+        Transactions that only renew a lease or update operator requests are ignored.
+        """
         paths = [path for path, _ in commit.changed]
         is_node = commit.by in self._world.hosts
         if (
@@ -84,7 +87,9 @@ class ConvergenceChecker:
             self._written.append((self._world.now, f"{commit.by} wrote {', '.join(paths)}"))
 
     def settled(self) -> bool:
-        """Return whether all groups are served and nothing has changed for SETTLED."""
+        """Return whether all groups are up and the cluster has not changed for the `SETTLED`
+        period.
+        """
         now = self._world.now
         down = [group for group in self._down_since if self._expected(group)]
         last_write = max((at for at, _ in self._written), default=self.began)
@@ -151,7 +156,9 @@ class ConvergenceChecker:
         )
 
     def _stale_suspicions(self) -> list[str]:
-        """Return a message for each voter that still suspects a reachable node (rule 19)."""
+        """Return a message for each voter that still treats a reachable node as failed (protocol
+        rule 19).
+        """
         failure_timeout, plan = self._world.spec.timing.failure_timeout, self._world.plan()
         voting = plan.voters.voting if plan is not None else ()
         return [

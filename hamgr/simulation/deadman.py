@@ -18,7 +18,10 @@ PIPE_DELAY: Duration = 150 * MICROSECOND
 
 
 class SimulatedDeadman:
-    """One deadman process. Every agent starts its own."""
+    """Simulates the deadman, the process that removes VIPs and kills services on lease expiry.
+
+    Every agent starts its own.
+    """
 
     def __init__(
         self,
@@ -51,13 +54,13 @@ class SimulatedDeadman:
         return self.alive and not self.frozen
 
     def set_deadline(self, deadline: Instant, confirmed: Callable[[], None]) -> None:
-        """Apply a new deadline after a short delay, then call `confirmed`."""
+        """Apply a new lease expiry time after a short delay, then call `confirmed`."""
         arrives = self._scheduler.now + int(self._rng.random() * PIPE_DELAY)
         self._taken_by = max(self._taken_by, arrives)  # deadlines must arrive in order
         self._scheduler.at(self._taken_by, self._take, deadline, confirmed)
 
     def arm(self, group: GroupName) -> None:
-        """Start guarding a group. If the deadline has passed, the deadman fires promptly."""
+        """Remove the group's VIPs when the lease expires, or promptly if it already has."""
         if group not in self.armed:
             self.armed.append(group)
         if (
@@ -66,18 +69,20 @@ class SimulatedDeadman:
             self._timer.set(self._clock.now(), PIPE_DELAY + self._lateness())
 
     def disarm(self, group: GroupName) -> None:
-        """Stop guarding a group."""
+        """Leave the group's VIPs and services alone when the lease expires."""
         if group in self.armed:
             self.armed.remove(group)
             self.disarmed[group] += 1
 
     def act(self) -> None:
-        """Remove the VIPs of all armed groups and schedule the kill of their services."""
+        """React to lease expiry: remove the VIPs of all guarded groups and schedule killing their
+        services.
+        """
         for group in list(self.armed):
             self._fire_group(group)
 
     def end(self) -> None:
-        """End the process without firing."""
+        """End the deadman process without removing any VIPs."""
         self.alive = False
         self._timer.cancel()
 
@@ -86,7 +91,9 @@ class SimulatedDeadman:
         self.frozen = True
 
     def thaw(self) -> None:
-        """Resume the process. It checks the deadline before it reads the pipe."""
+        """Resume the frozen process. It checks for lease expiry before it reads the agent's
+        messages.
+        """
         self.frozen = False
         if not self.alive:
             return

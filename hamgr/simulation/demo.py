@@ -34,7 +34,7 @@ class SimulatedResult(Struct, frozen=True, kw_only=True):
 
     @property
     def summary(self) -> str:
-        """The last line of the demo."""
+        """The summary of the predicted outages that the demo prints as its last line."""
         return (
             f"demo (simulated): {'ok' if self.ok else 'FAILED'}  crash {self.crash_ms:.0f} ms"
             f"  switchover {self.switchover_ms:.0f} ms"
@@ -70,7 +70,10 @@ def run(echo: Callable[[str], None]) -> SimulatedResult:
 
 
 def _print_steps(prediction: Prediction, echo: Callable[[str], None]) -> None:
-    """Print the steps of the last stage until the group is served again, and any errors."""
+    """Print the timeline of the last simulated failure, up to the moment the group is up again.
+
+    Earlier failures are only named. Errors of the simulation are printed at the end.
+    """
     for stage in prediction.stages[:-1]:
         for event in stage.events:
             echo(f"{'earlier':>12}  {'':<9}{event.text}")
@@ -83,7 +86,7 @@ def _print_steps(prediction: Prediction, echo: Callable[[str], None]) -> None:
 
 
 def _healthy_cluster(holder: NodeName, successor: NodeName) -> InitialState:
-    """Return a cluster like the default lab, with a ZooKeeper server on each node."""
+    """Return a healthy cluster like the one `hamgr lab` creates, with ZooKeeper on each node."""
     group = GroupPlan(
         holder=Grant(node=holder, incarnation=1, generation=1, epoch=1),
         successor=Grant(node=successor, incarnation=1, generation=1, epoch=2),

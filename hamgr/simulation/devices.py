@@ -34,11 +34,13 @@ class FenceCaller(Protocol):
     alive: bool
 
     def fence_started(self, target: NodeName) -> None:
-        """Record that the delay has passed and the device is starting to power off `target`."""
+        """Record that the fencing delay has passed and the device is starting to power off
+        `target`.
+        """
 
 
 class FenceDevice:
-    """The fence device of one host. The public attributes are probabilities per operation."""
+    """The simulated fence device of one host. The public attributes are fault probabilities."""
 
     def __init__(self, scheduler: Scheduler, host: FenceTarget, rng: random.Random) -> None:
         self.fails = 0.2

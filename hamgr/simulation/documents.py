@@ -71,7 +71,9 @@ class ConfigFollower:
         self._busy = False
 
     def read(self, event: RecordRead) -> None:
-        """Schedule a check if the record is the configuration. The engine receives it next."""
+        """If a ZooKeeper read returned the configuration, schedule the check that precedes applying
+        it.
+        """
         if event.path == CONFIG and isinstance(event.record, ConfigRecord):
             self._record = event.record
             self._check_after(int(self._agent.rng.random() * CHECK_TIME_MAX))

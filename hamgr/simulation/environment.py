@@ -43,7 +43,7 @@ class Observer(Protocol):
         """Record an event before the node's engine handles it."""
 
     def on_effect(self, node: NodeName, effect: Effect) -> None:
-        """Check an effect on a group's VIPs or services before it is executed."""
+        """Check the invariants before a node executes an action on a group's VIPs or services."""
 
     def on_heartbeat(self, node: NodeName, heartbeat: Heartbeat) -> None:
         """Check a heartbeat that the node sends."""
@@ -52,7 +52,9 @@ class Observer(Protocol):
         """Record a transaction that the node sends to ZooKeeper."""
 
     def on_start(self, node: NodeName, group: GroupName, epoch: Epoch) -> None:
-        """Check that the node may add VIPs or start a service under this epoch."""
+        """Check that the node may add a group's VIPs or start its service with this epoch (fencing
+        token).
+        """
 
     def on_group_change(self, node: NodeName, group: GroupName) -> None:
         """Check a group after its VIPs or services have changed on the node."""
@@ -67,7 +69,7 @@ class Observer(Protocol):
         """Check the node's request to power off another node."""
 
     def on_fence_start(self, node: NodeName, target: NodeName) -> None:
-        """Check the node's fence request again when its delay has passed."""
+        """Check that fencing is still needed when its delay has passed and the power-off begins."""
 
 
 class Environment(ABC):
@@ -83,7 +85,9 @@ class Environment(ABC):
         servers: tuple[NodeName, ...],
         make_engine: MakeEngine,
     ) -> None:
-        """`servers` names the node of each ZooKeeper server, or "" for a dedicated machine."""
+        """Create the environment. `servers` has the node of each ZooKeeper server, or "" if it is
+        separate.
+        """
         self.scenario = scenario
         self.make_engine = make_engine
         self.spec = spec
@@ -110,7 +114,7 @@ class Environment(ABC):
 
     @property
     def now(self) -> Instant:
-        """The current world time."""
+        """The current time on the simulation's global clock."""
         return self.scheduler.now
 
     def group_names(self) -> tuple[GroupName, ...]:
@@ -151,7 +155,7 @@ class Environment(ABC):
 
     @abstractmethod
     def report(self, node: NodeName, effect: Log) -> None:
-        """Process a log effect from the node's engine."""
+        """Handle a log message from the node's engine."""
 
 
 class AgentHost(Protocol):
@@ -170,16 +174,20 @@ class AgentHost(Protocol):
     carrier: bool
 
     def in_place(self, group: GroupName) -> bool:
-        """Return whether VIPs or services of the group may have been left by maintenance."""
+        """Return whether a group in maintenance may still have VIPs or services on this host."""
 
     def reaches(self, server: Server, to_server: bool) -> bool:
         """Return whether messages to (or from) a ZooKeeper server are delivered."""
 
     def new_deadman(self) -> SimulatedDeadman:
-        """Replace the deadman process and return the new one."""
+        """Replace the deadman, the process that removes VIPs on lease expiry, and return the new
+        one.
+        """
 
     def end_deadman(self, act: bool) -> None:
-        """End the deadman process; with `act`, it removes the armed groups' VIPs first."""
+        """End the process that removes VIPs on lease expiry. With `act`, it removes them before it
+        exits.
+        """
 
     def agent_gone(self) -> None:
         """Record that the agent process has exited."""

@@ -24,7 +24,11 @@ class FaultContext:
         self._requests = 0
 
     def find(self, role: str, group: GroupName = "g1") -> NodeName:
-        """Return the node that has a role now (see `Fault.target`), or "" if there is none."""
+        """Return the node that a fault's target, such as "leader" or "holder", refers to now, or
+        "".
+
+        See `Fault.target` for the possible targets.
+        """
         names = list(self.world.hosts)
         if role in names:
             return role

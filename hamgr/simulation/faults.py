@@ -31,7 +31,10 @@ def _host(context: FaultContext, node: NodeName) -> Host:
 
 
 def _bind_roles(context: FaultContext, fault: Fault, target: NodeName, peer: NodeName) -> None:
-    """Record the node that has each role now, for later faults with a target like `@holder`."""
+    """Remember which nodes now run the group, would take it over, lead and vote.
+
+    Later faults refer to these nodes with a target like `@holder`.
+    """
     roles = context.bound_roles
     for role in ("holder", "successor", "leader", "voter"):
         roles[role] = context.find(role)
@@ -42,7 +45,7 @@ def _bind_roles(context: FaultContext, fault: Fault, target: NodeName, peer: Nod
 
 
 def _crash(context: FaultContext, fault: Fault, target: NodeName, peer: NodeName) -> Undo:
-    """Cut the target's power. With `fault.amount`, it reboots with an empty disk."""
+    """Cut the target node's power. If `fault.amount` is nonzero, it reboots with an empty disk."""
     host = _host(context, target)
     host.crash()
     context.crashed.append(target)
@@ -145,7 +148,7 @@ def _cut_both(context: FaultContext, fault: Fault, target: NodeName, peer: NodeN
 
 
 def _isolate(inbound: bool, outbound: bool) -> Inject:
-    """Cut the target's links to all peers. With `fault.amount`, also cut it from ZooKeeper."""
+    """Cut the target node's links to all peers, and to ZooKeeper if `fault.amount` is nonzero."""
 
     def inject(context: FaultContext, fault: Fault, target: NodeName, peer: NodeName) -> Undo:
         others = [name for name in context.world.hosts if name != target]

@@ -110,7 +110,7 @@ class DowntimeTracker(InvariantChecker):
         ]
 
     def update(self, group: GroupName) -> None:
-        """Record which node serves the group now, and add a step if that has changed."""
+        """Record which node serves the group now, and add a timeline entry if that has changed."""
         nodes = self.serving_nodes(group)
         before, now = self.served.get(group, ""), self.world.now
         serving = before if before in nodes else next(iter(nodes), "")
@@ -138,7 +138,7 @@ class DowntimeTracker(InvariantChecker):
 
 
 class PredictionWorld(World):
-    """A world for predicting the behavior of a cluster from a given initial state."""
+    """A simulated cluster that predicts the behavior of a real cluster from its current state."""
 
     checker: DowntimeTracker
 
@@ -152,7 +152,9 @@ class PredictionWorld(World):
             host.services.takes = action_durations(state)
 
     def configuration(self) -> ClusterSpec:
-        """Return the applied configuration, with the timing taken from the plan."""
+        """Return the real cluster's configuration, with the timing settings that are currently in
+        force.
+        """
         return replace(self.state.spec, timing=self.state.plan.times)
 
     def servers(self) -> tuple[NodeName, ...]:
@@ -168,11 +170,13 @@ class PredictionWorld(World):
         return MedianRandom(stream)
 
     def is_zookeeper_cut(self, node: NodeName, server: Server, to_server: bool) -> bool:
-        """Return whether ZooKeeper traffic is blocked. A server on the same node is reachable."""
+        """Return whether a fault blocks the node's ZooKeeper traffic. A local server is always
+        reachable.
+        """
         return server.host != node and super().is_zookeeper_cut(node, server, to_server)
 
     def report(self, node: NodeName, effect: Log) -> None:
-        """Add a step for a log message from the node's engine."""
+        """Add a log message from the node's engine to the predicted timeline."""
         if effect.reason.code in OMITTED_REASONS:
             return
         facts = {"group": effect.group, "peer": effect.node, **effect.reason.facts}
@@ -198,7 +202,9 @@ class PredictionWorld(World):
         )
 
     def add_step(self, step: PredictedStep) -> None:
-        """Append a step, or merge it into a recent equivalent step from another node."""
+        """Add an entry to the predicted timeline, or merge it with a recent equal one from another
+        node.
+        """
         for index in range(len(self.steps) - 1, -1, -1):
             other = self.steps[index]
             if self.now - other.at > MERGE_WINDOW:

@@ -50,7 +50,9 @@ def oversized_records(world: SimulatedCluster) -> Iterator[str]:
 
 
 def leftovers(world: SimulatedCluster, dead: list[NodeName]) -> Iterator[str]:
-    """Yield a message for each unfinished operation in the plan, an engine or a host."""
+    """Yield a message for each unfinished operation or unconfigured service left at the end of a
+    run.
+    """
     plan = world.plan()
     has_open_request = any(
         isinstance(stored.record, Request) and stored.record.state == "open"

@@ -74,7 +74,9 @@ class Host:
         return self.world.known_groups.get(name)
 
     def active(self, group: GroupName) -> bool:
-        """Return whether any VIP or exclusive service of the group is present or starting here."""
+        """Return whether the group has a VIP, or a service that only one node may run, up or
+        starting here.
+        """
         return (
             self.kernel.has(group)
             or self.services.running(group)
@@ -92,14 +94,14 @@ class Host:
         )
 
     def in_place(self, group: GroupName) -> bool:
-        """Return whether VIPs or services of the group may have been left by maintenance."""
+        """Return whether a group in maintenance may still have VIPs or services on this host."""
         return may_be_in_place(
             self._group(group), has_address=self.kernel.has(group), rebooted=self.disk.rebooted
         )
 
     @property
     def unguarded(self) -> bool:
-        """Whether the host is on, but neither the agent nor the deadman can stop a group."""
+        """Whether the host is on, but no process on it could stop a group if the lease expired."""
         agent_able = self.agent is not None and self.agent.is_running
         switch_able = self.deadman is not None and self.deadman.is_running and not self.deadman.idle
         return self.powered and not (agent_able or switch_able)
@@ -118,7 +120,8 @@ class Host:
     def start_agent(self) -> None:
         """Start the agent if the host is running and has none.
 
-        A frozen deadman holds the run lock and cannot handle SIGTERM, so the start waits for it.
+        If the previous agent's deadman (the process that removes VIPs on lease expiry) is frozen,
+        the start waits, because that process holds the run lock and cannot handle SIGTERM.
         """
         if self.powered and self.deadman is not None and self.deadman.frozen:
             self.world.scheduler.after(LOCK_RETRY, self.start_agent)
@@ -136,7 +139,9 @@ class Host:
             self.start_agent()
 
     def agent_gone(self) -> None:
-        """Record that the agent process has exited. The deadman keeps running."""
+        """Record that the agent has exited. Its deadman process still removes the VIPs on lease
+        expiry.
+        """
         self.agent = None
         if self.deadman is not None:
             self.deadman.fed = False
@@ -151,7 +156,11 @@ class Host:
             self.agent_gone()
 
     def new_deadman(self) -> SimulatedDeadman:
-        """Terminate the current deadman, which fires if it can, and return a new one."""
+        """Replace the deadman, the process that removes VIPs on lease expiry, and return the new
+        one.
+
+        The old process removes the VIPs as it exits, if it is able to run.
+        """
         self.end_deadman(act=True)
         deadman = self.deadman = SimulatedDeadman(
             self.world.scheduler,
@@ -162,7 +171,11 @@ class Host:
         return deadman
 
     def end_deadman(self, act: bool) -> None:
-        """End the deadman process. With `act` (SIGTERM) it fires first; a crash does not."""
+        """End the deadman, the process that removes VIPs on lease expiry.
+
+        With `act` (as on SIGTERM), it removes the VIPs first. Otherwise it crashes without doing
+        so.
+        """
         if self.deadman is not None:
             if act and self.deadman.is_running:
                 self.deadman.act()
@@ -171,7 +184,9 @@ class Host:
             self.world.observer.on_host_change(self.name)
 
     def deadman_fired(self, group: GroupName) -> None:
-        """Remove a group's VIPs for the deadman, and kill its services later (rule 14)."""
+        """Remove a group's VIPs now and kill its services later, as the deadman process does when
+        the lease expires (protocol rule 14).
+        """
         self.world.note(self.name, f"DEADMAN fires for {group}")
         self.kernel.remove(group)
         within = self.world.stop_within[group]
@@ -186,7 +201,9 @@ class Host:
         )
 
     def _kill(self, group: GroupName, deadman: SimulatedDeadman, disarmed: int) -> None:
-        """Kill the group's services, unless it has stopped since the deadman fired."""
+        """Kill the group's services after lease expiry, unless the agent has stopped the group
+        meanwhile.
+        """
         if deadman.disarmed[group] == disarmed:
             self.services.kill(group)
 

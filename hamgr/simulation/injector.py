@@ -54,7 +54,9 @@ class FaultInjector(FaultContext):
         world.ensemble.update_quorum()
 
     def on_commit(self, commit: Commit) -> None:
-        """Inject the faults whose `when` condition this transaction meets."""
+        """Inject the faults that are set to be triggered by this ZooKeeper transaction
+        (`Fault.when`).
+        """
         for fault in [fault for fault in self._waiting if self._awaited(fault, commit)]:
             self._waiting.remove(fault)
             self.world.scheduler.after(0, self._inject, fault)

@@ -106,7 +106,9 @@ class InvariantChecker:
         raise InvariantViolated(text)
 
     def on_incarnation(self, node: NodeName) -> None:
-        """Reset the node's lease model and check that maintenance survived the restart."""
+        """Handle a new run of the node's agent: forget the node's lease, and check that groups in
+        maintenance were left running.
+        """
         self._lease_models[node].on_incarnation()
         self.safety.on_incarnation(self.world.hosts[node])
 
@@ -116,7 +118,7 @@ class InvariantChecker:
         self.safety.on_heartbeat(self.world.hosts[node], heartbeat)
 
     def on_effect(self, node: NodeName, effect: Effect) -> None:
-        """Check an effect on a group's VIPs or services before it is executed."""
+        """Check the invariants before a node executes an action on a group's VIPs or services."""
         self.safety.on_effect(self.world.hosts[node], effect)
 
     def on_write(self, node: NodeName, write: Write) -> None:
@@ -136,7 +138,12 @@ class InvariantChecker:
         self.safety.on_resources_lost(self.world.hosts[node])
 
     def _note_higher_epoch(self, host: Host, heartbeat: Heartbeat) -> None:
-        """Require a resumed host to stop on seeing a higher epoch, despite its lease (rule 11)."""
+        """Note when a host hears that another node runs one of its groups with a newer fencing
+        token.
+
+        A host that resumes from a pause must then stop the group, even if its lease still seems
+        valid (protocol rule 11).
+        """
         for report in heartbeat.groups:
             managed = host.agent.engine.controller.groups.get(report.group) if host.agent else None
             if managed is None or not 0 < managed.local.epoch < report.epoch:
@@ -149,7 +156,7 @@ class InvariantChecker:
                 self.world.scheduler.after(SLACK + 2, self._check_overlap, report.group)
 
     def on_fence_start(self, node: NodeName, target: NodeName) -> None:
-        """Check that the node still needs the fence when its delay has passed."""
+        """Check that fencing is still needed when its delay has passed and the power-off begins."""
         self.safety.on_fence_start(self.world.hosts[node], target)
 
     def on_fence_request(self, node: NodeName, fence: RunDevice) -> None:
@@ -169,7 +176,9 @@ class InvariantChecker:
             self.convergence.fenced += 1
 
     def on_start(self, node: NodeName, group: GroupName, epoch: Epoch) -> None:
-        """Check the epoch and the lease under which the node starts a group."""
+        """Check that a node starts a group with a valid lease and a unique, current epoch (fencing
+        token).
+        """
         host = self.world.hosts[node]
         self.world.note(host.name, f"START {group} epoch {epoch}")
         assert host.agent is not None
@@ -212,7 +221,9 @@ class InvariantChecker:
             self.convergence.update(group)
 
     def on_host_change(self, node: NodeName) -> None:
-        """Check all groups after a change that can open or close a tolerated overlap."""
+        """Check that no group runs twice or without a lease after a host's power or process state
+        changed.
+        """
         host = self.world.hosts[node]
         if host.resumed_at == self.world.now:
             lease_model = self._lease_models[host.name]
@@ -259,7 +270,7 @@ class InvariantChecker:
                 self.convergence.update(group.name)
 
     def begin_recovery(self) -> ConvergenceChecker:
-        """Start the convergence checks and return their checker."""
+        """Begin checking that the cluster stabilizes after the last fault; return the checker."""
         self.availability.faults_ended = True
         self.convergence = ConvergenceChecker(self.world, self.safety.services, self.has_zk_lease)
         return self.convergence
@@ -297,15 +308,15 @@ class InvariantChecker:
         )
 
     def has_zk_lease(self, node: NodeName) -> bool:
-        """Return whether the node currently has a ZooKeeper lease."""
+        """Return whether the node currently has a valid lease that it renews through ZooKeeper."""
         return self._lease_models[node].has_zk_lease(self.world.hosts[node].clock.now())
 
     def lane(self, host: Host) -> str:
         """Return a compact summary of a node for the timeline, such as `M####. 2- a`.
 
-        The letter is the lease type: M for acks, C for ZooKeeper, - for expired. Each # is a fifth
-        of the lease remaining. The digits are the reachable peers, and the last field lists the
-        active groups (a is the first).
+        The letter says how the lease is renewed: M by heartbeat acknowledgements, C through
+        ZooKeeper, - if it has expired. Each # is a fifth of the lease remaining. The digits are the
+        reachable peers, and the last field lists the active groups (a is the first).
         """
         names = list(self.world.hosts)
         reachable = "".join(
@@ -352,7 +363,11 @@ class InvariantChecker:
         return host.clock.now() <= self._deadline(host) + slack
 
     def _tolerated_until(self, host: Host, group: GroupName) -> Instant:
-        """Return the world time until which the group may stay active on a recovering host."""
+        """Return the simulated time by which a host that was paused or frozen must have stopped the
+        group.
+
+        Until then, it is no violation if the group is still active there.
+        """
         grace = SLACK + self.world.stop_within[group]
         resume_deadline = self._resume_deadlines.get(host.name, -1)
         resume_deadline = min(

@@ -46,7 +46,7 @@ class Kernel:
             self._changed(group)
 
     def recheck(self, group: GroupName) -> None:
-        """Trigger the change callback after a pending add operation has failed."""
+        """Tell the listener to check the group's state again, after adding its VIPs has failed."""
         self._changed(group)
 
     def power_off(self) -> None:

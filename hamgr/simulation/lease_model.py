@@ -13,7 +13,7 @@ from hamgr.model.types import NO_LEASE_ID, Duration, Instant, MemberState, NodeN
 
 
 class LeaseModel:
-    """The lease of one node, in the time of that node's clock."""
+    """The checker's independent calculation of one node's lease, by that node's clock."""
 
     def __init__(self, node: NodeName, timing: Timing) -> None:
         self._node = node
@@ -35,7 +35,7 @@ class LeaseModel:
         return self._leases[-1][1]
 
     def on_incarnation(self) -> None:
-        """Discard all lease state because a new incarnation begins."""
+        """Discard all lease state because the node's agent begins a new run."""
         self._lease_id = NO_LEASE_ID
         self._leases = [(0, self.lease)]
         self._acks.clear()
@@ -51,7 +51,11 @@ class LeaseModel:
             self._leases.append((heartbeat.sent, heartbeat.lease))
 
     def on_write(self, write: Write, now: Instant) -> None:
-        """Record a write of the node's member record. Any other state ends its ZooKeeper lease."""
+        """Record a write of the node's membership record in ZooKeeper.
+
+        A write with the state `ZK_LEASE` is an attempt to renew the lease through ZooKeeper. A
+        write with any other state ends that kind of lease.
+        """
         for op in write.ops:
             if op.path == member_path(self._node) and isinstance(op.record, MemberRecord):
                 renews = op.record.state is MemberState.ZK_LEASE
@@ -60,7 +64,9 @@ class LeaseModel:
                     self._zk_lease_until = 0
 
     def on_event(self, event: Event) -> None:
-        """Extend the lease if the event is an ack or a successful renewal in ZooKeeper."""
+        """Extend the lease if the event acknowledges a heartbeat or confirms a renewal in
+        ZooKeeper.
+        """
         if isinstance(event, HeartbeatReceived):
             echo = event.heartbeat.echo
             if echo is not None and echo.acked and echo[:2] == self._lease_id:
@@ -92,5 +98,5 @@ class LeaseModel:
         return max(acked_until, self._zk_lease_until)
 
     def has_zk_lease(self, now: Instant) -> bool:
-        """Return whether the ZooKeeper lease is valid at `now`."""
+        """Return whether the lease that the node renews through ZooKeeper is valid at `now`."""
         return self._zk_lease_until > now

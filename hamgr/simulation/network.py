@@ -47,12 +47,14 @@ class Network:
         self._profiles: list[LinkProfile] = []
 
     def cut(self, sender: NodeName, receiver: NodeName, ring: int | None = None) -> None:
-        """Drop all datagrams from `sender` to `receiver`, on one ring or (None) on all."""
+        """Drop all datagrams from `sender` to `receiver` on one heartbeat network, or on all if
+        None.
+        """
         for link in self._links(sender, receiver, ring):
             self._cuts[link] = self._cuts.get(link, 0) + 1
 
     def restore(self, sender: NodeName, receiver: NodeName, ring: int | None = None) -> None:
-        """Undo one cut of this direction."""
+        """Undo one call of `cut` for the link from `sender` to `receiver`."""
         for link in self._links(sender, receiver, ring):
             left = self._cuts.pop(link, 0) - 1
             if left > 0:
@@ -63,16 +65,16 @@ class Network:
         return (ring, sender, receiver) not in self._cuts
 
     def add_profile(self, profile: LinkProfile) -> None:
-        """Start applying a link profile."""
+        """Start applying a set of packet loss, duplication and delay probabilities."""
         self._profiles.append(profile)
 
     def remove_profile(self, profile: LinkProfile) -> None:
-        """Stop applying a link profile, if it is still active."""
+        """Stop applying a set of packet loss, duplication and delay probabilities, if active."""
         if profile in self._profiles:
             self._profiles.remove(profile)
 
     def heal(self) -> None:
-        """Remove all cuts and link profiles."""
+        """Restore all cut links, and end all injected packet loss, duplication and delay."""
         self._cuts.clear()
         self._profiles.clear()
 
@@ -81,7 +83,7 @@ class Network:
         return sorted(self._cuts)
 
     def send(self, sender: NodeName, receiver: NodeName, datagram: Datagram) -> None:
-        """Send one datagram over every ring."""
+        """Send one datagram over every heartbeat network."""
         for ring in range(self.rings):
             if self._cuts and (ring, sender, receiver) in self._cuts:
                 continue

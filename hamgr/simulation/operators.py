@@ -29,7 +29,7 @@ UPGRADE_DURATION = 300 * MILLISECOND
 
 
 def request_fault(kind: str) -> Inject:
-    """Return an injection function that submits a request of this kind."""
+    """Return a function that injects an operator request of this kind into a simulation."""
 
     def inject(context: FaultContext, fault: Fault, target: NodeName, peer: NodeName) -> None:
         groups = [group.name for group in context.world.spec.groups]
@@ -41,14 +41,14 @@ def request_fault(kind: str) -> Inject:
 
 
 def confirm_down(context: FaultContext, fault: Fault, target: NodeName, peer: NodeName) -> None:
-    """Confirm manually that the first powered-off host is down."""
+    """Declare the first powered-off host down, as an operator does with `hamgr fence --confirm`."""
     down = [name for name, host in context.world.hosts.items() if not host.powered]
     if down:
         context.submit(Request(id="", kind=RequestKind.CONFIRM_DOWN, node=down[0]))
 
 
 def drain(context: FaultContext, fault: Fault, target: NodeName, peer: NodeName) -> Undo:
-    """Put the target into standby. The undo function resumes it."""
+    """Put the target node into standby, and return a function that takes it out again."""
     context.submit(Request(id="", kind=RequestKind.STANDBY, node=target))
 
     def undo() -> None:
@@ -58,7 +58,9 @@ def drain(context: FaultContext, fault: Fault, target: NodeName, peer: NodeName)
 
 
 def change_voters(context: FaultContext, fault: Fault, target: NodeName, peer: NodeName) -> Undo:
-    """Remove the target from the voters, or swap it in if it is not a voter (rule 23)."""
+    """Request that the target node stop being a voter or, if it is none, replace the first voter
+    (protocol rule 23).
+    """
     names = context.world.spec.voters
     others = _without(names, target) if target in names else (*names[1:], target)
     if len(others) > 1:

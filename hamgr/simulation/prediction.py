@@ -77,7 +77,11 @@ class GroupResult(Struct, frozen=True, kw_only=True):
 
 
 class Stage(Struct, frozen=True, kw_only=True):
-    """Simultaneous events and the resulting steps, with times relative to the events."""
+    """One round of a prediction: failures or actions injected together, and the timeline that
+    follows.
+
+    Times are relative to the injection.
+    """
 
     events: tuple[InjectedEvent, ...]
     steps: tuple[PredictedStep, ...]
@@ -105,7 +109,10 @@ class Prediction(Struct, frozen=True, kw_only=True):
 
 
 def predict(state: InitialState, stages: Sequence[Sequence[InjectedEvent]]) -> Prediction:
-    """Simulate the stages in order, letting the cluster settle after each one."""
+    """Simulate each set of simultaneous failures or actions in turn, and return the prediction.
+
+    The cluster settles after each set.
+    """
     try:
         world, differences = build_world(state)
     except (InvariantViolated, AssertionError) as cause:
@@ -174,7 +181,11 @@ def _run_stage(world: PredictionWorld, events: Sequence[InjectedEvent]) -> Stage
 
 
 def _wait_for_mid_interval(world: PredictionWorld, events: Sequence[InjectedEvent]) -> None:
-    """Advance to half an interval after the first affected node's heartbeat, the average case."""
+    """Advance the simulation to midway between two heartbeats of the first node that is about to
+    fail.
+
+    A failure at that moment gives the average detection time.
+    """
     node = next((event.node for event in events if event.node in world.checker.last_sent), "")
     interval = world.spec.timing.interval
     for _ in range(2 * interval // TICK if node else 0):
@@ -185,7 +196,10 @@ def _wait_for_mid_interval(world: PredictionWorld, events: Sequence[InjectedEven
 
 
 def _inject_event(world: PredictionWorld, event: InjectedEvent) -> None:
-    """Inject an event and add a step for it. If it can have no effect, the step explains why."""
+    """Inject a failure or operator action and add it to the predicted timeline.
+
+    If it can have no effect, the timeline entry explains why.
+    """
     host = world.hosts.get(event.node)
     obstacle = ""
     if host is not None and (not host.powered or host.name in world.isolated):
@@ -213,7 +227,7 @@ def _assume_zookeeper_leader(world: PredictionWorld, node: NodeName) -> None:
 
 
 def _settle(world: PredictionWorld, began: Instant, quiet: Duration) -> None:
-    """Run until no step has been added for `quiet`, or for at most STAGE_MAX."""
+    """Run the simulation until nothing has happened for `quiet`, or for at most `STAGE_MAX`."""
     while world.now < began + STAGE_MAX:
         count, since = len(world.steps), world.steps[-1].at if world.steps else began
         world.scheduler.run_until(max(since + quiet, world.now + SECOND))

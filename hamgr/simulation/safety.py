@@ -36,7 +36,7 @@ Violate = Callable[[str, str], None]
 
 
 class SafetyChecker:
-    """Checks the heartbeats, effects and ZooKeeper writes of individual nodes."""
+    """Checks the heartbeats, actions and ZooKeeper writes of each node against the protocol."""
 
     def __init__(self, world: SimulatedCluster, violate: Violate) -> None:
         self._world = world
@@ -78,7 +78,7 @@ class SafetyChecker:
         self._rebooted[host.name] = None
 
     def on_heartbeat(self, host: Host, heartbeat: Heartbeat) -> None:
-        """Check the group reports and the suspicions in an outgoing heartbeat."""
+        """Check what an outgoing heartbeat claims about the sender's groups and failed peers."""
         if not heartbeat.zk_usable:
             self._zk_unusable_at[host.name] = self._world.now
         for report in heartbeat.groups:
@@ -111,10 +111,11 @@ class SafetyChecker:
                         )
 
     def on_write(self, host: Host, write: fx.Write) -> None:
-        """Record whether a write of the leader record is justified at the time it is sent.
+        """If a ZooKeeper write claims leadership, record whether the claim is justified when it is
+        sent.
 
         The write may be committed much later. The check is deferred until the engine's other
-        effects of this instant have been executed.
+        actions of this instant have been executed.
         """
         for op in write.ops:
             if isinstance(op.record, Leader):
@@ -125,7 +126,7 @@ class SafetyChecker:
             self._justified[node, term] = None
 
     def on_effect(self, host: Host, effect: fx.Effect) -> None:
-        """Check an effect against service order, constraints and maintenance."""
+        """Check that an engine's action respects service order, constraints and maintenance."""
         if isinstance(effect, fx.RunService):
             self.services.on_effect(host, effect)
         if isinstance(effect, fx.AddAddresses | fx.RunService):
@@ -147,7 +148,10 @@ class SafetyChecker:
             )
 
     def on_fence_request(self, host: Host, fence: fx.RunDevice, lease_left: bool) -> None:
-        """Check a fence request. `lease_left` is whether the target's modelled lease is valid."""
+        """Check that a request to fence a node is justified.
+
+        `lease_left` is whether the node to be fenced still has a valid lease.
+        """
         self._check_race(host, fence.node)
         self._check_mutual_fencing(host, fence.node)
         target = self._world.hosts[fence.node]
@@ -175,7 +179,11 @@ class SafetyChecker:
             self._violate("fence", f"{host.name} fences {node} although that is no longer needed")
 
     def _check_race(self, host: Host, node: NodeName) -> None:
-        """Check that a first fence attempt does not start while a peer reports one in progress."""
+        """Check that a node does not begin to fence another while a peer reports that it is doing
+        so.
+
+        Retries are not checked.
+        """
         assert host.agent is not None
         engine = host.agent.engine
         job = engine.controller.fencing.jobs.get(node)
@@ -210,7 +218,9 @@ class SafetyChecker:
             self._violate("mutual fencing", f"{host.name} and {node} are fencing each other")
 
     def on_commit(self, commit: Commit) -> None:
-        """Check a committed plan or leader record, and track changes of member records."""
+        """Check a committed change of group assignments or of the leader, and track membership
+        changes.
+        """
         for path, stored in commit.changed:
             if isinstance(stored.record, Plan):
                 self._check_plan(stored.record)
@@ -252,7 +262,9 @@ class SafetyChecker:
             )
 
     def _may_replace(self, leader: Leader) -> bool:
-        """Return whether rule 15 allows another node to replace this leader."""
+        """Return whether another node may take over from this leader, for example because the
+        leader has left, cannot use ZooKeeper or is considered failed (protocol rule 15).
+        """
         tree = self._world.ensemble.tree
         member = tree.get(member_path(leader.node), MISSING).record
         if (
@@ -276,15 +288,19 @@ class SafetyChecker:
         return len(against) >= len(voters) - len(voters) // 2
 
     def _suspects(self, voter: NodeName, node: NodeName, lease_id: LeaseId) -> bool:
-        """Return whether the voter suspects this lease id, or one that ended only recently."""
+        """Return whether the voter has declared the node failed in the given lease period.
+
+        The node's previous lease period also counts if it ended only recently.
+        """
         _, before, ended_at = self._lease_ids.get(node, (lease_id, lease_id, 0))
         recent = before if self._world.now - ended_at < PROPAGATION_MAX else lease_id
         return self._suspicions_by.get(voter, {}).get(node, NO_LEASE_ID) >= min(recent, lease_id)
 
     def _is_gone(self, node: NodeName) -> bool:
-        """Return whether a voter is absent or has just restarted, and so counts as suspecting.
+        """Return whether a voter is down or has just restarted, and so counts as a vote against the
+        leader.
 
-        Other nodes may not yet have read the voter's new member record.
+        After a restart, other nodes may not yet have read the voter's new membership record.
         """
         member = self._world.ensemble.tree.get(member_path(node), MISSING).record
         agent = self._world.hosts[node].agent

@@ -9,7 +9,7 @@ from hamgr.model.types import MILLISECOND, SECOND, Duration, Instant, OnFailure
 
 
 class Fault(Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """A failure or operator action at a given world time."""
+    """A failure or operator action at a given simulated time."""
 
     at: Instant
     kind: str
@@ -74,12 +74,12 @@ class Scenario(Struct, frozen=True, kw_only=True, omit_defaults=True):
 
     @property
     def faults_end(self) -> Instant:
-        """The world time at which the fault period ends."""
+        """The simulated time at which fault injection ends."""
         return self.settle + self.fault_period
 
     @property
     def end(self) -> Instant:
-        """The world time at which the run ends at the latest."""
+        """The simulated time at which the run ends at the latest."""
         return self.faults_end + self.recovery_period
 
 

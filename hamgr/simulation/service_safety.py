@@ -30,7 +30,7 @@ PROPAGATION_MAX: Duration = 3 * SECOND
 
 
 class ServiceChecker:
-    """Checks service actions and the choice of successors on all nodes."""
+    """Checks the service actions on all nodes, and the leader's choice of failover targets."""
 
     def __init__(self, world: SimulatedCluster, violate: Callable[[str, str], None]) -> None:
         self._world = world
@@ -40,7 +40,9 @@ class ServiceChecker:
         self._plan: Plan | None = None
 
     def planned(self, plan: Plan) -> None:
-        """Check that a new plan does not appoint a successor whose replica is broken."""
+        """Check that the leader does not choose a node with a broken replica as a group's failover
+        target.
+        """
         for node in plan.standby:
             self._standby_at[node] = self._world.now
         before, self._plan = self._plan, plan
@@ -101,7 +103,10 @@ class ServiceChecker:
     def _check_clone_order(
         self, host: Host, effect: RunService, before: list[ServiceName], after: list[ServiceName]
     ) -> None:
-        """Check the order within a clone. Services found by a probe have no last action."""
+        """Check that a clone group's services start in order and stop in reverse order.
+
+        Services that were only found by a probe, and not started or stopped, are ignored.
+        """
         for name in {"start": before, "stop": after}.get(effect.action, ()):
             last = host.services.last_action.get((effect.group, name), effect.action)
             if last != effect.action and host.services.is_in(effect.group, name, REACHES[last]):
@@ -160,7 +165,9 @@ class ServiceChecker:
                         yield f"{service.name} of {group.name} does not run on {name}"
 
     def _is_abandoned(self, group: GroupName, grant: Grant) -> bool:
-        """Return whether the node has abandoned the grant, even if the plan still lists it."""
+        """Return whether the node has given up its permission to run the group, even if the leader
+        has not recorded that yet.
+        """
         agent = self._world.hosts[grant.node].agent
         managed = agent.engine.controller.groups.get(group) if agent and agent.engine else None
         return managed is not None and managed.grants.abandoned >= grant.epoch

@@ -56,7 +56,7 @@ class FailureRates:
 
 
 class Services:
-    """The true role of each service, and the actions in progress."""
+    """The simulated services of one host: their actual states and the actions in progress."""
 
     def __init__(
         self,
@@ -91,7 +91,9 @@ class Services:
         self._numbers = 0
 
     def running(self, group: GroupName) -> bool:
-        """Return whether any service of the group may be in a role that requires a grant."""
+        """Return whether any service of the group may be in a role that only one node may have at a
+        time.
+        """
         return any(
             role > self._passive_role[key] for key, role in self._roles.items() if key[0] == group
         )
@@ -154,7 +156,7 @@ class Services:
                 self._without_stop[key] = None
 
     def cancel(self, run: int, answer: Answer) -> None:
-        """Cancel the newest action with this run number and this agent's callback."""
+        """Cancel the newest service action that this agent started with this run number."""
         for number in sorted(self._runs, reverse=True):
             effect, its_answer = self._runs[number]
             if effect.run == run and its_answer == answer:
@@ -166,7 +168,9 @@ class Services:
         self._end(group, everything=True)
 
     def clean_up(self, group: GroupName) -> None:
-        """Kill pending actions and stop exclusive services, as an agent's startup cleanup does."""
+        """Kill pending actions and stop services that only one node may run, as a starting agent
+        does.
+        """
         self._end(group, everything=False)
         self.last_action = {
             key: action for key, action in self.last_action.items() if key[0] != group

@@ -196,7 +196,10 @@ class SimulatedSession:
             self._begin(0)
 
     def _replace_if(self, attempt: int) -> None:
-        """Replace the client if it is still disconnected, because its session must have expired."""
+        """Start over with a new ZooKeeper session if the client is still disconnected.
+
+        The old session must have expired by now.
+        """
         if attempt == self._attempts:
             self._forget_session()
 
@@ -253,7 +256,10 @@ class SimulatedSession:
             connection.reply(self._in_process, self._answer, connection, write, outcome, versions)
 
     def _is_at(self, connection: Connection) -> bool:
-        """Return whether the session belongs to this server. If not, close the connection."""
+        """Return whether ZooKeeper still associates the session with the server of this connection.
+
+        If not, close the connection.
+        """
         taken = self._ensemble.is_at(connection.server, connection.session)
         if not taken:
             connection.dropped()
@@ -319,7 +325,7 @@ class SimulatedSession:
     # ---- calls
 
     def on_reply(self, applied: int) -> None:
-        """Record a reply from a server that has applied `applied` transactions."""
+        """Note that a ZooKeeper server has replied and has applied `applied` transactions."""
         self._last_zxid = max(self._last_zxid, applied)
         self._last_reply = self.scheduler.now
 
@@ -332,7 +338,9 @@ class SimulatedSession:
         )
 
     def _late(self, connection: Connection, sent: int) -> None:
-        """At a call's deadline, replace the client if no reply has arrived since the call."""
+        """Handle a ZooKeeper call's timeout: replace the client if no reply has arrived since the
+        call.
+        """
         if connection is self._connection and self._last_reply < sent:
             self._stalled(connection)
 

@@ -56,7 +56,10 @@ SETUP = "setup"
 
 
 def build_world(state: InitialState) -> tuple[PredictionWorld, tuple[str, ...]]:
-    """Return a world in the initial state, and a message for each way in which it differs."""
+    """Build a simulated cluster that mirrors a real cluster's state.
+
+    Returns the simulation and a message for each way in which it differs from that state.
+    """
     world = PredictionWorld(state)
     _seed(world)
     for name, host in world.hosts.items():
@@ -101,7 +104,10 @@ def wait(world: PredictionWorld, condition: Callable[[], bool], timeout: Duratio
 
 
 def _joining(state: InitialState) -> list[NodeName]:
-    """Return the nodes that must join: those that are up, and those that have a grant."""
+    """Return the nodes whose agents the simulation must start to mirror the real cluster.
+
+    These are the nodes that are up, and those that still have permission to run a group.
+    """
     named = [grant.node for group in state.plan.groups.values() for grant in group.grants]
     return [node.name for node in state.spec.nodes if node.name in (*state.up, *named)]
 
@@ -169,10 +175,11 @@ def _apply_ineligibility(world: PredictionWorld) -> None:
 
 
 def _write_plan(world: PredictionWorld) -> None:
-    """Write the live plan and leader record, adjusted to the simulated lease ids.
+    """Copy the real cluster's group assignments and leader into the simulated ZooKeeper.
 
-    The standby list follows in a second write. A standby node may keep a group that no other node
-    can run, but would not start it.
+    The assignments are adjusted to refer to the simulated nodes' leases. The standby list follows
+    in a second write. A standby node may keep a group that no other node can run, but would not
+    start it.
     """
     state, views = world.state, snapshots(world)
     before = world.plan()

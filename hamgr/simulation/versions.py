@@ -25,13 +25,13 @@ FIELD = "since_2"
 
 
 class NewerHeartbeat(Heartbeat, frozen=True, kw_only=True, array_like=True):
-    """A heartbeat with one additional field."""
+    """A heartbeat with one additional field, as a future version of hamgr might send it."""
 
     load: int = 0
 
 
 class NewerWire(HeartbeatCodec):
-    """The heartbeat codec of the newer version."""
+    """The heartbeat codec of a simulated future version of hamgr, for testing rolling upgrades."""
 
     def __init__(self, cluster: str, keys: Sequence[bytes]) -> None:
         super().__init__(cluster, keys)
@@ -44,12 +44,17 @@ class NewerWire(HeartbeatCodec):
 
 
 def as_newer(write: Write) -> Write:
-    """Return the transaction with the newer version's field added to any plan in it."""
+    """Return a ZooKeeper transaction as a future version of hamgr would write it: with an
+    additional field in the plan record.
+    """
     return replace(write, ops=tuple(_with_field(op) for op in write.ops))
 
 
 def lost_fields(before: Plan | None, commit: Commit, plan: Plan) -> str:
-    """Return a message if `plan` drops the newer version's field from `before`, else ""."""
+    """Return an error if rewriting the plan lost the field that a simulated newer version added.
+
+    `before` is the previous plan. Returns "" if nothing was lost.
+    """
     if before is None:
         return ""
     lost = [

@@ -50,7 +50,9 @@ class World(SimulatedCluster):
     def __init__(
         self, scenario: Scenario, *, make_engine: MakeEngine = Engine, record: bool = False
     ) -> None:
-        """With `record`, the run's events are collected in `timeline`."""
+        """Set up a run of the scenario. With `record`, the run's events are collected in
+        `timeline`.
+        """
         self.scenario = scenario
         self.spec = self.configuration()
         super().__init__(scenario, self.spec, self.servers(), make_engine)
@@ -114,7 +116,10 @@ class World(SimulatedCluster):
             self.timeline.append(TimelineEntry(self.now, node, text, lanes, routine))
 
     def report(self, node: NodeName, effect: Log) -> None:
-        """Count a log effect and add it to the timeline. A planner exception is a violation."""
+        """Count a log message from an engine and add it to the timeline.
+
+        A message about an internal error while placing groups counts as an invariant violation.
+        """
         self.counts[f"reason {effect.reason.name}"] += 1
         if effect.reason.code is Code.PLANNING_FAILED:
             self.checker.note_violation("exception", str(effect.reason.fields["detail"]))

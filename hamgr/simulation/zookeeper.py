@@ -73,7 +73,7 @@ class Admission(enum.Enum):
 
 
 class TrackedSession:
-    """The leader's record of a session."""
+    """The ZooKeeper leader's record of a client session."""
 
     def __init__(self, timeout: Duration, server: "Server") -> None:
         self.timeout = max(timeout, 2 * TICK)
@@ -92,10 +92,10 @@ class ClientConnection(Protocol):
     session: int
 
     def path_changed(self, path: str, created_or_deleted: bool) -> None:
-        """Handle a change of `path` in the server's view."""
+        """Handle a change of the znode at `path`, as seen by this connection's server."""
 
     def leader_found(self) -> None:
-        """Serve the requests that were waiting for a leader."""
+        """Serve the requests that were waiting for the election of a ZooKeeper leader."""
 
     def dropped(self) -> None:
         """Handle the server closing the connection."""
@@ -190,7 +190,9 @@ class Ensemble:
             self.sessions[session].touch(self._scheduler.now + delay)
 
     def is_at(self, server: Server, session: int) -> bool:
-        """Return whether the session is alive and the leader associates it with this server."""
+        """Return whether the session is alive and the ZooKeeper leader associates it with this
+        server.
+        """
         return session in self.sessions and self.sessions[session].server is server
 
     def end_session(self, session: int) -> None:
@@ -240,7 +242,7 @@ class Ensemble:
         self._notify_leader_found()
 
     def lose_leader(self, extra: Duration = 0) -> None:
-        """Start an election that lasts 1 to 4 s plus `extra`."""
+        """Make ZooKeeper lose its leader, and start an election of 1 to 4 s plus `extra`."""
         self.leader = None
         self._start_election(extra)
         for server in self.servers:

@@ -111,7 +111,9 @@ def _zookeeper_state(agent: AgentStatus, snapshot: Snapshot) -> str:
 
 
 def _source(inputs: StatusInputs) -> tuple[str, str]:
-    """Return the name and the description of the main source."""
+    """Return where the status data comes from (agent, ZooKeeper or nothing): a name and a
+    description.
+    """
     if inputs.agent is not None:
         return "agent", _describe_agent(inputs.agent)
     if inputs.records is not None:
@@ -331,7 +333,9 @@ def _group(inputs: StatusInputs, spec: GroupSpec, nodes: tuple[NodeRow, ...]) ->
 def _with_reports(
     row: GroupRow, spec: GroupSpec, agent: AgentStatus, local: GroupView | None
 ) -> GroupRow:
-    """Add the state of the group as reported by the peers and the local engine."""
+    """Return a group's status row completed with the state that the peers and the local agent
+    report.
+    """
     granted = {
         node: report
         for node, report in peers.reports(peers.leased_peers(agent), spec.name).items()
@@ -380,7 +384,7 @@ def _vip(inputs: StatusInputs, address: str) -> VipRow:
 
 
 def _discount_if_isolated(agent: AgentStatus, address: str, probe: ProbeResult) -> ProbeResult:
-    """Discard an unanswered probe if no peer is reachable on the ring in the VIP's subnet.
+    """Discard an unanswered ARP/ND probe for a VIP if no peer is reachable in the VIP's subnet.
 
     The local link is then the likely cause, so the lack of a reply proves nothing about the VIP.
     """

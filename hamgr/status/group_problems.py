@@ -40,7 +40,9 @@ def group_problems(inputs: StatusInputs, group: GroupRow) -> Iterator[Problem]:
 
 
 def group_notes(inputs: StatusInputs, group: GroupRow) -> Iterator[str]:
-    """Yield a note if the local node is ineligible for the group in a harmless way."""
+    """Yield a note if the local node cannot take over the group for an expected reason, such as an
+    attribute rule.
+    """
     agent, local = inputs.agent, inputs.group_view(group.name)
     if agent is not None and local is not None and _is_locally_spare(agent.node, group, local):
         yield f"{agent.node} cannot be the successor for {group.name}: {local.ineligible_reason}"
@@ -153,7 +155,7 @@ def _fencing_remedy(group: GroupRow, cause: Reason | None) -> str:
 
 
 def _kernel_problems(node: NodeName, group: GroupRow, vip: VipRow) -> Iterator[Problem]:
-    """Compare the local kernel's addresses with the local phase of the group."""
+    """Report a mismatch between the local kernel's VIPs and whether the group is active here."""
     if group.phase == "inactive" and vip.present and not group.in_maintenance:
         yield failed(
             ProblemCode.VIP_MISPLACED, f"{vip.address} is on {node}, where {group.name} is inactive"
@@ -174,7 +176,9 @@ def _kernel_problems(node: NodeName, group: GroupRow, vip: VipRow) -> Iterator[P
 
 
 def _probe_problems(node: NodeName, group: GroupRow, vip: VipRow) -> Iterator[Problem]:
-    """Compare the replies to a probe from `node` with the nodes on which the group is active."""
+    """Report a mismatch between the hosts that answer an ARP/ND probe for a VIP, sent from `node`,
+    and the nodes on which the group is active.
+    """
     address, active = vip.address, group.active or ()
     if not vip.probe.sent:
         if vip.interface:
@@ -237,9 +241,10 @@ def _failover_problems(
 
 
 def _can_displace(cluster: ClusterSpec, plan: Plan | None, spec: GroupSpec) -> bool:
-    """Return whether the group could take the node of an anti-colocated group of lower priority.
+    """Return whether the group could fail over by displacing an anti-colocated group of lower
+    priority.
 
-    The plan names no successor on such a node, so the lack of a successor is intended.
+    The leader chooses no failover target in advance on such a node, so the lack of one is intended.
     """
     planned = plan.groups if plan is not None else {}
     targets = cluster.colocation_targets(spec)
@@ -308,7 +313,8 @@ def _ineligible(node: NodeName, group: GroupRow, reason: Reason | None) -> Probl
 
 
 def _is_spare(node: NodeName, group: GroupRow, reason: Reason | None) -> bool:
-    """Return whether a node is ineligible by design while another node is the successor.
+    """Return whether a node cannot run the group for an expected reason, while another node is
+    ready to take over.
 
     An attribute rule is the operator's choice. A negative promotion score is normal too: the
     PostgreSQL resource agent gives one to all replicas but the synchronous one.
@@ -322,7 +328,12 @@ def _is_spare(node: NodeName, group: GroupRow, reason: Reason | None) -> bool:
 
 
 def _is_locally_spare(node: NodeName, group: GroupRow, local: GroupView) -> bool:
-    """Apply `_is_spare` to the local node. A low score also requires the services to be healthy."""
+    """Return whether the local node cannot run the group for an expected reason, while another node
+    is ready to take over.
+
+    The expected reasons are an attribute rule, or a low promotion score while the services are
+    healthy.
+    """
     reason = local.ineligible_reason
     if local.eligible or local.phase != "inactive" or reason is None:
         return False

@@ -137,7 +137,9 @@ class GroupRow(Struct, frozen=True, kw_only=True):
 
     @property
     def is_unmonitored(self) -> bool:
-        """Whether the group is in maintenance on a holder that does not report it as active."""
+        """Whether the group is in maintenance and assigned to a node, but no node reports it as
+        active.
+        """
         return self.maintenance == "on" and bool(self.holder) and not self.active
 
 

@@ -8,7 +8,7 @@ from hamgr.model.types import Duration, GroupName, NodeName
 
 
 def is_reachable(peer: PeerView, timing: Timing) -> bool:
-    """Return whether a heartbeat from the peer arrived on any ring within the failure timeout."""
+    """Return whether the peer's heartbeat arrived on any network within the failure timeout."""
     return _is_recent(peer.last_seen_ago, timing)
 
 
@@ -19,7 +19,7 @@ def reachable_peers(status: AgentStatus, timing: Timing | None = None) -> list[P
 
 
 def leased_peers(status: AgentStatus) -> list[PeerView]:
-    """Return the reachable peers that have a lease, and so may run exclusive groups."""
+    """Return the reachable peers that have a valid lease, and so may run non-clone groups."""
     return [peer for peer in reachable_peers(status) if not peer.expired and not peer.evicted]
 
 
@@ -29,7 +29,9 @@ def reports(peers: list[PeerView], group: GroupName) -> dict[NodeName, GroupRepo
 
 
 def failed_rings(status: AgentStatus, peer: PeerView) -> list[int]:
-    """Return the rings, numbered from 1, on which no recent heartbeat arrived from the peer."""
+    """Return the heartbeat networks, numbered from 1, on which the peer has not been heard
+    recently.
+    """
     ages = dict(enumerate(peer.rings_ago, 1))
     count = max(len(status.rings.get(peer.node, ())), len(ages))
     return [
@@ -38,7 +40,7 @@ def failed_rings(status: AgentStatus, peer: PeerView) -> list[int]:
 
 
 def indirectly_reachable(status: AgentStatus) -> dict[NodeName, NodeName]:
-    """Map each unreachable node to a reachable peer that still receives acks from it."""
+    """Map each node that this node cannot reach to a reachable peer that still hears from it."""
     known = status.snapshot.peers if status.snapshot is not None else ()
     unreachable = {peer.node for peer in known if not is_reachable(peer, status.spec.timing)}
     return {

@@ -39,7 +39,10 @@ _TRANSIENT_DROPS = {
 def find_problems(
     inputs: StatusInputs, nodes: Sequence[NodeRow], groups: Sequence[GroupRow]
 ) -> Iterator[Problem]:
-    """Yield every problem that the inputs reveal, starting with those that limit the view."""
+    """Yield every problem of the cluster that the collected data reveals.
+
+    Problems with collecting the data, such as an unavailable agent, come first.
+    """
     agent = inputs.agent
     snapshot = agent.snapshot if agent is not None else None
     yield from _source_problems(inputs)
@@ -169,7 +172,9 @@ def _orphan_problems(agent: AgentStatus, snapshot: Snapshot) -> Iterator[Problem
 
 
 def _ring_problems(agent: AgentStatus) -> Iterator[Problem]:
-    """Report each ring that has failed for a peer that is reachable on another ring."""
+    """Report each heartbeat network that has failed for a peer that is reachable on another
+    network.
+    """
     failures = {peer.node: peers.failed_rings(agent, peer) for peer in peers.reachable_peers(agent)}
     for ring in sorted({ring for rings in failures.values() for ring in rings}):
         nodes = [node for node, rings in failures.items() if ring in rings]
@@ -290,7 +295,11 @@ def _key_problems(agent: AgentStatus) -> Iterator[Problem]:
 def _overdue_fence_tests(
     inputs: StatusInputs, nodes: Sequence[NodeRow], *, required: bool
 ) -> Iterator[str]:
-    """Yield reminders for nodes that can run a group that requires fencing, or for the others."""
+    """Yield reminders for nodes whose fence devices were never tested or are overdue for a test.
+
+    If `required` is true, only nodes that can run a group that requires fencing are considered.
+    Otherwise, only the other nodes are.
+    """
     spec, interval_s = inputs.spec, inputs.fence_tests.interval_s
     if spec is None or not interval_s:
         return
